@@ -11,11 +11,35 @@ import { accessible, open, sharedDemo, shows, SOURCE, tabTo } from './harness.mj
 
 const format = await import(`data:text/javascript,${encodeURIComponent(readFileSync(`${SOURCE}format.js`, 'utf8'))}`);
 
-test('the files that a browser loads have at most 110 kB, compressed one by one', (t) => {
+const compressed = (files) => format.sum(files, (it) => gzipSync(readFileSync(SOURCE + it), { level: 9 }).length);
+
+test('the first load has at most 55 kB, and all pages together 140 kB, compressed file by file', async (t) => {
   const files = readdirSync(SOURCE, { recursive: true }).filter((it) => /\.(html|js|css|svg)$/.test(it));
-  const size = format.sum(files, (it) => gzipSync(readFileSync(SOURCE + it), { level: 9 }).length);
-  t.diagnostic(`${size} bytes in ${files.length} files`);
-  assert(size <= 110_000, `${size} bytes`);
+  const page = await open(t);
+  await page.getByTestId('verdict').waitFor();
+  const fetched = await page.evaluate(() => performance.getEntriesByType('resource').map((it) => it.name.split('/console/')[1]));
+  assert(fetched.includes('pages/overview.js'));
+  const [first, all] = [files.filter((it) => it === 'index.html' || fetched.includes(it)), files].map(compressed);
+  t.diagnostic(`${first} of ${all} bytes`);
+  assert(first <= 55_000 && all <= 140_000, `${first} of ${all} bytes`);
+});
+
+test('a page whose files do not arrive offers a reload, and the files of two versions never mix', async (t) => {
+  const page = await open(t, '', { mayFail: /pages\/nodes\.js/ });
+  await page.route('**/pages/nodes.js', (route) => route.abort(), { times: 1 });
+  await page.getByRole('link', { name: 'Nodes', exact: true }).click();
+  await shows(page.getByRole('main'), 'could not be loaded');
+  await page.clock.install();
+  await page.getByRole('button', { name: 'Reload' }).click();
+  await page.getByRole('row', { name: /^us-1 up/ }).waitFor();
+
+  const cluster = await (await sharedDemo()).api('us', 'GET', '/v1/cluster');
+  await page.route('**/v1/cluster', (route) => route.fulfill({ json: { ...cluster, version: '99.0.0' } }));
+  await page.clock.fastForward(15_000);
+  await shows(page.getByRole('banner'), '99.0.0');
+  await page.getByText('does not respond.').waitFor({ state: 'detached' });
+  await Promise.all([page.waitForEvent('load'), page.getByRole('link', { name: 'Namespaces' }).click()]);
+  await page.getByRole('heading', { level: 1, name: 'Namespaces' }).waitFor();
 });
 
 test('a shell reads a quoted text as one word with the same bytes', () => {

@@ -34,7 +34,7 @@ export async function sharedDemo() {
 }
 
 async function serveSource(route) {
-  const path = join(SOURCE, new URL(route.request().url()).pathname.slice('/console/'.length) || 'index.html');
+  const path = join(SOURCE, new URL(route.request().url()).pathname.split('/console/')[1] || 'index.html');
   if (!existsSync(path)) return route.continue();
   if (!path.endsWith('.html')) return route.fulfill({ path });
   // With the server's content security policy.
@@ -59,9 +59,9 @@ function atEnd(t, hook) {
 
 /**
  * Opens `hash`, such as `#/nodes`, in a new browser profile, and returns Playwright's page.
- * Options: `demo`, `node` (or a region), and those of Playwright's `newContext`.
+ * Options: `demo`, `node` (or a region), `mayFail` (a pattern of files that need not load), and those of Playwright's `newContext`.
  */
-export async function open(t, hash = '', { demo, node = 'us', ...options } = {}) {
+export async function open(t, hash = '', { demo, node = 'us', mayFail, ...options } = {}) {
   const origin = (demo ?? (await sharedDemo())).origin(node);
   browser ??= launch();
   const defaults = { viewport: { width: 1280, height: 800 }, reducedMotion: 'reduce', ignoreHTTPSErrors: true };
@@ -72,6 +72,7 @@ export async function open(t, hash = '', { demo, node = 'us', ...options } = {})
   const faults = [];
   page.on('pageerror', (error) => faults.push(error.stack ?? `${error}`));
   page.on('console', (message) => {
+    if (mayFail?.test(message.location().url)) return;
     // Errors of the API are part of normal use.
     const api = message.text().startsWith('Failed to load resource') && message.location().url.startsWith(`${origin}/v1/`);
     if (message.type() === 'error' && !api) faults.push(`${message.text()} (${message.location().url})`);

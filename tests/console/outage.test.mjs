@@ -60,7 +60,14 @@ describe('a region with access control', () => {
     const page = await open(t, '', { demo });
     await signIn(page, tokens.watcher);
     await shows(page.getByRole('main'), '3 of 3 nodes');
+    const later = await open(t, '', { demo, mayFail: /pages\/nodes\.js/ });
+    await signIn(later, tokens.watcher);
+    await later.getByTestId('verdict').waitFor();
     await demo.control('kill', 'us-1');
+    // Past the files that CONSOLE_SOURCE serves.
+    await later.route('**/pages/nodes.js', (route) => route.continue(), { times: 1 });
+    await pages(later).getByText('Nodes').click();
+    await shows(later.getByRole('main'), 'It opens when the node responds again.');
     await shows(page.getByRole('alert'), 'us-1 does not respond.');
     await shows(page.getByTestId('verdict'), 'Last known: ');
     await shows(page.getByRole('main'), /Stale: as of \d+ s ago/);
@@ -70,6 +77,7 @@ describe('a region with access control', () => {
     await accessible(page);
     await demo.control('restart', 'us-1');
     await page.getByText(/does not respond\.|Last known|Stale/).first().waitFor({ state: 'detached' });
+    await later.getByRole('row', { name: /^us-1 up/ }).waitFor();
   });
 
   test('every page renders without a quorum', async (t) => {

@@ -1,40 +1,32 @@
 // The frame around all pages: navigation, the token prompt, and the state of the connection.
 import { get, lostSince, paused, refusal, setToken, token, usePoll } from './api.js';
 import { Ago, Empty, ErrorNote, Field, Icon, Loaded, Note, Page } from './components.js';
+import { lazy } from './lazy.js';
 import { html, render, useEffect, useErrorBoundary, useRef, useState } from './preact.js';
 import { href, navigate, route } from './router.js';
 import { loadSession, session } from './session.js';
 import { stored } from './store.js';
-import Compare from './pages/compare.js';
-import Conflicts from './pages/conflicts.js';
-import Data from './pages/data.js';
-import Key from './pages/key.js';
-import Live from './pages/live.js';
-import Namespaces from './pages/namespaces.js';
-import Nodes from './pages/nodes.js';
 import Overview from './pages/overview.js';
-import Region from './pages/region.js';
 
-// All pages load at the start, so that they still open when the node is gone.
+/** @type {{ title: string, pages: { name: string, title: string, view: import('./lazy.js').PageView, needsObserve?: boolean }[] }[]} */
 const GROUPS = [
   {
     title: 'Cluster',
-    needsObserve: true,
     pages: [
-      { name: 'overview', title: 'Overview', view: Overview },
-      { name: 'region', title: 'Region', view: Region },
-      { name: 'nodes', title: 'Nodes', view: Nodes },
-      { name: 'compare', title: 'Compare', view: Compare },
+      { name: 'overview', title: 'Overview', view: Overview, needsObserve: true },
+      { name: 'region', title: 'Region', view: lazy(() => import('./pages/region.js')), needsObserve: true },
+      { name: 'nodes', title: 'Nodes', view: lazy(() => import('./pages/nodes.js')), needsObserve: true },
+      { name: 'compare', title: 'Compare', view: lazy(() => import('./pages/compare.js')), needsObserve: true },
     ],
   },
   {
     title: 'Contents',
     pages: [
-      { name: 'namespaces', title: 'Namespaces', view: Namespaces },
-      { name: 'conflicts', title: 'Conflicts', view: Conflicts },
-      { name: 'data', title: 'Data', view: Data },
-      { name: 'key', title: 'Key', view: Key },
-      { name: 'live', title: 'Live', view: Live },
+      { name: 'namespaces', title: 'Namespaces', view: lazy(() => import('./pages/namespaces.js')) },
+      { name: 'conflicts', title: 'Conflicts', view: lazy(() => import('./pages/conflicts.js')) },
+      { name: 'data', title: 'Data', view: lazy(() => import('./pages/data.js')) },
+      { name: 'key', title: 'Key', view: lazy(() => import('./pages/key.js')) },
+      { name: 'live', title: 'Live', view: lazy(() => import('./pages/live.js')) },
     ],
   },
 ];
@@ -99,7 +91,7 @@ function Frame() {
   const stopped = paused.use();
   const main = useRef(/** @type {HTMLElement | null} */ (null));
   const shown = useRef(current.page);
-  const groups = GROUPS.filter((it) => may.observe || !it.needsObserve);
+  const groups = GROUPS.map((group) => ({ ...group, pages: group.pages.filter((it) => may.observe || !it.needsObserve) })).filter((it) => it.pages.length);
   const page = groups.flatMap((it) => it.pages).find((it) => it.name === current.page);
   useEffect(() => {
     if (!page && current.page === 'overview') navigate(href('namespaces'), { replace: true });
@@ -108,7 +100,7 @@ function Frame() {
     main.current?.focus({ preventScroll: true });
     scrollTo(0, 0);
   }, [current.page, page]);
-  const forbidden = GROUPS[0].pages.some((it) => it.name === current.page);
+  const forbidden = GROUPS.flatMap((it) => it.pages).some((it) => it.name === current.page);
   /** @param {{ name: string, title: string }} it */
   const link = (it) =>
     html`<a href=${href(it.name)} aria-current=${it === page ? 'page' : undefined}><${Icon} name=${it.name} />${it.title}</a>`;

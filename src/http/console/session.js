@@ -9,6 +9,7 @@ import { Store } from './store.js';
  * @property {string} node Its name, such as `us-1`.
  * @property {string} endpoint Its address for clients.
  * @property {string} version
+ * @property {boolean} upgraded The version has changed since the console was loaded.
  * @property {{ node: string, address: string }[]} others The HTTP addresses of the region's other nodes; none behind a proxy.
  * @property {string} subject The caller; empty without access control.
  * @property {{ observe: boolean, operate: boolean, admin: boolean }} may
@@ -37,6 +38,7 @@ export async function loadSession(signal) {
     node: `${cluster.region}-${cluster.nodeId}`,
     endpoint: node?.clientAddress ?? '',
     version: cluster.version,
+    upgraded: session.value.upgraded || cluster.version !== (session.value.version ?? cluster.version),
     others: nodes
       .filter((it) => direct && it !== node && it.httpAddress)
       .map((it) => ({ node: `${cluster.region}-${it.nodeId}`, address: it.httpAddress })),
