@@ -13,7 +13,7 @@ const format = await import(`data:text/javascript,${encodeURIComponent(readFileS
 
 const compressed = (files) => format.sum(files, (it) => gzipSync(readFileSync(SOURCE + it), { level: 9 }).length);
 
-test('the first load has at most 55 kB, and all pages together 140 kB, compressed file by file', async (t) => {
+test('the first load has at most 50 kB, and all pages together 140 kB, compressed file by file', async (t) => {
   const files = readdirSync(SOURCE, { recursive: true }).filter((it) => /\.(html|js|css|svg)$/.test(it));
   const page = await open(t);
   await page.getByTestId('verdict').waitFor();
@@ -21,7 +21,7 @@ test('the first load has at most 55 kB, and all pages together 140 kB, compresse
   assert(fetched.includes('pages/overview.js'));
   const [first, all] = [files.filter((it) => it === 'index.html' || fetched.includes(it)), files].map(compressed);
   t.diagnostic(`${first} of ${all} bytes`);
-  assert(first <= 55_000 && all <= 140_000, `${first} of ${all} bytes`);
+  assert(first <= 50_000 && all <= 140_000, `${first} of ${all} bytes`);
 });
 
 test('a page whose files do not arrive offers a reload, and the files of two versions never mix', async (t) => {
@@ -57,7 +57,7 @@ test('durations and sizes are rounded to what people read', () => {
 test('the keyboard reaches every page; each passes axe, and fits a phone', async (t) => {
   const page = await open(t, '#/unknown');
   await shows(page.getByRole('heading'), 'Not found');
-  for (const name of ['Overview', 'Region', 'Nodes', 'Compare', 'Namespaces', 'Conflicts', 'Data', 'Key', 'Live']) {
+  for (const name of ['Overview', 'Region', 'Nodes', 'Compare', 'Requests', 'Resources', 'Hot spots', 'Slow requests', 'Events', 'Namespaces', 'Conflicts', 'Data', 'Key', 'Live']) {
     const link = page.getByRole('navigation', { name: 'Pages' }).getByRole('link', { name, exact: true });
     await page.getByRole('button', { name: 'Skip to the content' }).focus();
     await tabTo(page, link);

@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict';
 import { after, before, describe, test } from 'node:test';
 
-import { accessible, Demo, open, shows } from './harness.mjs';
+import { accessible, Demo, eventually, open, shows } from './harness.mjs';
 
 describe('a region with access control', () => {
   let demo;
@@ -25,6 +25,21 @@ describe('a region with access control', () => {
   }
   const pages = (page) => page.getByRole('navigation', { name: 'Pages' }).getByRole('link');
 
+  test('hot keys need the grant to read them, and hot shards the grant to observe', async (t) => {
+    const page = await open(t, '#/hot-spots', { demo });
+    const main = page.getByRole('main');
+    await signIn(page, tokens.reader);
+    await eventually(async () => {
+      for (const name of ['secrets', 'carts']) await demo.run('us', 'put', '-n', name, `in-${name}`, 'value');
+      assert.match(await main.innerText(), /in-carts.*Shards need the grant “observe”/s);
+    });
+    assert.doesNotMatch(await page.content(), /secrets/);
+    await page.getByRole('button', { name: 'Sign out' }).click();
+    await signIn(page, tokens.watcher);
+    await shows(main, /Keys need the grant “read”.*each of the 2 shards 50%/s);
+    assert.doesNotMatch(await page.content(), /in-carts|in-secrets/);
+  });
+
   test('a token shows only what it may see, until it is withdrawn', async (t) => {
     const page = await open(t, '', { demo });
     await signIn(page, 'tbl1_wrong');
@@ -33,7 +48,7 @@ describe('a region with access control', () => {
 
     await signIn(page, tokens.reader);
     await page.getByRole('link', { name: 'carts' }).waitFor();
-    assert.deepEqual(await pages(page).allInnerTexts(), ['Namespaces', 'Conflicts', 'Data', 'Key', 'Live']);
+    assert.deepEqual(await pages(page).allInnerTexts(), ['Hot spots', 'Namespaces', 'Conflicts', 'Data', 'Key', 'Live']);
     assert.doesNotMatch(await page.content(), /secrets|tbl1_/);
     await page.evaluate('location.hash = "#/nodes"');
     await page.reload();
@@ -91,6 +106,11 @@ describe('a region with access control', () => {
       ['Region', 'no quorum'],
       ['Nodes', /us-2\s*unreachable.*no leader/s],
       ['Compare', 'No other region holds'],
+      ['Requests', /incomplete: us-2 .*; us-3.*us-2 no response/s],
+      ['Resources', /incomplete: us-2 .*; us-3.*MiB.*us-3 no response/s],
+      ['Hot spots', /incomplete: us-2 .*; us-3/],
+      ['Slow requests', /incomplete: us-2 .*; us-3/],
+      ['Events', /incomplete: us-2 .*; us-3.*election/s],
       ['Namespaces', /No quorum.*carts/s],
       ['Conflicts', 'Namespace'],
       ['Data', 'Namespace'],

@@ -93,7 +93,7 @@ test('a link is paused and resumed with the keyboard alone', async (t) => {
   }
 });
 
-test('a repair ends in "equal", and tombstones name the region that holds them back', async (t) => {
+test('writes in flight are no warning, a repair ends in "equal", and tombstones name the region that holds them back', async (t) => {
   const demo = await sharedDemo();
   const namespace = await demo.namespace('repair');
   const links = (verb) => Promise.all(['eu', 'ap'].map((peer) => demo.run('us', 'ctl', 'link', verb, peer)));
@@ -112,7 +112,9 @@ test('a repair ends in "equal", and tombstones name the region that holds them b
   await there.close();
 
   const page = await open(t, `#/compare?namespace=${namespace}&with=eu`);
-  await shows(verdict(page), 'us and eu differ in 1 key.');
+  await shows(verdict(page), /us and eu are equal, apart from writes in flight\..* 1 key\..*from eu to us is paused/s);
+  assert.equal(await page.getByRole('main').locator('.warn, .bad').count(), 0);
+  await page.getByText('Keys with writes in flight').click();
   await page.getByRole('row', { name: /^only-in-eu \d no value write \d+ of eu/ }).waitFor();
   await page.getByRole('button', { name: 'Repair from eu' }).click();
   await accessible(page);
@@ -121,6 +123,22 @@ test('a repair ends in "equal", and tombstones name the region that holds them b
   await demo.run('us', 'ctl', 'link', 'resume', 'eu');
   await shows(verdict(page), 'us and eu are equal.');
   await demo.run('us', 'ctl', 'verify', demo.node('us').client, demo.node('eu').client, '-n', namespace);
+});
+
+test('damage is a warning also among writes in flight, and an undecided key is none', async (t) => {
+  const page = await open(t, '#/compare?with=eu');
+  await verdict(page).waitFor();
+  const shard = (number, ...names) => {
+    const keys = names.map((key) => ({ key, here: [], there: [], cause: `DIFFERENCE_CAUSE_${key}` }));
+    return { shard: number, samePoint: false, more: true, keys, cause: keys[0].cause, inFlightKeys: '40' };
+  };
+  for (const [cause, tone, text] of [['DAMAGE', 'bad', 'us and eu differ in 1 key.'], ['UNDECIDED', 'idle', 'cannot be judged yet']]) {
+    const json = { shards: [shard(0, 'IN_FLIGHT'), shard(1, cause, 'IN_FLIGHT')], unreachable: [] };
+    await page.route('**/differences?*', (route) => route.fulfill({ json }), { times: 1 });
+    await page.getByRole('button', { name: 'Compare again' }).click();
+    await shows(verdict(page).and(page.locator(`.${tone}`)), text);
+    assert.deepEqual(await card(page, 'Differences').getByRole('link').allInnerTexts(), [cause]);
+  }
 });
 
 test('a namespace shows its holders, its size, its versions, and what a change waits for', async (t) => {

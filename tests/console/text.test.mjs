@@ -3,7 +3,7 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
 import { button, group, keys, link, runShown } from './data-support.mjs';
-import { open, sharedDemo, shows } from './harness.mjs';
+import { eventually, open, sharedDemo, shows } from './harness.mjs';
 
 const SCRIPT = '<script>document.title="run"</script><img src=x onerror=alert(1)>';
 /** Keys, and how pages show them. */
@@ -33,6 +33,13 @@ test('any key is shown as text on every page, and reaches the same key in links 
     for (const value of [`${SCRIPT}\u202e`, `${SCRIPT} ${number}`]) await odd.put('us', key, value, `?context=${encodeURIComponent(context)}`);
     await link(page, shown).nth(2).waitFor();
   }
+  await staysText();
+
+  await page.evaluate((hash) => void (location.hash = hash), `#/hot-spots?namespace=${odd.namespace}`);
+  await eventually(async () => {
+    await Promise.all(KEYS.map(([key]) => odd.versions('us', key)));
+    assert.deepEqual((await group(page, 'Keys, the hottest first').getByRole('link').allTextContents()).sort(), KEYS.map(([, shown]) => shown).sort());
+  });
   await staysText();
 
   for (const [number, [, shown]] of KEYS.entries()) {

@@ -20,6 +20,16 @@ const GROUPS = [
     ],
   },
   {
+    title: 'Performance',
+    pages: [
+      { name: 'requests', title: 'Requests', view: lazy(() => import('./pages/requests.js')), needsObserve: true },
+      { name: 'resources', title: 'Resources', view: lazy(() => import('./pages/resources.js')), needsObserve: true },
+      { name: 'hot-spots', title: 'Hot spots', view: lazy(() => import('./pages/hot-spots.js')) },
+      { name: 'slow-requests', title: 'Slow requests', view: lazy(() => import('./pages/slow-requests.js')), needsObserve: true },
+      { name: 'events', title: 'Events', view: lazy(() => import('./pages/events.js')), needsObserve: true },
+    ],
+  },
+  {
     title: 'Contents',
     pages: [
       { name: 'namespaces', title: 'Namespaces', view: lazy(() => import('./pages/namespaces.js')) },

@@ -43,6 +43,9 @@ function follow() {
 addEventListener('popstate', follow);
 addEventListener('hashchange', follow);
 
+/** The present view with other parameters. @param {Query} changes */
+export const withQuery = (changes) => href(route.value.page, route.value.path, { ...route.value.query, ...changes });
+
 /** Shows the view of a `href`. With `replace`, the browser's history does not grow. @param {string} target */
 export function navigate(target, { replace = false } = {}) {
   if (replace) location.replace(target);

@@ -3,13 +3,12 @@ import { get, send, url, usePoll } from '../api.js';
 import { Ago, Badge, Card, Dialog, Icon, Loaded, Note, Tabs, withCode } from '../components.js';
 import { capital, duration, word } from '../format.js';
 import { html, useRef, useState } from '../preact.js';
-import { href, navigate, route } from '../router.js';
+import { href, navigate, route, withQuery } from '../router.js';
+import { HISTORY_SECONDS } from './chart.js';
 
 /** @import { Overview, RegionLink, RegionOverview, Sample } from '../types.js' */
 /** @typedef {{ tone: import('../components.js').Tone, text: string }} State */
-/** The samples of each region. @typedef {{ end: number, step: number, samples: Map<string, (Sample & { second: number })[]> }} History */
-
-const HISTORY_SECONDS = 900;
+/** The samples of each region. @typedef {import('./chart.js').History<Sample>} History */
 
 /** @param {import('../router.js').Query} query @param {AbortSignal} signal @returns {Promise<Overview>} */
 export const getOverview = (query, signal) => get('/v1/overview', query, { signal });
@@ -117,7 +116,7 @@ export const labelText = (labels = {}) => Object.entries(labels).map((it) => it.
 const SHOWN = 5;
 
 /** The present view, with or without a runbook. @param {string} runbook */
-const withRunbook = (runbook) => href(route.value.page, route.value.path, { ...route.value.query, runbook });
+const withRunbook = (runbook) => withQuery({ runbook });
 
 /** @param {{ overview: import('../types.js').Overview, problems: import('../types.js').Problem[] }} props */
 export function Problems({ overview, problems }) {

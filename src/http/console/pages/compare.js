@@ -1,8 +1,8 @@
 // Are two regions equal? Repairs, and what holds tombstones back.
 import { get, post, url, usePoll } from '../api.js';
-import { endpointOf, isMember, useOverview, Verdict } from '../cluster/state.js';
+import { endpointOf, isMember, linkState, useOverview, Verdict } from '../cluster/state.js';
 import { AsOf, Badge, Card, Command, Confirm, Empty, ErrorNote, Loaded, Note, Page, Select, Table } from '../components.js';
-import { count, list, plural, sum } from '../format.js';
+import { count, list, plural, sum, word } from '../format.js';
 import { html, useEffect, useState } from '../preact.js';
 import { href, navigate } from '../router.js';
 import { session, useNamespaces } from '../session.js';
@@ -32,22 +32,46 @@ function RepairProgress({ peer, namespace, goal, onDone }) {
   return html`<${Note} title="Repairing from ${peer}." role="status">${waits}<progress aria-label="Repair" value=${share} /><//><${ErrorNote} error=${error} />`;
 }
 
-/** @param {Props & { reply: Differences }} props */
-function Result({ overview, peer, namespace, reply: { shards, unreachable } }) {
-  const here = overview.region;
+/** @param {{ cause: string }} it */
+const causeOf = (it) => word(it.cause, 'DIFFERENCE_CAUSE');
+
+/** Writes in flight are normal, so only damage is a warning. @param {Props & { reply: Differences }} props */
+function Answer({ overview, peer, namespace, reply: { shards, unreachable } }) {
+  const pair = [overview.region, peer];
   const total = overview.regions.find((it) => it.region.local)?.report?.shardCount ?? shards.length;
-  const differing = shards.filter((it) => it.keys.length || it.more);
-  const keys = differing.flatMap((shard) => shard.keys.map((it) => ({ ...it, shard })));
   const missing = total - shards.length;
-  const unknown = (missing > 0 || unreachable.length > 0) && `${count(missing)} of ${plural(total, 'shard')} could not be compared. ${unreachable.join('; ')}`;
-  const title = `${here} and ${peer} differ in ${differing.some((it) => it.more) ? 'more than ' : ''}${plural(keys.length, 'key')}.`;
-  const [tone, headline, text] = differing.some((it) => it.samePoint)
-    ? ['bad', title, 'Both have applied the same writes, so one of them has damaged data. ']
-    : differing.length
-      ? ['warn', title, 'They have not applied the same writes yet. Such differences end when replication catches up. ']
-      : unknown
-        ? ['idle', `Whether ${here} and ${peer} are equal is unknown.`, '']
-        : ['ok', `${here} and ${peer} are equal.`, `${namespace} has the same data in ${total === 1 ? 'its shard' : `all ${total} shards`}.`];
+  const unknown = (missing > 0 || unreachable.length > 0) && ` ${count(missing)} of ${plural(total, 'shard')} could not be compared. ${unreachable.join('; ')}`;
+  const damaged = shards.filter((it) => causeOf(it) === 'damage');
+  if (damaged.length) {
+    /** @param {ShardDifferences} shard */
+    const listed = (shard) => shard.keys.filter((it) => causeOf(it) === 'damage').length;
+    const more = damaged.some((it) => it.more && listed(it) === it.keys.length);
+    return html`<${Verdict} tone="bad" title="${list(pair)} differ in ${more ? 'at least ' : ''}${plural(sum(damaged, listed), 'key')}.">
+      Both have applied the same writes of these keys, so one of them has damaged data.${unknown}
+    <//>`;
+  }
+  const held = overview.links
+    .filter((it) => pair.includes(it.fromRegion) && pair.includes(it.toRegion) && ['warn', 'bad'].includes(linkState(it).tone))
+    .map((it) => html` <a href=${href('overview', [], { from: it.fromRegion, to: it.toRegion })}>The link from ${it.fromRegion} to ${it.toRegion} is ${linkState(it).text}.</a>`);
+  const undecided = shards.some((it) => causeOf(it) === 'undecided');
+  if (undecided || unknown) {
+    return html`<${Verdict} tone="idle" title="Whether ${list(pair)} are equal is unknown.">
+      ${undecided && 'No damage was found, but some keys cannot be judged yet. Compare again when replication has caught up.'}${held}${unknown}
+    <//>`;
+  }
+  const inFlight = sum(shards, (it) => it.inFlightKeys);
+  return inFlight
+    ? html`<${Verdict} tone="ok" title="${list(pair)} are equal, apart from writes in flight.">Replication has yet to deliver writes of ${plural(inFlight, 'key')}.${held}<//>`
+    : html`<${Verdict} tone="ok" title="${list(pair)} are equal.">${namespace} has the same data in ${total === 1 ? 'its shard' : `all ${total} shards`}.<//>`;
+}
+
+/** @param {Props & { reply: Differences }} props */
+function Result(props) {
+  const { overview, peer, namespace, reply } = props;
+  const here = overview.region;
+  const keys = reply.shards.flatMap((shard) => shard.keys.map((it) => ({ ...it, shard })));
+  const [damaged, undecided, inFlight] = ['damage', 'undecided', 'in flight'].map((cause) => keys.filter((it) => causeOf(it) === cause));
+  const differing = [...damaged, ...undecided];
   /** @param {Dot[]} dots */
   const writes = (dots) =>
     dots.map((dot) => `write ${dot.seq} of ${overview.regions.find((it) => it.region.number === dot.region)?.region.name ?? dot.region}`).join(', ') ||
@@ -58,10 +82,13 @@ function Result({ overview, peer, namespace, reply: { shards, unreachable } }) {
     { title: 'Shard', cell: (it) => it.shard.shard },
     { title: `In ${here}`, cell: (it) => writes(it.here) },
     { title: `In ${peer}`, cell: (it) => writes(it.there) },
-    { title: 'Cause', cell: (it) => (it.shard.samePoint ? html`<${Badge} tone="bad">damage<//>` : html`<${Badge} tone="warn">${JSON.stringify(it.here) === JSON.stringify(it.there) ? 'was in transit' : 'not in step'}<//>`) },
+    { title: 'Cause', cell: (it) => html`<${Badge} tone=${causeOf(it) === 'damage' ? 'bad' : undefined}>${causeOf(it)}<//>` },
   ];
-  return html`<div role="status"><${Verdict} tone=${tone} title=${headline}>${text}${unknown}<//></div>
-    ${keys.length > 0 && html`<${Card} title="Differences" hint="At most ${KEYS_PER_SHARD} keys of each shard."><${Table} label="Keys that differ" columns=${columns} rows=${keys} /><//>`}`;
+  const hint = `At most ${KEYS_PER_SHARD} keys of each shard.`;
+  return html`<div role="status"><${Answer} ...${props} /></div>
+    ${differing.length > 0 && html`<${Card} title="Differences" hint=${hint}><${Table} label="Keys that differ" columns=${columns} rows=${differing} /><//>`}
+    ${inFlight.length > 0 &&
+    html`<details><summary>Keys with writes in flight</summary><${Card} title="In flight" hint=${hint}><${Table} label="Keys in flight" columns=${columns} rows=${inFlight} /><//></details>`}`;
 }
 
 /** A comparison reads data, so it runs only on request. @param {Props} props */

@@ -3,13 +3,13 @@ import { asApiError, get, usePoll } from '../api.js';
 import { Ago, Badge, Card, Command, Empty, Icon, Loaded, Note, Page, Select, Stats, Table, Tabs } from '../components.js';
 import { count, list, plural, sum } from '../format.js';
 import { html, useEffect, useMemo, useState } from '../preact.js';
-import { href, navigate } from '../router.js';
+import { href, navigate, withQuery } from '../router.js';
 import { session, useNamespaces } from '../session.js';
 import { KeyLink, Name, keyBase64, keyOf, pathOf } from '../values.js';
 import { inTurns, usePager } from './conflicts/pager.js';
 import { DroppedDialog, OpenDialog } from './conflicts/settle.js';
 import { MERGED, ReviewBadge, reason } from './conflicts/words.js';
-import { Due, KeyFilter, Problem, Read, Unconfirmed, dotOf, exact, withQuery } from './data/parts.js';
+import { Due, KeyFilter, Problem, Read, Unconfirmed, dotOf, exact } from './data/parts.js';
 import { keyArgument, useRegions } from './data/requests.js';
 
 /** @import { Column } from '../components.js' */

@@ -3,10 +3,11 @@ import { get, url, usePoll } from '../api.js';
 import { Ago, Badge, Card, Command, Empty, Page, Table } from '../components.js';
 import { bytes, plural } from '../format.js';
 import { html } from '../preact.js';
+import { withQuery } from '../router.js';
 import { session, useAllowed } from '../session.js';
 import { Name, Preview, keyBase64, keyOf, summary } from '../values.js';
 import { EntryDialog } from './data/entry.js';
-import { InNamespace, KeyFilter, LocalNote, Read, withQuery } from './data/parts.js';
+import { InNamespace, KeyFilter, LocalNote, Read } from './data/parts.js';
 import { keyCommand, readOptions } from './data/requests.js';
 
 /** @import { Entry } from '../types.js' */

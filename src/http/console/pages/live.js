@@ -3,10 +3,10 @@ import { paused as allPaused } from '../api.js';
 import { Badge, Card, Command, Empty, Icon, Note, Page, Select, Table } from '../components.js';
 import { plural, timestamp } from '../format.js';
 import { html, useMemo, useState } from '../preact.js';
-import { href, navigate } from '../router.js';
+import { href, navigate, withQuery } from '../router.js';
 import { session } from '../session.js';
 import { KeyLink, Preview } from '../values.js';
-import { InNamespace, KeyFilter, Problem, exact, withQuery } from './data/parts.js';
+import { InNamespace, KeyFilter, Problem, exact } from './data/parts.js';
 import { keyCommand, useRegions } from './data/requests.js';
 import { ROWS_MAX, useFeed } from './live/feed.js';
 

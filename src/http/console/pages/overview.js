@@ -36,7 +36,7 @@ function Charts({ overview }) {
   const names = overview.regions.filter(isMember).map((it) => it.region.name);
   /** @param {string} title @param {(sample: Sample) => number | string} of */
   const chart = (title, of, least = 1) =>
-    html`<${Chart} title=${title} least=${least} history=${history} series=${names.map((name) => ({ name, region: name, of }))} />`;
+    html`<${Chart} title=${title} least=${least} history=${history} series=${names.map((name) => ({ name, source: name, of }))} />`;
   const lags = names.map((name) => ({ name, of: (/** @type {Sample} */ it) => it.lagSeconds[name] }));
   const writes = chart('Writes per second', (it) => it.writesPerSecond);
   if (names.length < 2) return html`<div class="charts">${writes}${chart('Reads per second', (it) => it.readsPerSecond)}</div>`;

@@ -83,8 +83,8 @@ function Details({ overview, it, keys }) {
     ['Last backup', region.backups?.complete ? html`<${When} time=${region.backups.complete.beginTime} />` : 'none reported'],
     ['Report', it.viaRegion && `passed on by ${it.viaRegion}`],
   ];
-  /** @param {string} title @param {Omit<import('../cluster/chart.js').Series, 'region'>[]} series */
-  const chart = (title, series, least = 1) => html`<${Chart} title=${title} least=${least} history=${history} series=${series.map((one) => ({ ...one, region: name }))} />`;
+  /** @param {string} title @param {import('../cluster/chart.js').Series<import('../types.js').Sample>[]} series */
+  const chart = (title, series, least = 1) => html`<${Chart} title=${title} least=${least} history=${history} series=${series.map((one) => ({ ...one, source: name }))} />`;
   const linked = overview.links.length > 0;
   const known = isCurrent(it) && !report?.missingShards.length;
   return html`<${Answer} overview=${overview} it=${it} />

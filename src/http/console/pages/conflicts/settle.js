@@ -2,12 +2,12 @@
 import { ApiError, asApiError, get, post, url, usePoll } from '../../api.js';
 import { Ago, AsOf, Command, Dialog, Icon, Note } from '../../components.js';
 import { html, useMemo, useState } from '../../preact.js';
-import { href, navigate, route } from '../../router.js';
+import { href, navigate, route, withQuery } from '../../router.js';
 import { useAllowed } from '../../session.js';
 import { Editor, Name, Preview, base64, dataOf, draftBytes, draftOf, keyBase64, keyOf, pathOf, summary, textOf, utf8 } from '../../values.js';
 import { fieldsOf, objectOf } from '../../values/json.js';
 import { obstacle, patchOf } from '../../values/patch.js';
-import { Commands, FormFoot, Hold, LocalNote, Merged, Pane, Problem, Read, ReadOnly, Unconfirmed, dotOf, hasDocuments, onSubmit, takeFocus, withQuery } from '../data/parts.js';
+import { Commands, FormFoot, Hold, LocalNote, Merged, Pane, Problem, Read, ReadOnly, Unconfirmed, dotOf, hasDocuments, onSubmit, takeFocus } from '../data/parts.js';
 import { keyCommand, keyPath, moved, mutateCommand, patchCommand, readKey, readOptions, sendPatch, useWrite, valueArgument } from '../data/requests.js';
 import { MERGED, outcome, reason } from './words.js';
 

@@ -3,11 +3,11 @@ import { url, usePoll } from '../../api.js';
 import { AsOf, Command, Dialog, Field, Note, Select, Table } from '../../components.js';
 import { period, timestamp, word } from '../../format.js';
 import { html, useMemo, useState } from '../../preact.js';
-import { href, navigate, route } from '../../router.js';
+import { href, navigate, route, withQuery } from '../../router.js';
 import { useAllowed } from '../../session.js';
 import { Editor, Name, Preview, base64, dataOf, draftBytes, draftOf, elementsOf, escaped, keyBase64, pathOf, summary, textOf, unescaped, utf8 } from '../../values.js';
 import { membersOf, patchOf, rebased } from '../../values/patch.js';
-import { Due, FormFoot, Hold, LocalNote, Merged, Pane, Problem, Read, ReadOnly, exact, focusInput, hasDocuments, isTyped, onSubmit, onText, takeFocus, withQuery } from './parts.js';
+import { Due, FormFoot, Hold, LocalNote, Merged, Pane, Problem, Read, ReadOnly, exact, focusInput, hasDocuments, isTyped, onSubmit, onText, takeFocus } from './parts.js';
 import { keyArgument, keyCommand, keyPath, moved, mutateCommand, patchCommand, readKey, readOptions, sendPatch, useWrite, valueArgument } from './requests.js';
 
 /** @import { Entry, Value, Version } from '../../types.js' */

@@ -2,7 +2,7 @@
 import { Ago, Badge, Command, Empty, ErrorNote, Field, Loaded, Note, Select, withCode } from '../../components.js';
 import { capital, list, timestamp, word } from '../../format.js';
 import { html, useEffect, useId, useRef, useState } from '../../preact.js';
-import { href, navigate, route } from '../../router.js';
+import { href, navigate, route, withQuery } from '../../router.js';
 import { session, useNamespaces } from '../../session.js';
 import { clock } from '../../store.js';
 import { Name, ValueView, escaped, unescaped, utf8 } from '../../values.js';
@@ -13,9 +13,6 @@ import { isUnknown } from './requests.js';
 /** @import { Query } from '../../router.js' */
 /** @import { Dot, Entry, Value, Version } from '../../types.js' */
 /** @typedef {import('../../types.js').Namespace} Namespace */
-
-/** The present view with other parameters. @param {Query} changes */
-export const withQuery = (changes) => href(route.value.page, route.value.path, { ...route.value.query, ...changes });
 
 /** A `ref` that gives its element the focus when it appears. @param {HTMLElement | null} element */
 export const takeFocus = (element) => element?.focus();
