@@ -24,7 +24,7 @@ use self::compact::{Compact, compact};
 use self::confirm::confirm_deletion;
 use self::conflict::{ConflictCommand, conflict};
 use self::merge::{MergeCommand, merge};
-use self::namespace::{PolicyCommand, Values, policy, policy_json, show_values};
+use self::namespace::{PolicyCommand, Values, policy, policy_json, print_warnings, show_values};
 use self::node::{NodeCommand, node};
 use self::placement::{PlacementCommand, placement};
 use self::region::{RegionCommand, region};
@@ -370,8 +370,14 @@ async fn namespace(command: &NamespaceCommand, io: &mut Io) -> Result<Exit, Fail
             let hold = hold.map_err(|_| Failure::Usage("--hold is too long".to_owned()))?;
             let (name, rule) = (name.clone(), rule.into());
             let namespace = v1::Namespace { name, rule, hold, policy, ..Default::default() };
-            let created = client.admin().create(namespace, *ack_regions).await?;
-            print_namespace(created, connection.format(io), io)?;
+            let request = v1::CreateNamespaceRequest {
+                namespace: Some(namespace),
+                ack_regions: *ack_regions,
+                ..Default::default()
+            };
+            let reply = client.admin().create_with(request).await?;
+            print_warnings(&reply.plan.unwrap_or_default(), io)?;
+            print_namespace(reply.namespace.unwrap_or_default(), connection.format(io), io)?;
         }
         NamespaceCommand::Policy(command) => return policy(command, io).await,
         NamespaceCommand::List { connection } => {

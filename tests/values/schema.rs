@@ -1,6 +1,7 @@
 //! Schemas, and how the settings of values are stored and changed.
 
 mod commands;
+mod drafts;
 mod files;
 
 use std::time::Duration;
@@ -243,7 +244,7 @@ async fn impossible_settings_are_refused_and_masks_change_one_setting() {
         (pb::Rule::Lww, named("{}", &"0".repeat(64)), "is not the hash"),
         (pb::Rule::Lww, named(r##"{"$ref": "#"}"##, ""), "cycle"),
         (pb::Rule::Lww, with_schema(held_by_all(), &remote), "only refer to itself"),
-        (pb::Rule::Lww, with_schema(held_by_all(), &" ".repeat(1 << 20)), "512 KiB"),
+        (pb::Rule::Lww, with_schema(held_by_all(), &format!("{:?}", " ".repeat(2 << 20))), "2 MiB"),
     ] {
         let (name, rule, policy) = ("other".to_owned(), rule.into(), Some(policy));
         let namespace = pb::Namespace { name, rule, policy, ..Default::default() };

@@ -89,6 +89,18 @@ def test_documents_are_objects(create, db, key):
             call()
 
 
+def test_ignored_formats_are_logged_and_can_be_enforced(create, caplog):
+    schema = {"$schema": "http://json-schema.org/draft-07/schema#", "properties": {"mail": {"format": "email"}}}
+    people = create("json", schema=schema)
+    assert "formats are ignored: `email`" in caplog.text
+    people.put_json("ada", {"mail": "none"})
+
+    assert change(people, schema={**schema, "x-enforce-formats": True}).warnings == ()
+    with pytest.raises(tombolo.SchemaViolationError) as caught:
+        people.put_json("bob", {"mail": "none"})
+    assert (caught.value.pointer, caught.value.constraint) == ("/mail", "format")
+
+
 def test_a_schema_is_tried_applied_and_rolled_back(create, db, key):
     people = create("json", holders="all")
     people.put_json("ada", {"age": "old"})

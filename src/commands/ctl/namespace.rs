@@ -19,6 +19,7 @@ use std::{io::Write as _, path::PathBuf};
 use clap::Subcommand;
 use tombolo_client::proto as v1;
 
+pub(super) use self::change::print_warnings;
 use self::change::{Change, Changer, Consent};
 use self::settings::Settings;
 pub(super) use self::show::policy_json;

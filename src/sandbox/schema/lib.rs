@@ -1,7 +1,8 @@
-//! Checks JSON text against a JSON Schema (2020-12), with bounded work.
+//! Checks JSON text against a JSON Schema (drafts 4 to 2020-12), with bounded work.
 //!
-//! * `shape`: refuses schemas that are too complex, and estimates what the others cost.
-//! * `pattern`: does the same for regular expressions.
+//! * `link`: rewrites a schema in one simple form, with the targets that `places` finds.
+//! * `shape`: refuses that form if it is too complex.
+//! * `keywords`: compiles it, with checks of our own for `pattern` and other expensive keywords.
 //! * `metered`: charges the validator for each access to a value, and stops it without fuel.
 //!
 //! Invariants:
@@ -9,34 +10,42 @@
 //! * A verdict depends only on the schema and the values, never on time or load.
 //! * Only [`Schema::brief_verdict`] runs the validator on the caller's stack.
 
+mod keywords;
+mod level2;
+mod link;
 mod metered;
 mod pattern;
+mod places;
 mod shape;
 #[cfg(test)]
 mod tests;
+mod text;
+mod unique;
 
 use std::{io, thread};
 
-use jsonschema::{Draft, PatternOptions, ValidationError, Validator, json::JsonText};
-use serde_json::Value;
+use jsonschema::{ValidationError, Validator, error::ValidationErrorKind, json::JsonText};
 
+use self::link::Linked;
 use self::metered::{Budget, Costs, Metered, MeteredNode};
+pub use self::text::{stored_form, with_enforced_formats};
 
-/// The size of the largest schema.
-pub const SCHEMA_BYTES_MAX: usize = 256 << 10;
-/// The size of the largest value that is checked.
-pub const VALUE_BYTES_MAX: usize = 4 << 20;
+/// The size of the largest schema, without its white space.
+pub const SCHEMA_BYTES_MAX: usize = 2 << 20;
+/// The size of the largest value that is checked. No request is larger.
+pub const VALUE_BYTES_MAX: usize = 16 << 20;
+/// The keyword of a schema's root that makes `format` an assertion.
+pub const ENFORCE_FORMATS: &str = "x-enforce-formats";
 
-/// A unit of fuel is at most about 5 ns of work.
+/// The fuel of a request, which grows with its size. A unit is about 5 ns of work.
 const FUEL: u64 = 100_000_000;
+const FUEL_PER_BYTE: u64 = 128;
+const FUEL_MAX: u64 = 1_000_000_000;
 const BRIEF_FUEL: u64 = 200_000;
 /// The most subschemas that a brief check has on the stack.
 const BRIEF_NESTING: u32 = 96;
 /// Enough for the deepest value, with the longest chain of subschemas at each level.
-const STACK_BYTES: usize = 64 << 20;
-/// The memory of one regular expression, and of its cache in one thread.
-const PATTERN_BYTES_MAX: usize = 1 << 20;
-const PATTERN_CACHE_BYTES_MAX: usize = 256 << 10;
+const STACK_BYTES: usize = 128 << 20;
 /// Texts in errors are cut after about this many bytes, so that a status fits into the 8 KiB of headers
 /// that gRPC clients accept.
 const TEXT_BYTES_MAX: usize = 256;
@@ -79,8 +88,8 @@ impl Violation {
         Self {
             index,
             pointer: shortened(error.instance_path().as_str()),
-            constraint: error.kind().keyword().to_owned(),
-            problem: shortened(&error.masked_with("the value").to_string()),
+            constraint: error.kind().keyword().trim_start_matches(keywords::PREFIX).to_owned(),
+            problem: shortened(&explained(error, "the value")),
         }
     }
 }
@@ -90,10 +99,11 @@ pub struct Schema {
     /// `None` only while it is dropped.
     validator: Option<Validator<Metered>>,
     costs: Costs,
+    warnings: Vec<String>,
 }
 
 impl Schema {
-    /// Blocks for up to about a second.
+    /// Blocks, for seconds at worst.
     ///
     /// # Errors
     /// See [`Error`].
@@ -103,24 +113,22 @@ impl Schema {
     }
 
     fn build(text: &[u8]) -> Result<Self, String> {
-        if text.len() > SCHEMA_BYTES_MAX {
-            let limit = SCHEMA_BYTES_MAX >> 10;
-            return Err(format!("it has {} bytes; the limit is {limit} KiB", text.len()));
-        }
-        let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
-        let schema: Value = serde_json::from_slice(text).map_err(|it| not_json(&it))?;
-        let costs = shape::analyze(&schema)?;
-        // This engine never backtracks.
-        let patterns = PatternOptions::regex()
-            .size_limit(PATTERN_BYTES_MAX)
-            .dfa_size_limit(PATTERN_CACHE_BYTES_MAX);
-        let options = jsonschema::options_for::<Metered>().with_draft(Draft::Draft202012);
-        let options = options.offline().should_validate_formats(false);
-        let validator = options
-            .with_pattern_options(patterns)
-            .build(&schema)
-            .map_err(|error| at(error.instance_path().as_str(), &explained(&error)))?;
-        Ok(Self { validator: Some(validator), costs })
+        let Linked { schema, checks, shape, warnings } = link::link(&text::parse(text)?)?;
+        let validator = Some(checks.compile(&schema, shape.indexes_unions)?);
+        Ok(Self { validator, costs: shape.costs, warnings })
+    }
+
+    /// Whether nodes of release level 2 compile this schema, and enforce all of it. Blocks.
+    ///
+    /// # Errors
+    /// If no thread can be started.
+    pub fn suits_level_2(text: &[u8]) -> io::Result<bool> {
+        on_large_stack(|| level2::accepts(text))
+    }
+
+    /// Sentences for the operator about the parts of the schema that are ignored.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     /// Whether all values are valid; `None` if that takes more than about a millisecond.
@@ -140,16 +148,18 @@ impl Schema {
         metered::run(self.costs, budget, || values.into_iter().all(is_valid))
     }
 
-    /// Checks the values of one request, which share the fuel. Blocks for up to about a second.
+    /// Checks the values of one request, which share the fuel. Blocks, for seconds at worst.
     ///
     /// # Errors
     /// The first violation; see [`Error`].
     pub fn check<V: AsRef<[u8]> + Sync>(&self, values: &[V]) -> Result<(), Error<Violation>> {
-        let checked = on_large_stack(|| self.check_here(values)).map_err(Error::Thread)?;
+        let bytes: u64 = values.iter().map(|it| it.as_ref().len() as u64).sum();
+        let fuel = FUEL_MAX.min(FUEL + FUEL_PER_BYTE * bytes);
+        let checked = on_large_stack(|| self.check_here(values, fuel)).map_err(Error::Thread)?;
         checked.map_err(Error::Refused)
     }
 
-    fn check_here<V: AsRef<[u8]>>(&self, values: &[V]) -> Result<(), Violation> {
+    fn check_here<V: AsRef<[u8]>>(&self, values: &[V], fuel: u64) -> Result<(), Violation> {
         let Some(validator) = &self.validator else { return Ok(()) };
         let (mut index, mut is_invalid) = (0, false);
         let check_all = || {
@@ -176,7 +186,7 @@ impl Schema {
             }
             Ok(())
         };
-        let checked = metered::run(self.costs, Budget { fuel: FUEL, depth: u32::MAX }, check_all);
+        let checked = metered::run(self.costs, Budget { fuel, depth: u32::MAX }, check_all);
         checked.unwrap_or_else(|| {
             let problem =
                 "the check takes too much work; write less at once, or simplify the schema";
@@ -208,19 +218,18 @@ fn unexplained(index: usize) -> Violation {
     Violation::of_value(index, "work", problem.to_owned())
 }
 
-/// What is wrong with a part of a schema.
-fn explained(error: &ValidationError<'_>) -> String {
-    let problem = shortened(&error.to_string());
-    match error.kind().keyword() {
-        "format" => {
-            format!("{problem}; patterns cannot look around, refer back, or exceed 1 MiB when compiled")
+/// The message of an error, in the terms of the user's schema and without the value.
+fn explained(error: &ValidationError<'_>, subject: &str) -> String {
+    match error.kind() {
+        ValidationErrorKind::Not { schema }
+            if let Some(source) = schema[keywords::SOURCE].as_str() =>
+        {
+            format!("{source} is not allowed for {subject}")
         }
-        "anyOf" if error.instance_path().as_str().ends_with("/type") => {
-            "expected object, array, string, number, integer, boolean or null as a string, or a list \
-             of them"
-                .to_owned()
+        ValidationErrorKind::PropertyNames { error } => {
+            explained(error, &error.instance().to_string())
         }
-        _ => problem,
+        _ => error.masked_with(subject).to_string(),
     }
 }
 

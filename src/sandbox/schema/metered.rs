@@ -17,24 +17,28 @@ use jsonschema::{
 use jsonschema_value::LazyInstance;
 use serde_json::{Number, Value};
 
-const ACCESS: u64 = 4;
+use crate::{shortened, unique::are_unique};
+
+pub(crate) const ACCESS: u64 = 4;
 const PARSED_BYTE: u64 = 4;
 /// For each byte of text from which a tree is built.
 pub(crate) const BUILT_BYTE: u64 = 32;
-const DIVISION: u64 = 200;
-/// A division of numbers with hundreds of digits.
-const LONG_DIVISION: u64 = 20_000;
+const HASHED_BYTE: u64 = 16;
+/// The items of an array up to this length are compared in pairs.
+const PAIRWISE_ITEMS_MAX: usize = 15;
+/// The part of any budget that errors may take. They stay in memory until the check ends.
+const ERRORS_FUEL: u64 = 100_000_000;
 
 /// The fuel that the accesses take under one schema.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Costs {
-    /// Moving to a member or an item.
-    pub(crate) descent: u64,
-    /// A byte of a string, which a pattern may read.
-    pub(crate) string_byte: u64,
+    pub(crate) access: u64,
+    /// Moving to a member or an object, beyond the access.
+    pub(crate) member: u64,
+    /// Moving to another item.
+    pub(crate) item: u64,
     /// A byte of a member's name.
     pub(crate) name_byte: u64,
-    number: u64,
     /// Building an error.
     error: u64,
     /// No cost, but the most subschemas on the stack for each level of a value.
@@ -43,12 +47,7 @@ pub(crate) struct Costs {
 
 impl Costs {
     const LEAST: Self =
-        Self { descent: 1, string_byte: 1, name_byte: 1, number: ACCESS, error: 1000, chain: 1 };
-
-    /// Accounts for a `multipleOf`.
-    pub(crate) fn add_divisor(&mut self, divisor: Option<f64>) {
-        self.number = self.number.max(if is_long(divisor) { LONG_DIVISION } else { DIVISION });
-    }
+        Self { access: ACCESS, member: 1, item: 1, name_byte: 1, error: 1000, chain: 1 };
 
     /// Accounts for a part of the schema that errors copy.
     pub(crate) fn add_copied(&mut self, part: &Value, byte: u64) {
@@ -62,10 +61,6 @@ impl Default for Costs {
     }
 }
 
-fn is_long(number: Option<f64>) -> bool {
-    number.is_some_and(|it| it != 0.0 && !(1e-20..1e20).contains(&it.abs()))
-}
-
 /// What a check may use.
 #[derive(Clone, Copy)]
 pub(crate) struct Budget {
@@ -76,6 +71,7 @@ pub(crate) struct Budget {
 
 struct Meter {
     fuel: Cell<u64>,
+    errors_fuel: Cell<u64>,
     depth: Cell<u32>,
     costs: Cell<Costs>,
 }
@@ -84,6 +80,7 @@ thread_local! {
     static METER: Meter = const {
         Meter {
             fuel: Cell::new(u64::MAX),
+errors_fuel: Cell::new(u64::MAX),
             depth: Cell::new(u32::MAX),
             costs: Cell::new(Costs::LEAST),
         }
@@ -97,6 +94,7 @@ struct Exhausted;
 pub(crate) fn run<T>(costs: Costs, budget: Budget, check: impl FnOnce() -> T) -> Option<T> {
     METER.with(|meter| {
         meter.fuel.set(budget.fuel);
+        meter.errors_fuel.set(ERRORS_FUEL);
         meter.depth.set(budget.depth);
         meter.costs.set(costs);
     });
@@ -120,12 +118,30 @@ fn charge(cost: impl FnOnce(Costs) -> u64) {
     });
 }
 
+#[inline]
+pub(crate) fn spend(fuel: u64) {
+    charge(|_| fuel);
+}
+
+#[inline]
+pub(crate) fn charge_access() {
+    charge(|costs| costs.access);
+}
+
+fn charge_error(copied_bytes: u64) {
+    METER.with(|meter| {
+        let cost = meter.costs.get().error + copied_bytes;
+        meter.errors_fuel.set(meter.errors_fuel.get().checked_sub(cost).unwrap_or_else(|| stop()));
+        spend(cost);
+    });
+}
+
 pub(crate) fn charge_parsing(text: &[u8]) {
-    charge(|costs| costs.descent + PARSED_BYTE * text.len() as u64);
+    charge(|costs| costs.member + PARSED_BYTE * text.len() as u64);
 }
 
 /// The number of nodes and bytes of a constant in a schema.
-fn size_of_constant(value: &Value) -> u64 {
+pub(crate) fn size_of_constant(value: &Value) -> u64 {
     1 + match value {
         Value::String(text) => text.len() as u64,
         Value::Array(items) => items.iter().map(size_of_constant).sum(),
@@ -158,7 +174,7 @@ impl Json for Metered {
         f: impl FnOnce(MeteredNode<'_>) -> T,
     ) -> T {
         JsonText::with_string_node(buffer, string, |inner| {
-            f(Part { is_name: true, ..MeteredNode::new(inner) })
+            f(MeteredNode { is_name: true, ..MeteredNode::new(inner) })
         })
     }
 }
@@ -166,7 +182,7 @@ impl Json for Metered {
 type TextObject<'a> = <JsonTextNode<'a> as Node<'a, JsonText>>::Object;
 type TextArray<'a> = <JsonTextNode<'a> as Node<'a, JsonText>>::Array;
 
-/// A part of a value, or an iterator over its children.
+/// A part of a value, or an iterator over its children, with its position.
 #[derive(Clone, Copy)]
 pub(crate) struct Part<T> {
     inner: T,
@@ -174,25 +190,41 @@ pub(crate) struct Part<T> {
     depth: u32,
     /// The length of the names in its pointer, which each error copies.
     names_bytes: usize,
+}
+
+pub(crate) struct MeteredNode<'a> {
+    part: Part<JsonTextNode<'a>>,
+    /// Empty unless it comes from iterating over the members of an object.
+    name: Cow<'a, str>,
     /// Whether it is the name of a member, which `propertyNames` checks like a string.
     is_name: bool,
 }
 
-pub(crate) type MeteredNode<'a> = Part<JsonTextNode<'a>>;
+impl Clone for MeteredNode<'_> {
+    fn clone(&self) -> Self {
+        if let Cow::Owned(name) = &self.name {
+            spend(ACCESS + name.len() as u64 / 8);
+        }
+        Self { name: self.name.clone(), ..*self }
+    }
+}
 
 impl<T> Part<T> {
     fn with<U>(&self, inner: U) -> Part<U> {
-        Part { inner, depth: self.depth, names_bytes: self.names_bytes, is_name: self.is_name }
+        Part { inner, depth: self.depth, names_bytes: self.names_bytes }
     }
 
+    /// An item has no name.
     #[inline]
-    fn child<'a>(&self, name: &str, inner: JsonTextNode<'a>) -> MeteredNode<'a> {
+    fn child<'a>(&self, name: Option<&str>, inner: JsonTextNode<'a>) -> MeteredNode<'a> {
         let depth = self.depth + 1;
         if METER.with(|meter| meter.depth.get()) < depth {
             stop();
         }
-        charge(|costs| ACCESS + costs.descent);
-        Part { inner, depth, names_bytes: self.names_bytes + name.len(), is_name: false }
+        let is_plain_item = name.is_none() && inner.as_object().is_none();
+        charge(|costs| ACCESS + if is_plain_item { costs.item } else { costs.member });
+        let part = Part { inner, depth, names_bytes: self.names_bytes + name.map_or(0, str::len) };
+        MeteredNode { part, name: Cow::Borrowed(""), is_name: false }
     }
 }
 
@@ -202,18 +234,28 @@ impl<'a> MeteredNode<'a> {
     }
 
     const fn new(inner: JsonTextNode<'a>) -> Self {
-        Self { inner, depth: 0, names_bytes: 0, is_name: false }
+        let part = Part { inner, depth: 0, names_bytes: 0 };
+        Self { part, name: Cow::Borrowed(""), is_name: false }
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// What an error calls it.
+    pub(crate) fn subject(&self) -> String {
+        if self.is_name { shortened(&self.to_value().to_string()) } else { "the value".to_owned() }
     }
 
     #[inline]
     fn access(&self) -> &JsonTextNode<'a> {
-        charge(|_| ACCESS);
-        &self.inner
+        charge_access();
+        &self.part.inner
     }
 
     /// The length of its text, which takes constant time.
     fn bytes(&self) -> u64 {
-        match self.inner.lazy_value() {
+        match self.part.inner.lazy_value() {
             LazyInstance::Deferred { bytes, .. } => bytes.len() as u64,
             LazyInstance::Ready(value) => size_of_constant(&value),
         }
@@ -226,27 +268,25 @@ impl<'a> Node<'a, Metered> for MeteredNode<'a> {
     type Number = Number;
 
     fn as_object(&self) -> Option<Self::Object> {
-        self.access().as_object().map(|object| self.with(object))
+        self.access().as_object().map(|object| self.part.with(object))
     }
 
     fn as_array(&self) -> Option<Self::Array> {
-        self.access().as_array().map(|array| self.with((array, self.inner)))
+        self.access().as_array().map(|array| self.part.with((array, self.part.inner)))
     }
 
     fn as_string(&self) -> Option<Cow<'a, str>> {
         let string = self.access().as_string()?;
-        charge(|costs| costs.string_byte * string.len() as u64);
+        spend(string.len() as u64);
         Some(string)
     }
 
     fn as_number(&self) -> Option<Number> {
         let number = self.access().as_number()?;
         // A long number is parsed again for each access.
-        let digits = if number.is_f64() { self.bytes() } else { 0 };
-        charge(|costs| match costs.number > ACCESS && is_long(number.as_f64()) {
-            true => digits + LONG_DIVISION,
-            false => digits + costs.number,
-        });
+        if number.is_f64() {
+            spend(self.bytes());
+        }
         Some(number)
     }
 
@@ -272,27 +312,30 @@ impl<'a> Node<'a, Metered> for MeteredNode<'a> {
 
     fn string_length(&self) -> Option<u64> {
         let length = self.access().string_length()?;
-        charge(|_| length);
+        spend(length);
         Some(length)
     }
 
     fn equals_value(&self, expected: &Value) -> bool {
-        charge(|_| size_of_constant(expected) + self.bytes());
-        self.inner.equals_value(expected)
-    }
-
-    fn to_value(&self) -> Cow<'a, Value> {
-        charge(|costs| costs.error + BUILT_BYTE * self.bytes());
-        self.inner.to_value()
-    }
-
-    /// Errors show names, but never values, so they get none.
-    fn lazy_value(&self) -> LazyInstance<'a> {
-        if self.is_name {
-            return LazyInstance::Ready(self.to_value());
+        if self.json_type() != JsonType::from(expected) {
+            return false;
         }
-        charge(|costs| costs.error + self.names_bytes as u64);
-        LazyInstance::Ready(Cow::Owned(Value::Null))
+        spend(size_of_constant(expected) + self.bytes());
+        self.part.inner.equals_value(expected)
+    }
+
+    /// Only errors need this. They show names, but never values, so they get none.
+    fn to_value(&self) -> Cow<'a, Value> {
+        if self.is_name {
+            charge_error(BUILT_BYTE * self.bytes());
+            return self.part.inner.to_value();
+        }
+        charge_error(self.part.names_bytes as u64);
+        Cow::Owned(Value::Null)
+    }
+
+    fn lazy_value(&self) -> LazyInstance<'a> {
+        LazyInstance::Ready(self.to_value())
     }
 
     fn identity(&self) -> Option<NodeIdentity> {
@@ -312,7 +355,7 @@ impl<'a> Object<'a, Metered> for Part<TextObject<'a>> {
     /// Reads all members before the one that it finds.
     fn get(&self, key: &String) -> Option<MeteredNode<'a>> {
         charge(|_| ACCESS + self.inner.len() as u64);
-        self.inner.get(key).map(|member| self.child(key, member))
+        self.inner.get(key).map(|member| self.child(Some(key), member))
     }
 
     fn members(&self) -> Members<'a> {
@@ -328,8 +371,8 @@ impl<'a> Iterator for Members<'a> {
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         let (name, member) = self.0.inner.next()?;
-        charge(|costs| costs.name_byte * (1 + name.len() as u64));
-        let member = self.0.child(&name, member);
+        charge(|costs| costs.name_byte.saturating_mul(1 + name.len() as u64));
+        let member = MeteredNode { name: name.clone(), ..self.0.child(Some(&name), member) };
         Some((name, member))
     }
 }
@@ -348,8 +391,13 @@ impl<'a> Array<'a, Metered> for Part<(TextArray<'a>, JsonTextNode<'a>)> {
 
     fn is_unique(&self) -> bool {
         let (array, node) = &self.inner;
-        charge(|_| BUILT_BYTE * self.with(*node).bytes());
-        array.is_unique()
+        let bytes = MeteredNode::new(*node).bytes();
+        if array.len() <= PAIRWISE_ITEMS_MAX {
+            spend(array.len().saturating_sub(1) as u64 * bytes);
+            return array.is_unique();
+        }
+        spend(HASHED_BYTE * bytes);
+        are_unique(array.elements())
     }
 }
 
@@ -360,6 +408,6 @@ impl<'a> Iterator for Items<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<MeteredNode<'a>> {
-        self.0.inner.next().map(|item| self.0.child("", item))
+        self.0.inner.next().map(|item| self.0.child(None, item))
     }
 }

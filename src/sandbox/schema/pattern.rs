@@ -1,70 +1,142 @@
-//! Estimates the size of a regular expression. Matching takes at most that many steps for each byte.
+//! Regular expressions that take fuel for the work that they do.
+//!
+//! A pattern runs as a DFA if that is small, and otherwise as a `program`, which can look around. Neither
+//! backtracks or has a cache, so a text always takes the same fuel.
 
-/// What a Unicode property counts, whose automaton is large.
-const PROPERTY_SIZE: u64 = 20;
+mod program;
+mod syntax;
 
-/// The number of characters and classes in `pattern`, with counted repetitions written out. The
-/// compiler reports invalid syntax.
-pub(crate) fn size(pattern: &str) -> u64 {
-    // The sizes of the enclosing groups so far, of this one, and of its last item.
-    let (mut outer, mut total, mut last) = (Vec::new(), 0_u64, 0_u64);
-    let mut rest = pattern.as_bytes();
-    while let Some((&byte, tail)) = rest.split_first() {
-        rest = tail;
-        match byte {
-            b'(' => {
-                outer.push(total);
-                (total, last) = (0, 0);
-                continue;
-            }
-            b')' => (last, total) = (total.saturating_add(1), outer.pop().unwrap_or(0)),
-            b'{' => {
-                let end = rest.iter().position(|it| !b"0123456789, ".contains(it));
-                let (counts, tail) = rest.split_at(end.unwrap_or(rest.len()));
-                rest = tail.strip_prefix(b"}").unwrap_or(tail);
-                total = total.saturating_sub(last);
-                last = last.saturating_mul(highest_count(counts));
-            }
-            // A count may follow these, and repeats the same item.
-            b'*' | b'+' | b'?' => continue,
-            b'[' => last = class(&mut rest),
-            b'\\' => last = escape(&mut rest),
-            _ => last = 1,
+use std::{collections::HashMap, sync::Arc};
+
+use jsonschema::Draft;
+use regex_automata::{
+    Input,
+    dfa::{Automaton, StartKind, dense},
+    nfa::thompson,
+};
+use regex_syntax::hir::Hir;
+
+use self::program::Program;
+use crate::{metered, shortened};
+
+/// The instructions of all patterns of a schema, and the like amount of work for parsing them.
+const SIZE_MAX: usize = 4_000_000;
+/// The most attempts to build a DFA for one schema, and the memory of each.
+const DFAS_MAX: usize = 64;
+const DFA_BYTES_MAX: usize = 64 << 10;
+const MATCH: u64 = 8;
+
+/// What is left of [`SIZE_MAX`].
+struct Room(usize);
+
+impl Room {
+    fn take(&mut self, size: usize) -> Result<(), String> {
+        self.0 = self.0.checked_sub(size).ok_or(
+            "is too large with its repetitions written out, together with the other patterns; limit \
+             lengths with `maxLength` instead",
+        )?;
+        Ok(())
+    }
+}
+
+/// The patterns of one schema. One that is repeated counts once.
+pub(crate) struct Patterns {
+    compiled: HashMap<(String, Draft), Arc<Pattern>>,
+    room: Room,
+}
+
+impl Default for Patterns {
+    fn default() -> Self {
+        Self { compiled: HashMap::new(), room: Room(SIZE_MAX) }
+    }
+}
+
+impl Patterns {
+    /// The error continues a sentence that begins with the pattern.
+    pub(crate) fn compile(&mut self, text: &str, draft: Draft) -> Result<Arc<Pattern>, String> {
+        let key = (text.to_owned(), draft);
+        if let Some(pattern) = self.compiled.get(&key) {
+            return Ok(Arc::clone(pattern));
         }
-        total = total.saturating_add(last);
+        let (tree, plain_text) = syntax::parse(text, draft, &mut self.room)?;
+        let program = Program::compile(&tree, plain_text.is_none(), &mut self.room)?;
+        let may_be_dfa = plain_text.is_some() && self.compiled.len() < DFAS_MAX;
+        let dfa = may_be_dfa.then(|| dfa(&tree)).flatten().map(Box::new);
+        let pattern = Arc::new(Pattern { shown: shortened(text), plain_text, dfa, program });
+        self.compiled.insert(key, Arc::clone(&pattern));
+        Ok(pattern)
     }
-    outer.into_iter().fold(total, u64::saturating_add)
 }
 
-fn highest_count(counts: &[u8]) -> u64 {
-    let number = |digits: &[u8]| {
-        let digits = digits.iter().filter(|it| it.is_ascii_digit());
-        digits.fold(0_u64, |sum, it| sum.saturating_mul(10).saturating_add((it - b'0').into()))
-    };
-    counts.split(|&it| it == b',').map(number).max().unwrap_or(0).max(1)
+fn dfa(tree: &Hir) -> Option<dense::DFA<Vec<u32>>> {
+    let limit = Some(DFA_BYTES_MAX);
+    let config =
+        thompson::Config::new().nfa_size_limit(limit).which_captures(thompson::WhichCaptures::None);
+    let nfa = thompson::Compiler::new().configure(config).build_from_hir(tree).ok()?;
+    let config = dense::Config::new().start_kind(StartKind::Unanchored).accelerate(false);
+    let config = config.dfa_size_limit(limit).determinize_size_limit(limit);
+    dense::Builder::new().configure(config).build_from_nfa(&nfa).ok()
 }
 
-/// Consumes a class after its opening bracket.
-fn class(rest: &mut &[u8]) -> u64 {
-    let mut size = 1;
-    while let Some((&byte, tail)) = rest.split_first() {
-        *rest = tail;
-        match byte {
-            b']' => break,
-            b'\\' => size = size.max(escape(rest)),
-            _ => {}
+pub(crate) struct Pattern {
+    shown: String,
+    plain_text: Option<String>,
+    dfa: Option<Box<dense::DFA<Vec<u32>>>>,
+    program: Program,
+}
+
+impl Pattern {
+    pub(crate) fn is_match(&self, text: &str) -> bool {
+        metered::spend(MATCH + text.len() as u64);
+        match self.dfa.as_ref().map(|it| it.try_search_fwd(&Input::new(text).earliest(true))) {
+            Some(Ok(found)) => found.is_some(),
+            _ => self.program.is_match(text),
         }
     }
-    size
+
+    /// The beginning of its text.
+    pub(crate) fn shown(&self) -> &str {
+        &self.shown
+    }
+
+    /// The text for the validator's own engine; `None` if it looks around.
+    pub(crate) fn plain_text(&self) -> Option<&str> {
+        self.plain_text.as_deref()
+    }
+
+    /// About the bytes that it has in that engine.
+    pub(crate) fn plain_size(&self) -> u64 {
+        1000 + 16 * self.program.ranges() as u64
+    }
+
+    /// The most fuel that it needs there for a byte.
+    pub(crate) fn byte_cost(&self) -> u64 {
+        if self.dfa.is_some() { 1 } else { self.program.len() as u64 / 2 }
+    }
 }
 
-/// Consumes an escape after its backslash.
-fn escape(rest: &mut &[u8]) -> u64 {
-    let Some((&letter, tail)) = rest.split_first() else { return 1 };
-    *rest = tail;
-    if b"pPux".contains(&letter) && rest.starts_with(b"{") {
-        let end = rest.iter().position(|&it| it == b'}');
-        *rest = &rest[end.map_or(rest.len(), |end| end + 1)..];
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn programs_agree_with_dfas() {
+        let atoms = ["a", "é", ".", "[^a]", "(a|bé|)", "(a*)", "(^|b)", "(b?a){2}", "(?i:A)"];
+        let texts = ["", "a", "b", "é", "aa", "ab", "bé", "aab", "baba", "aaaab", "béab", "a\nb"];
+        for atom in atoms {
+            for count in ["", "?", "*", "+?", "{2}", "{1,3}", "{2,}", "{0}"] {
+                for text in [format!("^(?:{atom}){count}$"), format!("(?:{atom}){count}b")] {
+                    let pattern = Patterns::default().compile(&text, Draft::Draft7).unwrap();
+                    assert!(pattern.dfa.is_some());
+                    for it in texts {
+                        assert_eq!(
+                            pattern.program.is_match(it),
+                            pattern.is_match(it),
+                            "{text} {it}"
+                        );
+                    }
+                }
+            }
+        }
     }
-    if b"pP".contains(&letter) { PROPERTY_SIZE } else { 1 }
 }

@@ -6,35 +6,49 @@
 
 use std::collections::BTreeMap;
 
+use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value};
 
-use crate::{
-    at,
-    metered::{BUILT_BYTE, Costs},
-    pattern, shortened,
-};
+use crate::metered::{ACCESS, BUILT_BYTE, Costs};
 
-const DIALECT: &str = "https://json-schema.org/draft/2020-12/schema";
-/// Subschemas that are written within each other, or applied in place by each other.
-const DEPTH_MAX: u32 = 32;
-const POINTER_BYTES_MAX: usize = 1024;
-const SUBSCHEMAS_MAX: u64 = 10_000;
-/// The subschemas that one subschema applies in place.
-const EXPANSION_MAX: u64 = 10_000;
-const PATTERNS_SIZE_MAX: u64 = 20_000;
+/// The subschemas and names that all `unevaluatedProperties` and `unevaluatedItems` collect.
+const COLLECTED_MAX: u64 = 30_000_000;
+/// The compiler compares the subschemas with references that can apply to one value in pairs.
+const PAIRS_MAX: u64 = 30_000_000;
+/// The most work for the indexes that lead from a member's value to a branch of a union.
+const INDEX_WORK_MAX: u64 = 20_000_000;
 /// `unevaluatedProperties` and `unevaluatedItems` compile and run the subschemas beside them again.
 const UNEVALUATED_FACTOR: u64 = 3;
 
+pub(crate) struct Limits {
+    /// Subschemas that are written within each other.
+    pub(crate) depth: u32,
+    /// Subschemas that are applied in place by each other.
+    pub(crate) chain: u32,
+    pub(crate) pointer_bytes: usize,
+    pub(crate) subschemas: u64,
+    /// The subschemas that one subschema applies in place.
+    pub(crate) expansion: u64,
+}
+
+pub(crate) struct Shape {
+    pub(crate) costs: Costs,
+    pub(crate) indexes_unions: bool,
+}
+
+/// A JSON pointer, and a sentence for the operator.
+type Problem = (String, String);
+
 /// How a keyword contains subschemas.
 #[derive(Clone, Copy)]
-enum Form {
+pub(crate) enum Form {
     One,
     List,
     Named,
 }
 
 /// The form of a keyword with subschemas, and whether it applies them in place.
-fn applicator(keyword: &str) -> Option<(Form, bool)> {
+pub(crate) fn applicator(keyword: &str) -> Option<(Form, bool)> {
     Some(match keyword {
         "not" | "if" | "then" | "else" => (Form::One, true),
         "allOf" | "anyOf" | "oneOf" => (Form::List, true),
@@ -53,51 +67,116 @@ fn applicator(keyword: &str) -> Option<(Form, bool)> {
     })
 }
 
-#[derive(Default)]
-struct Subschema<'a> {
-    pointer: String,
-    in_place: Vec<usize>,
-    references: Vec<&'a str>,
-    has_unevaluated: bool,
-    /// The work of its own keywords that does not touch the value.
+/// A subschema together with those that it applies in place.
+#[derive(Clone, Copy, Default)]
+struct Expansion {
+    /// The number of subschemas, and a share of their constants.
     work: u64,
-    /// Its work with that of the subschemas in place, and their longest chain.
-    expansion: Option<(u64, u32)>,
-    is_being_expanded: bool,
+    /// The part of it that `unevaluatedProperties` and `unevaluatedItems` go through.
+    unevaluated_work: u64,
+    /// The number of `properties`.
+    names: u64,
+    /// The fuel of the `patternProperties` for a byte of a name.
+    name_byte: u64,
+    chain: u32,
 }
 
 #[derive(Default)]
-struct Graph<'a> {
+struct Subschema<'a> {
+    pointer: String,
+    keywords: Option<&'a Map<String, Value>>,
+    in_place: Vec<usize>,
+    references: Vec<&'a str>,
+    /// Whether a reference is written in it, at any depth.
+    refers: bool,
+    has_unevaluated: bool,
+    /// Covers only its own keywords as long as `chain` is 0.
+    expansion: Expansion,
+    is_being_expanded: bool,
+}
+
+/// A schema whose references all begin with `#`.
+pub(crate) struct Graph<'a> {
+    limits: &'a Limits,
+    name_cost: &'a dyn Fn(&str) -> u64,
     subschemas: Vec<Subschema<'a>>,
     /// By pointer and by anchor.
     targets: BTreeMap<String, usize>,
     compiled: u64,
-    patterns_size: u64,
-    /// The most patterns in one `patternProperties`. Each may apply a subschema to the same member.
-    name_patterns: u64,
-    costs: Costs,
-}
-
-/// The error is a sentence for the operator. The compiler finds what is merely invalid.
-pub(crate) fn analyze(schema: &Value) -> Result<Costs, String> {
-    let mut graph = Graph::default();
-    graph.add(schema, String::new(), 1, 1)?;
-    for index in 0..graph.subschemas.len() {
-        for reference in std::mem::take(&mut graph.subschemas[index].references) {
-            let target = graph.resolve(reference);
-            let target = target.map_err(|it| at(&graph.subschemas[index].pointer, &it))?;
-            graph.subschemas[index].in_place.push(target);
-        }
-    }
-    for index in 0..graph.subschemas.len() {
-        let (work, chain) = graph.expand(index, 1)?;
-        graph.costs.descent = graph.costs.descent.max(work * (1 + graph.name_patterns));
-        graph.costs.chain = graph.costs.chain.max(chain);
-    }
-    Ok(graph.costs)
+    pairs: u64,
 }
 
 impl<'a> Graph<'a> {
+    pub(crate) fn of(
+        schema: &'a Value,
+        limits: &'a Limits,
+        name_cost: &'a dyn Fn(&str) -> u64,
+    ) -> Result<Self, Problem> {
+        let (subschemas, targets) = Default::default();
+        let mut graph = Self { limits, name_cost, subschemas, targets, compiled: 0, pairs: 0 };
+        graph.add(schema, String::new(), 1, 1)?;
+        for subschema in &mut graph.subschemas {
+            for reference in &subschema.references {
+                let name = reference.strip_prefix('#').map(percent_decode_str);
+                let target = name.and_then(|it| graph.targets.get(&*it.decode_utf8().ok()?));
+                let missing =
+                    || (subschema.pointer.clone(), "the reference has no target".to_owned());
+                subschema.in_place.push(*target.ok_or_else(missing)?);
+            }
+        }
+        for index in 0..graph.subschemas.len() {
+            graph.expand(index, 1)?;
+        }
+        Ok(graph)
+    }
+
+    /// The subschemas that are no booleans, beginning with the root.
+    pub(crate) fn objects(&self) -> impl Iterator<Item = &'a Map<String, Value>> {
+        self.subschemas.iter().filter_map(|it| it.keywords)
+    }
+
+    pub(crate) fn shape(&self) -> Result<Shape, Problem> {
+        let mut costs = Costs::default();
+        let (mut collected, mut branches, mut constants) = (0, 0_u64, 0);
+        for Subschema { keywords, expansion, has_unevaluated, .. } in &self.subschemas {
+            costs.chain = costs.chain.max(expansion.chain);
+            costs.member = costs.member.max(expansion.unevaluated_work / 4);
+            costs.name_byte = costs.name_byte.max(expansion.name_byte);
+            collected += if *has_unevaluated { expansion.work + expansion.names } else { 0 };
+            for (keyword, value) in keywords.iter().copied().flatten() {
+                match keyword.as_str() {
+                    "anyOf" | "oneOf" if length(value) > 2 => branches += expansion.work,
+                    "const" => constants += 1,
+                    "enum" | "properties" => constants += length(value),
+                    "required" | "dependentRequired" | "dependencies" => {
+                        constants += length(value);
+                        costs.add_copied(value, 1);
+                    }
+                    "not" => costs.add_copied(value, BUILT_BYTE),
+                    _ => {}
+                }
+            }
+        }
+        if self.pairs > PAIRS_MAX {
+            return Err((
+                String::new(),
+                "its combinations have too many branches with references".to_owned(),
+            ));
+        }
+        if collected > COLLECTED_MAX {
+            let problem = format!(
+                "its `unevaluated` keywords depend on more than {COLLECTED_MAX} subschemas in all"
+            );
+            return Err((String::new(), problem));
+        }
+        if self.objects().any(|it| it.contains_key("unevaluatedItems")) {
+            costs.item = costs.member;
+        }
+        // An access also pays for the chain that leads to it.
+        costs.access = ACCESS.max(u64::from(costs.chain) / 4);
+        Ok(Shape { costs, indexes_unions: branches.saturating_mul(constants) <= INDEX_WORK_MAX })
+    }
+
     /// Adds a subschema that is compiled `times`, and those within it.
     fn add(
         &mut self,
@@ -105,25 +184,31 @@ impl<'a> Graph<'a> {
         pointer: String,
         depth: u32,
         times: u64,
-    ) -> Result<usize, String> {
+    ) -> Result<usize, Problem> {
+        let limits = self.limits;
         self.compiled += times;
-        if depth > DEPTH_MAX {
-            return Err(at(&pointer, &format!("subschemas nest more than {DEPTH_MAX} levels")));
+        if depth > limits.depth {
+            return Err((pointer, format!("subschemas nest more than {} levels", limits.depth)));
         }
-        if pointer.len() > POINTER_BYTES_MAX {
-            return Err(at(&pointer, &format!("this path exceeds {POINTER_BYTES_MAX} bytes")));
+        if pointer.len() > limits.pointer_bytes {
+            return Err((pointer, format!("this path exceeds {} bytes", limits.pointer_bytes)));
         }
-        if self.compiled > SUBSCHEMAS_MAX {
-            return Err(format!(
-                "it has more than {SUBSCHEMAS_MAX} subschemas; those beside `unevaluatedProperties` \
-                 and `unevaluatedItems` count {UNEVALUATED_FACTOR} times"
+        if self.compiled > limits.subschemas {
+            return Err((
+                String::new(),
+                format!("it has more than {} subschemas", limits.subschemas),
             ));
         }
-        let index = self.subschemas.len();
+        let (index, keywords) = (self.subschemas.len(), schema.as_object());
         self.targets.insert(pointer.clone(), index);
-        self.subschemas.push(Subschema { pointer: pointer.clone(), work: 1, ..Default::default() });
-        let Some(keywords) = schema.as_object() else { return Ok(index) };
-        self.add_keywords(index, keywords).map_err(|problem| at(&pointer, &problem))?;
+        self.subschemas.push(Subschema {
+            pointer: pointer.clone(),
+            keywords,
+            ..Default::default()
+        });
+        let Some(keywords) = keywords else { return Ok(index) };
+        self.add_keywords(index, keywords)?;
+        let (mut referring, mut overlapping) = (0, 0);
         for (keyword, value) in keywords {
             let Some((form, is_in_place)) = applicator(keyword) else { continue };
             let is_repeated = self.subschemas[index].has_unevaluated
@@ -133,8 +218,14 @@ impl<'a> Graph<'a> {
                 let child =
                     self.add(child, format!("{pointer}/{keyword}{suffix}"), depth + 1, times)?;
                 self.subschemas[index].in_place.extend(is_in_place.then_some(child));
+                if self.subschemas[child].refers && keyword != "$defs" {
+                    referring += 1;
+                    overlapping += u64::from(is_in_place || keyword == "patternProperties");
+                }
             }
         }
+        self.pairs += referring * overlapping;
+        self.subschemas[index].refers = referring > 0 || keywords.contains_key("$ref");
         Ok(index)
     }
 
@@ -142,45 +233,26 @@ impl<'a> Graph<'a> {
         &mut self,
         index: usize,
         keywords: &'a Map<String, Value>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Problem> {
+        let subschema = &mut self.subschemas[index];
         for (keyword, value) in keywords {
-            if ["$id", "pattern", "required", "dependentRequired", "dependencies"]
-                .contains(&&**keyword)
-            {
-                self.costs.add_copied(value, 1);
-            }
-            let subschema = &mut self.subschemas[index];
             match (keyword.as_str(), value) {
-                ("$schema", Value::String(it)) if it.trim_end_matches('#') != DIALECT => {
-                    return Err(format!("`$schema` must be {DIALECT}, or absent"));
-                }
-                ("$id", _) if index > 0 => return Err("only the root may have an `$id`".to_owned()),
-                ("$recursiveRef", _) => return Err("`$recursiveRef` is obsolete".to_owned()),
                 // Within one resource, a dynamic reference has only one possible target.
                 ("$ref" | "$dynamicRef", Value::String(it)) => subschema.references.push(it),
                 ("$anchor" | "$dynamicAnchor", Value::String(name)) => {
                     let earlier = self.targets.insert(name.clone(), index);
                     if earlier.is_some_and(|it| it != index) {
-                        return Err(format!("the anchor `{}` is defined twice", shortened(name)));
+                        return Err((subschema.pointer.clone(), "the anchor is taken".to_owned()));
                     }
                 }
                 ("unevaluatedProperties" | "unevaluatedItems", _) => {
                     subschema.has_unevaluated = true
                 }
-                ("enum" | "required", Value::Array(items)) => {
-                    subschema.work += items.len() as u64 / 8
-                }
-                ("multipleOf", Value::Number(it)) => self.costs.add_divisor(it.as_f64()),
-                ("not", _) => self.costs.add_copied(value, BUILT_BYTE),
-                ("pattern", Value::String(it)) => {
-                    let size = self.add_pattern(it)?;
-                    self.costs.string_byte = self.costs.string_byte.max(size);
-                }
+                ("enum" | "required", _) => subschema.expansion.work += length(value) / 8,
+                ("properties", _) => subschema.expansion.names = length(value),
                 ("patternProperties", Value::Object(patterns)) => {
-                    let sizes = patterns.keys().map(|it| self.add_pattern(it));
-                    let size = sizes.sum::<Result<u64, String>>()?;
-                    self.costs.name_byte += size;
-                    self.name_patterns = self.name_patterns.max(patterns.len() as u64);
+                    subschema.expansion.name_byte =
+                        patterns.keys().map(|it| (self.name_cost)(it)).sum();
                 }
                 _ => {}
             }
@@ -188,67 +260,57 @@ impl<'a> Graph<'a> {
         Ok(())
     }
 
-    fn add_pattern(&mut self, pattern: &str) -> Result<u64, String> {
-        let size = pattern::size(pattern).max(1);
-        self.patterns_size = self.patterns_size.saturating_add(size);
-        if self.patterns_size > PATTERNS_SIZE_MAX {
-            return Err(format!(
-                "the patterns have more than {PATTERNS_SIZE_MAX} characters, with repetitions written \
-                 out; limit lengths with `maxLength` instead"
-            ));
-        }
-        Ok(size)
-    }
-
-    fn resolve(&self, reference: &str) -> Result<usize, String> {
-        let shown = shortened(reference);
-        let Some(fragment) = reference.strip_prefix('#') else {
-            return Err(format!(
-                "the reference `{shown}` does not begin with `#`; a schema can only refer to itself, \
-                 so copy the target into `$defs`"
-            ));
-        };
-        let target = percent_decoded(fragment).and_then(|it| self.targets.get(&it).copied());
-        target.ok_or_else(|| format!("the reference `{shown}` leads to no subschema"))
-    }
-
-    /// See [`Subschema::expansion`]. `depth` is the length of the chain that leads here.
-    fn expand(&mut self, index: usize, depth: u32) -> Result<(u64, u32), String> {
-        let too_long = || format!("references and combinations nest more than {DEPTH_MAX} levels");
+    /// `depth` is the length of the chain that leads here.
+    fn expand(&mut self, index: usize, depth: u32) -> Result<Expansion, Problem> {
+        let limits = self.limits;
+        let too_long =
+            || format!("references and combinations nest more than {} levels", limits.chain);
         let subschema = &mut self.subschemas[index];
-        if let Some(known) = subschema.expansion {
-            return Ok(known);
+        if subschema.expansion.chain > 0 {
+            return Ok(subschema.expansion);
         }
+        let pointer = subschema.pointer.clone();
         if std::mem::replace(&mut subschema.is_being_expanded, true) {
             let problem = "references form a cycle that never moves to a field or an item";
-            return Err(at(&subschema.pointer, problem));
+            return Err((pointer, problem.to_owned()));
         }
-        if depth > DEPTH_MAX {
-            return Err(at(&subschema.pointer, &too_long()));
+        if depth > limits.chain {
+            return Err((pointer, too_long()));
         }
-        let factor = if subschema.has_unevaluated { UNEVALUATED_FACTOR } else { 1 };
-        let (mut work, mut chain) = (subschema.work, 1);
+        let (own, has_unevaluated) = (subschema.expansion, subschema.has_unevaluated);
+        let mut all = Expansion { work: own.work + 1, chain: 1, ..own };
         for child in std::mem::take(&mut subschema.in_place) {
-            let (child_work, child_chain) = self.expand(child, depth + 1)?;
-            (work, chain) = (work + factor * child_work, chain.max(child_chain + 1));
+            let child = self.expand(child, depth + 1)?;
+            all.work += child.work * if has_unevaluated { UNEVALUATED_FACTOR } else { 1 };
+            all.unevaluated_work += child.unevaluated_work;
+            all.names += child.names;
+            all.name_byte += child.name_byte;
+            all.chain = all.chain.max(child.chain + 1);
         }
-        let subschema = &mut self.subschemas[index];
-        if chain > DEPTH_MAX {
-            return Err(at(&subschema.pointer, &too_long()));
+        if has_unevaluated {
+            all.unevaluated_work = all.work;
         }
-        if work > EXPANSION_MAX {
-            let problem =
-                format!("more than {EXPANSION_MAX} subschemas and constants apply to one value");
-            return Err(at(&subschema.pointer, &problem));
+        if all.chain > limits.chain {
+            return Err((pointer, too_long()));
         }
-        subschema.expansion = Some((work, chain));
-        Ok((work, chain))
+        if all.work > limits.expansion {
+            let limit = limits.expansion;
+            return Err((
+                pointer,
+                format!("more than {limit} subschemas and constants apply to one value"),
+            ));
+        }
+        self.subschemas[index].expansion = all;
+        Ok(all)
     }
+}
+
+fn length(value: &Value) -> u64 {
+    value.as_array().map(Vec::len).or(value.as_object().map(Map::len)).unwrap_or(0) as u64
 }
 
 /// The subschemas of a keyword, each with the end of its pointer.
 fn children(form: Form, value: &Value) -> Vec<(String, &Value)> {
-    let escaped = |name: &str| format!("/{}", name.replace('~', "~0").replace('/', "~1"));
     match (form, value) {
         (Form::One, _) => vec![(String::new(), value)],
         (Form::List, Value::Array(items)) => {
@@ -261,13 +323,7 @@ fn children(form: Form, value: &Value) -> Vec<(String, &Value)> {
     }
 }
 
-fn percent_decoded(text: &str) -> Option<String> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2)?;
-        bytes.push(u8::from_str_radix(digits, 16).ok()?);
-        bytes.extend(rest.as_bytes());
-    }
-    String::from_utf8(bytes).ok()
+/// A name as a segment of a JSON pointer.
+pub(crate) fn escaped(name: &str) -> String {
+    format!("/{}", name.replace('~', "~0").replace('/', "~1"))
 }

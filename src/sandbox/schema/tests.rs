@@ -1,6 +1,10 @@
+mod dialects;
+mod patterns;
+mod work;
+
 use std::net::TcpListener;
 
-use serde_json::{Map, json};
+use serde_json::{Map, Value, json};
 
 use super::*;
 
@@ -28,6 +32,19 @@ fn violation(schema: &Schema, value: &str) -> Option<Violation> {
         (Ok(()), None | Some(true)) => None,
         (Err(Error::Refused(violation)), None | Some(false)) => Some(violation),
         verdicts => panic!("{verdicts:?}"),
+    }
+}
+
+/// `valid` and `invalid` are arrays of values.
+#[track_caller]
+fn assert_verdicts(schema: &Value, valid: Value, invalid: Value) {
+    let compiled = compile(schema);
+    for (values, is_valid) in [(valid, true), (invalid, false)] {
+        for value in values.as_array().unwrap() {
+            let found = violation(&compiled, &value.to_string());
+            assert_eq!(found.is_none(), is_valid, "{schema} {value} {found:?}");
+            assert!(found.is_none_or(|it| it.constraint != "work"), "{schema} {value}");
+        }
     }
 }
 
@@ -87,6 +104,12 @@ fn the_meter_changes_no_verdict_and_no_message() {
     let schemas = [
         json!({"enum": [1, "a", [1], {"a": 1}, null]}),
         json!({"const": {"a": 1}}),
+        json!({"pattern": "b", "propertyNames": {"pattern": "b"}}),
+        json!({"propertyNames": {"not": {"const": "a"}}}),
+        json!({"patternProperties": {"b": false}, "additionalProperties": {"type": "integer"}}),
+        json!({"patternProperties": {"b": true}, "unevaluatedProperties": false}),
+        json!({"oneOf": (1..10).map(|it| json!({"const": it})).collect::<Value>()}),
+        json!({"oneOf": vec![json!({"const": 1}); 10]}),
         json!({"uniqueItems": true, "contains": {"type": "string"}, "maxItems": 2}),
         json!({"prefixItems": [true], "items": false}),
         json!({"prefixItems": [true], "unevaluatedItems": false}),
@@ -100,8 +123,8 @@ fn the_meter_changes_no_verdict_and_no_message() {
         let (metered, plain) = (compile(schema), jsonschema::validator_for(schema).unwrap());
         for value in values.as_array().unwrap() {
             let expected =
-                plain.validate(value).err().map(|it| Violation::of_field(0, &it).problem);
-            let found = violation(&metered, &value.to_string()).map(|it| it.problem);
+                plain.validate(value).err().map(|it| format!("{:?}", Violation::of_field(0, &it)));
+            let found = violation(&metered, &value.to_string()).map(|it| format!("{it:?}"));
             assert_eq!(found, expected, "{schema} {value}");
         }
     }
@@ -115,11 +138,14 @@ fn a_schema_causes_no_request() {
     let file = format!("file://{}/Cargo.toml", env!("CARGO_MANIFEST_DIR"));
     for target in [&*url, &file, "other.json"] {
         assert_refused(&json!({"items": {"$ref": target}}), "can only refer to itself");
-        assert_refused(&json!({"$id": url, "$dynamicRef": target}), "can only refer to itself");
+        assert_refused(
+            &json!({"$id": format!("{url}5"), "$dynamicRef": target}),
+            "can only refer to itself",
+        );
         assert_refused(&json!({"$schema": target}), "`$schema` must be");
     }
-    assert_refused(&json!({"items": {"$id": url, "$ref": "#"}}), "only the root");
-    assert_refused(&json!({"$ref": "#/other", "other": {"$ref": url}}), "leads to no subschema");
+    compile(&json!({"items": {"$id": url, "items": {"$ref": url}}}));
+    assert_refused(&json!({"$ref": "#/other", "other": {"$ref": url}}), "at /other: the reference");
     let schema = compile(&json!({"$id": url, "items": {"$ref": "#"}, "format": "uri"}));
     assert!(violation(&schema, &json!([url]).to_string()).is_none());
     assert_eq!(listener.accept().unwrap_err().kind(), io::ErrorKind::WouldBlock);
@@ -132,12 +158,13 @@ fn invalid_and_oversized_schemas_are_refused() {
         "at /properties/a/type: expected object",
     );
     assert_refused(&json!(1), "type");
-    assert_refused(&json!({"title": "a".repeat(SCHEMA_BYTES_MAX)}), "the limit is 256 KiB");
-    assert_refused(&(0..32).fold(json!(true), |it, _| json!({"items": it})), "32 levels");
-    assert_refused(&json!({"prefixItems": vec![true; 10_000]}), "10000 subschemas");
-    assert_refused(&json!({"properties": {"a".repeat(2000): true}}), "1024 bytes");
-    assert_refused(&json!({"pattern": "(?=a)b"}), "look around");
-    assert_refused(&json!({"pattern": "((a{100}){100}){100}"}), "20000 characters");
+    assert_refused(&json!({"title": "a".repeat(SCHEMA_BYTES_MAX)}), "the limit is 2 MiB");
+    assert_refused(&json!({"prefixItems": vec![true; 100_000]}), "100000 subschemas");
+    assert_refused(&json!({"properties": {"a".repeat(3000): true}}), "2048 bytes");
+    assert_refused(&json!({"$ref": "#/a/0", "a": [{"minimum": "1"}]}), "at /a/0/minimum: ");
+    assert_refused(&json!({"$ref": "#/title", "title": "a"}), "leads to no subschema");
+    assert_refused(&json!({"allOf": []}), "at /allOf: expected a list");
+    assert_refused(&json!({"properties": []}), "at /properties: expected an object");
     for text in ["", "{", &nested(100_000, "")] {
         assert!(matches!(Schema::compile(text.as_bytes()), Err(Error::Refused(_))));
     }
@@ -148,17 +175,29 @@ fn cycles_and_exponential_expansions_are_refused() {
     assert_refused(&json!({"$ref": "#"}), "cycle");
     assert_refused(&json!({"$dynamicAnchor": "a", "not": {"$dynamicRef": "#a"}}), "cycle");
     let (to_a, to_b) = (json!({"$ref": "#/%24defs/a"}), json!({"$ref": "#/$defs/b"}));
-    assert_refused(&json!({"$defs": {"a": {"anyOf": [to_b]}, "b": to_a}}), "cycle");
-    assert_refused(&chain(2000, |next| next), "32 levels");
+    assert_refused(
+        &json!({"items": to_a, "$defs": {"a": {"anyOf": [to_b]}, "b": to_a}}),
+        "at /$defs/a: references form a cycle",
+    );
+    assert_refused(&chain(2000, |next| next), "100 levels");
     assert_refused(&chain(14, |next| json!({"allOf": [next, next, next]})), "apply to one value");
+    assert_refused(&chain(10_001, |next| json!({"items": next})), "10000 targets");
+    assert_refused(
+        &json!({"allOf": vec![json!({"items": {"$ref": "#"}}); 6000]}),
+        "too many branches",
+    );
+    let copies: Vec<_> =
+        (0..20).map(|it| json!({"$ref": format!("#/a{}", "/items".repeat(it))})).collect();
+    let large = (0..20).fold(json!({"const": "a".repeat(500_000)}), |it, _| json!({"items": it}));
+    assert_refused(&json!({"anyOf": copies, "a": large}), "with its references resolved");
     let closed = |it, _| json!({"additionalProperties": it, "unevaluatedProperties": false});
-    assert_refused(&(0..30).fold(json!(true), closed), "10000 subschemas");
+    compile(&(0..30).fold(json!(true), closed));
 }
 
 #[test]
 fn deep_values_and_long_chains_overflow_no_stack() {
     let items = json!({"type": "array", "items": {"$ref": "#"}});
-    let schema = compile(&(0..29).fold(items, |it, _| json!({"allOf": [it], "maxItems": 1})));
+    let schema = compile(&(0..98).fold(items, |it, _| json!({"if": true, "then": it})));
     assert_eq!(schema.brief_verdict([nested(127, "")]), None);
     assert!(violation(&schema, &nested(127, "")).is_none());
     assert_eq!(violation(&schema, &nested(127, "1")).unwrap().constraint, "type");
@@ -166,41 +205,4 @@ fn deep_values_and_long_chains_overflow_no_stack() {
 
     let schema = compile(&chain(4000, |next| json!({"items": next})));
     assert!(violation(&schema, &nested(127, "")).is_none());
-}
-
-#[test]
-fn the_work_of_a_check_is_bounded() {
-    let long = format!("\"{}!\"", "a".repeat(100_000));
-    let backtracking = compile(&json!({"pattern": "^(a+)+$"}));
-    assert_eq!(violation(&backtracking, &long).unwrap().constraint, "pattern");
-    let large = compile(&json!({"pattern": "[ab]*a[ab]{2000}c"}));
-    assert_eq!(violation(&large, &long).unwrap().constraint, "work");
-
-    // Each level doubles the errors.
-    let branch = |limit| json!({"type": "array", "items": {"$ref": "#"}, "maxItems": limit});
-    let doubling = compile(&json!({"anyOf": [branch(1), branch(2)]}));
-    assert!(violation(&doubling, &nested(100, "")).is_none());
-    assert!(violation(&doubling, &nested(100, "1")).is_some());
-
-    let wide = compile(&json!({"items": {"allOf": vec![true; 9000]}}));
-    let many = json!(vec![0; 20_000]).to_string();
-    assert_eq!(violation(&wide, &many).unwrap().constraint, "work");
-    let numbers = compile(&json!({"items": {"type": "integer"}}));
-    assert!(numbers.brief_verdict([&many]).is_none() && violation(&numbers, &many).is_none());
-    assert_eq!(violation(&numbers, &" ".repeat(VALUE_BYTES_MAX + 1)).unwrap().constraint, "size");
-}
-
-#[test]
-fn patterns_count_with_their_repetitions() {
-    for (text, size) in [
-        ("abc", 3),
-        ("[a-z\\]{]{2,8}x", 9),
-        ("(ab){3}", 9),
-        ("(a{10}){10}", 110),
-        ("a{10}{10}", 100),
-        ("\\p{L}{2}\\{9}", 43),
-        ("(a{99999999999999999999}){9}", u64::MAX),
-    ] {
-        assert_eq!(pattern::size(text), size, "{text}");
-    }
 }

@@ -203,8 +203,9 @@ impl NamespaceApi {
         let (name, shards) = (requested.name.clone(), self.gateway.shards());
         let policy = message.namespace.as_ref().and_then(|it| it.policy.as_ref());
         let files =
-            attachments::Files::of_request(&self.values, policy, &["policy"], call.deadline);
-        let attachments = files.await?.contents();
+            attachments::Files::of_request(&self.values, policy, &["policy"], call.deadline)
+                .await?;
+        let attachments = files.contents();
         let change = PolicyChange { name, etag: String::new(), author, validate_only, attachments };
         let created = shards.create_with_policy(requested.clone(), &wanted, &change, call.deadline);
         let (namespace, policy) = created.await.map_err(|error| self.status(error))?;
@@ -213,8 +214,9 @@ impl NamespaceApi {
             let pb::Namespace { name, rule, hold, policy, .. } = namespace;
             namespace = pb::Namespace { name, rule, hold, policy, ..Default::default() };
         }
-        let plan =
+        let mut plan =
             plan::of_creation(self.values.regions(), &wanted, validate_only, call.deadline).await;
+        plan.warnings.extend(files.warnings);
         Ok(pb::CreateNamespaceResponse { namespace: Some(namespace), plan: Some(plan) })
     }
 

@@ -163,6 +163,11 @@ fn namespace(namespace: Option<pb::Namespace>) -> String {
     let mut target = named("namespace", &name);
     for (kind, attachment) in [("schema", schema), ("merge", merge)] {
         let Some(pb::Attachment { content, hash }) = attachment else { continue };
+        let content = if kind == "schema" {
+            tombolo_schema::stored_form(&content)
+        } else {
+            content[..].into()
+        };
         let id = if content.is_empty() { hash.parse() } else { Ok(AttachmentId::of(&content)) };
         target += &format!(" {kind}:{}", id.map_or(INVALID.to_owned(), |id| id.to_string()));
     }

@@ -18,6 +18,7 @@ use tokio::{sync::Semaphore, time::Instant};
 use tombolo_core::{
     Content, NamespaceId,
     command::Write,
+    level,
     policy::{AttachmentId, Recorded},
 };
 use tombolo_schema::{Error, InvalidSchema, Schema, Violation};
@@ -191,14 +192,30 @@ impl Values {
         self.compile_schema(&self.attachment(id, deadline).await?, deadline).await
     }
 
-    /// Fails with `POLICY_INVALID` if the text is no schema, or exceeds a limit.
+    /// Checks that all nodes of the cluster can enforce a new schema. Returns the warnings about it.
     ///
     /// Cancellation safe: it only fills the cache.
-    pub(crate) async fn compile_schema(
+    pub(crate) async fn admit_schema(
         &self,
         text: &Bytes,
         deadline: Instant,
-    ) -> Result<Arc<Schema>, Status> {
+    ) -> Result<Vec<String>, Status> {
+        let schema = self.compile_schema(text, deadline).await?;
+        if !self.gateway.topology().regions_below(level::THIRD).is_empty() {
+            let text = text.clone();
+            let suits = self.schemas.work(deadline, move || Schema::suits_level_2(&text)).await?;
+            if !suits.map_err(|error| Reason::Internal.status(error.to_string(), &[]))? {
+                let what = "a schema that release 0.3 cannot enforce";
+                self.gateway.require_level(level::THIRD, what, deadline).await?;
+            }
+        }
+        Ok(schema.warnings().iter().map(|it| printable(it).to_string()).collect())
+    }
+
+    /// Fails with `POLICY_INVALID` if the text is no schema, or exceeds a limit.
+    ///
+    /// Cancellation safe: it only fills the cache.
+    async fn compile_schema(&self, text: &Bytes, deadline: Instant) -> Result<Arc<Schema>, Status> {
         let (id, text) = (AttachmentId::of(text), text.clone());
         if let Some(schema) = self.schemas.compiled.get(&id) {
             return Ok(schema);

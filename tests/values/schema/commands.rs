@@ -90,13 +90,48 @@ async fn settings_are_applied_exported_removed_and_rolled_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn formats_are_named_until_a_flag_or_a_policy_file_enforces_them() {
+    let (world, directory) =
+        (World::start_with(&[("us", 1)], |_| {}).await, tempfile::tempdir().unwrap());
+    world.cluster.wait_for_newest_level().await;
+    let shell = Shell::new(directory.path(), &world, "us");
+    // The file is larger than a request.
+    shell.write("day.json", &format!(r#"{{"format": {} "date"}}"#, " ".repeat(5 << 20)));
+    let created = shell.run("ctl namespace create days --schema day.json").await;
+    assert!(created.err.contains("warning: the schema's formats are ignored: `date`"));
+    let days = world.client("us").namespace("days");
+    days.put("a", r#""2026-02-30""#).await.unwrap();
+
+    shell.refuses("ctl namespace update days --enforce-formats", "--schema").await;
+    let enforce = "ctl namespace update days --schema day.json --enforce-formats -o table";
+    shell.shows(&format!("{enforce} --dry-run"), "1 of 1 stored values").await;
+    assert!(!shell.run(&format!("{enforce} --wait")).await.err.contains("warning"));
+    assert_eq!(violation(days.put("a", r#""2026-02-30""#).await), ["", "format", "2"]);
+    days.put("a", r#""2026-02-28""#).await.unwrap();
+
+    let (policy, apply) = (
+        "name = 'days'\nregions = 'all'\nenforce_formats = true",
+        "ctl namespace apply -f days.toml -o table",
+    );
+    shell.write("days.toml", policy);
+    shell.refuses(apply, "needs the path of a file").await;
+    let exported = shell.run("ctl namespace export days --files .").await.succeeds();
+    for policy in [format!("{policy}\nschema = 'day.json'"), exported] {
+        shell.write("days.toml", &policy);
+        shell.shows(apply, "unchanged, at version 2").await;
+    }
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn schemas_survive_the_loss_of_a_region_and_a_restore_in_another_cluster() {
     let (mut old, directory) =
         (World::start_with(&US_AND_EU, |_| {}).await, tempfile::tempdir().unwrap());
     old.create("orders", pb::Rule::Lww, with_schema(held_by_all(), LOOSE)).await;
     old.client("us").namespace("orders").put("a", OLD).ack_regions(1).await.unwrap();
     old.client("us").namespace("orders").put("c", VALID).ack_regions(1).await.unwrap();
-    old.apply("orders", with_schema(held_by_all(), STRICT)).await;
+    old.cluster.wait_for_newest_level().await;
+    old.apply("orders", with_schema(held_by_all(), &drafts::large_schema())).await;
 
     let node = old.cluster.node("eu");
     node.stop().await;

@@ -294,9 +294,7 @@ impl<'a> Changer<'a> {
         plan: v1::PolicyPlan,
         io: &mut Io,
     ) -> Result<(), Failure> {
-        for warning in &plan.warnings {
-            writeln!(io.err, "warning: {}", printable(warning))?;
-        }
+        print_warnings(&plan, io)?;
         let outcome = Outcome { namespace, plan, is_dry_run: self.options.dry_run };
         outcome.print(self.options.connection.format(io), &mut io.out)?;
         Ok(io.out.flush()?)
@@ -321,4 +319,11 @@ fn one_step(is_change: bool, step: String, warning: &str) -> v1::PolicyPlan {
         return v1::PolicyPlan::default();
     }
     v1::PolicyPlan { steps: vec![step], warnings: vec![warning.to_owned()], ..Default::default() }
+}
+
+pub(crate) fn print_warnings(plan: &v1::PolicyPlan, io: &mut Io) -> Result<(), Failure> {
+    for warning in &plan.warnings {
+        writeln!(io.err, "warning: {}", printable(warning))?;
+    }
+    Ok(())
 }

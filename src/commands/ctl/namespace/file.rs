@@ -33,6 +33,8 @@ struct File {
     #[serde(default)]
     quota: Quota,
     schema: Option<Value>,
+    #[serde(default)]
+    enforce_formats: bool,
     merge: Option<Value>,
 }
 
@@ -84,6 +86,9 @@ fn parse(text: &str, directory: &Path) -> Result<v1::Namespace, String> {
         format!("line {line}: {}{}", error.message(), hint.unwrap_or_default())
     };
     let file: File = toml::from_str(text).map_err(describe)?;
+    if file.enforce_formats && !file.schema.as_ref().is_some_and(Value::is_str) {
+        return Err("`enforce_formats` needs the path of a file in `schema`".to_owned());
+    }
     let policy = v1::NamespacePolicy {
         regions: Some(holders(file.regions)?),
         require: file.require.into_iter().collect(),
@@ -104,7 +109,11 @@ fn parse(text: &str, directory: &Path) -> Result<v1::Namespace, String> {
         }),
         schema: file
             .schema
-            .map(|it| attachment("schema", &it, |it| read_schema(&directory.join(it))))
+            .map(|it| {
+                attachment("schema", &it, |it| {
+                    read_schema(&directory.join(it), file.enforce_formats)
+                })
+            })
             .transpose()?,
         merge: file
             .merge

@@ -7,13 +7,14 @@ use std::{
 
 use indicatif::BinaryBytes;
 use tombolo_client::{Admin, proto as v1};
+use tombolo_schema::{SCHEMA_BYTES_MAX, stored_form, with_enforced_formats};
 use tombolo_text::{ReadError, parse_duration, parse_size};
 
 use super::settings::encode_duration;
 use crate::exit::Failure;
 
-/// The largest file that a server accepts.
-const FILE_BYTES_MAX: u64 = 512 << 10;
+/// Leaves room for white space.
+const SCHEMA_FILE_BYTES_MAX: u64 = 64 << 20;
 /// The digits of a hash that tables and file names have.
 const HASH_DIGITS: usize = 12;
 const DAY_SECONDS: u64 = 24 * 3600;
@@ -33,9 +34,12 @@ pub struct Values {
     /// The most keys in each region; 0 removes the limit
     #[arg(long, value_name = "NUMBER")]
     pub quota_keys: Option<u64>,
-    /// A JSON Schema (2020-12) that written values must satisfy
+    /// A JSON Schema that written values must satisfy
     #[arg(long, value_name = "FILE")]
     pub schema: Option<PathBuf>,
+    /// Make the schema refuse strings that break their `format`
+    #[arg(long, requires = "schema")]
+    pub enforce_formats: bool,
     /// With the rule siblings: a WebAssembly module that merges concurrent values
     #[arg(long, value_name = "FILE")]
     pub merge: Option<PathBuf>,
@@ -62,7 +66,11 @@ impl Values {
             default_ttl: ttl(self.default_ttl),
             max_ttl: ttl(self.max_ttl),
             quota: Some(v1::Quota { bytes, keys }),
-            schema: self.schema.as_deref().map(read_schema).transpose()?,
+            schema: self
+                .schema
+                .as_deref()
+                .map(|it| read_schema(it, self.enforce_formats))
+                .transpose()?,
             merge: self.merge.as_deref().map(read_module).transpose()?,
             ..Default::default()
         })
@@ -79,12 +87,22 @@ impl Values {
 }
 
 /// A schema is text, which the server gets in UTF-8 however it was saved.
-pub(super) fn read_schema(path: &Path) -> Result<v1::Attachment, Failure> {
-    to_attachment(path, tombolo_text::read_text(path, FILE_BYTES_MAX).map(String::into_bytes))
+pub(super) fn read_schema(path: &Path, enforces_formats: bool) -> Result<v1::Attachment, Failure> {
+    let text = tombolo_text::read_text(path, SCHEMA_FILE_BYTES_MAX).map(String::into_bytes);
+    let text = text.map(|it| if enforces_formats { with_enforced_formats(&it) } else { it });
+    let schema = to_attachment(path, text.map(|it| stored_form(&it).into_owned()))?;
+    if schema.content.len() > SCHEMA_BYTES_MAX {
+        let problem = match serde_json::from_slice::<serde::de::IgnoredAny>(&schema.content) {
+            Ok(_) => format!("exceeds {} MiB without white space", SCHEMA_BYTES_MAX >> 20),
+            Err(error) => format!("is not JSON: {error}"),
+        };
+        return Err(Failure::Usage(format!("{} {problem}", path.display())));
+    }
+    Ok(schema)
 }
 
 pub(super) fn read_module(path: &Path) -> Result<v1::Attachment, Failure> {
-    to_attachment(path, tombolo_text::read(path, FILE_BYTES_MAX))
+    to_attachment(path, tombolo_text::read(path, tombolo_merge::MODULE_BYTES_MAX as u64))
 }
 
 fn to_attachment(path: &Path, read: Result<Vec<u8>, ReadError>) -> Result<v1::Attachment, Failure> {

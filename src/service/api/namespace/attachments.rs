@@ -3,6 +3,8 @@
 //!
 //! Not here: how the catalog stores them ([`tombolo_shard::catalog`]).
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -28,8 +30,6 @@ use crate::{
     values::{Values, merge},
 };
 
-/// The largest attachment of any kind.
-const BYTES_MAX: usize = 512 << 10;
 /// `GetAttachment` searches this many of the newest versions.
 const VERSIONS_MAX: usize = 1000;
 
@@ -39,21 +39,20 @@ pub(super) fn encode(id: &AttachmentId) -> pb::Attachment {
 
 pub(super) fn decode(field: &str, attachment: &pb::Attachment) -> Result<AttachmentId, Status> {
     let pb::Attachment { content, hash } = attachment;
-    if content.len() > BYTES_MAX {
-        let (bytes, limit) = (content.len(), BYTES_MAX >> 10);
-        return Err(invalid(format!(
-            "`{field}` has {bytes} bytes; no file may exceed {limit} KiB"
-        )));
-    }
     let named = (!hash.is_empty()).then(|| hash.parse::<AttachmentId>()).transpose();
     let named = named.map_err(|error| invalid(format!("`{field}.hash`: {error}")))?;
     match (named, (!content.is_empty()).then(|| AttachmentId::of(content))) {
         (Some(named), Some(actual)) if named != actual => {
             Err(invalid(format!("`{field}.hash` is not the hash of `{field}.content`")))
         }
-        (Some(id), _) | (None, Some(id)) => Ok(id),
+        (_, Some(_)) => Ok(AttachmentId::of(&stored_form(field, content))),
+        (Some(id), None) => Ok(id),
         (None, None) => Err(invalid(format!("`{field}` is empty"))),
     }
+}
+
+fn stored_form<'a>(field: &str, content: &'a [u8]) -> Cow<'a, [u8]> {
+    if field == "schema" { tombolo_schema::stored_form(content) } else { content.into() }
 }
 
 /// The validated attachments of a request.
@@ -61,6 +60,7 @@ pub(super) fn decode(field: &str, attachment: &pb::Attachment) -> Result<Attachm
 pub(super) struct Files {
     schema: Option<Bytes>,
     merge: Option<Bytes>,
+    pub(super) warnings: Vec<String>,
 }
 
 impl Files {
@@ -77,7 +77,7 @@ impl Files {
         let selects = |path| paths.iter().any(|&it| it == "policy" || it == path);
         if let Some(attachment) = policy.schema.as_ref().filter(|_| selects("policy.schema")) {
             let content = content_of(values.gateway(), "schema", attachment, deadline).await?;
-            values.compile_schema(&content, deadline).await?;
+            files.warnings = values.admit_schema(&content, deadline).await?;
             files.schema = Some(content);
         }
         if let Some(attachment) = policy.merge.as_ref().filter(|_| selects("policy.merge")) {
@@ -125,7 +125,7 @@ async fn content_of(
     let on_leader = shard.prepare_read(NamespaceId::CATALOG, &consistency, deadline).await;
     on_leader.map_err(|error| gateway.status(error))?;
     if !attachment.content.is_empty() {
-        return Ok(attachment.content.clone());
+        return Ok(stored_form(field, &attachment.content).into_owned().into());
     }
     let stored = gateway.shards().attachment(&id).await.map_err(|error| gateway.status(error))?;
     stored.ok_or_else(|| {

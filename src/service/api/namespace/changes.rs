@@ -117,6 +117,7 @@ impl NamespaceApi {
             if is_dry {
                 plan.trials = files.trials(&self.values, &outcome, call.deadline).await;
             }
+            plan.warnings.extend(files.warnings);
             Ok(pb::UpdateNamespaceResponse {
                 namespace: Some(self.encode_outcome(change, &outcome)?),
                 remaining_steps: outcome.steps.len().saturating_sub(1).try_into().unwrap_or(0),

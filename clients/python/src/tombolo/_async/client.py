@@ -14,7 +14,7 @@ from .. import _encode as encode
 from .. import _methods as methods
 from .._admin import POLICY_LEVEL, ClusterInfo, NamespaceInfo, Rule
 from .._batch import Batch
-from .._config import TLS, Config, Endpoints, File
+from .._config import TLS, Config, Endpoints, File, log
 from .._ledger import History
 from .._placement import Need, Purpose
 from .._policy import Elsewhere, Homes, MoreSettings
@@ -314,7 +314,9 @@ class Client(Namespace):
         )
         try:
             trip = self._admin(region, timeout)
-            await self._scope.once(trip, methods.CREATE_NAMESPACE, request, request_id, may_wait=True)
+            reply = await self._scope.once(trip, methods.CREATE_NAMESPACE, request, request_id, may_wait=True)
+            for warning in reply.plan.warnings:
+                log.warning("namespace %s: %s", name, warning)
         except AlreadyExistsError as error:
             if not exist_ok:
                 raise

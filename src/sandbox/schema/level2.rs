@@ -1,0 +1,50 @@
+//! Recognizes the schemas that nodes of release 0.3 compile. Their limits never change.
+
+mod pattern;
+
+use jsonschema::{Draft, PatternOptions};
+use serde_json::Value;
+
+use crate::{
+    ENFORCE_FORMATS,
+    shape::{Graph, Limits},
+    text,
+};
+
+pub(crate) const BYTES_MAX: usize = 256 << 10;
+const DIALECT: &str = "https://json-schema.org/draft/2020-12/schema";
+const LIMITS: Limits =
+    Limits { depth: 32, chain: 32, pointer_bytes: 1024, subschemas: 10_000, expansion: 10_000 };
+const PATTERNS_SIZE_MAX: u64 = 20_000;
+const PATTERN_BYTES_MAX: usize = 1 << 20;
+
+pub(crate) fn accepts(text: &[u8]) -> bool {
+    text.len() <= BYTES_MAX && text::parse(text).is_ok_and(|it| has_shape(&it) && compiles(&it))
+}
+
+fn has_shape(schema: &Value) -> bool {
+    let Ok(graph) = Graph::of(schema, &LIMITS, &|_| 0) else { return false };
+    let mut patterns = Vec::new();
+    for (index, keywords) in graph.objects().enumerate() {
+        for (keyword, value) in keywords {
+            match (keyword.as_str(), value) {
+                ("$schema", Value::String(it)) if it.trim_end_matches('#') != DIALECT => {
+                    return false;
+                }
+                ("$id", _) if index > 0 => return false,
+                ("$recursiveRef", _) | (ENFORCE_FORMATS, Value::Bool(true)) => return false,
+                ("pattern", Value::String(it)) => patterns.push(it),
+                ("patternProperties", Value::Object(it)) => patterns.extend(it.keys()),
+                _ => {}
+            }
+        }
+    }
+    let sizes = patterns.into_iter().map(|it| pattern::size(it).max(1));
+    sizes.fold(0, u64::saturating_add) <= PATTERNS_SIZE_MAX
+}
+
+fn compiles(schema: &Value) -> bool {
+    let options = jsonschema::options().with_draft(Draft::Draft202012).offline();
+    let patterns = PatternOptions::regex().size_limit(PATTERN_BYTES_MAX);
+    options.should_validate_formats(false).with_pattern_options(patterns).build(schema).is_ok()
+}
