@@ -56,9 +56,9 @@ impl Message {
         let time = DateTime::from_timestamp_millis(head.source.ts_ms).unwrap_or_default();
         let time = time.to_rfc3339_opts(SecondsFormat::Millis, true);
         let start = format!(r#"{{"type":"{}","timestamp":"{time}","data":"#, head.event_type());
-        // These two members can differ after a restart, which must not change the id.
+        // These members can differ after a restart, which must not change the id.
         let mut members: BTreeMap<&str, &RawValue> = parse(event);
-        members.retain(|name, _| !matches!(*name, "ts_ms" | "before"));
+        members.retain(|name, _| !matches!(*name, "ts_ms" | "op" | "before"));
         let content: String = members.values().map(|it| it.get()).collect();
         Self { id: id_of(content.as_bytes()), body: [start.as_bytes(), &event.json, b"}"].concat() }
     }
