@@ -279,7 +279,8 @@ async fn get_readyz(
     mut extensions: Extensions,
     headers: HeaderMap,
 ) -> Response {
-    let verbose = parameters.iter().any(|(name, value)| name == "verbose" && value != "false");
+    let is_off = |value: &str| value == "0" || value.eq_ignore_ascii_case("false");
+    let verbose = parameters.iter().any(|(name, value)| name == "verbose" && !is_off(value));
     let excluded: Vec<String> = parameters
         .iter()
         .filter(|(name, _)| name == "exclude")
