@@ -124,14 +124,15 @@ def check_the_largest_values() -> None:
         for value in values:
             run(TOMBOLO, "put", "large", "-", data=value)
         run(TOMBOLO, "delete", "large")
-        wait_until("the deletion", lambda: LOG.read_text().count('{"key":"large"} is sent without') == 3)
+        wait_until("the deletion", lambda: None in events_in("large"))
     *events, tombstone = events_in("large")
     whole = [{"key": "large", "value_base64": base64.b64encode(it).decode()} for it in values]
-    short = {"key": "large", "omitted": True}
+    placeholder = base64.b64encode(b"__debezium_unavailable_value").decode()
+    short = {"key": "large", "value_base64": placeholder, "omitted": True}
     assert [it["before"] for it in events] == [None, short, whole[1], short]
     assert [it["after"] for it in events] == [whole[0], whole[1], short, None]
     assert tombstone is None
-    assert status("large")["shortened"] == 3
+    assert status("large")["shortened"] == 2
 
     run(TOMBOLO, "put", "-n", "large", "large", "first")
     context = json.loads(run(TOMBOLO, "get", "-n", "large", "large", "-o", "json"))["context"]

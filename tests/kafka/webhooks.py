@@ -108,7 +108,7 @@ def check_webhook_that_refuses_a_size_without_reading() -> None:
     run(TOMBOLO, "put", "huge", "-", data=b"\1" * (1 << 20))
     with sink("huge", "--prefix", "huge", *receiver.options):
         rows = [event.get("after") for it in receiver.requests for event in json.loads(it.body)]
-        assert {"key": "huge", "omitted": True} in rows, rows
+        assert {"key": "huge", "value_text": "__debezium_unavailable_value", "omitted": True} in rows, rows
 
 
 run_checks(globals())

@@ -2,6 +2,7 @@
 //!
 //! A batch has what the feed has read while the previous one was sent, so nothing waits for a timer.
 
+mod held;
 mod sender;
 mod shorten;
 mod size;
@@ -10,7 +11,7 @@ use tokio::sync::mpsc;
 
 pub(crate) use sender::Sender;
 
-use crate::{Result, feed::Part, lease::Lease, monitor::Monitor, run::Stop};
+use crate::{Result, feed::Part, lease::Lease, monitor::Monitor, position::Position, run::Stop};
 
 /// The size of a batch; a single event may be larger.
 pub(crate) const BATCH_BYTES: usize = 1 << 20;
@@ -56,7 +57,7 @@ impl Delivery<'_> {
         }
         self.sender.send(part.events).await?;
         let shards_in_snapshot = part.position.shards_in_snapshot();
-        *self.lease.position.lock() = part.position;
+        *self.lease.position.lock() = Position { skipped: self.sender.skipped(), ..part.position };
         self.monitor.update(|it| {
             if part.oldest_ms.is_some() {
                 it.report.lag_ms = it.lag_ms();

@@ -22,7 +22,6 @@ use crate::{Options, now_ms};
 #[derive(Clone, Debug)]
 pub(crate) struct Event {
     pub(crate) id: String,
-    #[cfg_attr(not(feature = "kafka"), expect(dead_code, reason = "only Kafka reads it"))]
     pub(crate) kind: Kind,
     /// The key of its Kafka record.
     pub(crate) key: Vec<u8>,
@@ -42,6 +41,11 @@ impl Event {
     pub(crate) const fn bytes(&self) -> usize {
         self.key.len() + self.json.len()
     }
+}
+
+/// Whether an event is sure to have the same id after a restart, because it is that of a write.
+pub(crate) fn is_stable(id: &str) -> bool {
+    !id.contains("/absent/") && !id.contains("/snapshot_")
 }
 
 /// The shard of an event, and its generation at that time.

@@ -77,7 +77,8 @@ pub enum Error {
     /// The receiver refuses one event.
     #[error(
         "the receiver refuses event {id} of {key}: {reason}; the next start sends it again, unless \
-         you add `--skip-event {id}`; see also --dead-letter-topic and --dead-letter-file"
+         you add `{}`; see also --dead-letter-topic and --dead-letter-file",
+        option_to_skip(.id)
     )]
     Event { id: String, key: String, reason: String },
     /// No region has answered at the start.
@@ -106,6 +107,10 @@ impl Error {
             _ => self.to_string(),
         }
     }
+}
+
+fn option_to_skip(id: &str) -> String {
+    if event::is_stable(id) { format!("--skip-event {id}") } else { "--skip-refused N".to_owned() }
 }
 
 type Result<T, E = Error> = std::result::Result<T, E>;

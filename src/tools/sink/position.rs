@@ -66,6 +66,10 @@ pub(crate) struct Position {
     /// The resume token of the watch; empty before the first one.
     pub(crate) token: String,
     pub(crate) shards: BTreeMap<u32, Shard>,
+    /// The refused events that were skipped since the last accepted one. Otherwise each restart by a supervisor
+    /// would skip as many again.
+    #[serde(default)]
+    pub(crate) skipped: u64,
 }
 
 /// What a token does not tell about a shard.
@@ -104,6 +108,7 @@ impl Position {
         Self {
             token: String::new(),
             shards: (0..shard_count).map(|it| (it, shard.clone())).collect(),
+            skipped: 0,
         }
     }
 

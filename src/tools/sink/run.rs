@@ -167,7 +167,7 @@ impl Sink {
         let mut feeds = JoinSet::new();
         feeds.spawn(feed.run());
         let result = {
-            let sender = Sender::new(receiver, monitor, options);
+            let sender = Sender::new(receiver, monitor, options, lease.position.lock().skipped);
             let delivery = Delivery { sender, lease: &lease, monitor };
             let delivery = pin!(delivery.run(parts, stop.clone()));
             tokio::select! {

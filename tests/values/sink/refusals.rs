@@ -6,6 +6,8 @@ use tombolo_testing::{Cluster, tombolo};
 
 use super::harness::{Sink, Webhook, create, file, key_of, status};
 
+const UNAVAILABLE: &str = "__debezium_unavailable_value";
+
 /// One node with 20 keys.
 async fn prepare() -> (Cluster, String, Keyspace, Webhook) {
     let cluster = Cluster::start(&[("us", 1)], 1).await;
@@ -94,7 +96,8 @@ async fn an_event_that_is_too_large_loses_as_little_as_possible() {
     sink.wait_for_log(r#"{"key":"k"} is sent without some values"#).await;
     sink.terminate().await;
     let whole = |n| json!({ "key": "k", "value": value(n) });
-    let short = |n| json!({ "key": "k", "value": { "n": n }, "omitted": true });
+    let short =
+        |n| json!({ "key": "k", "value": { "n": n, "text": UNAVAILABLE }, "omitted": true });
     let rows =
         webhook.changes("k").into_iter().map(|it| (it["before"].clone(), it["after"].clone()));
     assert_eq!(
@@ -107,6 +110,92 @@ async fn an_event_that_is_too_large_loses_as_little_as_possible() {
             (short(3), whole(4))
         ]
     );
-    assert_eq!(status("default", &endpoint).await["shortened"], 4);
+    assert_eq!(status("default", &endpoint).await["shortened"], 3);
+
+    let sink = Sink::of("default", &endpoint, &webhook, "");
+    let wide: Value = (0..12).map(|it| (it.to_string(), "x".repeat(500))).collect();
+    for value in [&wide, &wide, &json!({ "n": 1, "list": vec![0; 9000] }), &json!(vec![0; 9000])] {
+        keys.put("w", value.to_string()).await.unwrap();
+    }
+    webhook.wait_for_text("w", UNAVAILABLE).await;
+    let changes = webhook.changes("w");
+    assert_eq!(changes[1]["after"], json!({ "key": "w", "value": wide }));
+    assert_eq!(changes[2]["after"]["value"], json!({ "n": 1, UNAVAILABLE: UNAVAILABLE }));
+    sink.terminate().await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_change_after_a_refused_one_follows_the_row_that_the_receiver_has() {
+    let (cluster, endpoint, keys, webhook) = prepare().await;
+    let start = |more: &str| {
+        Sink::of("default", &endpoint, &webhook, &format!("--instance a --skip-refused 9 {more}"))
+    };
+    let head = |it: Value| json!([it["op"], it["before"]["value_text"]]);
+    webhook.inbox().poison = Some(422);
+    let sink = start("");
+    sink.wait_for_log("the snapshot is delivered").await;
+    for key in ["k1", "k2", "new"] {
+        keys.put(key, "poison").await.unwrap();
+    }
+    sink.wait_for_log(r#"{"key":"new"} is skipped"#).await;
+    for (key, expected) in [("k1", json!(["u", "v"])), ("new", json!(["c", null]))] {
+        keys.put(key, "good").await.unwrap();
+        assert_eq!(head(webhook.wait_for_text(key, "good").await), expected);
+    }
+    sink.terminate().await;
+
+    keys.delete("k2").await.unwrap();
+    keys.put("k3", "poison").await.unwrap();
+    let named = keys.put("k3", "named").await.unwrap().dot;
+    keys.put("k3", "good").await.unwrap();
+    let sink = start(&format!("--skip-event 0/{named}"));
+    assert_eq!(head(webhook.wait_for_text("k3", "good").await), json!(["u", "v"]));
+    assert!(!webhook.copy().contains_key("k2"), "the deletion of a refused value is lost");
+    sink.terminate().await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarts_do_not_skip_more_events_than_allowed() {
+    let (cluster, endpoint, keys, webhook) = prepare().await;
+    let start = |more: &str| {
+        Sink::of("default", &endpoint, &webhook, &format!("--instance a --batch-size 1 {more}"))
+    };
+    // The id of a notice may change, so `--skip-event` would not help.
+    webhook.inbox().answers.push_back(400);
+    start("").fails(1, "add `--skip-refused N`").await;
+    webhook.inbox().poison = Some(400);
+    let sink = start("--skip-refused 1");
+    sink.wait_for_log("the snapshot is delivered").await;
+    keys.put("a", "poison").await.unwrap();
+    sink.wait_for_log("is skipped").await;
+    keys.put("b", "poison").await.unwrap();
+    sink.fails(1, "allows only 1 in a row").await;
+    start("--skip-refused 1").fails(1, "allows only 1 in a row").await;
+    webhook.inbox().poison = None;
+    let sink = start("--skip-refused 1");
+    webhook.wait_for_text("b", "poison").await;
+    sink.terminate().await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_filter_for_creations_misses_none_after_a_restart() {
+    let (cluster, endpoint, _, webhook) = prepare().await;
+    let us = cluster.client("us").await;
+    create(&[&us], "hits", Rule::Counter).await;
+    let start =
+        || Sink::of("hits", &endpoint, &webhook, "--instance a --webhook-types key.created");
+    let sink = start();
+    sink.wait_for_log("the snapshot is delivered").await;
+    sink.terminate().await;
+    for key in ["a", "a", "end"] {
+        us.namespace("hits").add(key, 1).await.unwrap();
+    }
+    let sink = start();
+    webhook.wait_for("end", |_| true).await;
+    assert_eq!(webhook.changes("a").len(), 1);
+    sink.terminate().await;
     cluster.stop().await;
 }

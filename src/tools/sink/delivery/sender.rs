@@ -5,7 +5,11 @@ use std::{collections::VecDeque, slice, time::Duration};
 use tokio::time::{Instant, sleep};
 use tombolo_backoff::Backoff;
 
-use super::{shorten::shorten, size::BatchSize};
+use super::{
+    held::{Held, has_same_after, without_before},
+    shorten::shorten,
+    size::BatchSize,
+};
 use crate::{
     BACKOFF, Error, Options, Receiver, Result,
     event::Event,
@@ -24,6 +28,8 @@ pub(crate) struct Sender<'a> {
     monitor: &'a Monitor,
     options: &'a RefusalOptions,
     size: BatchSize,
+    /// `None` with `--no-before`.
+    held: Option<Held>,
     backoff: Backoff,
     /// These two count since the receiver has last accepted a batch.
     suspicions: u32,
@@ -38,16 +44,29 @@ enum Outcome {
     Refused(String),
 }
 
+/// What has become of a single event.
+enum Fate {
+    Whole,
+    Shortened(Event),
+    Refused(String),
+}
+
 impl<'a> Sender<'a> {
     pub(crate) fn new(
         receiver: &'a mut Receiver,
         monitor: &'a Monitor,
         options: &'a Options,
+        skipped: u64,
     ) -> Self {
         let size = BatchSize::new(if receiver.takes_batches() { options.batch_size } else { 1 });
         monitor.update(|it| it.batch_size = size.events() as u64);
-        let options = &options.refusals;
-        Self { receiver, monitor, options, size, backoff: BACKOFF, suspicions: 0, skipped: 0 }
+        let (held, options) = (options.with_before.then(Held::default), &options.refusals);
+        Self { receiver, monitor, options, size, held, backoff: BACKOFF, suspicions: 0, skipped }
+    }
+
+    /// How many refused events in a row were skipped.
+    pub(super) const fn skipped(&self) -> u64 {
+        self.skipped
     }
 
     /// The current maximum number of events in a batch.
@@ -58,11 +77,12 @@ impl<'a> Sender<'a> {
     /// Returns when each event is acknowledged, or set aside as the operator has asked.
     pub(super) async fn send(&mut self, events: Vec<Event>) -> Result<()> {
         let mut queue = VecDeque::with_capacity(events.len());
-        for event in events {
-            if self.options.skipped_ids.contains(&event.id) {
-                self.monitor.update(|it| it.report.skipped += 1);
-                self.record(&event, "is skipped", "--skip-event names it").await;
-            } else if self.receiver.wants(&event) {
+        for mut event in events {
+            let is_wanted = self.receiver.wants(&event);
+            if let Some(held) = &mut self.held {
+                held.correct(&mut event);
+            }
+            if is_wanted {
                 queue.push_back(event);
             }
         }
@@ -71,11 +91,10 @@ impl<'a> Sender<'a> {
         while !queue.is_empty() {
             let events = &*queue.make_contiguous();
             let events = &events[..self.size.fitting(events).min(count_max)];
-            if let [event] = events {
-                if let Some(reason) = self.send_one(event, None).await? {
-                    self.set_aside(event, reason).await?;
-                }
-                queue.pop_front();
+            let named = events.iter().position(|it| self.options.skipped_ids.contains(&it.id));
+            let events = &events[..named.unwrap_or(events.len())];
+            if events.len() <= 1 {
+                self.send_first(&mut queue).await?;
                 count_max = count_max.saturating_mul(2);
                 continue;
             }
@@ -92,28 +111,53 @@ impl<'a> Sender<'a> {
         Ok(())
     }
 
-    /// Sends an event, shortened if necessary. Returns the reason if it is refused.
-    async fn send_one(&mut self, event: &Event, refusal: Option<&str>) -> Result<Option<String>> {
+    /// Takes one event from the queue, and sends, skips or sets it aside.
+    async fn send_first(&mut self, queue: &mut VecDeque<Event>) -> Result<()> {
+        let Some(event) = queue.pop_front() else { return Ok(()) };
+        let (event, member) = if self.options.skipped_ids.contains(&event.id) {
+            self.monitor.update(|it| it.report.skipped += 1);
+            self.record(&event, "is skipped", "--skip-event names it").await;
+            (event, "before")
+        } else {
+            match self.send_one(&event, None).await? {
+                Fate::Shortened(form) if !has_same_after(&form, &event) => (form, "after"),
+                Fate::Whole | Fate::Shortened(_) => return Ok(()),
+                Fate::Refused(reason) => {
+                    self.set_aside(&event, reason).await?;
+                    (event, "before")
+                }
+            }
+        };
+        if let Some(held) = &mut self.held {
+            held.note(&event, member, queue);
+        }
+        Ok(())
+    }
+
+    /// Sends an event, shortened if necessary.
+    async fn send_one(&mut self, event: &Event, refusal: Option<&str>) -> Result<Fate> {
         let too_large = || format!("it is too large, with {} bytes", event.bytes());
-        let mut shorter = None;
+        let mut shorter: Option<(Event, String)> = None;
+        // Each form is smaller than the previous one, so this ends.
         loop {
-            let form = shorter.as_ref().unwrap_or(event);
-            match self.attempt(&mut Batch::new(slice::from_ref(form), refusal)).await? {
+            let form = shorter.as_ref().map_or(event, |(form, _)| form);
+            let outcome = self.attempt(&mut Batch::new(slice::from_ref(form), refusal)).await?;
+            let (next, reason) = match outcome {
                 Outcome::Accepted => break,
-                Outcome::Retry => {}
-                Outcome::Refused(reason) => return Ok(Some(reason)),
-                Outcome::TooLarge if self.options.keeps_values => return Ok(Some(too_large())),
-                Outcome::TooLarge => match shorten(event, form.bytes()) {
-                    Some(form) => shorter = Some(form),
-                    None => return Ok(Some(too_large())),
-                },
+                Outcome::Retry => continue,
+                // After a restart, the change that replaces a refused value has that in `before`.
+                Outcome::Refused(reason) => (without_before(form), reason),
+                Outcome::TooLarge => (shorten(event, form.bytes()), too_large()),
+            };
+            match next.filter(|_| !self.options.keeps_values) {
+                Some(next) => shorter = Some((next, reason)),
+                None => return Ok(Fate::Refused(reason)),
             }
         }
-        if shorter.is_some() {
-            self.monitor.update(|it| it.report.shortened += 1);
-            self.record(event, "is sent without some values", &too_large()).await;
-        }
-        Ok(None)
+        let Some((form, reason)) = shorter else { return Ok(Fate::Whole) };
+        self.monitor.update(|it| it.report.shortened += 1);
+        self.record(event, "is sent without some values", &reason).await;
+        Ok(Fate::Shortened(form))
     }
 
     async fn set_aside(&mut self, event: &Event, reason: String) -> Result<()> {
@@ -122,7 +166,7 @@ impl<'a> Sender<'a> {
             let appended = refusal::append(path, event, &reason).await;
             appended.map_err(|error| stop(format!("{reason}; --dead-letter-file: {error}")))?;
         } else if self.receiver.takes_dead_letters() {
-            if let Some(second) = self.send_one(event, Some(&reason)).await? {
+            if let Fate::Refused(second) = self.send_one(event, Some(&reason)).await? {
                 return Err(stop(format!("{reason}; --dead-letter-topic: {second}")));
             }
         } else if self.skipped < self.options.skipped_max {
@@ -130,10 +174,10 @@ impl<'a> Sender<'a> {
             self.monitor.update(|it| it.report.skipped += 1);
             self.record(event, "is skipped", &reason).await;
             return Ok(());
-        } else if self.skipped > 0 {
+        } else if self.options.skipped_max > 0 {
             return Err(stop(format!(
                 "{reason}; --skip-refused allows only {} in a row",
-                self.skipped
+                self.options.skipped_max
             )));
         } else {
             return Err(stop(reason));

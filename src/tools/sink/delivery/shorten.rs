@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 
 use serde_json::value::{RawValue, to_raw_value};
+use tombolo_json::base64;
 
 use crate::event::Event;
 
 /// The rows that lose their values, and how much of a JSON object stays; the least loss comes first.
-const STEPS: [(&[&str], usize); 5] = [
+const STEPS: [(&[&str], usize); 6] = [
     (&["before"], OBJECT_BYTES),
     (&["before", "write"], OBJECT_BYTES),
+    (&["before", "write"], 0),
     (&["after", "write"], OBJECT_BYTES),
     (&["before", "after", "write"], OBJECT_BYTES),
     (&["before", "after", "write"], 0),
@@ -20,9 +22,11 @@ const FIELD_BYTES: usize = 1 << 10;
 /// Members of a row up to this size always stay, and so do those that identify it.
 const MEMBER_BYTES: usize = 64;
 const IDENTITY: [&str; 3] = ["key", "key_base64", "element"];
+/// Debezium's placeholder. Without it, a consumer that ignores `omitted` would see an empty value or deleted fields.
+const UNAVAILABLE: &str = "__debezium_unavailable_value";
 
 /// Keeps the text of numbers.
-type Object = BTreeMap<String, Box<RawValue>>;
+pub(super) type Object = BTreeMap<String, Box<RawValue>>;
 
 /// The most complete form of an event that has less than `bytes`.
 pub(super) fn shorten(event: &Event, bytes: usize) -> Option<Event> {
@@ -45,6 +49,10 @@ fn shorten_row(row: &RawValue, object_bytes: usize) -> Option<Box<RawValue>> {
             kept.insert(name, member);
         } else if let Some(fields) = small_fields(&member, object_bytes) {
             kept.insert(name, fields);
+        } else if name == "value_base64" {
+            kept.insert(name, to_raw_value(&base64(UNAVAILABLE.as_bytes())).ok()?);
+        } else if name == "value" || name == "value_text" {
+            kept.insert("value_text".to_owned(), to_raw_value(UNAVAILABLE).ok()?);
         }
     }
     kept.insert("omitted".to_owned(), to_raw_value(&true).ok()?);
@@ -52,7 +60,14 @@ fn shorten_row(row: &RawValue, object_bytes: usize) -> Option<Box<RawValue>> {
 }
 
 fn small_fields(object: &RawValue, bytes_max: usize) -> Option<Box<RawValue>> {
-    let mut fields: Object = serde_json::from_str(object.get()).ok()?;
-    fields.retain(|_, it| it.get().len() <= FIELD_BYTES);
-    to_raw_value(&fields).ok().filter(|it| !fields.is_empty() && it.get().len() <= bytes_max)
+    let (mut kept, placeholder) = (Object::new(), to_raw_value(UNAVAILABLE).ok()?);
+    for (name, field) in serde_json::from_str::<Object>(object.get()).ok()? {
+        match field.get() {
+            text if text.len() <= FIELD_BYTES => kept.insert(name, field),
+            text if text.starts_with('"') => kept.insert(name, placeholder.clone()),
+            // A string in its place would fail a consumer with typed columns.
+            _ => kept.insert(UNAVAILABLE.to_owned(), placeholder.clone()),
+        };
+    }
+    to_raw_value(&kept).ok().filter(|it| it.get().len() <= bytes_max)
 }

@@ -21,7 +21,7 @@ use reqwest::{
 pub use message::EVENT_TYPES;
 
 use self::{
-    message::{Message, type_of},
+    message::{Message, may_be_of},
     signature::{Key, sign},
 };
 use super::{Failure, Overload, TlsOptions, read_file, read_secret};
@@ -130,7 +130,7 @@ impl Webhook {
     }
 
     pub(super) fn wants(&self, event: &Event) -> bool {
-        self.types.is_empty() || self.types.contains(&type_of(event))
+        self.types.is_empty() || may_be_of(event, &self.types)
     }
 
     pub(super) async fn send(&self, events: &[Event]) -> Result<(), Failure> {

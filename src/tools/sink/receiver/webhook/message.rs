@@ -30,6 +30,8 @@ pub(super) struct Message {
 struct Head<'a> {
     r#type: &'a str,
     op: Option<&'a str>,
+    #[serde(borrow)]
+    before: Option<&'a RawValue>,
     source: Source,
 }
 
@@ -77,9 +79,12 @@ impl Head<'_> {
     }
 }
 
-/// One of [`EVENT_TYPES`].
-pub(super) fn type_of(event: &Event) -> String {
-    parse::<Head<'_>>(event).event_type()
+/// Whether an event has one of these [`EVENT_TYPES`]. An update of an unknown row may be a creation.
+pub(super) fn may_be_of(event: &Event, types: &[String]) -> bool {
+    let head: Head<'_> = parse(event);
+    let may_create =
+        head.op == Some("u") && head.before.is_some_and(|it| it.get().as_bytes() == event.key);
+    types.contains(&head.event_type()) || (may_create && types.iter().any(|it| it == "key.created"))
 }
 
 fn parse<'a, T: Deserialize<'a>>(event: &'a Event) -> T {
