@@ -24,12 +24,14 @@ fn check(source: &str, files: &[&str], folder: &str, extras: fn(&FileDescriptorS
     for entry in fresh.path().read_dir().expect("a directory") {
         let generated = entry.expect("a file").path();
         let committed = Path::new(folder).join(generated.file_name().expect("a name"));
-        if std::env::var_os("UPDATE").is_some() {
+        let expected = std::fs::read(&generated).expect("read");
+        let is_current = || std::fs::read(&committed).is_ok_and(|it| it == expected);
+        // A new modification time would make cargo compile every crate again.
+        if std::env::var_os("UPDATE").is_some() && !is_current() {
             std::fs::copy(&generated, &committed).expect("write file");
         }
-        let expected = std::fs::read(&generated).expect("read");
         assert!(
-            std::fs::read(&committed).ok() == Some(expected),
+            is_current(),
             "{} is stale; run: UPDATE=1 cargo test -p tombolo-proto",
             committed.display()
         );
