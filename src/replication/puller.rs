@@ -301,6 +301,7 @@ impl Puller {
     pub(crate) fn repair(&self, address: &str, source: Actor, namespace: Arc<Namespace>) -> Repair {
         Repair {
             accepts_leaver: true,
+            is_optional: false,
             account: Repair::account_in(&self.shard, namespace.id),
             shard: self.shard.clone(),
             peer: self.peer.clone(),

@@ -170,7 +170,10 @@ impl Puller {
                 break;
             }
         }
-        self.statuses.update(self.key(id), |status| status.repairs_done += 1);
+        self.statuses.update(self.key(id), |status| {
+            status.repairs_done += 1;
+            status.seedings_done += 1;
+        });
         Ok(Some(source_members))
     }
 

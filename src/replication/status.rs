@@ -72,6 +72,8 @@ pub struct LinkStatus {
     pub repair: Option<RepairProgress>,
     /// Successful repairs.
     pub repairs_done: u64,
+    /// Those of them that were seedings.
+    pub seedings_done: u64,
     /// The peer's events that this region lacks.
     pub(crate) unapplied: Backlog,
     /// This region's events that the peer lacks.

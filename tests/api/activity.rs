@@ -1,6 +1,6 @@
 //! Load, hot keys, slow requests and events, in the API and on the command line.
 
-mod events;
+pub(crate) mod events;
 mod privacy;
 
 use std::time::Duration;

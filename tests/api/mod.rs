@@ -1,6 +1,6 @@
 //! Tests of the ways to use and observe a cluster without the Rust library.
 
-mod activity;
+pub(crate) mod activity;
 mod debug;
 mod history;
 pub(crate) mod http;

@@ -9,7 +9,11 @@ use tombolo_client::{
     },
 };
 use tombolo_core::{NamespaceId, Rule, VersionVector, command::Merge, repair::RecordDiff};
-use tombolo_testing::{Cluster, Outcome, TIMEOUT, tombolo, wait_until, with_links_paused};
+use tombolo_testing::{
+    Cluster, Outcome, TIMEOUT, tombolo, wait_until, wait_until_paused, with_links_paused,
+};
+
+use crate::api::activity::events;
 
 async fn compare(client: &Client, peer: &str, limit: u32) -> ShardDifferences {
     let mut shards = Vec::new();
@@ -51,11 +55,12 @@ async fn damage(cluster: &Cluster, eu: &Client) {
     .await;
 }
 
-/// Runs `work` while both regions put and delete the same keys without a pause.
+/// Runs `work` while both regions put and delete the same keys without a pause, but none forever.
 async fn under_writes(us: &Client, eu: &Client, work: impl Future<Output = ()>) {
     let write = async |client: &Client| {
         for number in 0..u32::MAX {
-            let (keys, key) = (client.namespace("default"), format!("busy{}", number % 7));
+            let (keys, key) =
+                (client.namespace("default"), format!("busy{}-{}", number / 14, number % 7));
             match number % 3 {
                 0 => drop(keys.delete(key).await.unwrap()),
                 _ => drop(keys.put(key, "v").await.unwrap()),
@@ -130,5 +135,41 @@ async fn a_backlog_is_neither_damage_nor_equality() {
         .await;
     })
     .await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repair_under_writes_keeps_what_its_source_has_lost() {
+    let (cluster, us, eu) = Cluster::start_pair(1).await;
+    let has_key =
+        async |it: &Client| it.namespace("default").get("extra").await.unwrap().value().is_some();
+    let link = async || {
+        let links = eu.admin().list_links(None).await.unwrap().links;
+        links.into_iter().find(|it| it.namespace == "default").unwrap_or_default()
+    };
+    // Writes and deletions alone stop no repair.
+    Box::pin(under_writes(&us, &eu, async {
+        wait_until("eu has received writes", async || link().await.received_events > 7).await;
+        cluster.command("eu", "ctl repair us default --wait").await.succeeds();
+    }))
+    .await;
+
+    damage(&cluster, &eu).await;
+    us.admin().pause_link("eu").await.unwrap();
+    wait_until_paused(&us).await;
+    eu.namespace("default").put("in flight", "v").await.unwrap();
+    let done = link().await.repairs_done;
+    eu.admin().start_repair("us", Some("default")).await.unwrap();
+    wait_until("the repair has been tried", async || {
+        let link = link().await;
+        link.repairs_done > done || link.last_error.contains("stop the writes")
+    })
+    .await;
+    assert!(has_key(&eu).await, "the last copy is gone");
+
+    us.admin().resume_link("eu").await.unwrap();
+    events::wait_for(&eu, "repair", "a comparison with us found damaged data").await;
+    cluster.command("us", "ctl repair eu default --wait").await.succeeds();
+    assert!(has_key(&us).await && has_key(&eu).await);
     cluster.stop().await;
 }

@@ -114,6 +114,8 @@ async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_from_level_
     eu.admin().pause_link("us").await.unwrap();
     keys.put("watched-2", "v").await.unwrap();
     wait_until("the upgrade is finished", async || us.admin().finish_upgrade().await.is_ok()).await;
+    crate::api::activity::events::wait_for(&us, "region", "the region reached release level 3")
+        .await;
     let last_log = cluster.nodes[2].running().consensus().groups()[0].metrics().last_log;
     cluster.nodes[2].stop().await;
     write_until_packed(&us, &cluster.nodes[..2]).await;

@@ -119,7 +119,8 @@ impl Stream<'_> {
                 });
             }
             let namespace = Arc::clone(&subscription.namespace);
-            let repair = puller.repair(self.address, self.source, namespace);
+            let mut repair = puller.repair(self.address, self.source, namespace);
+            repair.is_optional = subscription.trimmed.is_none();
             let running = Box::pin(async move {
                 let _guards = (slot, lock);
                 (id, purpose, repair.run(purpose).await)

@@ -138,6 +138,7 @@ impl Comparer {
                 rate_limiter: Arc::default(),
                 config: self.config.clone(),
                 accepts_leaver: true,
+                is_optional: false,
                 account: Repair::account_in(shard, namespace.id),
             };
             async move {

@@ -4,8 +4,10 @@
 //! * `reader`: reads this side's snapshot, on a separate thread.
 //! * `comparison`: exchanges the leaves that differ.
 //! * `session`: stages what has arrived, in pages.
+//! * `guard`: keeps damage from being staged.
 
 mod comparison;
+mod guard;
 mod reader;
 mod session;
 
@@ -156,6 +158,8 @@ pub(crate) struct Repair {
     pub(crate) config: ReplicationConfig,
     /// Whether the source may be handing the namespace over.
     pub(crate) accepts_leaver: bool,
+    /// Whether the stream can deliver the same changes. Then the repair fails instead of copying damage.
+    pub(crate) is_optional: bool,
     /// This region's account when the repair began. With another one, it may have erased what was staged.
     pub(crate) account: Option<Account>,
 }

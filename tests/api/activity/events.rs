@@ -2,12 +2,15 @@
 
 use tombolo_client::{
     Client,
-    proto::{ListEventsRequest, Rule},
+    proto::{CompleteBackup, FailedBackup, ListEventsRequest, Rule, record_backup_request::Report},
 };
-use tombolo_testing::{Cluster, quick_elections, wait_until};
+use tombolo_testing::{
+    Cluster, US_AND_EU, quick_elections, wait_until,
+    world::{World, held_by, with_home},
+};
 
 /// Waits for events whose text begins like this, and returns their number.
-pub(super) async fn wait_for(client: &Client, kind: &str, text: &str) -> usize {
+pub(crate) async fn wait_for(client: &Client, kind: &str, text: &str) -> usize {
     let mut count = 0;
     wait_until(text, async || {
         let request = ListEventsRequest { kinds: vec![kind.to_owned()], ..Default::default() };
@@ -71,4 +74,30 @@ async fn links_and_repairs_are_listed_also_after_a_restart() {
     let listed = cluster.command("us", "ctl events --kind repair -o json").await.json();
     assert_eq!(listed["events"][0]["peerRegion"], "eu");
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn seedings_failovers_and_backups_are_listed() {
+    let world = World::start_with(&US_AND_EU, |_| {}).await;
+    let eu = world.client("eu");
+    let listed = async || world.cluster.command("eu", "ctl events -o json").await.succeeds();
+    world.create("seats", Rule::Lww, with_home(held_by(&["us"]), "us")).await;
+    world.apply("seats", with_home(held_by(&["us", "eu"]), "us")).await;
+    wait_until("the seeding is listed", async || {
+        listed().await.contains("finished copying namespace seats from us")
+    })
+    .await;
+
+    let complete = CompleteBackup { name: "b1".into(), records: 7, ..Default::default() };
+    eu.admin().record_backup(Report::Complete(complete)).await.unwrap();
+    wait_for(&eu, "backup", "backup b1 was completed with 7 records").await;
+    let failed = FailedBackup { problem: "cannot read `secret`".into(), ..Default::default() };
+    eu.admin().record_backup(Report::Failed(failed)).await.unwrap();
+    wait_for(&eu, "backup", "a backup of region eu failed").await;
+    assert!(!listed().await.contains("secret"));
+
+    world.cut_off("us");
+    world.fail_over("eu", "seats").await;
+    wait_for(&eu, "policy", "namespace seats failed over from us to eu").await;
+    world.stop().await;
 }

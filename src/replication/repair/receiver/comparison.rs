@@ -18,6 +18,7 @@ use tonic::Streaming;
 
 use super::{
     Purpose, Repair, RepairError, broken,
+    guard::DamageGuard,
     reader::{LocalData, Selection},
     session::{Item, Session},
 };
@@ -156,6 +157,7 @@ impl Comparison<'_> {
             cause,
             items: VecDeque::new(),
             bytes: 0,
+            guard: self.repair.is_optional.then(|| DamageGuard::new(self.frontiers())),
             progress: RepairProgress::new(self.leaves.len()),
             late: LateReceiver::new(&self.repair.shard, &self.repair.namespace).await?,
         };

@@ -13,6 +13,7 @@ use tombolo_core::{
 use super::{
     Purpose, Repair, RepairError, broken,
     comparison::{Comparison, decode_diff},
+    guard::DamageGuard,
 };
 use crate::{
     config::{
@@ -52,6 +53,7 @@ pub(super) struct Session<'a> {
     pub(super) bytes: usize,
     pub(super) progress: RepairProgress,
     pub(super) late: LateReceiver<'a>,
+    pub(super) guard: Option<DamageGuard>,
 }
 
 impl Session<'_> {
@@ -144,6 +146,9 @@ impl Session<'_> {
         let bytes = page.bytes;
         let outcome = match self.cause {
             MissingCause::Superseded => {
+                if let Some(guard) = &mut self.guard {
+                    guard.check(self.repair, &page.diffs).await?;
+                }
                 self.late.take_diffs(&page.diffs).await?;
                 self.repair.admit(comparison.stamp)?;
                 self.repair.stage(comparison.local, page).await?

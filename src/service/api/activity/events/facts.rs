@@ -166,7 +166,8 @@ pub(super) fn problems(problems: Vec<(String, pb::Problem)>, local: &str) -> Fac
     let mut facts = Facts::default();
     for (fault, problem) in problems {
         let is_local = problem.subject.as_ref().is_some_and(|it| it.region == local);
-        let kind = match Code::ALL.iter().find(|it| it.is_of(&problem)) {
+        let code = Code::ALL.iter().find(|it| it.is_of(&problem));
+        let kind = match code {
             // They have events of their own.
             Some(
                 Code::NodeDrained
@@ -187,8 +188,13 @@ pub(super) fn problems(problems: Vec<(String, pb::Problem)>, local: &str) -> Fac
         };
         let pb::ProblemSubject { region, node_id, shard, peer_region, namespace } =
             problem.subject.unwrap_or_default();
-        // The remedy follows a semicolon.
-        let text = problem.text.split("; ").next().unwrap_or_default().to_owned();
+        let text = match (code, shard) {
+            // Their texts quote arbitrary errors.
+            (Some(Code::BackupFailed), _) => format!("a backup of region {region} failed"),
+            (Some(Code::ShardFailed), Some(shard)) => format!("a replica of shard {shard} failed"),
+            // The remedy follows a semicolon.
+            _ => problem.text.split("; ").next().unwrap_or_default().to_owned(),
+        };
         facts.add_problem(ClusterEvent {
             severity: problem.severity,
             node_id,

@@ -13,8 +13,8 @@ use super::{Journal, event};
 /// What was last seen.
 #[derive(Default)]
 pub(super) struct Repairs {
-    /// The last phase with a connection, and the number of finished repairs.
-    links: BTreeMap<LinkKey, (LinkPhase, u64)>,
+    /// The last phase with a connection, and the numbers of finished repairs and seedings.
+    links: BTreeMap<LinkKey, (LinkPhase, u64, u64)>,
     counts: BTreeMap<RegionId, RepairCounts>,
     /// The regions from which no repair has succeeded since one failed.
     failing: BTreeSet<RegionId>,
@@ -69,16 +69,16 @@ impl Repairs {
         use LinkPhase::{Repairing, Seeding, Streaming};
         let (known, mut steps) = (std::mem::take(&mut self.links), Vec::new());
         for (link, status) in statuses.all() {
-            let (before, done) = known.get(&link).copied().unwrap_or_default();
+            let (before, done, seeded) = known.get(&link).copied().unwrap_or_default();
             let is_connected = matches!(status.phase, Streaming | Seeding | Repairing);
             let phase = if is_connected { status.phase } else { before };
-            self.links.insert(link, (phase, status.repairs_done));
-            let step = match (before, phase) {
-                (Seeding, Streaming) => "finished copying",
+            self.links.insert(link, (phase, status.repairs_done, status.seedings_done));
+            let step = match phase {
+                _ if seeded < status.seedings_done => "finished copying",
                 _ if done < status.repairs_done => "finished repairing",
                 _ if before == phase => continue,
-                (_, Seeding) => "began copying",
-                (_, Repairing) => "began repairing",
+                Seeding => "began copying",
+                Repairing => "began repairing",
                 _ => continue,
             };
             steps.push((link, step));
