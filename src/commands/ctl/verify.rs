@@ -2,12 +2,14 @@
 //!
 //! Roots are comparable only at the same frontier. Under constant writes there may be none, so such shards
 //! are compared key by key. They are equal only if each region has all writes that the other had at the
-//! start: scripts wait for replication with this command.
+//! start, because scripts wait for replication with this command, and if each key was equal in some
+//! comparison, because a write in flight hides damage of its key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde::Serialize;
 use tokio::time::Instant;
 use tombolo_client::{Client, proto as v1};
@@ -23,13 +25,15 @@ use crate::output::{Format, json_list, table_with_optional};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The time before each comparison of keys, which costs more.
 const KEYS_INTERVAL: Duration = Duration::from_secs(1);
+/// The most keys that a node lists for a shard.
+const KEYS_MAX: u32 = 10_000;
 /// How long to wait for replication.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Verifies that two regions hold the same data, or lists the differences
 ///
-/// The exit code is 0 if all shards are equal apart from writes in flight, 1 if one differs, and 6 if
-/// some could not be compared because their replication never caught up.
+/// The exit code is 0 if all shards are equal, 1 if one differs, and 6 if some could not be
+/// compared because their replication never caught up, or a key always had a write in flight.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -72,6 +76,22 @@ struct Row {
     has_caught_up: bool,
 }
 
+/// By shard, the keys that have differed in every comparison.
+#[derive(Default)]
+struct Unproven(BTreeMap<u32, BTreeSet<Bytes>>);
+
+impl Unproven {
+    /// Adds a comparison, and returns whether each key of its shard has now been equal in one.
+    fn narrow(&mut self, found: &v1::ShardDifferences) -> bool {
+        if found.more {
+            return false;
+        }
+        let differing = BTreeSet::from_iter(found.keys.iter().map(|it| it.key.clone()));
+        let keys = self.0.entry(found.shard);
+        keys.and_modify(|it| *it = &*it & &differing).or_insert(differing).is_empty()
+    }
+}
+
 pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> {
     let namespace = args.connection.resolve(io)?.namespace;
     let connect = |place: &str| {
@@ -92,7 +112,7 @@ pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> 
         one.cluster_id == other.cluster_id && one.region != other.region,
     );
     let (mut at_start, mut keys_due) = (BTreeMap::new(), Instant::now() + KEYS_INTERVAL);
-    let mut obstacles = None;
+    let (mut obstacles, mut unproven) = (None, Unproven::default());
     let mut rows: BTreeMap<u32, Row> = BTreeMap::new();
     loop {
         let (admin_a, admin_b) = (client_a.admin(), client_b.admin());
@@ -121,7 +141,8 @@ pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> 
             row.verdict == Verdict::Moving && (row.has_caught_up || obstacles.is_none())
         };
         if are_peers && keys_due <= Instant::now() && rows.values().any(is_open) {
-            let compared = compare_keys(&client_a, &other.region, &namespace, &mut rows);
+            let compared =
+                compare_keys(&client_a, &other.region, &namespace, &mut rows, &mut unproven);
             obstacles = tokio::time::timeout_at(deadline, compared).await.ok().or(obstacles);
             keys_due = Instant::now() + KEYS_INTERVAL;
         }
@@ -150,9 +171,17 @@ pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> 
     if moving > 0 {
         writeln!(
             io.err,
-            "{moving} of {shards} shards were never at the same frontier: replication lags, or a \
-             link is down"
+            "{moving} of {shards} shards were never at the same frontier: writes are in progress, \
+             or a link is down"
         )?;
+        for Row { shard, .. } in rows.iter().filter(|it| it.verdict == Verdict::Moving) {
+            if let Some(count) = unproven.0.get(shard).map(BTreeSet::len) {
+                writeln!(
+                    io.err,
+                    "shard {shard} is equal apart from keys that always had a write in flight: {count}"
+                )?;
+            }
+        }
         for obstacle in obstacles.unwrap_or_default() {
             writeln!(io.err, "cannot compare their keys: {}", tombolo_text::printable(&obstacle))?;
         }
@@ -174,9 +203,9 @@ async fn compare_keys(
     peer: &str,
     namespace: &str,
     rows: &mut BTreeMap<u32, Row>,
+    unproven: &mut Unproven,
 ) -> Vec<String> {
-    use v1::DifferenceCause::{Damage, InFlight};
-    let reply = match client.admin().list_differences(peer, namespace, 0).await {
+    let reply = match client.admin().list_differences(peer, namespace, KEYS_MAX).await {
         Ok(reply) => reply,
         Err(error) => return vec![error.to_string()],
     };
@@ -185,10 +214,9 @@ async fn compare_keys(
         else {
             continue;
         };
-        let is_equal = found.cause() == InFlight || (found.keys.is_empty() && !found.more);
-        if found.cause() == Damage {
+        if found.cause() == v1::DifferenceCause::Damage {
             row.verdict = Verdict::Different;
-        } else if is_equal && row.has_caught_up {
+        } else if row.has_caught_up && unproven.narrow(&found) {
             row.verdict = Verdict::Equal;
             row.in_flight_keys = Some(found.in_flight_keys.to_string());
         }
@@ -257,6 +285,24 @@ mod tests {
         assert_eq!(verdict(summary(b"a", 1), summary(b"b", 1)), Verdict::Moving);
         let repairing = v1::ShardSummary { repairing: true, ..summary(b"a", 2) };
         assert_eq!(verdict(summary(b"a", 1), repairing), Verdict::Moving);
+    }
+
+    #[test]
+    fn a_shard_is_equal_only_when_each_key_has_been() {
+        let mut unproven = Unproven::default();
+        let mut narrow = |keys: &[&'static str], more| {
+            let keys =
+                keys.iter().map(|&it| v1::KeyDifference { key: it.into(), ..Default::default() });
+            unproven.narrow(&v1::ShardDifferences {
+                keys: keys.collect(),
+                more,
+                ..Default::default()
+            })
+        };
+        assert!(!narrow(&["hot", "a"], false));
+        assert!(!narrow(&["hot", "b"], false));
+        assert!(!narrow(&["b"], true), "the list is incomplete");
+        assert!(narrow(&["a", "b"], false));
     }
 
     #[test]
