@@ -131,6 +131,7 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
         ("Idempotency-Key", route.request.request_id.is_some()),
         ("Last-Event-ID", route.shape == Shape::Watch),
         ("sse", matches!(route.shape, Shape::Watch | Shape::Stream)),
+        ("markEnd", route.shape == Shape::Stream),
         ("Tombolo-Raw-Status", route.shape == Shape::Get),
     ];
     parameters.extend(
@@ -243,6 +244,12 @@ fn shared_parameters() -> Value {
     let parameters = [
         ("raw", "query", json!({ "type": "boolean" }), "Returns only the value."),
         ("sse", "query", json!({ "type": "boolean" }), "Returns server-sent events."),
+        (
+            "markEnd",
+            "query",
+            json!({ "type": "boolean" }),
+            "Ends a complete stream with one more message, which has only `end: true`.",
+        ),
         (
             "Tombolo-Raw-Status",
             "header",

@@ -51,6 +51,8 @@ pub(crate) struct Options {
     pub(crate) omits_token_headers: bool,
     /// See [`events::last_id_line`].
     pub(crate) last_id_line: String,
+    /// Whether a complete stream says so in a last message. In HTTP/1.0, it ends like one that was cut.
+    pub(crate) marks_end: bool,
 }
 
 impl Options {
@@ -81,7 +83,8 @@ impl Options {
             value => value.is_some(),
         };
         let last_id_line = events::last_id_line(headers);
-        Ok(Self { timeout, format, raw_status, omits_token_headers, last_id_line })
+        let marks_end = route.shape == Shape::Stream && has_switch(uri, "markEnd")?;
+        Ok(Self { timeout, format, raw_status, omits_token_headers, last_id_line, marks_end })
     }
 }
 
@@ -210,6 +213,7 @@ impl Input {
                 "timeout" => Ok(()),
                 "raw" if self.route.shape == Shape::Get => Ok(()),
                 "sse" if matches!(self.route.shape, Shape::Watch | Shape::Stream) => Ok(()),
+                "markEnd" if self.route.shape == Shape::Stream => Ok(()),
                 "consistency" if has_field("consistency") => add_consistency(message, &text),
                 "since" if has_field("since_time") => add_since(message, &text),
                 name @ ("ttl" | "expireTime" | "expire_time")

@@ -29,14 +29,15 @@ const BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 pub(crate) fn respond(
     route: &'static Route,
-    Options { format, last_id_line, .. }: Options,
+    Options { format, last_id_line, marks_end, .. }: Options,
     replies: Replies,
     pool: &Pool,
 ) -> Response {
     let chunks = stream::unfold(Some((replies, pool.clone())), move |state| async move {
         let (mut replies, pool) = state?;
-        let chunk = match replies.next().await.transpose()? {
-            Ok(message) => {
+        let chunk = match replies.next().await {
+            Ok(None) => return marks_end.then(|| (end_mark(format), None)),
+            Ok(Some(message)) => {
                 let _memory = pool.charge(COPIES * message.len());
                 offload(message.len(), move || encode(route, format, message)).await
             }
@@ -60,6 +61,11 @@ pub(crate) fn respond(
         response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
     response
+}
+
+fn end_mark(format: Format) -> Vec<u8> {
+    let line = "{\"end\":true}\n";
+    if format == Format::Events { format!("data: {line}\n").into() } else { line.into() }
 }
 
 /// Gives the first event this id, unless it has one.

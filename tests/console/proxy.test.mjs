@@ -1,4 +1,4 @@
-// The API and the console behind nginx: with its defaults, and with the manual's configuration for production.
+// The API and the console behind nginx: with its defaults, and with the manual's configurations.
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
 import { once } from 'node:events';
@@ -19,7 +19,7 @@ describe('behind nginx', () => {
   /** A node without TLS and access control, and a demo with both. */
   let node, demo;
   let directory, ports, nginx, ca, token;
-  /** Base URLs. Only `secure` leads to the demo. @type {Record<'direct' | 'root' | 'prefixed' | 'production' | 'secure', string>} */
+  /** Base URLs. Only `secure` leads to the demo. @type {Record<'direct' | 'root' | 'prefixed' | 'short' | 'production' | 'secure', string>} */
   let at;
 
   /** Returns the response when it begins. @param {string} url */
@@ -90,11 +90,12 @@ describe('behind nginx', () => {
     execFileSync('openssl', [...certificate.split(' '), '-keyout', 'db.key', '-out', 'db.pem'], { cwd: directory, stdio: 'pipe' });
     ca = readFileSync(join(directory, 'db.pem'));
 
-    const [direct, root, prefixed, production, secure, unused] = [3, 10, 11, 12, 13, 14].map((it) => `127.0.0.1:${ports.first + it}`);
+    const [direct, root, prefixed, production, secure, unused, short] = [3, 10, 11, 12, 13, 14, 15].map((it) => `127.0.0.1:${ports.first + it}`);
     at = {
       direct: `http://${direct}`,
       root: `http://${root}`,
       prefixed: `http://${prefixed}/tombolo`,
+      short: `http://${short}/tombolo`,
       production: `https://${production}/tombolo`,
       secure: `https://${secure}/tombolo`,
     };
@@ -104,6 +105,7 @@ describe('behind nginx', () => {
       '10.0.0.1:7104': unused,
       '10.0.0.2:7104': upstream,
       '10.0.0.3:7104': upstream,
+      'proxy_connect_timeout 5s': `proxy_connect_timeout ${PATIENCE}ms`,
       '/etc/nginx': directory,
       '/etc/tombolo': join(demo.ready.data_dir, 'certs'),
       '.prod.': `.${demo.ready.cluster_id}.`,
@@ -112,7 +114,8 @@ describe('behind nginx', () => {
     nginx = await startNginx(
       directory,
       `server { listen ${root}; location / { proxy_pass http://${direct}; } }
-      server { listen ${prefixed}; ${recipe(0, { '127.0.0.1:7104': direct })} ${recipe(0, { '127.0.0.1:7104': direct, '/tombolo/': '/second/' })} }
+      server { listen ${prefixed}; location /tombolo/ { proxy_pass http://${direct}/; } location /second/ { proxy_pass http://${direct}/; } }
+      server { listen ${short}; ${recipe(0, { '127.0.0.1:7104': direct })} }
       ${recipe(1, { ...own(production, direct), ...withoutTls }).replace(/proxy_ssl_.*/g, '')}
       ${recipe(1, own(secure, demo.node('us').http))}`,
     );
@@ -126,7 +129,7 @@ describe('behind nginx', () => {
 
   test('watches deliver each change, and are not silent for as long as nginx waits', async (t) => {
     const forms = [['', '*/*', '"checkpoint"'], ['', 'text/event-stream', ': keep-alive'], ['sse', '*/*', ': keep-alive']];
-    const cases = [at.root, at.prefixed, at.production].flatMap((base) => forms.map((form) => [base, ...form]));
+    const cases = [at.root, at.prefixed, at.short, at.production].flatMap((base) => forms.map((form) => [base, ...form]));
     await Promise.all(
       cases.map(async ([base, query, accept, filler], index) => {
         const find = await watch(t, base, `prefix=watched-${index}&${query}`, accept);
@@ -139,7 +142,7 @@ describe('behind nginx', () => {
   });
 
   test('redirects and the OpenAPI document keep the prefix', async () => {
-    for (const base of [at.root, at.prefixed, at.production]) {
+    for (const base of [at.root, at.prefixed, at.short, at.production]) {
       for (const url of [`${base}/`, `${base}/console`]) {
         const { headers } = await call(url, { headers: { accept: 'text/html' }, status: 307 });
         assert.equal(new URL(headers.location, url).href, `${base}/console/`);
@@ -167,7 +170,7 @@ describe('behind nginx', () => {
     await button(page, 'Sign in').click();
     await shows(group(await create(page, 'a/b', 'Ada'), 'Value'), 'Ada');
     await eventually(async () => assert.match(await demo.run('us', 'get', 'a/b'), /Ada/));
-    await follows(page, at.secure, 'live-secure', () => demo.run('us', 'put', 'live-secure', 'news'));
+    await follows(page, at.secure, 'live-secure', () => demo.run('us', 'put', 'live-secure', 'news', '--timeout', '45s'));
   });
 
   test('the console keeps a token to its prefix, and names a limit of the proxy', async (t) => {
@@ -199,11 +202,33 @@ describe('behind nginx', () => {
     await call(storedAt('foreign'), { status: 404 });
   });
 
-  test('for production, keys arrive unchanged, and large requests and conditions pass', async () => {
-    for (const key of ['a/b', 'a//b', 'a/../c', '=YQ', '50%2F', 'a b+c?d#e', 'a:mutate', 'a\nb', 'é'.repeat(2048)]) {
-      await put(at.production, key, key);
-      assert.equal((await call(storedAt(key))).text, key);
+  test("with the manual's configurations, keys arrive unchanged, and foreign names are refused", async () => {
+    for (const [base, long] of [[at.short, 'é'.repeat(1024)], [at.production, 'é'.repeat(2048)]]) {
+      for (const key of ['a/b', 'a//b', 'a/../c', '=YQ', '50%2F', 'a b+c?d#e', 'a:mutate', 'a\nb', long]) {
+        await put(base, key, base + key);
+        assert.equal((await call(storedAt(key))).text, base + key);
+      }
+      const { text } = await call(`${base}/v1/kv/default`, { headers: { host: 'other.test' }, servername: '', status: 403 });
+      assert.match(text, /HOST_REFUSED/);
     }
+  });
+
+  test('with the defaults, the last line tells that a stream is complete', async () => {
+    await put(at.root, 'exported', 'v');
+    const exported = async (shard, query) => (await post(`${at.root}/v1/shards/${shard}:export${query}`, {})).text;
+    const shards = await Promise.all(Array.from({ length: 8 }, (_, shard) => exported(shard, '?markEnd')));
+    for (const text of shards) assert.match(text, /(^|\n){"end":true}\n$/);
+    const filled = shards.findIndex((text) => text.includes('"records"'));
+    assert.match(await exported(filled, '?markEnd&sse'), /\n\ndata: {"end":true}\n\n$/);
+    assert.doesNotMatch(await exported(filled, ''), /"end"/);
+    for (let number = 0; number < 8; number++) await put(at.root, `paged-${number}`, 'x'.repeat(1 << 19));
+    const { text } = await call(`${at.root}/v1/kv/default?prefix=paged-`, { headers: { accept: 'application/x-ndjson' } });
+    const tokens = text.trim().split('\n').map((line) => JSON.parse(line).pageToken);
+    assert(tokens.length > 1);
+    assert.equal(tokens.indexOf(''), tokens.length - 1);
+  });
+
+  test('for production, large requests and conditions pass', async () => {
     await post(`${at.production}/v1/kv/default:commit`, { writes: [{ key: 'large', put: { data: 'x'.repeat(1 << 20) } }] });
     const { headers, text } = await call(`${at.production}/v1/kv/default/large?raw`);
     assert.equal(text.length, 1 << 20);
@@ -247,15 +272,25 @@ describe('behind nginx', () => {
   test('the console and an EventSource outlast a crash of the node, and miss nothing', async (t) => {
     const page = await visit(t, at.prefixed, '#/live/default');
     await shows(page.getByRole('status'), 'Live');
-    const application = await visit(t, at.production, '#/unknown');
+    // Not the console, whose files might still be loading at the crash.
+    const application = await page.context().browser().newPage({ ignoreHTTPSErrors: true });
+    t.after(() => application.close());
+    application.setDefaultTimeout(PATIENCE);
+    await application.goto(`${at.production}/livez`);
     await application.evaluate(() => {
-      const source = new EventSource('../v1/watch/default?prefix=outage');
+      const source = new EventSource('v1/watch/default?prefix=outage');
       Object.assign(window, { received: '', breaks: 0 });
       source.onmessage = ({ data }) => (window.received += data);
       source.onerror = () => window.breaks++;
     });
     await application.waitForFunction(() => window.received);
-    await node.stop();
+    // So that both have a position to resume from.
+    await put(at.direct, 'outage-before', 'seen');
+    await page.getByRole('row', { name: 'outage-before seen' }).waitFor();
+    await application.waitForFunction(() => window.received.includes('"seen"'));
+    const streams = await Promise.all([at.short, at.production].map((base) => begin(`${base}/v1/watch/default`)));
+    // A stream that is cut does not end like a complete one.
+    await Promise.all([...streams.map((it) => assert.rejects(it.toArray(), { code: 'ECONNRESET' })), node.stop()]);
     await shows(page.getByRole('alert'), 'does not respond.');
     await shows(page.getByRole('status'), 'Reconnecting');
     await application.waitForFunction(() => window.breaks > 1);
