@@ -5,8 +5,10 @@
 //! other lines must appear in the output, with `...` for any text. Commands that set up a project
 //! are skipped; `cargo run` runs the tutorial's program, which is compiled into this test. The `python`
 //! blocks of a page are one program, which must print the comments after its calls of `print`.
+//!
+//! A reader's machine has nothing else to do, so the test replaces the pages' time limits with [`PATIENCE`].
 
-use std::{path::Path, sync::LazyLock};
+use std::{path::Path, sync::LazyLock, time::Duration};
 
 use tombolo_demo::{layout::FIRST_PORT, ports::MAX_COUNT};
 use tombolo_testing::{Home, Invocation, Process, demo_ports, program};
@@ -17,6 +19,31 @@ use crate::docs::{markdown::Page, read, root};
 const DATA_DIR: &str = "/tmp/tombolo";
 /// Takes the place of [`FIRST_PORT`].
 static BASE_PORT: LazyLock<u16> = LazyLock::new(demo_ports);
+/// The limit of one request or wait.
+const PATIENCE: Duration = Duration::from_secs(240);
+
+/// Precedes a page's Python program, and overrides its limits with the program's argument.
+const PATIENT_PYTHON: &str = "
+import sys, tombolo
+PATIENCE = int(sys.argv[1])
+def patient(init):
+    return lambda *args, **options: init(*args, **options | {'timeout': PATIENCE, 'connect_timeout': 30})
+for kind in tombolo.Client, tombolo.asyncio.Client:
+    kind.__init__ = patient(kind.__init__)
+";
+
+/// Gives a command the test's limit, and makes `curl` fail on an error of the node.
+fn patient(command: &str) -> String {
+    let mut words: Vec<_> = command.split(' ').collect();
+    let limit = format!("{}s", PATIENCE.as_secs());
+    match (words.as_slice(), words.iter().position(|it| *it == "--timeout")) {
+        (_, Some(at)) => words[at + 1] = &limit,
+        (["tombolo", verb, ..], None) if *verb != "demo" => words.extend(["--timeout", &limit]),
+        (["curl", ..], None) => words.push("--fail --retry 7"),
+        _ => {}
+    }
+    words.join(" ")
+}
 
 /// Replaces the ports of a reader's demo in the addresses of a text.
 fn with_own_ports(text: &str) -> String {
@@ -32,17 +59,18 @@ mod example {
         main().expect("the tutorial's program succeeds");
     }
 
-    /// What the program imports: the library, with the test's ports.
+    /// What the program imports: the library, with the test's ports and limit.
     mod tombolo_client {
         pub(super) use ::tombolo_client::{ClientConfig, Result};
 
-        use crate::docs::commands::with_own_ports;
+        use crate::docs::commands::{PATIENCE, with_own_ports};
 
         pub(super) struct Client(::tombolo_client::Client);
 
         impl Client {
             pub(super) async fn connect(mut config: ClientConfig) -> Result<Self> {
                 config.endpoints.iter_mut().for_each(|it| *it = with_own_ports(it));
+                config.deadline = PATIENCE;
                 ::tombolo_client::Client::connect(config).await.map(Self)
             }
         }
@@ -101,8 +129,9 @@ impl Reader {
             assert_eq!(running, command, "the pages start different servers");
             return;
         }
-        let mut demo =
-            self.shell(&format!("exec {command} --base-port {}", *BASE_PORT)).spawn_demo();
+        // No page depends on the number of shards, and each keeps nine nodes busier.
+        let line = format!("exec {command} --shards 2 --base-port {}", *BASE_PORT);
+        let mut demo = self.shell(&line).spawn_demo();
         demo.run_until("the demo is ready", |it| it.output().contains("Ctrl-C stops"));
         // A reader is slower than the load, which writes after it has created its namespaces.
         let scan = || self.shell("tombolo scan -n demo-orders").run().text();
@@ -115,13 +144,16 @@ impl Reader {
         let blocks = Page::parse(text).blocks.into_iter().filter(|it| it.language == "python");
         let blocks = blocks.map(|it| it.lines.join("\n") + "\n");
         let program: String = blocks.filter(|it| !it.contains("tombolo.TLS(")).collect();
-        self.home.write("page.py", with_own_ports(&program));
+        let program =
+            program.replace("wait(60)", "wait(PATIENCE)").replace("wait=5)", "wait=PATIENCE)");
+        self.home.write("page.py", [PATIENT_PYTHON, &with_own_ports(&program)].concat());
         let python =
             Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("tools/pytest/bin/python");
         assert!(python.exists(), "run `scripts/lib/tools python pytest` first");
         let python =
             self.home.command_of(python).env("PYTHONPATH", root().join("clients/python/src"));
-        let printed = python.words("-B page.py").run_without_limit().succeeds();
+        let python = python.words(&format!("-B page.py {}", PATIENCE.as_secs()));
+        let printed = python.run_without_limit().succeeds();
         assert!(!printed.is_empty(), "the page has no examples");
         let mut lines = printed.lines();
         for call in program.lines().filter(|it| it.contains("print(")) {
@@ -131,8 +163,8 @@ impl Reader {
         }
     }
 
-    fn run(&self, Step { command, shown }: &Step<'_>) {
-        let outcome = self.shell(command).run();
+    fn run(&self, command: &str, shown: &[&str]) {
+        let outcome = self.shell(&patient(command)).run_without_limit();
         let printed = outcome.succeeds() + &outcome.err;
         let mut rest = &*printed;
         for part in shown.iter().flat_map(|line| line.split("...")).map(str::trim) {
@@ -153,7 +185,7 @@ impl Reader {
             } else if command == "cargo run" {
                 example::run();
             } else if !command.starts_with("cargo ") && !command.starts_with("cd ") {
-                self.run(&step);
+                self.run(command, &step.shown);
             }
         }
     }
