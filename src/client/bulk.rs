@@ -36,6 +36,9 @@ use write::{Change, Target, Write, is_expired, write_batch};
 /// entry would hold only one.
 const BATCH_BYTES_MAX: usize = 128 << 10;
 
+/// A batch, its failures, and the time that it took.
+type Finished = (Batch, Vec<FailedWrite>, Duration);
+
 /// Puts, mutates and deletes many keys: see [`Keyspace::bulk_writer`].
 ///
 /// [`put`](Self::put) and [`delete`](Self::delete) accept a write and return, usually before it is
@@ -62,7 +65,7 @@ pub struct BulkWriter {
     queue: Queue,
     window: Window,
     pace: Pace,
-    in_flight: JoinSet<(Batch, Vec<FailedWrite>)>,
+    in_flight: JoinSet<Finished>,
     /// Not reported yet.
     failed: VecDeque<FailedWrite>,
     skips_expired: bool,
@@ -245,14 +248,15 @@ impl BulkWriter {
     fn send(&mut self, batch: Batch) {
         let target = Target { keys: self.keys.clone(), is_oversized: self.is_oversized };
         self.in_flight.spawn(async move {
+            let started = Instant::now();
             let failed = write_batch(&target, &batch.writes).await;
-            (batch, failed)
+            (batch, failed, started.elapsed())
         });
     }
 
-    fn finish(&mut self, finished: Result<(Batch, Vec<FailedWrite>), tokio::task::JoinError>) {
+    fn finish(&mut self, finished: Result<Finished, tokio::task::JoinError>) {
         // No task is aborted while the writer exists.
-        let (batch, mut failed) =
+        let (batch, mut failed, took) =
             finished.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         if self.skips_expired {
             self.expired += failed.extract_if(.., |it| is_expired(&it.error)).count() as u64;
@@ -260,7 +264,7 @@ impl BulkWriter {
         failed.iter().for_each(|failed| self.window.fail(failed.number));
         batch.writes.iter().for_each(|write| self.window.finish(write.number));
         self.failed.extend(failed);
-        self.pace.finished(batch.writes.iter().map(Write::bytes).sum(), Instant::now());
+        self.pace.finished(batch.writes.iter().map(Write::bytes).sum(), took, Instant::now());
         if let Some(next) = self.queue.finish(&batch) {
             self.send(next);
         }

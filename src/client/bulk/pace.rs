@@ -22,12 +22,14 @@ impl Pace {
         Self { period, recent: VecDeque::new(), recent_bytes: 0 }
     }
 
-    pub(super) fn finished(&mut self, bytes: usize, now: Instant) {
+    pub(super) fn finished(&mut self, mut bytes: usize, took: Duration, now: Instant) {
         while let Some((_, old)) = self.recent.pop_front_if(|(at, _)| self.period < now - *at) {
             self.recent_bytes -= old;
         }
-        // One large value says nothing about the period, because it may have taken much longer.
-        let bytes = bytes.min(BYTES_MIN);
+        if self.period < took {
+            // Only this part was carried within the period.
+            bytes = (bytes as f64 * self.period.div_duration_f64(took)) as usize;
+        }
         self.recent.push_back((now, bytes));
         self.recent_bytes += bytes;
     }
@@ -35,5 +37,20 @@ impl Pace {
     /// The size that all unfinished writes may have, unless there is only one.
     pub(super) fn bytes_max(&self) -> usize {
         (BYTES_MIN + self.recent_bytes).min(BYTES_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_values_overlap_on_a_distant_link_but_not_on_a_slow_one() {
+        for (millis, overlap) in [(300, true), (4000, false)] {
+            let (start, took) = (Instant::now(), Duration::from_millis(millis));
+            let mut pace = Pace::new(Duration::from_secs(5));
+            (1..20).for_each(|number| pace.finished(1 << 20, took, start + took * number));
+            assert_eq!(pace.bytes_max() >= 2 << 20, overlap, "{millis} ms");
+        }
     }
 }
