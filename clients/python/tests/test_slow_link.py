@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from fake import SILENCE, Region
 from support import MODES, PATIENCE, new_client
+from tombolo._pace import Pace
 
 LARGE = bytes(1_000_000)
 CALLS = {
@@ -72,6 +73,24 @@ def transfer_all(bytes_max):
 def test_a_large_message_is_transferred_once():
     for case, passed in transfer_all(10 * len(LARGE)).items():
         assert 1 < passed / len(LARGE) < 1.1, case
+
+
+def test_many_puts_send_little_before_they_know_the_link(connect, mode, request):
+    region, seen = Region("us"), []
+    request.addfinalizer(region.stop)
+    region.script["Commit"] = [lambda: time.sleep(0.3) or seen.append(len(region.received["Commit"])) or {}, {}]
+    connect(mode, region.addresses, attempt_timeout=PATIENCE).put_many({"": LARGE, "hello": LARGE})
+    assert seen == [1]
+    assert {it.node for it in region.received["Commit"]} == {1, 2}
+
+
+def test_the_pace_follows_the_link():
+    pace = Pace(timeout=10)
+    for _ in range(8):
+        pace.finished(len(LARGE), 0, 0.5)
+    assert pace.bytes_max > 8 * len(LARGE)
+    pace.finished(len(LARGE), 1, 5)
+    assert pace.bytes_max < len(LARGE)
 
 
 def test_a_node_that_stops_during_a_transfer_is_left():

@@ -8,11 +8,14 @@ Invariants:
 from __future__ import annotations
 
 import os
+from collections import deque
 from collections.abc import Iterator
 from datetime import datetime
+from time import monotonic
 
 from .. import _methods as methods
 from .._batch import Batch, Operations
+from .._pace import Pace
 from .._proto import kv_pb2
 from .._topology import shard_of
 from .._types import Data, Duration, FailedWrite
@@ -23,8 +26,8 @@ from ..errors import (
     TomboloError,
     UnavailableError,
 )
-from .io import Event
-from .jobs import CONCURRENT_PARTS, gather
+from .io import Job
+from .jobs import CONCURRENT_PARTS
 from .scope import Scope
 
 _BUFFER_WRITES_MAX, _BUFFER_BYTES_MAX = 8192, 16 << 20
@@ -41,6 +44,8 @@ _OF_ONE_WRITE = (
     "TYPE_MISMATCH",
 )
 _Numbered = tuple[int, kv_pb2.Write]
+# Commits, of which the next is the last.
+_Lane = list[list[_Numbered]]
 
 
 class BulkWriter:
@@ -118,35 +123,55 @@ async def write_all(scope: Scope, writes: list[_Numbered]) -> None:
     per_shard = max(min(CONCURRENT_PARTS, len(writes) // _COMMIT_WRITES_MAX) // shards, 1)
     for number, write in writes:
         lanes.setdefault((shard_of(write.key, shards), hash(write.key) % per_shard), []).append((number, write))
-    runtime, ended = scope.router.runtime, Event()
-    try:
-        failures = await gather(runtime, lanes.values(), lambda lane: runtime.spawn(_write_lane, scope, lane, ended))
-    finally:
-        # Threads cannot be cancelled.
-        ended.set()
-    if failures:
+    if failures := await _write_lanes(scope, deque(list(_commits(lane))[::-1] for lane in lanes.values())):
         raise _failure(failures, len(writes))
 
 
-async def _write_lane(scope: Scope, lane: list[_Numbered], ended: Event) -> list[FailedWrite]:
-    # The next commit is the last.
-    commits, failures = list(_commits(lane))[::-1], list[FailedWrite]()
-    while commits and not ended.is_set():
-        writes = commits.pop()
-        request = kv_pb2.CommitRequest(writes=[write for _, write in writes])
-        try:
-            await scope.write(methods.COMMIT, request, request.writes[0].key)
-        except TomboloError as error:
-            is_refusal = isinstance(error, PreconditionError) and error.reason in _OF_ONE_WRITE
-            if not (is_refusal or isinstance(error, InvalidArgumentError)):
-                # Further commits would fail, too, perhaps each after its own deadline.
-                unsent = UnavailableError(f"not sent, because an earlier commit has failed: {error}")
-                return failures + _failed(writes, error) + [it for rest in commits for it in _failed(rest, unsent)]
-            if half := len(writes) // 2:
-                commits += [writes[half:], writes[:half]]
-            else:
-                failures += _failed(writes, error)
+async def _write_lanes(scope: Scope, waiting: deque[_Lane]) -> list[FailedWrite]:
+    runtime, pace, failures = scope.router.runtime, Pace(scope.timeout()), list[FailedWrite]()
+    running: dict[Job[list[FailedWrite]], tuple[_Lane, int, float]] = {}
+    in_flight = 0
+    try:
+        while waiting or running:
+            while waiting and len(running) < CONCURRENT_PARTS:
+                size = sum(write.ByteSize() for _, write in waiting[0][-1])
+                if running and in_flight + size > pace.bytes_max:
+                    break
+                lane = waiting.popleft()
+                running[runtime.spawn(_commit_next, scope, lane)] = (lane, size, monotonic())
+                in_flight += size
+            await runtime.wait(running, monotonic() + 1)
+            for job in [job for job in running if job.done()]:
+                lane, size, started_at = running.pop(job)
+                in_flight -= size
+                failures += job.result()
+                pace.finished(size, started_at, monotonic())
+                if lane:
+                    waiting.append(lane)
+    finally:
+        for job in running:
+            runtime.discard(job)
     return failures
+
+
+async def _commit_next(scope: Scope, lane: _Lane) -> list[FailedWrite]:
+    """Leaves in the lane what is still to be sent."""
+    writes = lane.pop()
+    request = kv_pb2.CommitRequest(writes=[write for _, write in writes])
+    try:
+        await scope.write(methods.COMMIT, request, request.writes[0].key)
+    except TomboloError as error:
+        is_refusal = isinstance(error, PreconditionError) and error.reason in _OF_ONE_WRITE
+        if not (is_refusal or isinstance(error, InvalidArgumentError)):
+            # Further commits would fail, too, perhaps each after its own deadline.
+            unsent = UnavailableError(f"not sent, because an earlier commit has failed: {error}")
+            rest = [write for commit in lane for write in commit]
+            lane.clear()
+            return _failed(writes, error) + _failed(rest, unsent)
+        if not (half := len(writes) // 2):
+            return _failed(writes, error)
+        lane.extend([writes[half:], writes[:half]])
+    return []
 
 
 def _commits(lane: list[_Numbered]) -> Iterator[list[_Numbered]]:
