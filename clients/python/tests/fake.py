@@ -39,14 +39,12 @@ class Received:
 class Region:
     """Two nodes; node N leads shard N - 1. `script` has the next replies of each method, and the last one repeats."""
 
-    def __init__(self, name):
+    def __init__(self, name, options=()):
         self.name = name
         self.founding_id = 7
         self.namespace = {"name": "default", "id": 1, "rule": "RULE_LWW"}
         self.script = {}
         self.received = {}
-        # Like a node, it accepts any number of pings.
-        options = [("grpc.http2.max_ping_strikes", 0)]
         self._servers = [grpc.server(ThreadPoolExecutor(8), [_Handler(self, node)], options=options) for node in (1, 2)]
         self.addresses = [f"127.0.0.1:{free_ports(1)}" for _ in self._servers]
         for server, address in zip(self._servers, self.addresses, strict=True):

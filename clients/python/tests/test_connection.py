@@ -1,5 +1,6 @@
 """The transport, against gRPC's own server, and with malformed replies."""
 
+import asyncio
 import gc
 import socket
 import threading
@@ -10,8 +11,10 @@ import pytest
 
 import tombolo
 from fake import SILENCE, Region
-from support import PATIENCE, eventually
+from support import PATIENCE, eventually, run
 from tombolo._call import Call
+from tombolo._connection import Connection
+from tombolo._sync.io import Socket
 
 
 @pytest.fixture
@@ -39,6 +42,66 @@ def test_an_unread_stream_is_bounded_and_stalls_no_other_call(us, connect, mode)
         assert len(sent) < 10
         assert all(watch.poll(PATIENCE) for _ in range(20))
     assert len(us.received["Watch"]) == 1
+
+
+def test_calls_beyond_the_limit_of_a_connection_do_not_fail(connect, caplog, request):
+    region = Region("us", [("grpc.max_concurrent_streams", 4)])
+    request.addfinalizer(region.stop)
+    db = connect("asyncio", region.addresses, attempt_timeout=PATIENCE).target
+
+    async def put_all():
+        await asyncio.gather(*(db.put("", "v") for _ in range(20)))
+
+    caplog.set_level("DEBUG", "tombolo")
+    run(put_all())
+    assert len(region.received["Put"]) == 20
+    assert "Put failed" not in caplog.text
+
+
+def interrupt_next_request(monkeypatch, handler):
+    """Runs it as a signal would, while this thread holds the connection."""
+    send, handlers = Connection._send, {threading.get_ident(): handler}
+
+    def interrupted(*arguments):
+        handlers.pop(threading.get_ident(), lambda: None)()
+        send(*arguments)
+
+    monkeypatch.setattr(Connection, "_send", interrupted)
+
+
+@pytest.mark.parametrize("kind", [KeyboardInterrupt, TimeoutError, RuntimeError])
+def test_the_exception_of_a_signal_handler_reaches_the_program(us, connect, monkeypatch, kind):
+    def handler():
+        raise kind
+
+    db = connect("sync", us.addresses)
+    interrupt_next_request(monkeypatch, handler)
+    with pytest.raises(kind):
+        db.put("", "interrupted")
+    db.put("", "v")
+    assert len(us.received["Put"]) == 1
+
+
+def test_a_signal_handler_can_make_a_call(us, connect, monkeypatch):
+    db = connect("sync", us.addresses)
+    interrupt_next_request(monkeypatch, lambda: db.delete(""))
+    db.put("", "v")
+    assert {"Put", "Delete"} <= us.received.keys()
+
+
+def test_a_finalizer_can_write_while_its_thread_sends():
+    output, sent = Socket(), []
+
+    class Tcp:
+        def send(self, data):
+            sent.append(bytes(data))
+            if data == b"request":
+                output.write(b"reset")
+            return len(data)
+
+    output._socket = Tcp()
+    output.write(b"request")
+    assert sent == [b"request", b"reset"]
 
 
 def test_a_name_leads_to_the_address_that_answers(us, connect, mode, monkeypatch):

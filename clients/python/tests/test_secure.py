@@ -54,6 +54,28 @@ def test_calls_of_several_requests_need_only_the_grants_of_their_keys(secure, tl
     assert [entry.value for entry in admin.scan(key)] == [b"kept"]
 
 
+@pytest.mark.parametrize("suffix", ["", ".", ":443"])
+def test_the_server_name_is_the_authority(secure, tls, connect, key, suffix):
+    name = tls.server_name + suffix
+    db = connect("sync", secure.nodes["us-1"], tls=replace(as_admin(tls), server_name=name))
+    assert db.get(key) is None
+    assert (":authority", name) in db._scope.router.route().channel._connection._target
+
+
+def test_a_trusted_certificate_need_not_be_a_root(secure, tls, connect, key):
+    pinned = replace(as_admin(tls), ca=tls.ca.with_name("node-1.us.crt"))
+    assert connect("sync", secure.nodes["us-1"], tls=pinned).get(key) is None
+    other = replace(pinned, server_name=secure.tls("eu").server_name)
+    with pytest.raises(tombolo.UnavailableError):
+        connect("sync", secure.nodes["eu-1"], tls=other, timeout=1).cluster()
+
+
+def test_unchanged_files_are_parsed_once(tls, monkeypatch):
+    monkeypatch.setattr(_config, "REREAD_INTERVAL", 0)
+    config = _config.Config(timeout=1, attempt_timeout=1, connect_timeout=1, tls=tls)
+    assert config.certificates().context is config.certificates().context
+
+
 def test_each_region_has_its_name(secure, tls, connect, mode, key):
     tls = replace(tls, server_name=f"{{region}}.{secure.cluster_id}.tombolo.internal")
     world = connect(mode, regions=secure.regions, tls=tls, token_file=secure.directory / "app.token")

@@ -51,16 +51,17 @@ class TLS:
 class _Reloaded(Generic[T]):
     """The content of files that may be replaced while the client runs."""
 
-    def __init__(self, load: Callable[[], T]) -> None:
+    def __init__(self, load: Callable[[T | None], T]) -> None:
+        """`load` gets the previous content."""
         self._load = load
-        self._value = load()
+        self._value = load(None)
         self._loaded_at = time.monotonic()
 
     def get(self) -> T:
         if time.monotonic() - self._loaded_at >= REREAD_INTERVAL:
             self._loaded_at = time.monotonic()
             try:
-                self._value = self._load()
+                self._value = self._load(self._value)
             except InvalidArgumentError as error:
                 log.warning("keeping the previous credentials: %s", error)
         return self._value
@@ -92,7 +93,7 @@ class Certificates:
     context: ssl.SSLContext = field(compare=False)
 
 
-def _certificates(tls: TLS) -> Certificates:
+def _certificates(tls: TLS, previous: Certificates | None) -> Certificates:
     if (tls.cert is None) != (tls.key is None):
         raise InvalidArgumentError("TLS needs both `cert` and `key`, or neither")
     files = (
@@ -100,9 +101,13 @@ def _certificates(tls: TLS) -> Certificates:
         _pem(tls.key, "the private key", b"PRIVATE KEY"),
         _pem(tls.cert, "the certificate", b"CERTIFICATE"),
     )
+    if previous and previous.files == files:
+        return previous  # Parsing many authorities would stall the calls.
     # It verifies the server's certificate and name, and trusts only the given authorities.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.hostname_checks_common_name = False
+    # They need not be roots.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     context.set_alpn_protocols(["h2"])
     try:
         context.load_verify_locations(tls.ca)
@@ -162,8 +167,8 @@ class Config:
         self.attempt_timeout = attempt_timeout
         self.connect_timeout = connect_timeout
         self._tls = tls
-        self._certificates = _Reloaded(lambda: _certificates(tls) if tls else None)
-        self._token = _Reloaded(lambda: _token(token, token_file))
+        self._certificates = _Reloaded[Certificates | None](lambda old: _certificates(tls, old) if tls else None)
+        self._token = _Reloaded[str | None](lambda _: _token(token, token_file))
 
     def seeds(self, endpoints: Endpoints) -> list[str]:
         """Checks configured endpoints, and returns them as `HOST:PORT`."""
@@ -193,7 +198,7 @@ class Config:
         """For a new connection."""
         if self._tls is None or (certificates := self.certificates()) is None:
             return None
-        name = self._tls.server_name or host_of(address)
+        name = self._tls.server_name or address
         return Encryption(certificates.context, name.replace("{region}", region) if region else name)
 
     def metadata(self) -> dict[str, str]:

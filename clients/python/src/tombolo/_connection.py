@@ -2,7 +2,7 @@
 
 Invariants:
 * Every call that has started ends, at the latest with the connection.
-* A transfer in either direction makes bytes arrive, because requests are interspersed with pings.
+* A transfer in either direction makes bytes arrive, because requests are interspersed with probes.
 * A stream whose replies nobody takes holds at most its window, and does not stall the others.
 """
 
@@ -22,7 +22,7 @@ from h2 import events
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
-from h2.exceptions import StreamClosedError
+from h2.exceptions import H2Error, StreamClosedError
 from h2.settings import SettingCodes
 
 from . import _status as status
@@ -34,8 +34,6 @@ from .errors import TomboloError, UnavailableError
 _STREAM_WINDOW_BYTES, _CONNECTION_WINDOW_BYTES = 1 << 20, 1 << 30
 _STREAM_ID_MAX = 1 << 30
 _FRAME_HEADER_BYTES, _FRAME_BYTES_MAX, _GOAWAY = 9, 1 << 14, 7
-# The payloads of pings.
-_PROGRESS, _LIVENESS = b"progress", b"liveness"
 # Headers come from this package, and checks would cost much of the time of a call.
 _H2 = H2Configuration(
     validate_outbound_headers=False,
@@ -78,41 +76,66 @@ class Connection:
         self.ping_sent_at: float | None = None
         """Set while a ping has no answer."""
         self._socket, self._tls, self._wake = socket, tls, wake
-        self._target = [(":method", "POST"), (":scheme", "https" if tls else "http"), (":authority", address)]
+        scheme, authority = ("https", tls.authority) if tls else ("http", address)
+        self._target = [(":method", "POST"), (":scheme", scheme), (":authority", authority)]
         self._lock = threading.Lock()
+        # Those that hold the lock, or are about to.
+        self._threads: set[int] = set()
+        # For each unacknowledged SETTINGS frame, whether it stands for a ping. The handshake has two.
+        self._probes = deque([False, False])
         self._calls: dict[int, Call] = {}
         self._sending: dict[int, Call] = {}
         self._cancelled: deque[Call] = deque()
         self._ping: Call | None = None
         self._pinged_at = -math.inf
         self._input = bytearray()
-        self._window_used = self._sent_since_ping = 0
+        self._window_used = self._sent_since_probe = 0
         self._h2 = _Http2(_H2)
         self._h2.initiate_connection()
         self._h2.update_settings({SettingCodes.ENABLE_PUSH: 0, SettingCodes.INITIAL_WINDOW_SIZE: _STREAM_WINDOW_BYTES})
         self._h2.increment_flow_control_window(_CONNECTION_WINDOW_BYTES)
 
-    @contextlib.contextmanager
-    def _changing(self) -> Iterator[None]:
+    def _change(self, change: Callable[[], None], *, waits: bool = True) -> None:
+        thread = threading.get_ident()
+        if thread in self._threads:
+            # A signal handler or a finalizer has interrupted a change, which continues only afterwards.
+            if waits:
+                self.is_retired = True
+            return
+        try:
+            self._threads.add(thread)
+            if waits:
+                with self._lock:
+                    self._apply(change)
+            elif self._lock.acquire(blocking=False):
+                try:
+                    self._apply(change)
+                finally:
+                    self._lock.release()
+        finally:
+            self._threads.discard(thread)
+
+    def _apply(self, change: Callable[[], None]) -> None:
         """Sends the result of a change. After any exception, even Ctrl-C, the protocol's state is unknown."""
         try:
-            yield
+            change()
             if self.error is None:
                 self._flush()
         except BaseException as error:
             self.close(UnavailableError(f"the connection has failed: {str(error) or type(error).__name__}"))
-            if not isinstance(error, Exception):
+            # Others belong to the program, like the `TimeoutError` of a handler for SIGALRM.
+            if not (isinstance(error, H2Error) or (isinstance(error, OSError) and error.errno)):
                 raise
 
     def begin(self) -> None:
         self.receive(b"")
 
-    def start(self, call: Call) -> None:
-        with self._lock, self._changing():
-            if self._has_room():
-                self._start(call)
-            else:
-                call.end(status.not_sent("the connection takes no more calls"))
+    def start(self, call: Call) -> bool:
+        """Returns false if the call needs a new connection."""
+        self._change(lambda: self._start(call) if self._has_room() else None)
+        if not self._h2.highest_outbound_stream_id:
+            call.end(status.not_sent("the server takes no calls"))
+        return bool(call.stream_id) or call.has_ended
 
     def _has_room(self) -> bool:
         is_full = len(self._calls) >= self._h2.remote_settings.max_concurrent_streams
@@ -131,8 +154,7 @@ class Connection:
     def take(self, call: Call) -> bytes:
         reply = call.replies.popleft()
         if not call.has_ended:
-            with self._lock, self._changing():
-                self._open_window(call)
+            self._change(lambda: self._open_window(call))
         return reply
 
     def cancel(self, call: Call) -> None:
@@ -141,25 +163,27 @@ class Connection:
             return
         call.end(status.from_status("CANCELLED", "the call was cancelled"))
         self._cancelled.append(call)
-        if self._lock.acquire(blocking=False):
-            try:
-                with self._changing():
-                    pass
-            finally:
-                self._lock.release()
+        self._change(lambda: None, waits=False)
 
     def ping(self, age_max: float) -> None:
         """Pings the node, unless a ping is under way or recent."""
-        with self._lock, self._changing():
-            if self.ping_sent_at is not None or monotonic() - self._pinged_at < age_max:
-                return
-            self.ping_sent_at = self._pinged_at = monotonic()
-            if self._has_room():
-                # Unlike a ping of HTTP/2, a call passes through proxies.
-                self._ping = Call(PING.path, b"", {"tombolo-ping": "1"}, lambda: None)
-                self._start(self._ping)
-            else:
-                self._h2.ping(_LIVENESS)
+        self._change(lambda: self._send_ping(age_max))
+
+    def _send_ping(self, age_max: float) -> None:
+        if self.ping_sent_at is not None or monotonic() - self._pinged_at < age_max:
+            return
+        self.ping_sent_at = self._pinged_at = monotonic()
+        if self._has_room():
+            # Unlike a probe, a call passes through proxies.
+            self._ping = Call(PING.path, b"", {"tombolo-ping": "1"}, lambda: None)
+            self._start(self._ping)
+        else:
+            self._probe(is_ping=True)
+
+    def _probe(self, *, is_ping: bool) -> None:
+        """Sends empty settings, which the peer must acknowledge. gRPC's servers hang up after a few PING frames."""
+        self._probes.append(is_ping)
+        self._h2.update_settings({})
 
     def close(self, error: TomboloError) -> None:
         self.error, self.is_retired = self.error or error, True
@@ -172,16 +196,22 @@ class Connection:
         self.close(UnavailableError(f"the connection was closed: {cause}" if cause else "the connection was closed"))
 
     def receive(self, data: bytes) -> None:
-        with self._lock, self._changing():
-            self.received_at = monotonic()
-            self._input += self._tls.decrypt(data) if self._tls else data
-            for frame in self._frames():
-                # After this frame, h2 would refuse the replies that a node completes before it stops.
-                if frame[3] == _GOAWAY:
-                    self._go_away(int.from_bytes(frame[_FRAME_HEADER_BYTES:][:4], "big"))
-                    continue
-                for event in self._h2.receive_data(frame):
-                    self._handle(event)
+        if threading.get_ident() in self._threads:
+            # Only if an exception has left the mark. No data may be skipped.
+            self.lost(None)
+        with contextlib.suppress(Exception):  # It has ended the calls, whose callers report it.
+            self._change(lambda: self._receive(data))
+
+    def _receive(self, data: bytes) -> None:
+        self.received_at = monotonic()
+        self._input += self._tls.decrypt(data) if self._tls else data
+        for frame in self._frames():
+            # After this frame, h2 would refuse the replies that a node completes before it stops.
+            if frame[3] == _GOAWAY:
+                self._go_away(int.from_bytes(frame[_FRAME_HEADER_BYTES:][:4], "big"))
+                continue
+            for event in self._h2.receive_data(frame):
+                self._handle(event)
 
     def _frames(self) -> Iterator[bytes]:
         while len(self._input) >= _FRAME_HEADER_BYTES:
@@ -212,8 +242,9 @@ class Connection:
                 self._end(call, call.status(), is_closed=not call.unsent)
             case events.StreamReset() if call:
                 self._end(call, _reset(event.error_code), is_closed=True)
-            case events.PingAckReceived() if event.ping_data == _LIVENESS:
-                self.ping_sent_at = None
+            case events.SettingsAcknowledged() if self._probes:
+                if self._probes.popleft():
+                    self.ping_sent_at = None
             case events.RemoteSettingsChanged():
                 self.is_established = True
                 self._wake()
@@ -254,10 +285,10 @@ class Connection:
             part, call.unsent = call.unsent[:room], call.unsent[room:]
             self._h2.send_data(call.stream_id, bytes(part), end_stream=not call.unsent)
             call.progress += len(part)
-            self._sent_since_ping += len(part)
-            if self._sent_since_ping >= _FRAME_BYTES_MAX:
-                self._sent_since_ping = 0
-                self._h2.ping(_PROGRESS)
+            self._sent_since_probe += len(part)
+            if self._sent_since_probe >= _FRAME_BYTES_MAX:
+                self._sent_since_probe = 0
+                self._probe(is_ping=False)
         del self._sending[call.stream_id]
 
 

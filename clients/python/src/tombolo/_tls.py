@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import ssl
 
 
 class Encryption:
-    def __init__(self, context: ssl.SSLContext, server_name: str) -> None:
+    def __init__(self, context: ssl.SSLContext, authority: str) -> None:
+        self.authority = authority
+        """The name to verify, perhaps with a port. Proxies choose their backend by it."""
+        parts = re.fullmatch(r"(\[.*\]|[^:]*):[0-9]+", authority)
+        # Certificates have no final dot.
+        server_name = (parts[1] if parts else authority).strip("[]").removesuffix(".")
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=server_name)
         # What waits for the end of the handshake.

@@ -29,7 +29,8 @@ class Channel:
     def __init__(self, runtime: Runtime, config: Config, address: str, region: str | None) -> None:
         self.runtime, self.address = runtime, address
         self._config, self._region = config, region
-        self._lock = threading.Lock()
+        # A signal handler may make a call.
+        self._lock = threading.RLock()
         self._connection: Connection | None = None
         self._connecting: Job[Connection | TomboloError] | None = None
         self._sockets: weakref.WeakSet[Socket] = weakref.WeakSet()
@@ -59,9 +60,11 @@ class Channel:
 
     async def connection(self, until: float) -> Connection:
         with self._lock:
+            # In this order, because the job sets the connection without the lock.
+            is_connecting = self._connecting is not None and not self._connecting.done()
             if self._connection and not self._connection.is_retired:
                 return self._connection
-            if self._connecting is None or self._connecting.done():
+            if self._connecting is None or not is_connecting:
                 self._connecting = self.runtime.spawn(self._connect)
             job = self._connecting
         has_ended = await self.runtime.wait([job], until)
@@ -160,11 +163,15 @@ class Stream(Generic[Reply]):
         return None
 
     async def _start(self, patience: Patience, until: float) -> Connection:
-        connection = await self._channel.connection(min(until, monotonic() + patience.interval + patience.silence))
-        self._check()
-        if self._server_until is not None:
-            self._call.metadata["grpc-timeout"] = timeout_header(self._server_until - monotonic())
-        connection.start(self._call)
+        while True:
+            connection = await self._channel.connection(min(until, monotonic() + patience.interval + patience.silence))
+            self._check()
+            if self._server_until is not None:
+                self._call.metadata["grpc-timeout"] = timeout_header(self._server_until - monotonic())
+            if connection.start(self._call):
+                break
+            if monotonic() >= until:
+                raise status.not_sent("the connection takes no more calls")
         self._connection = connection
         if self._is_cancelled:
             self.cancel()

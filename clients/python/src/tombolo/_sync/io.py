@@ -73,7 +73,8 @@ class Socket:
         self._socket: socket.socket | None = None
         self._process = os.getpid()
         self._is_aborted = False
-        self._lock = threading.Lock()
+        # The finalizer of a stream may write while its thread sends.
+        self._lock = threading.RLock()
         # While it has items, a thread sends them.
         self._unsent: deque[memoryview] = deque()
 
