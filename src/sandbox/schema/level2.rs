@@ -7,23 +7,37 @@ use serde_json::Value;
 
 use crate::{
     ENFORCE_FORMATS,
-    shape::{Graph, Limits},
+    shape::{Graph, Limits, Targets},
     text,
 };
 
 pub(crate) const BYTES_MAX: usize = 256 << 10;
 const DIALECT: &str = "https://json-schema.org/draft/2020-12/schema";
-const LIMITS: Limits =
-    Limits { depth: 32, chain: 32, pointer_bytes: 1024, subschemas: 10_000, expansion: 10_000 };
+const LIMITS: Limits = Limits {
+    depth: 32,
+    chain: 32,
+    pointer_bytes: 1024,
+    subschemas: 10_000,
+    expansion: 10_000,
+    ..Limits::NONE
+};
 const PATTERNS_SIZE_MAX: u64 = 20_000;
 const PATTERN_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) fn accepts(text: &[u8]) -> bool {
-    text.len() <= BYTES_MAX && text::parse(text).is_ok_and(|it| has_shape(&it) && compiles(&it))
+    text.len() <= BYTES_MAX && text::parse(text).is_ok_and(|it| targets(text, &it).is_some())
 }
 
-fn has_shape(schema: &Value) -> bool {
-    let Ok(graph) = Graph::of(schema, &LIMITS, &|_| 0) else { return false };
+/// The targets of the references in `schema`, which is the parsed `text`; `None` if 0.3 refuses it.
+pub(crate) fn targets(text: &[u8], schema: &Value) -> Option<Targets> {
+    if text.len() > BYTES_MAX {
+        return None;
+    }
+    let graph = Graph::of(schema, &LIMITS, &|_| 0).ok()?;
+    (has_known_keywords(&graph) && compiles(schema)).then_some(graph.referenced)
+}
+
+fn has_known_keywords(graph: &Graph<'_>) -> bool {
     let mut patterns = Vec::new();
     for (index, keywords) in graph.objects().enumerate() {
         for (keyword, value) in keywords {

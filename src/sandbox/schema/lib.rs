@@ -10,6 +10,7 @@
 //! * A verdict depends only on the schema and the values, never on time or load.
 //! * Only [`Schema::brief_verdict`] runs the validator on the caller's stack.
 
+mod explain;
 mod keywords;
 mod level2;
 mod link;
@@ -24,7 +25,7 @@ mod unique;
 
 use std::{io, thread};
 
-use jsonschema::{ValidationError, Validator, error::ValidationErrorKind, json::JsonText};
+use jsonschema::{ValidationError, Validator, json::JsonText};
 
 use self::link::Linked;
 use self::metered::{Budget, Costs, Metered, MeteredNode};
@@ -39,7 +40,7 @@ pub const ENFORCE_FORMATS: &str = "x-enforce-formats";
 
 /// The fuel of a request, which grows with its size. A unit is about 5 ns of work.
 const FUEL: u64 = 100_000_000;
-const FUEL_PER_BYTE: u64 = 128;
+const FUEL_PER_BYTE: u64 = 1024;
 const FUEL_MAX: u64 = 1_000_000_000;
 const BRIEF_FUEL: u64 = 200_000;
 /// The most subschemas that a brief check has on the stack.
@@ -89,7 +90,7 @@ impl Violation {
             index,
             pointer: shortened(error.instance_path().as_str()),
             constraint: error.kind().keyword().trim_start_matches(keywords::PREFIX).to_owned(),
-            problem: shortened(&explained(error, "the value")),
+            problem: shortened(&explain::explained(error, "the value")),
         }
     }
 }
@@ -113,7 +114,13 @@ impl Schema {
     }
 
     fn build(text: &[u8]) -> Result<Self, String> {
-        let Linked { schema, checks, shape, warnings } = link::link(&text::parse(text)?)?;
+        let root = text::parse(text)?;
+        let Linked { schema, checks, shape, warnings } =
+            link::link(&root, None).or_else(|problem| {
+                // A stored schema must outlive an upgrade.
+                let targets = level2::targets(text, &root).ok_or(problem)?;
+                link::link(&root, Some(targets))
+            })?;
         let validator = Some(checks.compile(&schema, shape.indexes_unions)?);
         Ok(Self { validator, costs: shape.costs, warnings })
     }
@@ -216,21 +223,6 @@ fn on_large_stack<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
 fn unexplained(index: usize) -> Violation {
     let problem = "the value is invalid, and finding the field takes too much work";
     Violation::of_value(index, "work", problem.to_owned())
-}
-
-/// The message of an error, in the terms of the user's schema and without the value.
-fn explained(error: &ValidationError<'_>, subject: &str) -> String {
-    match error.kind() {
-        ValidationErrorKind::Not { schema }
-            if let Some(source) = schema[keywords::SOURCE].as_str() =>
-        {
-            format!("{source} is not allowed for {subject}")
-        }
-        ValidationErrorKind::PropertyNames { error } => {
-            explained(error, &error.instance().to_string())
-        }
-        _ => error.masked_with(subject).to_string(),
-    }
 }
 
 fn not_json(error: &serde_json::Error) -> String {

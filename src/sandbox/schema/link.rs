@@ -19,7 +19,7 @@ use crate::{
     metered::size_of_constant,
     pattern::Patterns,
     places::{Places, Scope},
-    shape::{Form, Graph, Limits, Shape, applicator},
+    shape::{Form, Graph, Limits, Shape, Targets, applicator},
     shortened,
 };
 
@@ -29,6 +29,8 @@ const LIMITS: Limits = Limits {
     pointer_bytes: 2048,
     subschemas: 100_000,
     expansion: 1_000_000,
+    collected: 30_000_000,
+    pairs: 30_000_000,
 };
 /// The size of the result, about in bytes. References and dynamic scopes can copy a part many times.
 const SIZE_MAX: u64 = 16 << 20;
@@ -60,6 +62,8 @@ struct Linker<'a> {
     /// The root, and what becomes its `$defs`.
     targets: Vec<(&'a Value, Context)>,
     numbers: HashMap<(*const Value, Context), usize>,
+    /// See [`link`].
+    level2_targets: Option<Targets>,
     size: u64,
     checks: Checks,
     patterns: Patterns,
@@ -73,7 +77,14 @@ struct Linker<'a> {
 }
 
 /// The error is a sentence for the operator.
-pub(crate) fn link(root: &Value) -> Result<Linked, String> {
+///
+/// With `level2_targets`, the limits of release 0.3 have bounded the schema, and none applies here. Those
+/// targets are not copied into the subschemas around them, so the result grows only by a small factor.
+pub(crate) fn link(root: &Value, level2_targets: Option<Targets>) -> Result<Linked, String> {
+    let (limits, patterns) = match level2_targets {
+        Some(_) => (Limits::NONE, Patterns::unlimited()),
+        None => (LIMITS, Patterns::default()),
+    };
     let option = root
         .get(ENFORCE_FORMATS)
         .map(|it| it.as_bool().ok_or_else(|| format!("`{ENFORCE_FORMATS}` must be true or false")));
@@ -81,9 +92,10 @@ pub(crate) fn link(root: &Value) -> Result<Linked, String> {
         places: Places::of(root)?,
         targets: Vec::new(),
         numbers: HashMap::new(),
+        level2_targets,
         size: 0,
         checks: Checks::default(),
-        patterns: Patterns::default(),
+        patterns,
         name_costs: HashMap::new(),
         valid: HashSet::new(),
         enforces_formats: option.transpose()?,
@@ -98,7 +110,7 @@ pub(crate) fn link(root: &Value) -> Result<Linked, String> {
     let mut schema = definitions.remove("0").unwrap_or_default();
     schema["$defs"] = definitions.into();
     let name_cost = |pattern: &str| linker.name_costs.get(pattern).copied().unwrap_or(0);
-    let shape = Graph::of(&schema, &LIMITS, &name_cost).and_then(|it| it.shape());
+    let shape = Graph::of(&schema, &limits, &name_cost).and_then(|it| it.shape());
     let shape = shape.map_err(|(pointer, problem)| at(&linker.origin(&pointer), &problem))?;
     Ok(Linked { schema, shape, warnings: linker.warnings(), checks: linker.checks })
 }
@@ -117,7 +129,7 @@ impl<'a> Linker<'a> {
 
     fn grow(&mut self, size: u64) -> Result<(), String> {
         self.size += size;
-        if self.size > SIZE_MAX {
+        if self.size > SIZE_MAX && self.level2_targets.is_none() {
             return Err(format!("it exceeds {} MiB with its references resolved", SIZE_MAX >> 20));
         }
         Ok(())
@@ -139,15 +151,21 @@ impl<'a> Linker<'a> {
             self.targets.push((target, context));
             self.targets.len() - 1
         });
-        if number > TARGETS_MAX {
+        if number > TARGETS_MAX && self.level2_targets.is_none() {
             return Err(format!("its references have more than {TARGETS_MAX} targets"));
         }
         Ok(if number == 0 { "#".into() } else { format!("#/$defs/{number}").into() })
     }
 
     fn in_place(&mut self, schema: &'a Value, context: &Context) -> Result<Value, String> {
+        let is_target = self
+            .level2_targets
+            .as_ref()
+            .zip(schema.as_object())
+            .is_some_and(|(targets, it)| targets.contains(&std::ptr::from_ref(it)));
         // These compile what is beside them again, but no target of a reference.
-        if schema.get("unevaluatedProperties").or(schema.get("unevaluatedItems")).is_some() {
+        let unevaluated = schema.get("unevaluatedProperties").or(schema.get("unevaluatedItems"));
+        if is_target || unevaluated.is_some() {
             return Ok(one("$ref", self.reference(schema, context)?));
         }
         let context = self.entered(schema, context)?;

@@ -80,7 +80,7 @@ thread_local! {
     static METER: Meter = const {
         Meter {
             fuel: Cell::new(u64::MAX),
-errors_fuel: Cell::new(u64::MAX),
+            errors_fuel: Cell::new(u64::MAX),
             depth: Cell::new(u32::MAX),
             costs: Cell::new(Costs::LEAST),
         }

@@ -52,6 +52,10 @@ impl Default for Patterns {
 }
 
 impl Patterns {
+    pub(crate) fn unlimited() -> Self {
+        Self { room: Room(usize::MAX), ..Self::default() }
+    }
+
     /// The error continues a sentence that begins with the pattern.
     pub(crate) fn compile(&mut self, text: &str, draft: Draft) -> Result<Arc<Pattern>, String> {
         let key = (text.to_owned(), draft);

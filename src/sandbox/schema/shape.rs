@@ -4,17 +4,13 @@
 //! and `$ref`. Such edges must have no cycle, and their expansion is limited. Every other edge moves
 //! into the value, which the meter sees.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value};
 
 use crate::metered::{ACCESS, BUILT_BYTE, Costs};
 
-/// The subschemas and names that all `unevaluatedProperties` and `unevaluatedItems` collect.
-const COLLECTED_MAX: u64 = 30_000_000;
-/// The compiler compares the subschemas with references that can apply to one value in pairs.
-const PAIRS_MAX: u64 = 30_000_000;
 /// The most work for the indexes that lead from a member's value to a branch of a union.
 const INDEX_WORK_MAX: u64 = 20_000_000;
 /// `unevaluatedProperties` and `unevaluatedItems` compile and run the subschemas beside them again.
@@ -29,7 +25,26 @@ pub(crate) struct Limits {
     pub(crate) subschemas: u64,
     /// The subschemas that one subschema applies in place.
     pub(crate) expansion: u64,
+    /// The subschemas and names that all `unevaluatedProperties` and `unevaluatedItems` collect.
+    pub(crate) collected: u64,
+    /// The compiler compares the subschemas with references that can apply to one value in pairs.
+    pub(crate) pairs: u64,
 }
+
+impl Limits {
+    pub(crate) const NONE: Self = Self {
+        depth: u32::MAX,
+        chain: u32::MAX,
+        pointer_bytes: usize::MAX,
+        subschemas: u64::MAX,
+        expansion: u64::MAX,
+        collected: u64::MAX,
+        pairs: u64::MAX,
+    };
+}
+
+/// The keywords of the subschemas that references lead to.
+pub(crate) type Targets = HashSet<*const Map<String, Value>>;
 
 pub(crate) struct Shape {
     pub(crate) costs: Costs,
@@ -102,6 +117,7 @@ pub(crate) struct Graph<'a> {
     subschemas: Vec<Subschema<'a>>,
     /// By pointer and by anchor.
     targets: BTreeMap<String, usize>,
+    pub(crate) referenced: Targets,
     compiled: u64,
     pairs: u64,
 }
@@ -112,16 +128,20 @@ impl<'a> Graph<'a> {
         limits: &'a Limits,
         name_cost: &'a dyn Fn(&str) -> u64,
     ) -> Result<Self, Problem> {
-        let (subschemas, targets) = Default::default();
-        let mut graph = Self { limits, name_cost, subschemas, targets, compiled: 0, pairs: 0 };
+        let (subschemas, targets, referenced) = Default::default();
+        let mut graph =
+            Self { limits, name_cost, subschemas, targets, referenced, compiled: 0, pairs: 0 };
         graph.add(schema, String::new(), 1, 1)?;
+        let keywords: Vec<_> = graph.subschemas.iter().map(|it| it.keywords).collect();
         for subschema in &mut graph.subschemas {
             for reference in &subschema.references {
                 let name = reference.strip_prefix('#').map(percent_decode_str);
                 let target = name.and_then(|it| graph.targets.get(&*it.decode_utf8().ok()?));
                 let missing =
                     || (subschema.pointer.clone(), "the reference has no target".to_owned());
-                subschema.in_place.push(*target.ok_or_else(missing)?);
+                let target = *target.ok_or_else(missing)?;
+                subschema.in_place.push(target);
+                graph.referenced.extend(keywords[target].map(std::ptr::from_ref));
             }
         }
         for index in 0..graph.subschemas.len() {
@@ -157,15 +177,16 @@ impl<'a> Graph<'a> {
                 }
             }
         }
-        if self.pairs > PAIRS_MAX {
+        if self.pairs > self.limits.pairs {
             return Err((
                 String::new(),
                 "its combinations have too many branches with references".to_owned(),
             ));
         }
-        if collected > COLLECTED_MAX {
+        if collected > self.limits.collected {
             let problem = format!(
-                "its `unevaluated` keywords depend on more than {COLLECTED_MAX} subschemas in all"
+                "its `unevaluated` keywords depend on more than {} subschemas in all",
+                self.limits.collected
             );
             return Err((String::new(), problem));
         }

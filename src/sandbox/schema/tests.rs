@@ -92,6 +92,20 @@ fn a_violation_names_the_field_and_the_constraint_but_not_the_value() {
 }
 
 #[test]
+fn a_violation_of_a_union_names_the_field_in_the_branch_that_was_meant() {
+    let optional = |it| json!({"anyOf": [{"type": "null"}, it]});
+    let age = optional(json!({"minimum": 0}));
+    let pet = |kind| json!({"properties": {"kind": {"const": kind}, "age": age}});
+    let pets = optional(json!({"oneOf": [pet("cat"), pet("dog")]}));
+    let schema = compile(&json!({"items": pets}));
+    let it = violation(&schema, r#"[{"kind": "dog", "age": -1}]"#).unwrap();
+    assert_eq!((&*it.pointer, &*it.constraint), ("/0", "anyOf"));
+    assert!(it.problem.ends_with("at /0/age: the value is less than the minimum of 0"), "{it}");
+    let it = violation(&schema, r#"[{"kind": "secret"}]"#).unwrap();
+    assert!(it.problem.ends_with("'oneOf' keyword") && !it.problem.contains("secret"), "{it}");
+}
+
+#[test]
 fn a_violation_is_short_in_every_script() {
     let schema = compile(&json!({"additionalProperties": {"additionalProperties": false}}));
     let name = "🌊".repeat(1000);

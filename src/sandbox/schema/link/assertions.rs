@@ -99,12 +99,12 @@ fn has_integer(types: &Value) -> bool {
 /// one step instead of one for each branch.
 pub(super) fn look_up_constants(out: &mut Keywords) {
     for keyword in ["anyOf", "oneOf"] {
-        let branches = out.get(keyword).and_then(Value::as_array);
-        let Some(branches) = branches.filter(|it| LOOKUP_BRANCHES_MIN <= it.len()) else {
-            continue;
-        };
-        let constants: Vec<_> = branches.iter().map_while(constant).collect();
-        if constants.iter().collect::<HashSet<_>>().len() == branches.len() {
+        let Some(Value::Array(branches)) = out.get(keyword) else { continue };
+        let constants: Vec<_> = branches.iter().filter_map(constant).collect();
+        // Other branches cannot spoil a match of `anyOf`, and find nothing to evaluate in a scalar.
+        let decides =
+            keyword == "anyOf" || constants.iter().collect::<HashSet<_>>().len() == branches.len();
+        if decides && LOOKUP_BRANCHES_MIN <= constants.len() {
             let mut part = one("if", one("enum", constants.into_iter().cloned().collect()));
             part["else"] = one(keyword, out.remove(keyword).unwrap_or_default());
             also(out, part);
@@ -114,8 +114,15 @@ pub(super) fn look_up_constants(out: &mut Keywords) {
 
 /// The only value that a branch accepts, if that is obvious.
 fn constant(branch: &Value) -> Option<&Value> {
-    let value = branch.get("const")?;
+    let value = match branch["enum"].as_array().map(Vec::as_slice) {
+        Some([value]) => value,
+        _ if branch["type"] == "null" && branch.as_object()?.len() == 1 => {
+            return Some(&Value::Null);
+        }
+        _ => branch.get("const")?,
+    };
     let types: &[&str] = match value {
+        Value::Null => &["null"],
         Value::String(_) => &["string"],
         _ if value.is_i64() => &["integer", "number"],
         _ => return None,

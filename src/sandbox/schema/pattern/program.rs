@@ -1,7 +1,8 @@
 //! An NFA over characters, which follows all alternatives at once and takes fuel for each.
 //!
 //! A class is one instruction however large it is, so `\p{L}{1,500}` is small. A look-around is a search
-//! of its own from the present position, backwards if it looks behind.
+//! of its own from the present position, backwards if it looks behind. Once those searches have covered
+//! the text several times, one pass in the opposite direction answers for all positions.
 
 use std::{cell::RefCell, collections::HashMap};
 
@@ -17,6 +18,8 @@ type State = u32;
 const MATCHED: State = 0;
 /// The fuel for beginning a search.
 const SEARCH: u64 = 12;
+/// How often the searches of a look-around may cover the text.
+const PASSES_MAX: u64 = 4;
 
 /// The last field is the state that follows.
 #[derive(Clone, Copy)]
@@ -26,12 +29,30 @@ enum Instruction {
     Class(u32, State),
     Either(State, State),
     Anchor(Look, State),
-    Around(LookAround, State, State),
+    Around(u32, State),
+}
+
+#[derive(Clone, Copy)]
+struct Around {
+    look: LookAround,
+    start: State,
+    /// Matches the same texts from their other end.
+    opposite: State,
+}
+
+/// What is known of a look-around in one text.
+#[derive(Clone)]
+enum Known {
+    /// The rounds that its searches have taken.
+    Rounds(u64),
+    /// A bit for each position.
+    Matches(Vec<u8>),
 }
 
 pub(super) struct Program {
     instructions: Vec<Instruction>,
     classes: Vec<ClassUnicode>,
+    arounds: Vec<Around>,
     start: State,
     is_anchored: bool,
 }
@@ -52,11 +73,18 @@ impl Program {
         let program = Self {
             instructions: vec![Instruction::Matched],
             classes: Vec::new(),
+            arounds: Vec::new(),
             start: MATCHED,
             is_anchored: false,
         };
-        let mut compiler =
-            Compiler { program, classes: HashMap::new(), looks_around, is_backwards: false, room };
+        let mut compiler = Compiler {
+            program,
+            classes: HashMap::new(),
+            arounds: HashMap::new(),
+            looks_around,
+            is_backwards: false,
+            room,
+        };
         let start = compiler.add(tree, MATCHED)?;
         let first = compiler.program.instructions[start as usize];
         let is_anchored = matches!(first, Instruction::Anchor(Look::Start, _));
@@ -81,7 +109,10 @@ impl Program {
             if visits.rounds.len() < self.len() {
                 visits.rounds = vec![0; self.len()];
             }
-            Search { program: self, text, visits }.run(self.start, 0, false, self.is_anchored)
+            metered::spend(self.arounds.len() as u64);
+            let known = vec![Known::Rounds(0); self.arounds.len()];
+            let mut search = Search { program: self, text, visits, known };
+            search.run(self.start, 0, false, self.is_anchored, None)
         })
     }
 }
@@ -90,10 +121,40 @@ struct Search<'a> {
     program: &'a Program,
     text: &'a str,
     visits: &'a mut Visits,
+    known: Vec<Known>,
 }
 
 impl Search<'_> {
-    fn run(&mut self, start: State, mut at: usize, is_backwards: bool, is_anchored: bool) -> bool {
+    fn holds(&mut self, index: usize, at: usize) -> bool {
+        let (Around { look, start, opposite }, bytes) =
+            (self.program.arounds[index], self.text.len());
+        if matches!(self.known[index], Known::Rounds(it) if PASSES_MAX * (bytes as u64) < it) {
+            metered::spend(bytes as u64);
+            let (mut bits, from) = (vec![0; bytes / 8 + 1], if look.is_behind { 0 } else { bytes });
+            self.run(opposite, from, !look.is_behind, false, Some(&mut bits));
+            self.known[index] = Known::Matches(bits);
+        }
+        let is_match = match self.known[index] {
+            Known::Matches(ref bits) => bits[at / 8] & (1 << (at % 8)) != 0,
+            Known::Rounds(rounds) => {
+                let first = self.visits.round;
+                let is_match = self.run(start, at, look.is_behind, true, None);
+                self.known[index] = Known::Rounds(rounds + self.visits.round - first);
+                is_match
+            }
+        };
+        is_match != look.is_negative
+    }
+
+    /// Returns true at the first match. With `ends`, it instead sets a bit wherever a match ends.
+    fn run(
+        &mut self,
+        start: State,
+        mut at: usize,
+        is_backwards: bool,
+        is_anchored: bool,
+        mut ends: Option<&mut [u8]>,
+    ) -> bool {
         metered::spend(SEARCH);
         let (mut states, mut following) = (vec![start], Vec::new());
         while !states.is_empty() {
@@ -101,7 +162,8 @@ impl Search<'_> {
             let character =
                 if is_backwards { before.chars().next_back() } else { after.chars().next() };
             if self.step(&mut states, (at, character), &mut following) {
-                return true;
+                let Some(bits) = &mut ends else { return true };
+                bits[at / 8] |= 1 << (at % 8);
             }
             let Some(bytes) = character.map(char::len_utf8) else { break };
             at = if is_backwards { at - bytes } else { at + bytes };
@@ -128,10 +190,7 @@ impl Search<'_> {
                 continue;
             }
             match self.program.instructions[state as usize] {
-                Instruction::Matched => {
-                    is_match = true;
-                    break;
-                }
+                Instruction::Matched => is_match = true,
                 Instruction::Character(it, next) if character == Some(it) => following.push(next),
                 Instruction::Class(class, next)
                     if character
@@ -148,9 +207,7 @@ impl Search<'_> {
                 {
                     states.push(next)
                 }
-                Instruction::Around(look, start, next)
-                    if self.run(start, at, look.is_behind, true) != look.is_negative =>
-                {
+                Instruction::Around(index, next) if self.holds(index as usize, at) => {
                     states.push(next)
                 }
                 _ => {}
@@ -168,8 +225,9 @@ fn contains(class: &ClassUnicode, character: char) -> bool {
 
 struct Compiler<'a> {
     program: Program,
-    /// The copies of a repetition share their classes.
+    /// The copies of a repetition share their classes and look-arounds.
     classes: HashMap<*const Class, u32>,
+    arounds: HashMap<*const Hir, u32>,
     looks_around: bool,
     is_backwards: bool,
     room: &'a mut Room,
@@ -211,12 +269,25 @@ impl Compiler<'_> {
                 let Some(look) = name.and_then(LookAround::of_group) else {
                     return self.add(&group.sub, next);
                 };
-                let outer = std::mem::replace(&mut self.is_backwards, look.is_behind);
-                let start = self.add(&group.sub, MATCHED)?;
-                self.is_backwards = outer;
-                self.push(Instruction::Around(look, start, next))
+                let index = self.around(look, &group.sub)?;
+                self.push(Instruction::Around(index, next))
             }
         }
+    }
+
+    fn around(&mut self, look: LookAround, tree: &Hir) -> Result<u32, String> {
+        if let Some(&index) = self.arounds.get(&std::ptr::from_ref(tree)) {
+            return Ok(index);
+        }
+        let outer = std::mem::replace(&mut self.is_backwards, look.is_behind);
+        let start = self.add(tree, MATCHED)?;
+        self.is_backwards = !look.is_behind;
+        let opposite = self.add(tree, MATCHED)?;
+        self.is_backwards = outer;
+        let index = u32::try_from(self.arounds.len()).map_err(|it| it.to_string())?;
+        self.arounds.insert(tree, index);
+        self.program.arounds.push(Around { look, start, opposite });
+        Ok(index)
     }
 
     /// Adds the part first that is matched last.

@@ -115,3 +115,17 @@ fn schemas_that_level_2_lacks_are_recognized() {
         assert!(!suits(&schema), "{schema}");
     }
 }
+
+#[test]
+fn no_newer_limit_refuses_a_schema_of_level_2() {
+    let deep = (0..25).fold(json!({"prefixItems": vec![true; 5000]}), |it, _| json!({"items": it}));
+    let levels = (0..25).map(|it| json!({"$ref": format!("#/$defs/a{}", "/items".repeat(it))}));
+    for mut schema in [
+        json!({"anyOf": levels.collect::<Value>(), "$defs": {"a": deep}}),
+        json!({"pattern": format!("(?i){}", "[a]".repeat(4100))}),
+    ] {
+        schema["minimum"] = 1.into();
+        assert!(link::link(&schema, None).is_err());
+        assert_verdicts(&schema, json!([1]), json!([0]));
+    }
+}

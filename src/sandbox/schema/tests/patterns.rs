@@ -39,7 +39,7 @@ fn unusable_patterns_are_refused_with_their_cause() {
         ("a\\", "is invalid"),
         ("((a{1000}){1000}){1000}", "too large"),
         (&r"\pL".repeat(5000), "too large"),
-        (&r"\cA".repeat(5000), "too large"),
+        (&r"\cA".repeat(25_000), "too large"),
         (&format!("{}{}", "(?=".repeat(300), ")".repeat(300)), "nested"),
     ] {
         assert_refused(&json!({"pattern": pattern}), cause);
@@ -48,4 +48,25 @@ fn unusable_patterns_are_refused_with_their_cause() {
         |it: &str| json!({"patternProperties": {it: true}, "unevaluatedProperties": false});
     assert_refused(&closed("(?!a)"), "cannot look around");
     assert_verdicts(&closed(r"^[\w-.]{1,500}$"), json!([{"a.b": 1}]), json!([{"a b": 1}]));
+}
+
+#[test]
+fn looking_around_from_every_position_of_a_long_text_is_exact() {
+    let filler = "é".repeat(20_000);
+    for (pattern, valid, invalid) in [
+        (r"(?=.*ab$)x", "xab", "xba"),
+        (r"(?!.*ab?)x", "abx", "xab"),
+        (r"(?<=ab.*)x", "abx", "baxab"),
+        (r"(?=.*a(?<!ba))x", "xbaa", "axba"),
+    ] {
+        let [valid, invalid] = [valid, invalid].map(|it| json!([format!("{filler}{it}")]));
+        assert_verdicts(&json!({"pattern": pattern}), valid, invalid);
+    }
+}
+
+#[test]
+fn the_deepest_look_around_fits_on_the_stack_of_a_caller() {
+    let pattern = format!("{}a{}", "(?=".repeat(240), ")".repeat(240));
+    let schema = compile(&json!({"pattern": pattern}));
+    assert_eq!(schema.brief_verdict([r#""a""#]), Some(true));
 }

@@ -19,7 +19,15 @@ fn ordinary_values_pay_for_themselves() {
     let text = json!("Some words. ".repeat(1000));
     let names: Map<_, _> = (0..500).map(|it| (format!("name-{it}"), json!(1))).collect();
     let literals = list(300, |it| json!({"const": it, "type": "number"}));
+    let or_last =
+        |last: Value| list(301, |it| if it < 300 { json!({"enum": [it]}) } else { last.clone() });
     for (schema, value) in [
+        (json!({"items": {"oneOf": or_last(json!({"type": "null"}))}}), list(1000, |_| json!(299))),
+        (
+            json!({"items": {"anyOf": or_last(json!({"type": "array"}))}}),
+            list(1000, |_| json!(299)),
+        ),
+        (json!({"pattern": r"^((?!.*--).)*$"}), text.clone()),
         (json!({"type": "string", "enum": [text, "a"]}), text.clone()),
         (json!({"pattern": r"^[\p{L}. ]{1,20000}$"}), text.clone()),
         (json!({"pattern": r"^(?!\s)((?!<script).)*$"}), text),
@@ -44,8 +52,8 @@ fn ordinary_values_pay_for_themselves() {
 
 #[test]
 fn the_budget_grows_with_the_value() {
-    let schema = compile(&json!({"allOf": vec![json!({"not": {"enum": ["a", "b"]}}); 30]}));
-    assert!(violation(&schema, &format!("\"{}\"", "a".repeat(5 << 20))).is_none());
+    let schema = compile(&json!({"allOf": vec![json!({"not": {"enum": ["a", "b"]}}); 600]}));
+    assert!(violation(&schema, &format!("\"{}\"", "a".repeat(1 << 20))).is_none());
     assert_eq!(violation(&schema, &" ".repeat(VALUE_BYTES_MAX + 1)).unwrap().constraint, "size");
 }
 
@@ -57,8 +65,12 @@ fn hostile_checks_run_out_of_fuel() {
         (json!({"pattern": "^(a+)+$"}), &long, "pattern"),
         (json!({"pattern": "^(?=(a+)+$)"}), &long, "pattern"),
         (json!({"pattern": "[ab]*a[ab]{2000}c"}), &long, "work"),
-        (json!({"pattern": "(?=.*(?=.*(?=.*b)))"}), &long, "work"),
-        (json!({"patternProperties": {"(?=.*b)": false}}), &format!("{{{long}: 1}}"), "work"),
+        (json!({"pattern": "(?=.*(?=.*(?=.*b)))"}), &long, "pattern"),
+        (
+            json!({"patternProperties": {"(?=.{999}b|b.{999})": false}}),
+            &format!("{{{long}: 1}}"),
+            "work",
+        ),
         (json!({"items": {"allOf": vec![true; 500]}}), &many, "work"),
         (json!({"items": {"not": {"oneOf": vec![false; 500]}}}), &many, "work"),
         (json!({"items": {"not": {"anyOf": vec![json!({"not": {}}); 500]}}}), &many, "work"),
@@ -92,7 +104,7 @@ fn the_ways_through_ids_multiply_only_with_dynamic_anchors() {
 fn a_union_that_is_too_large_for_an_index_is_enforced() {
     let union = list(1000, |it| json!({"properties": {"a": {"const": it}}}));
     let schema = json!({"oneOf": union, "items": {"enum": list(25_000, Value::from)}});
-    assert!(!link::link(&schema).unwrap().shape.indexes_unions);
+    assert!(!link::link(&schema, None).unwrap().shape.indexes_unions);
     assert_verdicts(&schema, json!([{"a": 999}]), json!([{"a": 1000}]));
 }
 
