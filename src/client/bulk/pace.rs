@@ -28,7 +28,8 @@ impl Pace {
         }
         if self.period < took {
             // Only this part was carried within the period.
-            bytes = (bytes as f64 * self.period.div_duration_f64(took)) as usize;
+            let scaled = bytes as u128 * self.period.as_nanos() / took.as_nanos();
+            bytes = usize::try_from(scaled).unwrap_or(usize::MAX);
         }
         self.recent.push_back((now, bytes));
         self.recent_bytes += bytes;
