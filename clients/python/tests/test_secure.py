@@ -1,12 +1,15 @@
 """TLS, certificates of users, and tokens."""
 
 import shutil
+import ssl
+import subprocess
 from dataclasses import replace
 
 import pytest
 
 import tombolo
 from tombolo import _config
+from tombolo._tls import Encryption
 
 
 @pytest.fixture
@@ -116,3 +119,25 @@ def test_replaced_files_are_read_again(secure, tls, connect, mode, tmp_path, mon
         admin.get("k", timeout=0.3)
     shutil.copy(tls.ca, own.ca)
     admin.get("k")
+
+
+def test_a_common_name_does_not_identify_a_server(tmp_path):
+    def shake_hands(*options):
+        cert, key = tmp_path / "node.crt", tmp_path / "node.key"
+        command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=node.example"
+        subprocess.run([*command.split(), "-out", cert, "-keyout", key, *options], check=True, capture_output=True)
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(cert, key)
+        incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        server = context.wrap_bio(incoming, outgoing, server_side=True)
+        client = Encryption(_config._certificates(tombolo.TLS(ca=cert), None).context, "node.example")
+        incoming.write(client.encrypt(b"hello"))
+        with pytest.raises(ssl.SSLWantReadError):
+            server.do_handshake()
+        client.decrypt(outgoing.read())
+        incoming.write(client.encrypt(b""))
+        return server.read()
+
+    assert shake_hands("-addext", "subjectAltName=DNS:node.example") == b"hello"
+    with pytest.raises(ssl.SSLCertVerificationError, match="mismatch"):
+        shake_hands()
