@@ -107,10 +107,6 @@ impl Region {
             })
             .await;
         }
-        for number in 0..LARGE_VALUES {
-            let put = client.namespace("default").put(large_key(number), large_value(number));
-            put.await.expect("written");
-        }
         wait_for_voters(&client, &[1, 2, 3]).await;
         let has_purged = |node: &Server| {
             let log = node.log();
@@ -118,7 +114,17 @@ impl Region {
             let shards = lines.filter_map(|line| line.split("\"shard\":").nth(1)?.get(..2));
             shards.collect::<BTreeSet<_>>().len() == usize::from(SHARDS)
         };
-        wait_until("all logs are purged", async || nodes[..2].iter().all(has_purged)).await;
+        // A purge amid the writes can spare a log, which is then purged only after more writes.
+        wait_until("all logs are purged", async || {
+            for number in 0..LARGE_VALUES {
+                let put = client.namespace("default").put(large_key(number), large_value(number));
+                put.await.expect("written");
+            }
+            let are_purged = async || nodes[..2].iter().all(has_purged);
+            let purged = wait_until("the logs shrink", are_purged);
+            tokio::time::timeout(std::time::Duration::from_secs(10), purged).await.is_ok()
+        })
+        .await;
         let client = connect(nodes.iter().map(Server::address).collect()).await;
         let mut region = Self { nodes, ids: [1, 2, 3], client, acknowledged: Vec::new(), data };
         // The new node gets snapshots, so its log lacks the first entries, too.
