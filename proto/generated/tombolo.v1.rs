@@ -7899,7 +7899,7 @@ pub struct NamespacePolicy {
     pub max_ttl: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "10")]
     pub quota: ::core::option::Option<Quota>,
-    /// A JSON Schema (2020-12) that written values must satisfy.
+    /// A JSON Schema that written values must satisfy.
     #[prost(message, optional, tag = "11")]
     pub schema: ::core::option::Option<Attachment>,
     /// A WebAssembly module that merges the siblings of a key.
