@@ -16,7 +16,7 @@ pub fn stored_form(text: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(without_white_space(without_mark(text)).collect())
 }
 
-/// The schema with [`ENFORCE_FORMATS`] set. Text that is no JSON object stays as it is.
+/// The schema with [`ENFORCE_FORMATS`] set. Text that is not a JSON object is unchanged.
 pub fn with_enforced_formats(text: &[u8]) -> Vec<u8> {
     let Ok(Value::Object(mut keywords)) = serde_json::from_slice(without_mark(text)) else {
         return text.to_vec();

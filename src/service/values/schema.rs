@@ -212,7 +212,7 @@ impl Values {
         Ok(schema.warnings().iter().map(|it| printable(it).to_string()).collect())
     }
 
-    /// Fails with `POLICY_INVALID` if the text is no schema, or exceeds a limit.
+    /// Fails with `POLICY_INVALID` if the text is not a schema, or exceeds a limit.
     ///
     /// Cancellation safe: it only fills the cache.
     async fn compile_schema(&self, text: &Bytes, deadline: Instant) -> Result<Arc<Schema>, Status> {

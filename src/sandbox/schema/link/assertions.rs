@@ -48,7 +48,7 @@ impl<'a> Linker<'a> {
                 _ => drop(self.ignored_formats.insert(name)),
             },
             ("multipleOf", _) => self.delegate("multipleOf", copy, Draft::Draft202012, out)?,
-            // There, 1.0 is no integer.
+            // In that draft, 1.0 is not an integer.
             ("type", _) if self.places.draft(schema) == Draft::Draft4 && has_integer(value) => {
                 self.delegate("type", copy, Draft::Draft4, out)?;
             }

@@ -72,7 +72,7 @@ impl Observer {
     /// What the catalog's shard stores.
     async fn follow_decisions(&self) {
         let shards = &self.shards;
-        // What a node replays after its start is no news.
+        // Entries that a node replays after its start must not become new events.
         while !shards.has_caught_up() {
             sleep(Duration::from_millis(10)).await;
         }
