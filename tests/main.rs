@@ -14,4 +14,5 @@ mod placement;
 mod policies;
 mod processes;
 mod released;
+mod split;
 mod values;

@@ -8,7 +8,8 @@
 //! [`command`] and [`mod@execute`] (the state machine), [`element`] and [`typed`] (counters, sets
 //! and maps), [`document`], [`token`], [`hlc`] and [`clock_guard`]. [`outgoing`], [`pending`], [`relay`],
 //! [`repair`] and [`staging`] implement replication, [`feed`] change feeds, [`members`] the
-//! rules of membership for regions, and [`roster`] those for nodes; [`allocator`] assigns shards to them.
+//! rules of membership for regions, and [`roster`] those for nodes; [`allocator`] assigns shards to them,
+//! and [`split`] divides shards.
 //! [`reports`] and [`stability`] determine which data may be dropped, and
 //! [`invariant`] defines the invariants of a cluster. [`access`] decides what callers may do,
 //! and [`policy`] where a namespace may be and who writes it.
@@ -55,6 +56,7 @@ pub mod request;
 pub mod retention;
 pub mod roster;
 mod small_map;
+pub mod split;
 pub mod stability;
 pub mod staging;
 #[cfg(any(test, feature = "testing"))]

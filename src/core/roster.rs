@@ -14,6 +14,7 @@
 //! Not here: who notices that a node is silent (`tombolo-service`).
 
 mod placement;
+mod split;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +24,7 @@ use xxhash_rust::xxh3::xxh3_64;
 pub use self::placement::{
     Hosts, Placement, REPLICAS_MAX, REPLICAS_MIN, Wanted, ZONE_BYTES_MAX, is_zone,
 };
+pub use self::split::SplitDecision;
 use crate::{
     allocator::Blocker,
     codec::{Codec, DecodeError, Reader, Writer, fields},
@@ -58,6 +60,8 @@ pub struct Roster {
     /// group.
     pub removed: BTreeMap<NodeId, RosterNode>,
     pub placement: Placement,
+    /// `None` if the cluster has never split.
+    pub split: Option<SplitDecision>,
 }
 
 /// A node of the roster.
@@ -605,6 +609,7 @@ impl Codec for Roster {
             self.shared_level.encode(writer);
             self.placement.encode(writer);
             self.skipped_ids.encode(writer);
+            self.split.encode(writer);
         }
     }
 
@@ -615,7 +620,18 @@ impl Codec for Roster {
         let (shared_level, placement) =
             if THIRD <= level { Codec::decode(reader)? } else { (0, Placement::default()) };
         let skipped_ids = if THIRD <= level { Codec::decode(reader)? } else { BTreeSet::new() };
-        Ok(Self { version, level, shared_level, next_id, skipped_ids, nodes, removed, placement })
+        let split = if THIRD <= level { Codec::decode(reader)? } else { None };
+        Ok(Self {
+            version,
+            level,
+            shared_level,
+            next_id,
+            skipped_ids,
+            nodes,
+            removed,
+            placement,
+            split,
+        })
     }
 }
 

@@ -116,7 +116,7 @@ impl RepairSlots {
 pub(crate) fn policy_rate(shard: &Shard, namespace: NamespaceId) -> u64 {
     let recorded = shard.store().policy(namespace);
     let rate = recorded.map_or(0, |it| it.version().settings.schedule.bytes_per_second);
-    rate.div_ceil(shard.topology().shard_count.max(1).into())
+    rate.div_ceil(shard.topology().tree().founding().max(1).into())
 }
 
 /// Fails if the other side of a repair has writes beyond an incarnation that this shard has closed. A

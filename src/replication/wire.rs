@@ -188,7 +188,7 @@ pub(crate) fn link_identity(topology: &Topology, own: Member, to: &Region) -> pb
         from_region: topology.local_name(),
         to_region: to.name.clone(),
         from_region_number: u32::from(topology.region.0),
-        shard_count: u32::from(topology.shard_count),
+        shard_count: u32::from(topology.tree().founding()),
         protocol: *LINK_PROTOCOLS.end(),
         oldest_protocol: *LINK_PROTOCOLS.start(),
         level: understood(topology.levels.of(topology.region)),
@@ -244,14 +244,14 @@ pub(crate) fn check_identity(
             topology.local_name()
         ));
     }
-    if identity.shard_count != u32::from(topology.shard_count) {
+    if identity.shard_count != u32::from(topology.tree().founding()) {
         return refuse(format!(
             "region `{}` has {} shards and region `{}` has {}: all regions of a cluster must have \
              the same number of shards, which is fixed when the cluster is created",
             identity.from_region,
             identity.shard_count,
             topology.local_name(),
-            topology.shard_count
+            topology.tree().founding()
         ));
     }
     check_protocols(&identity, &LINK_PROTOCOLS).map_err(Status::failed_precondition)?;

@@ -21,6 +21,9 @@ pub enum ShardError {
         /// `None` if no leader is known, for example during an election.
         leader: Option<NodeId>,
     },
+    /// Send the request to the shard's children.
+    #[error("shard {shard} has split")]
+    Split { shard: ShardId },
     /// Try again.
     #[error("the leader of shard {shard} cannot reach a majority of its hosts")]
     NoQuorum { shard: ShardId },

@@ -74,9 +74,14 @@ impl Shard {
 }
 
 impl Shards {
-    /// All shards of the region.
+    /// All shards of the region, with that of the catalog even if it has split.
     pub fn ids(&self) -> impl ExactSizeIterator<Item = ShardId> + use<> {
-        (0..self.topology().shard_count).map(ShardId)
+        self.topology().splits.map().groups().into_iter()
+    }
+
+    /// The shards with users' keys.
+    pub fn data_ids(&self) -> impl ExactSizeIterator<Item = ShardId> + use<> {
+        self.topology().splits.map().leaves().into_iter()
     }
 
     /// The status of a shard, if this node leads it and has applied what earlier leaders have committed.

@@ -121,7 +121,7 @@ impl Subscription {
     pub(super) fn follow_schedule(&mut self, shard: &Shard) {
         let recorded = shard.store().policy(self.namespace);
         let schedule = recorded.map_or(Schedule::default(), |it| it.version().settings.schedule);
-        self.pacer.set_schedule(schedule, shard.topology().shard_count);
+        self.pacer.set_schedule(schedule, shard.topology().tree().founding());
     }
 
     /// This region's report, and those that are forwarded.

@@ -67,7 +67,7 @@ pub(super) fn topology(config: &Config, key: TokenKey) -> anyhow::Result<Topolog
         zone: config.zone.clone(),
         placement: config.placement.clone(),
         other_addresses: others.chain(config.join_at.clone()).collect(),
-        shard_count: config.shards,
+        splits: tombolo_shard::catalog::Splits::new(config.shards),
         regions: Regions::new(
             config.regions.iter().map(region).collect(),
             config.replication.learn_addresses,
@@ -163,7 +163,7 @@ fn shards_to_open(
             // Data that was damaged, or never flushed, leaves only the log.
             || (has_log(log, id) && !deleted.contains(&id))
     };
-    (0..topology.shard_count).map(ShardId).filter(opens).collect()
+    (0..topology.tree().founding()).map(ShardId).filter(opens).collect()
 }
 
 pub(super) fn consensus_config(

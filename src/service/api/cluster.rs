@@ -126,7 +126,7 @@ impl ClusterApi {
             region: topology.local_name(),
             node_id: topology.node.0,
             version: VERSION.to_owned(),
-            shard_count: u32::from(topology.shard_count),
+            shard_count: u32::from(topology.tree().founding()),
             nodes: self.nodes(BTreeMap::new()),
             leaders: self.gateway.shards().ids().map(leader).collect(),
             time: Some(timestamp(self.gateway.shards().clock().now())),

@@ -167,7 +167,7 @@ impl RegionApi {
         let state = if region.id == self.gateway.topology().region {
             self.local_state(links.unreachable.len())
         } else {
-            let shards = usize::from(self.gateway.topology().shard_count);
+            let shards = usize::from(self.gateway.topology().tree().founding());
             let state = peer_state(region, links, shards);
             pb::Region { client_addresses: seen.client_addresses, ..state }
         };

@@ -383,7 +383,7 @@ impl Gateway {
             from_node: topology.node.0,
             to_node: node.0,
             from_directory: self.directory_id.clone(),
-            shard_count: u32::from(topology.shard_count),
+            shard_count: u32::from(topology.tree().founding()),
             ..Default::default()
         }
     }

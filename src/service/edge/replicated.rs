@@ -319,7 +319,7 @@ mod tests {
             zone: None,
             placement: tombolo_shard::PlacementConfig::default(),
             other_addresses: Vec::new(),
-            shard_count: 1,
+            splits: tombolo_shard::catalog::Splits::new(1),
             regions: Regions::new(regions, true),
             nodes: Nodes::new(Vec::new()),
             levels: Levels::default(),

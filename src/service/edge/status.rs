@@ -30,7 +30,7 @@ pub(crate) fn region_not_found(name: &str) -> Status {
 pub(crate) fn shard_error_status(topology: &Topology, error: ShardError) -> Status {
     let text = error.to_string();
     match error {
-        ShardError::NotLeader { shard, leader: None } => {
+        ShardError::NotLeader { shard, leader: None } | ShardError::Split { shard } => {
             Reason::NoLeader.status(text, &[("shard", shard.to_string())])
         }
         ShardError::NotLeader { shard, leader: Some(leader) } => {

@@ -188,7 +188,7 @@ impl NodeApi {
             node_id: node.0,
             cluster_id: topology.cluster_id.clone(),
             region: topology.local_name(),
-            shard_count: u32::from(topology.shard_count),
+            shard_count: u32::from(topology.tree().founding()),
             nodes: roster.nodes.iter().map(member).collect(),
             regions: topology.regions().iter().map(encode_region).collect(),
             catalog_home: topology.region_name(topology.configured_home),

@@ -37,7 +37,8 @@ impl DeletedNamespace {
         // An old disk image has brought the data back.
         let is_regressed = region.member().state == MemberState::Regressed;
         let progress = self.progress.get(&region.id).filter(|_| !is_regressed);
-        progress.filter(|it| it.all(topology.shard_count, region.member().incarnation, is_erased))
+        progress
+            .filter(|it| it.all(topology.tree().founding(), region.member().incarnation, is_erased))
     }
 
     /// Whether every node of every region that can still report has purged it.

@@ -41,6 +41,11 @@ impl Shards {
         if applied.version < remembered.version { remembered } else { applied }
     }
 
+    /// The number of shards that the region should have.
+    pub fn wanted_count(&self) -> u16 {
+        self.roster().split.as_ref().map_or(self.topology().tree().founding(), |it| it.count)
+    }
+
     fn applied_roster(&self) -> Arc<Roster> {
         self.catalog_shard().store().watch_roster().borrow().clone()
     }
@@ -50,6 +55,7 @@ impl Shards {
     #[must_use]
     pub fn with_roster(self, roster: Arc<Roster>) -> Self {
         self.remembered.send_replace(roster);
+        self.topology().splits.follow(&self.roster());
         self.located.send_replace(self.roster());
         self
     }
@@ -180,6 +186,7 @@ impl Shards {
             let recorded = self.roster();
             let roster = Arc::new(moves.borrow_and_update().apply(&recorded));
             self.topology().nodes.follow(&roster);
+            self.topology().splits.follow(&roster);
             self.topology().levels.raise(self.topology().region, roster.level);
             self.topology().levels.raise_shared(roster.shared_level);
             let nodes: BTreeSet<NodeId> = self.topology().nodes().iter().map(|it| it.id).collect();

@@ -10,15 +10,15 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tombolo_core::{
     Member, Members, NodeId, RegionId, ShardId,
-    catalog::{NEXT_ID_KEY, Region},
+    catalog::Region,
     is_address,
-    key_hash::shard_of_key,
     members::Cluster,
     roster::{Addresses, Roster, RosterNode},
+    split::ShardTree,
     token::{TokenKey, decode_decision},
 };
 
-use super::{homes::Homes, levels::Levels, policies::Policies, view::publish};
+use super::{homes::Homes, levels::Levels, policies::Policies, splits::Splits, view::publish};
 use crate::config::PlacementConfig;
 
 /// A node of the local region.
@@ -227,8 +227,8 @@ impl Regions {
     }
 }
 
-/// The regions of the cluster, and the nodes of this one. Only `regions`, `nodes`, `levels` and
-/// `policies` change while the process runs.
+/// The regions of the cluster, and the nodes of this one. Only `splits`, `regions`, `nodes`, `levels`
+/// and `policies` change while the process runs.
 #[derive(Clone, Debug)]
 pub struct Topology {
     pub cluster_id: String,
@@ -252,8 +252,7 @@ pub struct Topology {
     /// Raft addresses at which other nodes of this region may be, if they have left those in the
     /// roster.
     pub other_addresses: Vec<String>,
-    /// The same in all regions.
-    pub shard_count: u16,
+    pub splits: Splits,
     pub regions: Regions,
     pub nodes: Nodes,
     pub levels: Levels,
@@ -345,18 +344,24 @@ impl Topology {
         self.nodes().iter().filter(|node| node.id != self.node).cloned().collect()
     }
 
-    pub fn shard_of(&self, key: &[u8]) -> ShardId {
-        shard_of_key(key, self.shard_count)
+    /// The same in all regions.
+    pub const fn tree(&self) -> ShardTree {
+        self.splits.tree()
     }
 
-    /// The shard that a message names, if it exists.
+    /// The shard with a key of a user's namespace, as far as this node knows.
+    pub fn shard_of(&self, key: &[u8]) -> ShardId {
+        self.splits.shard_of(key)
+    }
+
+    /// The shard that a message names, if the cluster can have it. It may have split, or not exist yet.
     pub fn shard_numbered(&self, number: u64) -> Option<ShardId> {
-        u16::try_from(number).ok().filter(|&id| id < self.shard_count).map(ShardId)
+        u16::try_from(number).ok().map(ShardId).filter(|&id| self.tree().position(id).is_some())
     }
 
     /// The shard that holds the catalog.
     pub fn catalog_shard(&self) -> ShardId {
-        self.shard_of(NEXT_ID_KEY)
+        self.tree().catalog()
     }
 }
 

@@ -40,7 +40,7 @@ pub(super) async fn list(
         }
         let replicas = reported.iter().filter(|it| it.id == size.id).flat_map(|it| &it.shards);
         size.shards = most_recent(replicas);
-        let is_complete = size.shards.len() == usize::from(gateway.topology().shard_count);
+        let is_complete = size.shards.len() == usize::from(gateway.topology().tree().founding());
         size.total = is_complete.then(|| total(&size.shards));
     }
     Ok(pb::ListNamespaceSizesResponse { sizes })

@@ -83,10 +83,10 @@ pub(super) fn distrusting_regressed(
 fn of_region(topology: &Topology, listed: &CatalogPolicy, region: &Region) -> pb::RegionProgress {
     let (policy, member) = (&listed.policy, region.member());
     let progress = listed.progress.get(&region.id);
-    let shards: Vec<_> = (0..topology.shard_count)
+    let shards: Vec<_> = (0..topology.tree().founding())
         .filter_map(|shard| progress?.shard(ShardId(shard), member.incarnation))
         .collect();
-    let has_all = shards.len() == usize::from(topology.shard_count);
+    let has_all = shards.len() == usize::from(topology.tree().founding());
     let is_holder = policy.version.holds(region.id);
     let is_writer = is_holder && policy.writers.homes.include(region.id);
     let target = if is_holder { Stage::Holding } else { Stage::Absent };

@@ -155,7 +155,7 @@ impl Overview {
             incomplete: previous.is_none()
                 || rates.incomplete
                 || now.figures.len() < now.nodes.len()
-                || shards.len() < usize::from(topology.shard_count),
+                || shards.len() < usize::from(topology.tree().founding()),
             ..rates
         };
         let mut past = self.past.lock();

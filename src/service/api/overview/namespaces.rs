@@ -84,7 +84,8 @@ impl Overview {
             let (version, writers) = (&listed.policy.version, &listed.policy.writers);
             let homes = writers.homes.regions();
             let denies = |region: &Region, condition: &dyn Fn(&ShardProgress) -> bool| {
-                let (count, incarnation) = (topology.shard_count, region.member().incarnation);
+                let (count, incarnation) =
+                    (topology.tree().founding(), region.member().incarnation);
                 listed
                     .progress
                     .get(&region.id)

@@ -41,7 +41,7 @@ impl Overview {
             } else if !region.member().state.is_excluded() {
                 let contact = self.peer(region.id).contact();
                 row.set_state(state_with(row.state(), contact.as_ref()));
-                peers.push(peer_summary(gathered, region, contact, topology.shard_count));
+                peers.push(peer_summary(gathered, region, contact, topology.tree().founding()));
             }
             rows.push(row);
         }
@@ -63,7 +63,7 @@ impl Overview {
 
     fn report(&self, gathered: &Gathered, parts: Parts) -> pb::RegionReport {
         let (topology, shards) = (self.gateway.topology(), gathered.shards());
-        let shard_count = u32::from(topology.shard_count);
+        let shard_count = u32::from(topology.tree().founding());
         let Gathered { nodes, replicas, .. } = gathered;
         let mut report = pb::RegionReport {
             node_id: topology.node.0,

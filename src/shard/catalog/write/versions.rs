@@ -383,7 +383,7 @@ impl Shards {
         self.reload_catalog()?;
         let (regions, view) = (topology.regions(), topology.policies.current());
         let succession = topology.succession();
-        Ok(Basis { regions, view, shard_count: topology.shard_count, guard, succession })
+        Ok(Basis { regions, view, shard_count: topology.tree().founding(), guard, succession })
     }
 
     /// The basis of a change that only the catalog's home may make.

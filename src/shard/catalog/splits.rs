@@ -1,0 +1,55 @@
+//! Which shards of this region a node knows to have split.
+//!
+//! A seal is final, so a node may learn of it anywhere in its region: from the roster, from its replica,
+//! or from a refusal. If it has not learned of one yet, the sealed shard refuses the request.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use tombolo_core::{
+    ShardId,
+    roster::Roster,
+    split::{ShardMap, ShardTree},
+};
+
+/// The shards by which this node routes requests. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Splits {
+    tree: ShardTree,
+    map: watch::Sender<Arc<ShardMap>>,
+}
+
+impl Splits {
+    pub fn new(founding_shards: u16) -> Self {
+        let tree = ShardTree::new(founding_shards);
+        Self { tree, map: watch::Sender::new(Arc::new(ShardMap::new(tree))) }
+    }
+
+    pub const fn tree(&self) -> ShardTree {
+        self.tree
+    }
+
+    /// It can change at any time, so take it once for each answer.
+    pub fn map(&self) -> Arc<ShardMap> {
+        Arc::clone(&self.map.borrow())
+    }
+
+    pub fn watch(&self) -> watch::Receiver<Arc<ShardMap>> {
+        self.map.subscribe()
+    }
+
+    /// Records that a shard is sealed in this region. Returns whether that is new.
+    pub fn learn(&self, sealed: ShardId) -> bool {
+        self.map.send_if_modified(|map| !map.has_split(sealed) && Arc::make_mut(map).split(sealed))
+    }
+
+    pub fn follow(&self, roster: &Roster) {
+        for parent in roster.shard_map(self.tree).parents() {
+            self.learn(parent);
+        }
+    }
+
+    pub(super) fn shard_of(&self, key: &[u8]) -> ShardId {
+        self.map.borrow().shard_of(key)
+    }
+}

@@ -1,0 +1,1 @@
+//! Clusters whose shards split.
