@@ -138,6 +138,13 @@ impl ClusterService for Cluster {
         Err(Status::unimplemented("this server only echoes"))
     }
 
+    async fn split_shards(
+        &self,
+        _: Request<v1::SplitShardsRequest>,
+    ) -> Result<Response<v1::SplitShardsResponse>, Status> {
+        Err(Status::unimplemented("this server only echoes"))
+    }
+
     async fn drain_node(
         &self,
         _: Request<v1::DrainNodeRequest>,

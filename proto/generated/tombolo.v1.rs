@@ -2605,12 +2605,13 @@ pub struct GetClusterResponse {
     pub node_id: u64,
     #[prost(string, tag = "4")]
     pub version: ::prost::alloc::string::String,
-    /// The same in every region, and fixed when the cluster is created.
+    /// The number of equal parts of the key hashes, which are called positions. The same in every region. During a split,
+    /// it is the number of shards afterwards.
     #[prost(uint32, tag = "5")]
     pub shard_count: u32,
     #[prost(message, repeated, tag = "6")]
     pub nodes: ::prost::alloc::vec::Vec<Node>,
-    /// One for each shard, in order.
+    /// One for each position, in order.
     #[prost(message, repeated, tag = "7")]
     pub leaders: ::prost::alloc::vec::Vec<ShardLeader>,
     #[prost(message, optional, tag = "8")]
@@ -2626,13 +2627,21 @@ pub struct GetClusterResponse {
     /// As in Region.
     #[prost(uint32, tag = "11")]
     pub incarnation: u32,
-    /// One for each shard, in order. Empty below release level 3, where every node has every shard.
+    /// One for each position, in order. Empty below release level 3, where every node has every shard.
     #[prost(message, repeated, tag = "12")]
     pub hosts: ::prost::alloc::vec::Vec<ShardHosts>,
+    /// The number of shards when the cluster was created: the setting `shards`. 0 from releases that cannot split.
+    #[prost(uint32, tag = "13")]
+    pub founding_shard_count: u32,
+    /// For each position, the id of the shard that has its keys now. All other calls name shards by these ids. A shard that
+    /// has yet to split has several positions. Empty from releases that cannot split, where ids equal positions.
+    #[prost(uint32, repeated, tag = "14")]
+    pub shard_ids: ::prost::alloc::vec::Vec<u32>,
 }
 /// The nodes that can read a shard without asking another one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShardHosts {
+    /// The position, as in ShardLeader.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     #[prost(uint64, repeated, tag = "2")]
@@ -2697,6 +2706,7 @@ pub struct Node {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShardLeader {
+    /// The position, which is the shard's id only if the cluster has never split.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     /// 0 if there is no known leader.
@@ -2753,6 +2763,12 @@ pub struct Shard {
     /// The contacted node is no host. The indexes are then 0, and the rest may be some seconds old.
     #[prost(bool, tag = "13")]
     pub remote: bool,
+    /// It has split, and has no keys of users. Of such shards, only the catalog's is listed.
+    #[prost(bool, tag = "14")]
+    pub sealed: bool,
+    /// A split has just created it, and it has not replaced its parent yet. It may still be electing its first leader.
+    #[prost(bool, tag = "15")]
+    pub starting: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainNodeRequest {
@@ -2822,7 +2838,7 @@ pub struct GetPlacementResponse {
     pub replicas: u32,
     #[prost(bool, tag = "3")]
     pub paused: bool,
-    /// No move is running, due or blocked, and no shard waits for anything.
+    /// No move is running, due or blocked, no split is running, and no shard waits for anything.
     #[prost(bool, tag = "4")]
     pub stable: bool,
     #[prost(message, repeated, tag = "5")]
@@ -2837,6 +2853,9 @@ pub struct GetPlacementResponse {
     /// Increases with every change of the nodes or of their shards.
     #[prost(uint64, tag = "9")]
     pub roster_version: u64,
+    /// The region is splitting its shards. Balancing waits for the end.
+    #[prost(bool, tag = "10")]
+    pub splitting: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodePlacement {
@@ -2898,6 +2917,11 @@ pub struct ShardPlacement {
     /// Why the shard is not yet on exactly its hosts, such as one that does not respond; empty if it is.
     #[prost(string, tag = "9")]
     pub waits_for: ::prost::alloc::string::String,
+    /// As in Shard.
+    #[prost(bool, tag = "10")]
+    pub sealed: bool,
+    #[prost(bool, tag = "11")]
+    pub starting: bool,
 }
 /// A move that adds or removes several replicas of a shard has one entry for each.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2950,6 +2974,21 @@ pub struct MoveReplicaRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MoveReplicaResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SplitShardsRequest {
+    /// The wanted number of shards: the present one, doubled any number of times, and at most 1024.
+    #[prost(uint32, tag = "1")]
+    pub count: u32,
+    /// Makes all checks, and changes nothing.
+    #[prost(bool, tag = "2")]
+    pub dry_run: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SplitShardsResponse {
+    /// The number that was wanted before. If it equals `count`, the request has changed nothing.
+    #[prost(uint32, tag = "1")]
+    pub previous_count: u32,
+}
 /// The state of a node's clock, compared with the other clocks of its region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -3404,6 +3443,35 @@ pub mod cluster_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "MoveReplica"));
             self.inner.unary(req, path, codec).await
         }
+        /// Begins to split the shards of all regions, which cannot be undone; GetSplit shows the progress. Fails unless all
+        /// regions that are not fenced have release level 3, are active, and have finished their policy changes. Safe to repeat.
+        ///
+        /// Every watcher then gets a snapshot, and may get an event again under the id of another shard. A commit whose keys
+        /// share a shard without a hash tag may be refused afterwards.
+        pub async fn split_shards(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SplitShardsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SplitShardsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.ClusterService/SplitShards",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.ClusterService", "SplitShards"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -3499,6 +3567,18 @@ pub mod cluster_service_server {
             request: tonic::Request<super::MoveReplicaRequest>,
         ) -> std::result::Result<
             tonic::Response<super::MoveReplicaResponse>,
+            tonic::Status,
+        >;
+        /// Begins to split the shards of all regions, which cannot be undone; GetSplit shows the progress. Fails unless all
+        /// regions that are not fenced have release level 3, are active, and have finished their policy changes. Safe to repeat.
+        ///
+        /// Every watcher then gets a snapshot, and may get an event again under the id of another shard. A commit whose keys
+        /// share a shard without a hash tag may be refused afterwards.
+        async fn split_shards(
+            &self,
+            request: tonic::Request<super::SplitShardsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SplitShardsResponse>,
             tonic::Status,
         >;
     }
@@ -4015,6 +4095,51 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = MoveReplicaSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.ClusterService/SplitShards" => {
+                    #[allow(non_camel_case_types)]
+                    struct SplitShardsSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::SplitShardsRequest>
+                    for SplitShardsSvc<T> {
+                        type Response = super::SplitShardsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SplitShardsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::split_shards(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SplitShardsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -7233,7 +7358,7 @@ pub struct Problem {
     /// * Of a shard: SHARD_NO_LEADER, SHARD_FAILED.
     /// * Of a region: REGION_UNREACHABLE, REGION_DEGRADED, REGION_JOINING, REGION_RECOVERING, REGION_REGRESSED,
     ///   REGION_FENCED, REGION_CLOCK_AHEAD, CLUSTER_KEY_DIFFERS, ACCESS_CONTROL_MISSING, BACKUP_FAILED, TWO_VOTERS,
-    ///   CATALOG_BLOCKED, CATALOG_COLLISION.
+    ///   CATALOG_BLOCKED, CATALOG_COLLISION, SPLIT_STALLED.
     /// * Of a region's placement: REPLICAS_MISSING, MOVES_BLOCKED, MOVES_PAUSED, ZONE_MISSING, ZONE_MAJORITY,
     ///   ZONES_UNEQUAL, FEW_SHARDS.
     /// * Of a link: LINK_PAUSED, LINK_STALLED, and LINK_DOWN between two other regions than the contacted one.
@@ -7317,6 +7442,7 @@ pub struct RegionReport {
     /// Without shards that have lost their quorum.
     #[prost(uint32, tag = "5")]
     pub shards_with_leader: u32,
+    /// The shards with keys of users that the region has now.
     #[prost(uint32, tag = "6")]
     pub shard_count: u32,
     /// What is lost if the region is lost now.
@@ -7350,6 +7476,9 @@ pub struct RegionReport {
     /// Only with `include_nodes`. Absent in the reports of earlier releases.
     #[prost(message, optional, tag = "16")]
     pub placement: ::core::option::Option<GetPlacementResponse>,
+    /// Absent in the reports of earlier releases.
+    #[prost(message, optional, tag = "17")]
+    pub split: ::core::option::Option<SplitProgress>,
 }
 /// Writes that no other region has acknowledged. ListAtRisk lists their keys, and also those of deleted namespaces.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7471,6 +7600,70 @@ pub struct RegionLink {
     #[prost(double, tag = "9")]
     pub age_seconds: f64,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetSplitRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetSplitResponse {
+    /// The highest number of shards that any region is known to want.
+    #[prost(uint32, tag = "1")]
+    pub wanted_count: u32,
+    /// All `regions` report that they have this number, and have finished.
+    #[prost(bool, tag = "2")]
+    pub finished: bool,
+    /// The regions that are neither fenced nor removed, in order of their numbers.
+    #[prost(message, repeated, tag = "3")]
+    pub regions: ::prost::alloc::vec::Vec<RegionSplit>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RegionSplit {
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// Absent if the region has no current report.
+    #[prost(message, optional, tag = "2")]
+    pub progress: ::core::option::Option<SplitProgress>,
+    /// Why `progress` is absent.
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
+}
+/// How far one region has split its shards.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SplitProgress {
+    /// The shards with keys of users that it has now.
+    #[prost(uint32, tag = "1")]
+    pub shard_count: u32,
+    #[prost(uint32, tag = "2")]
+    pub wanted_count: u32,
+    /// It has the wanted number, and all new shards have replaced their parents. Also true if it has never split.
+    #[prost(bool, tag = "3")]
+    pub finished: bool,
+    /// The shards that are splitting or have yet to, in order of their ids.
+    #[prost(message, repeated, tag = "4")]
+    pub shards: ::prost::alloc::vec::Vec<ShardSplit>,
+    /// For how long the split has made no progress; 0 if it is finished.
+    #[prost(double, tag = "5")]
+    pub idle_seconds: f64,
+    /// The free disk space that a node needs for a split: the estimated size of the largest shard.
+    #[prost(uint64, tag = "6")]
+    pub room_bytes: u64,
+    /// The nodes with less free space than the largest shard that they host.
+    #[prost(uint64, repeated, tag = "7")]
+    pub nodes_without_room: ::prost::alloc::vec::Vec<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardSplit {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(enumeration = "SplitPhase", tag = "2")]
+    pub phase: i32,
+    /// Both are estimates.
+    #[prost(uint64, tag = "3")]
+    pub copied_bytes: u64,
+    #[prost(uint64, tag = "4")]
+    pub total_bytes: u64,
+    /// For example "region eu has not prepared shard 17"; empty if nothing holds it up.
+    #[prost(string, tag = "5")]
+    pub waits_for: ::prost::alloc::string::String,
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Severity {
@@ -7550,6 +7743,45 @@ impl LinkState {
             "LINK_STATE_STALLED" => Some(Self::Stalled),
             "LINK_STATE_DEGRADED" => Some(Self::Degraded),
             "LINK_STATE_DOWN" => Some(Self::Down),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum SplitPhase {
+    Unspecified = 0,
+    /// Its copy has not begun. A node copies one shard at a time.
+    Queued = 1,
+    /// Its hosts are copying its data for its two children. It serves requests as usual.
+    Preparing = 2,
+    /// The copies are complete. It is sealed when all regions have theirs.
+    Prepared = 3,
+    /// It serves no more requests, and its children are taking over.
+    Sealed = 4,
+}
+impl SplitPhase {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SPLIT_PHASE_UNSPECIFIED",
+            Self::Queued => "SPLIT_PHASE_QUEUED",
+            Self::Preparing => "SPLIT_PHASE_PREPARING",
+            Self::Prepared => "SPLIT_PHASE_PREPARED",
+            Self::Sealed => "SPLIT_PHASE_SEALED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SPLIT_PHASE_UNSPECIFIED" => Some(Self::Unspecified),
+            "SPLIT_PHASE_QUEUED" => Some(Self::Queued),
+            "SPLIT_PHASE_PREPARING" => Some(Self::Preparing),
+            "SPLIT_PHASE_PREPARED" => Some(Self::Prepared),
+            "SPLIT_PHASE_SEALED" => Some(Self::Sealed),
             _ => None,
         }
     }
@@ -7674,6 +7906,31 @@ pub mod overview_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.OverviewService", "GetOverview"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns how far each region has split its shards, and what it waits for. It has the same sources as GetOverview.
+        pub async fn get_split(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetSplitRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetSplitResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.OverviewService/GetSplit",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.OverviewService", "GetSplit"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -7698,6 +7955,14 @@ pub mod overview_service_server {
             request: tonic::Request<super::GetOverviewRequest>,
         ) -> std::result::Result<
             tonic::Response<super::GetOverviewResponse>,
+            tonic::Status,
+        >;
+        /// Returns how far each region has split its shards, and what it waits for. It has the same sources as GetOverview.
+        async fn get_split(
+            &self,
+            request: tonic::Request<super::GetSplitRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetSplitResponse>,
             tonic::Status,
         >;
     }
@@ -7808,6 +8073,51 @@ pub mod overview_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetOverviewSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.OverviewService/GetSplit" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetSplitSvc<T: OverviewService>(pub Arc<T>);
+                    impl<
+                        T: OverviewService,
+                    > tonic::server::UnaryService<super::GetSplitRequest>
+                    for GetSplitSvc<T> {
+                        type Response = super::GetSplitResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetSplitRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as OverviewService>::get_split(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetSplitSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -13853,8 +14163,8 @@ pub struct ClusterEvent {
     /// When a node first saw it, by that node's clock.
     #[prost(message, optional, tag = "1")]
     pub time: ::core::option::Option<::prost_types::Timestamp>,
-    /// `election`, `node`, `move`, `repair`, `link`, `region`, `policy`, `backup`, or `problem` for the beginning and end of
-    /// any other problem of the overview. Later releases add others.
+    /// `election`, `node`, `move`, `repair`, `link`, `region`, `policy`, `backup`, `split`, or `problem` for the beginning
+    /// and end of any other problem of the overview. Later releases add others.
     #[prost(string, tag = "2")]
     pub kind: ::prost::alloc::string::String,
     /// Unspecified for what is routine, or good news.

@@ -6,6 +6,7 @@
 mod activity;
 mod placement;
 mod policy;
+mod split;
 
 use crate::client::{Client, Plan};
 use crate::error::{Error, Result};

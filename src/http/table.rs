@@ -59,6 +59,8 @@ pub(crate) const TABLE: &[(Method, &str, &str)] = &[
     (Method::POST, "/v1/placement:update", "UpdatePlacement"),
     (Method::POST, "/v1/placement:move", "MoveReplica"),
     (Method::GET, "/v1/shards", "ListShards"),
+    (Method::POST, "/v1/shards:split", "SplitShards"),
+    (Method::GET, "/v1/split", "GetSplit"),
     (Method::POST, "/v1/shards/{shard}:export", "ExportShard"),
     (Method::POST, "/v1/shards/{shard}:import", "ImportShard"),
     (Method::POST, "/v1/backups:record", "RecordBackup"),

@@ -96,6 +96,7 @@ async fn each_grant_opens_these_rpcs_and_no_others() {
         "NamespaceService/GetNamespaceStatus",
         "NamespaceService/ListPolicyVersions",
         "OverviewService/GetOverview",
+        "OverviewService/GetSplit",
         "RegionService/GetRegion",
         "RegionService/ListLinks",
         "RegionService/ListRegions",

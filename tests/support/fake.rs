@@ -814,8 +814,8 @@ impl ClusterService for Node {
             time: None,
             level: 1,
             founding_id: 7,
-            hosts: Vec::new(),
             incarnation: 1,
+            ..Default::default()
         }))
     }
 
@@ -845,6 +845,13 @@ impl ClusterService for Node {
         _: Request<v1::MoveReplicaRequest>,
     ) -> Result<Response<v1::MoveReplicaResponse>, Status> {
         Err(Status::unimplemented("this server has no placement"))
+    }
+
+    async fn split_shards(
+        &self,
+        _: Request<v1::SplitShardsRequest>,
+    ) -> Result<Response<v1::SplitShardsResponse>, Status> {
+        Err(Status::unimplemented("this server cannot split"))
     }
 
     async fn drain_node(

@@ -21,11 +21,12 @@ use tombolo_proto::v1::{
     self as pb,
     cluster_service_server::{ClusterService, ClusterServiceServer},
 };
-use tombolo_shard::{Consistency, NodeClock, catalog::Node};
+use tombolo_shard::{Consistency, NodeClock, Shards, catalog::Node};
 use tonic::{Request, Response, Status};
 
 use self::compact::compact;
 use crate::{
+    api::region::to_u32,
     edge::{
         convert::timestamp,
         forward::with_caller_of,
@@ -110,25 +111,28 @@ impl ClusterApi {
     /// The response to `GetCluster`.
     pub(crate) fn cluster(&self) -> pb::GetClusterResponse {
         let topology = self.gateway.topology();
-        let leader = |id| {
+        let positions = shards_by_position(self.gateway.shards());
+        let leader = |(shard, &id): (u32, &ShardId)| {
             let (term, leader) = self.gateway.shards().leadership_of(id);
             let leader_node_id = leader.map_or(0, |leader| leader.0);
-            pb::ShardLeader { shard: u32::from(id.0), leader_node_id, term }
+            pb::ShardLeader { shard, leader_node_id, term }
         };
         let roster = self.gateway.shards().roster();
-        let hosts = |&id: &ShardId| pb::ShardHosts {
-            shard: id.0.into(),
+        let hosts = |(shard, &id): (u32, &ShardId)| pb::ShardHosts {
+            shard,
             node_ids: numbers(&roster.nodes_with(id)),
         };
         pb::GetClusterResponse {
-            hosts: roster.placement.shards.keys().map(hosts).collect(),
+            hosts: (0..).zip(&positions).filter(|_| roster.is_placed()).map(hosts).collect(),
             cluster_id: topology.cluster_id.clone(),
             region: topology.local_name(),
             node_id: topology.node.0,
             version: VERSION.to_owned(),
-            shard_count: u32::from(topology.tree().founding()),
+            shard_count: to_u32(positions.len()),
+            founding_shard_count: topology.tree().founding().into(),
+            shard_ids: positions.iter().map(|id| id.0.into()).collect(),
             nodes: self.nodes(BTreeMap::new()),
-            leaders: self.gateway.shards().ids().map(leader).collect(),
+            leaders: (0..).zip(&positions).map(leader).collect(),
             time: Some(timestamp(self.gateway.shards().clock().now())),
             level: level::of_region(roster.level),
             founding_id: roster.founding_id().unwrap_or_default(),
@@ -234,6 +238,16 @@ impl ClusterApi {
         let silence = self.gateway.shards().silence_of(NodeId(node));
         last_seen_ms.map(Duration::from_millis).or(silence).unwrap_or_default().as_secs_f64()
     }
+}
+
+/// The shard that has the keys of each position. Clients group keys by position, so positions are as fine
+/// as the shards will be.
+fn shards_by_position(shards: &Shards) -> Vec<ShardId> {
+    let map = shards.topology().splits.map();
+    // A node can hear of a seal before its roster has the decision.
+    let finest = map.leaves().last().and_then(|&id| map.tree().position(id));
+    let count = shards.wanted_count().max(finest.map_or(0, |it| it.count));
+    map.tree().ids_at(count).flat_map(|id| map.leaves_of(id)).collect()
 }
 
 fn numbers<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> Vec<u64> {
@@ -373,6 +387,13 @@ impl ClusterService for ClusterApi {
             Ok(((), allocator::move_replica(roster, &shards.survey_region(), id, nodes)?))
         };
         self.change_roster(&request, change).await
+    }
+
+    async fn split_shards(
+        &self,
+        _: Request<pb::SplitShardsRequest>,
+    ) -> Result<Response<pb::SplitShardsResponse>, Status> {
+        Err(Status::unimplemented("this version cannot split shards"))
     }
 
     async fn compact(

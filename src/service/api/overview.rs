@@ -4,6 +4,7 @@
 //! * `gather`: collects those figures from the nodes of the region.
 //! * `summary`: the region's report, problems and links.
 //! * `namespaces`: the facts behind the problems of namespaces.
+//! * `split`: the progress of a split.
 //! * `history`: the samples of the last 15 minutes, and the times at which faults began.
 //! * `exchange`: fetches the summaries of other regions, directly or through a third one.
 //! * `last_reports`: keeps those summaries for the time when a region is lost.
@@ -25,6 +26,7 @@ mod history;
 mod last_reports;
 mod namespaces;
 mod refresh;
+mod split;
 mod summary;
 
 use std::{
@@ -158,6 +160,15 @@ impl OverviewService for OverviewApi {
     ) -> Result<Response<pb::GetOverviewResponse>, Status> {
         let deadline = self.0.gateway.call_options(&request).deadline;
         self.read(request.get_ref(), deadline).await.map(Response::new)
+    }
+
+    async fn get_split(
+        &self,
+        request: Request<pb::GetSplitRequest>,
+    ) -> Result<Response<pb::GetSplitResponse>, Status> {
+        let deadline = self.0.gateway.call_options(&request).deadline;
+        let overview = self.read(&pb::GetOverviewRequest::default(), deadline).await?;
+        Ok(Response::new(split::of_all_regions(overview.regions)))
     }
 }
 

@@ -262,6 +262,7 @@ methods! {
         GetPlacement Admin Never observe,
         UpdatePlacement Admin Always operate Leader(UpdatePlacementRequest -> UpdatePlacementResponse),
         MoveReplica Admin Always operate Leader(MoveReplicaRequest -> MoveReplicaResponse),
+        SplitShards Admin Always admin Leader(SplitShardsRequest -> SplitShardsResponse),
     }
     "tombolo.v1.RegionService" {
         ListRegions Admin Never observe,
@@ -286,6 +287,7 @@ methods! {
     }
     "tombolo.v1.OverviewService" {
         GetOverview Admin Never observe,
+        GetSplit Admin Never observe,
     }
     "tombolo.v1.ActivityService" {
         GetLoad Admin Never observe EveryNode(GetLoadRequest -> GetLoadResponse),

@@ -97,6 +97,10 @@ fn target_of(method: &str, message: Bytes) -> Option<String> {
             let it = decode!(MoveReplicaRequest);
             format!("shard:{} from:{} to:{}", it.shard, it.from_node_id, it.to_node_id)
         }
+        "SplitShards" => {
+            let it = decode!(SplitShardsRequest);
+            format!("shards:{}{}", it.count, if it.dry_run { " dry_run:true" } else { "" })
+        }
         "Compact" => match decode!(CompactRequest).node_id {
             0 => "node:*".to_owned(),
             id => format!("node:{id}"),

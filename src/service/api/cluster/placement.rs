@@ -43,6 +43,7 @@ pub(crate) fn describe(shards: &Shards) -> pb::GetPlacementResponse {
         moves,
         blocked: planned.blocked.into_iter().map(blocked).collect(),
         roster_version: roster.version,
+        splitting: shards.data_ids().count() < usize::from(shards.wanted_count()),
     }
 }
 

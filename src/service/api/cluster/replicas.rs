@@ -60,6 +60,6 @@ fn describe_local(shard: &Shard) -> pb::Shard {
         learners: metrics.learners,
         problem: metrics.failure.unwrap_or_default(),
         waits_for: metrics.waits_for.unwrap_or_default(),
-        remote: false,
+        ..Default::default()
     }
 }

@@ -1,0 +1,43 @@
+//! Splitting the shards of a running cluster.
+
+use tombolo_proto::v1::{
+    self, cluster_service_client::ClusterServiceClient,
+    overview_service_client::OverviewServiceClient,
+};
+
+use super::{Admin, call_any};
+use crate::error::Result;
+use crate::retry::Safety;
+
+impl Admin {
+    /// Begins to split the shards of all regions until each has `count`, which cannot be undone. Returns
+    /// the number that was wanted before.
+    ///
+    /// # Errors
+    /// If doubling does not lead to `count`, if a region cannot split yet, and as any write. Idempotent.
+    pub async fn split_shards(&self, count: u32) -> Result<u32> {
+        self.request_split(v1::SplitShardsRequest { count, dry_run: false }).await
+    }
+
+    /// Makes the checks of [`split_shards`](Self::split_shards), and changes nothing.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn check_split(&self, count: u32) -> Result<u32> {
+        self.request_split(v1::SplitShardsRequest { count, dry_run: true }).await
+    }
+
+    /// Returns how far each region has split its shards, and what it waits for.
+    ///
+    /// # Errors
+    /// As any read. Servers of earlier releases do not have this call.
+    pub async fn split_status(&self) -> Result<v1::GetSplitResponse> {
+        let request = v1::GetSplitRequest {};
+        call_any!(self, Safety::Idempotent, OverviewServiceClient, get_split, request)
+    }
+
+    async fn request_split(&self, request: v1::SplitShardsRequest) -> Result<u32> {
+        call_any!(self, Safety::Deduplicated, ClusterServiceClient, split_shards, request)
+            .map(|reply: v1::SplitShardsResponse| reply.previous_count)
+    }
+}
