@@ -71,7 +71,9 @@ impl Shard {
         let mut cuts = BTreeMap::new();
         let listed = self.topology().policies.of(namespace);
         for (&region, progress) in listed.iter().flat_map(|listed| &listed.progress) {
-            if let Some(it) = progress.shards.get(&self.id()).filter(|it| it.stage.is_source()) {
+            if let Some(it) =
+                progress.shard(self.topology().tree(), self.id()).filter(|it| it.stage.is_source())
+            {
                 cuts.insert(
                     Actor { region, incarnation: it.incarnation },
                     (it.stamp.epoch, &it.cut),

@@ -62,7 +62,8 @@ impl Shard {
         let own = self.store().policy(namespace).and_then(|it| it.takeover.clone());
         let listed = self.topology().policies.of(namespace);
         let progress = listed.iter().flat_map(|listed| listed.progress.values());
-        let published = progress.filter_map(|it| it.shards.get(&self.id())?.takeover.clone());
+        let published =
+            progress.filter_map(|it| it.shard(self.topology().tree(), self.id())?.takeover.clone());
         published.chain(own).collect()
     }
 

@@ -21,6 +21,7 @@ use crate::{
         Version, Wanted,
     },
     record::{Content, Rule},
+    split::ShardTree,
     testing::MemoryState,
     typed::{Action, Assembly, Mutation, MutationError, Value},
 };
@@ -157,7 +158,7 @@ impl World {
     fn plan<T>(&self, plan: impl FnOnce(Planner<'_>) -> T) -> T {
         let Self { namespace, regions, policy: present, progress, .. } = self;
         let labels = &BTreeMap::new();
-        plan(Planner { namespace, present, regions, labels, progress, shard_count: 1 })
+        plan(Planner { namespace, present, regions, labels, progress, tree: ShardTree::new(1) })
     }
 
     fn enact(&mut self, version: Version) {
@@ -205,6 +206,7 @@ impl World {
     fn step(&mut self, at: usize) {
         let (index, state) = (self.now().physical_ms(), &self.shards[at]);
         let standing = Standing {
+            tree: ShardTree::new(1),
             shard: ShardId(0),
             recorded: self.recorded(at),
             frontier: &state.frontier(NS),

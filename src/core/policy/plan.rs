@@ -16,6 +16,7 @@ use crate::{
     id::RegionId,
     members::{Member, MemberState},
     record::Rule,
+    split::ShardTree,
 };
 
 const PREFIX_BYTES_MAX: usize = 256;
@@ -67,7 +68,7 @@ pub struct Planner<'a> {
     pub regions: &'a [Region],
     pub labels: &'a BTreeMap<RegionId, Labels>,
     pub progress: &'a BTreeMap<RegionId, Progress>,
-    pub shard_count: u16,
+    pub tree: ShardTree,
 }
 
 impl Planner<'_> {
@@ -431,7 +432,7 @@ impl Planner<'_> {
         self.progress
             .get(&region)
             .filter(|_| state != MemberState::Regressed)
-            .is_some_and(|it| it.all(self.shard_count, incarnation, condition))
+            .is_some_and(|it| it.all(self.tree, incarnation, condition))
     }
 
     /// Whether a region is in the cluster, and neither fenced nor removed.

@@ -1,13 +1,21 @@
 //! What a region publishes about one namespace. Status and all transitions read these entries, which
 //! survive elections and pass through regions that hold nothing. They contain no key.
+//!
+//! Regions split their shards at different times. A parent's entry stays, because it was once true of both
+//! children. A child's entry says nothing about its parent: it lacks the other child's keys, and both
+//! children use the same sequence numbers for different writes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use super::{Epoch, Stage, Stamp};
 use crate::{
     codec::fields,
     hlc::HybridTime,
     id::{NamespaceId, NodeId, RegionId, ShardId},
+    split::{ShardMap, ShardTree},
     vector::VersionVector,
 };
 
@@ -51,7 +59,8 @@ pub struct NodeErasure {
 pub struct Progress {
     pub namespace: NamespaceId,
     pub region: RegionId,
-    /// Without shards that have not recorded a policy yet.
+    /// Without shards that have not recorded a policy yet, and with those that have split. Read it with
+    /// [`Self::shard`] or [`Self::covering`].
     pub shards: BTreeMap<ShardId, ShardProgress>,
     /// After an erasure: the nodes of the region, each with its report if one counts
     /// ([`Self::set_erasures`]).
@@ -81,25 +90,41 @@ impl Progress {
         }
     }
 
-    /// The state of a shard, if it is from this incarnation.
-    pub fn shard(&self, shard: ShardId, incarnation: u32) -> Option<&ShardProgress> {
-        self.shards.get(&shard).filter(|it| it.incarnation == incarnation)
+    /// The state of a shard: its own entry, or else that of its nearest ancestor. An entry of a later
+    /// incarnation comes first, because the region may have lost its disks and not have split again yet.
+    pub fn shard(&self, tree: ShardTree, shard: ShardId) -> Option<&ShardProgress> {
+        let entries = tree.lineage(shard).filter_map(|id| self.shards.get(&id));
+        entries.min_by_key(|it| Reverse(it.incarnation))
     }
 
-    /// Whether all of `count` shards satisfy a condition in this incarnation.
+    /// States that cover every key once, with `None` for each part that has none.
+    pub fn covering(&self, tree: ShardTree) -> impl Iterator<Item = Option<&ShardProgress>> {
+        self.map(tree).leaves().into_iter().map(move |id| self.shard(tree, id))
+    }
+
+    /// The shards that have split, as far as the entries show.
+    pub(super) fn map(&self, tree: ShardTree) -> ShardMap {
+        ShardMap::with_shards(tree, self.shards.keys().copied())
+    }
+
+    /// Whether the shards of all keys satisfy a condition in this incarnation.
     pub fn all(
         &self,
-        count: u16,
+        tree: ShardTree,
         incarnation: u32,
         condition: impl Fn(&ShardProgress) -> bool,
     ) -> bool {
-        (0..count).all(|shard| self.shard(ShardId(shard), incarnation).is_some_and(&condition))
+        self.covering(tree)
+            .all(|it| it.is_some_and(|it| it.incarnation == incarnation && condition(it)))
     }
 
-    /// Whether a node has removed from its files all that its shards have erased.
-    pub fn is_purged(&self, node: &NodeErasure) -> bool {
-        let is_current = |(shard, &purged): (&ShardId, &u32)| {
-            self.shards.get(shard).is_some_and(|it| it.erasures <= purged)
+    /// Whether a node has removed from its files all that its shards have erased. A sealed parent still
+    /// has what its descendants have erased since.
+    pub fn is_purged(&self, tree: ShardTree, node: &NodeErasure) -> bool {
+        let map = self.map(tree);
+        let is_current = |(&shard, &purged): (&ShardId, &u32)| {
+            let mut states = map.leaves_of(shard).into_iter().map(|id| self.shard(tree, id));
+            states.all(|it| it.is_some_and(|it| it.erasures <= purged))
         };
         node.blockers.is_empty() && node.purged.iter().all(is_current)
     }

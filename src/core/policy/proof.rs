@@ -5,7 +5,7 @@
 //! move to it: the report then lists that shard.
 //!
 //! Once no node has the data, no move can spread it. A complete proof therefore stays complete while
-//! replicas move and nodes join.
+//! replicas move, nodes join and shards split.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +14,7 @@ use crate::{
     codec::fields,
     id::{NodeId, ShardId},
     roster::Roster,
+    split::ShardTree,
 };
 
 /// What a node tells the leader of the catalog's shard about an erased namespace.
@@ -30,24 +31,25 @@ fields!(ErasureReport { erasure, roster_version, new_shards });
 
 impl Progress {
     /// Whether any shard has erased the namespace, so that the nodes must report.
-    pub fn has_erased(&self) -> bool {
-        self.shards.values().any(|it| it.stage == Stage::Absent && it.erasures > 0)
+    pub fn has_erased(&self, tree: ShardTree) -> bool {
+        self.covering(tree).flatten().any(|it| it.stage == Stage::Absent && it.erasures > 0)
     }
 
     /// Sets [`nodes`](Self::nodes), after the shards were updated. `reports`: every node of the region,
     /// with its last report. `roster` must be read after them.
     pub fn set_erasures(
         &mut self,
+        tree: ShardTree,
         published: Option<&Self>,
         reports: BTreeMap<NodeId, Option<ErasureReport>>,
         roster: &Roster,
     ) {
         self.nodes.clear();
-        let is_proven = published.is_some_and(|it| it.proves(self, roster));
+        let is_proven = published.is_some_and(|it| it.proves(tree, self, roster));
         for (node, report) in reports {
             let earlier = published.and_then(|it| it.nodes.get(&node)?.clone());
             if is_proven {
-                let erasure = self.after_proof(report, earlier);
+                let erasure = self.after_proof(tree, report, earlier);
                 self.nodes.extend(erasure.map(|it| (node, Some(it))));
                 continue;
             }
@@ -61,30 +63,31 @@ impl Progress {
     }
 
     /// Whether this entry shows that no node of a region with placement has what `later` has erased.
-    fn proves(&self, later: &Self, roster: &Roster) -> bool {
+    fn proves(&self, tree: ShardTree, later: &Self, roster: &Roster) -> bool {
         let erasure = |it: &ShardProgress| (it.incarnation, it.stage, it.erasures);
         let is_covered = |shard| {
-            let both = self.shards.get(shard).zip(later.shards.get(shard));
+            let both = self.shard(tree, shard).zip(later.shard(tree, shard));
             both.is_some_and(|(old, new)| {
                 old.stage == Stage::Absent && erasure(old) == erasure(new)
             })
         };
         roster.is_placed()
-            && roster.placement.shards.keys().all(is_covered)
+            && later.map(tree).leaves().into_iter().all(is_covered)
             && !self.nodes.is_empty()
-            && self.nodes.values().all(|it| it.as_ref().is_some_and(|it| self.is_purged(it)))
+            && self.nodes.values().all(|it| it.as_ref().is_some_and(|it| self.is_purged(tree, it)))
     }
 
     /// What is published on a node after the proof was complete. Only what a node had at its start can
     /// refute the proof, because that may come from an old disk image.
     fn after_proof(
         &self,
+        tree: ShardTree,
         report: Option<ErasureReport>,
         earlier: Option<NodeErasure>,
     ) -> Option<NodeErasure> {
         let Some(ErasureReport { mut erasure, new_shards, .. }) = report else { return earlier };
         erasure.purged.retain(|shard, _| !new_shards.contains(shard));
-        if self.is_purged(&erasure) {
+        if self.is_purged(tree, &erasure) {
             earlier.or(Some(erasure))
         } else {
             earlier.and(Some(erasure))

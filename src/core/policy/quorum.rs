@@ -55,7 +55,7 @@ impl Standing<'_> {
 
     /// Whether a holder has not published that automatic failover is switched off.
     fn may_still_fail_over(&self, region: RegionId) -> bool {
-        let published = self.progress.get(&region).and_then(|it| it.shards.get(&self.shard));
+        let published = self.progress.get(&region).and_then(|it| it.shard(self.tree, self.shard));
         let switched = self.recorded.version().failover_switched;
         !self.members.get(region).state.is_excluded()
             && published.is_some_and(|it| it.stamp.version < switched)
@@ -71,6 +71,7 @@ mod tests {
         Actor, Member, MemberState, Members, ShardId, VersionVector,
         catalog::Namespace,
         policy::{NamespacePolicy, Recorded, Stage},
+        split::ShardTree,
     };
 
     /// The voters of region 1 among three holders, and how many it needs.
@@ -86,6 +87,7 @@ mod tests {
         let local = Actor { region: RegionId(1), incarnation: 1 };
         let member = Member { incarnation: 1, state: MemberState::Fenced };
         let standing = Standing {
+            tree: ShardTree::new(1),
             shard: ShardId(0),
             recorded: &Recorded::new(policy, local, Stage::Holding),
             frontier: &VersionVector::new(),

@@ -145,6 +145,13 @@ impl Recorded {
         }
     }
 
+    /// A policy in the catalog's shard after its seal. That shard has no data to copy or to hand over, so
+    /// its stage says only whether the policy lists the region.
+    pub fn without_data(policy: NamespacePolicy, local: Actor) -> Self {
+        let stage = if policy.version.holds(local.region) { Stage::Holding } else { Stage::Absent };
+        Self::new(policy, local, stage)
+    }
+
     pub const fn version(&self) -> &Version {
         &self.policy.version
     }

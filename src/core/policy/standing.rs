@@ -9,12 +9,14 @@ use super::{Progress, Recorded, ShardProgress, Stage, Step};
 use crate::{
     id::{Actor, RegionId, ShardId},
     members::{MemberState, Members},
+    split::ShardTree,
     vector::VersionVector,
 };
 
 /// The state of a shard at one moment, and the progress that the catalog has.
 #[derive(Clone, Copy, Debug)]
 pub struct Standing<'a> {
+    pub tree: ShardTree,
     pub shard: ShardId,
     pub recorded: &'a Recorded,
     pub frontier: &'a VersionVector,
@@ -259,7 +261,7 @@ impl<'a> Standing<'a> {
         let member = self.members.get(region);
         let progress =
             self.progress.get(&region).filter(|_| member.state != MemberState::Regressed);
-        progress?.shard(self.shard, member.incarnation)
+        progress?.shard(self.tree, self.shard).filter(|it| it.incarnation == member.incarnation)
     }
 
     /// The same, if it has recorded at least this version.

@@ -59,8 +59,8 @@ impl Planner<'_> {
         let version = &self.present.version;
         let has_switched = |region| {
             self.progress.get(&region).is_some_and(|it| {
-                it.shards.len() == usize::from(self.shard_count)
-                    && it.shards.values().all(|it| version.failover_switched <= it.stamp.version)
+                it.covering(self.tree)
+                    .all(|it| it.is_some_and(|it| version.failover_switched <= it.stamp.version))
             })
         };
         let mut holders = self.holders(&version.settings);

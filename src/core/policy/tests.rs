@@ -11,6 +11,7 @@ use super::*;
 use crate::{
     catalog::{Namespace, PolicyEntry, RegionLabels},
     id::{Actor, NamespaceId, RegionId, ShardId},
+    split::ShardTree,
     token::TokenKey,
     vector::VersionVector,
 };
@@ -137,6 +138,24 @@ fn versions_and_epochs_advance_independently() {
     assert_eq!((&joined.version, &joined.writers), (&newer.version, &failed_over.writers));
     let of_another_home = Stamp { author: EU, ..newer.stamp() };
     assert!(of_another_home.covers(newer.stamp()) && !newer.stamp().covers(of_another_home));
+}
+
+#[test]
+fn a_shard_reads_its_nearest_ancestor_and_a_region_needs_entries_for_all_keys() {
+    let (tree, mut progress) = (ShardTree::new(1), progress(EU, &[]));
+    let entry = |index| ShardProgress { index, ..published(Stamp::ZERO, Stage::Holding) };
+    let read =
+        |it: &Progress| [0, 1, 2, 3].map(|id| it.shard(tree, ShardId(id)).map(|it| it.index));
+    progress.update(ShardId(1), entry(7));
+    assert_eq!(read(&progress), [None, Some(7), None, Some(7)]);
+    assert!(!progress.all(tree, 1, |_| true));
+    progress.update(ShardId(0), entry(5));
+    assert_eq!(read(&progress), [5, 7, 5, 7].map(Some));
+    assert!(progress.all(tree, 1, |_| true) && !progress.all(tree, 1, |it| it.index == 7));
+    progress.update(ShardId(2), entry(7));
+    assert!(progress.all(tree, 1, |it| it.index == 7));
+    progress.update(ShardId(0), ShardProgress { incarnation: 3, ..entry(1) });
+    assert_eq!(read(&progress), [Some(1); 4]);
 }
 
 #[test]

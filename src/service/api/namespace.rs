@@ -37,6 +37,7 @@ use tonic::{
     service::{Interceptor, interceptor::InterceptedService},
 };
 
+pub(crate) use self::status::unfinished_changes;
 use crate::{
     api::overview::OverviewApi,
     edge::{

@@ -37,14 +37,15 @@ impl DeletedNamespace {
         // An old disk image has brought the data back.
         let is_regressed = region.member().state == MemberState::Regressed;
         let progress = self.progress.get(&region.id).filter(|_| !is_regressed);
-        progress
-            .filter(|it| it.all(topology.tree().founding(), region.member().incarnation, is_erased))
+        progress.filter(|it| it.all(topology.tree(), region.member().incarnation, is_erased))
     }
 
     /// Whether every node of every region that can still report has purged it.
     fn is_proven(&self, topology: &Topology) -> bool {
         let is_purged = |it: &Progress| {
-            it.nodes.values().all(|node| node.as_ref().is_some_and(|node| it.is_purged(node)))
+            it.nodes
+                .values()
+                .all(|node| node.as_ref().is_some_and(|node| it.is_purged(topology.tree(), node)))
         };
         topology.regions().iter().all(|region| {
             region.member().state == MemberState::Removed

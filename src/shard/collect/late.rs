@@ -50,7 +50,8 @@ fn keeps_late_writes(shard: &Shard, namespace: NamespaceId) -> bool {
 fn awaits_cut(shard: &Shard, namespace: NamespaceId) -> bool {
     let (topology, epoch) = (shard.topology(), shard.stamp(namespace).epoch);
     let (home, listed) = (epoch.region(), topology.policies.of(namespace));
-    let progress = listed.as_ref().and_then(|it| it.progress.get(&home)?.shards.get(&shard.id()));
+    let progress =
+        listed.as_ref().and_then(|it| it.progress.get(&home)?.shard(topology.tree(), shard.id()));
     epoch.kind() != EpochKind::Planned
         && topology.region(home).is_some()
         && shard.is_holder(namespace, home)

@@ -24,6 +24,7 @@ impl Shard {
             self.store().policy_state(namespace)?;
         let listed = self.topology().policies.of(namespace);
         let standing = Standing {
+            tree: self.topology().tree(),
             shard: self.id(),
             recorded: &recorded,
             frontier: &frontier,

@@ -10,6 +10,7 @@ use tombolo_core::{
     members::{Cluster, Decision, Handshake, Histories, NextStep, check_served, joins_beside},
     policy::{Author, NamespacePolicy, Planner, Wanted},
     reports::Report,
+    split::ShardTree,
 };
 
 use super::{
@@ -440,7 +441,8 @@ fn next_version(region: &Region) -> Option<Entry> {
     let present = region.disk.version.clone().map(|it| NamespacePolicy::new(it, None));
     let present = &present.unwrap_or_else(|| NamespacePolicy::initial(namespace));
     let (regions, labels, progress) = (&region.regions(), &BTreeMap::new(), &BTreeMap::new());
-    let planner = Planner { namespace, present, regions, labels, progress, shard_count: 1 };
+    let planner =
+        Planner { namespace, present, regions, labels, progress, tree: ShardTree::new(1) };
     let mut wanted = Wanted::of(present);
     wanted.settings.labels.insert("after".to_owned(), present.version.number.to_string());
     let next = planner.next_version(&wanted, Author { region: region.id, ..Author::NONE });

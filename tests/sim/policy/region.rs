@@ -13,6 +13,7 @@ use tombolo_core::{
     pending::Pending,
     policy::{Epoch, NamespacePolicy, Recorded, Stage, Standing},
     reports::Reports,
+    split::ShardTree,
     testing::MemoryState,
 };
 
@@ -172,6 +173,7 @@ impl Region {
         read: impl FnOnce(&Standing<'_>) -> T,
     ) -> T {
         read(&Standing {
+            tree: ShardTree::new(1),
             shard: SHARD,
             recorded,
             frontier: &self.frontier(),

@@ -10,6 +10,10 @@ use crate::{
 const CATALOG: ShardId = ShardId(0);
 const SHARD: ShardId = ShardId(1);
 
+fn tree() -> ShardTree {
+    ShardTree::new(2)
+}
+
 /// Two nodes, of which the first hosts the shard.
 fn roster() -> Roster {
     let node = |id: u64| {
@@ -59,13 +63,19 @@ fn publish(
     roster: &Roster,
 ) -> Progress {
     let mut progress = erased(erasures);
-    progress.set_erasures(published, (1..).map(NodeId).zip(reports.to_vec()).collect(), roster);
+    progress.set_erasures(
+        tree(),
+        published,
+        (1..).map(NodeId).zip(reports.to_vec()).collect(),
+        roster,
+    );
     progress
 }
 
 fn awaited(progress: &Progress) -> Vec<u64> {
     let nodes = progress.nodes.iter();
-    let nodes = nodes.filter(|(_, it)| !it.as_ref().is_some_and(|it| progress.is_purged(it)));
+    let nodes =
+        nodes.filter(|(_, it)| !it.as_ref().is_some_and(|it| progress.is_purged(tree(), it)));
     nodes.map(|(id, _)| id.0).collect()
 }
 
@@ -110,4 +120,37 @@ fn a_complete_proof_outlasts_moves_and_joins_but_not_an_old_disk_or_another_eras
     assert_eq!(publish(1, Some(&proof), &[None, receiving.clone(), unpurged()], &now), proof);
     assert_eq!(awaited(&publish(1, Some(&proof), &[None, unpurged()], &now)), [2]);
     assert_eq!(awaited(&publish(2, Some(&proof), &[report(&now, Some(2)), receiving], &now)), [2]);
+}
+
+/// The shard has split, and its children have erased the namespace once.
+fn with_children(mut progress: Progress) -> Progress {
+    let children = tree().children(SHARD).unwrap();
+    progress.shards.extend(children.map(|id| (id, erased(1).shards[&SHARD].clone())));
+    progress
+}
+
+#[test]
+fn a_node_is_awaited_while_it_has_a_sealed_parent_or_an_abandoned_copy() {
+    let listing = |shard| NodeErasure {
+        purged: [(shard, 0)].into(),
+        ..report(&roster(), None).unwrap().erasure
+    };
+    assert!(!with_children(erased(0)).is_purged(tree(), &listing(SHARD)));
+    assert!(!erased(1).is_purged(tree(), &listing(tree().children(SHARD).unwrap()[1])));
+}
+
+#[test]
+fn a_complete_proof_outlasts_a_split() {
+    let (now, children) = (roster(), tree().children(SHARD).unwrap());
+    let proof = publish(1, None, &[report(&now, Some(1)), report(&now, None)], &now);
+    let mut host = ErasureReport { new_shards: children.into(), ..report(&now, Some(1)).unwrap() };
+    host.erasure.purged.extend(children.map(|id| (id, 0)));
+    let mut later = with_children(proof.clone());
+    later.set_erasures(
+        tree(),
+        Some(&proof),
+        [(NodeId(1), Some(host)), (NodeId(2), None)].into(),
+        &now,
+    );
+    assert!(later.nodes == proof.nodes && awaited(&later).is_empty());
 }

@@ -38,7 +38,7 @@ impl Cluster {
 
     fn planner(&self) -> Planner<'_> {
         let Self { namespace, present, regions, labels, progress } = self;
-        Planner { namespace, present, regions, labels, progress, shard_count: 2 }
+        Planner { namespace, present, regions, labels, progress, tree: ShardTree::new(2) }
     }
 
     /// These regions have carried out the present policy.

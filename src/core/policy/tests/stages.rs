@@ -71,6 +71,7 @@ impl Shard {
     /// The next step, if `US` has published this state.
     fn next(&self, members: &Members, theirs: ShardProgress) -> Next {
         let standing = Standing {
+            tree: ShardTree::new(1),
             shard: ShardId(0),
             recorded: self.recorded(),
             frontier: &self.0.frontier(NAMESPACE),

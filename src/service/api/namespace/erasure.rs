@@ -87,7 +87,8 @@ fn of_region(
     deleted: &DeletedNamespace,
     region: &Region,
 ) -> pb::RegionProgress {
-    let nodes = deleted.erased_in(topology, region).map_or_else(Vec::new, node_erasures);
+    let nodes =
+        deleted.erased_in(topology, region).map_or_else(Vec::new, |it| node_erasures(topology, it));
     let (stage, waits_for) = if nodes.is_empty() {
         (pb::NamespaceStage::Unspecified, vec![format!("`{}` to report the deletion", region.name)])
     } else {

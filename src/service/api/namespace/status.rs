@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use tombolo_core::{
-    MemberState, ShardId,
+    MemberState,
     catalog::Region,
     policy::{NamespacePolicy, Progress, ShardProgress, Stage},
 };
@@ -55,6 +55,13 @@ pub(super) fn of(
     }
 }
 
+/// The names of the namespaces with a policy that some region has not carried out yet.
+pub(crate) fn unfinished_changes(shards: &Shards) -> Vec<String> {
+    let (topology, namespaces) = (shards.topology(), shards.catalog().current());
+    let is_finished = |id| of(topology, topology.policies.of(id).as_deref()).finished;
+    namespaces.iter().filter(|it| !is_finished(it.id)).map(|it| it.name.clone()).collect()
+}
+
 fn has_held(listed: &CatalogPolicy, region: &Region) -> bool {
     let version = &listed.policy.version;
     version.leavers.contains_key(&region.id)
@@ -83,10 +90,9 @@ pub(super) fn distrusting_regressed(
 fn of_region(topology: &Topology, listed: &CatalogPolicy, region: &Region) -> pb::RegionProgress {
     let (policy, member) = (&listed.policy, region.member());
     let progress = listed.progress.get(&region.id);
-    let shards: Vec<_> = (0..topology.tree().founding())
-        .filter_map(|shard| progress?.shard(ShardId(shard), member.incarnation))
-        .collect();
-    let has_all = shards.len() == usize::from(topology.tree().founding());
+    let covering = progress.iter().flat_map(|it| it.covering(topology.tree())).flatten();
+    let shards: Vec<_> = covering.filter(|it| it.incarnation == member.incarnation).collect();
+    let has_all = progress.is_some_and(|it| it.all(topology.tree(), member.incarnation, |_| true));
     let is_holder = policy.version.holds(region.id);
     let is_writer = is_holder && policy.writers.homes.include(region.id);
     let target = if is_holder { Stage::Holding } else { Stage::Absent };
@@ -96,7 +102,7 @@ fn of_region(topology: &Topology, listed: &CatalogPolicy, region: &Region) -> pb
     };
     let open = is_writer && has_all && shards.iter().all(is_open);
     let erased = progress.filter(|_| !is_holder && shards.iter().any(|it| it.erasures > 0));
-    let nodes = erased.map_or_else(Vec::new, node_erasures);
+    let nodes = erased.map_or_else(Vec::new, |it| node_erasures(topology, it));
 
     let mut waits_for = Vec::new();
     if !listed.is_authenticated {
@@ -160,10 +166,10 @@ pub(super) fn awaited_node(node: &pb::NodeErasure) -> String {
     }
 }
 
-pub(super) fn node_erasures(progress: &Progress) -> Vec<pb::NodeErasure> {
+pub(super) fn node_erasures(topology: &Topology, progress: &Progress) -> Vec<pb::NodeErasure> {
     let nodes = progress.nodes.iter().map(|(id, report)| pb::NodeErasure {
         node_id: id.0,
-        erased: report.as_ref().is_some_and(|it| progress.is_purged(it)),
+        erased: report.as_ref().is_some_and(|it| progress.is_purged(topology.tree(), it)),
         erase_time: report.as_ref().map(|it| timestamp(it.time)),
         freed_bytes: report.as_ref().map_or(0, |it| it.freed_bytes),
         blockers: report.as_ref().map_or_else(Vec::new, |it| it.blockers.clone()),

@@ -84,12 +84,11 @@ impl Overview {
             let (version, writers) = (&listed.policy.version, &listed.policy.writers);
             let homes = writers.homes.regions();
             let denies = |region: &Region, condition: &dyn Fn(&ShardProgress) -> bool| {
-                let (count, incarnation) =
-                    (topology.tree().founding(), region.member().incarnation);
+                let (tree, incarnation) = (topology.tree(), region.member().incarnation);
                 listed
                     .progress
                     .get(&region.id)
-                    .is_some_and(|it| !it.all(count, incarnation, condition))
+                    .is_some_and(|it| !it.all(tree, incarnation, condition))
             };
             let facts = NamespaceFacts {
                 name: &namespace.name,

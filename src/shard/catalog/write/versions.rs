@@ -16,6 +16,7 @@ use tombolo_core::{
     command::{Check, Condition, Operation, WriteOutcome},
     level::POLICIES,
     policy::{Author, Consent, NamespacePolicy, Planner, PolicyError, Progress, Stage, Wanted},
+    split::ShardTree,
 };
 
 use super::{CatalogError, Entry, REFUSED, put, unchanged};
@@ -58,7 +59,7 @@ pub struct PolicyOutcome {
 pub(super) struct Basis {
     pub(super) regions: Arc<[Region]>,
     pub(super) view: Arc<PolicyView>,
-    shard_count: u16,
+    tree: ShardTree,
     guard: Option<Entry>,
     pub(super) succession: Succession,
 }
@@ -76,7 +77,7 @@ impl Basis {
             regions: &self.regions,
             labels: &self.view.labels,
             progress: listed.map_or(&NO_PROGRESS, |it| &it.progress),
-            shard_count: self.shard_count,
+            tree: self.tree,
         }
     }
 }
@@ -383,7 +384,7 @@ impl Shards {
         self.reload_catalog()?;
         let (regions, view) = (topology.regions(), topology.policies.current());
         let succession = topology.succession();
-        Ok(Basis { regions, view, shard_count: topology.tree().founding(), guard, succession })
+        Ok(Basis { regions, view, tree: topology.tree(), guard, succession })
     }
 
     /// The basis of a change that only the catalog's home may make.

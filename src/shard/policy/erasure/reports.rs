@@ -108,7 +108,7 @@ impl Shards {
 
     /// Adds the last reports that this node has from itself and the other nodes of the region.
     pub(crate) fn add_erasures(&self, progress: &mut Progress, published: Option<&Progress>) {
-        if !progress.has_erased() {
+        if !progress.has_erased(self.topology().tree()) {
             return progress.nodes.clear();
         }
         let (topology, namespace) = (self.topology(), progress.namespace);
@@ -120,6 +120,6 @@ impl Shards {
         let mut nodes: BTreeSet<_> = topology.nodes().iter().map(|node| node.id).collect();
         nodes.extend(roster.nodes.keys());
         let reports = nodes.into_iter().map(|id| (id, last.remove(&id))).collect();
-        progress.set_erasures(published, reports, &roster);
+        progress.set_erasures(topology.tree(), published, reports, &roster);
     }
 }

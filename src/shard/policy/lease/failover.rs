@@ -131,7 +131,7 @@ impl Shards {
             regions: &topology.regions(),
             labels: &view.labels,
             progress: &listed.progress,
-            shard_count: topology.tree().founding(),
+            tree: topology.tree(),
         };
         let is_allowed = listed.is_authenticated
             && listed.policy.writers.epoch == epoch

@@ -9,6 +9,7 @@ use tombolo_core::{
         Author, Consent, EpochKind, FailoverMode, Homes, NamespacePolicy, OnIsolation, Planner,
         PolicyError, Settings, Stage, Version, Wanted,
     },
+    split::ShardTree,
 };
 
 use super::{LEASE_MS, World};
@@ -35,7 +36,7 @@ impl World {
             regions: &regions,
             labels: &BTreeMap::new(),
             progress: &catalog.progress,
-            shard_count: 1,
+            tree: ShardTree::new(1),
         };
         plan(planner, Author { region: id_of(at), ..Author::NONE })
     }
