@@ -40,6 +40,7 @@ use crate::{
     id::{Actor, RegionId, RequestId},
     level,
     members::Members,
+    split::{Seal, SealRefusal},
 };
 
 /// An operation of the state machine.
@@ -77,6 +78,7 @@ pub enum Command {
     ReviewConflict(ReviewConflict),
     ChangeAnnex(Box<ChangeAnnex>),
     SettleMerged(SettleMerged),
+    Seal(Box<Seal>),
 }
 
 /// The outcome of any command, as returned by the log. [`HasOutcome`] has the type for each
@@ -99,6 +101,9 @@ pub enum Outcome {
     TakeStep(bool),
     /// Whether the result was written.
     SettleMerged(bool),
+    Seal(Result<(), SealRefusal>),
+    /// The command had no effect, because the shard has split. Any command can have this outcome.
+    Sealed,
     /// The outcome of all other commands.
     Done,
 }
@@ -187,6 +192,7 @@ variants!(Command {
     23 = SettleMerged(it),
     28 = ChangeAnnex(it),
     32 = ChangeResults(it),
+    41 = Seal(it),
 } else kind => DecodeError::Version { what: "command", version: kind });
 
 impl Command {

@@ -8,6 +8,7 @@
 //! * An actor's events are contiguous: the frontier advances by exactly the applied events.
 //! * A request with a stored result is not executed again, and the result is stored whenever the
 //!   request's change is applied.
+//! * A shard has records only of its own keys. Its log also has the whole changes of its ancestors.
 //!
 //! Not here: the storage of the state (`tombolo-storage`), and the time of a command
 //! (`tombolo-shard`).
@@ -21,6 +22,7 @@ mod ingest;
 mod plan;
 mod policy;
 mod repair;
+mod seal;
 pub mod seen;
 mod settle;
 mod state;
@@ -43,7 +45,11 @@ use crate::{
 /// # Errors
 /// Only if the state cannot be read. The replica must then stop.
 pub fn execute<S: ShardState>(state: &mut S, command: &Command) -> Result<Outcome, S::Error> {
+    if state.sealed().is_some_and(|it| it.rejects(command, || state.roster())) {
+        return Ok(Outcome::Sealed);
+    }
     match command {
+        Command::Seal(seal) => return Ok(Outcome::Seal(seal::execute(state, seal))),
         Command::Write(write) => return write::execute(state, write).map(Outcome::Write),
         Command::Ingest(ingest) => return ingest::execute(state, ingest).map(Outcome::Ingest),
         Command::Merge(merge) => return repair::merge(state, merge).map(Outcome::Merge),

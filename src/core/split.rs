@@ -14,5 +14,5 @@ mod tree;
 pub use self::{
     map::ShardMap,
     seal::{Seal, SealRefusal, Sealed},
-    tree::{Position, SHARD_IDS_MAX, ShardTree},
+    tree::{Position, SHARD_IDS_MAX, ShardTree, owns},
 };

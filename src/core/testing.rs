@@ -1,5 +1,7 @@
 //! A shard's state in memory, for tests and simulation.
 
+mod split;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
@@ -23,6 +25,7 @@ use crate::{
     record::{Record, Rule, Sibling},
     repair::{self, RecordDiff},
     roster::Roster,
+    split::{Position, Sealed},
     staging::{Basis, Staging, each_unfolded},
     vector::VersionVector,
 };
@@ -53,6 +56,8 @@ pub struct MemoryState {
     /// Values that were kept for review.
     pub review: BTreeMap<(NamespaceId, Bytes, Dot), Sibling>,
     pub requests: BTreeMap<RequestId, RequestResult>,
+    pub sealed: Option<Arc<Sealed>>,
+    pub position: Option<Position>,
 }
 
 impl MemoryState {
@@ -120,6 +125,15 @@ impl MemoryState {
             self.fold(namespace, &folding.basis, &mut records);
         }
         records
+    }
+
+    /// The namespaces with any data or metadata, except a policy.
+    fn mentioned_namespaces(&self) -> BTreeSet<NamespaceId> {
+        let mut all = self.namespaces();
+        all.extend(self.trimmed.keys().chain(self.branches.keys()).chain(self.closed.keys()));
+        all.extend(self.annex.keys().map(|(id, _)| *id));
+        all.extend(self.changes.keys().map(|(id, ..)| *id));
+        all
     }
 
     /// Whether all visible records are folded in.
@@ -417,6 +431,26 @@ impl ShardState for MemoryState {
         self.members = members;
     }
 
+    fn sealed(&self) -> Option<Arc<Sealed>> {
+        self.sealed.clone()
+    }
+
+    fn set_sealed(&mut self, sealed: Sealed) {
+        self.sealed = Some(Arc::new(sealed));
+    }
+
+    fn position(&self) -> Option<Position> {
+        self.position
+    }
+
+    fn namespaces(&self) -> BTreeSet<NamespaceId> {
+        let mut all: BTreeSet<NamespaceId> = self.records.keys().map(|(id, _)| *id).collect();
+        all.extend(self.frontiers.keys().chain(self.staging.keys()));
+        all.extend(self.ledger.keys().map(|(id, _)| *id));
+        all.extend(self.review.keys().map(|(id, ..)| *id));
+        all
+    }
+
     fn policy(&self, namespace: NamespaceId) -> Option<Arc<Recorded>> {
         self.policies.get(&namespace).cloned()
     }
@@ -460,12 +494,7 @@ impl ShardState for MemoryState {
     }
 
     fn start_over(&mut self, known: &BTreeMap<NamespaceId, VersionVector>) {
-        let mut all: BTreeSet<NamespaceId> = self.records.keys().map(|(id, _)| *id).collect();
-        all.extend(self.frontiers.keys().chain(self.trimmed.keys()).chain(self.staging.keys()));
-        all.extend(self.branches.keys().chain(self.closed.keys()));
-        all.extend(self.annex.keys().map(|(id, _)| *id));
-        all.extend(self.ledger.keys().map(|(id, _)| *id));
-        all.extend(self.changes.keys().map(|(id, ..)| *id));
+        let mut all = self.mentioned_namespaces();
         all.retain(|namespace| !self.policies.contains_key(namespace));
         for namespace in all {
             let known = known.get(&namespace).cloned().unwrap_or_default();

@@ -18,7 +18,7 @@
 
 mod resume;
 
-use std::fmt;
+use std::{borrow::Cow, fmt};
 
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
@@ -29,6 +29,7 @@ use crate::{
     id::{NamespaceId, RegionId, ShardId},
     members::Member,
     small_map::SmallMap,
+    split::ShardTree,
     vector::VersionVector,
 };
 
@@ -53,6 +54,7 @@ const PAGE: u8 = 0x33;
 /// as the other.
 const DECISION: u8 = 0x41;
 const POLICY: u8 = 0x51;
+const SPLIT: u8 = 0x61;
 const MAC_BYTES: usize = 8;
 
 /// The key that authenticates a cluster's tokens, the same in all regions.
@@ -202,6 +204,26 @@ pub fn decode_decision(key: &TokenKey, token: &Bytes) -> Result<(RegionId, Membe
     Ok(decision)
 }
 
+/// Encodes the decision to split into `count` shards, so that other regions can verify it.
+pub fn encode_split(key: &TokenKey, count: u16) -> Bytes {
+    let writer = with_room_for_mac(|writer| {
+        writer.u8(SPLIT);
+        count.encode(writer);
+    });
+    authenticate(key, writer, &[])
+}
+
+/// Decodes the output of [`encode_split`].
+///
+/// # Errors
+/// If the token is invalid, or of another cluster.
+pub fn decode_split(key: &TokenKey, token: &Bytes) -> Result<u16, DecodeError> {
+    let mut reader = verify(key, "decision to split", token, SPLIT, 64, &[])?;
+    let count = reader.u16()?;
+    reader.finish()?;
+    Ok(count)
+}
+
 /// The signature of an entry of a namespace's policy.
 pub(crate) fn sign_policy(key: &TokenKey, kind: &str, content: &[u8]) -> Bytes {
     authenticate(key, with_room_for_mac(|writer| writer.u8(POLICY)), &[kind.as_bytes(), content])
@@ -218,14 +240,61 @@ pub(crate) fn is_policy_signature(
 }
 
 /// The events that a session has seen, by namespace and shard.
+///
+/// The entry of a shard stays when the shard splits: [`merge`] compares equal ids, and a reply must cover
+/// the request's token. So a namespace has fewer than twice as many entries as there are shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SessionToken {
     entries: SmallMap<(NamespaceId, ShardId), VersionVector>,
 }
 
 impl SessionToken {
-    pub fn seen(&self, namespace: NamespaceId, shard: ShardId) -> Option<&VersionVector> {
-        self.entries.get(&(namespace, shard))
+    /// What a shard must have applied: all that the session has seen in it, its ancestors and its
+    /// descendants.
+    pub fn seen(
+        &self,
+        tree: ShardTree,
+        namespace: NamespaceId,
+        shard: ShardId,
+    ) -> Option<Cow<'_, VersionVector>> {
+        let entries = self.overlapping(tree, namespace, shard).map(|(_, seen)| Cow::Borrowed(seen));
+        entries.reduce(|mut all, seen| {
+            all.to_mut().join(&seen);
+            all
+        })
+    }
+
+    /// Lowers what a shard [requires](Self::seen) to `surviving`. Shards with other keys require as much as
+    /// before, because they may have received more of a lost region's writes.
+    pub fn limit(
+        &mut self,
+        tree: ShardTree,
+        namespace: NamespaceId,
+        shard: ShardId,
+        surviving: &VersionVector,
+    ) {
+        let lost =
+            self.overlapping(tree, namespace, shard).filter(|(_, it)| !surviving.covers_all(it));
+        let lost: Vec<_> = lost.map(|(id, seen)| (id, seen.clone())).collect();
+        for (id, seen) in lost {
+            self.replace(namespace, id, seen.meet(surviving));
+            let between = tree.lineage(shard).skip(1).take_while(|it| id <= *it);
+            let children = between.filter_map(|it| tree.children(it)).flatten();
+            for other in children.filter(|it| !tree.is_within(shard, *it)) {
+                self.observe(namespace, other, &seen);
+            }
+        }
+    }
+
+    fn overlapping(
+        &self,
+        tree: ShardTree,
+        namespace: NamespaceId,
+        shard: ShardId,
+    ) -> impl Iterator<Item = (ShardId, &VersionVector)> {
+        let found =
+            self.iter().filter(move |&(of, id, _)| of == namespace && tree.overlap(id, shard));
+        found.map(|(_, id, seen)| (id, seen))
     }
 
     pub fn observe(&mut self, namespace: NamespaceId, shard: ShardId, seen: &VersionVector) {
@@ -261,7 +330,7 @@ impl SessionToken {
 
     fn covers(&self, other: &Self) -> bool {
         other.iter().all(|(namespace, shard, theirs)| {
-            self.seen(namespace, shard).is_some_and(|seen| seen.covers_all(theirs))
+            self.entries.get(&(namespace, shard)).is_some_and(|seen| seen.covers_all(theirs))
         })
     }
 

@@ -112,6 +112,11 @@ impl Shard {
                 Err(Rejection::Refused(refusal)) => {
                     return Err(self.refused(write.namespace, refusal));
                 }
+                Err(Rejection::ForeignKey) => {
+                    let (shard, what) = (self.inner.id, "shard for a key");
+                    let error = tombolo_core::DecodeError::Invalid { what, value: shard.0.into() };
+                    return Err(ShardError::InvalidCommand { shard, error });
+                }
                 Err(Rejection::LacksRights(shortfall)) => {
                     return Err(ShardError::LacksRights { shard: self.inner.id, shortfall });
                 }

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     convert::Infallible,
+    sync::Arc,
     time::Duration,
 };
 
@@ -20,6 +21,7 @@ use tombolo_core::{
     repair::RecordDiff,
     reports::Reports,
     roster::Roster,
+    split::{Position, Sealed},
     staging::Staging,
     testing::MemoryState,
 };
@@ -150,10 +152,7 @@ impl ShardState for Data {
         self.memory.closed(namespace)
     }
 
-    fn policy(
-        &self,
-        namespace: NamespaceId,
-    ) -> Option<std::sync::Arc<tombolo_core::policy::Recorded>> {
+    fn policy(&self, namespace: NamespaceId) -> Option<Arc<tombolo_core::policy::Recorded>> {
         self.memory.policy(namespace)
     }
 
@@ -163,6 +162,22 @@ impl ShardState for Data {
         recorded: Option<tombolo_core::policy::Recorded>,
     ) {
         self.memory.set_policy(namespace, recorded);
+    }
+
+    fn sealed(&self) -> Option<Arc<Sealed>> {
+        self.memory.sealed()
+    }
+
+    fn set_sealed(&mut self, sealed: Sealed) {
+        self.memory.set_sealed(sealed);
+    }
+
+    fn position(&self) -> Option<Position> {
+        self.memory.position
+    }
+
+    fn namespaces(&self) -> BTreeSet<NamespaceId> {
+        self.memory.namespaces()
     }
 
     fn namespaces_with_policy(&self) -> Vec<NamespaceId> {

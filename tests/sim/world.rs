@@ -667,6 +667,7 @@ impl World {
             Command::StartOver(start) => format!("start over as {}", start.local),
             Command::SettleMerged(it) => format!("merge {:?} of {:?}", it.inputs, it.key),
             Command::Close(close) => format!("close {:?}", close.ended),
+            Command::Seal(seal) => format!("seal shard {}", seal.shard),
             Command::RemoveRequestResults(_)
             | Command::Merge(_)
             | Command::SetLink(..)

@@ -11,6 +11,7 @@ use crate::{
     ledger::LedgerEntry,
     record::Rule,
     repair::RecordDiff,
+    split::{Position, owns},
     vector::VersionVector,
 };
 
@@ -101,6 +102,14 @@ pub struct Stage {
     pub diffs: Vec<RecordDiff>,
     /// The source's ledger entries.
     pub ledger: Vec<LedgerEntry>,
+}
+
+impl Stage {
+    /// Drops the keys of other shards, which the backup of an ancestor has.
+    pub fn retain_owned(&mut self, position: Option<Position>, rule: Rule) {
+        self.diffs.retain(|it| owns(position, rule, &it.key));
+        self.ledger.retain(|it| owns(position, rule, &it.key));
+    }
 }
 
 /// The outcome of a [`Merge`] or a [`Stage`].

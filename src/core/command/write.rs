@@ -107,6 +107,8 @@ pub enum Rejection {
     LacksRights(Shortfall),
     /// The value is too large for one change. A part of it was deleted, and a repetition continues.
     Unfinished,
+    /// A key belongs to another shard, and the request was not executed before the split.
+    ForeignKey,
 }
 
 /// The effect of one operation of a write.

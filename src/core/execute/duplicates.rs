@@ -24,6 +24,7 @@ use crate::{
     policy::Epoch,
     record::Rule,
     request::RequestKey,
+    split::owns,
     typed::{Action, Mutation},
 };
 
@@ -111,9 +112,11 @@ pub(super) fn reverse<S: ShardState>(
     if write_obstacle(state, local).is_some() || !is_held(state, scope.namespace) {
         return Ok(());
     }
-    // Nobody writes the shares of an ended incarnation.
-    let is_own =
-        |key: &&Bytes| Element::from_key(key).is_some_and(|it| it.part == Part::Share(local));
+    // Nobody writes the shares of an ended incarnation. After a split, each child reverses its own part.
+    let is_own = |key: &&Bytes| {
+        Element::from_key(key).is_some_and(|it| it.part == Part::Share(local))
+            && owns(state.position(), scope.rule, key)
+    };
     let shares: BTreeMap<u64, &Bytes> =
         due.shares.iter().filter(is_own).map(|key| (position_of(key), key)).collect();
     let keys: BTreeMap<u64, Bytes> =

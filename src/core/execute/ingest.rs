@@ -20,6 +20,7 @@ use crate::{
     level,
     record::{Rule, Sibling},
     request::RequestKey,
+    split::owns,
     vector::VersionVector,
 };
 
@@ -128,7 +129,13 @@ fn apply_change<S: ShardState>(
     fold_in(state, *namespace, change.deltas.iter().map(|delta| &delta.key))?;
     let mut conflicts = Vec::with_capacity(change.deltas.len());
     let mut additions = Vec::new();
+    let position = state.position();
     for delta in &change.deltas {
+        // The change is from an ancestor. It is logged whole, so that sequence numbers have no gaps.
+        if !owns(position, *rule, &delta.key) {
+            conflicts.push(false);
+            continue;
+        }
         let mut record = state.record(*namespace, &delta.key)?.unwrap_or_default();
         typed::collect_addition(&mut additions, &record, delta);
         let dropped = apply(&mut record, delta, seen, *rule);

@@ -17,6 +17,7 @@ use crate::{
     ledger::LedgerEntry,
     policy,
     repair::{self, DotReused, MissingCause, Sides},
+    split::owns,
     staging::{Basis, Folding, Staging},
     vector::{ACTORS_MAX, VersionVector},
 };
@@ -37,7 +38,8 @@ pub(super) fn merge<S: ShardState>(
     // Both frontiers are equal.
     let sides = Sides { receiver: &applied, source: &applied, cause: MissingCause::Damaged };
     let mut merged = MergeOutcome::default();
-    for diff in &merge.diffs {
+    let position = state.position();
+    for diff in merge.diffs.iter().filter(|it| owns(position, rule, &it.key)) {
         let mine = state.record(namespace, &diff.key)?.unwrap_or_default();
         match repair::merge(&mine, diff, sides, rule) {
             Ok(joined) => {
@@ -189,7 +191,9 @@ fn fold_key<S: ShardState>(
     let Some(diff) = state.staged(namespace, key)? else { return Ok(0) };
     let mine = state.record(namespace, key)?.unwrap_or_default();
     let scope = Scope { namespace, rule: basis.rule, time: *recorded_at };
-    put_merged(state, scope, key, &mine, basis.fold(&mine, &diff));
+    if owns(state.position(), basis.rule, key) {
+        put_merged(state, scope, key, &mine, basis.fold(&mine, &diff));
+    }
     state.unstage(namespace, key);
     Ok(diff.bytes())
 }

@@ -19,6 +19,7 @@ use crate::{
     record::{Record, Sibling},
     repair::RecordDiff,
     roster::Roster,
+    split::{Position, Sealed},
     staging::Staging,
     vector::VersionVector,
 };
@@ -121,6 +122,24 @@ pub trait ShardState {
         self.members().get(region)
     }
     fn set_members(&mut self, members: Members);
+
+    /// Every command asks for it. It stays when the region starts over.
+    fn sealed(&self) -> Option<Arc<Sealed>> {
+        None
+    }
+    fn set_sealed(&mut self, _sealed: Sealed) {}
+    /// The keys of a child; `None` in a founding shard.
+    fn position(&self) -> Option<Position> {
+        None
+    }
+    /// The namespaces of which the shard may have keys, also in the ledger or for review.
+    fn namespaces(&self) -> BTreeSet<NamespaceId> {
+        BTreeSet::new()
+    }
+    /// Whether the voters of the shard's group are changing.
+    fn is_moving(&self) -> bool {
+        false
+    }
 
     /// The policy that this shard's log has recorded, if any. Every write asks for it.
     fn policy(&self, namespace: NamespaceId) -> Option<Arc<Recorded>>;

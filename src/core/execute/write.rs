@@ -60,6 +60,9 @@ pub(super) fn execute<S: ShardState>(
         early = Some(before);
     }
     // After the stored result: a refusal says that the request had no effect.
+    if state.position().is_some_and(|it| !write.keys().all(|key| it.contains(key))) {
+        return Ok(Err(Rejection::ForeignKey));
+    }
     if let Some(Err(refusal)) = policy.map(|it| it.check_write(write.keys())) {
         return Ok(Err(Rejection::Refused(refusal)));
     }

@@ -5,11 +5,15 @@
 
 use std::iter::successors;
 
+use bytes::Bytes;
+
 use crate::{
     catalog::NEXT_ID_KEY,
     codec::{Codec, DecodeError, Reader, Writer, fields},
+    element::user_key,
     id::ShardId,
     key_hash::{SHARDS_MAX, shard_of_key},
+    record::Rule,
 };
 
 /// All ids are below this.
@@ -29,6 +33,12 @@ impl Position {
     pub fn contains(self, user_key: &[u8]) -> bool {
         shard_of_key(user_key, self.count).0 == self.index
     }
+}
+
+/// Whether the record with this key belongs to a shard. A founding shard has no position, because its log
+/// has only its own keys.
+pub fn owns(position: Option<Position>, rule: Rule, stored_key: &Bytes) -> bool {
+    position.is_none_or(|it| it.contains(&user_key(rule, stored_key)))
 }
 
 /// The relations among shard ids. They depend only on the number of shards at the founding.

@@ -177,10 +177,15 @@ impl Gateway {
         call: &CallOptions,
     ) -> Result<Coverage, Status> {
         let peers = self.other_holders(self.shards().catalog_shard(), namespace.id);
-        let seen = |id| Some((id, session.seen(namespace.id, id)?));
+        let seen = |id| Some((id, session.seen(self.topology().tree(), namespace.id, id)?));
         let awaited = &self.shards().ids().filter_map(seen).collect::<Vec<_>>();
         let wait = |index: usize, count: usize| async move {
-            (index, count, self.await_seen(namespace, awaited[index], count, call).await)
+            (
+                index,
+                count,
+                self.await_seen(namespace, (awaited[index].0, &*awaited[index].1), count, call)
+                    .await,
+            )
         };
         let mut waits: FuturesUnordered<_> = (0..awaited.len()).map(|i| wait(i, count)).collect();
         let mut by_shard: BTreeMap<usize, Coverage> = BTreeMap::new();

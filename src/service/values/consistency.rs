@@ -23,7 +23,8 @@ impl Values {
         session: &SessionToken,
         deadline: Instant,
     ) -> Result<Revision, Status> {
-        let seen = session.seen(namespace.id, shard.id());
+        let seen = session.seen(shard.topology().tree(), namespace.id, shard.id());
+        let seen = seen.as_deref();
         let ready = async {
             if let Some(Level::Global(_)) = consistency.and_then(|it| it.level) {
                 let homes = self.regions.catch_up_with_homes(shard, namespace.id, keys, deadline);

@@ -268,7 +268,7 @@ impl Values {
         call: &CallOptions,
     ) -> Result<(Result<Vec<WriteResult>, Vec<FailedCheck>>, Revision), Status> {
         let PreparedWrite { namespace, shard, write, session, .. } = prepared;
-        if let Some(seen) = session.seen(write.namespace, shard.id()) {
+        if let Some(seen) = &session.seen(shard.topology().tree(), write.namespace, shard.id()) {
             // Only the leader waits, because it may already have applied these writes. Other nodes
             // must return here: they could become the leader before they propose the write.
             self.gateway.require_leader(shard)?;
