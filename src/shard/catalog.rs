@@ -36,7 +36,7 @@ pub use access::AccessError;
 pub use deletions::DeletedNamespace;
 pub use history::{HistoryCursor, HistoryEntry};
 pub use homes::{Homes, Reporter};
-pub use levels::Levels;
+pub use levels::{Levels, UnreadyRegions};
 pub(crate) use membership::propose_decisions;
 pub use membership::reconcile_membership;
 pub use policies::{CatalogPolicy, Policies, PolicyView};

@@ -61,7 +61,7 @@ pub use headroom::Headroom;
 pub use hub::WatchHub;
 pub use merge::Settlement;
 pub use metrics::Timings;
-pub use peers::{Coverage, PeerFrontiers};
+pub use peers::{Coverage, PeerFrontiers, PeerSplit, PeerSplits};
 pub use policy::{Urgent, lease, reconcile_policies};
 pub use quota::{Quota, QuotaKind, QuotaObstacle};
 pub use read::{Consistency, end_of_prefix};

@@ -7,7 +7,10 @@
 //!
 //! Only the shard's leader has this state, in memory. After an election, the new leader receives it
 //! as soon as the peers' streams reconnect. Until then a peer counts as having nothing, so nothing
-//! is dropped too early, and no write counts as replicated too early.
+//! is dropped too early, and no write counts as replicated too early. The children of a shard that
+//! has split begin in the same way.
+
+mod splits;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,6 +24,9 @@ use tombolo_core::{
     reports::{Report, Reports},
     stability,
 };
+
+pub use self::splits::{PeerSplit, PeerSplits};
+use crate::shard::Shard;
 
 /// By region and incarnation: a new incarnation has acknowledged nothing.
 type Frontiers = BTreeMap<NamespaceId, BTreeMap<Actor, VersionVector>>;
@@ -76,6 +82,18 @@ pub struct PeerFrontiers {
     reports: Mutex<BTreeMap<NamespaceId, Reports>>,
     /// For each region, a reference that its open streams share.
     links: Mutex<BTreeMap<RegionId, Arc<()>>>,
+    pub splits: PeerSplits,
+}
+
+impl Shard {
+    /// The regions that must still prepare this shard before it is sealed. Only meaningful on the leader.
+    pub fn unprepared_regions(&self) -> Vec<RegionId> {
+        let members = self.store().members();
+        let others = self.topology().others().into_iter().map(|region| region.id);
+        self.peers()
+            .splits
+            .unprepared(others.filter(|&it| !members.get(it).state.is_excluded()).collect())
+    }
 }
 
 impl PeerFrontiers {
@@ -85,7 +103,7 @@ impl PeerFrontiers {
         Arc::clone(self.links.lock().entry(region).or_default())
     }
 
-    pub(crate) fn has_link_from(&self, region: RegionId) -> bool {
+    pub fn has_link_from(&self, region: RegionId) -> bool {
         self.links.lock().get(&region).is_some_and(|it| 1 < Arc::strong_count(it))
     }
 
@@ -120,6 +138,7 @@ impl PeerFrontiers {
     /// Clears everything. Must be called when leadership is lost.
     pub fn clear(&self) {
         self.reports.lock().clear();
+        self.splits.clear();
         self.frontiers.send_if_modified(|frontiers| {
             let had_any = !frontiers.is_empty();
             frontiers.clear();

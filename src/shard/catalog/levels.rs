@@ -23,7 +23,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     MemberState, RegionId,
-    level::{FIRST, LOCAL, POLICIES, exported, released},
+    level::{FIRST, LOCAL, POLICIES, THIRD, exported, released},
 };
 
 use super::{roster::NodesError, topology::Topology};
@@ -132,11 +132,33 @@ impl Topology {
     /// The level that other regions, and programs that restore a backup, need for this region's data.
     pub fn exported_level(&self) -> u32 {
         let of_policies = if self.policies.current().is_in_use { POLICIES } else { FIRST };
-        exported(self.written_level()).max(of_policies)
+        let of_splits = if self.splits.is_decided() { THIRD } else { FIRST };
+        exported(self.written_level()).max(of_policies).max(of_splits)
     }
 }
 
+/// The regions, other than fenced and removed ones, because of which shards must not split.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UnreadyRegions {
+    /// Those that are not known to have release level 3.
+    pub below_level: Vec<RegionId>,
+    pub not_active: Vec<(RegionId, MemberState)>,
+}
+
 impl Shards {
+    /// Checks this region and its peers before a split. Only on the leader of the catalog's shard.
+    pub async fn unready_regions(&self, deadline: Instant) -> UnreadyRegions {
+        let below_level = self.await_written_level(THIRD, deadline).await;
+        let topology = self.topology();
+        let listed = topology.region(topology.region).map(|it| it.member());
+        let own = self.ids().filter_map(|id| self.member_in(id)).chain(listed);
+        let own = own.map(|it| it.state).find(|&state| state != MemberState::Active);
+        let peers = topology.peers().into_iter().map(|it| (it.id, it.member().state));
+        let all = own.map(|state| (topology.region, state)).into_iter().chain(peers);
+        let not_active = all.filter(|&(_, state)| state != MemberState::Active).collect();
+        UnreadyRegions { below_level, not_active }
+    }
+
     /// Waits a moment for all regions to report `level`, as those of a new cluster do just after their
     /// start. Returns the regions that are still not known to have it.
     pub async fn await_written_level(&self, level: u32, deadline: Instant) -> Vec<RegionId> {

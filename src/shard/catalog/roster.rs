@@ -189,6 +189,10 @@ impl Shards {
             self.topology().splits.follow(&roster);
             self.topology().levels.raise(self.topology().region, roster.level);
             self.topology().levels.raise_shared(roster.shared_level);
+            if roster.split.is_some() {
+                // The decision has required it. A region whose links are refused gets no other report.
+                self.topology().levels.raise_shared(THIRD);
+            }
             let nodes: BTreeSet<NodeId> = self.topology().nodes().iter().map(|it| it.id).collect();
             self.clock().set_nodes(&nodes);
             self.statuses.nodes.write().retain(|node, _| nodes.contains(node));

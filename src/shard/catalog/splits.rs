@@ -17,12 +17,17 @@ use tombolo_core::{
 pub struct Splits {
     tree: ShardTree,
     map: watch::Sender<Arc<ShardMap>>,
+    wanted: watch::Sender<u16>,
 }
 
 impl Splits {
     pub fn new(founding_shards: u16) -> Self {
         let tree = ShardTree::new(founding_shards);
-        Self { tree, map: watch::Sender::new(Arc::new(ShardMap::new(tree))) }
+        Self {
+            tree,
+            map: watch::Sender::new(Arc::new(ShardMap::new(tree))),
+            wanted: watch::Sender::new(tree.founding()),
+        }
     }
 
     pub const fn tree(&self) -> ShardTree {
@@ -38,12 +43,34 @@ impl Splits {
         self.map.subscribe()
     }
 
+    /// The number of shards that the region should have.
+    pub fn wanted(&self) -> u16 {
+        *self.wanted.borrow()
+    }
+
+    pub fn watch_wanted(&self) -> watch::Receiver<u16> {
+        self.wanted.subscribe()
+    }
+
+    /// Whether a split was ever decided. It may have finished.
+    pub fn is_decided(&self) -> bool {
+        self.tree.founding() < self.wanted()
+    }
+
+    /// Whether the wanted number of shards requires that a shard splits. It may have done so.
+    pub fn must_split(&self, id: ShardId) -> bool {
+        self.tree.position(id).is_some_and(|it| it.count < self.wanted())
+    }
+
     /// Records that a shard is sealed in this region. Returns whether that is new.
     pub fn learn(&self, sealed: ShardId) -> bool {
         self.map.send_if_modified(|map| !map.has_split(sealed) && Arc::make_mut(map).split(sealed))
     }
 
     pub fn follow(&self, roster: &Roster) {
+        if let Some(split) = roster.split.as_ref().filter(|it| self.wanted() < it.count) {
+            self.wanted.send_modify(|wanted| *wanted = split.count.max(*wanted));
+        }
         for parent in roster.shard_map(self.tree).parents() {
             self.learn(parent);
         }
