@@ -15,6 +15,9 @@ pub(super) fn record<S: ShardState>(state: &mut S, command: &RecordPolicy) {
     if member.incarnation != local.incarnation {
         return;
     }
+    if state.sealed().is_some() {
+        return record_without_data(state, command);
+    }
     let recorded = match state.policy(namespace).as_deref() {
         None => {
             let mut first = Recorded::new(policy.clone(), *local, Stage::Suspended);
@@ -54,6 +57,20 @@ pub(super) fn record<S: ShardState>(state: &mut S, command: &RecordPolicy) {
         }
     };
     state.set_policy(namespace, Some(recorded));
+}
+
+/// Records a policy in the sealed shard of the catalog. It erases nothing, because a replica may still have
+/// to build the children from its data.
+fn record_without_data<S: ShardState>(state: &mut S, command: &RecordPolicy) {
+    let RecordPolicy { local, policy, is_complete } = command;
+    let namespace = policy.version.namespace;
+    let policy = match state.policy(namespace) {
+        None => policy.clone(),
+        Some(present) if present.stage == Stage::Suspended && *is_complete => policy.clone(),
+        Some(present) if present.stage == Stage::Suspended || present.is_deleted => return,
+        Some(present) => present.policy.join(policy),
+    };
+    state.set_policy(namespace, Some(Recorded::without_data(policy, *local)));
 }
 
 fn begin_epoch(recorded: &mut Recorded, frontier: VersionVector) {
@@ -204,7 +221,9 @@ pub(super) fn erase_deleted<S: ShardState>(state: &mut S, command: EraseDeleted)
     if is_erased || state.member(local.region).incarnation != local.incarnation {
         return;
     }
-    state.erase(namespace, Erasure::WithReviews);
+    if state.sealed().is_none() {
+        state.erase(namespace, Erasure::WithReviews);
+    }
     let erasures = present.map_or(0, |it| it.erasures) + 1;
     let absent = Recorded::new(NamespacePolicy::nowhere(namespace), local, Stage::Absent);
     state.set_policy(namespace, Some(Recorded { erasures, is_deleted: true, ..absent }));
