@@ -3,14 +3,18 @@
 //! A seal is final, so a node may learn of it anywhere in its region: from the roster, from its replica,
 //! or from a refusal. If it has not learned of one yet, the sealed shard refuses the request.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use tokio::sync::watch;
+use parking_lot::Mutex;
+use tokio::{sync::watch, time::Instant};
 use tombolo_core::{
     ShardId,
     roster::Roster,
     split::{ShardMap, ShardTree},
 };
+
+/// How long new shards may take to elect their leaders, and to connect their links.
+const START_TIME: Duration = Duration::from_secs(10);
 
 /// The shards by which this node routes requests. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -18,6 +22,14 @@ pub struct Splits {
     tree: ShardTree,
     map: watch::Sender<Arc<ShardMap>>,
     wanted: watch::Sender<u16>,
+    recent: Arc<Mutex<RecentSeals>>,
+}
+
+#[derive(Debug, Default)]
+struct RecentSeals {
+    /// Whether the roster wants more shards. Otherwise a seal is old, and new only to a starting node.
+    are_expected: bool,
+    learned_at: BTreeMap<ShardId, Instant>,
 }
 
 impl Splits {
@@ -27,6 +39,7 @@ impl Splits {
             tree,
             map: watch::Sender::new(Arc::new(ShardMap::new(tree))),
             wanted: watch::Sender::new(tree.founding()),
+            recent: Arc::default(),
         }
     }
 
@@ -64,16 +77,33 @@ impl Splits {
 
     /// Records that a shard is sealed in this region. Returns whether that is new.
     pub fn learn(&self, sealed: ShardId) -> bool {
-        self.map.send_if_modified(|map| !map.has_split(sealed) && Arc::make_mut(map).split(sealed))
+        self.map.send_if_modified(|map| {
+            let is_new = !map.has_split(sealed) && Arc::make_mut(map).split(sealed);
+            let mut recent = self.recent.lock();
+            if is_new && recent.are_expected {
+                recent.learned_at.insert(sealed, Instant::now());
+            }
+            is_new
+        })
+    }
+
+    /// Whether a shard or its parent was sealed seconds ago, so that a missing leader or link is no fault.
+    pub fn is_starting(&self, id: ShardId) -> bool {
+        let recent = self.recent.lock();
+        let mut seals = self.tree.lineage(id).take(2).filter_map(|it| recent.learned_at.get(&it));
+        seals.any(|at| at.elapsed() < START_TIME)
     }
 
     pub fn follow(&self, roster: &Roster) {
         if let Some(split) = roster.split.as_ref().filter(|it| self.wanted() < it.count) {
             self.wanted.send_modify(|wanted| *wanted = split.count.max(*wanted));
         }
-        for parent in roster.shard_map(self.tree).parents() {
+        let map = roster.shard_map(self.tree);
+        for parent in map.parents() {
             self.learn(parent);
         }
+        self.recent.lock().are_expected =
+            roster.split.as_ref().is_some_and(|it| map.count() < usize::from(it.count));
     }
 
     pub(super) fn shard_of(&self, key: &[u8]) -> ShardId {
