@@ -19,6 +19,7 @@ pub(crate) mod pages;
 pub mod reason;
 pub(crate) mod replicated;
 pub(crate) mod reply_limit;
+pub(crate) mod splits;
 pub(crate) mod status;
 pub(crate) mod streams;
 pub(crate) mod targets;

@@ -301,6 +301,7 @@ pub(crate) struct IsUsed {
 
 impl Question for IsUsed {
     const NAME: &'static str = "is used";
+    const INCLUDES_CATALOG: bool = true;
     const ROUTE: Route = Route::Leader;
     type Answer = bool;
     type Context = Gateway;

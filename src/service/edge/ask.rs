@@ -6,6 +6,7 @@
 //! Invariants:
 //! * Each shard that was asked has an answer or an error.
 //! * An answer comes from a replica that was open until the answer was complete.
+//! * A shard that has split refuses. [`ask_leaves`] then asks its children, so it covers each key once.
 //!
 //! Not here: the list of questions (`questions`), and grants, which the asking node checks.
 
@@ -15,7 +16,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use prost::Message;
 use tokio::time::Instant;
-use tombolo_core::ShardId;
+use tombolo_core::{ShardId, split::SHARD_IDS_MAX};
 use tombolo_proto::internal::v1::{
     self as internal, question_service_client::QuestionServiceClient,
 };
@@ -32,6 +33,8 @@ pub(crate) trait Question: Message + Default + 'static {
     const NAME: &'static str;
     /// Until the roster is placed, this node's replica answers in any case.
     const ROUTE: Route = Route::AnyHost;
+    /// Whether the catalog's shard answers even after it has passed its users' keys to its children.
+    const INCLUDES_CATALOG: bool = false;
     type Answer: Message + Default + 'static;
     /// The part of a node that answers.
     type Context: AsRef<Gateway> + Sync;
@@ -82,15 +85,43 @@ pub(crate) async fn ask_shards<Q: Question>(
     Box::pin(gateway.call_hosts(shards, Q::ROUTE, deadline, call)).await
 }
 
-/// [`ask_shards`] for all shards of the region.
+/// Asks the shards that have the keys of these ones, which may have split or split meanwhile.
+pub(crate) async fn ask_leaves<Q: Question>(
+    context: &impl Borrow<Q::Context>,
+    shards: impl IntoIterator<Item = ShardId>,
+    question: &Q,
+    deadline: Instant,
+) -> Answers<Q::Answer> {
+    let gateway: &Gateway = Borrow::<Q::Context>::borrow(context).as_ref();
+    let mut answers = ask_shards(context, shards, question, deadline).await;
+    loop {
+        let mut children = Vec::new();
+        answers.failed.retain(|&id, status| {
+            let has_split = gateway.learn_split(status) && gateway.has_split(id);
+            if has_split {
+                children.extend(gateway.topology().splits.map().leaves_of(id));
+            }
+            !has_split
+        });
+        if children.is_empty() {
+            return answers;
+        }
+        let more = ask_shards(context, children, question, deadline).await;
+        answers.answered.extend(more.answered);
+        answers.failed.extend(more.failed);
+    }
+}
+
+/// [`ask_leaves`] for all shards of the region.
 pub(crate) async fn ask_all_shards<Q: Question>(
     context: &impl Borrow<Q::Context>,
     question: &Q,
     deadline: Instant,
 ) -> Answers<Q::Answer> {
     let gateway: &Gateway = Borrow::<Q::Context>::borrow(context).as_ref();
-    let shards: Vec<_> = gateway.shards().ids().collect();
-    ask_shards(context, shards, question, deadline).await
+    let map = gateway.topology().splits.map();
+    let shards = if Q::INCLUDES_CATALOG { map.groups() } else { map.leaves() };
+    ask_leaves(context, shards, question, deadline).await
 }
 
 /// [`ask_shards`] for one shard.
@@ -112,7 +143,7 @@ pub(crate) async fn serve<Q: Question>(
 ) -> Result<internal::AskShardsResponse, Status> {
     let gateway: &Gateway = context.as_ref();
     let question = Q::decode(request.question).map_err(|_| unreadable())?;
-    if gateway.shards().ids().len() < request.shards.len() {
+    if usize::from(SHARD_IDS_MAX) < request.shards.len() {
         return Err(unreadable());
     }
     let mut shards = Vec::new();
@@ -142,11 +173,15 @@ async fn answer_here<Q: Question>(
     let gateway: &Gateway = context.as_ref();
     let answer = |id: ShardId| async move {
         let shard = gateway.replica(id)?;
+        let outlasts_split = Q::INCLUDES_CATALOG && id == gateway.topology().catalog_shard();
+        let check_split = || if outlasts_split { Ok(()) } else { gateway.check_user_data(&shard) };
+        check_split()?;
         if needs_leader {
             gateway.require_leader(&shard)?;
         }
         let answer = question.answer(context, &shard, deadline).await;
         // Also after an error, which the missing data may have caused.
+        check_split()?;
         shard.check_open().map_err(|error| gateway.status(error))?;
         answer
     };

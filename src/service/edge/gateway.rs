@@ -36,6 +36,7 @@ use crate::{
         hosts::Route,
         key_samples::KeySamples,
         reason::Reason,
+        splits::{interrupted, is_retired, shard_in},
         status::{Refused, shard_error_status},
         trace::pass_on,
     },
@@ -82,6 +83,8 @@ pub(crate) struct CallOptions {
     pub(crate) is_from_node: bool,
     /// Another region has forwarded the request, so it must not leave this one.
     pub(crate) is_from_region: bool,
+    /// The shard that such a region has named. The request does not continue in its children.
+    pub(crate) only_shard: Option<ShardId>,
 }
 
 /// Whether another node may execute a request if the first one does not respond.
@@ -230,6 +233,7 @@ impl Gateway {
             retry_safety: RetrySafety::Unsafe,
             is_from_node: false,
             is_from_region: false,
+            only_shard: None,
         }
     }
 
@@ -331,13 +335,17 @@ impl Gateway {
                     return self.check_seeded(shard, namespace, revision);
                 }
             };
-            if Instant::now() >= deadline || shard.check_open().is_err() {
+            let has_ended = shard.check_open().is_err() || is_retired(self.topology(), shard.id());
+            if has_ended || Instant::now() >= deadline {
                 return Err(self.no_leader(shard));
             }
             let Some(leader) = leader else {
                 tokio::select! {
                     known = shard.wait_for_leader(deadline) => known.map_err(|it| self.status(it))?,
                     () = shard.closed() => {}
+                    () = self.wait_split(shard.id()), if !namespace.is_system() => {
+                        return Err(self.split_status(shard.id()));
+                    }
                 }
                 shard.pause(deadline).await;
                 continue;
@@ -350,8 +358,12 @@ impl Gateway {
                 Ok(revision) => {
                     let revision = self.wait_applied(shard, revision, deadline).await?;
                     shard.record_fresh(sent_at);
+                    if !namespace.is_system() {
+                        self.check_user_data(shard)?;
+                    }
                     return self.check_seeded(shard, namespace, revision);
                 }
+                Err(status) if self.learn_split(&status) => return Err(status),
                 // The leader has changed or does not respond.
                 Err(status) => {
                     tracing::debug!(shard = %shard.id(), %leader, %status, "no read index yet");
@@ -523,7 +535,7 @@ impl Gateway {
                         Err(Status::unavailable(format!("node {} no longer leads", node.id)))
                     }
                 };
-                match result {
+                match result.map_err(|status| self.noting_split(shard.id(), status)) {
                     Err(status) if is_not_executed(&status) => {}
                     // A status without a reason comes from the connection, not from the node.
                     Err(status) if may_retry && Reason::of(&status).is_none() => {
@@ -549,7 +561,10 @@ pub(super) fn final_status(status: Status, maybe_applied: bool) -> Status {
                 "an earlier attempt may have been applied; the last one was refused: {}",
                 status.message()
             );
-            Reason::OutcomeUnknown.status(text, &[])
+            match shard_in(&status, "shard").filter(|_| reason == Reason::ShardSplit) {
+                Some(shard) => interrupted(shard, text),
+                None => Reason::OutcomeUnknown.status(text, &[]),
+            }
         }
         Some(_) => status,
     }

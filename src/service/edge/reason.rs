@@ -176,7 +176,7 @@ reasons! {
         "Delete a large value or field with a request of its own. Below release level 3, remove its \
          elements page by page, as `tombolo delete --prefix` does."
     CrossShardBatch "CROSS_SHARD_BATCH" FailedPrecondition Never 0
-        "The keys of one atomic batch are in more than one shard."
+        "The keys of one atomic batch are in more than one shard, possibly since a split."
         "Give keys that belong together the same hash tag, or send one batch for each shard."
     BatchTooLarge "BATCH_TOO_LARGE" InvalidArgument Never 0
         "The batch has more operations or bytes than allowed."
@@ -231,7 +231,7 @@ reasons! {
         "The message says what to change."
     ShardNotFound "SHARD_NOT_FOUND" NotFound Never 0
         "The region has no shard with this number."
-        "Correct the number; shards are numbered from 0."
+        "Correct the number; `tombolo ctl shards list` shows all shards."
     NamespaceExists "NAMESPACE_EXISTS" AlreadyExists Never 0
         "A namespace with this name already exists."
         "Use it, or choose another name."
@@ -310,6 +310,12 @@ reasons! {
     NoLeader "NO_LEADER" Unavailable Anywhere 200
         "The shard has no leader at the moment; an election is probably running."
         "Retry after the time in RetryInfo."
+    ShardSplit "SHARD_SPLIT" Unavailable Anywhere 0
+        "The request names a shard that has split. Requests for keys continue in its children instead."
+        "Name its children; `tombolo ctl shards list` shows all shards."
+    SplitPending "SPLIT_PENDING" Unavailable Anywhere 200
+        "The request needs two regions, and the one in metadata `region` has not split the shard yet."
+        "Retry. If it lasts, `tombolo ctl shards list` shows what that region waits for."
     Draining "DRAINING" Unavailable Anywhere 0
         "The node is stopping and accepts no new requests."
         "Send the request to another node of the region."

@@ -15,7 +15,7 @@ use tonic::Status;
 use tonic_types::StatusExt;
 
 pub(crate) use self::refusal::Refused;
-use crate::edge::reason::Reason;
+use crate::edge::{reason::Reason, splits::is_retired};
 
 /// Longest token in a status. The size of response headers is limited.
 const TOKEN_BYTES_MAX: usize = 4 << 10;
@@ -30,7 +30,15 @@ pub(crate) fn region_not_found(name: &str) -> Status {
 pub(crate) fn shard_error_status(topology: &Topology, error: ShardError) -> Status {
     let text = error.to_string();
     match error {
-        ShardError::NotLeader { shard, leader: None } | ShardError::Split { shard } => {
+        ShardError::Split { shard } => {
+            topology.splits.learn(shard);
+            let metadata = [("shard", shard.to_string()), ("region", topology.local_name())];
+            Reason::ShardSplit.status(text, &metadata)
+        }
+        ShardError::NotLeader { shard, .. } if is_retired(topology, shard) => {
+            shard_error_status(topology, ShardError::Split { shard })
+        }
+        ShardError::NotLeader { shard, leader: None } => {
             Reason::NoLeader.status(text, &[("shard", shard.to_string())])
         }
         ShardError::NotLeader { shard, leader: Some(leader) } => {

@@ -23,6 +23,7 @@ pub(crate) struct Facts {}
 
 impl Question for Facts {
     const NAME: &'static str = "facts";
+    const INCLUDES_CATALOG: bool = true;
     const ROUTE: Route = Route::LeaderFirst;
     type Answer = Bytes;
     type Context = Gateway;
@@ -41,6 +42,7 @@ pub(crate) struct ReportProgress {
 
 impl Question for ReportProgress {
     const NAME: &'static str = "report-progress";
+    const INCLUDES_CATALOG: bool = true;
     const ROUTE: Route = Route::Leader;
     type Answer = ();
     type Context = Gateway;

@@ -161,6 +161,7 @@ pub(crate) struct ComparedMember {}
 
 impl Question for ComparedMember {
     const NAME: &'static str = "compared-member";
+    const INCLUDES_CATALOG: bool = true;
     const ROUTE: Route = Route::Leader;
     type Answer = Bytes;
     type Context = Gateway;

@@ -38,6 +38,7 @@ pub(crate) struct Confirmed {
 
 impl Question for LeaderTerm {
     const NAME: &'static str = "leader-term";
+    const INCLUDES_CATALOG: bool = true;
     const ROUTE: Route = Route::Leader;
     type Answer = Confirmed;
     type Context = Gateway;

@@ -9,10 +9,10 @@ use tombolo_shard::catalog::Node;
 use tonic::Status;
 
 use super::{Route, Search, is_for_another_host, pause, unanswered};
-use crate::edge::{gateway::Gateway, reason::Reason};
+use crate::edge::{gateway::Gateway, reason::Reason, splits::is_retired};
 
 /// How long new rounds begin for a shard whose hosts all fail. It covers a roster that lags, and leaves a
-/// list the time to show the other shards. An election is awaited until the deadline.
+/// list the time to show the other shards. An election, or the start of a child, is awaited until the deadline.
 const SEARCH_TIME: Duration = Duration::from_secs(1);
 
 /// What one node says for each of its shards.
@@ -79,7 +79,10 @@ impl Gateway {
             for id in std::mem::take(&mut due) {
                 let (now, is_first) = (Instant::now(), !searches.contains_key(&id));
                 let node = searches.entry(id).or_default().next(self.hosts(id, route));
-                if !is_first && (deadline <= now || (node.is_none() && last_round <= now)) {
+                let gives_up = node.is_none() && last_round <= now && !self.is_starting(id);
+                if is_retired(self.topology(), id) {
+                    ended.push((id, Err(self.split_status(id))));
+                } else if !is_first && (deadline <= now || gives_up) {
                     ended.push((id, Err(unanswered(&[id]))));
                 } else {
                     by_node.entry(node).or_default().push(id);
@@ -90,7 +93,7 @@ impl Gateway {
             }
             let Some(outcomes) = running.next().await else { return ended.into() };
             for (id, outcome) in outcomes {
-                match outcome {
+                match outcome.map_err(|status| self.noting_split(id, status)) {
                     Err(status) if is_for_another_host(&status) => {
                         searches.entry(id).or_default().follow(&status);
                         due.push(id);

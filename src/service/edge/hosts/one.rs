@@ -17,6 +17,7 @@ use crate::edge::{
     memory::{ReadMemory, Reserved, reserve_until},
     methods::{ForwardedRequest, Host, Leader},
     reason::Reason,
+    splits::is_retired,
 };
 
 impl Gateway {
@@ -90,6 +91,9 @@ impl Gateway {
         }
         let (may_retry, mut search) = (call.retry_safety != RetrySafety::Unsafe, Search::default());
         while Instant::now() < call.deadline {
+            if is_retired(self.topology(), shard) {
+                return Err(self.split_status(shard));
+            }
             let next = search.next(self.hosts(shard, route));
             let Some(node) = next.and_then(|id| self.topology().node(id)) else {
                 pause(call.deadline).await;
@@ -104,6 +108,7 @@ impl Gateway {
                 status = self.wait_replaced((shard, route), id), if may_retry => Err(status),
             };
             let Err(status) = result else { return result };
+            let status = self.noting_split(shard, status);
             if !is_not_executed(&status) && Reason::of(&status) != Some(Reason::ShardRebuilding) {
                 if !may_retry || !is_for_another_host(&status) {
                     return Err(status);

@@ -40,7 +40,9 @@ pub(crate) async fn serve_write(
         let caller = client?;
         caller.check_needs(needs)?;
         // If this node no longer leads, the calling region tries the next one.
-        let call = CallOptions { caller, no_forward: true, is_from_region: true, ..options };
+        let only_shard = Some(shard.id());
+        let call =
+            CallOptions { caller, no_forward: true, is_from_region: true, only_shard, ..options };
         let name = gateway.namespace_name(namespace);
         Box::pin(values.execute_forwarded(&method, request, &name, &call)).await
     };

@@ -1,0 +1,185 @@
+//! Routes a request again when its shard has split.
+//!
+//! Invariants:
+//! * `SHARD_SPLIT` means that nothing was written. A step that follows a write never returns it, unless
+//!   repeating the request is harmless.
+//! * A node learns only of seals in its own region.
+//!
+//! Not here: questions to shards that split (`ask`).
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
+use tombolo_core::{RegionId, ShardId};
+use tombolo_shard::{Shard, ShardError, catalog::Topology};
+use tombolo_trace::Stage;
+use tonic::Status;
+use tonic_types::StatusExt as _;
+
+use crate::edge::{
+    gateway::{CallOptions, Gateway, final_status},
+    reason::Reason,
+};
+
+/// How long a request waits for this node's replica of a child, before it tries other hosts.
+const START_TIMEOUT: Duration = Duration::from_millis(250);
+/// How often it looks for a leader of the child meanwhile.
+const START_INTERVAL: Duration = Duration::from_millis(20);
+/// Metadata of `OUTCOME_UNKNOWN`: the write may be repeated in the children of this shard.
+const INTERRUPTED: &str = "split_shard";
+
+impl Gateway {
+    /// Runs a request for a user's key with its shard, and with this node's replica if that serves it. Runs it
+    /// again if the shard splits.
+    pub(crate) async fn on_shard_of<T, F>(
+        &self,
+        key: &[u8],
+        call: &CallOptions,
+        attempt: impl Fn(ShardId, Option<Shard>) -> F,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let mut maybe_applied = false;
+        loop {
+            let id = self.topology().shard_of(key);
+            if let Some(named) = call.only_shard.filter(|&it| it != id && self.has_split(it)) {
+                return Err(final_status(self.split_status(named), maybe_applied));
+            }
+            let mut shard = self.local_for(id, call);
+            if shard.is_none() && self.is_starting(id) {
+                Box::pin(self.wait_started(id, call.deadline)).await;
+                shard = self.local_for(id, call);
+            }
+            let status = match attempt(id, shard).await {
+                Ok(reply) => return Ok(reply),
+                Err(status) => status,
+            };
+            let is_interrupted = shard_in(&status, INTERRUPTED) == Some(id);
+            // Each round goes one level down the tree, so the loop ends.
+            if !(is_interrupted || self.learn_split(&status)) || !self.has_split(id) {
+                return Err(if maybe_applied { final_status(status, true) } else { status });
+            }
+            maybe_applied |= is_interrupted;
+        }
+    }
+
+    /// Runs `attempt`, which chooses its shards itself, again whenever one of them has split.
+    pub(crate) async fn across_splits<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let count = || self.topology().splits.map().count();
+        loop {
+            let before = count();
+            match attempt().await {
+                Err(status) if self.learn_split(&status) && before < count() => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// This node's replica of the shard that now has a key, for the rest of a request that began in its parent.
+    pub(crate) async fn successor(&self, key: &[u8], deadline: Instant) -> Option<Shard> {
+        let mut replicas = self.shards().watch_replicas();
+        loop {
+            let id = self.topology().shard_of(key);
+            let (is_expected, shard) = (self.hosts_parent_of(id), self.shards().serving(id));
+            if shard.is_some() || !is_expected || deadline <= Instant::now() {
+                return shard;
+            }
+            let _ = timeout_at(Instant::now() + START_INTERVAL, replicas.changed()).await;
+        }
+    }
+
+    pub(crate) fn has_split(&self, id: ShardId) -> bool {
+        self.topology().splits.map().has_split(id)
+    }
+
+    /// Resolves when this node knows that a shard has split. Cancellation safe.
+    pub(crate) async fn wait_split(&self, id: ShardId) {
+        // The topology has the sender.
+        let _ = self.topology().splits.watch().wait_for(|map| map.has_split(id)).await;
+    }
+
+    /// Fails if a shard has passed its users' keys to its children.
+    pub(crate) fn check_user_data(&self, shard: &Shard) -> Result<(), Status> {
+        if self.has_split(shard.id()) { Err(self.split_status(shard.id())) } else { Ok(()) }
+    }
+
+    /// Whether a status says that a shard of this region has split. This node then routes to its children.
+    pub(crate) fn learn_split(&self, status: &Status) -> bool {
+        let is_local = Reason::of(status) == Some(Reason::ShardSplit)
+            && metadata(status, "region") == Some(self.topology().local_name());
+        let Some(id) = shard_in(status, "shard").filter(|_| is_local) else { return false };
+        self.topology().splits.learn(id);
+        true
+    }
+
+    /// Turns the refusal of a node that has routed a request for `asked` to a descendant into `SHARD_SPLIT`.
+    pub(super) fn noting_split(&self, asked: ShardId, refusal: Status) -> Status {
+        self.learn_split(&refusal);
+        let is_below = |id| id != asked && self.topology().tree().is_within(id, asked);
+        let is_redirect = Reason::of(&refusal) == Some(Reason::NotLeader);
+        if is_redirect && shard_in(&refusal, "shard").is_some_and(is_below) {
+            return self.split_status(asked);
+        }
+        refusal
+    }
+
+    /// The status for a shard that is sealed in this region.
+    pub(crate) fn split_status(&self, shard: ShardId) -> Status {
+        self.status(ShardError::Split { shard })
+    }
+
+    /// The status of a call between regions, of which `region` has yet to split this shard.
+    pub(crate) fn split_pending(&self, region: RegionId, shard: ShardId) -> Status {
+        let region = self.topology().region_name(region);
+        let text = format!("region `{region}` must split shard {shard} first");
+        Reason::SplitPending.status(text, &[("region", region), ("shard", shard.to_string())])
+    }
+
+    /// Whether a shard is a child that the roster does not have yet, so that its group may not be running.
+    pub(super) fn is_starting(&self, id: ShardId) -> bool {
+        let (tree, roster) = (self.topology().tree(), self.shards().roster());
+        tree.parent(id).is_some_and(|it| self.has_split(it) && !roster.has_replaced(it))
+    }
+
+    /// Waits a moment for a child that this node is about to start.
+    async fn wait_started(&self, id: ShardId, deadline: Instant) {
+        let _stage = tombolo_trace::enter(Stage::Retry);
+        let (shards, until) = (self.shards(), deadline.min(Instant::now() + START_TIMEOUT));
+        let mut replicas = shards.watch_replicas();
+        while self.hosts_parent_of(id)
+            && shards.serving(id).is_none()
+            && shards.leader_of(id).is_none()
+            && Instant::now() < until
+        {
+            let _ = timeout_at(Instant::now() + START_INTERVAL, replicas.changed()).await;
+        }
+    }
+
+    fn hosts_parent_of(&self, id: ShardId) -> bool {
+        let has_parent = |parent| self.shards().replica(parent).is_ok();
+        self.topology().tree().parent(id).is_some_and(has_parent)
+            && self.shards().role(id).is_host()
+    }
+}
+
+/// Whether a shard serves no requests any more. The catalog's shard keeps the system namespaces.
+pub(super) fn is_retired(topology: &Topology, id: ShardId) -> bool {
+    topology.splits.map().has_split(id) && id != topology.catalog_shard()
+}
+
+/// The status of a write that may have had an effect before its shard split, and that is safe to repeat.
+pub(super) fn interrupted(shard: ShardId, text: String) -> Status {
+    Reason::OutcomeUnknown.status(text, &[(INTERRUPTED, shard.to_string())])
+}
+
+pub(super) fn shard_in(status: &Status, name: &str) -> Option<ShardId> {
+    metadata(status, name)?.parse().ok().map(ShardId)
+}
+
+fn metadata(status: &Status, name: &str) -> Option<String> {
+    status.get_details_error_info()?.metadata.remove(name)
+}
