@@ -1924,7 +1924,7 @@ pub struct WatchResponse {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchEvent {
-    /// Keys never move to another shard.
+    /// A key moves to another shard only when its shard splits; see `RESET_REASON_SPLIT`.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     #[prost(oneof = "watch_event::Body", tags = "2, 3, 4, 5, 6")]
@@ -1953,7 +1953,7 @@ pub struct Change {
     pub key: ::prost::bytes::Bytes,
     #[prost(enumeration = "ChangeKind", tag = "2")]
     pub kind: i32,
-    /// Identifies the write within its shard, in every region.
+    /// Identifies the write together with its key, in every region.
     #[prost(message, optional, tag = "3")]
     pub dot: ::core::option::Option<Dot>,
     /// The written version; absent for a deletion.
@@ -2088,7 +2088,7 @@ pub struct Deletion {
 /// The snapshot of the event's shard is complete. Only its changes follow.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotDone {
-    /// The number of shards whose snapshot is not complete yet.
+    /// The number of shards whose snapshot is not complete yet, including those that have split.
     #[prost(uint32, tag = "1")]
     pub shards_left: u32,
 }
@@ -2103,7 +2103,8 @@ pub struct Reset {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Checkpoint {
     /// The number of shards whose changes cannot be sent yet, because the region has not received everything that
-    /// the resume token covers, or is being repaired. Always 0 in the first checkpoint of a stream.
+    /// the resume token covers, has not split as far as the token, or is being repaired. Always 0 in the first
+    /// checkpoint of a stream.
     #[prost(uint32, tag = "1")]
     pub shards_waiting: u32,
 }
@@ -2257,6 +2258,9 @@ pub enum ResetReason {
     HistoryGone = 1,
     /// A region started a new incarnation, and earlier writes may be lost.
     StartedOver = 2,
+    /// The shard has split, or is a child of one that has. The parent's `Reset` comes first. Each child then has a
+    /// `Reset`, a snapshot and a `SnapshotDone`. The parent's snapshot is empty, and its `SnapshotDone` comes last.
+    Split = 3,
 }
 impl ResetReason {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2268,6 +2272,7 @@ impl ResetReason {
             Self::Unspecified => "RESET_REASON_UNSPECIFIED",
             Self::HistoryGone => "RESET_REASON_HISTORY_GONE",
             Self::StartedOver => "RESET_REASON_STARTED_OVER",
+            Self::Split => "RESET_REASON_SPLIT",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2276,6 +2281,7 @@ impl ResetReason {
             "RESET_REASON_UNSPECIFIED" => Some(Self::Unspecified),
             "RESET_REASON_HISTORY_GONE" => Some(Self::HistoryGone),
             "RESET_REASON_STARTED_OVER" => Some(Self::StartedOver),
+            "RESET_REASON_SPLIT" => Some(Self::Split),
             _ => None,
         }
     }
@@ -4202,6 +4208,14 @@ pub struct ExportShardRequest {
     /// The caller stores `policy` and `level` of each cut. Without it, a cluster that uses policies exports nothing.
     #[prost(bool, tag = "2")]
     pub keeps_policies: bool,
+    /// The caller exports the children of a shard that fails with SHARD_SPLIT. Without it, a cluster that has begun to
+    /// split exports nothing.
+    #[prost(bool, tag = "3")]
+    pub knows_splits: bool,
+    /// For the catalog's shard after its split: only the system's namespaces, and empty cuts with the policies of the
+    /// others.
+    #[prost(bool, tag = "4")]
+    pub catalog_only: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExportShardResponse {
@@ -4312,6 +4326,13 @@ pub struct ImportShardRequest {
     /// With `record_policy`, in a region without others: the policy need not name it as a holder and as the only home.
     #[prost(bool, tag = "9")]
     pub rehome: bool,
+    /// The caller sends each record to the shard that has its key now. Without it, a cluster that has begun to split
+    /// imports nothing.
+    #[prost(bool, tag = "10")]
+    pub knows_splits: bool,
+    /// Only checks that the whole region could begin a restore: fails with REGION_NOT_EMPTY if any shard has data.
+    #[prost(bool, tag = "11")]
+    pub check_empty: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImportShardResponse {
@@ -4327,6 +4348,10 @@ pub struct ImportShardResponse {
     /// The release level of the region; 0 from servers that know no policies.
     #[prost(uint32, tag = "4")]
     pub level: u32,
+    /// This is the catalog's shard, and it has split. Other shards that have split fail with SHARD_SPLIT. No shard
+    /// splits while it waits for `finish`.
+    #[prost(bool, tag = "5")]
+    pub catalog_only: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordBackupRequest {

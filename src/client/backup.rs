@@ -15,7 +15,7 @@ impl Admin {
     /// # Errors
     /// As any read.
     pub async fn export_shard(&self, shard: u32) -> Result<Streaming<v1::ExportShardResponse>> {
-        let request = v1::ExportShardRequest { shard, keeps_policies: true };
+        let request = v1::ExportShardRequest { shard, keeps_policies: true, ..Default::default() };
         let (plan, client) = (self.plan(Safety::Idempotent), &self.client);
         let export = client.call(plan, request, |node, request| async move {
             let client = BackupServiceClient::new(node.channel);

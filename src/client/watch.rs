@@ -22,7 +22,7 @@ use crate::transit::Transit;
 use crate::types::{IntoBytes, key_bounds, proto_duration};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeBounds;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -222,14 +222,18 @@ impl Watch {
         let items = futures::stream::try_unfold(reader, |mut reader| async move {
             Ok(Some((reader.next().await?, reader)))
         });
-        WatchStream { items: Box::pin(items), token }
+        WatchStream { items: Box::pin(items), token, resets: BTreeMap::new() }
     }
 }
 
+/// An item, with the shard and the reason if it is a reset.
+type Received = (WatchItem, Option<(u32, v1::ResetReason)>);
+
 /// A running watch. Dropping it ends the watch.
 pub struct WatchStream {
-    items: Pin<Box<dyn Stream<Item = Result<WatchItem>> + Send>>,
+    items: Pin<Box<dyn Stream<Item = Result<Received>> + Send>>,
     token: Bytes,
+    resets: BTreeMap<u32, v1::ResetReason>,
 }
 
 impl WatchStream {
@@ -238,6 +242,12 @@ impl WatchStream {
     pub fn token(&self) -> &Bytes {
         &self.token
     }
+
+    /// The reason of the last [`WatchEvent::Reset`] of a shard that was taken from this stream. It
+    /// distinguishes those that the event reports as [`ResetReason::Other`], such as `Split`.
+    pub fn reset_reason(&self, shard: u32) -> Option<v1::ResetReason> {
+        self.resets.get(&shard).copied()
+    }
 }
 
 impl Stream for WatchStream {
@@ -245,10 +255,13 @@ impl Stream for WatchStream {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let item = std::task::ready!(self.items.as_mut().poll_next(context));
-        if let Some(Ok(WatchItem { token: Some(token), .. })) = &item {
-            self.token = token.clone();
-        }
-        Poll::Ready(item)
+        Poll::Ready(item).map_ok(|(item, reset)| {
+            if let Some(token) = &item.token {
+                self.token = token.clone();
+            }
+            self.resets.extend(reset);
+            item
+        })
     }
 }
 
@@ -268,7 +281,7 @@ struct Reader {
     idle_timeout: Duration,
     connection: Option<Connection>,
     failures: FailureStreak,
-    buffered: VecDeque<WatchItem>,
+    buffered: VecDeque<Received>,
 }
 
 /// An open stream of a node.
@@ -305,7 +318,7 @@ impl Connection {
 }
 
 impl Reader {
-    async fn next(&mut self) -> Result<WatchItem> {
+    async fn next(&mut self) -> Result<Received> {
         loop {
             if let Some(item) = self.buffered.pop_front() {
                 return Ok(item);
@@ -417,10 +430,14 @@ impl Reader {
             false => events,
         };
         for event in events {
-            self.buffered.push_back(WatchItem { event: event.try_into()?, token: None });
+            let reset = match &event.body {
+                Some(Body::Reset(reset)) => Some((event.shard, reset.reason())),
+                _ => None,
+            };
+            self.buffered.push_back((WatchItem { event: event.try_into()?, token: None }, reset));
         }
         if !resume_token.is_empty() && first < self.buffered.len() {
-            if let Some(last) = self.buffered.back_mut() {
+            if let Some((last, _)) = self.buffered.back_mut() {
                 last.token = Some(resume_token.clone());
             }
             self.watch.request.start = Some(Start::ResumeToken(resume_token));

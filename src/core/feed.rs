@@ -24,11 +24,13 @@
 //! (`tombolo-service`).
 
 mod remote;
+mod split;
 
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
+pub use self::split::{PendingSplits, ShardCursor, SplitEvent};
 use crate::{
     change::Change,
     codec::Writer,
@@ -110,7 +112,8 @@ pub enum Progress {
 /// A watcher's position in one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cursor {
-    /// The events that were delivered, for the keys that `progress` includes.
+    /// The events that were delivered, for the keys that `progress` includes. Before a child's
+    /// snapshot, those of its parent.
     pub delivered: VersionVector,
     pub progress: Progress,
 }
@@ -142,15 +145,13 @@ impl Cursor {
 
     /// The reason to start over, if the next changes are trimmed, or delivered writes may be lost.
     fn reset_reason(&self, extent: &Extent, filter: &Filter) -> Option<ResetReason> {
-        if self.progress == Progress::Start {
-            return None;
-        }
         let is_requested = |&(actor, _): &(Actor, u64)| filter.origins.includes(actor.region);
         let is_trimmed = |(actor, seq): (Actor, u64)| {
             let delivered = self.delivered.get(actor);
             delivered < seq && delivered < extent.trimmed.get(actor)
         };
-        if extent.frontier.iter().filter(is_requested).any(is_trimmed) {
+        let needs_log = self.progress != Progress::Start;
+        if needs_log && extent.frontier.iter().filter(is_requested).any(is_trimmed) {
             return Some(ResetReason::Trimmed);
         }
         let has_ended = |actor: Actor| {

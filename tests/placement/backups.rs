@@ -69,7 +69,11 @@ async fn a_backup_is_complete_although_its_shard_moves_during_the_export() {
     });
     in_time("the export has begun", begun).await;
     let mut service = BackupServiceClient::new(channel(&cluster.nodes[1]).await);
-    let request = pb::ExportShardRequest { shard: shard.0.into(), keeps_policies: true };
+    let request = pb::ExportShardRequest {
+        shard: shard.0.into(),
+        keeps_policies: true,
+        ..Default::default()
+    };
     let mut relayed = service.export_shard(request).await.unwrap().into_inner();
 
     cluster.move_replica(shard, 0, 1).await;

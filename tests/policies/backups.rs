@@ -389,7 +389,7 @@ async fn a_backup_during_a_change_of_the_schema_has_the_earlier_one() {
         us.namespace("default").put(key, value.clone()).await.unwrap();
     }
     let mut service = BackupServiceClient::new(world.channel("us").await);
-    let request = pb::ExportShardRequest { shard, keeps_policies: true };
+    let request = pb::ExportShardRequest { shard, keeps_policies: true, ..Default::default() };
     let mut export = service.export_shard(request).await.unwrap().into_inner();
     let mut next = export.message().await.unwrap();
     world.apply("orders", with_schema(r#"{"type": "string"}"#)).await;

@@ -38,7 +38,8 @@ pub enum WatchEvent {
         shards_left: u32,
     },
     /// Earlier events of a shard are void, because its history has a gap. A snapshot follows; a key
-    /// that it does not contain no longer exists.
+    /// that it does not contain no longer exists. If the shard has split, its keys arrive in the
+    /// snapshots of its children, before its own `SnapshotDone`.
     Reset { shard: u32, reason: ResetReason },
     /// No other event was due within the checkpoint interval.
     Checkpoint {
@@ -54,7 +55,7 @@ pub enum ResetReason {
     HistoryGone,
     /// A region has started a new incarnation, and writes of the previous one may be lost.
     StartedOver,
-    /// A reason that this client version does not support.
+    /// Any other reason, such as a split. [`crate::WatchStream::reset_reason`] names it.
     Other,
 }
 
@@ -97,7 +98,7 @@ pub struct Change {
 
 impl Change {
     /// Identifies the event within its namespace, the same in every region. Use it to detect
-    /// duplicates.
+    /// duplicates. After a split, a change may be repeated under another shard; its key and dot stay.
     pub const fn id(&self) -> (u32, Dot) {
         (self.shard, self.dot)
     }
@@ -170,7 +171,7 @@ impl TryFrom<v1::WatchEvent> for WatchEvent {
                 let reason = match it.reason() {
                     v1::ResetReason::HistoryGone => ResetReason::HistoryGone,
                     v1::ResetReason::StartedOver => ResetReason::StartedOver,
-                    v1::ResetReason::Unspecified => ResetReason::Other,
+                    v1::ResetReason::Split | v1::ResetReason::Unspecified => ResetReason::Other,
                 };
                 Self::Reset { shard, reason }
             }

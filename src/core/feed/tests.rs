@@ -337,11 +337,15 @@ impl Watcher {
     /// Encodes the position as a token, and resumes from it.
     fn resume(&mut self) {
         let cursor = self.feed.cursor().clone();
-        let token =
-            ResumeToken { namespace: NS, filter: self.filter.fingerprint(), cursors: vec![cursor] };
+        let token = ResumeToken {
+            namespace: NS,
+            filter: self.filter.fingerprint(),
+            cursors: vec![(crate::ShardId(0), cursor)],
+            splits: PendingSplits::default(),
+        };
         let key = TokenKey::without_secret("prod");
         let mut token = ResumeToken::decode(&key, &token.encode(&key)).unwrap();
-        self.feed = Feed::new(token.cursors.remove(0));
+        self.feed = Feed::new(token.cursors.remove(0).1);
     }
 
     fn drain(&mut self, region: &MemoryState) {

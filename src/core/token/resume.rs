@@ -1,6 +1,9 @@
 //! Resume tokens: a watcher's position in every shard of a namespace.
 //!
 //! Vectors are valid in every region, so a watcher can resume in any of them.
+//!
+//! A token has the first format, which lists the founding shards, until the watcher passes a split. The
+//! second one adds the ids of the shards, and the pending events of splits.
 
 use bytes::Bytes;
 
@@ -8,9 +11,10 @@ use super::{TokenKey, authenticate, verify};
 use crate::{
     codec::{Codec, DecodeError, Reader, Writer},
     element::RECORD_KEY_BYTES_MAX,
-    feed::{Cursor, Progress},
-    id::NamespaceId,
+    feed::{Cursor, PendingSplits, Progress, ShardCursor},
+    id::{NamespaceId, ShardId},
     key_hash::SHARDS_MAX,
+    split::{ShardMap, ShardTree},
     vector::VersionVector,
 };
 
@@ -18,6 +22,7 @@ use crate::{
 pub const RESUME_TOKEN_BYTES_MAX: usize = 1 << 20;
 
 const RESUME: u8 = 0x41;
+const RESUME_AFTER_SPLIT: u8 = 0x43;
 const START: u8 = 0;
 const BEFORE: u8 = 1;
 const LIVE: u8 = 2;
@@ -28,13 +33,23 @@ pub struct ResumeToken {
     pub namespace: NamespaceId,
     /// The hash of the watcher's filter ([`crate::feed::Filter::fingerprint`]).
     pub filter: u64,
-    /// By shard.
-    pub cursors: Vec<Cursor>,
+    /// In order of the shards.
+    pub cursors: Vec<(ShardId, Cursor)>,
+    pub splits: PendingSplits,
 }
 
 impl ResumeToken {
     pub fn encode(&self, key: &TokenKey) -> Bytes {
-        encode_resume(key, self.namespace, self.filter, self.cursors.iter())
+        encode_resume(key, self.namespace, self.filter, &self.cursors, &self.splits)
+    }
+
+    /// Whether its shards cover every key of a cluster once.
+    pub fn fits(&self, tree: ShardTree) -> bool {
+        let ids = || self.cursors.iter().map(|&(id, _)| id);
+        let map = ShardMap::with_shards(tree, ids());
+        ids().eq(map.leaves())
+            && self.splits.children.iter().all(|&id| map.is_leaf(id))
+            && self.splits.parents.iter().all(|&id| map.has_split(id))
     }
 
     /// Decodes the output of [`encode`](Self::encode).
@@ -42,32 +57,47 @@ impl ResumeToken {
     /// # Errors
     /// If the token is invalid, too long, or of another cluster.
     pub fn decode(key: &TokenKey, token: &Bytes) -> Result<Self, DecodeError> {
-        let mut reader = verify(key, "resume token", token, RESUME, RESUME_TOKEN_BYTES_MAX, &[])?;
+        let has_ids = token.first() == Some(&RESUME_AFTER_SPLIT);
+        let kind = if has_ids { RESUME_AFTER_SPLIT } else { RESUME };
+        let mut reader = verify(key, "resume token", token, kind, RESUME_TOKEN_BYTES_MAX, &[])?;
         let namespace = NamespaceId(reader.u32()?);
         let filter = reader.fixed64()?;
         let count = reader.count(2)?;
         if count > usize::from(SHARDS_MAX) {
             return Err(reader.invalid(count as u64));
         }
-        let cursors = (0..count).map(|_| decode_cursor(&mut reader)).collect::<Result<_, _>>()?;
+        let mut cursors = Vec::with_capacity(count);
+        for number in (0..).take(count) {
+            let id = if has_ids { ShardId::decode(&mut reader)? } else { ShardId(number) };
+            cursors.push((id, decode_cursor(&mut reader)?));
+        }
+        let splits = if has_ids { Codec::decode(&mut reader)? } else { PendingSplits::default() };
+        if has_ids != needs_ids(&cursors, &splits) {
+            return Err(reader.invalid(kind.into()));
+        }
         reader.finish()?;
-        Ok(Self { namespace, filter, cursors })
+        Ok(Self { namespace, filter, cursors, splits })
     }
 }
 
 /// Encodes a token with borrowed cursors.
-pub fn encode_resume<'a>(
+pub fn encode_resume(
     key: &TokenKey,
     namespace: NamespaceId,
     filter: u64,
-    cursors: impl ExactSizeIterator<Item = &'a Cursor>,
+    cursors: &[impl ShardCursor],
+    splits: &PendingSplits,
 ) -> Bytes {
     let mut writer = Writer::with_capacity(32 + cursors.len() * 32);
-    writer.u8(RESUME);
+    let has_ids = needs_ids(cursors, splits);
+    writer.u8(if has_ids { RESUME_AFTER_SPLIT } else { RESUME });
     writer.varint(u64::from(namespace.0));
     writer.fixed64(filter);
     writer.count(cursors.len());
-    for cursor in cursors {
+    for (id, cursor) in cursors.iter().map(|it| (it.shard(), it.cursor())) {
+        if has_ids {
+            id.encode(&mut writer);
+        }
         match &cursor.progress {
             Progress::Start => writer.u8(START),
             Progress::Before(next) => {
@@ -78,7 +108,15 @@ pub fn encode_resume<'a>(
         }
         cursor.delivered.encode(&mut writer);
     }
+    if has_ids {
+        splits.encode(&mut writer);
+    }
     authenticate(key, writer, &[])
+}
+
+fn needs_ids(cursors: &[impl ShardCursor], splits: &PendingSplits) -> bool {
+    *splits != PendingSplits::default()
+        || cursors.iter().zip(0..).any(|(it, number)| it.shard() != ShardId(number))
 }
 
 fn decode_cursor(reader: &mut Reader) -> Result<Cursor, DecodeError> {
@@ -126,17 +164,24 @@ mod tests {
 
     fn any_token() -> impl Strategy<Value = ResumeToken> {
         let cursors = prop::collection::vec(any_cursor(), 0..6);
-        (any::<u32>(), any::<u64>(), cursors).prop_map(|(namespace, filter, cursors)| ResumeToken {
-            namespace: NamespaceId(namespace),
-            filter,
-            cursors,
-        })
+        (any::<u32>(), any::<u64>(), cursors, 0..2_u16).prop_map(
+            |(namespace, filter, cursors, first)| ResumeToken {
+                namespace: NamespaceId(namespace),
+                filter,
+                cursors: (first..).map(ShardId).zip(cursors).collect(),
+                splits: PendingSplits {
+                    parents: (0..first).map(ShardId).collect(),
+                    ..Default::default()
+                },
+            },
+        )
     }
 
     #[test]
     fn the_shortest_resume_token_is_longer_than_any_decision() {
         let (namespace, filter, cursors) = (NamespaceId(0), 0, Vec::new());
-        let shortest = ResumeToken { namespace, filter, cursors }.encode(&prod());
+        let shortest = ResumeToken { namespace, filter, cursors, splits: PendingSplits::default() }
+            .encode(&prod());
         let member = Member { incarnation: u32::MAX, state: MemberState::Removed };
         let longest = encode_decision(&prod(), RegionId(u16::MAX), member);
         assert!(longest.len() < shortest.len());
@@ -163,10 +208,12 @@ mod tests {
         #[test]
         fn decoding_random_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             let _ = ResumeToken::decode(&prod(), &Bytes::from(bytes.clone()));
-            let mut forged = Writer::default();
-            forged.u8(RESUME);
-            forged.raw(&bytes);
-            let _ = ResumeToken::decode(&prod(), &authenticate(&prod(), forged, &[]));
+            for kind in [RESUME, RESUME_AFTER_SPLIT] {
+                let mut forged = Writer::default();
+                forged.u8(kind);
+                forged.raw(&bytes);
+                let _ = ResumeToken::decode(&prod(), &authenticate(&prod(), forged, &[]));
+            }
         }
     }
 }

@@ -173,7 +173,13 @@ impl BackupApi {
         }
         let (incarnation, restoring) = (local.incarnation, shard.is_restoring());
         let level = level::of_region(shard.topology().levels.of(local.region));
-        let response = pb::ImportShardResponse { incarnation, restoring, skipped: false, level };
+        let response = pb::ImportShardResponse {
+            incarnation,
+            restoring,
+            skipped: false,
+            level,
+            catalog_only: false,
+        };
         let skipped = pb::ImportShardResponse { skipped: true, ..response };
         let cut = request.cut.as_ref().filter(|_| request.incarnation > 0);
         let Some(cut) = cut else { return Ok(response) };

@@ -21,8 +21,9 @@ mod memory;
 pub(crate) mod questions;
 mod request;
 mod source;
+mod split;
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, stream};
@@ -33,7 +34,12 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{Rule, access::Verb, feed::Cursor, token::encode_resume};
+use tombolo_core::{
+    Rule, ShardId,
+    access::Verb,
+    feed::{Cursor, PendingSplits, ShardCursor as _},
+    token::encode_resume,
+};
 use tombolo_proto::{
     internal::v1::head_service_server::HeadServiceServer,
     v1::{
@@ -41,7 +47,7 @@ use tombolo_proto::{
         watch_service_server::{WatchService, WatchServiceServer},
     },
 };
-use tombolo_shard::{FeedBatch, FeedRequest, ShardError, WatchHub};
+use tombolo_shard::{FeedBatch, FeedHead, FeedRequest, ShardError, WatchHub};
 use tonic::{Request, Response, Status};
 
 pub(crate) use self::encode::encode_element;
@@ -140,7 +146,7 @@ impl WatchService for WatchApi {
         let reply_limit = ReplyLimit::of(&request);
         let message = request.into_inner();
         let namespace = shared.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
-        for shard in shared.gateway.shards().ids().filter_map(|id| shared.gateway.local(id)) {
+        for shard in shared.gateway.shards().data_ids().filter_map(|id| shared.gateway.local(id)) {
             shard.check_not_rebuilding().map_err(|error| shared.gateway.status(error))?;
         }
         shared.gateway.require_all_held(namespace.id, call.deadline).await?;
@@ -154,18 +160,21 @@ impl WatchService for WatchApi {
             let text = format!("this node has {} watchers, the limit", shared.config.max_watchers);
             return Err(Reason::Overloaded.status(text, &[]));
         };
-        let heads = source::read_heads(&shared.gateway, &start, call.deadline).await?;
-        let mut cursors = request.cursors.into_iter().flatten();
+        let mut heads = source::read_heads(&shared.gateway, &start, call.deadline).await?;
+        let at_heads = || heads.iter().map(|(&id, it)| (id, Cursor::live(it.frontier.clone())));
+        let (cursors, splits) =
+            request.start.unwrap_or_else(|| (at_heads().collect(), PendingSplits::default()));
+        split::check_reachable(&shared.gateway, &cursors, call.deadline).await?;
+        let feeds = cursors.into_iter().map(|(id, it)| ShardFeed::new(id, heads.remove(&id), it));
         // Subscribes before the first read, so that no change is missed.
         let changes = shared.hub.subscribe(namespace.id);
         let (responses, receiver) = mpsc::channel(RESPONSES_MAX);
         let (end_sender, end) = oneshot::channel();
         let progress = Progress::default();
         let watcher = Watcher {
-            feeds: heads
-                .iter()
-                .map(|(&id, head)| ShardFeed::new(id, head, cursors.next()))
-                .collect(),
+            feeds: feeds.collect(),
+            splits,
+            later_heads: heads.into_iter().collect(),
             heads: shared.heads.subscribe(namespace.id),
             filter: request.feed.filter.fingerprint(),
             request: Arc::new(request.feed),
@@ -256,8 +265,11 @@ struct Watcher {
     request: Arc<FeedRequest>,
     /// The fingerprint of the request's filter.
     filter: u64,
-    /// By shard.
+    /// In order of the shards.
     feeds: Vec<ShardFeed>,
+    splits: PendingSplits,
+    /// The heads at the start of the watch, of the children that have no feed yet.
+    later_heads: BTreeMap<ShardId, FeedHead>,
     heads: Heads,
     changes: watch::Receiver<u64>,
     responses: mpsc::Sender<Reserved<pb::WatchResponse>>,
@@ -306,7 +318,11 @@ impl Watcher {
     async fn skip_excluded_changes(&mut self) {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         self.rewind();
+        let map = self.shard_map();
         for index in 0..self.feeds.len() {
+            if !map.is_leaf(self.feeds[index].id) {
+                continue;
+            }
             while self.feeds[index].cursor().is_live() && !self.is_idle(index) {
                 let is_empty = |read: Read| matches!(read, Read::Batch(it) if it.moved && it.reset.is_none() && it.events.is_empty());
                 if !self.read_last_batch(index, deadline).await.is_some_and(is_empty) {
@@ -356,16 +372,18 @@ impl Watcher {
         if shards.catalog().current().with_id(self.namespace.id).is_none() {
             return Err(EndReason::NamespaceDeleted(self.namespace.name.clone()));
         }
-        if let Some(shard) = self.shared.hub.leaderless() {
+        if let Some(shard) = self.shared.hub.leaderless()
+            && shards.ids().any(|id| id == shard)
+        {
             return Err(ShardError::NotLeader { shard, leader: None }.into());
         }
         if let Some(silent) = self.shared.heads.silent() {
             return Err(self.shared.gateway.no_host(&silent).into());
         }
         // The other shards refuse the next read.
-        for shard in shards.ids().filter_map(|id| self.shared.gateway.local(id)) {
+        for shard in shards.data_ids().filter_map(|id| self.shared.gateway.local(id)) {
             let verdict = shard.check_feed(self.namespace.id);
-            if shard.check_open().is_ok() {
+            if shard.check_open().is_ok() && !self.shard_map().has_split(shard.id()) {
                 verdict?;
             }
         }
@@ -375,20 +393,32 @@ impl Watcher {
     /// Sends all pending changes.
     async fn send_changes(&mut self) -> Result<(), EndReason> {
         loop {
+            let map = self.send_split_events().await?;
             let mut has_advanced = false;
             let mut snapshot_advanced = false;
             self.shards_waiting = 0;
             for index in 0..self.feeds.len() {
+                let id = self.feeds[index].id;
+                if !map.has_reached(id) {
+                    // The token is from a region that has split further.
+                    self.shards_waiting += 1;
+                    continue;
+                }
                 let is_snapshot = !self.feeds[index].cursor().is_live();
                 if self.is_idle(index) || (is_snapshot && snapshot_advanced) {
                     continue;
                 }
-                self.wait_for_client().await?;
-                let (batch, _memory) = self.reserve_batch(index).await?;
-                has_advanced |= batch.moved;
-                snapshot_advanced |= is_snapshot && batch.moved;
-                self.shards_waiting += u32::from(batch.waits);
-                self.send_batch(index, batch).await?;
+                let moved = match self.send_next_batch(index).await {
+                    Err(EndReason::Shard(_) | EndReason::Hosts(_))
+                        if self.shard_map().has_split(id) =>
+                    {
+                        self.rewind();
+                        true
+                    }
+                    result => result?,
+                };
+                has_advanced |= moved;
+                snapshot_advanced |= is_snapshot && moved;
             }
             if !has_advanced {
                 return Ok(());
@@ -399,6 +429,16 @@ impl Watcher {
             }
             self.check()?;
         }
+    }
+
+    /// Returns whether the shard's position has advanced.
+    async fn send_next_batch(&mut self, index: usize) -> Result<bool, EndReason> {
+        self.wait_for_client().await?;
+        let (batch, _memory) = self.reserve_batch(index).await?;
+        let moved = batch.moved;
+        self.shards_waiting += u32::from(batch.waits);
+        self.send_batch(index, batch).await?;
+        Ok(moved)
     }
 
     /// Sends checkpoints during a wait, so that the client does not take the stream for dead. No batch may
@@ -429,7 +469,7 @@ impl Watcher {
     }
 
     async fn send_batch(&mut self, index: usize, batch: FeedBatch) -> Result<(), EndReason> {
-        let shards_left = self.feeds.iter().filter(|feed| !feed.cursor().is_live()).count();
+        let shards_left = self.splits.shards_left(&self.feeds);
         let shard = u32::from(self.feeds[index].id.0);
         if batch.reset.is_some() {
             self.shared.metrics.watch_reset_sent();
@@ -508,7 +548,7 @@ impl Watcher {
     }
 
     fn resume_token(&self) -> Bytes {
-        let cursors = self.feeds.iter().map(ShardFeed::cursor);
-        encode_resume(self.shared.gateway.token_key(), self.namespace.id, self.filter, cursors)
+        let key = self.shared.gateway.token_key();
+        encode_resume(key, self.namespace.id, self.filter, &self.feeds, &self.splits)
     }
 }

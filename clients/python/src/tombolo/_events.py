@@ -49,7 +49,7 @@ class ConcurrentWrites:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One write. `(shard, dot)` identifies it in every region, also if it is delivered again."""
+    """One write. `(key, dot)` identifies it in every region, also if it is delivered again."""
 
     key: bytes
     value: Value | None
@@ -95,7 +95,7 @@ class SnapshotDone:
 
 @dataclass(frozen=True, slots=True)
 class Reset:
-    """Drop your copy of this shard. A snapshot of it follows."""
+    """Drop your copy of this shard. A snapshot of it follows, or of its children if it has split."""
 
     shard: int
     reason: Literal["history_gone", "started_over", "unknown"]

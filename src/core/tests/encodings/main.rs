@@ -454,7 +454,8 @@ fn hashes_and_tokens_never_change() {
     let cursor = |progress| Cursor { delivered: vector(), progress };
     let cursors =
         vec![cursor(Progress::Start), cursor(Progress::Before(data("k"))), cursor(Progress::Live)];
-    let resume = ResumeToken { namespace: NAMESPACE, filter: 0xf1, cursors }.encode(&key);
+    let (cursors, splits) = ((0..).map(ShardId).zip(cursors).collect(), Default::default());
+    let resume = ResumeToken { namespace: NAMESPACE, filter: 0xf1, cursors, splits }.encode(&key);
     let context = encode_context(&key, NAMESPACE, b"key", &vector());
     let member = Member { incarnation: 3, state: MemberState::Active };
     let decision = encode_decision(&key, EU.region, member);

@@ -42,10 +42,11 @@ impl HeadService for WatchApi {
             changes.boxed()
         };
         let changed: BTreeSet<_> = message.namespaces.into_iter().map(NamespaceId).collect();
-        let ids = shared.gateway.shards().ids();
+        // Also children that this node does not know yet, so that they are reported as lost.
+        let ids = message.shards.iter().filter_map(|&id| u16::try_from(id).ok()).map(ShardId);
         let announcer = Announcer {
             shared: Arc::clone(shared),
-            shards: ids.filter(|id| message.shards.contains(&id.0.into())).collect(),
+            shards: ids.collect(),
             changes: changed.iter().copied().map(changes).collect(),
             changed,
             announced: BTreeMap::new(),

@@ -1,4 +1,4 @@
-//! Wakes the watchers of this node after changes in the shards that it lacks.
+//! Wakes the watchers of this node after changes in the shards that it lacks, and after splits.
 //!
 //! One stream from each host announces the heads of the watched namespaces, so idle watchers cause no
 //! calls. A stream begins with all its heads, and can therefore be replaced at any time.
@@ -114,10 +114,15 @@ impl Follower {
         let mut follower = Self { shared: Arc::clone(&shared), namespaces, sources, streams };
         let mut plans = tokio::time::interval(PLAN_INTERVAL);
         plans.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut splits = shared.gateway.topology().splits.watch();
         loop {
             // Safe to drop: all branches only wait.
             tokio::select! {
                 () = shared.heads.added.notified() => follower.plan(),
+                Ok(()) = splits.changed() => {
+                    follower.plan();
+                    shared.hub.wake_all();
+                }
                 _ = plans.tick(), if !follower.namespaces.is_empty() => follower.plan(),
                 Some((host, message)) = follower.streams.next() => {
                     if let Err(status) = message.and_then(|it| follower.receive(host, &it)) {
@@ -138,7 +143,9 @@ impl Follower {
             self.streams.clear();
         }
         let mut has_arrived = false;
-        for id in gateway.shards().ids() {
+        let map = gateway.topology().splits.map();
+        self.sources.retain(|&id, _| !map.has_split(id));
+        for id in map.leaves() {
             if self.namespaces.is_empty() || gateway.local(id).is_some() {
                 has_arrived |= self.sources.remove(&id).is_some();
                 continue;

@@ -4,10 +4,11 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use tombolo_core::{
+    ShardId,
     access::Verb,
     catalog::Namespace,
     element,
-    feed::{Cursor, Filter, Origins},
+    feed::{Cursor, Filter, Origins, PendingSplits},
     token::ResumeToken,
 };
 use tombolo_proto::v1 as pb;
@@ -28,11 +29,14 @@ const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 /// Space in a response that is reserved for everything except values.
 const OVERHEAD_BYTES: usize = 64 << 10;
 
+/// A cursor for each shard, and the pending events of splits.
+type Start = (Vec<(ShardId, Cursor)>, PendingSplits);
+
 /// A validated request.
 pub(super) struct WatchRequest {
     pub(super) feed: FeedRequest,
-    /// The positions where the watch starts, by shard; `None` for their heads.
-    pub(super) cursors: Option<Vec<Cursor>>,
+    /// `None` for the heads of the shards.
+    pub(super) start: Option<Start>,
     pub(super) checkpoint_interval: Duration,
 }
 
@@ -51,12 +55,12 @@ pub(super) fn decode(
     }
     let filter = Filter { start, end, origins: decode_origins(gateway, &message)? };
     let checkpoint_interval = decode_interval(&message)?;
-    let cursors = decode_cursors(gateway, namespace, message.start, &filter)?;
+    let start = decode_start(gateway, namespace, message.start, &filter)?;
     let message_bytes_max = gateway.limits().max_message_bytes;
     let previous_bytes_max =
         message.previous.then(|| message_bytes_max.saturating_sub(OVERHEAD_BYTES));
     let feed = FeedRequest { namespace: namespace.id, filter, previous_bytes_max };
-    Ok(WatchRequest { feed, cursors, checkpoint_interval })
+    Ok(WatchRequest { feed, start, checkpoint_interval })
 }
 
 /// The first key, and the exclusive end.
@@ -96,17 +100,19 @@ fn decode_interval(message: &pb::WatchRequest) -> Result<Duration, Status> {
     interval.ok_or_else(|| invalid("`checkpoint_interval` must be between 100 ms and 1 h"))
 }
 
-fn decode_cursors(
+fn decode_start(
     gateway: &Gateway,
     namespace: &Namespace,
     start: Option<pb::watch_request::Start>,
     filter: &Filter,
-) -> Result<Option<Vec<Cursor>>, Status> {
-    let shards = gateway.shards().ids();
+) -> Result<Option<Start>, Status> {
+    let tree = gateway.topology().tree();
     let token = match start {
         None => return Ok(None),
         Some(pb::watch_request::Start::Snapshot(pb::Snapshot {})) => {
-            return Ok(Some(shards.map(|_| Cursor::snapshot()).collect()));
+            // Consumers may expect the end of a snapshot for each id from 0.
+            let cursors = tree.ids_at(tree.founding()).map(|id| (id, Cursor::snapshot()));
+            return Ok(Some((cursors.collect(), PendingSplits::default())));
         }
         Some(pb::watch_request::Start::ResumeToken(token)) => token,
     };
@@ -120,12 +126,13 @@ fn decode_cursors(
         let text = "the token belongs to a watch with other keys or origin regions";
         return Err(Reason::ResumeTokenMismatch.status(text, &[]));
     }
-    let (count, expected) = (token.cursors.len(), shards.len());
-    if count != expected {
-        let text = format!("the token has {count} shards, but the cluster has {expected}");
+    if !token.fits(tree) {
+        let (count, expected) = (token.cursors.len(), tree.founding());
+        let text =
+            format!("the token has {count} shards, but the cluster was created with {expected}");
         return Err(Reason::ResumeTokenInvalid.status(text, &[]));
     }
-    Ok(Some(token.cursors))
+    Ok(Some((token.cursors, token.splits)))
 }
 
 fn invalid(text: &str) -> Status {

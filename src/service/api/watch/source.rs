@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tombolo_core::{
     Record, ShardId,
     document::Nodes,
-    feed::{Cursor, Feed},
+    feed::{Cursor, Feed, ShardCursor},
 };
 use tombolo_shard::{FeedBatch, FeedHead, Shard, WatchHub, blocking};
 use tonic::Status;
@@ -51,36 +51,61 @@ pub(super) enum Read {
     TooLarge(usize),
 }
 
-impl ShardFeed {
-    /// Without a cursor, it starts at the head.
-    pub(super) fn new(id: ShardId, head: &FeedHead, cursor: Option<Cursor>) -> Self {
-        let cursor = cursor.unwrap_or_else(|| Cursor::live(head.frontier.clone()));
-        let was_at_head = cursor.delivered == head.frontier;
-        Self { id, feed: Feed::new(cursor), index: head.index, was_at_head }
+impl ShardCursor for ShardFeed {
+    fn at(id: ShardId, cursor: Cursor) -> Self {
+        Self::new(id, None, cursor)
     }
 
-    pub(super) const fn cursor(&self) -> &Cursor {
+    fn shard(&self) -> ShardId {
+        self.id
+    }
+
+    fn cursor(&self) -> &Cursor {
         self.feed.cursor()
+    }
+}
+
+impl ShardFeed {
+    /// Only the shards that the region had at the start of the watch have a head.
+    pub(super) fn new(id: ShardId, head: Option<FeedHead>, cursor: Cursor) -> Self {
+        let was_at_head = head.as_ref().is_some_and(|it| cursor.delivered == it.frontier);
+        Self { id, feed: Feed::new(cursor), index: head.map_or(0, |it| it.index), was_at_head }
     }
 
     pub(super) fn rewind(&mut self, cursor: Cursor) {
         (self.feed, self.was_at_head) = (Feed::new(cursor), false);
     }
 
-    fn observe(&mut self, head: &FeedHead) {
+    pub(super) fn observe(&mut self, head: &FeedHead) {
         self.index = self.index.max(head.index);
         self.was_at_head = self.cursor().delivered == head.frontier;
     }
 }
 
-/// The head of every shard.
+/// The head of every shard. Starts over if one splits meanwhile.
 pub(super) async fn read_heads(
     gateway: &Gateway,
     question: &StartFeed,
     deadline: Instant,
 ) -> Result<BTreeMap<ShardId, FeedHead>, Status> {
+    let splits = &gateway.topology().splits;
+    loop {
+        let map = splits.map();
+        let heads = read_heads_of(gateway, map.leaves(), question, deadline).await;
+        if map == splits.map() {
+            return heads;
+        }
+    }
+}
+
+async fn read_heads_of(
+    gateway: &Gateway,
+    shards: Vec<ShardId>,
+    question: &StartFeed,
+    deadline: Instant,
+) -> Result<BTreeMap<ShardId, FeedHead>, Status> {
     let (mut heads, mut remote) = (BTreeMap::new(), Vec::new());
-    for id in gateway.shards().ids() {
+    for id in shards {
         if let Some(shard) = gateway.local(id) {
             let head = question.head(gateway, &shard, deadline).await;
             if shard.check_open().is_ok() {
@@ -108,6 +133,7 @@ where
             return Err(gateway.no_host(&silent));
         }
         match ask_shard(gateway, shard, &question, deadline).await {
+            Err(status) if gateway.topology().splits.map().has_split(shard) => return Err(status),
             Err(status) if is_for_another_host(&status) && Instant::now() < deadline => {}
             answer => return answer,
         }
