@@ -2772,7 +2772,7 @@ pub struct Shard {
     /// It has split, and has no keys of users. Of such shards, only the catalog's is listed.
     #[prost(bool, tag = "14")]
     pub sealed: bool,
-    /// A split has just created it, and it has not replaced its parent yet. It may still be electing its first leader.
+    /// A split has created it seconds ago, so it may still be electing its first leader.
     #[prost(bool, tag = "15")]
     pub starting: bool,
 }
