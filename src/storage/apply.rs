@@ -6,12 +6,13 @@
 //!
 //! Invariants:
 //! * Entries up to the applied position are skipped, so replaying is harmless.
-//! * A run is applied atomically. If the region starts over in it (`erase`), the parts before
-//!   and after are separate batches. After an error, the replica must stop.
+//! * A run is applied atomically. If the region starts over in it (`erase`), or it has a seal (`seal`),
+//!   the parts before and after are separate batches. After an error, the replica must stop.
 
 mod erase;
 mod format5;
 mod run;
+mod seal;
 mod tally;
 mod write_batch;
 
@@ -31,6 +32,7 @@ use tombolo_core::{
     policy::Recorded,
     repair::RecordDiff,
     roster::Roster,
+    split,
     staging::Staging,
 };
 
@@ -45,6 +47,7 @@ use crate::{
     ledger::LedgerChanges,
     pairs::{Batch, Key},
     requests::RequestChanges,
+    seal::StoredSeal,
     shard::{ApplyState, Shard},
 };
 
@@ -73,7 +76,7 @@ impl ShardStore {
     /// # Errors
     /// [`StorageError::OutOfOrder`] if an entry is missing. [`StorageError::Apply`], with shard and
     /// index, if an entry cannot be decoded or executed. In both cases the replica must stop.
-    /// Nothing of the run is applied, unless the region starts over in it.
+    /// Nothing of the run is applied, unless it has a seal or the region starts over in it.
     pub fn apply(&self, run: &[ApplyEntry]) -> Result<Vec<Vec<Outcome>>, StorageError> {
         let mut applying = self.inner.applying.lock();
         let (mut outcomes, mut remaining) = (Vec::with_capacity(run.len()), run);
@@ -114,11 +117,15 @@ impl ShardStore {
         }
         // Before the work that would be wasted if this thread must not wait.
         shard.pairs.make_room()?;
-        let run = Run::new(shard, applying, run)?;
-        if run.applied.is_none() && !run.entries.is_empty() {
-            shard.engine.note_stored(shard.id);
+        let mut outcomes = Vec::with_capacity(run.len());
+        while outcomes.len() < run.len() {
+            let run = Run::new(shard, applying, &run[outcomes.len()..])?;
+            if run.applied.is_none() && !run.entries.is_empty() {
+                shard.engine.note_stored(shard.id);
+            }
+            run.execute(&mut outcomes)?;
         }
-        run.execute()
+        Ok(outcomes)
     }
 }
 
@@ -162,6 +169,12 @@ struct Run<'a> {
     policies: BTreeMap<NamespaceId, Option<Arc<Recorded>>>,
     roster: Option<Arc<Roster>>,
     membership: Option<(Position, Bytes)>,
+    /// The current seal, whether the run has changed it or not.
+    seal: Option<Arc<StoredSeal>>,
+    has_changed_seal: bool,
+    position: Option<split::Position>,
+    /// The namespaces before the run, if it has a seal.
+    stored_namespaces: BTreeSet<NamespaceId>,
     tally: Tally,
     /// The number of times that the current command has changed a record.
     changed_records: u64,

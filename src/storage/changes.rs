@@ -199,6 +199,7 @@ impl ShardStore {
         // Read before the log, so that a change appended in between is not missed.
         let applied_seq = self.applied_seq(namespace, actor);
         let mut log = shard.log(namespace, actor);
+        shard.check_unsealed(namespace)?;
         let mut next = log.seek(from_seq)?;
         let (mut changes, mut bytes, mut expected) = (Vec::new(), 0, from_seq);
         let is_trimmed = !next.is_empty() || from_seq <= applied_seq;

@@ -23,13 +23,13 @@ use std::{
 
 use rocksdb::{DB, checkpoint::Checkpoint};
 use rustix::fs::{FlockOperation, fcntl_lock};
-use tombolo_core::{Actor, ShardId, key_hash::SHARDS_MAX};
+use tombolo_core::{Actor, ShardId, split::SHARD_IDS_MAX};
 
 use crate::{
     ShardStore, StorageError, Store, StoreConfig,
     database::Database,
     engine::{Engine, check_format, db_options, open_error},
-    layout,
+    layout::{self, Keys, Meta},
 };
 
 const COPY_PREFIX: &str = "before-incarnation-";
@@ -71,7 +71,9 @@ impl ShardStore {
         // A replica that arrived after the incarnation had begun only replays its shard's log.
         let is_past =
             self.inner.members_at_arrival.as_ref().is_some_and(|it| !it.is_new_incarnation(actor));
-        if !is_past && self.inner.view.read().members.is_new_incarnation(actor) {
+        // A sealed shard rejects the command while it has user data.
+        let is_rejected = self.sealed().is_some() && !self.has_deleted_user_data();
+        if !is_past && !is_rejected && self.inner.view.read().members.is_new_incarnation(actor) {
             self.inner.engine.keep_copy(actor.incarnation);
         }
     }
@@ -235,7 +237,7 @@ impl ReadOnlyStore {
         Ok(found.map(|owner| String::from_utf8_lossy(&owner).into_owned()))
     }
 
-    /// Returns all shards that have data.
+    /// Returns all shards that have data, except unfinished children.
     ///
     /// # Errors
     /// If the store cannot be read.
@@ -247,10 +249,13 @@ impl ReadOnlyStore {
         pairs.seek_to_first();
         while let Some(&[high, low, ..]) = pairs.key() {
             let shard = ShardId(u16::from_be_bytes([high, low]));
-            if SHARDS_MAX <= shard.0 {
+            if SHARD_IDS_MAX <= shard.0 {
                 break;
             }
-            shards.push(self.store.shard(shard)?);
+            let applied = self.store.engine.db.get_pinned(Keys::new(shard).meta(Meta::Applied));
+            if applied.map_err(failed)?.is_some() {
+                shards.push(self.store.shard(shard)?);
+            }
             pairs.seek(layout::shard_end(shard));
         }
         pairs.status().map_err(failed)?;

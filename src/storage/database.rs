@@ -5,11 +5,12 @@ use std::{
     sync::atomic::{AtomicU32, AtomicU64},
 };
 
-use rocksdb::{DB, ReadOptions, ReadTier, WriteOptions};
+use parking_lot::Mutex;
+use rocksdb::{DB, ReadOptions, ReadTier, WriteBatch, WriteOptions};
 use tokio::sync::watch;
 use tombolo_core::ShardId;
 
-use crate::{StorageError, damage, in_memory};
+use crate::{StorageError, damage, in_memory, inventory::Inventory};
 
 /// Its data is not complete: the data of shards is read through [`crate::pairs`].
 pub(crate) struct Database {
@@ -21,6 +22,10 @@ pub(crate) struct Database {
     pub(crate) format: AtomicU32,
     /// The number of keys that shards have written or deleted.
     pub(crate) written_keys: AtomicU64,
+    /// Empty in a read-only store. Never locked during I/O.
+    pub(crate) inventory: Mutex<Inventory>,
+    /// Locked while a drop mark is written or removed.
+    pub(crate) marking: Mutex<()>,
     /// The first damage that this process has found. Dropped after `db`.
     pub(crate) damage: watch::Sender<Option<String>>,
 }
@@ -46,6 +51,8 @@ impl Database {
             in_memory_options,
             format: AtomicU32::new(format),
             written_keys: AtomicU64::default(),
+            inventory: Mutex::default(),
+            marking: Mutex::default(),
             damage: watch::Sender::default(),
         }
     }
@@ -62,6 +69,17 @@ impl Database {
             options.set_read_tier(ReadTier::BlockCache);
         }
         options
+    }
+
+    /// Writes a batch that concerns a shard.
+    pub(crate) fn write_batch(
+        &self,
+        shard: ShardId,
+        batch: WriteBatch,
+    ) -> Result<(), StorageError> {
+        self.db
+            .write_opt(batch, &self.write_options)
+            .map_err(|error| self.error(Some(shard), &error))
     }
 
     /// Converts an error of RocksDB, and records damage. `shard`: the affected shard, if known.

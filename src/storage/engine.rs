@@ -18,7 +18,7 @@ use rocksdb::{
 };
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::watch;
-use tombolo_core::{ShardId, key_hash::SHARDS_MAX};
+use tombolo_core::{ShardId, split::SHARD_IDS_MAX};
 use tombolo_sabotage::Bug;
 
 pub(crate) use crate::format::check_format;
@@ -26,7 +26,6 @@ use crate::{
     StorageError, StoreConfig, blobs, copy, damage,
     database::Database,
     format,
-    inventory::Inventory,
     layout::{self, Keys, Meta, STORE_OWNER_KEY},
     pairs::Buffers,
     shard::{Position, Shard, ShardStore},
@@ -61,8 +60,7 @@ pub(crate) struct Engine {
     pub(crate) options: Options,
     /// The open shards, so that each has only one set of caches.
     pub(crate) shards: Mutex<BTreeMap<ShardId, Weak<Shard>>>,
-    /// Empty in a read-only store. Never locked during I/O.
-    pub(crate) inventory: Mutex<Inventory>,
+    pub(crate) is_read_only: bool,
     /// Shards that are receiving a snapshot.
     pub(crate) receiving: Mutex<BTreeSet<ShardId>>,
     reserve_bytes: u64,
@@ -91,7 +89,7 @@ impl Engine {
             dir: dir.to_owned(),
             options,
             shards: Mutex::default(),
-            inventory: Mutex::default(),
+            is_read_only: false,
             receiving: Mutex::default(),
             reserve_bytes: config.reserve_bytes,
             copied: Mutex::default(),
@@ -107,7 +105,7 @@ impl Engine {
         db.damage.send_replace(Some("the store is read-only".to_owned()));
         let config =
             StoreConfig { reserve_bytes: 0, record_cache_bytes: 0, ..StoreConfig::default() };
-        Self::new(db, dir, options, &config)
+        Ok(Self { is_read_only: true, ..Self::new(db, dir, options, &config)? })
     }
 
     /// Opens a damaged store that was set aside in `dir`, to salvage its data.
@@ -188,10 +186,8 @@ impl Store {
         })?;
         snapshot_install::clean_leftovers(dir)?;
         copy::clean_leftovers(dir)?;
-        let inventory = Inventory::load(&db, dir)?;
-        let mut engine = Engine::new(db, dir, options, &config)?;
-        *engine.inventory.get_mut() = inventory;
-        Ok(Self { engine: Arc::new(engine) })
+        db.load_inventory(dir)?;
+        Ok(Self { engine: Arc::new(Engine::new(db, dir, options, &config)?) })
     }
 
     /// Returns the version of the store's format.
@@ -241,18 +237,20 @@ impl Store {
         }
     }
 
-    /// Returns a shard; it is empty if nothing has been stored yet, or since it was dropped.
+    /// Returns a shard; it is empty if nothing has been stored yet, or since it was dropped. The copy of an
+    /// unfinished child is abandoned.
     ///
     /// # Errors
     /// If its data cannot be read.
     pub fn shard(&self, shard: ShardId) -> Result<ShardStore, StorageError> {
-        if SHARDS_MAX <= shard.0 {
+        if SHARD_IDS_MAX <= shard.0 {
             return Err(StorageError::UnknownShard { shard });
         }
         let mut shards = self.engine.shards.lock();
         if let Some(inner) = shards.get(&shard).and_then(Weak::upgrade) {
             return Ok(ShardStore { inner });
         }
+        self.engine.abandon_copy(shard)?;
         let mut inner = Shard::load(Arc::clone(&self.engine), shard)?;
         if inner.view.get_mut().applied.is_none() {
             let open = shards.values().filter_map(Weak::upgrade);

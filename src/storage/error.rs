@@ -76,6 +76,9 @@ pub enum StorageError {
     /// Use another node.
     #[error("shard {shard}: this node has dropped its replica")]
     Dropped { shard: ShardId },
+    /// Use the shard's children.
+    #[error("shard {shard} has split")]
+    Sealed { shard: ShardId },
     /// Send this chunk of a snapshot again.
     #[error("snapshot chunk {number}: {problem}")]
     DamagedChunk { number: u64, problem: &'static str },
@@ -134,6 +137,7 @@ impl StorageError {
             | Self::Trimmed { .. }
             | Self::UnknownShard { .. }
             | Self::Dropped { .. }
+            | Self::Sealed { .. }
             | Self::DamagedChunk { .. }
             | Self::ChunkOrder { .. }
             | Self::SnapshotMismatch { .. }

@@ -192,6 +192,7 @@ impl ShardStore {
         }
         let is_log_read = search.position.ledger.is_some() || search.read_log()?;
         let is_last = is_log_read && (search.position.unread.is_empty() || search.read_ledger()?);
+        self.inner.check_unsealed(query.namespace)?;
         Ok(search.into_page(is_last))
     }
 }

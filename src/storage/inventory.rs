@@ -3,6 +3,9 @@
 //! A drop only hides the shard behind a range tombstone. The same batch writes a *drop mark*, which
 //! stays until the data has left all files (`purge`). The shard may return before that.
 //!
+//! A *pending mark* becomes a drop mark when the store opens, and the shard is then deleted unless it has an
+//! applied position. Unfinished children have one (`split`).
+//!
 //! Invariants:
 //! * A shard with data in the store's files is stored, or has a mark.
 //! * A handle from before a drop fails for good. It never reads an empty range, or the data of a
@@ -17,14 +20,16 @@ use std::{
     path::Path,
 };
 
-use rocksdb::{DB, WriteBatch};
-use tombolo_core::{ShardId, key_hash::SHARDS_MAX};
+use rocksdb::WriteBatch;
+use tombolo_core::{ShardId, split::SHARD_IDS_MAX};
 
 use crate::{
     StorageError, Store,
+    database::Database,
     engine::Engine,
-    layout::{self, Keys, Meta, STORE_DROPPED_PREFIX},
+    layout::{self, Keys, Meta, STORE_DROPPED_PREFIX, STORE_PENDING_PREFIX},
     snapshot_install,
+    split::{Inherited, Mirror},
 };
 
 /// One drop of a shard. A later drop of the same shard has another mark.
@@ -40,29 +45,115 @@ pub(crate) struct Inventory {
     marks: BTreeMap<ShardId, DropMark>,
     /// The number of drops since the store was opened.
     drops: u64,
+    /// The unfinished children, each with its parent.
+    copies: BTreeMap<ShardId, ShardId>,
+    /// For the children that were built, and not opened yet.
+    inherited: BTreeMap<ShardId, Inherited>,
 }
 
 impl Inventory {
-    pub(crate) fn load(db: &DB, dir: &Path) -> Result<Self, StorageError> {
-        // What cannot be read may exist. Loading or purging the shard then reports the damage.
-        let has = |key: &[u8]| !matches!(db.get_pinned(key), Ok(None));
-        let mut found = Self { stored: snapshot_install::partly_received(dir)?, ..Self::default() };
-        for shard in (0..SHARDS_MAX).map(ShardId) {
-            if has(Keys::new(shard).meta(Meta::Applied)) {
-                found.stored.insert(shard);
-            }
-            if has(&mark_key(shard)) {
-                found.marks.insert(shard, DropMark { shard, number: 0 });
-            }
-        }
-        Ok(found)
+    /// Returns the unfinished children of a shard.
+    pub(crate) fn copies_of(&self, parent: ShardId) -> Vec<ShardId> {
+        self.copies.iter().filter(|(_, it)| **it == parent).map(|(child, _)| *child).collect()
     }
 
-    fn record_drop(&mut self, shard: ShardId) {
-        self.drops += 1;
-        self.stored.remove(&shard);
-        self.marks.insert(shard, DropMark { shard, number: self.drops });
+    /// Returns the parent of an unfinished child.
+    pub(crate) fn source_of(&self, child: ShardId) -> Option<ShardId> {
+        self.copies.get(&child).copied()
     }
+
+    pub(crate) fn take_inherited(&mut self, child: ShardId) -> Option<Inherited> {
+        self.inherited.remove(&child)
+    }
+}
+
+impl Database {
+    pub(crate) fn load_inventory(&self, dir: &Path) -> Result<(), StorageError> {
+        // What cannot be read may exist. Loading or purging the shard then reports the damage.
+        let has = |key: &[u8]| !matches!(self.get_pinned(key), Ok(None));
+        let mut stored = snapshot_install::partly_received(dir)?;
+        for shard in (0..SHARD_IDS_MAX).map(ShardId) {
+            let has_applied = has(Keys::new(shard).meta(Meta::Applied));
+            stored.extend(has_applied.then_some(shard));
+            if has(&pending_key(shard)) {
+                self.write_marked(
+                    shard,
+                    if has_applied { WriteBatch::default() } else { deletion(shard) },
+                )?;
+            } else if has(&mark_key(shard)) {
+                self.inventory.lock().marks.insert(shard, DropMark { shard, number: 0 });
+            }
+        }
+        self.inventory.lock().stored = stored;
+        Ok(())
+    }
+
+    /// Writes a batch together with a drop mark, which replaces a pending one.
+    pub(crate) fn write_marked(
+        &self,
+        shard: ShardId,
+        mut batch: WriteBatch,
+    ) -> Result<(), StorageError> {
+        batch.put(mark_key(shard), b"");
+        batch.delete(pending_key(shard));
+        let _marking = self.marking.lock();
+        self.write_batch(shard, batch)?;
+        let inventory = &mut *self.inventory.lock();
+        inventory.drops += 1;
+        inventory.marks.insert(shard, DropMark { shard, number: inventory.drops });
+        Ok(())
+    }
+
+    pub(crate) fn mark_pending(&self, shards: &[ShardId]) -> Result<(), StorageError> {
+        let mut batch = WriteBatch::default();
+        shards.iter().for_each(|&shard| batch.put(pending_key(shard), b""));
+        self.write_opt(batch, &self.write_options).map_err(|error| self.error(None, &error))
+    }
+
+    /// Must be called before the first data of unfinished children is written.
+    pub(crate) fn begin_copies(
+        &self,
+        parent: ShardId,
+        children: &[ShardId],
+    ) -> Result<(), StorageError> {
+        self.mark_pending(children)?;
+        self.inventory.lock().copies.extend(children.iter().map(|&child| (child, parent)));
+        Ok(())
+    }
+
+    pub(crate) fn delete_copy(&self, child: ShardId) -> Result<(), StorageError> {
+        self.write_marked(child, deletion(child))?;
+        self.inventory.lock().copies.remove(&child);
+        Ok(())
+    }
+
+    /// Writes the batch that makes unfinished children stored shards.
+    pub(crate) fn finish_copies(
+        &self,
+        parent: ShardId,
+        mut batch: WriteBatch,
+        children: Vec<(ShardId, Option<Inherited>)>,
+    ) -> Result<(), StorageError> {
+        children.iter().for_each(|(child, _)| batch.delete(pending_key(*child)));
+        self.write_batch(parent, batch)?;
+        let mut inventory = self.inventory.lock();
+        for (child, inherited) in children {
+            inventory.copies.remove(&child);
+            inventory.stored.insert(child);
+            inventory.inherited.extend(inherited.map(|it| (child, it)));
+        }
+        Ok(())
+    }
+}
+
+fn deletion(shard: ShardId) -> WriteBatch {
+    let mut batch = WriteBatch::default();
+    batch.delete_range(layout::shard_start(shard), layout::shard_end(shard));
+    batch
+}
+
+fn pending_key(shard: ShardId) -> Vec<u8> {
+    [STORE_PENDING_PREFIX, &shard.0.to_be_bytes()].concat()
 }
 
 fn mark_key(shard: ShardId) -> Vec<u8> {
@@ -72,21 +163,21 @@ fn mark_key(shard: ShardId) -> Vec<u8> {
 impl Engine {
     /// Must be called before the first data of a shard is written.
     pub(crate) fn note_stored(&self, shard: ShardId) {
-        self.inventory.lock().stored.insert(shard);
+        self.db.inventory.lock().stored.insert(shard);
     }
 
     fn delete_and_mark(&self, shard: ShardId) -> Result<(), StorageError> {
-        // Nobody opens the shard, or clears its mark, meanwhile.
+        // Nobody opens the shard meanwhile.
         let mut shards = self.shards.lock();
+        self.abandon_copy(shard)?;
+        Mirror::abandon(&mut self.buffers.of(shard).lock_mirror(), |_| true)?;
         let open = shards.remove(&shard).and_then(|it| it.upgrade());
         let _applying = open.as_ref().map(|it| it.applying.lock());
         self.buffers.discard(shard);
-        let mut batch = WriteBatch::default();
-        batch.delete_range(layout::shard_start(shard), layout::shard_end(shard));
-        batch.put(mark_key(shard), b"");
-        let written = self.db.write_opt(batch, &self.db.write_options);
-        written.map_err(|error| self.error(Some(shard), &error))?;
-        self.inventory.lock().record_drop(shard);
+        self.db.write_marked(shard, deletion(shard))?;
+        let mut inventory = self.db.inventory.lock();
+        inventory.stored.remove(&shard);
+        inventory.inherited.remove(&shard);
         Ok(())
     }
 }
@@ -98,7 +189,7 @@ impl Store {
     /// # Errors
     /// If the store cannot be written. The shard is then as after a crash, and the call can be repeated.
     pub fn drop_shard(&self, shard: ShardId) -> Result<(), StorageError> {
-        if SHARDS_MAX <= shard.0 {
+        if SHARD_IDS_MAX <= shard.0 {
             return Err(StorageError::UnknownShard { shard });
         }
         self.engine.delete_and_mark(shard)?;
@@ -107,19 +198,20 @@ impl Store {
         self.flush()
     }
 
-    /// Returns the shards with data or a partly received snapshot, open or not. Does not block.
+    /// Returns the shards with data or a partly received snapshot, open or not, but no unfinished
+    /// children. Does not block.
     pub fn stored_shards(&self) -> BTreeSet<ShardId> {
-        self.engine.inventory.lock().stored.clone()
+        self.engine.db.inventory.lock().stored.clone()
     }
 
     /// Returns the shards with a drop mark. Does not block.
     pub fn dropped_shards(&self) -> BTreeSet<ShardId> {
-        self.engine.inventory.lock().marks.keys().copied().collect()
+        self.engine.db.inventory.lock().marks.keys().copied().collect()
     }
 
     /// Returns the drop marks, by shard. Does not block.
     pub fn drop_marks(&self) -> Vec<DropMark> {
-        self.engine.inventory.lock().marks.values().copied().collect()
+        self.engine.db.inventory.lock().marks.values().copied().collect()
     }
 
     /// Durably removes marks that were read before a complete purge began. A shard that was dropped
@@ -128,9 +220,9 @@ impl Store {
     /// # Errors
     /// If the store cannot be written.
     pub fn clear_drop_marks(&self, marks: &[DropMark]) -> Result<(), StorageError> {
-        let Engine { db, shards, inventory, .. } = &*self.engine;
+        let (db, inventory) = (&self.engine.db, &self.engine.db.inventory);
         for mark in marks {
-            let _no_drops = shards.lock();
+            let _no_drops = db.marking.lock();
             if inventory.lock().marks.get(&mark.shard) == Some(mark) {
                 let deleted = db.delete_opt(mark_key(mark.shard), &db.write_options);
                 deleted.map_err(|error| db.error(None, &error))?;

@@ -36,6 +36,8 @@ pub(crate) const STORE_PURGED_PREFIX: &[u8] = &[0xff, 0xff, 3];
 pub(crate) const STORE_FILLER_PREFIX: &[u8] = &[0xff, 0xff, 4];
 /// Followed by a shard: the node has dropped it, and not purged it yet.
 pub(crate) const STORE_DROPPED_PREFIX: &[u8] = &[0xff, 0xff, 5];
+/// Followed by a shard: it needs a drop mark if the node restarts.
+pub(crate) const STORE_PENDING_PREFIX: &[u8] = &[0xff, 0xff, 6];
 
 /// The kind of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,6 +89,16 @@ impl Kind {
         Self::StagedLeaf,
         Self::Annex,
     ];
+
+    /// A namespace has no other kinds without one of these, or without metadata.
+    pub(crate) const PRIMARY: [Self; 4] =
+        [Self::Record, Self::Tombstone, Self::Ledger, Self::Review];
+
+    /// The kind of a key; `None` if it is unknown.
+    pub(crate) fn of(key: &[u8]) -> Option<Self> {
+        let others = [Self::Meta, Self::Dedup, Self::Review, Self::DedupBlock];
+        Self::DATA.into_iter().chain(others).find(|&kind| is_kind(key, kind))
+    }
 }
 
 /// Metadata of a shard.
@@ -116,6 +128,10 @@ pub(crate) enum Meta {
     Packed,
     /// The policy of a namespace that this shard's log has recorded.
     Policy(NamespaceId),
+    /// Exists once the shard is sealed.
+    Seal,
+    /// The keys of a child.
+    Position,
 }
 
 impl Meta {
@@ -140,6 +156,8 @@ impl Meta {
             [9] => Some(Self::Members),
             [10] => Some(Self::Roster),
             [11] => Some(Self::Packed),
+            [13] => Some(Self::Seal),
+            [14] => Some(Self::Position),
             [3, rest @ ..] => Some(Self::Frontier(namespace(rest)?)),
             [4, rest @ ..] => Some(Self::Trimmed(namespace(rest)?)),
             [5, rest @ ..] => Some(Self::Staging(namespace(rest)?)),
@@ -168,8 +186,13 @@ pub(crate) fn shard_start(shard: ShardId) -> Vec<u8> {
 
 /// The end of a shard's keys, exclusive.
 pub(crate) fn shard_end(shard: ShardId) -> Vec<u8> {
-    // Cannot overflow: shard numbers are below `SHARDS_MAX`.
+    // Cannot overflow: shard numbers are below `SHARD_IDS_MAX`.
     shard.0.saturating_add(1).to_be_bytes().to_vec()
+}
+
+/// Turns a key into the same key of another shard.
+pub(crate) fn set_shard(key: &mut [u8], shard: ShardId) {
+    key[..2].copy_from_slice(&shard.0.to_be_bytes());
 }
 
 /// All keys of a shard.
@@ -198,6 +221,8 @@ impl Keys {
             Meta::Members => (9, None),
             Meta::Roster => (10, None),
             Meta::Packed => (11, None),
+            Meta::Seal => (13, None),
+            Meta::Position => (14, None),
             Meta::Frontier(namespace) => (3, Some(namespace)),
             Meta::Trimmed(namespace) => (4, Some(namespace)),
             Meta::Staging(namespace) => (5, Some(namespace)),
@@ -600,6 +625,8 @@ mod tests {
             Meta::Members,
             Meta::Roster,
             Meta::Packed,
+            Meta::Seal,
+            Meta::Position,
             Meta::Policy(namespace),
         ];
         for meta in all {

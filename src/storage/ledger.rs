@@ -39,14 +39,14 @@ pub struct LedgerSize {
 }
 
 impl LedgerSize {
-    fn add(&mut self, entry: StoredEntry) {
+    pub(crate) fn add(&mut self, entry: StoredEntry) {
         self.entries += 1;
         self.bytes += entry.bytes;
         self.late_bytes += entry.late_bytes();
         self.marks_digest ^= entry.mark_digest;
     }
 
-    fn remove(&mut self, entry: StoredEntry) {
+    pub(crate) fn remove(&mut self, entry: StoredEntry) {
         self.entries = self.entries.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(entry.bytes);
         self.late_bytes = self.late_bytes.saturating_sub(entry.late_bytes());
@@ -55,7 +55,7 @@ impl LedgerSize {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct StoredEntry {
+pub(crate) struct StoredEntry {
     recorded_at: HybridTime,
     bytes: u64,
     cause: Cause,
@@ -63,7 +63,10 @@ struct StoredEntry {
 }
 
 impl StoredEntry {
-    fn of(LedgerPosition { recorded_at, id }: LedgerPosition, head: &LedgerHead) -> Self {
+    pub(crate) fn of(
+        LedgerPosition { recorded_at, id }: LedgerPosition,
+        head: &LedgerHead,
+    ) -> Self {
         Self {
             recorded_at,
             bytes: head.bytes,

@@ -21,7 +21,7 @@
 //! blocking.
 //!
 //! Reading order: `layout` (keys), `engine`, `pairs`, `shard`, `apply`, `read`, `changes`, then
-//! the snapshot modules. Formats: `docs/internals/format.md`.
+//! the snapshot modules and `split`. Formats: `docs/internals/format.md`.
 //!
 //! Not here: when to flush, trim or collect garbage (`tombolo-shard`, `tombolo-consensus`), the
 //! meaning of commands (`tombolo-core`).
@@ -54,6 +54,7 @@ mod policies;
 mod purge;
 mod read;
 mod requests;
+mod seal;
 mod search;
 mod shard;
 mod sizes;
@@ -61,6 +62,7 @@ mod snapshot_chunk;
 mod snapshot_export;
 mod snapshot_install;
 mod snapshot_progress;
+mod split;
 #[cfg(test)]
 mod testing;
 mod tree;
@@ -87,4 +89,5 @@ pub use sizes::NamespaceSize;
 pub use snapshot_chunk::{SnapshotChunk, SnapshotTotals, read_chunk};
 pub use snapshot_export::SnapshotExport;
 pub use snapshot_install::{ReceivedSnapshot, SnapshotInstall};
+pub use split::{Preparation, PrepareStep};
 pub use tree::{ScrubReport, Summary};

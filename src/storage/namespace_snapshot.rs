@@ -35,6 +35,8 @@ pub struct NamespaceSnapshot<'a> {
     frontier: VersionVector,
     branches: Branches,
     is_exact: bool,
+    /// Whether the shard was sealed, so that the data cannot be read.
+    is_sealed: bool,
     members: Members,
     tree: Tree,
 }
@@ -54,6 +56,7 @@ impl ShardStore {
             frontier: view.frontiers.get(&namespace).cloned().unwrap_or_default(),
             branches: view.branches.get(&namespace).cloned().unwrap_or_default(),
             is_exact: view.folding(namespace).is_none(),
+            is_sealed: shard.is_sealed_for(namespace),
             members: view.members.clone(),
             tree: view.trees.get(&namespace).cloned().unwrap_or_default(),
         }
@@ -151,7 +154,7 @@ impl NamespaceSnapshot<'_> {
         mut visit: impl FnMut(Bytes) -> bool,
     ) -> Result<(), StorageError> {
         let shard = self.shard;
-        let mut pairs = self.iterate_kind(Kind::StagedLeaf);
+        let mut pairs = self.iterate_kind(Kind::StagedLeaf)?;
         while let Some(entry) = pairs.key() {
             let key = shard.key_in_leaf(entry)?;
             let is_valid =
@@ -176,7 +179,7 @@ impl NamespaceSnapshot<'_> {
 
     /// Returns the keys of a leaf in an index that is in the order of leaves.
     fn keys_in(&self, kind: Kind, leaf: u16) -> Result<Vec<Bytes>, StorageError> {
-        let mut pairs = self.iterate(Keys::new(self.shard.id).leaf(kind, self.namespace, leaf));
+        let mut pairs = self.iterate(Keys::new(self.shard.id).leaf(kind, self.namespace, leaf))?;
         let mut found = Vec::new();
         while let Some(entry) = pairs.key() {
             found.push(Bytes::copy_from_slice(self.shard.key_in_leaf(entry)?));
@@ -225,7 +228,7 @@ impl NamespaceSnapshot<'_> {
         mut visit: impl FnMut(Bytes, Record) -> bool,
     ) -> Result<(), StorageError> {
         let shard = self.shard;
-        let mut pairs = self.iterate_kind(kind);
+        let mut pairs = self.iterate_kind(kind)?;
         while let Some((key, value)) = pairs.item() {
             let key = Bytes::copy_from_slice(shard.user_key(key)?);
             if !visit(key, shard.decode_record(value)?) {
@@ -248,7 +251,7 @@ impl NamespaceSnapshot<'_> {
         mut visit: impl FnMut(LedgerEntry) -> bool,
     ) -> Result<(), StorageError> {
         let shard = self.shard;
-        let mut pairs = self.iterate_kind(Kind::Ledger);
+        let mut pairs = self.iterate_kind(Kind::Ledger)?;
         while let Some(value) = pairs.value() {
             let entry = shard.decode_ledger(value)?;
             let is_missing =
@@ -271,15 +274,18 @@ impl NamespaceSnapshot<'_> {
         value.map(|value| self.shard.record_from(value)).transpose()
     }
 
-    fn iterate_kind(&self, kind: Kind) -> Cursor<'_> {
+    fn iterate_kind(&self, kind: Kind) -> Result<Cursor<'_>, StorageError> {
         self.iterate(Keys::new(self.shard.id).range(kind, self.namespace, b"", None))
     }
 
     /// Returns an iterator at the first pair of a range of keys.
-    fn iterate(&self, range: Range<Vec<u8>>) -> Cursor<'_> {
+    fn iterate(&self, range: Range<Vec<u8>>) -> Result<Cursor<'_>, StorageError> {
+        if self.is_sealed {
+            return Err(StorageError::Sealed { shard: self.shard.id });
+        }
         let mut pairs = self.data.iterate(range, false);
         pairs.seek_to_first();
-        pairs
+        Ok(pairs)
     }
 }
 

@@ -36,13 +36,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use rocksdb::{ReadOptions, Snapshot, WriteBatch};
 use tombolo_core::ShardId;
 
-pub(crate) use self::{batch::Batch, cursor::Cursor, key::Key, write_back::Buffers};
+pub(crate) use self::{
+    batch::Batch, cursor::Cursor, join::each_joined, key::Key, write_back::Buffers,
+};
 use self::{cache::RecordCache, layers::Layers};
-use crate::{StorageError, database::Database, in_memory, layout};
+use crate::{StorageError, database::Database, in_memory, layout, split::Mirror};
 
 /// A batch with this many pairs gains nothing from the buffer, and merging it would delay readers.
 const LARGE_BATCH_PAIRS: usize = 1024;
@@ -53,8 +55,8 @@ pub(crate) struct Pairs {
     db: Arc<Database>,
     cache: Arc<RecordCache>,
     layers: RwLock<Layers>,
-    /// Locked while the shard's keys in RocksDB are being changed.
-    writing: Mutex<()>,
+    /// Locked while the shard's keys in RocksDB are being changed. Has the copy for its children.
+    writing: Mutex<Option<Mirror>>,
     /// The size at which the buffer is written back. At twice this size, runs wait for that.
     full_bytes: AtomicUsize,
     /// Wakes the thread that writes back.
@@ -70,8 +72,8 @@ impl Pairs {
         self.get_written_back(key)
     }
 
-    /// Returns the value that a key had at the last write-back. Other modules call it only for a
-    /// deliberate bug.
+    /// Returns the value that a key had at the last write-back. Other modules call it only for the
+    /// mirror, and for a deliberate bug.
     pub(crate) fn get_written_back(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let found = self.cache.get(key).map(Ok).or_else(|| {
             let found = self.db.get_pinned_opt(key, self.db.read_options()).transpose()?;
@@ -94,7 +96,7 @@ impl Pairs {
         let _writing = self.writing.lock();
         self.is_dropped.store(true, Ordering::SeqCst);
         *self.layers.write() = Layers::default();
-        self.cache.remove_in(&layout::shard_range(self.shard));
+        self.cache.remove_in(&[layout::shard_range(self.shard)]);
     }
 
     /// Returns a cursor over the current pairs in a range of keys. `cache`: whether the blocks that
@@ -103,6 +105,17 @@ impl Pairs {
         let open = || self.db.raw_iterator_opt(iterator_options(&range, cache));
         let (layers, stored) = self.with_layers(open);
         Cursor::new(self, layers, stored, range)
+    }
+
+    /// Like [`iterate`](Self::iterate), without the buffer and the block cache.
+    pub(crate) fn iterate_written_back(&self, range: Range<Vec<u8>>) -> Cursor<'_> {
+        let stored = self.db.raw_iterator_opt(iterator_options(&range, false));
+        Cursor::new(self, Layers::default(), stored, range)
+    }
+
+    /// Returns the copy for the shard's children. The shard's keys in RocksDB do not change meanwhile.
+    pub(crate) fn lock_mirror(&self) -> MutexGuard<'_, Option<Mirror>> {
+        self.writing.lock()
     }
 
     /// Pins the current state.
@@ -126,7 +139,7 @@ impl Pairs {
     /// Writes a batch atomically, or nothing of it. Only one caller at a time may write.
     pub(crate) fn write(&self, batch: Batch) -> Result<(), StorageError> {
         let is_large = LARGE_BATCH_PAIRS <= batch.pairs.len() && !in_memory::is_active();
-        if is_large || !batch.ranges.is_empty() {
+        if is_large || batch.is_unbuffered || !batch.ranges.is_empty() {
             return self.write_through(batch);
         }
         self.make_room()?;
@@ -152,7 +165,7 @@ impl Pairs {
 
     /// Writes the buffer to RocksDB. After an error, it is still in memory.
     pub(crate) fn write_back(&self) -> Result<(), StorageError> {
-        self.after_write_back(|| Ok(()))
+        self.after_write_back(|_| Ok(()))
     }
 
     /// Calls `replace`, which replaces all keys of the shard in RocksDB.
@@ -160,47 +173,50 @@ impl Pairs {
         &self,
         replace: impl FnOnce() -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        self.after_write_back(|| {
-            self.cache.remove_in(&layout::shard_range(self.shard));
+        self.after_write_back(|mirror| {
+            Mirror::abandon(mirror, |_| true)?;
+            self.cache.remove_in(&[layout::shard_range(self.shard)]);
             replace()
         })
     }
 
     fn write_through(&self, mut batch: Batch) -> Result<(), StorageError> {
-        self.after_write_back(|| {
+        self.after_write_back(|mirror| {
             // No buffer hides the old values while they are replaced.
-            batch.ranges.iter().for_each(|range| self.cache.remove_in(range));
+            self.cache.remove_in(&batch.ranges);
             batch.pairs.iter().for_each(|(key, _)| self.cache.set(key, None));
             // Stable, so that the last value of a key stays the last.
             batch.pairs.sort_by(|a, b| a.0.cmp(&b.0));
-            self.store(&batch.ranges, || batch.pairs.iter().map(|(key, value)| (key, value)))?;
-            // Readers must not see a value that the batch itself replaces.
-            let last = batch.pairs.chunk_by(|a, b| a.0 == b.0).filter_map(<[_]>::last);
-            last.for_each(|(key, value)| self.cache.set(key, value.as_ref()));
+            // Readers and the mirror must not see a value that the batch itself replaces.
+            let last = || batch.pairs.chunk_by(|a, b| a.0 == b.0).filter_map(<[_]>::last);
+            self.store(mirror, &batch.ranges, batch.has_drop_mark, || {
+                last().map(|(key, value)| (key, value))
+            })?;
+            last().for_each(|(key, value)| self.cache.set(key, value.as_ref()));
             Ok(())
         })
     }
 
     fn after_write_back(
         &self,
-        then: impl FnOnce() -> Result<(), StorageError>,
+        then: impl FnOnce(&mut Option<Mirror>) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         if in_memory::is_active() {
             return Err(StorageError::WouldBlock);
         }
-        let _writing = self.writing.lock();
+        let mirror = &mut *self.writing.lock();
         // Left by a write-back that has failed.
-        self.store_frozen()?;
+        self.store_frozen(mirror)?;
         self.layers.write().freeze();
-        self.store_frozen()?;
-        then()
+        self.store_frozen(mirror)?;
+        then(mirror)
     }
 
-    fn store_frozen(&self) -> Result<(), StorageError> {
+    fn store_frozen(&self, mirror: &mut Option<Mirror>) -> Result<(), StorageError> {
         // This copy also lets the memory be freed outside of the lock.
         let frozen = self.layers.read().frozen().clone();
         if frozen.len() > 0 {
-            self.store(&[], || frozen.into_iter())?;
+            self.store(mirror, &[], false, || frozen.into_iter())?;
             frozen.into_iter().for_each(|(key, value)| self.cache.set(key, value.as_ref()));
             self.layers.write().drop_frozen();
         }
@@ -210,15 +226,23 @@ impl Pairs {
     /// Deletes ranges from RocksDB, then writes sorted pairs, in one batch.
     fn store<'a, I: Iterator<Item = (&'a Key, &'a Option<Bytes>)>>(
         &self,
+        mirror: &mut Option<Mirror>,
         ranges: &[Range<Vec<u8>>],
+        has_drop_mark: bool,
         pairs: impl Fn() -> I,
     ) -> Result<(), StorageError> {
+        Mirror::follow(mirror, self, ranges, pairs())?;
         let bytes = pairs().map(|(key, value)| layers::size_of_pair(key, value.as_ref()));
         let mut batch = WriteBatch::with_capacity_bytes(bytes.sum());
         ranges.iter().for_each(|range| batch.delete_range(&range.start, &range.end));
-        join::add_pairs(&mut batch, pairs());
+        each_joined(pairs(), |key, value| match value {
+            Some(value) => batch.put(key, value),
+            None => batch.delete(key),
+        });
         let count = batch.len() as u64;
-        self.db.write_opt(batch, &self.db.write_options).map_err(|error| self.error(&error))?;
+        let write = if has_drop_mark { Database::write_marked } else { Database::write_batch };
+        write(&self.db, self.shard, batch)
+            .inspect_err(|_| mirror.iter_mut().for_each(Mirror::invalidate))?;
         self.db.written_keys.fetch_add(count, Ordering::Relaxed);
         Ok(())
     }

@@ -79,6 +79,12 @@ impl Store {
         erased: &[(NamespaceId, ShardId)],
         dropped: BTreeSet<ShardId>,
     ) -> Result<Purge, StorageError> {
+        // A copy that began after the erasure has the results and reviews that were removed later.
+        let in_copies = erased.iter().flat_map(|&(namespace, shard)| {
+            let children = self.engine.db.inventory.lock().copies_of(shard);
+            children.into_iter().map(move |child| (namespace, child))
+        });
+        let erased = &Vec::from_iter(in_copies.chain(erased.iter().copied()));
         let (mut ranges, mut table_bytes) = (Vec::new(), BTreeMap::new());
         for &(namespace, shard) in erased {
             let mut keys = Keys::new(shard);

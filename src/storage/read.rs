@@ -241,7 +241,8 @@ impl ShardStore {
             return value.map(|value| self.inner.record_from(value)).transpose();
         }
         if self.is_exact(namespace) {
-            return self.inner.read_record(&mut keys, namespace, key);
+            let record = self.inner.read_record(&mut keys, namespace, key)?;
+            return self.inner.check_unsealed(namespace).map(|()| record);
         }
         self.record_snapshot(namespace)?.record(&mut keys, key)
     }
@@ -267,6 +268,7 @@ impl ShardStore {
         // complete.
         let is_exact = self.is_exact(namespace);
         let mut snapshot = shard.pairs.pin();
+        shard.check_unsealed(namespace)?;
         if !namespace.is_system() && Bug::UnbufferedSnapshot.is_on() {
             snapshot = snapshot.without_buffer();
         }
@@ -365,6 +367,7 @@ impl ShardStore {
             let _applying = shard.applying.lock();
             (self.extent(namespace), pairs_of(Kind::Record), pairs_of(Kind::Tombstone))
         };
+        shard.check_unsealed(namespace)?;
         live.seek_to_first();
         dead.seek_to_first();
         let mut page =

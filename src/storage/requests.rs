@@ -34,7 +34,7 @@ struct Mark {
 }
 
 /// The marks of all clients. Looked up by key, never iterated.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Marks {
     clients: HashMap<u64, Mark>,
     /// The number above which those of clients without stored results are removed.

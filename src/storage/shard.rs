@@ -3,7 +3,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     ops::Range,
-    sync::{Arc, atomic::AtomicU64},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64},
+    },
 };
 
 use bytes::Bytes;
@@ -19,6 +22,7 @@ use tombolo_core::{
     merkle::Tree,
     policy::Recorded,
     roster::Roster,
+    split::{self, Sealed},
     staging::{Folding, Staging},
 };
 
@@ -30,7 +34,9 @@ use crate::{
     ledger::LedgerSize,
     pairs::Pairs,
     requests::Marks,
+    seal::StoredSeal,
     sizes::Sizes,
+    split::{Inherited, Preparation},
     tree::PendingLeaves,
 };
 
@@ -156,6 +162,14 @@ pub(crate) struct Shard {
     pub(crate) members: watch::Sender<Members>,
     /// The roster of the view, for watchers.
     pub(crate) roster: watch::Sender<Arc<Roster>>,
+    /// The seal of the view, for watchers.
+    pub(crate) sealed: watch::Sender<Option<Arc<Sealed>>>,
+    /// Set before a seal is written.
+    pub(crate) is_sealed: AtomicBool,
+    /// Locked during each step of the copy for the children.
+    pub(crate) copying: Mutex<()>,
+    /// The progress of the last such copy.
+    pub(crate) preparation: Mutex<Preparation>,
     pub(crate) tally: Mutex<Tally>,
     /// If the shard was opened empty: the members that the catalog's shard had recorded then.
     pub(crate) members_at_arrival: Option<Members>,
@@ -186,6 +200,9 @@ pub(crate) struct View {
     pub(crate) policies: BTreeMap<NamespaceId, Arc<Recorded>>,
     /// The nodes of this region; empty except in the shard of the catalog.
     pub(crate) roster: Arc<Roster>,
+    pub(crate) seal: Option<Arc<StoredSeal>>,
+    /// The keys of a child.
+    pub(crate) position: Option<split::Position>,
     /// Number of tombstones per namespace, without zeros.
     pub(crate) tombstones: BTreeMap<NamespaceId, u64>,
     /// Number of open conflicts per namespace, without zeros.
@@ -207,6 +224,15 @@ pub(crate) struct ApplyState {
     pub(crate) pending_leaves: HashMap<NamespaceId, PendingLeaves>,
 }
 
+/// The parts of [`View`] and [`ApplyState`] that take a scan to load.
+#[derive(Debug, Default)]
+pub(crate) struct Counts {
+    pub(crate) tombstones: BTreeMap<NamespaceId, u64>,
+    pub(crate) open_conflicts: BTreeMap<NamespaceId, u64>,
+    pub(crate) ledgers: BTreeMap<NamespaceId, LedgerSize>,
+    pub(crate) marks: Marks,
+}
+
 impl Shard {
     pub(crate) fn load(engine: Arc<Engine>, id: ShardId) -> Result<Self, StorageError> {
         let mut shard = Self {
@@ -222,22 +248,45 @@ impl Shard {
             policy_changes: watch::Sender::new(()),
             members: watch::Sender::default(),
             roster: watch::Sender::default(),
+            sealed: watch::Sender::default(),
+            is_sealed: AtomicBool::default(),
+            copying: Mutex::default(),
+            preparation: Mutex::default(),
             tally: Mutex::default(),
             members_at_arrival: None,
         };
-        let (view, applying) = shard.load_state()?;
+        let inherited = shard.engine.db.inventory.lock().take_inherited(id);
+        let (view, applying) = match inherited {
+            Some(Inherited { counts, sizes, tally }) => {
+                *shard.tally.get_mut() = tally;
+                let (view, applying) = shard.load_state_with(counts)?;
+                (View { sizes, ..view }, applying)
+            }
+            None => shard.load_state()?,
+        };
         shard.applied.send_replace(view.applied.map_or(0, |applied| applied.index));
         shard.members.send_replace(view.members.clone());
         shard.roster.send_replace(view.roster.clone());
         *shard.view.get_mut() = view;
         *shard.applying.get_mut() = applying;
+        shard.publish_seal();
         Ok(shard)
     }
 
     /// Loads the state in memory from disk.
     pub(crate) fn load_state(&self) -> Result<(View, ApplyState), StorageError> {
-        let mut view = self.load_view()?;
-        let mut applying = ApplyState { marks: self.load_marks()?, ..ApplyState::default() };
+        self.load_state_with(Counts {
+            tombstones: self.count_pairs(Kind::Tombstone, "tombstone")?,
+            open_conflicts: self.count_pairs(Kind::OpenConflict, "open")?,
+            ledgers: self.measure_ledgers()?,
+            marks: self.load_marks()?,
+        })
+    }
+
+    fn load_state_with(&self, counts: Counts) -> Result<(View, ApplyState), StorageError> {
+        let Counts { tombstones, open_conflicts, ledgers, marks } = counts;
+        let mut view = View { tombstones, open_conflicts, ledgers, ..self.load_view()? };
+        let mut applying = ApplyState { marks, ..ApplyState::default() };
         for (namespace, (tree, pending_leaves)) in self.load_trees()? {
             view.trees.insert(namespace, tree);
             applying.pending_leaves.insert(namespace, pending_leaves);
@@ -286,14 +335,17 @@ impl Shard {
                 }
                 Some(Meta::Links) => view.links = decode_meta(self.id, "link settings", value)?,
                 Some(Meta::Packed) => view.is_packed = decode_meta(self.id, "packed", value)?,
+                Some(Meta::Seal) => {
+                    view.seal = Some(Arc::new(decode_meta(self.id, "seal", value)?))
+                }
+                Some(Meta::Position) => {
+                    view.position = Some(decode_meta(self.id, "position", value)?)
+                }
                 None => return Err(StorageError::key(self.id, "meta")),
             }
             pairs.advance();
         }
         pairs.check()?;
-        view.tombstones = self.count_pairs(Kind::Tombstone, "tombstone")?;
-        view.open_conflicts = self.count_pairs(Kind::OpenConflict, "open")?;
-        view.ledgers = self.measure_ledgers()?;
         Ok(view)
     }
 
@@ -326,19 +378,35 @@ impl Shard {
         }
         let mut keys = Keys::new(self.id);
         for &kind in kinds {
-            let mut rest = keys.kind_range(kind);
-            while !rest.is_empty() {
-                let mut first = None;
-                self.each_pair(rest.clone(), 1, |key, _| {
-                    first = layout::key_namespace(key);
-                    first.map(drop).ok_or_else(|| StorageError::key(self.id, "namespace"))
-                })?;
-                let Some(namespace) = first else { break };
-                found.insert(namespace);
-                rest.start = keys.range(kind, namespace, b"", None).end;
+            // Only between the known namespaces, which may begin with any number of deleted keys.
+            let Range { mut start, end } = keys.kind_range(kind);
+            for namespace in found.clone() {
+                let known = keys.range(kind, namespace, b"", None);
+                self.add_namespaces_in(kind, start..known.start, &mut found)?;
+                start = known.end;
             }
+            self.add_namespaces_in(kind, start..end, &mut found)?;
         }
         Ok(found)
+    }
+
+    fn add_namespaces_in(
+        &self,
+        kind: Kind,
+        mut rest: Range<Vec<u8>>,
+        found: &mut BTreeSet<NamespaceId>,
+    ) -> Result<(), StorageError> {
+        while !rest.is_empty() {
+            let mut first = None;
+            self.each_pair(rest.clone(), 1, |key, _| {
+                first = layout::key_namespace(key);
+                first.map(drop).ok_or_else(|| StorageError::key(self.id, "namespace"))
+            })?;
+            let Some(namespace) = first else { break };
+            found.insert(namespace);
+            rest.start = Keys::new(self.id).range(kind, namespace, b"", None).end;
+        }
+        Ok(())
     }
 
     /// Calls `visit` with the current pairs in a range of keys, in order: at most `limit`.
@@ -421,9 +489,7 @@ impl ShardStore {
     /// # Errors
     /// If the shard cannot be read.
     pub fn namespaces(&self) -> Result<BTreeSet<NamespaceId>, StorageError> {
-        // The other kinds do not exist without one of these, or without metadata.
-        let kinds = [Kind::Record, Kind::Tombstone, Kind::Ledger, Kind::Review];
-        let mut found = self.inner.namespaces_with(&kinds)?;
+        let mut found = self.inner.namespaces_with(&Kind::PRIMARY)?;
         found.extend(self.inner.view.read().policies.keys());
         Ok(found)
     }

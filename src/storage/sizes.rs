@@ -114,6 +114,12 @@ impl Sizes {
         self.namespaces.entry(namespace).or_default().sums.add(changes);
     }
 
+    /// Sets the size of a namespace in a new child. Until a scan, it has half of its parent's typed keys.
+    pub(crate) fn inherit(&mut self, namespace: NamespaceId, sums: Sums, parent: &Self) {
+        let scanned_keys = parent.entry(namespace).scanned_keys / 2;
+        self.namespaces.insert(namespace, Entry { sums, scanned_keys, ..Entry::default() });
+    }
+
     /// Makes a namespace empty. Scans that are running are discarded.
     pub(crate) fn remove(&mut self, namespace: NamespaceId) {
         self.identity = Arc::default();

@@ -14,19 +14,20 @@ use std::{
     collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::{Duration, SystemTime},
 };
 
 use bytes::Bytes;
-use rocksdb::{IngestExternalFileOptions, SstFileWriter};
-use tombolo_core::{ShardId, key_hash::SHARDS_MAX, roster::Roster};
+use rocksdb::{IngestExternalFileOptions, SstFileWriter, WriteBatch};
+use tombolo_core::{ShardId, level, roster::Roster, split::SHARD_IDS_MAX};
 
 use crate::{
     Position, ShardStore, SnapshotTotals, StorageError, Store,
     engine::{Engine, table_options},
     format,
-    layout::{self, Keys, Meta},
+    layout::{self, Kind, Meta, PREFIX_BYTES},
+    seal::StoredSeal,
     shard::{decode_membership, decode_meta},
     snapshot_chunk::read_chunk,
     snapshot_progress::Progress,
@@ -48,7 +49,6 @@ pub struct SnapshotInstall {
     /// The progress including the open file.
     current: Progress,
     open: Option<SstFileWriter<'static>>,
-    keys: Keys,
 }
 
 /// A complete received snapshot, ready to be installed.
@@ -58,6 +58,7 @@ pub struct ReceivedSnapshot {
     files: Vec<PathBuf>,
     position: Option<Position>,
     membership: Option<(Position, Bytes)>,
+    seal: Option<StoredSeal>,
     totals: SnapshotTotals,
 }
 
@@ -65,6 +66,33 @@ pub struct ReceivedSnapshot {
 struct Claim {
     engine: Arc<Engine>,
     shard: ShardId,
+}
+
+impl Claim {
+    /// Keeps the metadata that the installation needs, and gives the store the format for it.
+    fn note_meta(
+        &self,
+        meta: Meta,
+        value: Bytes,
+        progress: &mut Progress,
+    ) -> Result<(), StorageError> {
+        let db = &self.engine.db;
+        match meta {
+            Meta::Applied => progress.applied = Some(value),
+            Meta::Membership => progress.membership = Some(value),
+            Meta::Packed => format::allow_packing(db)?,
+            Meta::Roster => {
+                format::allow_level(db, decode_meta::<Roster>(self.shard, "roster", value)?.level)?
+            }
+            Meta::Position => format::allow_level(db, level::THIRD)?,
+            Meta::Seal => {
+                format::allow_level(db, level::THIRD)?;
+                progress.seal = Some(value);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
 }
 
 impl Drop for Claim {
@@ -85,7 +113,7 @@ impl Store {
         shard: ShardId,
         snapshot_id: &str,
     ) -> Result<SnapshotInstall, StorageError> {
-        if SHARDS_MAX <= shard.0 {
+        if SHARD_IDS_MAX <= shard.0 {
             return Err(StorageError::UnknownShard { shard });
         }
         let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
@@ -96,7 +124,11 @@ impl Store {
             return Err(StorageError::AlreadyReceiving { shard });
         }
         let claim = Arc::new(Claim { engine: Arc::clone(&self.engine), shard });
-        self.engine.note_stored(shard);
+        {
+            let _no_new_copy = self.engine.shards.lock();
+            self.engine.abandon_copy(shard)?;
+            self.engine.note_stored(shard);
+        }
 
         let shard_dir = shard_dir(&self.engine.dir, shard);
         let dir = shard_dir.join(snapshot_id);
@@ -111,7 +143,6 @@ impl Store {
             current: done.clone(),
             done,
             open: None,
-            keys: Keys::new(shard),
         })
     }
 
@@ -222,6 +253,7 @@ impl SnapshotInstall {
             files,
             position,
             membership,
+            seal: self.done.seal.clone().map(|it| decode_meta(shard, "seal", it)).transpose()?,
             totals: self.done.totals,
         })
     }
@@ -231,24 +263,15 @@ impl SnapshotInstall {
         let Some(file) = &mut self.open else { return Ok(()) };
         let shard = self.claim.shard;
         let failed = |error| StorageError::engine(Some(shard), &error);
-        let applied = self.keys.meta(Meta::Applied)[2..].to_vec();
-        let membership = self.keys.meta(Meta::Membership)[2..].to_vec();
-        let packed = self.keys.meta(Meta::Packed)[2..].to_vec();
-        let roster = self.keys.meta(Meta::Roster)[2..].to_vec();
         let mut full = layout::shard_start(shard);
         for (key, value) in pairs {
             full.truncate(2);
             full.extend_from_slice(key);
             file.put(&full, value).map_err(failed)?;
-            if key == applied.as_slice() {
-                self.current.applied = Some(Bytes::copy_from_slice(value));
-            } else if key == membership.as_slice() {
-                self.current.membership = Some(Bytes::copy_from_slice(value));
-            } else if key == packed.as_slice() {
-                format::allow_packing(&self.claim.engine.db)?;
-            } else if key == roster.as_slice() {
-                let roster: Roster = decode_meta(shard, "roster", Bytes::copy_from_slice(value))?;
-                format::allow_level(&self.claim.engine.db, roster.level)?;
+            if layout::is_kind(&full, Kind::Meta)
+                && let Some(meta) = Meta::from_rest(&full[PREFIX_BYTES..])
+            {
+                self.claim.note_meta(meta, Bytes::copy_from_slice(value), &mut self.current)?;
             }
         }
         if let Some((last, _)) = pairs.last() {
@@ -367,17 +390,29 @@ impl ShardStore {
             // Only a compaction of the replaced tables reveals that their blobs are garbage.
             self.assume_removed(100);
         }
+        let deletes_user_data = !self.has_deleted_user_data()
+            && received.seal.as_ref().is_some_and(|it| it.has_deleted_user_data);
+        if deletes_user_data {
+            // A purge could clear a drop mark before the ingestion.
+            shard.engine.db.mark_pending(&[shard.id])?;
+            self.store().flush()?;
+        }
+        shard.is_sealed.fetch_or(received.seal.is_some(), Ordering::SeqCst);
         shard.pairs.replace(|| {
             let ingested = shard.engine.db.ingest_external_file_opts(&options, files);
             // An error here is not recorded as damage, because these files are not part of the
             // store yet.
             ingested.map_err(|error| StorageError::engine(Some(shard.id), &error))
         })?;
+        if deletes_user_data {
+            shard.engine.db.write_marked(shard.id, WriteBatch::default())?;
+        }
 
         let (view, loaded) = shard.load_state()?;
         *applying = loaded;
         let index = view.applied.map_or(0, |applied| applied.index);
         *shard.view.write() = view;
+        shard.publish_seal();
         shard.applied.send_replace(index);
         shard.frontier_advances.send_modify(|count| *count += 1);
         shard.staging_changes.send_replace(());

@@ -35,6 +35,8 @@ pub(crate) struct Progress {
     pub(crate) applied: Option<Bytes>,
     /// The encoded membership, if it has been received.
     pub(crate) membership: Option<Bytes>,
+    /// The encoded seal, if one has been received.
+    pub(crate) seal: Option<Bytes>,
 }
 
 impl Progress {
@@ -73,6 +75,9 @@ impl Progress {
             writer.u8(u8::from(value.is_some()));
             writer.bytes(value.as_deref().unwrap_or_default());
         }
+        if let Some(seal) = &self.seal {
+            writer.bytes(seal);
+        }
         let crc = crc32fast::hash(writer.as_slice());
         writer.fixed32(crc);
         writer.finish()
@@ -99,9 +104,10 @@ impl Progress {
             let bytes = reader.bytes()?;
             *value = is_present.then_some(bytes);
         }
+        let seal = (reader.remaining() > 0).then(|| reader.bytes()).transpose()?;
         reader.finish()?;
         let [applied, membership] = values;
-        Ok(Self { totals, files, part_start, last_key, applied, membership })
+        Ok(Self { totals, files, part_start, last_key, applied, membership, seal })
     }
 }
 
@@ -119,6 +125,7 @@ mod tests {
             last_key: Bytes::from_static(b"abb"),
             applied: Some(Bytes::from_static(b"x")),
             membership: None,
+            seal: Some(Bytes::from_static(b"s")),
         };
         progress.store(dir.path()).unwrap();
         assert_eq!(Progress::load(dir.path()), Some(progress.clone()));

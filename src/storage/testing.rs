@@ -15,6 +15,7 @@ use tempfile::TempDir;
 use tombolo_core::{
     Actor, Change, Command, Content, HybridTime, NamespaceId, Outcome, Record, RegionId, RequestId,
     Rule, ShardId, ShardState, VersionVector,
+    annex::{AnnexEntry, AnnexKey},
     command::{
         Check, Close, Collect, Condition, EraseDeleted, Expire, Ingest, LinkSetting, Operation,
         RecordPolicy, RemoveConflicts, RemoveReviewed, RequestResult, ReviewConflict, Settle,
@@ -34,6 +35,7 @@ use crate::{
     ApplyEntry, ApplyPayload, LedgerSize, Position, ScanRange, ShardStore, Store, StoreConfig,
     layout::{self, Kind, Meta},
     pairs::Batch,
+    seal::StoredSeal,
     shard::decode_meta,
     sizes::data_bytes,
 };
@@ -257,6 +259,14 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
                     Some(Meta::Members) => {
                         state.members = decode_meta(inner.id, "members", value).unwrap()
                     }
+                    Some(Meta::Seal) => {
+                        state.sealed = Some(
+                            decode_meta::<StoredSeal>(inner.id, "seal", value).unwrap().sealed,
+                        );
+                    }
+                    Some(Meta::Position) => {
+                        state.position = Some(decode_meta(inner.id, "position", value).unwrap());
+                    }
                     Some(Meta::Applied | Meta::Membership | Meta::Packed) | None => {}
                 }
             }
@@ -325,6 +335,17 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
             kind if kind == Kind::StagedLeaf as u8 => {
                 let key = Bytes::copy_from_slice(layout::hashed_key(key).unwrap());
                 staged_leaf_keys.insert((namespace(), key));
+            }
+            kind if kind == Kind::Annex as u8 => {
+                let entry = AnnexEntry::from_bytes(value).unwrap();
+                let key = match &entry {
+                    AnnexEntry::Secret(_) => AnnexKey::Secret,
+                    AnnexEntry::LedgerPruned(_) => AnnexKey::LedgerPruned,
+                    AnnexEntry::LateIndex(_) => AnnexKey::LateIndex,
+                    AnnexEntry::LateWrite(write) => AnnexKey::LateWrite(write.sibling.dot),
+                    AnnexEntry::FencingCounter(_) => AnnexKey::FencingCounter,
+                };
+                state.annex.insert((namespace(), key), entry);
             }
             kind if kind == Kind::Tree as u8 || kind == Kind::Hash as u8 => {}
             kind => panic!("unknown kind {kind}"),

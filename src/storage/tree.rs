@@ -95,6 +95,27 @@ pub(crate) fn encode_block(block: &Block) -> Bytes {
     writer.finish()
 }
 
+/// Calls `put` with the pairs of a new tree at a log index. Few leaves are far smaller as changes.
+pub(crate) fn encode_whole(
+    namespace: NamespaceId,
+    tree: &Tree,
+    index: u64,
+    mut put: impl FnMut(TreeKey, Bytes),
+) {
+    let blocks = || (0..=u8::MAX).filter_map(|high| Some((high, tree.block(high)?)));
+    let leaves = blocks().flat_map(|(high, block)| {
+        (0..=u8::MAX).map(move |low| u16::from_be_bytes([high, low])).zip(block)
+    });
+    let changes: LeafChanges =
+        leaves.filter(|(_, digest)| *digest != 0).take(PENDING_MAX).collect();
+    if PENDING_MAX <= changes.len() {
+        blocks()
+            .for_each(|(high, block)| put(TreeKey::Block(namespace, high), encode_block(&block)));
+    } else if !changes.is_empty() {
+        put(TreeKey::Changes(namespace, index), encode_changes(&changes));
+    }
+}
+
 /// A digest of a namespace's records at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
@@ -254,6 +275,17 @@ mod tests {
         let (_store, shard) = open(dir.path());
         assert_eq!(shard.summary(LWW), before);
         assert_eq!(shard.scrub(LWW).unwrap().differing, Vec::<u16>::new());
+    }
+
+    #[test]
+    fn a_whole_tree_of_any_size_is_loaded_as_it_was_encoded() {
+        for leaves in [0, 300, PENDING_MAX] {
+            let ((_dir, _store, shard), mut tree) = (fresh(), Tree::default());
+            (0..=u16::MAX).rev().step_by(3).take(leaves).for_each(|it| tree.toggle(it, it.into()));
+            let mut keys = Keys::new(SHARD);
+            encode_whole(LWW, &tree, 7, |key, it| overwrite(&shard, keys.tree(key), Some(&it)));
+            assert_eq!(shard.inner.load_trees().unwrap().remove(&LWW).unwrap_or_default().0, tree);
+        }
     }
 
     #[test]

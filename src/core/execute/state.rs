@@ -124,18 +124,12 @@ pub trait ShardState {
     fn set_members(&mut self, members: Members);
 
     /// Every command asks for it. It stays when the region starts over.
-    fn sealed(&self) -> Option<Arc<Sealed>> {
-        None
-    }
-    fn set_sealed(&mut self, _sealed: Sealed) {}
+    fn sealed(&self) -> Option<Arc<Sealed>>;
+    fn set_sealed(&mut self, sealed: Sealed);
     /// The keys of a child; `None` in a founding shard.
-    fn position(&self) -> Option<Position> {
-        None
-    }
+    fn position(&self) -> Option<Position>;
     /// The namespaces of which the shard may have keys, also in the ledger or for review.
-    fn namespaces(&self) -> BTreeSet<NamespaceId> {
-        BTreeSet::new()
-    }
+    fn namespaces(&self) -> BTreeSet<NamespaceId>;
     /// Whether the voters of the shard's group are changing.
     fn is_moving(&self) -> bool {
         false

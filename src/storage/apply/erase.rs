@@ -144,7 +144,7 @@ impl Run<'_> {
 
 impl Overlay {
     /// The namespaces whose data the run has changed.
-    fn namespaces(&self) -> BTreeSet<NamespaceId> {
+    pub(super) fn namespaces(&self) -> BTreeSet<NamespaceId> {
         let mut all: BTreeSet<_> = self.appended.keys().map(|(namespace, _)| *namespace).collect();
         all.extend(self.records.keys().chain(self.frontiers.keys()).chain(self.trimmed.keys()));
         all.extend(self.branches.keys().chain(self.closed.keys()));

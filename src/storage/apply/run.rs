@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use tombolo_core::{
-    Actor, Change, Dot, NamespaceId, Outcome, Record, RegionId, RequestId, ShardState,
+    Actor, Change, Command, Dot, NamespaceId, Outcome, Record, RegionId, RequestId, ShardState,
     VersionVector,
     annex::{AnnexEntry, AnnexKey},
     branch::{Branch, Branches},
@@ -22,6 +22,7 @@ use tombolo_core::{
     policy::Recorded,
     repair::RecordDiff,
     roster::Roster,
+    split::{self, Sealed},
     staging::Staging,
 };
 use tombolo_sabotage::Bug;
@@ -44,9 +45,9 @@ impl<'a> Run<'a> {
         applying: &'a mut ApplyState,
         entries: &'a [ApplyEntry],
     ) -> Result<Self, StorageError> {
-        let (applied, mut is_packed) = {
+        let (applied, mut is_packed, seal, position) = {
             let view = shard.view.read();
-            (view.applied, view.is_packed)
+            (view.applied, view.is_packed, view.seal.clone(), view.position)
         };
         let mut last = applied.map(|applied| applied.index);
         let is_applied = |entry: &&ApplyEntry| Some(entry.position.index) <= last;
@@ -92,42 +93,58 @@ impl<'a> Run<'a> {
             policies: BTreeMap::new(),
             roster: None,
             membership: None,
+            seal,
+            has_changed_seal: false,
+            position,
+            stored_namespaces: BTreeSet::new(),
             tally: Tally::default(),
             changed_records: 0,
             failure: None,
         })
     }
 
-    pub(super) fn execute(mut self) -> Result<Vec<Vec<Outcome>>, StorageError> {
-        let mut outcomes = Vec::with_capacity(self.skipped + self.entries.len());
-        outcomes.resize_with(self.skipped, Vec::new);
-        for entry in self.entries {
+    /// Appends the outcomes of each entry. The run may end early, before or after a seal.
+    pub(super) fn execute(mut self, outcomes: &mut Vec<Vec<Outcome>>) -> Result<(), StorageError> {
+        outcomes.resize_with(outcomes.len() + self.skipped, Vec::new);
+        let mut offset = 0;
+        while let Some(entry) = self.entries.get(offset) {
             let (shard, index) = (self.shard.id, entry.position.index);
-            let executed = self.execute_entry(entry);
-            outcomes.push(executed.map_err(|source| StorageError::Apply {
+            let executed = self.execute_entry(entry, offset);
+            outcomes.extend(executed.map_err(|source| StorageError::Apply {
                 shard,
                 index,
                 source: Box::new(source),
             })?);
+            offset += 1;
         }
         if let Some(last) = self.entries.last().map(|entry| entry.position) {
             self.write(last)?;
         }
-        Ok(outcomes)
+        Ok(())
     }
 
-    fn execute_entry(&mut self, entry: &ApplyEntry) -> Result<Vec<Outcome>, StorageError> {
+    /// Returns `None` if the run ends before the entry.
+    fn execute_entry(
+        &mut self,
+        entry: &ApplyEntry,
+        offset: usize,
+    ) -> Result<Option<Vec<Outcome>>, StorageError> {
         match &entry.payload {
-            ApplyPayload::Blank => Ok(Vec::new()),
+            ApplyPayload::Blank => Ok(Some(Vec::new())),
             ApplyPayload::Membership(membership) => {
                 self.membership = Some((entry.position, membership.clone()));
-                Ok(Vec::new())
+                Ok(Some(Vec::new()))
             }
             ApplyPayload::Commands(commands) if tombolo_core::format5::is_batch(commands) => {
-                self.execute_format_5(commands).map(|()| Vec::new())
+                self.execute_format_5(commands).map(|()| Some(Vec::new()))
             }
             ApplyPayload::Commands(commands) => {
                 let command::Batch { level, branch, commands } = decode_batch(commands.clone())?;
+                if commands.iter().any(|it| matches!(it, Command::Seal(_)))
+                    && !self.isolate(offset)?
+                {
+                    return Ok(None);
+                }
                 (self.level, self.branch) = (level, branch);
                 let mut outcomes = Vec::with_capacity(commands.len());
                 for command in &commands {
@@ -137,7 +154,7 @@ impl<'a> Run<'a> {
                         return Err(failure);
                     }
                 }
-                Ok(outcomes)
+                Ok(Some(outcomes))
             }
         }
     }
@@ -475,7 +492,26 @@ impl ShardState for Run<'_> {
     }
 
     fn set_roster(&mut self, roster: Roster) {
+        if let Err(error) = self.delete_user_data_if_replaced(&roster) {
+            self.failure.get_or_insert(error);
+        }
         self.roster = Some(Arc::new(roster));
+    }
+
+    fn sealed(&self) -> Option<Arc<Sealed>> {
+        self.seal.as_ref().map(|it| Arc::clone(&it.sealed))
+    }
+
+    fn set_sealed(&mut self, sealed: Sealed) {
+        self.record_seal(sealed);
+    }
+
+    fn position(&self) -> Option<split::Position> {
+        self.position
+    }
+
+    fn namespaces(&self) -> BTreeSet<NamespaceId> {
+        &self.stored_namespaces | &self.overlay.namespaces()
     }
 
     fn members(&self) -> Members {

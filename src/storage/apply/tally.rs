@@ -56,7 +56,7 @@ impl Tally {
         *self.conflicts.entry(branch).or_default().entry(regions).or_default() += 1;
     }
 
-    pub(super) fn count_removed(&mut self, area: Area, bytes: u64) {
+    pub(crate) fn count_removed(&mut self, area: Area, bytes: u64) {
         if bytes > 0 {
             self.activity.removed_bytes += bytes;
             *self.removed.entry(area).or_default() += bytes;

@@ -1,6 +1,6 @@
 //! Writes the results of a run: first the batch, then the state that readers see.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::atomic::Ordering};
 
 use bytes::Bytes;
 use tombolo_core::{Content, HybridTime, NamespaceId, Record, element, merkle, record::Sibling};
@@ -119,6 +119,9 @@ impl Run<'_> {
                 shard.view.write().policies.insert(*namespace, recorded);
             }
         }
+        if self.has_changed_seal {
+            shard.is_sealed.store(true, Ordering::SeqCst);
+        }
         shard.pairs.write(self.batch)?;
         shard.tally.lock().add(self.tally);
 
@@ -135,6 +138,7 @@ impl Run<'_> {
             }
             view.applied = Some(last);
             view.is_packed = self.is_packed;
+            view.seal = self.seal;
             if self.membership.is_some() {
                 view.membership = self.membership;
             }
@@ -185,6 +189,9 @@ impl Run<'_> {
         }
         if self.started_over {
             self.applying.marks = shard.load_marks()?;
+        }
+        if self.has_changed_seal {
+            shard.publish_seal();
         }
         if let Some(members) = new_members {
             shard.members.send_replace(members);
@@ -240,6 +247,9 @@ impl Run<'_> {
                 Some(recorded) => self.batch.put(key, encode_meta(&**recorded)),
                 None => self.batch.delete(key),
             }
+        }
+        if let Some(seal) = self.seal.as_deref().filter(|_| self.has_changed_seal) {
+            self.batch.put(self.keys.meta(Meta::Seal), encode_meta(seal));
         }
         if let Some(links) = &self.links {
             self.batch.put(self.keys.meta(Meta::Links), encode_meta(links));

@@ -77,7 +77,7 @@ fn handles_of_one_shard_share_its_state_and_unknown_shards_are_rejected() {
     run_write(&shard, write(1, vec![put("a", "1")]));
     assert_eq!(other.applied(), shard.applied());
     assert_eq!(other.id(), SHARD);
-    let unknown = store.shard(ShardId(SHARDS_MAX)).map(drop);
+    let unknown = store.shard(ShardId(SHARD_IDS_MAX)).map(drop);
     assert!(matches!(unknown, Err(StorageError::UnknownShard { .. })));
 }
 

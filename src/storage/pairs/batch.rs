@@ -13,6 +13,10 @@ pub(crate) struct Batch {
     pub(super) ranges: Vec<Range<Vec<u8>>>,
     /// `None` deletes a key.
     pub(super) pairs: Vec<(Key, Option<Bytes>)>,
+    /// Whether RocksDB must get it at once.
+    pub(crate) is_unbuffered: bool,
+    /// Whether the shard gets a drop mark with it. It must be unbuffered.
+    pub(crate) has_drop_mark: bool,
 }
 
 impl Batch {

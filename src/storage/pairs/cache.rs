@@ -51,13 +51,16 @@ impl RecordCache {
         }
     }
 
-    /// Removes the values in a range of keys.
-    pub(super) fn remove_in(&self, range: &Range<Vec<u8>>) {
-        let (start, end) = (&range.start[..], &range.end[..]);
+    /// Removes the values in ranges of keys.
+    pub(super) fn remove_in(&self, ranges: &[Range<Vec<u8>>]) {
         // Other ranges are frequent, and the pass over all entries takes long.
-        let is_one_kind = start.get(..PREFIX_BYTES).is_some_and(|prefix| end.starts_with(prefix));
-        if !is_one_kind || is_cached(start) {
-            self.0.retain(|key, _| !(start..end).contains(&&key[..]));
+        let may_be_cached = |Range { start, end }: &&Range<Vec<u8>>| {
+            is_cached(start) || !start.get(..PREFIX_BYTES).is_some_and(|kind| end.starts_with(kind))
+        };
+        let ranges: Vec<_> =
+            ranges.iter().filter(may_be_cached).map(|it| &it.start[..]..&it.end[..]).collect();
+        if !ranges.is_empty() {
+            self.0.retain(|key, _| !ranges.iter().any(|range| range.contains(&&key[..])));
         }
     }
 }

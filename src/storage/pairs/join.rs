@@ -5,7 +5,6 @@
 //! copy of the buffer sees only those, whether RocksDB has the joined one or not.
 
 use bytes::Bytes;
-use rocksdb::WriteBatch;
 
 use super::Key;
 use crate::{
@@ -17,19 +16,19 @@ use crate::{
 /// Appends a value to the one before it. Returns false, and changes nothing, if they stay apart.
 type Join = fn(&mut Vec<u8>, &[u8]) -> bool;
 
-/// Adds sorted pairs to a batch.
-pub(super) fn add_pairs<'a>(
-    batch: &mut WriteBatch,
+/// Calls `set` with the pairs that RocksDB gets for sorted ones; without a value, to delete a key.
+pub(crate) fn each_joined<'a>(
     pairs: impl Iterator<Item = (&'a Key, &'a Option<Bytes>)>,
+    mut set: impl FnMut(&Key, Option<&[u8]>),
 ) {
     let (mut pairs, mut joined) = (pairs.peekable(), Vec::new());
     while let Some((mut key, value)) = pairs.next() {
         let Some(value) = value else {
-            batch.delete(key);
+            set(key, None);
             continue;
         };
         let Some((series, join)) = series_of(key, value) else {
-            batch.put(key, value);
+            set(key, Some(value));
             continue;
         };
         joined.clear();
@@ -39,7 +38,7 @@ pub(super) fn add_pairs<'a>(
         }) {
             key = next;
         }
-        batch.put(key, &joined);
+        set(key, Some(&joined));
     }
 }
 

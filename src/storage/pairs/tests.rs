@@ -66,11 +66,11 @@ fn take(pairs: &Pairs, model: &mut Model, step: Step) {
         }
         Step::Freeze { is_stored } => {
             let _writing = pairs.writing.lock();
-            pairs.store_frozen().unwrap();
+            pairs.store_frozen(&mut None).unwrap();
             pairs.layers.write().freeze();
             if is_stored {
                 let frozen = pairs.layers.read().frozen().clone();
-                pairs.store(&[], || frozen.into_iter()).unwrap();
+                pairs.store(&mut None, &[], false, || frozen.into_iter()).unwrap();
             }
         }
         Step::WriteBack => pairs.write_back().unwrap(),

@@ -116,7 +116,8 @@ impl Shared {
     /// Removes the buffers of closed shards, and gives each of the others an equal part.
     fn divide_memory(&self, shards: &mut BTreeMap<ShardId, Arc<Pairs>>) {
         shards.retain(|_, pairs| {
-            Arc::get_mut(pairs).is_none_or(|it| !it.layers.get_mut().is_empty())
+            Arc::get_mut(pairs)
+                .is_none_or(|it| !it.layers.get_mut().is_empty() || it.writing.get_mut().is_some())
         });
         let part = self.bytes_max / FULL_SIZES_PER_SHARD / shards.len().max(1);
         for pairs in shards.values() {

@@ -1,0 +1,290 @@
+//! Creates the children of a shard.
+//!
+//! A *copy* passes once over the parent's keys in RocksDB (`portion`), and writes each pair to the children
+//! that inherit it (`route`). Later writes of keys that it has passed are mirrored (`mirror`). Both keep
+//! the children's trees and counts in memory (`census`). So after the seal, only metadata is missing
+//! (`children`). A replica without a copy takes the same steps after the seal.
+//!
+//! Invariants:
+//! * An unfinished child has no applied position, is not open, and has a pending mark (`crate::inventory`).
+//! * RocksDB gets a child's applied position after its data and its parent's seal. A crash loses only the
+//!   newest batches, so a child that survives it is complete, and its parent is sealed.
+//!
+//! Locks, in order: `Shard::copying`, `Engine::shards`, `Shard::applying`, the mirror, the inventory.
+//!
+//! Not here: when to copy, and how fast (`tombolo-shard`).
+
+mod census;
+mod children;
+mod mirror;
+mod portion;
+mod route;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use rocksdb::properties;
+use tombolo_core::{NamespaceId, Rule, ShardId, level, split::ShardTree};
+
+pub(crate) use self::{children::Inherited, mirror::Mirror};
+use self::{portion::Portion, route::Router};
+use crate::{
+    Position, ShardStore, StorageError, Store,
+    compaction::check_step_space,
+    engine::Engine,
+    format,
+    layout::{self, Keys, Meta},
+};
+
+/// The copy waits at this many files in level 0. RocksDB slows down all writes at 20.
+const LEVEL_0_FILES_MAX: u64 = 8;
+/// The same for the size of the compactions that are due, where RocksDB's limit is 64 GiB.
+const COMPACTION_BYTES_MAX: u64 = 16 << 30;
+/// A prepared shard keeps the memtable below this, because writes wait for its flush after the seal.
+const UNFLUSHED_BYTES_MAX: u64 = 8 << 20;
+
+type Rules = BTreeMap<NamespaceId, Rule>;
+
+/// The progress of a shard's copy for its children. The sizes are estimates of disk space.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Preparation {
+    pub copied_bytes: u64,
+    pub total_bytes: u64,
+    pub is_complete: bool,
+}
+
+/// The result of [`ShardStore::prepare_step`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PrepareStep {
+    /// The step has read this much, and more follows.
+    Copied { bytes: u64 },
+    /// RocksDB is behind with flushes or compactions. Try again later.
+    Busy,
+    /// The copy needs the rule of this namespace to continue.
+    UnknownRule(NamespaceId),
+    /// Nothing is left to copy.
+    Prepared,
+}
+
+impl ShardStore {
+    /// Returns the progress of the copy; `None` before it, and once it is abandoned or the children are
+    /// built. Does not block.
+    pub fn preparation(&self) -> Option<Preparation> {
+        let has_copy = !self.inner.engine.db.inventory.lock().copies_of(self.id()).is_empty();
+        has_copy.then(|| *self.inner.preparation.lock())
+    }
+
+    /// Whether the shard is sealed, and still has what its children inherit. Does not block.
+    pub fn can_build_children(&self) -> bool {
+        self.inner.seal().is_some_and(|seal| {
+            !seal.has_deleted_user_data || self.preparation().is_some_and(|it| it.is_complete)
+        })
+    }
+
+    /// Copies the next pairs for the children, and begins a copy if there is none. A sealed shard uses the
+    /// rules of its seal. The calling thread takes locks that writes need, so it must have normal priority.
+    ///
+    /// Keep calling it until the seal: a write in a namespace whose rule the copy has not been given
+    /// abandons it, and a prepared shard flushes ahead.
+    ///
+    /// # Errors
+    /// [`StorageError::InsufficientSpace`] without room for the copy, [`StorageError::Sealed`] if the user
+    /// data is deleted, or if the store fails. The step can be repeated.
+    pub fn prepare_step(
+        &self,
+        tree: ShardTree,
+        rules: &Rules,
+    ) -> Result<PrepareStep, StorageError> {
+        let _copying = self.inner.copying.lock();
+        let children = tree.children(self.id());
+        let children = children.ok_or(StorageError::UnknownShard { shard: self.id() })?;
+        let (store, sealed) = (self.store(), self.sealed());
+        self.ensure_copy(tree, sealed.as_ref().map_or(rules, |it| &it.seal.rules), &children)?;
+        if self.preparation().is_some_and(|it| !it.is_complete) && store.is_behind() {
+            return Ok(PrepareStep::Busy);
+        }
+        let step = self.copy_portion()?;
+        if step == PrepareStep::Prepared {
+            if sealed.is_none() {
+                store.flush_ahead()?;
+            }
+            self.inner.preparation.lock().is_complete = true;
+        }
+        Ok(step)
+    }
+
+    /// Deletes the unfinished children, with drop marks.
+    ///
+    /// # Errors
+    /// If the store cannot be written. The call can be repeated.
+    pub fn abandon_preparation(&self) -> Result<(), StorageError> {
+        Mirror::abandon(&mut self.inner.pairs.lock_mirror(), |_| true)
+    }
+
+    /// Completes these children of a sealed shard, durably, and abandons the copy of any other. They begin
+    /// at the seal's position, with `membership` or else with that of the parent at the seal.
+    ///
+    /// Returns those that have data now. It does not touch a child that is open, stored or receiving a
+    /// snapshot, nor any unless it [can build them](Self::can_build_children).
+    ///
+    /// # Errors
+    /// [`StorageError::InsufficientSpace`] without room for the copy, or if the store fails. The call can be
+    /// repeated.
+    pub fn build_children(
+        &self,
+        children: &[ShardId],
+        membership: Option<(Position, Bytes)>,
+    ) -> Result<Vec<ShardId>, StorageError> {
+        let _copying = self.inner.copying.lock();
+        match self.complete_children(children, membership) {
+            Ok(()) | Err(StorageError::Sealed { .. }) => {}
+            Err(error) => return Err(error),
+        }
+        let mut built = Vec::new();
+        for &child in children {
+            let applied =
+                self.inner.engine.buffers.of(child).get(Keys::new(child).meta(Meta::Applied))?;
+            built.extend(applied.map(|_| child));
+        }
+        if !built.is_empty() {
+            self.store().flush()?;
+        }
+        Ok(built)
+    }
+
+    fn complete_children(
+        &self,
+        children: &[ShardId],
+        membership: Option<(Position, Bytes)>,
+    ) -> Result<(), StorageError> {
+        let Some(mut stored) = self.inner.seal().as_deref().cloned() else { return Ok(()) };
+        stored.membership = membership.or(stored.membership);
+        let seal = &stored.sealed.seal;
+        Mirror::abandon(&mut self.inner.pairs.lock_mirror(), |it| !children.contains(&it))?;
+        // A child that the present copy lacks gets another one.
+        while self.ensure_copy(seal.tree, &seal.rules, children)? {
+            match self.copy_portion()? {
+                PrepareStep::Prepared => children::complete(&self.inner, &stored)?,
+                PrepareStep::UnknownRule(namespace) => {
+                    let detail = format!("the seal lacks the rule of namespace {namespace}");
+                    return Err(StorageError::Engine { shard: Some(self.id()), detail });
+                }
+                PrepareStep::Copied { .. } | PrepareStep::Busy => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the copy these rules, or begins a new one. Returns false if no child needs one.
+    fn ensure_copy(
+        &self,
+        tree: ShardTree,
+        rules: &Rules,
+        children: &[ShardId],
+    ) -> Result<bool, StorageError> {
+        let shard = &*self.inner;
+        if shard.pairs.lock_mirror().as_mut().is_some_and(|it| it.continue_with(rules)) {
+            return Ok(true);
+        }
+        self.abandon_preparation()?;
+        let (engine, total_bytes) = (&shard.engine, shard.engine.disk_bytes(shard.id));
+        let (router, has_room) =
+            (Router::new(tree, shard.id, rules)?, self.check_room(total_bytes));
+        format::allow_level(&engine.db, level::THIRD)?;
+        let (open, stored) = (engine.shards.lock(), self.store().stored_shards());
+        let is_free = |id: &ShardId| {
+            !stored.contains(id) && open.get(id).is_none_or(|it| it.strong_count() == 0)
+        };
+        let targets =
+            router.children.map(|id| Some(id).filter(|id| children.contains(id) && is_free(id)));
+        if targets == [None; 2] {
+            return Ok(false);
+        }
+        // The view must not be behind RocksDB.
+        let _applying = shard.applying.lock();
+        shard.pairs.check_not_dropped()?;
+        if self.has_deleted_user_data() {
+            return Err(StorageError::Sealed { shard: shard.id });
+        }
+        has_room?;
+        *shard.preparation.lock() = Preparation { total_bytes, ..Preparation::default() };
+        let (is_sealed, mut mirror) = (self.sealed().is_some(), shard.pairs.lock_mirror());
+        *mirror = Some(Mirror::begin(&engine.db, router, targets, is_sealed)?);
+        Ok(true)
+    }
+
+    /// A sealed shard may use the reserve, because its keys are unavailable until it has children.
+    fn check_room(&self, bytes: u64) -> Result<(), StorageError> {
+        match self.sealed() {
+            Some(_) => check_step_space(bytes, self.store().disk_free_bytes()?),
+            None => self.store().check_free_space(bytes),
+        }
+    }
+
+    /// Reads a portion without a lock, and writes it with one.
+    fn copy_portion(&self) -> Result<PrepareStep, StorageError> {
+        let (shard, engine) = (&*self.inner, &self.inner.engine);
+        let next = shard.pairs.lock_mirror().as_mut().and_then(Mirror::begin_portion);
+        let Some((router, start)) = next else { return Ok(PrepareStep::Prepared) };
+        let read = || Portion::read(&shard.pairs, &router, start);
+        let read = self.check_room(0).and_then(|()| match self.sealed() {
+            Some(_) => read(),
+            None => engine.at_low_priority(read),
+        });
+        let copied = read.and_then(|mut portion| {
+            let mut mirror = shard.pairs.lock_mirror();
+            let Some(mirror) = mirror.as_mut() else { return Ok(None) };
+            mirror.add_portion(&shard.pairs, &mut portion).map(|()| Some(portion))
+        });
+        // This also returns the space of the copy to a full disk.
+        let copied = copied.or_else(|error| self.abandon_preparation().and(Err(error)))?;
+        let Some(portion) = copied else { return Ok(PrepareStep::Copied { bytes: 0 }) };
+        let total_bytes = engine.disk_bytes(shard.id);
+        let passed = engine.table_bytes_in(&(layout::shard_start(shard.id)..portion.keys.end));
+        let copied_bytes = engine.with_blobs(passed).min(total_bytes);
+        *shard.preparation.lock() = Preparation { copied_bytes, total_bytes, is_complete: false };
+        Ok(portion.outcome)
+    }
+}
+
+impl Store {
+    /// Whether more data or files could make RocksDB stall writes.
+    fn is_behind(&self) -> bool {
+        let level_0 = self.engine.db.property_value(&properties::num_files_at_level(0));
+        let level_0 = level_0.ok().flatten().and_then(|it| it.parse().ok());
+        Some(LEVEL_0_FILES_MAX) <= level_0
+            || Some(0) < self.property(properties::NUM_IMMUTABLE_MEM_TABLE)
+            || Some(COMPACTION_BYTES_MAX)
+                <= self.property(properties::ESTIMATE_PENDING_COMPACTION_BYTES)
+    }
+
+    fn flush_ahead(&self) -> Result<(), StorageError> {
+        let unflushed = self.property(properties::CUR_SIZE_ACTIVE_MEM_TABLE);
+        if Some(UNFLUSHED_BYTES_MAX) <= unflushed && !self.is_behind() {
+            self.flush()
+        } else {
+            Ok(())
+        }
+    }
+}
+
+impl Engine {
+    /// Deletes a shard if it is an unfinished child. The caller has locked `shards`, so no copy begins.
+    pub(crate) fn abandon_copy(&self, child: ShardId) -> Result<(), StorageError> {
+        let Some(parent) = self.db.inventory.lock().source_of(child) else { return Ok(()) };
+        Mirror::abandon(&mut self.buffers.of(parent).lock_mirror(), |it| it == child)
+    }
+
+    fn at_low_priority<T: Send>(
+        &self,
+        work: impl FnOnce() -> Result<T, StorageError> + Send,
+    ) -> Result<T, StorageError> {
+        let mut result = Err(StorageError::WouldBlock);
+        tombolo_tasks::start_maintenance_threads(|| result = work())
+            .map_err(|source| StorageError::io(&self.dir, source))?;
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests;

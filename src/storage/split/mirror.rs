@@ -1,0 +1,225 @@
+//! Keeps unfinished children equal to the part of their parent that the copy has passed.
+//!
+//! The mirror is behind the write-back buffer, so the children get the same chunks as the parent. It is
+//! protected by the lock under which the parent writes to RocksDB. Its failures abandon the copy, and do not
+//! affect the parent.
+
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use tombolo_core::ShardId;
+
+use super::{
+    PrepareStep, Rules,
+    census::Census,
+    portion::Portion,
+    route::{self, RouteError, Router, Writes},
+};
+use crate::{
+    StorageError,
+    database::Database,
+    layout::{self, Keys, Meta},
+    pairs::{Key, Pairs, each_joined},
+};
+
+/// The state of a copy.
+pub(crate) struct Mirror {
+    db: Arc<Database>,
+    pub(super) router: Arc<Router>,
+    /// The children that are written.
+    pub(super) targets: [Option<ShardId>; 2],
+    pub(super) census: Census,
+    /// The first key of the parent that the copy has not passed.
+    next: Vec<u8>,
+    /// Set while a portion is being read.
+    missed: Option<Missed>,
+    /// Whether the parent has written its seal. The children inherit nothing that it writes later.
+    is_sealed: bool,
+    /// Whether the children may differ from the parent, so that the copy can only be abandoned.
+    is_broken: bool,
+}
+
+/// What the parent has changed ahead of the copy.
+#[derive(Default)]
+struct Missed {
+    trims: Vec<Range<Vec<u8>>>,
+    keys: Vec<Key>,
+}
+
+impl Mirror {
+    pub(super) fn begin(
+        db: &Arc<Database>,
+        router: Router,
+        targets: [Option<ShardId>; 2],
+        is_sealed: bool,
+    ) -> Result<Self, StorageError> {
+        db.begin_copies(router.parent, &Vec::from_iter(targets.into_iter().flatten()))?;
+        Ok(Self {
+            db: Arc::clone(db),
+            next: layout::shard_start(router.parent),
+            router: Arc::new(router),
+            targets,
+            census: Census::default(),
+            missed: None,
+            is_sealed,
+            is_broken: false,
+        })
+    }
+
+    /// Deletes the children that are `chosen`. The copy ends with its last one.
+    pub(crate) fn abandon(
+        slot: &mut Option<Self>,
+        chosen: impl Fn(ShardId) -> bool,
+    ) -> Result<(), StorageError> {
+        let Some(mirror) = slot else { return Ok(()) };
+        for target in &mut mirror.targets {
+            if let Some(child) = target.filter(|&it| chosen(it)) {
+                mirror.db.delete_copy(child).inspect_err(|_| mirror.is_broken = true)?;
+                *target = None;
+            }
+        }
+        slot.take_if(|it| it.targets == [None; 2]);
+        Ok(())
+    }
+
+    /// Mirrors a batch, before RocksDB gets it. Fails only if the copy can be neither kept nor abandoned.
+    pub(crate) fn follow<'a>(
+        slot: &mut Option<Self>,
+        parent: &Pairs,
+        ranges: &[Range<Vec<u8>>],
+        pairs: impl Iterator<Item = (&'a Key, &'a Option<Bytes>)>,
+    ) -> Result<(), StorageError> {
+        let reason = match slot {
+            None => return Ok(()),
+            Some(mirror) if mirror.is_broken => "a write has failed".to_owned(),
+            Some(mirror) if mirror.is_sealed && mirror.is_complete() => return Ok(()),
+            Some(_) if ranges.iter().any(route::is_erasure) => "the shard erases data".to_owned(),
+            Some(mirror) if mirror.is_sealed => return Ok(()),
+            Some(mirror) => match mirror.add_batch(parent, ranges, pairs) {
+                Ok(()) => return Ok(()),
+                Err(error) => error.to_string(),
+            },
+        };
+        tracing::info!(shard = %parent.shard, reason, "abandoned the copy for a split");
+        Self::abandon(slot, |_| true)
+    }
+
+    /// Notes that RocksDB has refused the batch that was mirrored last.
+    pub(crate) fn invalidate(&mut self) {
+        self.is_broken = true;
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        !self.is_broken && self.next == layout::shard_end(self.router.parent)
+    }
+
+    /// Adds rules. Returns false if the copy must begin again.
+    pub(super) fn continue_with(&mut self, rules: &Rules) -> bool {
+        for (&namespace, &rule) in rules {
+            match self.router.rules.get(&namespace) {
+                Some(used) => self.is_broken |= used.is_typed() != rule.is_typed(),
+                None => Arc::make_mut(&mut self.router).rules.extend([(namespace, rule)]),
+            }
+        }
+        !self.is_broken
+    }
+
+    /// Returns the router and the first key of the next portion, unless the copy is complete.
+    pub(super) fn begin_portion(&mut self) -> Option<(Arc<Router>, Vec<u8>)> {
+        (!self.is_complete()).then(|| {
+            self.missed = Some(Missed::default());
+            (Arc::clone(&self.router), self.next.clone())
+        })
+    }
+
+    /// Writes a portion, and what has changed in its range since [`begin_portion`](Self::begin_portion).
+    /// After an error, the copy must be abandoned.
+    pub(super) fn add_portion(
+        &mut self,
+        parent: &Pairs,
+        portion: &mut Portion,
+    ) -> Result<(), StorageError> {
+        let Portion { keys, routes, writes, outcome } = portion;
+        let missed = self.missed.take().unwrap_or_default();
+        let is_inside = |key: &Key| key[..] < keys.end[..];
+        let changed: BTreeSet<Key> = missed.keys.into_iter().filter(is_inside).collect();
+        routes.retain(|(key, _)| !changed.contains(key));
+        let trims = missed.trims.into_iter().filter(|it| it.start < keys.end);
+        trims.for_each(|range| writes.delete_range(range));
+        for key in changed {
+            let value = parent.get_written_back(&key)?;
+            match self.router.route(&key, value.as_deref()) {
+                Ok(route) => {
+                    writes.set(route, &key, value.as_deref());
+                    routes.push((key, route));
+                }
+                Err(RouteError::UnknownRule(namespace)) => {
+                    // The next step reads the portion again.
+                    *outcome = PrepareStep::UnknownRule(namespace);
+                    return Ok(());
+                }
+                Err(RouteError::Storage(error)) => return Err(error),
+            }
+        }
+        self.write(writes)?;
+        routes.iter().for_each(|&(_, route)| self.census.add(route));
+        self.next.clone_from(&keys.end);
+        Ok(())
+    }
+
+    fn add_batch<'a>(
+        &mut self,
+        parent: &Pairs,
+        ranges: &[Range<Vec<u8>>],
+        pairs: impl Iterator<Item = (&'a Key, &'a Option<Bytes>)>,
+    ) -> Result<(), RouteError> {
+        let (mut writes, mut keys) = (Writes::new(&self.router), Keys::new(parent.shard));
+        for range in ranges.iter().filter(|it| route::is_trim(it)) {
+            if range.start < self.next {
+                writes.delete_range(range.clone());
+            }
+            if let Some(missed) = self.missed.as_mut().filter(|_| self.next < range.end) {
+                missed.trims.push(range.start.clone().max(self.next.clone())..range.end.clone());
+            }
+        }
+        let (seal_key, mut result) = (keys.meta(Meta::Seal), Ok(()));
+        each_joined(pairs, |key, value| {
+            self.is_sealed |= key[..] == *seal_key;
+            if self.next[..] <= key[..] {
+                self.missed.iter_mut().for_each(|missed| missed.keys.push(key.clone()));
+            } else if result.is_ok() {
+                result = self.add_pair(parent, &mut writes, key, value);
+            }
+        });
+        result?;
+        Ok(self.write(&mut writes)?)
+    }
+
+    fn add_pair(
+        &mut self,
+        parent: &Pairs,
+        writes: &mut Writes,
+        key: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<(), RouteError> {
+        // The run has just read the old value, so a cache usually has it.
+        if route::is_counted(key)
+            && let Some(old) = parent.get_written_back(key)?
+        {
+            self.census.remove(self.router.route(key, Some(&old))?);
+        }
+        let route = self.router.route(key, value)?;
+        self.census.add(route);
+        writes.set(route, key, value);
+        Ok(())
+    }
+
+    fn write(&self, writes: &mut Writes) -> Result<(), StorageError> {
+        for (batch, target) in writes.batches.iter_mut().zip(self.targets) {
+            if let Some(child) = target.filter(|_| !batch.is_empty()) {
+                self.db.write_batch(child, std::mem::take(batch))?;
+            }
+        }
+        Ok(())
+    }
+}
