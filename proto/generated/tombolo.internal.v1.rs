@@ -2821,6 +2821,25 @@ pub struct NodeStatus {
     /// Its `storage.reserve_bytes`.
     #[prost(uint64, tag = "6")]
     pub reserve_bytes: u64,
+    /// The shards that it is splitting.
+    #[prost(message, repeated, tag = "7")]
+    pub splits: ::prost::alloc::vec::Vec<SplitReport>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SplitReport {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// Its copy is complete, and waits for the seal.
+    #[prost(bool, tag = "2")]
+    pub is_prepared: bool,
+    #[prost(bool, tag = "3")]
+    pub is_sealed: bool,
+    #[prost(uint64, tag = "4")]
+    pub copied_bytes: u64,
+    #[prost(uint64, tag = "5")]
+    pub total_bytes: u64,
+    #[prost(string, optional, tag = "6")]
+    pub waits_for: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ShardStatus {

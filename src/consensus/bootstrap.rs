@@ -14,6 +14,7 @@
 //! directory id and reject it ([`crate::network::identity`]), and the node reports a failure.
 //!
 //! Once the roster has hosts, no group is created: most nodes may then lack one that exists.
+//! Children begin in another way ([`crate::children`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,7 +59,8 @@ pub(crate) async fn run(
         let _pass = passes.begin();
         let mut missing = groups.all();
         missing.retain(|it| {
-            !has_state(it.log()) && (it.shard() == config.catalog_shard || !is_placed())
+            let may_found = it.shard().0 < config.shard_count && !is_placed();
+            !has_state(it.log()) && (it.shard() == config.catalog_shard || may_found)
         });
         if missing.is_empty() {
             return;

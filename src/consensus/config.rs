@@ -148,7 +148,7 @@ pub struct ConsensusConfig {
     pub has_joined: bool,
     /// Whether the roster that is known at the start has hosts. Then all groups exist.
     pub is_placed: bool,
-    /// Number of groups in the region. Must be equal on all nodes, and never changes.
+    /// Number of shards at the founding. Must be equal on all nodes, and never changes.
     pub shard_count: u16,
     /// The shard that stores the roster. Its group is always open.
     pub catalog_shard: ShardId,

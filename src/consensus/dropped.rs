@@ -58,6 +58,21 @@ pub(crate) async fn drop_log(log: &Group, committed: LogId) -> io::Result<bool> 
     Ok(true)
 }
 
+/// Removes all entries of a group that has ended. It never opens again, so its log may continue from an
+/// entry that is not committed.
+pub(crate) async fn drop_whole_log(log: &Group) -> io::Result<()> {
+    if let Some(last) = log.state().last {
+        log.purge(last).map_err(io::Error::other)?;
+    }
+    log.save_committed(None);
+    until_synced(log).await
+}
+
+/// The shards of which the log may have a vote or a position.
+pub fn logged_shards(log: &RaftLog) -> impl Iterator<Item = ShardId> + use<> {
+    log.groups().into_iter().filter_map(|group| group.try_into().ok().map(ShardId))
+}
+
 #[cfg(test)]
 mod tests {
     use std::path::Path;

@@ -28,6 +28,7 @@ use tombolo_sabotage::Bug;
 use tombolo_storage::{ReceivedSnapshot, ShardStore, Store};
 use tombolo_tasks::Tasks;
 
+use crate::children;
 use crate::config::{ConsensusConfig, millis};
 use crate::dropped::has_log;
 use crate::lazy::Commits;
@@ -309,6 +310,7 @@ impl Group {
         let (log, source) = (node_log.group(u64::from(shard.0)), store.clone());
         let raft_config = Arc::new(config.raft(shard.0).map_err(io::Error::other)?);
         let data = run_blocking(move || source.shard(shard)).await?;
+        let is_new_child = children::inherit_term(&log, &data)?;
         continue_from_data(&log, &data)?;
         let node = config.node_id;
         let snapshots = Arc::new(SnapshotCache::new(shard, node.0));
@@ -334,7 +336,7 @@ impl Group {
         };
         let log_store = LogStore::new(log.clone(), data.clone(), machine.syncs.clone());
 
-        let may_have_promised = !Bug::ForgottenLease.is_on() && has_state(&log);
+        let may_have_promised = !Bug::ForgottenLease.is_on() && has_state(&log) && !is_new_child;
         let parts = Parts { node: node.0, config: raft_config, network, log: log_store, machine };
         let cores = Arc::new(Cores::start(parts).await?);
         let quarantine = Arc::new(Quarantine::default());
@@ -463,7 +465,7 @@ impl Group {
         self.latest_members().get_joint_config().iter().any(|voters| voters.contains(&node.0))
     }
 
-    fn latest_members(&self) -> Arc<types::StoredMembership> {
+    pub(crate) fn latest_members(&self) -> Arc<types::StoredMembership> {
         self.raft().server_metrics().borrow_watched().membership_config.clone()
     }
 
@@ -688,6 +690,12 @@ impl Group {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(io::Error::other(error)),
         }
+    }
+
+    /// Makes a new child start an election as soon as a majority has opened it.
+    pub fn campaign_when_open(&self) {
+        let campaign = children::campaign(self.clone(), self.inner.transport.clone());
+        self.inner.replica.helpers.spawn("first election", campaign);
     }
 
     /// Prevents this replica from starting elections, or allows it again. It still votes, remains

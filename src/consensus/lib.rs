@@ -10,7 +10,7 @@
 //! storage), `network` (its transport), `propose` and `reads` (the callers' interface), `lazy` (when
 //! followers apply), `purge` and `snapshot` (log compaction), `bootstrap`, `quarantine`,
 //! `regression`, `stuck` and `network::identity` (safety), `rebuild` (repair of damaged data),
-//! `steward`, `ask_leader` and `dropped` (moves), `balance` (placement of leaders),
+//! `steward`, `ask_leader` and `dropped` (moves), `children` (splits), `balance` (placement of leaders),
 //! `raft_core`, `group` and `node` (assembly).
 //!
 //! Invariants:
@@ -27,6 +27,7 @@
 mod ask_leader;
 mod balance;
 mod bootstrap;
+mod children;
 mod config;
 mod dropped;
 mod group;
@@ -54,8 +55,9 @@ mod types;
 
 pub use ask_leader::{LeaderAnswer, NoAnswer};
 pub use balance::{Balancer, FitNodes, transfer_leaders};
+pub use children::FirstMembers;
 pub use config::{ConsensusConfig, PeerAddress, RaftConfig, RaftLogConfig};
-pub use dropped::has_log;
+pub use dropped::{has_log, logged_shards};
 pub use group::{Group, Leadership, NotReadyReason};
 pub use metrics::{CopyProgress, GroupMetrics};
 pub use network::server::Server as RaftEndpoint;

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::level::outdated;
 use tombolo_core::roster::Roster;
+use tombolo_core::split::ShardTree;
 use tombolo_core::{NodeId, ShardId};
 use tombolo_proto::internal::v1::raft_service_server::RaftServiceServer;
 use tombolo_raftlog::RaftLog;
@@ -28,6 +29,7 @@ use crate::bootstrap;
 use crate::config::ConsensusConfig;
 use crate::dropped;
 use crate::group::{Failures, Group, Node};
+use crate::log_store::has_state;
 use crate::network::client::{MESSAGE_BYTES_MAX, Timeouts, Transport};
 use crate::network::faults::Faults;
 use crate::network::identity::{Identities, IdentityError, Local};
@@ -120,7 +122,7 @@ impl Inner {
         if let Some(open) = self.groups.get(shard) {
             return Ok(open);
         }
-        if self.config.shard_count <= shard.0 {
+        if ShardTree::new(self.config.shard_count).position(shard).is_none() {
             return Err(StartError::Config(format!("there is no shard {shard}")));
         }
         let group = Box::pin(Group::start(&self.config, shard, self.node.clone())).await;
@@ -307,7 +309,7 @@ impl Consensus {
             "stuck leaders",
             stuck::run(groups.clone(), fit.clone(), lease, failures.clone()),
         );
-        let shards = (0..config.shard_count).map(ShardId).collect();
+        let shards = dropped::logged_shards(&log).collect();
         self.spawn("damaged files", discard_damaged(store, log, groups.clone(), shards));
         let (config, groups, roster) = (config.clone(), groups.clone(), roster.subscribe());
         self.spawn("bootstrap", bootstrap::run(config, groups, roster, transport, failures));
@@ -385,6 +387,22 @@ impl Consensus {
             dropped::drop_log(&log, committed).await
         });
         dropped.await.unwrap_or(Ok(false))
+    }
+
+    /// Removes the entries of a closed group whose children have replaced it. Needs no leader.
+    ///
+    /// # Errors
+    /// If the group is open, or the log has failed.
+    pub async fn drop_whole_log(&self, shard: ShardId) -> io::Result<()> {
+        if self.group(shard).is_some() {
+            return Err(io::Error::other(format!("the group of shard {shard} is open")));
+        }
+        dropped::drop_whole_log(&self.inner.node.log.group(u64::from(shard.0))).await
+    }
+
+    /// Whether the group of a shard is open, or this node has ever had a vote or an entry of it.
+    pub fn has_state(&self, shard: ShardId) -> bool {
+        self.group(shard).is_some() || has_state(&self.inner.node.log.group(u64::from(shard.0)))
     }
 
     /// See [`crate::has_log`].

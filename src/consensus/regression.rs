@@ -6,9 +6,10 @@
 //!
 //! So before a node takes part in any group, its peers compare what it has found on its disk with
 //! what it has reported as a leader. Peers that do not respond in time, or have restarted since,
-//! cannot help. Both sides include the groups that they have closed.
+//! cannot help. Both sides include the groups that they have closed. A disk from before a split
+//! does not know the children, so a group that the node does not list counts as empty.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,6 +40,14 @@ impl ReportedLogs {
         self.0.lock().entry(group).or_default().clone()
     }
 
+    /// Adds the groups that a starting node has not listed. Other callers list none.
+    pub(crate) fn complete(&self, mut votes: Vec<pb::GroupVote>) -> Vec<pb::GroupVote> {
+        let (listed, known) = (BTreeSet::from_iter(votes.iter().map(|it| it.group)), self.0.lock());
+        let missing = known.keys().filter(|group| !listed.is_empty() && !listed.contains(group));
+        votes.extend(missing.map(|&group| pb::GroupVote { group, vote: None, last: None }));
+        votes
+    }
+
     /// Returns what `node` has reported when it led the group.
     pub(crate) fn of_leader(&self, group: u64, node: u64) -> Option<LeaderLog> {
         self.0.lock().get(&group)?.lock().get(&node).copied()
@@ -53,7 +62,8 @@ pub(crate) async fn check(log: &RaftLog, shard_count: u16, transport: &Transport
         let last = state.last.max(state.purged).map(|last| log_id_to_wire(&log_id_from_log(last)));
         pb::GroupVote { group, vote, last }
     };
-    let votes: Vec<_> = (0..u64::from(shard_count)).map(vote).collect();
+    let groups: BTreeSet<u64> = (0..u64::from(shard_count)).chain(log.groups()).collect();
+    let votes: Vec<_> = groups.into_iter().map(vote).collect();
     // A new region need not wait until its nodes are running.
     let is_new = votes.iter().all(|vote| vote.vote.is_none());
     let compare = async |node| {

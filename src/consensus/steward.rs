@@ -165,7 +165,9 @@ impl Steward {
     /// Does the next step, and returns whether there was one.
     async fn step(&self, roster: &Roster, seen: &mut Joining) -> Result<bool, Wait> {
         let metrics = self.group.raft_metrics();
-        if metrics.state != ServerState::Leader || roster.version == 0 {
+        // The voters of a sealed parent must stay until they have built its children.
+        let is_ending = self.group.store().sealed().is_some_and(|it| !it.is_catalog());
+        if metrics.state != ServerState::Leader || roster.version == 0 || is_ending {
             return Ok(false);
         }
         let members = &metrics.membership_config;

@@ -9,7 +9,7 @@
 //!    ones come first.
 //! 2. Each shard is spread over the zones.
 //! 3. Leaving nodes are emptied.
-//! 4. The nodes get equal numbers of replicas.
+//! 4. The nodes get equal numbers of replicas, unless shards are splitting.
 //!
 //! Invariants:
 //! * No move lowers the number of live hosts, except to reach a smaller number of replicas or nodes.
@@ -72,6 +72,8 @@ pub enum Blocker {
     Changing,
     #[error("it is moving already")]
     Moving,
+    #[error("it is being split")]
+    Splitting,
     #[error("node {0} does not host it")]
     NoHost(NodeId),
     #[error("node {0} hosts it already")]
@@ -109,6 +111,11 @@ pub fn move_replica(
         return Err(RosterError::NoPlacement);
     }
     let refused = |blocker| RosterError::CannotMove { shard, blocker };
+    // Between a seal and the next roster, only one of them has the parent, and the other its children.
+    let is_listed = roster.placement.shards.contains_key(&shard);
+    if roster.is_placed() && is_listed != survey.shards.contains_key(&shard) {
+        return Err(refused(Blocker::Splitting));
+    }
     let hosts = roster.placement.shards.get(&shard).ok_or(refused(Blocker::NotPlaced))?;
     roster.get(to)?;
     if hosts.departing().eq([from]) && hosts.arriving().eq([to]) {
@@ -125,7 +132,7 @@ pub fn move_replica(
     Ok(Some(roster.with_move(shard, next)))
 }
 
-/// The next version of the roster, with hosts. No group is created afterwards, so all must exist.
+/// The next version of the roster, with hosts. No group is founded afterwards, so all must exist.
 fn placed(roster: &Roster, survey: &Survey) -> Option<Roster> {
     if roster.is_placed() {
         return Some(roster.changed(|_| {}));
@@ -194,12 +201,12 @@ fn is_hopeless(roster: &Roster, survey: &Survey, shard: ShardId, hosts: &Hosts) 
 /// reject a removed one.
 fn remove_empty_nodes(roster: &mut Roster, survey: &Survey) {
     for node in roster.placement.leaving.clone() {
-        let is_needed = |(&shard, hosts): (&ShardId, &Hosts)| {
-            hosts.contains(node)
+        let is_needed = |&shard: &ShardId| {
+            roster.hosts_entry(shard).is_some_and(|hosts| hosts.contains(node))
                 || (shard != survey.catalog && survey.is_live(node, shard))
                 || survey.group(shard).is_some_and(|it| it.voters.contains(&node))
         };
-        if !roster.placement.shards.iter().any(is_needed) {
+        if !roster.placement.shards.keys().chain(survey.shards.keys()).any(is_needed) {
             roster.forget(node);
         }
     }

@@ -41,6 +41,9 @@ const SKIPPED_MAX: usize = 1024;
 /// The format version of [`Roster::to_bytes`].
 const COPY_VERSION: u8 = 1;
 
+/// The present voters of each shard.
+pub type Voters = BTreeMap<ShardId, BTreeSet<NodeId>>;
+
 /// The nodes of a region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Roster {
@@ -416,7 +419,7 @@ impl Roster {
     pub fn remove(
         &self,
         id: NodeId,
-        groups: &[BTreeSet<NodeId>],
+        groups: &Voters,
         responds: impl Fn(NodeId) -> bool,
     ) -> Result<Self, RosterError> {
         self.get(id)?;
@@ -431,7 +434,10 @@ impl Roster {
             }
         });
         let (mut shards, mut missing) = (BTreeSet::new(), BTreeSet::new());
-        let affected = (0..).map(ShardId).zip(groups).filter(|(shard, _)| self.names(*shard, id));
+        let affected = groups
+            .iter()
+            .map(|(shard, voters)| (*shard, voters))
+            .filter(|(shard, _)| self.names(*shard, id));
         for (shard, present) in affected {
             // A change needs a majority of the present voters and of the new ones.
             for voters in [present, &next.future_voters(shard, present, &responds)] {
@@ -459,7 +465,7 @@ impl Roster {
         &self,
         id: NodeId,
         by: NodeId,
-        groups: &[BTreeSet<NodeId>],
+        groups: &Voters,
         responds: impl Fn(NodeId) -> bool,
     ) -> Result<Self, RosterError> {
         self.get(by)?;
@@ -473,11 +479,11 @@ impl Roster {
             self.check_replacement(id, by, groups, &responds)?;
             return self.remove(id, groups, responds);
         }
-        if groups.iter().any(|voters| voters.contains(&by)) {
+        if groups.values().any(|voters| voters.contains(&by)) {
             return Err(RosterError::NoReplacement(by));
         }
         let next = self.remove(id, groups, &responds)?;
-        for present in groups {
+        for present in groups.values() {
             let voters = next.voters(present);
             if voters.len() < present.len().min(self.voters(present).len()) {
                 return Err(RosterError::ReplacementTaken(by));
@@ -499,7 +505,7 @@ impl Roster {
         &self,
         id: NodeId,
         by: NodeId,
-        groups: &[BTreeSet<NodeId>],
+        groups: &Voters,
         responds: impl Fn(NodeId) -> bool,
     ) -> Result<(), RosterError> {
         self.get(id)?;
@@ -507,12 +513,12 @@ impl Roster {
             return Err(RosterError::LeavingReplacement(by));
         }
         let others = || self.staying().filter(|&node| node != id);
-        let voters = groups.iter().map(BTreeSet::len).max().unwrap_or(0);
+        let voters = groups.values().map(BTreeSet::len).max().unwrap_or(0);
         let needed = voters.min(self.placement.replicas as usize);
         if others().count() < needed {
             return Err(RosterError::FewerReplicas(id));
         }
-        let votes = |node: &NodeId| groups.iter().any(|voters| voters.contains(node));
+        let votes = |node: &NodeId| groups.values().any(|voters| voters.contains(node));
         match others().filter(votes).find(|&node| !responds(node)) {
             Some(silent) if responds(id) => Err(RosterError::OtherIsSilent { healthy: id, silent }),
             Some(_) | None => Ok(()),
@@ -528,7 +534,7 @@ impl Roster {
         &self,
         id: NodeId,
         is_drained: bool,
-        groups: &[BTreeSet<NodeId>],
+        groups: &Voters,
     ) -> Result<Option<Self>, RosterError> {
         let node = self.get(id)?;
         if node.is_drained == is_drained {
@@ -576,12 +582,12 @@ impl Roster {
     }
 
     /// Checks that every group has a voter that may lead.
-    fn check_leaders(&self, groups: &[BTreeSet<NodeId>]) -> Result<(), RosterError> {
+    fn check_leaders(&self, groups: &Voters) -> Result<(), RosterError> {
         let may_lead = |node: &NodeId| self.nodes.get(node).is_some_and(|node| !node.is_drained);
         let can_lead = |(shard, present)| {
             self.future_voters(shard, present, |node| may_lead(&node)).iter().any(may_lead)
         };
-        let mut groups = (0..).map(ShardId).zip(groups);
+        let mut groups = groups.iter().map(|(shard, voters)| (*shard, voters));
         if groups.all(can_lead) { Ok(()) } else { Err(RosterError::AllDrained) }
     }
 
@@ -644,6 +650,10 @@ mod tests {
 
     fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
         ids.iter().copied().map(NodeId).collect()
+    }
+
+    fn one_group(voters: &[u64]) -> Voters {
+        [(ShardId(0), ids(voters))].into()
     }
 
     fn addresses(host: &str) -> Addresses {
@@ -733,7 +743,7 @@ mod tests {
             let name = format!("node-{number}");
             let (_, joined) = region.admit(&applicant(&name, &name), |_| true).unwrap();
             region = joined.unwrap();
-            region = region.remove(NodeId(number - 3), &[], |_| true).unwrap();
+            region = region.remove(NodeId(number - 3), &Voters::new(), |_| true).unwrap();
             assert_eq!(region.founding_id(), founding_id);
         }
         assert_eq!(region.removed.len(), REMOVED_MAX);
@@ -775,7 +785,7 @@ mod tests {
 
     #[test]
     fn only_a_node_that_does_not_vote_can_take_the_place_of_another() {
-        let groups = [ids(&[1, 2, 3])];
+        let groups = one_group(&[1, 2, 3]);
         let replace = |id, by, silent: &[u64]| {
             let responds = |node| !ids(silent).contains(&node);
             let replaced =
@@ -793,31 +803,32 @@ mod tests {
 
     #[test]
     fn a_running_node_is_not_replaced_while_a_lost_one_votes() {
-        let (region, groups) = (roster(&[1, 2, 3, 4]), [ids(&[1, 2, 3])]);
+        let (region, groups) = (roster(&[1, 2, 3, 4]), one_group(&[1, 2, 3]));
         let (healthy, silent) = (NodeId(2), NodeId(3));
         let mistyped = region.replace(healthy, NodeId(4), &groups, |node| node != silent);
         assert_eq!(mistyped, Err(RosterError::OtherIsSilent { healthy, silent }));
         assert!(region.replace(healthy, NodeId(4), &groups, |_| true).is_ok());
 
-        let (region, groups) = (roster(&[1, 2, 3, 4, 5, 6]), [ids(&[1, 2, 3, 4, 5])]);
+        let (region, groups) = (roster(&[1, 2, 3, 4, 5, 6]), one_group(&[1, 2, 3, 4, 5]));
         let responds = |node| !ids(&[4, 5]).contains(&node);
         assert!(region.replace(NodeId(4), NodeId(6), &groups, responds).is_ok(), "two are lost");
     }
 
     #[test]
     fn one_node_does_not_take_the_place_of_two() {
-        let groups = [ids(&[1, 2, 3])];
+        let groups = one_group(&[1, 2, 3]);
         let replace = |region: Roster, id| region.replace(NodeId(id), NodeId(4), &groups, |_| true);
         let copying = replace(roster(&[1, 2, 3, 4]), 3).unwrap();
         assert_eq!(replace(copying, 2), Err(RosterError::ReplacementTaken(NodeId(4))));
-        let shrunk = roster(&[1, 2, 4]).replace(NodeId(2), NodeId(4), &[ids(&[1, 2])], |_| true);
+        let shrunk =
+            roster(&[1, 2, 4]).replace(NodeId(2), NodeId(4), &one_group(&[1, 2]), |_| true);
         assert_eq!(shrunk, Err(RosterError::ReplacementTaken(NodeId(4))));
     }
 
     #[test]
     fn no_removal_endangers_a_majority() {
         let region = roster(&[1, 2, 3]);
-        let groups = [ids(&[1, 2, 3])];
+        let groups = one_group(&[1, 2, 3]);
         let remove = |id, silent: &[u64]| {
             let silent = ids(silent);
             region.remove(NodeId(id), &groups, |node| !silent.contains(&node))
@@ -834,14 +845,14 @@ mod tests {
     #[test]
     fn one_node_can_always_lead() {
         let region = roster(&[1, 2, 3]);
-        let groups = [ids(&[1, 2, 3])];
+        let groups = one_group(&[1, 2, 3]);
         let drain = |region: &Roster, id| region.drain(NodeId(id), true, &groups);
         let drained = drain(&drain(&region, 1).unwrap().unwrap(), 2).unwrap().unwrap();
         assert_eq!(drain(&drained, 2), Ok(None));
         assert_eq!(drain(&drained, 3), Err(RosterError::AllDrained));
         assert_eq!(drained.remove(NodeId(3), &groups, |_| true), Err(RosterError::AllDrained));
         assert!(drained.drain(NodeId(1), false, &groups).unwrap().is_some());
-        let learner = roster(&[1, 2]).drain(NodeId(1), true, &[ids(&[1])]);
+        let learner = roster(&[1, 2]).drain(NodeId(1), true, &one_group(&[1]));
         assert_eq!(learner, Err(RosterError::AllDrained), "node 2 only has a copy");
     }
 

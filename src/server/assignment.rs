@@ -369,7 +369,7 @@ fn founds_region(dir: &Path) -> bool {
     planned_directory_id(dir).is_none() && !has_joined(dir) && !dir.join("raft").exists()
 }
 
-/// Says how far a new cluster's regions can grow, while its number of shards can still be chosen.
+/// Says how far a new cluster's regions can grow without a split.
 pub(crate) fn explain_growth(config: &Config) {
     if config.join || !founds_region(&config.data_dir) {
         return;
@@ -380,9 +380,8 @@ pub(crate) fn explain_growth(config: &Config) {
     let (nodes, percent) = ((shards.max(2) - 1) * replicas, 200_u32.div_ceil(shards.max(2)));
     tracing::info!(
         "with shards = {shards} and {replicas} replicas, this region can spread its data over at \
-         most {nodes} nodes, which then store {percent} % of it each. The number of shards cannot \
-         change later. To grow further, start again with empty data directories and four shards \
-         for each node that you expect, such as `--shards 48` for 12 nodes"
+         most {nodes} nodes, which then store {percent} % of it each. To grow further, double \
+         the shards with `tombolo ctl shards split`, until there are about four for each node"
     );
 }
 

@@ -70,7 +70,7 @@ settings! {
         pub zone: Option<String> = Kind::Name { max: ZONE_BYTES_MAX }.optional("the node's last zone, or none", "us-east-1a"),
         /// Data directory of this node; created at the first start. Without a file: tombolo-data.
         pub data_dir: PathBuf = Kind::Text.required("/var/lib/tombolo"),
-        /// Number of shards; fixed at the first start, and the same in every region. If it is not set, an existing data directory keeps its number.
+        /// Number of shards with which the cluster is created; the same in every region, and unchanged after `ctl shards split`. If it is not set, an existing data directory keeps its number.
         pub shards: u16 = Kind::Integer { min: 1, max: 1024 }.with_default(3),
         /// Whether this region joins a running cluster: it starts empty and first copies all data.
         pub join: bool = Kind::Bool.with_default(false),

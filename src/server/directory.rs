@@ -30,7 +30,8 @@ pub(crate) struct Directory {
     pub(crate) is_new: bool,
     pub(crate) log: RaftLog,
     pub(crate) store: Store,
-    /// Kept open until the Raft groups use them, so that each is loaded only once.
+    /// The founding shards, and then the stored children. Kept open until the Raft groups use them, so
+    /// that each is loaded only once.
     pub(crate) shards: Vec<ShardStore>,
 }
 
@@ -111,7 +112,8 @@ fn open_store(config: &Config, dir: &Path) -> anyhow::Result<(Store, Vec<ShardSt
             .with_context(|| format!("cannot open the data store in {}", dir.display()))
     };
     let load = |store: &Store| -> Result<Vec<ShardStore>, StorageError> {
-        (0..config.shards).map(|number| store.shard(ShardId(number))).collect()
+        let children = store.stored_shards().split_off(&ShardId(config.shards));
+        (0..config.shards).map(ShardId).chain(children).map(|id| store.shard(id)).collect()
     };
     let mut store = open()?;
     let mut shards = load(&store);
@@ -197,7 +199,8 @@ fn compare_identity(config: &Config, found: &Identity) -> anyhow::Result<()> {
     if found.shard_count != u32::from(config.shards) {
         bail!(
             "the data directory {dir} was created with {0} shards, but the configuration has {1}; \
-             the number of shards cannot change: set shards = {0}",
+             this setting cannot change, even after a split: set shards = {0}, and use \
+             `tombolo ctl shards split` to get more",
             found.shard_count,
             config.shards
         );

@@ -34,7 +34,7 @@ use crate::{
     traces::Traces,
 };
 
-pub use tombolo_shard::DropStep;
+pub use tombolo_shard::{DropStep, SplitStep};
 
 /// Also of the modules below this one, because operators name it in queries.
 const LOG_TARGET: &str = module_path!();

@@ -3,7 +3,7 @@
 //! Invariants:
 //! * Readiness does not depend on other regions. A partition between regions must not take them out of
 //!   their own load balancers.
-//! * Neither a move nor a shard on other nodes makes a ready node unready.
+//! * No move, split or shard on other nodes makes a ready node unready.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +20,7 @@ use tombolo_core::roster::Roster;
 use tombolo_core::{NodeId, ShardId};
 use tombolo_raftlog::RaftLog;
 use tombolo_service::http::Checks;
-use tombolo_shard::{Role, Shards};
+use tombolo_shard::{Role, Shard, Shards};
 use tombolo_tasks::Tasks;
 
 /// How often the gRPC health service is updated.
@@ -35,7 +35,8 @@ pub(crate) fn add_checks(checks: &Checks, shards: &Shards, log: &RaftLog, timeou
     let check = move || {
         // A departing replica loses contact with its leader before the roster shows that it has left.
         let staying = all.local_replicas().filter(|it| all.role(it.id()) == Role::Staying);
-        check_groups(&Vec::from_iter(staying.map(|it| it.group().clone())), timeout)
+        let needed = staying.filter(|it| !it.is_retired() && !is_starting(&all, it, timeout));
+        check_groups(&Vec::from_iter(needed.map(|it| it.group().clone())), timeout)
     };
     checks.add("raft", Box::new(check));
     let all = shards.clone();
@@ -58,6 +59,12 @@ pub(crate) fn add_checks(checks: &Checks, shards: &Shards, log: &RaftLog, timeou
             }
         }),
     );
+}
+
+/// Whether a running node has just opened this child, whose first election may not have ended.
+fn is_starting(shards: &Shards, shard: &Shard, timeout: Duration) -> bool {
+    let is_child = shards.topology().tree().parent(shard.id()).is_some();
+    is_child && shards.has_caught_up() && shard.age() <= timeout
 }
 
 /// Adds a check that fails for good when a background task has failed.

@@ -9,6 +9,7 @@ mod keys;
 pub(crate) mod peer_monitor;
 pub(crate) mod protection;
 mod roster;
+mod splits;
 pub(crate) mod start_check;
 mod statuses;
 

@@ -30,7 +30,7 @@ settings! {
 }
 
 settings! {
-    /// Section `[placement]`: when and how fast replicas move between nodes.
+    /// Section `[placement]`: when and how fast replicas move between nodes, and shards split.
     pub struct PlacementConfig {
         /// Number of nodes that host each shard in a new region; `ctl placement replicas` changes it later.
         pub replicas: Option<u16> = Kind::Integer { min: REPLICAS_MIN.into(), max: REPLICAS_MAX.into() }
@@ -45,6 +45,10 @@ settings! {
         pub max_disk_percent: u64 = integer(80, 1..=100),
         /// How long a node that has dropped a replica waits for further drops, before it rewrites its files to free the space.
         pub purge_delay: Duration = duration("10m", "0s"..="1h"),
+        /// Rate limit for the copy with which this node prepares the split of a shard.
+        pub split_bytes_per_second: u64 = integer(64 * MIB, KIB..=TIB),
+        /// Time between the decision to split and the first seal, in which clients learn the new number of shards.
+        pub split_delay: Duration = duration("10s", "0s"..="1h"),
         /// Whether this node treats clients' requests as if it had only the catalog's shard; for tests.
         pub ignore_local_replicas: bool = Kind::Bool.with_default(false),
     }

@@ -100,6 +100,9 @@ impl From<StorageError> for ShardError {
         if let StorageError::Dropped { shard } = error {
             return Self::NotLeader { shard, leader: None };
         }
+        if let StorageError::Sealed { shard } = error {
+            return Self::Split { shard };
+        }
         Self::Storage(error)
     }
 }

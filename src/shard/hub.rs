@@ -180,9 +180,11 @@ impl ShardMonitor {
         }
     }
 
-    /// Watchers do not depend on a replica that is arriving or leaving.
+    /// Watchers do not depend on a replica that is arriving or leaving, or has split.
     fn is_leaderless(&self) -> bool {
-        self.shard.is_leaderless() && self.shards.serving(self.shard.id()).is_some()
+        self.shard.is_leaderless()
+            && !self.shard.is_retired()
+            && self.shards.serving(self.shard.id()).is_some()
     }
 
     fn set_leaderless(&self, is_leaderless: bool) {

@@ -57,9 +57,13 @@ impl Shard {
     /// Fails if this replica is closed. Call it after reading, because a dropped range looks empty.
     ///
     /// # Errors
-    /// [`ShardError::NotLeader`].
+    /// [`ShardError::NotLeader`], or [`ShardError::Split`].
     pub fn check_open(&self) -> Result<(), ShardError> {
-        if self.inner.lifetime.is_open() { Ok(()) } else { Err(NotHere(self.id()).into()) }
+        if self.inner.lifetime.is_open() { Ok(()) } else { Err(self.closed_error()) }
+    }
+
+    fn closed_error(&self) -> ShardError {
+        self.or_split(NotHere(self.id()).into())
     }
 
     /// Waits until this replica begins to close. Cancellation safe.
@@ -73,7 +77,7 @@ impl Shard {
     /// # Errors
     /// As [`check_open`](Self::check_open).
     pub async fn while_open<T>(&self, work: impl Future<Output = T>) -> Result<T, ShardError> {
-        self.inner.lifetime.run(work).await.ok_or_else(|| NotHere(self.id()).into())
+        self.inner.lifetime.run(work).await.ok_or_else(|| self.closed_error())
     }
 
     /// As [`while_open`](Self::while_open), for a task of its own.

@@ -45,7 +45,8 @@ impl Shard {
     ///
     /// # Errors
     /// [`ShardError::NotLeader`] if only the leader can serve it; [`ShardError::NotCaughtUp`] if
-    /// this replica was not recent enough at the deadline; [`ShardError::Rebuilding`].
+    /// this replica was not recent enough at the deadline; [`ShardError::Rebuilding`];
+    /// [`ShardError::Split`].
     pub async fn prepare_read(
         &self,
         namespace: NamespaceId,
@@ -54,7 +55,8 @@ impl Shard {
     ) -> Result<Revision, ShardError> {
         self.check_open()?;
         self.check_not_rebuilding()?;
-        match consistency {
+        self.check_unsealed(namespace)?;
+        let revision = match consistency {
             Consistency::Linearizable if Bug::UnconfirmedLeaderRead.is_on() && self.is_leader() => {
                 Ok(self.applied_revision())
             }
@@ -78,7 +80,9 @@ impl Shard {
                 Ok(self.applied_revision())
             }
             Consistency::Local => Ok(self.applied_revision()),
-        }
+        };
+        // If a child had written before the read began, the barrier covers the seal.
+        self.check_unsealed(namespace).and(revision)
     }
 
     /// Records that this replica has applied everything that was acknowledged in this region before
@@ -99,7 +103,7 @@ impl Shard {
     ) -> Result<T, ShardError> {
         let found = read_store(&self.inner.store, read).await;
         self.check_open()?;
-        found
+        found.map_err(|error| self.or_split(error))
     }
 
     /// The record of a key on this replica.
@@ -158,7 +162,7 @@ impl Shard {
     ) -> Result<ScanPage, ShardError> {
         let page = self.inner.store.scan(namespace, range, keys_max, bytes_max);
         self.check_open()?;
-        Ok(page?)
+        page.map_err(|error| self.or_split(error.into()))
     }
 
     async fn barrier(&self, deadline: Instant) -> Result<Revision, ShardError> {
@@ -169,7 +173,9 @@ impl Shard {
                 self.record_fresh(requested_at);
                 Ok(Revision { shard, term: barrier.term, index: barrier.index })
             }
-            Ok(Err(error)) => self.check_open().and(Err(ShardError::from_read(shard, error))),
+            Ok(Err(error)) => {
+                self.check_open().and(Err(self.or_split(ShardError::from_read(shard, error))))
+            }
             Err(_) => Err(ShardError::DeadlineExceeded { shard }),
         }
     }

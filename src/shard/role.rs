@@ -20,9 +20,11 @@ pub enum Role {
 
 impl Role {
     pub fn of(topology: &Topology, roster: &Roster, shard: ShardId) -> Self {
-        let (placement, own) = (&roster.placement, &topology.node);
-        let hosts = placement.shards.get(&shard).filter(|_| placement.catalog != Some(shard));
-        let Some(hosts) = hosts else { return Self::Staying };
+        if roster.is_everywhere(shard) {
+            return Self::Staying;
+        }
+        let Some(hosts) = roster.hosts_entry(shard) else { return Self::Unassigned };
+        let own = &topology.node;
         match (hosts.present.contains(own), hosts.next.as_ref().map(|next| next.contains(own))) {
             (false, None | Some(false)) => Self::Unassigned,
             (false, Some(true)) => Self::Arriving,

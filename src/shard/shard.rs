@@ -65,6 +65,8 @@ pub(crate) struct Inner {
     pub(crate) lifetime: Lifetime,
     /// See [`Shard::has_caught_up`].
     pub(crate) has_caught_up: AtomicBool,
+    /// See [`Shard::is_prepared`].
+    pub(crate) is_prepared: AtomicBool,
     /// See [`Shard::record_fresh`].
     pub(crate) fresh_as_of: Mutex<Option<Instant>>,
     /// The time of a client's last write, in milliseconds since `started_at`, plus one; 0 if there
@@ -111,6 +113,7 @@ impl Shard {
             started_at,
             lifetime: Lifetime::default(),
             has_caught_up: AtomicBool::new(false),
+            is_prepared: AtomicBool::new(false),
             fresh_as_of,
             last_write_ms,
             expects_duplicates: AtomicBool::new(false),
@@ -235,8 +238,13 @@ impl Shard {
         last > 0 && u128::from(self.age_ms() + 1 - last) <= span.as_millis()
     }
 
+    /// The time since this replica was opened.
+    pub fn age(&self) -> Duration {
+        self.inner.started_at.elapsed()
+    }
+
     fn age_ms(&self) -> u64 {
-        u64::try_from(self.inner.started_at.elapsed().as_millis()).unwrap_or(u64::MAX - 1)
+        u64::try_from(self.age().as_millis()).unwrap_or(u64::MAX - 1)
     }
 
     /// The incarnations that can be closed, and the members that were considered. Only meaningful
@@ -321,7 +329,8 @@ impl Shard {
     ///
     /// # Errors
     /// [`ShardError::NotCaughtUp`] when the deadline passes first; [`ShardError::SeenWritesLost`]
-    /// at once if a part of `needed` was lost; [`ShardError::NotLeader`] if the replica closes.
+    /// at once if a part of `needed` was lost; [`ShardError::NotLeader`] if the replica closes;
+    /// [`ShardError::Split`].
     pub async fn wait_applied(
         &self,
         namespace: NamespaceId,
@@ -331,22 +340,24 @@ impl Shard {
         self.check_open()?;
         self.check_not_rebuilding()?;
         if self.frontier(namespace).covers_all(needed) {
-            return Ok(());
+            return self.check_unsealed(namespace);
         }
         let wait = self.inner.timings.session_wait();
         let _stage = tombolo_trace::enter(Stage::AwaitSession);
         let mut applied = self.inner.store.watch_applied();
         loop {
             let frontier = self.frontier(namespace);
+            self.check_unsealed(namespace)?;
             if frontier.covers_all(needed) {
                 wait.caught_up();
                 return Ok(());
             }
             self.check_not_lost(namespace, needed)?;
             self.inner.group.expect_entries();
-            // Cancellation safe: both branches only wait.
+            // Cancellation safe: every branch only waits.
             let changed = tokio::select! {
                 changed = tokio::time::timeout_at(deadline, applied.changed()) => changed,
+                () = self.sealed(), if !namespace.is_system() => return Err(self.split_error()),
                 () = self.closed() => return self.check_open(),
             };
             if !matches!(changed, Ok(Ok(()))) {
@@ -384,7 +395,7 @@ impl Shard {
         match tokio::time::timeout_at(deadline, known).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) | Err(_) => {
-                Err(ShardError::NotLeader { shard: self.inner.id, leader: None })
+                Err(self.or_split(ShardError::NotLeader { shard: self.inner.id, leader: None }))
             }
         }
     }

@@ -31,6 +31,7 @@ use crate::{
     policy::reports::Inbox,
     role::Role,
     shard::Shard,
+    split::SplitState,
     status::Statuses,
 };
 
@@ -59,6 +60,7 @@ pub struct Shards {
     /// The newest roster with these moves.
     pub(crate) located: watch::Sender<Arc<Roster>>,
     pub(crate) statuses: Statuses,
+    pub(crate) split_state: Arc<SplitState>,
     pub(crate) other_nodes: Arc<OnceLock<Weak<dyn OtherNodes>>>,
     pub(crate) progress_inbox: Arc<Inbox>,
     pub(crate) counts: Counts,
@@ -78,6 +80,7 @@ tombolo_tasks::thread_safe!(Shards {
     remembered,
     located,
     statuses,
+    split_state,
     other_nodes,
     progress_inbox,
     counts,
@@ -111,6 +114,7 @@ impl Shards {
             remembered: watch::Sender::default(),
             located: watch::Sender::new(roster),
             statuses: Statuses::default(),
+            split_state: Arc::default(),
             other_nodes: Arc::default(),
             progress_inbox: Arc::default(),
             counts: Counts::default(),
@@ -118,6 +122,7 @@ impl Shards {
             has_caught_up: Arc::default(),
             sharing: Arc::default(),
         };
+        shards.local_replicas().for_each(|it| it.reveal_splits());
         shards.share_membership();
         shards
     }
@@ -151,10 +156,11 @@ impl Shards {
     }
 
     /// Adds the replica of a group that was just opened, which starts its work.
-    pub(crate) fn add(&self, group: Group) {
+    pub(crate) fn add(&self, group: Group) -> Shard {
         let shard = self.catalog_shard.beside(group);
-        self.replicas.send_modify(|all| drop(all.insert(shard.id(), shard)));
+        self.replicas.send_modify(|all| drop(all.insert(shard.id(), shard.clone())));
         self.share_membership();
+        shard
     }
 
     /// Removes a replica, and waits until its work has ended.

@@ -1,4 +1,4 @@
-//! Opens the replicas that the roster gives to this node, and drops those that have moved away.
+//! Opens the replicas that the roster gives to this node, and drops those that have moved away or split.
 //!
 //! The supervisor stores nothing: after a crash, the data, the log and the drop mark show what is left to
 //! do. `docs/internals/placement.md` explains the steps.
@@ -7,19 +7,24 @@
 //! * The roster alone never justifies a drop, because a crash can make it older. The shard's leader must
 //!   confirm that this node is not a member, after the replica has stopped. A stopped one is never promoted.
 //! * A replica with data stays open while no leader answers: the group may need its vote.
+//! * A replaced parent is the exception to both: it never returns, and its group may be gone.
 //!
 //! Not here: the work of a replica (`lifetime.rs`), and purging dropped data from files.
 
-use std::{collections::BTreeSet, convert::Infallible, io, time::Duration};
+use std::{collections::BTreeSet, io, time::Duration};
 
-use futures::future::try_join_all;
+use futures::future::{BoxFuture, try_join, try_join_all};
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 use tombolo_consensus::{Consensus, LeaderAnswer, StartError};
 use tombolo_core::ShardId;
 use tombolo_storage::Store;
 
-use crate::{role::Role, shards::Shards};
+use crate::{
+    role::Role,
+    shards::Shards,
+    split::{SplitStep, Splitter},
+};
 
 /// The time between two questions to a shard's leader.
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
@@ -58,7 +63,8 @@ impl Supervisor {
 
     /// Runs until `shutdown` fires. The node fails if a replica cannot be opened.
     pub async fn run(self, shutdown: CancellationToken) {
-        let all = try_join_all(self.shards.ids().map(|id| self.supervise(id)));
+        let tree = self.shards.topology().tree();
+        let all = try_join_all(tree.ids_at(tree.founding()).map(|id| self.supervise(id)));
         // Cancellation safe: the next start continues from any step.
         if let Some(Err(error)) = shutdown.run_until_cancelled(all).await
             && !matches!(error, StartError::Stopping)
@@ -84,10 +90,36 @@ impl Supervisor {
         self.suspended_before.receiver_count()
     }
 
-    async fn supervise(&self, id: ShardId) -> Result<Infallible, StartError> {
+    /// Supervises a shard, and after its split also its children.
+    fn supervise(&self, id: ShardId) -> BoxFuture<'_, Result<(), StartError>> {
+        Box::pin(async move {
+            let has_split = CancellationToken::new();
+            let own = async {
+                self.follow_roster(id).await?;
+                has_split.cancelled().await;
+                self.drop_parent(id).await;
+                Ok(())
+            };
+            let descendants = async {
+                let Some(children) = self.shards.topology().tree().children(id) else {
+                    return Ok(());
+                };
+                Box::pin(Splitter::new(&self.shards, &self.consensus, id, children).run()).await;
+                has_split.cancel();
+                try_join_all(children.map(|child| self.supervise(child))).await.map(drop)
+            };
+            try_join(own, descendants).await.map(drop)
+        })
+    }
+
+    /// Opens and drops the replica of a shard, until its children have replaced it.
+    async fn follow_roster(&self, id: ShardId) -> Result<(), StartError> {
         let mut rosters = self.shards.watch_located_nodes();
         loop {
             let (roster, topology) = (rosters.borrow_and_update().clone(), self.shards.topology());
+            if roster.has_retired(id) {
+                return Ok(());
+            }
             if Role::of(topology, &roster, id) == Role::Unassigned {
                 self.drop_while_unassigned(id).await?;
             } else if roster.nodes.contains_key(&topology.node) {
@@ -100,11 +132,11 @@ impl Supervisor {
     }
 
     fn is_unassigned(&self, id: ShardId) -> bool {
-        self.shards.role(id) == Role::Unassigned
+        self.shards.role(id) == Role::Unassigned && !self.shards.roster().has_retired(id)
     }
 
     async fn open(&self, id: ShardId) -> Result<(), StartError> {
-        if self.shards.replica(id).is_err() {
+        if self.shards.replica(id).is_err() && !self.shards.roster().has_retired(id) {
             self.shards.add(self.consensus.open(id).await?);
             tracing::info!(shard = %id, "opened a replica");
         }
@@ -164,6 +196,34 @@ impl Supervisor {
             answer = self.ask_leader(id).await.unwrap_or(answer);
         }
         tracing::info!(shard = %id, "dropped a replica");
+        Ok(())
+    }
+
+    async fn drop_parent(&self, id: ShardId) {
+        // Once the data store has that roster, no start opens the parent again. `self` has the sender.
+        let mut applied = self.shards.catalog_shard().store().watch_roster();
+        let _ = applied.wait_for(|roster| roster.has_retired(id)).await;
+        while !self.has_nothing_of(id) {
+            if self.shards.split_state.begin(SplitStep::DropParent).is_err() {
+                sleep(ASK_INTERVAL).await;
+            } else if let Err(error) = self.delete_parent(id).await {
+                tracing::warn!(shard = %id, %error, "cannot drop a shard that has split yet");
+                sleep(FAILURE_PAUSE).await;
+            }
+        }
+    }
+
+    async fn delete_parent(&self, id: ShardId) -> io::Result<()> {
+        self.shards.close(id).await;
+        self.consensus.close(id).await;
+        if self.consensus.group(id).is_some() {
+            return Err(io::Error::other(StartError::Stopping));
+        }
+        // This also flushes the roster.
+        let store = self.store.clone();
+        tombolo_tasks::blocking(move || store.drop_shard(id)).await.map_err(io::Error::other)?;
+        self.consensus.drop_whole_log(id).await?;
+        tracing::info!(shard = %id, "dropped a shard that has split");
         Ok(())
     }
 

@@ -23,6 +23,15 @@ pub(crate) struct Probed {
 
 impl Shards {
     pub fn record_response(&self, node: NodeId, status: Option<NodeStatus>) {
+        // A child exists only after its parent's seal.
+        let (splits, replicas) =
+            (&self.topology().splits, status.iter().flat_map(|it| &it.replicas));
+        let known = splits.map();
+        for parent in replicas.filter_map(|&id| known.tree().parent(id)) {
+            if !known.has_split(parent) {
+                splits.learn(parent);
+            }
+        }
         self.statuses.nodes.write().insert(node, Probed { status, silent_since: None });
     }
 

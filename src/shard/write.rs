@@ -18,6 +18,7 @@ use tombolo_core::{
     },
     repair::{RecordDiff, SiblingDiff},
     retention::change_only_removes,
+    roster::Roster,
 };
 use tombolo_sabotage::Bug;
 
@@ -68,6 +69,7 @@ impl Shard {
         timestamp: Timestamp,
         deadline: Instant,
     ) -> Result<WriteReply, ShardError> {
+        self.check_unsealed(write.namespace)?;
         self.check_seeded()?;
         self.require_trusted(deadline).await?;
         if self.policy(write.namespace).is_some() {
@@ -89,6 +91,7 @@ impl Shard {
             if !write.is_decodable() {
                 self.check_decodable(&bytes)?;
             }
+            self.check_unsealed(write.namespace)?;
             self.traces().add_local(time);
             let proposed = self.propose_decodable(bytes, deadline).await?;
             let (outcome, revision) = self.outcome_of::<Write>(proposed)?;
@@ -474,6 +477,11 @@ impl Shard {
         command: &Command,
         deadline: Instant,
     ) -> Result<(Outcome, Revision), ShardError> {
+        // Users' data must not enter a log that no erasure purges any more.
+        let roster = || Roster::clone(&self.store().watch_roster().borrow());
+        if self.store().sealed().is_some_and(|it| it.rejects(command, roster)) {
+            return Err(self.split_error());
+        }
         let bytes = command.to_bytes();
         self.check_decodable(&bytes)?;
         self.propose_decodable(bytes, deadline).await
@@ -497,12 +505,15 @@ impl Shard {
         let shard = self.inner.id;
         let proposed = self.inner.group.propose(bytes);
         match tokio::time::timeout_at(deadline, proposed).await {
+            Ok(Ok(proposed)) if matches!(proposed.outcome, Outcome::Sealed) => {
+                Err(self.split_error())
+            }
             Ok(Ok(proposed)) => {
                 let revision =
                     Revision { shard, term: proposed.log_id.term, index: proposed.log_id.index };
                 Ok((proposed.outcome, revision))
             }
-            Ok(Err(error)) => Err(ShardError::from_propose(shard, error)),
+            Ok(Err(error)) => Err(self.or_split(ShardError::from_propose(shard, error))),
             Err(_) => Err(ShardError::OutcomeUnknown {
                 shard,
                 reason: "the deadline passed before the write was applied".to_owned(),

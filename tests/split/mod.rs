@@ -1,1 +1,3 @@
 //! Clusters whose shards split.
+
+mod nodes;

@@ -299,7 +299,7 @@ fn config_text(
          [listen]\nclient = \"{client}\"\nraft = \"{raft}\"\nlink = \"{link}\"\nhttp = \"{http}\"\n\
          [raft_log]\nsegment_bytes = 18874368\n[storage]\nballast_bytes = 0\n\
          [raft]\nelection_timeout_min = \"5s\"\nelection_timeout_max = \"6s\"\n\
-         [placement]\nmax_disk_percent = 100\n\
+         [placement]\nmax_disk_percent = 100\nsplit_delay = \"0s\"\n\
          [drain]\ntimeout = \"2s\"\n\
          [replication]\nretry_max = \"500ms\"\n",
         regions[index].0,

@@ -12,6 +12,7 @@ use tombolo_core::{
     catalog::NEXT_ID_KEY,
     key_hash::shard_of_key,
     roster::{Addresses, Roster},
+    split::ShardTree,
 };
 use tombolo_proto::v1::{self as pb, cluster_service_client::ClusterServiceClient};
 
@@ -233,7 +234,7 @@ impl Cluster {
         shard_of_key(NEXT_ID_KEY, self.nodes[0].config.shards)
     }
 
-    /// All shards but the catalog's.
+    /// All founding shards but the catalog's.
     pub fn data_shards(&self) -> Vec<ShardId> {
         let all = (0..self.nodes[0].config.shards).map(ShardId);
         all.filter(|&id| id != self.catalog_shard()).collect()
@@ -242,8 +243,8 @@ impl Cluster {
     /// The first `count` numbered keys with a prefix that are in a shard.
     pub fn keys_in(&self, shard: ShardId, prefix: &str, count: usize) -> Vec<String> {
         let keys = (0..u32::MAX).map(|number| format!("{prefix}{number}"));
-        let shards = self.nodes[0].config.shards;
-        keys.filter(|key| shard_of_key(key.as_bytes(), shards) == shard).take(count).collect()
+        let tree = ShardTree::new(self.nodes[0].config.shards);
+        keys.filter(|key| tree.contains(shard, key.as_bytes())).take(count).collect()
     }
 
     /// As [`wait_until`](crate::wait_until), but a failure describes the placement of a region.
@@ -265,10 +266,11 @@ impl Cluster {
         let mut lines = vec![format!("{:?}", self.roster(region).placement)];
         for (id, node) in self.running_in(region).map(|it| (it.id(), it.running())) {
             lines.push(format!(
-                "node {id}: roster {}, ready {}, stored {:?}, failure {:?}",
+                "node {id}: roster {}, ready {}, stored {:?}, splits {:?}, failure {:?}",
                 node.shards().roster().version,
                 node.is_ready(),
                 node.store().stored_shards(),
+                node.shards().own_splits(),
                 node.shards().tasks().failure().or(node.consensus().failures().borrow().clone()),
             ));
             for group in node.consensus().groups() {
@@ -283,7 +285,7 @@ impl Cluster {
         lines.join("\n")
     }
 
-    fn running_in(&self, region: &str) -> impl Iterator<Item = &TestNode> {
+    pub(crate) fn running_in(&self, region: &str) -> impl Iterator<Item = &TestNode> {
         self.nodes.iter().filter(move |it| it.config.region == region && it.node.is_some())
     }
 

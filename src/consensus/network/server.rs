@@ -260,7 +260,7 @@ impl RaftService for Server {
             directory: self.identities.local().directory_id.clone(),
             groups,
             nodes: self.identities.nodes(),
-            lost: request.votes.iter().filter_map(lost).collect(),
+            lost: self.reported.complete(request.votes).iter().filter_map(lost).collect(),
         }))
     }
 

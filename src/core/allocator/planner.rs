@@ -54,9 +54,11 @@ impl<'a> Planner<'a> {
             }
         }
         let shards: Vec<ShardId> = roster.placement.shards.keys().copied().collect();
+        // The survey lacks a sealed parent. Its children move instead, once they have replaced it.
+        let is_idle = |id: &ShardId| roster.next(*id).is_none() && survey.shards.contains_key(id);
         let mut planner = Self {
             available: roster.staying().filter(|&node| !survey.is_down(&roster, node)).collect(),
-            idle: shards.iter().copied().filter(|&shard| roster.next(shard).is_none()).collect(),
+            idle: shards.iter().copied().filter(is_idle).collect(),
             blocked: BTreeMap::new(),
             loads: BTreeMap::new(),
             roster,
@@ -85,7 +87,7 @@ impl<'a> Planner<'a> {
                 }
             }
         }
-        if !self.roster.placement.is_paused {
+        if !self.roster.placement.is_paused && !self.roster.is_splitting() {
             self.balance();
         }
         (self.roster, self.blocked)

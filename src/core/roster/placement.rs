@@ -109,7 +109,7 @@ impl Roster {
 
     /// The hosts of a shard, without those that a running move adds.
     pub fn hosts(&self, shard: ShardId) -> BTreeSet<NodeId> {
-        match self.placement.shards.get(&shard) {
+        match self.hosts_entry(shard) {
             Some(hosts) => hosts.present.clone(),
             None if self.is_placed() => BTreeSet::new(),
             None => self.nodes.keys().copied().collect(),
@@ -124,7 +124,7 @@ impl Roster {
     /// Whether a node should have a replica of a shard, now or after the running move.
     pub fn names(&self, shard: ShardId, node: NodeId) -> bool {
         self.is_everywhere(shard)
-            || self.placement.shards.get(&shard).is_some_and(|hosts| hosts.contains(node))
+            || self.hosts_entry(shard).is_some_and(|hosts| hosts.contains(node))
     }
 
     /// The nodes of the region that should have a shard's data already.
@@ -172,7 +172,12 @@ impl Roster {
     pub fn wanted(&self, shard: ShardId, present: &BTreeSet<NodeId>) -> Wanted {
         let all = self.nodes.keys().copied();
         let Some(target) = self.placement.shards.get(&shard).map(Hosts::target) else {
-            return Wanted { voters: self.voters(present), members: all.collect() };
+            if !self.is_placed() {
+                return Wanted { voters: self.voters(present), members: all.collect() };
+            }
+            // A child keeps its voters until it has hosts of its own.
+            let members = self.nodes_with(shard).into_iter().chain(present.clone()).collect();
+            return Wanted { voters: present.clone(), members };
         };
         let exists = |node: &NodeId| self.nodes.contains_key(node);
         // A removed host cannot get a vote, so nobody may lose one for it.
@@ -210,7 +215,7 @@ impl Roster {
         present: &BTreeSet<NodeId>,
         responds: impl Fn(NodeId) -> bool,
     ) -> BTreeSet<NodeId> {
-        let Some(target) = self.placement.shards.get(&shard).map(Hosts::target) else {
+        let Some(target) = self.hosts_entry(shard).map(Hosts::target) else {
             return self.voters(present);
         };
         let mut nodes: Vec<NodeId> = self.staying().collect();

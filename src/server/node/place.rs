@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use tokio_util::sync::CancellationToken;
-use tombolo_consensus::{Consensus, ConsensusConfig, PeerAddress, has_log};
+use tombolo_consensus::{Consensus, ConsensusConfig, PeerAddress, has_log, logged_shards};
 use tombolo_core::{
     NodeId, RegionId, ShardId,
     level::understood,
@@ -157,13 +157,16 @@ fn shards_to_open(
     let (stored, deleted) = (store.stored_shards(), deleted_shards(store));
     // Without a roster, a founder has all shards. A node that has joined has yet to learn its own.
     let knows_shards = !has_joined || roster.nodes.contains_key(&topology.node);
+    // A child that the roster lacks may still have to be built.
+    let listed = BTreeSet::from_iter(roster.shard_map(topology.tree()).groups());
     let opens = |&id: &ShardId| {
-        (knows_shards && Role::of(topology, roster, id) != Role::Unassigned)
+        (knows_shards && listed.contains(&id) && Role::of(topology, roster, id) != Role::Unassigned)
             || stored.contains(&id)
             // Data that was damaged, or never flushed, leaves only the log.
             || (has_log(log, id) && !deleted.contains(&id))
     };
-    (0..topology.tree().founding()).map(ShardId).filter(opens).collect()
+    let known = listed.union(&stored).copied().chain(logged_shards(log));
+    known.filter(|&id| !roster.has_retired(id)).filter(opens).collect()
 }
 
 pub(super) fn consensus_config(

@@ -4,11 +4,7 @@ mod compact;
 pub(crate) mod placement;
 mod replicas;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tombolo_core::{
     NamespaceId, NodeId, ShardId, allocator,
@@ -69,9 +65,10 @@ impl ClusterApi {
 
     /// The voters of each shard, as far as this node knows. That is enough to refuse mistakes early,
     /// because a shard's leader checks each change of its group again.
-    fn voters(&self) -> Vec<BTreeSet<NodeId>> {
-        let voters = |shard: pb::Shard| shard.voters.into_iter().map(NodeId).collect();
-        self.replicas().into_iter().map(voters).collect()
+    fn voters(&self) -> tombolo_core::roster::Voters {
+        let shards = self.gateway.shards();
+        let voters = |id| replicas::describe(shards, id).voters.into_iter().map(NodeId).collect();
+        shards.ids().map(|id| (id, voters(id))).collect()
     }
 
     /// Changes the nodes of the region, on the leader of the catalog's shard.

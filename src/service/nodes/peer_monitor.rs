@@ -24,7 +24,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::future::{join, join_all};
+use futures::future::{join_all, join3};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{NamespaceId, NodeId, RegionId, clock_guard::ClockState, level};
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
@@ -34,7 +34,7 @@ use tombolo_shard::{
 };
 use tonic::Status;
 
-use super::{Nodes, allocate, statuses};
+use super::{Nodes, allocate, splits, statuses};
 use crate::edge::gateway::Gateway;
 
 const LOG_TARGET: &str = "tombolo_service::edge::peer_monitor";
@@ -126,11 +126,12 @@ impl PeerMonitor {
         }
     }
 
-    /// Runs until `shutdown` fires, together with the allocator, which acts on the reports.
+    /// Runs until `shutdown` fires, together with the allocator and splits, which act on the reports.
     pub async fn run(self, shutdown: CancellationToken) {
         let nodes = Arc::clone(&self.nodes);
         let allocator = Box::pin(shutdown.run_until_cancelled(allocate::run(&nodes)));
-        join(self.monitor(&shutdown), allocator).await;
+        let splits = Box::pin(shutdown.run_until_cancelled(splits::run(&nodes)));
+        join3(self.monitor(&shutdown), allocator, splits).await;
     }
 
     async fn monitor(mut self, shutdown: &CancellationToken) {

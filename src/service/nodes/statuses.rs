@@ -8,7 +8,7 @@ use tombolo_core::{
     roster::is_zone,
 };
 use tombolo_proto::internal::v1 as pb;
-use tombolo_shard::{ShardStatus, Shards};
+use tombolo_shard::{ShardSplit, ShardStatus, Shards, SplitPhase};
 use tombolo_storage::NamespaceSize;
 
 /// The status of this node, and of the shards that it leads.
@@ -23,13 +23,16 @@ pub(super) fn report(shards: &Shards) -> pb::NodeStatus {
         reserve_bytes,
         replicas: replicas.iter().map(|id| id.0.into()).collect(),
         led: replicas.iter().filter_map(report).collect(),
+        splits: shards.own_splits().into_iter().map(encode_split).collect(),
     }
 }
 
 /// Takes the statuses out of a node's response, and keeps those that this version understands.
 pub(super) fn record(shards: &Shards, node: NodeId, response: &mut pb::ProbeResponse) {
     let Some(status) = response.status.take() else { return shards.record_response(node, None) };
-    let pb::NodeStatus { zone, disk_bytes, disk_free_bytes, reserve_bytes, replicas, led } = status;
+    let pb::NodeStatus { zone, disk_bytes, disk_free_bytes, reserve_bytes, replicas, led, splits } =
+        status;
+    shards.record_splits(node, splits.into_iter().filter_map(decode_split).collect());
     for (id, status) in led.into_iter().filter_map(|status| decode(node, status)) {
         shards.record_status(id, status);
     }
@@ -42,6 +45,27 @@ pub(super) fn record(shards: &Shards, node: NodeId, response: &mut pb::ProbeResp
         replicas: replicas.into_iter().filter_map(|id| id.try_into().ok().map(ShardId)).collect(),
     };
     shards.record_response(node, Some(status));
+}
+
+fn encode_split((id, split): (ShardId, ShardSplit)) -> pb::SplitReport {
+    pb::SplitReport {
+        shard: id.0.into(),
+        is_prepared: split.phase == SplitPhase::Prepared,
+        is_sealed: split.phase == SplitPhase::Sealed,
+        copied_bytes: split.copied_bytes,
+        total_bytes: split.total_bytes,
+        waits_for: split.waits_for,
+    }
+}
+
+fn decode_split(report: pb::SplitReport) -> Option<(ShardId, ShardSplit)> {
+    let pb::SplitReport { shard, is_prepared, is_sealed, copied_bytes, total_bytes, waits_for } =
+        report;
+    let phase = SplitPhase::of_replica(is_prepared, is_sealed);
+    Some((
+        ShardId(shard.try_into().ok()?),
+        ShardSplit { phase, copied_bytes, total_bytes, waits_for },
+    ))
 }
 
 fn encode(id: ShardId, status: ShardStatus) -> pb::ShardStatus {

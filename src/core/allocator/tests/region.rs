@@ -123,8 +123,9 @@ impl Region {
         self.survey.shards.get_mut(&shard).unwrap().as_mut().unwrap()
     }
 
-    pub(super) fn voters(&self) -> Vec<BTreeSet<NodeId>> {
-        self.survey.shards.values().flatten().map(|group| group.voters.clone()).collect()
+    pub(super) fn voters(&self) -> crate::roster::Voters {
+        let groups = self.survey.shards.iter();
+        groups.filter_map(|(id, group)| Some((*id, group.as_ref()?.voters.clone()))).collect()
     }
 
     /// The replicas of each node, without the catalog's.

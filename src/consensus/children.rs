@@ -1,0 +1,93 @@
+//! Starts the groups of a sealed shard's children.
+//!
+//! A child begins like a replica that has installed a snapshot: its data ends at the seal's entry, and its
+//! log continues from there. All nodes derive the same members from the parent's log, so nobody creates
+//! the group, and no change of the parent's members can race with the seal.
+//!
+//! Not here: which children a node builds, and when (`tombolo-shard`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::{sleep, timeout};
+use tombolo_core::NodeId;
+use tombolo_raftlog::Vote;
+use tombolo_storage::{Position, ShardStore};
+
+use crate::group::Group;
+use crate::network::client::Transport;
+use crate::reads::has_majority;
+use crate::types::{
+    Membership, bad_data, decode_membership, encode_membership, log_id_from_position, log_id_to_log,
+};
+
+/// The pause before a voter whose group is not open is asked again.
+const ASK_PAUSE: Duration = Duration::from_millis(10);
+/// After this time, the first leader is left to the usual elections.
+const CAMPAIGN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The members with which both children begin: the parent's voters at the seal.
+#[derive(Clone, Debug)]
+pub struct FirstMembers {
+    pub voters: BTreeSet<NodeId>,
+    /// As the data store keeps them.
+    pub stored: (Position, Bytes),
+}
+
+impl FirstMembers {
+    /// # Errors
+    /// If the parent is not sealed, or its members cannot be decoded.
+    pub fn of(parent: &ShardStore) -> io::Result<Self> {
+        let members = parent.sealed_at().and_then(|(_, members)| members);
+        let (at, encoded) = members.ok_or_else(|| bad_data("the seal has no members"))?;
+        let members = decode_membership(&encoded)?;
+        let voters: BTreeSet<NodeId> = members.voter_ids().map(NodeId).collect();
+        let nodes = members.nodes().filter(|(node, _)| voters.contains(&NodeId(**node)));
+        let nodes: BTreeMap<_, _> = nodes.map(|(node, member)| (*node, member.clone())).collect();
+        // A joint change stays one, and the child's leader completes it.
+        let first = Membership::new(members.get_joint_config().clone(), nodes).map_err(bad_data)?;
+        Ok(Self { voters, stored: (at, encode_membership(&first)) })
+    }
+}
+
+/// Gives a child that starts for the first time the seal's term, so that its leaders have later ones.
+/// Returns whether it is such a child.
+pub(crate) fn inherit_term(log: &tombolo_raftlog::Group, data: &ShardStore) -> io::Result<bool> {
+    let is_new = data.position().is_some() && log.state().vote.is_none();
+    let Some(seal) = data.applied().filter(|_| is_new) else { return Ok(false) };
+    // Not committed, because the parent's leader does not lead this group.
+    let vote = Vote { term: seal.term, node: seal.node, committed: false };
+    log.save_vote(vote, Box::new(drop)).map_err(io::Error::other)?;
+    // Tells this log from that of a dropped replica.
+    log.save_committed(Some(log_id_to_log(&log_id_from_position(seal))));
+    Ok(true)
+}
+
+/// Starts an election as soon as a majority has opened the group. An earlier one would fail, and the
+/// next would wait for the election timeout.
+pub(crate) async fn campaign(group: Group, transport: Arc<Transport>) {
+    let (members, own) = (group.latest_members(), group.node().0);
+    let (first_vote, number) = (group.replica().newest_vote(), group.replica().group());
+    let transport = &transport;
+    let until_open = |voter| async move {
+        while voter != own && transport.newest_vote(voter, number).await.is_err() {
+            sleep(ASK_PAUSE).await;
+        }
+        voter
+    };
+    let mut opening: FuturesUnordered<_> = members.voter_ids().map(until_open).collect();
+    let mut open = BTreeSet::new();
+    while !has_majority(&members, |voter| open.contains(voter)) {
+        let Ok(Some(voter)) = timeout(CAMPAIGN_TIMEOUT, opening.next()).await else { return };
+        open.insert(voter);
+    }
+    if group.replica().newest_vote() == first_vote {
+        // The group's supervision reports a stopped core.
+        let _ = group.raft().trigger().elect(true).await;
+    }
+}

@@ -1,0 +1,23 @@
+//! Fetches the reports for which a split waits, sooner than the regular probes do, and acts on them.
+
+use std::time::Duration;
+
+use tombolo_shard::{awaited_nodes, replace_parents};
+
+use super::Nodes;
+
+const INTERVAL: Duration = Duration::from_millis(150);
+
+/// Runs as long as the node. Cancellation safe.
+pub(super) async fn run(nodes: &Nodes) {
+    let shards = nodes.gateway().shards();
+    let mut rosters = shards.watch_located_nodes();
+    while rosters.wait_for(|roster| roster.is_splitting()).await.is_ok() {
+        let awaited = awaited_nodes(shards);
+        nodes.refresh(|node| awaited.contains(&node)).await;
+        if let Err(error) = replace_parents(shards).await {
+            tracing::debug!(%error, "cannot replace a shard by its children yet");
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}

@@ -1,0 +1,114 @@
+//! Copies a replica's data to its children, in throttled steps.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use tokio::time::Instant;
+use tombolo_core::{MemberState, NamespaceId, Rule};
+use tombolo_storage::PrepareStep;
+use tombolo_tasks::blocking;
+
+use super::wait::Wait;
+use crate::{shard::Shard, shards::Shards};
+
+/// The pause while the data store is behind with its own work.
+const BUSY_PAUSE: Duration = Duration::from_millis(50);
+/// While clients write, the copy rests for this multiple of the time that it works.
+const REST_FACTOR: u32 = 2;
+const WRITES_AGE_MAX: Duration = Duration::from_secs(1);
+
+pub(super) type Rules = BTreeMap<NamespaceId, Rule>;
+
+/// Drives the copy of one shard.
+#[derive(Default)]
+pub(super) struct Copier {
+    pub(super) rules: Arc<Rules>,
+    /// Whether the last step has copied something, and so had the rules that it needed.
+    is_advancing: bool,
+    /// The sum of the replicas' applied indexes, and when it has last changed.
+    applied: Option<(u64, Instant)>,
+}
+
+impl Copier {
+    /// Takes one step. Returns the pause before the next one, or `None` if the copy is complete.
+    pub(super) async fn step(
+        &mut self,
+        shards: &Shards,
+        shard: &Shard,
+    ) -> Result<Option<Duration>, Wait> {
+        // After the seal, clients wait for the copy.
+        let is_urgent = shard.is_sealed();
+        if !is_urgent {
+            check_room(shards, shard).await?;
+            if !std::mem::take(&mut self.is_advancing) {
+                self.update_rules(shards, shard).await?;
+            }
+        }
+        let (store, rules) = (shard.store().clone(), Arc::clone(&self.rules));
+        let (tree, begun) = (shards.topology().tree(), Instant::now());
+        match blocking(move || store.prepare_step(tree, &rules)).await? {
+            PrepareStep::Copied { .. } if is_urgent => Ok(Some(Duration::ZERO)),
+            PrepareStep::Copied { bytes } => {
+                self.is_advancing = true;
+                Ok(Some(self.pause(shards, bytes, begun.elapsed())))
+            }
+            PrepareStep::Busy => Ok(Some(BUSY_PAUSE)),
+            PrepareStep::UnknownRule(namespace) => Err(Wait::UnknownRule(namespace)),
+            PrepareStep::Prepared => Ok(None),
+        }
+    }
+
+    fn pause(&mut self, shards: &Shards, bytes: u64, work: Duration) -> Duration {
+        let applied = shards.local_replicas().filter_map(|it| it.store().applied());
+        let sum = applied.map(|it| it.index).fold(0, u64::wrapping_add);
+        self.applied.take_if(|(known, _)| *known != sum);
+        let quiet = self.applied.get_or_insert_with(|| (sum, Instant::now())).1.elapsed();
+        let rest = if quiet < WRITES_AGE_MAX { work * REST_FACTOR } else { Duration::ZERO };
+        let rate = shards.topology().placement.split_bytes_per_second.max(1);
+        let time = Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate);
+        time.saturating_sub(work).max(rest)
+    }
+
+    /// A namespace that is deleted keeps its rule, so that the copy stays valid.
+    async fn update_rules(&mut self, shards: &Shards, shard: &Shard) -> Result<(), Wait> {
+        let (rules, store) = (Arc::make_mut(&mut self.rules), shard.store().clone());
+        let mut unknown = blocking(move || store.namespaces()).await?;
+        rules.extend(shards.catalog().current().iter().map(|it| (it.id, it.rule)));
+        unknown.retain(|id| !id.is_system() && !rules.contains_key(id));
+        let catalog = shards.catalog_shard();
+        if unknown.is_empty() || !catalog.has_caught_up() {
+            return Ok(());
+        }
+        // Otherwise the data is about to be replaced, and the catalog may never list it.
+        let own = shard.own_member();
+        if own.state == MemberState::Active && catalog.own_member().incarnation <= own.incarnation {
+            unknown = &unknown & &shards.deleted_namespaces().await?;
+        }
+        shards.reload_catalog()?;
+        let listed = shards.catalog().current();
+        rules.extend(
+            unknown.iter().map(|&id| (id, listed.with_id(id).map_or(Rule::Lww, |it| it.rule))),
+        );
+        Ok(())
+    }
+}
+
+/// A copy must not take the space that clients' writes need.
+async fn check_room(shards: &Shards, shard: &Shard) -> Result<(), Wait> {
+    let headroom = shards.headroom();
+    let room = headroom.free_bytes().saturating_sub(headroom.reserve_bytes());
+    match shard.store().preparation() {
+        None if headroom.is_low() || room < shard.store().disk_bytes() => Err(Wait::NoRoom),
+        Some(_) if headroom.is_low() => abandon(shard).await.and(Err(Wait::NoRoom)),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Deletes a replica's copy, if it has one.
+pub(super) async fn abandon(shard: &Shard) -> Result<(), Wait> {
+    if shard.store().preparation().is_some() {
+        tracing::info!(shard = %shard.id(), "abandoning the copy for a split");
+        let store = shard.store().clone();
+        blocking(move || store.abandon_preparation()).await?;
+    }
+    Ok(())
+}

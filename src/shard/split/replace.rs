@@ -1,0 +1,72 @@
+//! Replaces sealed parents by their children in the roster.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use tokio::time::Instant;
+use tombolo_core::{NodeId, ShardId, roster::Roster};
+
+use super::{SplitPhase, SplitStep, seal::is_absent};
+use crate::{catalog::NodesError, shards::Shards};
+
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The nodes whose next report may let this one seal or replace a shard.
+pub fn awaited_nodes(shards: &Shards) -> BTreeSet<NodeId> {
+    let (roster, mut own) = (shards.roster(), shards.own_splits());
+    own.retain(|&id, split| {
+        let leads = shards.replica(id).is_ok_and(|it| it.is_leader());
+        leads && split.phase == SplitPhase::Prepared && split.waits_for.is_none()
+    });
+    let awaited = own.into_keys().chain(to_replace(shards, &roster));
+    awaited.flat_map(|id| roster.hosts(id)).filter(|&node| shards.responds(node)).collect()
+}
+
+/// Replaces the parents whose children are running, if this node leads the catalog's shard.
+///
+/// # Errors
+/// See [`Shards::change_roster`].
+pub async fn replace_parents(shards: &Shards) -> Result<(), NodesError> {
+    for parent in to_replace(shards, &shards.roster()) {
+        let Some(children) = shards.topology().tree().children(parent) else { continue };
+        let [Some(first), Some(second)] = children.map(|it| running_voters(shards, parent, it))
+        else {
+            continue;
+        };
+        if shards.split_state.begin(SplitStep::Replace).is_err() {
+            break;
+        }
+        let replace = |roster: &Roster| {
+            let next = roster.replace_parent(parent, [&first, &second]);
+            Ok((next.is_some(), next))
+        };
+        if shards.change_roster(Instant::now() + CHANGE_TIMEOUT, replace).await? {
+            tracing::info!(shard = %parent, children = ?children.map(|it| it.0), "a shard has split");
+            if !shards.is_splitting() {
+                tracing::info!(shards = shards.wanted_count(), "this region has split its shards");
+            }
+        }
+    }
+    Ok(())
+}
+
+fn to_replace(shards: &Shards, roster: &Roster) -> Vec<ShardId> {
+    let (known, leads) = (shards.topology().splits.map(), shards.catalog_shard().is_leader());
+    roster.to_split().filter(|&id| leads && known.has_split(id)).collect()
+}
+
+/// The voters of a child that has committed an entry. `None` while one of them is about to build it, because
+/// without the parent it would need a snapshot.
+fn running_voters(shards: &Shards, parent: ShardId, child: ShardId) -> Option<BTreeSet<NodeId>> {
+    let group = shards.status_of(child).filter(|it| !it.group.is_changing)?.group;
+    let is_building = |&node: &NodeId| {
+        let replicas = shards.node_status(node).unwrap_or_default().replicas;
+        let report = shards.split_state.report(node, parent);
+        let advances =
+            report.is_some_and(|it| it.phase < SplitPhase::Sealed || it.waits_for.is_none());
+        advances
+            && replicas.contains(&parent)
+            && !replicas.contains(&child)
+            && !is_absent(shards, node)
+    };
+    (!group.voters.iter().any(is_building)).then_some(group.voters)
+}

@@ -1,0 +1,77 @@
+//! A split during which all server processes are killed, again and again.
+
+use std::{path::Path, time::Duration};
+
+use futures::future::join_all;
+use tombolo_client::Consistency;
+use tombolo_testing::{SMALL_FILES, Server, connect, in_time, server_ports, wait_until};
+
+/// The lines with which the steps end. A kill follows within milliseconds.
+const LOG_LINES: [&str; 5] = [
+    "prepared a split",
+    "sealed a shard",
+    "built the children of a shard",
+    "a shard has split",
+    "dropped a shard that has split",
+];
+const SHARDS: u32 = 8;
+const KEYS_PER_STEP: usize = 8;
+
+async fn start_region(dir: &Path) -> Vec<Server> {
+    let mut servers: Vec<Server> = Vec::new();
+    for number in 0..3 {
+        let ports = server_ports();
+        let mut arguments = Server::arguments(ports, servers.first());
+        arguments.extend(SMALL_FILES.map(str::to_owned));
+        arguments.extend(["--set=shards=2", "--set=placement.split_delay=0s"].map(str::to_owned));
+        servers.push(Server::start_with(dir.join(number.to_string()), ports, &arguments));
+        servers[number].client().await;
+    }
+    let admin = servers[0].client().await.admin();
+    wait_until("all nodes vote", async || {
+        admin.placement().await.is_ok_and(|it| it.placed && it.stable)
+    })
+    .await;
+    servers
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_split_ends_and_loses_nothing_if_all_nodes_are_killed_after_each_step() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut servers = start_region(dir.path()).await;
+    let client = connect(servers.iter().map(Server::address).collect()).await;
+    let (keys, admin) = (client.namespace("default"), client.admin());
+    let is_finished = async || admin.split_status().await.is_ok_and(|it| it.finished);
+    let write = async |prefix: &str| {
+        for key in (0..KEYS_PER_STEP).map(|number| format!("{prefix} {number}")) {
+            wait_until("a key is written", async || keys.put(key.clone(), "value").await.is_ok())
+                .await;
+        }
+    };
+    write("first").await;
+    admin.split_shards(SHARDS).await.unwrap();
+    for line in LOG_LINES {
+        let logged = async {
+            while !servers.iter().any(|it| it.log().contains(line)) {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        // On a busy machine, the split may outrun the test.
+        tokio::select! {
+            () = in_time(line, logged) => {}
+            () = wait_until("the split is finished", is_finished) => {}
+        }
+        join_all(servers.iter_mut().map(Server::kill)).await;
+        servers.iter_mut().for_each(|it| it.start_again(&[]));
+        write(line).await;
+    }
+    wait_until("the split is finished", is_finished).await;
+    for server in &servers {
+        let keys = server.client().await.namespace("default");
+        wait_until("a node has all keys", async || {
+            let found = keys.scan().consistency(Consistency::Local).collect().await;
+            found.is_ok_and(|it| it.len() == (LOG_LINES.len() + 1) * KEYS_PER_STEP)
+        })
+        .await;
+    }
+}
