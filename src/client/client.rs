@@ -26,6 +26,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::id::ShardId;
+use tombolo_core::key_hash::shard_of_key;
 use tombolo_core::limits::MESSAGE_BYTES_MAX;
 use tombolo_proto::v1;
 use tombolo_trace::TRACEPARENT;
@@ -151,8 +152,13 @@ impl Client {
 
     /// The key's shard, as far as the number of shards is known.
     pub(crate) fn shard_of(&self, key: &[u8]) -> ShardId {
-        let connected = self.inner.regions.as_ref().and_then(|regions| regions.connected_router());
-        connected.unwrap_or(&self.inner.router).shard_of(key)
+        shard_of_key(key, self.shard_count())
+    }
+
+    /// The highest number that a region has reported: one that is not in use may not have been asked again.
+    pub(crate) fn shard_count(&self) -> u16 {
+        let regions = self.inner.regions.as_ref();
+        regions.and_then(|it| it.shard_count()).unwrap_or_else(|| self.inner.router.shard_count())
     }
 
     pub(crate) fn deadline(&self, requested: Option<Duration>) -> Duration {

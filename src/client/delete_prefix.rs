@@ -10,6 +10,7 @@ mod large;
 
 use crate::error::{Error, Result};
 use crate::keyspace::Keyspace;
+use crate::regroup::{is_cross_shard, regroup};
 use crate::types::{Consistency, Entry, IntoBytes};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -219,16 +220,21 @@ fn batches(keys: &Keyspace, entries: Vec<Entry>) -> Vec<Vec<Entry>> {
 
 /// Deletes entries of one shard, and returns the keys that still have a value.
 async fn delete_batch(keys: Keyspace, rule: v1::Rule, entries: Vec<Entry>) -> Result<Vec<Bytes>> {
-    let (mut parts, mut kept) = (vec![&entries[..]], Vec::new());
+    let (mut parts, mut kept) = (vec![entries], Vec::new());
     while let Some(part) = parts.pop() {
         let result = match rule {
-            v1::Rule::Lww => delete_unchanged(&keys, part).await,
-            _ => delete_seen(&keys, rule, part).await,
+            v1::Rule::Lww => delete_unchanged(&keys, &part).await,
+            _ => delete_seen(&keys, rule, &part).await,
         };
         match result {
             // The keys are in order, so those with one home are mostly adjacent.
             Err(error) if part.len() > 1 && error.reason() == Some("CROSS_HOME_BATCH") => {
-                parts.extend(part.chunks(part.len().div_ceil(2)));
+                parts.extend(part.chunks(part.len().div_ceil(2)).map(<[Entry]>::to_vec));
+            }
+            Err(error) if is_cross_shard(&error) => {
+                parts.extend(
+                    regroup(&part, keys.client.shard_count(), |it| &it.key[..]).ok_or(error)?,
+                );
             }
             result => kept.extend(result?),
         }

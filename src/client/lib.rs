@@ -62,6 +62,7 @@ mod patience;
 mod reconnect;
 mod refusal;
 mod regions;
+mod regroup;
 mod retry;
 mod router;
 mod scan;

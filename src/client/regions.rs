@@ -136,9 +136,8 @@ impl Regions {
         self.members[0].router().clone()
     }
 
-    /// A router that knows the number of shards, which is the same in all regions.
-    pub(crate) fn connected_router(&self) -> Option<&Arc<Router>> {
-        self.members.iter().map(|member| member.router()).find(|router| router.generation() > 0)
+    pub(crate) fn shard_count(&self) -> Option<u16> {
+        self.members.iter().map(|member| member.router().shard_count()).max()
     }
 
     fn names(&self) -> Vec<&str> {

@@ -24,7 +24,7 @@ const IMMEDIATE_REDIRECTS_MAX: u32 = 2;
 
 /// Reasons of `UNAVAILABLE` that rule out any effect. If the outcome of a proposal is unknown, the
 /// server returns another one (`NO_QUORUM`, `REPLICA_FAILED`, `OUTCOME_UNKNOWN`).
-const REJECTIONS: [&str; 12] = [
+const REJECTIONS: [&str; 14] = [
     "ATTACHMENT_PENDING",
     "CLOCK_OUT_OF_BOUNDS",
     "CONTEXT_AHEAD",
@@ -37,6 +37,8 @@ const REJECTIONS: [&str; 12] = [
     "REGION_UNREACHABLE",
     "RIGHTS_UNAVAILABLE",
     "SHARD_REBUILDING",
+    "SHARD_SPLIT",
+    "SPLIT_PENDING",
 ];
 
 /// Whether a call may be repeated.

@@ -32,7 +32,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
-use tombolo_core::id::ShardId;
 use tombolo_core::key_hash::shard_of_key;
 use tombolo_net::{ChannelConfig, Ping, is_loopback, ping, requires_tls};
 use tombolo_proto::v1;
@@ -355,9 +354,9 @@ impl Router {
         state.hosts.cover(&shards, &state.health, self.next_host.load(Ordering::Relaxed))
     }
 
-    /// The key's shard, as far as the number of shards is known.
-    pub(crate) fn shard_of(&self, key: &[u8]) -> ShardId {
-        shard_of_key(key, self.state.lock().shard_count.max(1))
+    /// The number of shards, as far as it is known.
+    pub(crate) fn shard_count(&self) -> u16 {
+        self.state.lock().shard_count.max(1)
     }
 
     /// Records the leader that a redirect named.

@@ -5,6 +5,7 @@ use crate::commit::Commit;
 use crate::error::{Error, Result};
 use crate::keyspace::Keyspace;
 use crate::mutate::Operations;
+use crate::regroup::{is_cross_shard, regroup};
 use crate::types::Consistency;
 use bytes::Bytes;
 use futures::future::{FutureExt as _, join, join_all};
@@ -96,16 +97,29 @@ pub(super) async fn write_batch(target: &Target, writes: &[Write]) -> Vec<Failed
         };
         apart.push(async move { alone.await.err().map(|error| write.failed(error)) });
     }
-    let (mut failed, apart) = join(write_together(target, &together), join_all(apart)).await;
+    let (mut failed, apart) = join(write_together(target, together), join_all(apart)).await;
     failed.extend(apart.into_iter().flatten());
     failed
 }
 
-async fn write_together(target: &Target, writes: &[&Write]) -> Vec<FailedWrite> {
-    if writes.is_empty() {
-        return Vec::new();
+/// Commits the writes at once, or once in each child if their shard has split.
+async fn write_together(target: &Target, writes: Vec<&Write>) -> Vec<FailedWrite> {
+    let (mut groups, mut failed) = (vec![writes], Vec::new());
+    while let Some(group) = groups.pop().filter(|it| !it.is_empty()) {
+        let Err(error) = commit(target, &group).await else { continue };
+        let shards = target.keys.client.shard_count();
+        let finer =
+            if is_cross_shard(&error) { regroup(&group, shards, |it| &it.key[..]) } else { None };
+        match finer {
+            Some(finer) => groups.extend(finer),
+            None => failed.extend(find_failed(target, &group, error).await),
+        }
     }
-    let Err(error) = commit(target, writes).await else { return Vec::new() };
+    failed
+}
+
+/// The writes that the error of their commit concerns. Applies the others.
+async fn find_failed(target: &Target, writes: &[&Write], error: Error) -> Vec<FailedWrite> {
     if writes.len() == 1 || !may_concern_one_write(&error) {
         return writes.iter().map(|write| write.failed(error.clone())).collect();
     }

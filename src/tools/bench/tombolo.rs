@@ -1,10 +1,12 @@
 //! Calls to Tombolo.
 //!
 //! Routes like the client library: each call goes to the presumed leader of the key's shard, which
-//! must not forward it. After a failure, the leaders are refreshed in the background.
+//! must not forward it. After a failure, the leaders are refreshed in the background. If a shard that a split
+//! has created during the run redirects a call, it is sent once more, and the node may forward it.
 //!
 //! Connections are distributed over the nodes in proportion to the number of shards that they lead.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +26,7 @@ use tombolo_proto::v1::read_consistency::Level;
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
+use tonic_types::StatusExt as _;
 
 use crate::args::BenchArgs;
 use crate::target::{CHANNEL, Failure, Target, TargetClient, open};
@@ -45,6 +48,8 @@ struct Topology {
     nodes: BTreeMap<u64, String>,
     /// Term and node id of each shard's leader.
     leaders: Vec<(u64, Option<u64>)>,
+    /// The ids of the shards; empty if the nodes do not report them.
+    shard_ids: Arc<[u32]>,
 }
 
 /// How to reach nodes, and as whom.
@@ -64,6 +69,7 @@ pub(crate) struct Tombolo {
     leaders: watch::Receiver<Arc<Leaders>>,
     stale: Arc<Notify>,
     refresher: JoinHandle<()>,
+    initial_shards: Arc<[u32]>,
 }
 
 pub(crate) struct TomboloClient {
@@ -75,6 +81,7 @@ pub(crate) struct TomboloClient {
     leaders: Arc<Leaders>,
     stale: Arc<Notify>,
     request: v1::RequestId,
+    initial_shards: Arc<[u32]>,
 }
 
 /// Waits until every shard has a leader, then connects to the leaders.
@@ -100,12 +107,13 @@ pub(crate) async fn connect(args: &BenchArgs) -> anyhow::Result<Tombolo> {
 
     let (sender, receiver) = watch::channel(Arc::new(leaders));
     let stale = Arc::new(Notify::new());
-    let token = access.token.clone();
+    let (token, initial_shards) = (access.token.clone(), Arc::clone(&topology.shard_ids));
     let refresh = refresh(topology, node_ids, access, sender, Arc::clone(&stale));
     Ok(Tombolo {
         namespace: args.namespace.clone(),
         token,
         nodes,
+        initial_shards,
         connections: counts.iter().sum(),
         client_base: rand::random::<u64>() & !u64::from(u32::MAX) | 1 << 63,
         leaders: receiver,
@@ -189,7 +197,14 @@ impl Topology {
     fn merge(&mut self, reply: &v1::GetClusterResponse) -> anyhow::Result<()> {
         let shards = reply.shard_count;
         ensure!((1..=u32::from(SHARDS_MAX)).contains(&shards), "a cluster of {shards} shards");
-        self.leaders.resize(shards as usize, (0, None));
+        match (shards as usize).cmp(&self.leaders.len()) {
+            // The node has not heard of a split yet.
+            Ordering::Less => return Ok(()),
+            Ordering::Equal => {}
+            // Each position has other keys now.
+            Ordering::Greater => self.leaders = vec![(0, None); shards as usize],
+        }
+        self.shard_ids = reply.shard_ids.as_slice().into();
         for node in reply.nodes.iter().filter(|node| !node.client_address.is_empty()) {
             let address = address_of(&node.client_address).to_owned();
             self.nodes.insert(node.node_id, address);
@@ -231,6 +246,7 @@ impl Target for Tombolo {
             token: self.token.clone(),
             nodes: self.nodes.iter().map(stub).collect(),
             leaders: Arc::clone(&self.leaders.borrow()),
+            initial_shards: Arc::clone(&self.initial_shards),
             leader_updates: self.leaders.clone(),
             stale: Arc::clone(&self.stale),
             request: v1::RequestId { client: self.client_base | number as u64, number: 0 },
@@ -275,6 +291,16 @@ impl TomboloClient {
         (&mut self.nodes[leader.unwrap_or(0)], request)
     }
 
+    /// Whether a call was refused because a new shard has another leader than its parent, or none yet.
+    fn follows_split(&self, status: &tonic::Status) -> bool {
+        let info = status.get_details_error_info();
+        let info = info.filter(|it| matches!(&*it.reason, "NOT_LEADER" | "NO_LEADER"));
+        let shard = info.and_then(|it| it.metadata.get("shard")?.parse::<u32>().ok());
+        self.stale.notify_one();
+        !self.initial_shards.is_empty()
+            && shard.is_some_and(|it| !self.initial_shards.contains(&it))
+    }
+
     fn fail(&self, status: tonic::Status) -> Failure {
         self.stale.notify_one();
         status.into()
@@ -295,8 +321,12 @@ impl TargetClient for TomboloClient {
             request_id: Some(self.request),
             ..v1::PutRequest::default()
         };
-        let (node, request) = self.route(leader, request);
-        let outcome = node.put(request).await;
+        let (node, first) = self.route(leader, request.clone());
+        let mut outcome = node.put(first).await;
+        if outcome.as_ref().is_err_and(|it| self.follows_split(it)) {
+            let (node, second) = self.route(None, request);
+            outcome = node.put(second).await;
+        }
         outcome.map(drop).map_err(|status| self.fail(status))
     }
 
@@ -309,8 +339,13 @@ impl TargetClient for TomboloClient {
             consistency: Some(v1::ReadConsistency { level }),
             ..v1::GetRequest::default()
         };
-        let (node, request) = self.route(leader, request);
-        match node.get(request).await {
+        let (node, first) = self.route(leader, request.clone());
+        let mut outcome = node.get(first).await;
+        if outcome.as_ref().is_err_and(|it| self.follows_split(it)) {
+            let (node, second) = self.route(None, request);
+            outcome = node.get(second).await;
+        }
+        match outcome {
             Ok(reply) if reply.get_ref().versions.is_empty() => Err(Failure::absent()),
             Ok(_) => Ok(()),
             Err(status) => Err(self.fail(status)),
@@ -354,6 +389,9 @@ mod tests {
             assert_eq!(topology.leaders_among(&[1, 2]), [expected], "{term} {leader}");
         }
         assert!(!topology.is_complete());
+        topology.merge(&v1::GetClusterResponse { shard_count: 2, ..reply(1, 1) }).unwrap();
+        topology.merge(&reply(7, 2)).unwrap();
+        assert_eq!(topology.leaders_among(&[1, 2]), [Some(0), None], "after a split");
         let nonsense = v1::GetClusterResponse { shard_count: 5000, ..Default::default() };
         assert!(topology.merge(&nonsense).is_err());
     }

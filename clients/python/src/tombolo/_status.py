@@ -62,6 +62,8 @@ REJECTIONS = {
     "REGION_UNREACHABLE",
     "RIGHTS_UNAVAILABLE",
     "SHARD_REBUILDING",
+    "SHARD_SPLIT",
+    "SPLIT_PENDING",
 }
 # A server gives these without looking up the request id, so they say nothing about an earlier attempt.
 _EARLY_REFUSALS = {

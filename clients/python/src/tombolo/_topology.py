@@ -10,8 +10,9 @@ from __future__ import annotations
 import enum
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import TypeVar
 
 import xxhash
 
@@ -19,6 +20,7 @@ from ._config import address_of
 from ._proto.cluster_pb2 import GetClusterResponse
 from .errors import InternalError, InvalidArgumentError, PreconditionError
 
+T = TypeVar("T")
 _SHARDS_MAX = 1024
 # How long a node is avoided after a call has failed there, even if it answers other requests.
 _AVOID_FOR = 1.0
@@ -32,6 +34,18 @@ def hash_tag(key: bytes) -> bytes:
 
 def shard_of(key: bytes, shard_count: int) -> int:
     return xxhash.xxh3_64_intdigest(hash_tag(key)) * shard_count >> 64
+
+
+def regroup(items: list[T], shard_count: int, key: Callable[[T], bytes]) -> list[list[T]]:
+    """The items by shard, after the fewest doublings of the shards that separate any. Empty if no split does."""
+    while 0 < shard_count <= _SHARDS_MAX:
+        groups: dict[int, list[T]] = {}
+        for item in items:
+            groups.setdefault(shard_of(key(item), shard_count), []).append(item)
+        if len(groups) > 1:
+            return list(groups.values())
+        shard_count *= 2
+    return []
 
 
 class _Rank(enum.IntEnum):

@@ -17,7 +17,7 @@ from .. import _methods as methods
 from .._batch import Batch, Operations
 from .._pace import Pace
 from .._proto import kv_pb2
-from .._topology import shard_of
+from .._topology import regroup, shard_of
 from .._types import Data, Duration, FailedWrite
 from ..errors import (
     BulkWriteError,
@@ -123,11 +123,11 @@ async def write_all(scope: Scope, writes: list[_Numbered]) -> None:
     per_shard = max(min(CONCURRENT_PARTS, len(writes) // _COMMIT_WRITES_MAX) // shards, 1)
     for number, write in writes:
         lanes.setdefault((shard_of(write.key, shards), hash(write.key) % per_shard), []).append((number, write))
-    if failures := await _write_lanes(scope, deque(list(_commits(lane))[::-1] for lane in lanes.values())):
+    if failures := await _write_lanes(scope, shards, deque(list(_commits(lane))[::-1] for lane in lanes.values())):
         raise _failure(failures, len(writes))
 
 
-async def _write_lanes(scope: Scope, waiting: deque[_Lane]) -> list[FailedWrite]:
+async def _write_lanes(scope: Scope, shards: int, waiting: deque[_Lane]) -> list[FailedWrite]:
     runtime, pace, failures = scope.router.runtime, Pace(scope.timeout()), list[FailedWrite]()
     running: dict[Job[list[FailedWrite]], tuple[_Lane, int, float]] = {}
     in_flight = 0
@@ -138,7 +138,7 @@ async def _write_lanes(scope: Scope, waiting: deque[_Lane]) -> list[FailedWrite]
                 if running and in_flight + size > pace.bytes_max:
                     break
                 lane = waiting.popleft()
-                running[runtime.spawn(_commit_next, scope, lane)] = (lane, size, monotonic())
+                running[runtime.spawn(_commit_next, scope, shards, lane)] = (lane, size, monotonic())
                 in_flight += size
             await runtime.wait(running, monotonic() + 1)
             for job in [job for job in running if job.done()]:
@@ -154,7 +154,7 @@ async def _write_lanes(scope: Scope, waiting: deque[_Lane]) -> list[FailedWrite]
     return failures
 
 
-async def _commit_next(scope: Scope, lane: _Lane) -> list[FailedWrite]:
+async def _commit_next(scope: Scope, shards: int, lane: _Lane) -> list[FailedWrite]:
     """Leaves in the lane what is still to be sent."""
     writes = lane.pop()
     request = kv_pb2.CommitRequest(writes=[write for _, write in writes])
@@ -170,7 +170,8 @@ async def _commit_next(scope: Scope, lane: _Lane) -> list[FailedWrite]:
             return _failed(writes, error) + _failed(rest, unsent)
         if not (half := len(writes) // 2):
             return _failed(writes, error)
-        lane.extend([writes[half:], writes[:half]])
+        children = regroup(writes, shards, lambda it: it[1].key) if error.reason == "CROSS_SHARD_BATCH" else []
+        lane.extend(children or [writes[half:], writes[:half]])
     return []
 
 

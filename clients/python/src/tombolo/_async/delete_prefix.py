@@ -12,7 +12,7 @@ from .. import _encode as encode
 from .. import _methods as methods
 from .._batch import Batch, Operations
 from .._proto import kv_pb2
-from .._topology import shard_of
+from .._topology import regroup, shard_of
 from .._types import Deletion, Entry, Value
 from ..errors import InternalError, TomboloError, TypeMismatchError
 from .jobs import gather
@@ -62,6 +62,10 @@ async def _delete(scope: Scope, rule: str, entries: list[Entry]) -> list[bytes]:
             batch.delete(entry.key, context=entry.context)
         await Keys(scope).commit(batch)
     except TomboloError as error:
+        if error.reason == "CROSS_SHARD_BATCH" and (
+            children := regroup(entries, await scope.shard_count(), lambda it: it.key)
+        ):
+            return [key for child in children for key in await _delete(scope, rule, child)]
         if (half := len(entries) // 2) and error.reason in (*_TOO_LARGE, "CROSS_HOME_BATCH", "CONFLICT_MOVED"):
             return await _delete(scope, rule, entries[:half]) + await _delete(scope, rule, entries[half:])
         if error.reason == "TOO_MANY_ELEMENTS" and rule != "json":

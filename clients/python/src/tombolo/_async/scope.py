@@ -93,9 +93,9 @@ class Scope:
     async def shard_count(self) -> int:
         if self.regions is None:
             await self.router.discover(monotonic() + self.timeout())
-            return self.router.topology.tree().founding()
+            return self.router.topology.shard_count
         await self.regions.connect(monotonic() + self.timeout())
-        return max(router.topology.tree().founding() for router in self.regions.routers.values())
+        return max(router.topology.shard_count for router in self.regions.routers.values())
 
     async def leaders(self, keys: list[bytes], timeout: float) -> list[object]:
         """For each key, the region that is asked first for its latest value, and its leader there."""

@@ -18,7 +18,7 @@ from .. import _methods as methods
 from .._batch import Batch, Operations
 from .._pace import Pace
 from .._proto import kv_pb2
-from .._topology import shard_of
+from .._topology import regroup, shard_of
 from .._types import Data, Duration, FailedWrite
 from ..errors import (
     BulkWriteError,
@@ -122,11 +122,11 @@ def write_all(scope: Scope, writes: list[_Numbered]) -> None:
     per_shard = max(min(CONCURRENT_PARTS, len(writes) // _COMMIT_WRITES_MAX) // shards, 1)
     for number, write in writes:
         lanes.setdefault((shard_of(write.key, shards), hash(write.key) % per_shard), []).append((number, write))
-    if failures := _write_lanes(scope, deque(list(_commits(lane))[::-1] for lane in lanes.values())):
+    if failures := _write_lanes(scope, shards, deque(list(_commits(lane))[::-1] for lane in lanes.values())):
         raise _failure(failures, len(writes))
 
 
-def _write_lanes(scope: Scope, waiting: deque[_Lane]) -> list[FailedWrite]:
+def _write_lanes(scope: Scope, shards: int, waiting: deque[_Lane]) -> list[FailedWrite]:
     runtime, pace, failures = scope.router.runtime, Pace(scope.timeout()), list[FailedWrite]()
     running: dict[Job[list[FailedWrite]], tuple[_Lane, int, float]] = {}
     in_flight = 0
@@ -137,7 +137,7 @@ def _write_lanes(scope: Scope, waiting: deque[_Lane]) -> list[FailedWrite]:
                 if running and in_flight + size > pace.bytes_max:
                     break
                 lane = waiting.popleft()
-                running[runtime.spawn(_commit_next, scope, lane)] = (lane, size, monotonic())
+                running[runtime.spawn(_commit_next, scope, shards, lane)] = (lane, size, monotonic())
                 in_flight += size
             runtime.wait(running, monotonic() + 1)
             for job in [job for job in running if job.done()]:
@@ -153,7 +153,7 @@ def _write_lanes(scope: Scope, waiting: deque[_Lane]) -> list[FailedWrite]:
     return failures
 
 
-def _commit_next(scope: Scope, lane: _Lane) -> list[FailedWrite]:
+def _commit_next(scope: Scope, shards: int, lane: _Lane) -> list[FailedWrite]:
     """Leaves in the lane what is still to be sent."""
     writes = lane.pop()
     request = kv_pb2.CommitRequest(writes=[write for _, write in writes])
@@ -169,7 +169,8 @@ def _commit_next(scope: Scope, lane: _Lane) -> list[FailedWrite]:
             return _failed(writes, error) + _failed(rest, unsent)
         if not (half := len(writes) // 2):
             return _failed(writes, error)
-        lane.extend([writes[half:], writes[:half]])
+        children = regroup(writes, shards, lambda it: it[1].key) if error.reason == "CROSS_SHARD_BATCH" else []
+        lane.extend(children or [writes[half:], writes[:half]])
     return []
 
 

@@ -13,7 +13,7 @@ from .. import _encode as encode
 from .. import _methods as methods
 from .._batch import Batch, Operations
 from .._proto import kv_pb2
-from .._topology import shard_of
+from .._topology import regroup, shard_of
 from .._types import Deletion, Entry, Value
 from ..errors import InternalError, TomboloError, TypeMismatchError
 from .jobs import gather
@@ -63,6 +63,10 @@ def _delete(scope: Scope, rule: str, entries: list[Entry]) -> list[bytes]:
             batch.delete(entry.key, context=entry.context)
         Keys(scope).commit(batch)
     except TomboloError as error:
+        if error.reason == "CROSS_SHARD_BATCH" and (
+            children := regroup(entries, scope.shard_count(), lambda it: it.key)
+        ):
+            return [key for child in children for key in _delete(scope, rule, child)]
         if (half := len(entries) // 2) and error.reason in (*_TOO_LARGE, "CROSS_HOME_BATCH", "CONFLICT_MOVED"):
             return _delete(scope, rule, entries[:half]) + _delete(scope, rule, entries[half:])
         if error.reason == "TOO_MANY_ELEMENTS" and rule != "json":
