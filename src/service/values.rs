@@ -4,6 +4,7 @@
 //! * `conditional`: turns writes with HTTP's conditions into commits.
 //! * `consistency`: the waits before a read.
 //! * `seen`: deletions with a context under `lww`.
+//! * `span`: commits with keys of several shards.
 //! * `forwarded`: passes them the writes that other regions have forwarded.
 //! * `write`: the path that all these writes take on the leader.
 //! * `scope`, `typed`, `documents`: plain values, typed values and JSON documents in messages.
@@ -28,6 +29,7 @@ mod schema;
 mod scope;
 mod seen;
 mod settle;
+mod span;
 pub(crate) mod typed;
 mod write;
 

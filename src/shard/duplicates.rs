@@ -69,7 +69,7 @@ impl Shard {
 
     /// Makes that search, if it is due. The cleanup of results finds what it leaves.
     pub(crate) async fn reverse_duplicates(&self, catalog: &Namespaces) -> Result<(), ShardError> {
-        if !self.inner.expects_duplicates.swap(false, Ordering::AcqRel) {
+        if !self.inner.expects_duplicates.swap(false, Ordering::AcqRel) || self.is_sealed() {
             return Ok(());
         }
         let store = self.store().clone();

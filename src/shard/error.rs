@@ -11,7 +11,7 @@ use tombolo_storage::StorageError;
 use crate::clock::ClockError;
 
 /// A failed request to a shard. Nothing was written, except perhaps after
-/// [`Self::OutcomeUnknown`].
+/// [`Self::OutcomeUnknown`] and [`Self::SplitMidway`].
 #[derive(Debug, thiserror::Error)]
 pub enum ShardError {
     /// Send the request to the leader.
@@ -24,6 +24,9 @@ pub enum ShardError {
     /// Send the request to the shard's children.
     #[error("shard {shard} has split")]
     Split { shard: ShardId },
+    /// Repeat the deletion in the shard's children.
+    #[error("shard {shard} has split after a part of the large value was deleted")]
+    SplitMidway { shard: ShardId },
     /// Try again.
     #[error("the leader of shard {shard} cannot reach a majority of its hosts")]
     NoQuorum { shard: ShardId },

@@ -23,7 +23,7 @@ const MARK_INTERVAL_MS: u64 = 250;
 
 /// When this node proposed writes in place, because their timestamps do not tell. A mark says that
 /// the writes from its sequence number on were made at its time or later.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Marks(BTreeMap<(NamespaceId, Actor), Vec<(u64, HybridTime)>>);
 
 impl Marks {

@@ -27,13 +27,18 @@ const PRUNE_MIN: usize = 1024;
 #[derive(Default)]
 pub(crate) struct LockTerms(Mutex<Ends>);
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Ends {
     by_write: BTreeMap<(NamespaceId, Dot), Instant>,
     prune_at: usize,
 }
 
 impl LockTerms {
+    /// Continues the terms of a parent, so that a split does not prolong the locks of failed holders.
+    pub(crate) fn inherit(&self, parent: &Self) {
+        *self.0.lock() = parent.0.lock().clone();
+    }
+
     /// The first call begins the term.
     fn has_ended(&self, write: (NamespaceId, Dot), term: Term) -> bool {
         let (mut ends, now) = (self.0.lock(), Instant::now());

@@ -4,7 +4,8 @@
 //! that are in flight or newer than a status, so these can exceed a quota. Only a write that is near a limit
 //! reads what it replaces.
 //!
-//! A shard without any status counts as the average. Keys may be skewed, so that guess only delays a write.
+//! A new child without a status counts as half of its parent. Any other shard without one counts as the average.
+//! Keys may be skewed, so that guess only delays a write.
 //!
 //! After a start, a scan must count each replica. Until then, a sample admits the writes that clearly fit,
 //! and the others wait. If the scan takes long, the sample decides.
@@ -15,7 +16,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tombolo_core::{
-    NamespaceId, Record, RegionId, Rule,
+    NamespaceId, Record, RegionId, Rule, ShardId,
     catalog::Namespace,
     command::Write,
     element,
@@ -87,6 +88,8 @@ struct Usage {
     local: Vec<(Shard, Option<NamespaceSize>)>,
     /// The sizes in the statuses of other shards.
     reported: Vec<NamespaceSize>,
+    /// The number of all shards.
+    shards: usize,
 }
 
 impl Usage {
@@ -112,7 +115,9 @@ impl Usage {
                 if lags { own } else { NamespaceSize::default() };
             let size = match shard.store().estimate_size(id, rule) {
                 Ok(Some(size)) => size,
-                Ok(None) | Err(StorageError::Dropped { .. }) => return Ok(None),
+                Ok(None) | Err(StorageError::Dropped { .. } | StorageError::Sealed { .. }) => {
+                    return Ok(None);
+                }
                 Err(error) => return Err(error),
             };
             sizes.push(NamespaceSize {
@@ -163,6 +168,7 @@ impl Shards {
             let is_counted = is_current
                 && self.has_caught_up()
                 && usage.local.iter().all(|(_, size)| size.is_some());
+            let shards = usage.shards;
             let sizes = if is_counted {
                 Some(usage.sizes())
             } else {
@@ -173,7 +179,7 @@ impl Shards {
             if let Some(sizes) = sizes.as_ref().filter(|_| decides) {
                 let exceeded =
                     shard.exceeded(quotas_with(sizes, sizes.len(), retention), write).await?;
-                if exceeded.is_some() || sizes.len() == self.ids().len() {
+                if exceeded.is_some() || sizes.len() == shards {
                     return Ok(exceeded.map(QuotaObstacle::Exceeded));
                 }
             }
@@ -182,9 +188,8 @@ impl Shards {
                 Some(_) => Quota { used: it.used + it.used / 4, ..it },
                 None => Quota { used: it.limit, ..it },
             };
-            let at_most =
-                quotas_with(sizes.as_deref().unwrap_or_default(), self.ids().len(), retention)
-                    .map(|it| it.map(at_most));
+            let at_most = quotas_with(sizes.as_deref().unwrap_or_default(), shards, retention)
+                .map(|it| it.map(at_most));
             if shard.exceeded(at_most, write).await?.is_none() {
                 return Ok(None);
             }
@@ -235,7 +240,8 @@ impl Shards {
     /// Looks at each shard once, so that a replica which arrives or leaves meanwhile counts once.
     fn usage(&self, namespace: &Namespace) -> Usage {
         let (roster, mut usage) = (self.roster(), Usage::default());
-        for id in self.ids() {
+        for id in self.data_ids() {
+            usage.shards += 1;
             let replica = self.replica(id).ok().filter(|it| self.is_up_to_date(it, &roster));
             let size =
                 replica.as_ref().and_then(|it| it.store().size(namespace.id, namespace.rule));
@@ -243,17 +249,33 @@ impl Shards {
             let needs_status = size.is_none() && !replica.as_ref().is_some_and(Shard::is_leader);
             match needs_status.then(|| self.reported_size(id, namespace.id)).flatten() {
                 Some(reported) => usage.reported.push(reported),
+                None if replica.is_none() => {
+                    usage.reported.extend(self.inherited_size(id, namespace))
+                }
                 None => usage.local.extend(replica.map(|it| (it, size))),
             }
         }
         usage
     }
 
+    /// A shard's share of the last known size of its nearest ancestor.
+    fn inherited_size(&self, id: ShardId, namespace: &Namespace) -> Option<NamespaceSize> {
+        self.topology().tree().lineage(id).enumerate().skip(1).find_map(|(halvings, ancestor)| {
+            let replica =
+                self.replica(ancestor).ok().filter(|it| !it.store().has_deleted_user_data());
+            let local = replica.and_then(|it| it.store().size(namespace.id, namespace.rule));
+            let size = local.or_else(|| self.reported_size(ancestor, namespace.id))?;
+            let (keys, bytes) = (size.keys >> halvings, size.bytes >> halvings);
+            Some(NamespaceSize { keys, bytes, is_estimate: true })
+        })
+    }
+
     fn quotas(&self, namespace: &Namespace, retention: Retention) -> Quotas {
         if !retention.has_quota() {
             return Quotas::default();
         }
-        quotas_with(&self.usage(namespace).sizes(), self.ids().len(), retention)
+        let usage = self.usage(namespace);
+        quotas_with(&usage.sizes(), usage.shards, retention)
     }
 
     pub(crate) fn write_quotas(&self, out: &mut Exposition<'_>) -> fmt::Result {

@@ -37,6 +37,10 @@ impl Scrubber {
     async fn scrub(&self, shard: &Shard) {
         let counts = &self.shards.counts;
         for namespace in shard.store().frontiers().into_keys() {
+            // The children have this data now.
+            if shard.is_sealed() && !namespace.is_system() {
+                continue;
+            }
             let store = shard.store().clone();
             let shard = shard.id();
             let problem = match blocking(move || store.scrub(namespace)).await {
@@ -51,7 +55,7 @@ impl Scrubber {
                         found.not_indexed.len()
                     )
                 }
-                Err(StorageError::Dropped { .. }) => return,
+                Err(StorageError::Dropped { .. } | StorageError::Sealed { .. }) => return,
                 Err(error) => error.to_string(),
             };
             counts.scrubbed_damaged.inc();

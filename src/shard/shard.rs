@@ -134,6 +134,13 @@ impl Shard {
         Self::new(group, clock.clone(), headroom.clone(), topology.clone(), timings.clone())
     }
 
+    /// Takes over what only the memory of this node knows about the writes of a sealed parent.
+    pub(crate) fn inherit(&self, parent: &Self) {
+        self.inner.lock_terms.inherit(&parent.inner.lock_terms);
+        *self.inner.in_place.lock() = parent.inner.in_place.lock().clone();
+        self.expect_duplicates();
+    }
+
     pub fn id(&self) -> ShardId {
         self.inner.id
     }

@@ -158,6 +158,10 @@ impl Shards {
     /// Adds the replica of a group that was just opened, which starts its work.
     pub(crate) fn add(&self, group: Group) -> Shard {
         let shard = self.catalog_shard.beside(group);
+        let parent = self.topology.tree().parent(shard.id()).and_then(|it| self.replica(it).ok());
+        if let Some(parent) = parent.filter(Shard::is_sealed) {
+            shard.inherit(&parent);
+        }
         self.replicas.send_modify(|all| drop(all.insert(shard.id(), shard.clone())));
         self.share_membership();
         shard

@@ -25,9 +25,10 @@ const RETRY_PAUSE: Duration = Duration::from_secs(600);
 
 impl Shards {
     /// The size of a namespace in a replica of this node, from memory. `None` until it is counted,
-    /// and while the replica lacks data.
+    /// while the replica lacks data, and after it has split.
     pub fn size_in(&self, shard: &Shard, namespace: &Namespace) -> Option<NamespaceSize> {
         let is_complete = self.has_caught_up()
+            && shard.has_user_data()
             && shard.check_seeded().is_ok()
             && self.is_up_to_date(shard, &self.roster());
         let size = shard.store().size(namespace.id, namespace.rule).filter(|_| is_complete)?;
@@ -69,7 +70,7 @@ impl Shards {
                 !listed.is_some_and(|it| it.policy.version.settings.retention.has_quota())
             });
             for namespace in namespaces {
-                for shard in self.local_replicas() {
+                for shard in self.local_replicas().filter(Shard::has_user_data) {
                     let (id, rule, store) = (namespace.id, namespace.rule, shard.store());
                     let rests = resting.get(&(shard.id(), id)).is_some_and(|&(_, has_failed)| {
                         has_failed || store.size(id, rule).is_some()
@@ -84,7 +85,7 @@ impl Shards {
                     });
                     let (rest, has_failed) = match scan.await {
                         Ok(duration) => (duration * REST_FACTOR, false),
-                        Err(StorageError::Dropped { .. }) => continue,
+                        Err(StorageError::Dropped { .. } | StorageError::Sealed { .. }) => continue,
                         Err(error) => {
                             let (shard, namespace) = (shard.id(), &namespace.name);
                             tracing::warn!(%shard, namespace, %error, "cannot count the keys");

@@ -144,11 +144,20 @@ impl Shard {
         (actor, time): (Actor, HybridTime),
         deadline: Instant,
     ) -> Result<WriteReply, ShardError> {
-        while let Ok(proposed) =
-            self.propose_decodable(write.to_command_bytes(actor, time), deadline).await
-        {
+        loop {
+            let bytes = write.to_command_bytes(actor, time);
+            let proposed = match self.propose_decodable(bytes, deadline).await {
+                Ok(proposed) => proposed,
+                Err(ShardError::Split { shard }) => return Err(ShardError::SplitMidway { shard }),
+                Err(_) => break,
+            };
             match self.outcome_of::<Write>(proposed)? {
                 (Ok(outcome), revision) => return Ok(WriteReply { outcome, revision }),
+                (Err(Rejection::Unfinished), _)
+                    if self.check_unsealed(write.namespace).is_err() =>
+                {
+                    return Err(ShardError::SplitMidway { shard: self.inner.id });
+                }
                 (Err(Rejection::Unfinished), _)
                     if self.admit_write(write, deadline).await.is_ok() => {}
                 (Err(_), _) => break,

@@ -127,6 +127,63 @@ impl ConflictApi {
         ConflictServiceServer::new(self).max_decoding_message_size(message_bytes_max)
     }
 
+    async fn read_conflict(
+        &self,
+        message: &pb::GetConflictRequest,
+        limit: ReplyLimit,
+        call: &CallOptions,
+    ) -> Result<Response<pb::GetConflictResponse>, Status> {
+        let namespace = &message.namespace;
+        let namespace = self.gateway.namespace_or_system(namespace, &[Verb::Read], call).await?;
+        self.gateway.require_held_here(namespace.id, call).await?;
+        let (shard, entry) = match self.values.find_conflict(&namespace, &message.id, call).await? {
+            Found::Here(shard, entry) => (shard, entry),
+            Found::Elsewhere(shard, _) => {
+                let target = (shard, Route::LeaderFirst);
+                let (reply, memory) = self.gateway.read_from_host(target, call, message).await?;
+                return Ok(reserved_response(limit.apply(reply), memory));
+            }
+        };
+        let unreachable = refresh_shard(&self.gateway, &shard, namespace.id, call.deadline).await;
+        let record = shard.record(namespace.id, &entry.key).await;
+        let record = record.map_err(|error| self.gateway.status(error))?;
+        let position = entry.position(namespace.id);
+        let review =
+            self.values.ledger_head(&shard, namespace.id, position).await?.and_then(|it| it.review);
+        self.gateway.check_still_held(&shard, namespace.id)?;
+        let scope = Scope::new(&self.gateway, namespace.id);
+        let key = element::user_key(namespace.rule, &entry.key);
+        let (current, context) = scope.encode_versions(&key, record.as_ref(), false);
+        let (current, context) = match namespace.rule {
+            Rule::Json => self.values.read_field((&shard, namespace.id), &entry.key).await?,
+            Rule::Lww | Rule::Siblings => (current, context),
+            Rule::Map if scope.has_third_level() => (current, context),
+            // Only typed operations can settle it.
+            _ => (current, Bytes::new()),
+        };
+
+        let (topology, bytes) = (shard.topology(), entry.to_bytes().len() as u64);
+        let head = LedgerHead { review, ..LedgerHead::new(&entry, bytes) };
+        let winner = current
+            .iter()
+            .find(|version| version.dot == Some(encode_dot(entry.winner)))
+            .cloned()
+            .unwrap_or_else(|| encode_version(topology, entry.winner, entry.winner_time, None));
+        let loser = &entry.loser;
+        let conflict = pb::Conflict {
+            winner: Some(winner),
+            loser: Some(encode_version(topology, loser.dot, loser.time, Some(&loser.content))),
+            ..encode_conflict(topology, &namespace, position, head)
+        };
+        Ok(Response::new(limit.apply(pb::GetConflictResponse {
+            conflict: Some(conflict),
+            current,
+            context,
+            rule: encode_rule(namespace.rule),
+            unreachable: unreachable.into_iter().collect(),
+        })))
+    }
+
     /// The namespace of a list, if the caller may read all keys with the prefix.
     async fn readable(
         &self,
@@ -211,56 +268,7 @@ impl ConflictService for ConflictApi {
     ) -> Result<Response<pb::GetConflictResponse>, Status> {
         let call = &self.gateway.call_options(&request);
         let limit = ReplyLimit::of(&request);
-        let message = request.into_inner();
-        let namespace = &message.namespace;
-        let namespace = self.gateway.namespace_or_system(namespace, &[Verb::Read], call).await?;
-        self.gateway.require_held_here(namespace.id, call).await?;
-        let (shard, entry) = match self.values.find_conflict(&namespace, &message.id, call).await? {
-            Found::Here(shard, entry) => (shard, entry),
-            Found::Elsewhere(shard, _) => {
-                let target = (shard, Route::LeaderFirst);
-                let (reply, memory) = self.gateway.read_from_host(target, call, &message).await?;
-                return Ok(reserved_response(limit.apply(reply), memory));
-            }
-        };
-        let unreachable = refresh_shard(&self.gateway, &shard, namespace.id, call.deadline).await;
-        let record = shard.record(namespace.id, &entry.key).await;
-        let record = record.map_err(|error| self.gateway.status(error))?;
-        let position = entry.position(namespace.id);
-        let review =
-            self.values.ledger_head(&shard, namespace.id, position).await?.and_then(|it| it.review);
-        self.gateway.check_still_held(&shard, namespace.id)?;
-        let scope = Scope::new(&self.gateway, namespace.id);
-        let key = element::user_key(namespace.rule, &entry.key);
-        let (current, context) = scope.encode_versions(&key, record.as_ref(), false);
-        let (current, context) = match namespace.rule {
-            Rule::Json => self.values.read_field((&shard, namespace.id), &entry.key).await?,
-            Rule::Lww | Rule::Siblings => (current, context),
-            Rule::Map if scope.has_third_level() => (current, context),
-            // Only typed operations can settle it.
-            _ => (current, Bytes::new()),
-        };
-
-        let (topology, bytes) = (shard.topology(), entry.to_bytes().len() as u64);
-        let head = LedgerHead { review, ..LedgerHead::new(&entry, bytes) };
-        let winner = current
-            .iter()
-            .find(|version| version.dot == Some(encode_dot(entry.winner)))
-            .cloned()
-            .unwrap_or_else(|| encode_version(topology, entry.winner, entry.winner_time, None));
-        let loser = &entry.loser;
-        let conflict = pb::Conflict {
-            winner: Some(winner),
-            loser: Some(encode_version(topology, loser.dot, loser.time, Some(&loser.content))),
-            ..encode_conflict(topology, &namespace, position, head)
-        };
-        Ok(Response::new(limit.apply(pb::GetConflictResponse {
-            conflict: Some(conflict),
-            current,
-            context,
-            rule: encode_rule(namespace.rule),
-            unreachable: unreachable.into_iter().collect(),
-        })))
+        self.gateway.across_splits(|| self.read_conflict(request.get_ref(), limit, call)).await
     }
 
     async fn restore_conflict(
@@ -276,7 +284,7 @@ impl ConflictService for ConflictApi {
         request: Request<pb::ReviewConflictRequest>,
     ) -> Result<Response<pb::ReviewConflictResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        self.review(request.get_ref(), call).await.map(Response::new)
+        self.gateway.across_splits(|| self.review(request.get_ref(), call)).await.map(Response::new)
     }
 
     async fn list_open_conflicts(
@@ -300,7 +308,8 @@ impl ConflictService for ConflictApi {
         request: Request<pb::ListLateWritesRequest>,
     ) -> Result<Response<pb::ListLateWritesResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        self.late_writes(request.get_ref(), call).await.map(Response::new)
+        let list = || self.late_writes(request.get_ref(), call);
+        self.gateway.across_splits(list).await.map(Response::new)
     }
 
     async fn get_conflict_stats(

@@ -8,13 +8,13 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use tombolo_core::{
-    Content, Dot, HybridTime, Rule, access::Verb, element::Element, key::check_key,
+    Content, Dot, HybridTime, Rule, ShardId, access::Verb, element::Element, key::check_key,
 };
 use tombolo_proto::v1::{
     self as pb,
     history_service_server::{HistoryService, HistoryServiceServer},
 };
-use tombolo_shard::{ShardError, blocking, catalog::Topology};
+use tombolo_shard::{Shard, ShardError, blocking, catalog::Topology};
 use tombolo_storage::history::{Fate, Position, Query, READ_BYTES_MAX, Write};
 use tonic::{Request, Response, Status};
 
@@ -25,7 +25,7 @@ use crate::{
             decode_page_size, decode_text_token, encode_dot, encode_text_token, encode_version,
             encode_without_value, hash_parts, timestamp,
         },
-        gateway::Gateway,
+        gateway::{CallOptions, Gateway},
         hosts::Route,
         memory::reserved_response,
         status::key_error_status,
@@ -62,18 +62,30 @@ impl HistoryService for HistoryApi {
         &self,
         request: Request<pb::GetHistoryRequest>,
     ) -> Result<Response<pb::GetHistoryResponse>, Status> {
+        let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
+        let attempt = |id, shard| self.history_in((id, shard), message, call);
+        self.gateway.on_shard_of(&message.key, call, attempt).await
+    }
+}
+
+impl HistoryApi {
+    async fn history_in(
+        &self,
+        (shard, replica): (ShardId, Option<Shard>),
+        message: &pb::GetHistoryRequest,
+        call: &CallOptions,
+    ) -> Result<Response<pb::GetHistoryResponse>, Status> {
         let gateway = &*self.gateway;
-        let call = &gateway.call_options(&request);
         let pb::GetHistoryRequest { namespace, key, page_size, page_token, value_bytes_max } =
-            request.get_ref().clone();
+            message.clone();
         check_key(&key).map_err(key_error_status)?;
         let limit = decode_page_size(page_size)?;
         let namespace = gateway.namespace(&namespace, &[Verb::Read], call).await?;
-        let (shard, id, rule) = (gateway.topology().shard_of(&key), namespace.id, namespace.rule);
+        let (id, rule) = (namespace.id, namespace.rule);
         let target = (shard, Route::LeaderFirst);
-        let Some(shard) = gateway.local_for(shard, call) else {
+        let Some(shard) = replica else {
             gateway.require_granted(id, namespace.check_key(Verb::Read, &key), call).await?;
-            let (reply, memory) = gateway.read_from_host(target, call, request.get_ref()).await?;
+            let (reply, memory) = gateway.read_from_host(target, call, message).await?;
             return Ok(reserved_response(reply, memory));
         };
         gateway.require_held(&shard, id, call.deadline).await?;
@@ -82,6 +94,7 @@ impl HistoryService for HistoryApi {
         let decode = |position: &Bytes| Position::from_bytes(position.clone()).ok();
         let position = decode_text_token(gateway.token_key(), hash, &page_token, decode)?;
         let unreachable = refresh_shard(gateway, &shard, id, call.deadline).await;
+        gateway.check_user_data(&shard)?;
         // The wait may have been long.
         gateway.renew(&namespace)?.check_key(Verb::Read, &key)?;
 

@@ -39,6 +39,11 @@ pub(crate) trait Question: Message + Default + 'static {
     /// The part of a node that answers.
     type Context: AsRef<Gateway> + Sync;
 
+    /// [`Self::INCLUDES_CATALOG`], for a question that may concern a system namespace.
+    fn includes_catalog(&self) -> bool {
+        Self::INCLUDES_CATALOG
+    }
+
     /// May be repeated and cancelled. The replica may lag behind its leader.
     fn answer(
         &self,
@@ -120,7 +125,7 @@ pub(crate) async fn ask_all_shards<Q: Question>(
 ) -> Answers<Q::Answer> {
     let gateway: &Gateway = Borrow::<Q::Context>::borrow(context).as_ref();
     let map = gateway.topology().splits.map();
-    let shards = if Q::INCLUDES_CATALOG { map.groups() } else { map.leaves() };
+    let shards = if question.includes_catalog() { map.groups() } else { map.leaves() };
     ask_leaves(context, shards, question, deadline).await
 }
 
@@ -173,7 +178,8 @@ async fn answer_here<Q: Question>(
     let gateway: &Gateway = context.as_ref();
     let answer = |id: ShardId| async move {
         let shard = gateway.replica(id)?;
-        let outlasts_split = Q::INCLUDES_CATALOG && id == gateway.topology().catalog_shard();
+        let outlasts_split =
+            question.includes_catalog() && id == gateway.topology().catalog_shard();
         let check_split = || if outlasts_split { Ok(()) } else { gateway.check_user_data(&shard) };
         check_split()?;
         if needs_leader {

@@ -67,6 +67,9 @@ impl Gateway {
         let wait = self.on_leader(shard, call, local, remote);
         let coverage = tokio::select! {
             biased;
+            () = self.wait_split(shard.id()), if !namespace.id.is_system() => {
+                Err(self.split_status(shard.id()))
+            }
             // This node is stopping, or has dropped the replica. The client can wait at another node.
             () = shard.wait_stopped() => {
                 Err(self.status(ShardError::Stopped { shard: shard.id() }))
@@ -89,7 +92,7 @@ impl Gateway {
     }
 
     /// Like [`Self::await_shard`], for what a session has seen of a shard that this node may not host.
-    pub(crate) async fn await_seen(
+    async fn await_seen(
         &self,
         namespace: &Arc<Namespace>,
         (id, needed): (ShardId, &VersionVector),
@@ -176,16 +179,38 @@ impl Gateway {
         count: usize,
         call: &CallOptions,
     ) -> Result<Coverage, Status> {
+        let all = self.await_session(namespace, session, count, call).await?;
+        if count <= all.applied.len() || !session.iter().any(|(id, ..)| id == namespace.id) {
+            return Ok(all);
+        }
+        Err(pending_status(self.topology(), Reason::ReplicationPending, &all, count, &[]))
+    }
+
+    /// Like [`Self::await_all`], but returns fewer than `count` regions if the deadline passed first.
+    pub(crate) async fn await_session(
+        &self,
+        namespace: &Arc<Namespace>,
+        session: &SessionToken,
+        count: usize,
+        call: &CallOptions,
+    ) -> Result<Coverage, Status> {
+        self.across_splits(|| self.await_leaves(namespace, session, count, call)).await
+    }
+
+    async fn await_leaves(
+        &self,
+        namespace: &Arc<Namespace>,
+        session: &SessionToken,
+        count: usize,
+        call: &CallOptions,
+    ) -> Result<Coverage, Status> {
         let peers = self.other_holders(self.shards().catalog_shard(), namespace.id);
         let seen = |id| Some((id, session.seen(self.topology().tree(), namespace.id, id)?));
-        let awaited = &self.shards().ids().filter_map(seen).collect::<Vec<_>>();
+        let awaited =
+            &self.shards_of(namespace.id).into_iter().filter_map(seen).collect::<Vec<_>>();
         let wait = |index: usize, count: usize| async move {
-            (
-                index,
-                count,
-                self.await_seen(namespace, (awaited[index].0, &*awaited[index].1), count, call)
-                    .await,
-            )
+            let (id, needed) = &awaited[index];
+            (index, count, self.await_seen(namespace, (*id, &**needed), count, call).await)
         };
         let mut waits: FuturesUnordered<_> = (0..awaited.len()).map(|i| wait(i, count)).collect();
         let mut by_shard: BTreeMap<usize, Coverage> = BTreeMap::new();
@@ -209,10 +234,7 @@ impl Gateway {
                 waits.push(wait(index, reached + 1));
             }
         }
-        if awaited.is_empty() {
-            return Ok(all);
-        }
-        Err(pending_status(self.topology(), Reason::ReplicationPending, &all, count, &[]))
+        Ok(all)
     }
 }
 

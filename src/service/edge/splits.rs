@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
-use tombolo_core::{RegionId, ShardId};
+use tombolo_core::{NamespaceId, RegionId, ShardId};
 use tombolo_shard::{Shard, ShardError, catalog::Topology};
 use tombolo_trace::Stage;
 use tonic::Status;
@@ -43,9 +43,7 @@ impl Gateway {
         let mut maybe_applied = false;
         loop {
             let id = self.topology().shard_of(key);
-            if let Some(named) = call.only_shard.filter(|&it| it != id && self.has_split(it)) {
-                return Err(final_status(self.split_status(named), maybe_applied));
-            }
+            self.check_named_shard(call).map_err(|status| final_status(status, maybe_applied))?;
             let mut shard = self.local_for(id, call);
             if shard.is_none() && self.is_starting(id) {
                 Box::pin(self.wait_started(id, call.deadline)).await;
@@ -62,6 +60,12 @@ impl Gateway {
             }
             maybe_applied |= is_interrupted;
         }
+    }
+
+    /// Fails if the shard has split to which another region has sent the request.
+    pub(crate) fn check_named_shard(&self, call: &CallOptions) -> Result<(), Status> {
+        let named = call.only_shard.filter(|&it| self.has_split(it));
+        named.map_or(Ok(()), |it| Err(self.split_status(it)))
     }
 
     /// Runs `attempt`, which chooses its shards itself, again whenever one of them has split.
@@ -104,14 +108,22 @@ impl Gateway {
 
     /// Fails if a shard has passed its users' keys to its children.
     pub(crate) fn check_user_data(&self, shard: &Shard) -> Result<(), Status> {
-        if self.has_split(shard.id()) { Err(self.split_status(shard.id())) } else { Ok(()) }
+        let has_split = shard.is_sealed() || self.has_split(shard.id());
+        if has_split { Err(self.split_status(shard.id())) } else { Ok(()) }
+    }
+
+    /// The shards with the keys of a namespace.
+    pub(crate) fn shards_of(&self, namespace: NamespaceId) -> Vec<ShardId> {
+        match namespace.is_system() {
+            true => vec![self.topology().catalog_shard()],
+            false => self.shards().data_ids().collect(),
+        }
     }
 
     /// Whether a status says that a shard of this region has split. This node then routes to its children.
     pub(crate) fn learn_split(&self, status: &Status) -> bool {
-        let is_local = Reason::of(status) == Some(Reason::ShardSplit)
-            && metadata(status, "region") == Some(self.topology().local_name());
-        let Some(id) = shard_in(status, "shard").filter(|_| is_local) else { return false };
+        let is_split = Reason::of(status) == Some(Reason::ShardSplit);
+        let Some(id) = self.local_shard_in(status).filter(|_| is_split) else { return false };
         self.topology().splits.learn(id);
         true
     }
@@ -120,11 +132,18 @@ impl Gateway {
     pub(super) fn noting_split(&self, asked: ShardId, refusal: Status) -> Status {
         self.learn_split(&refusal);
         let is_below = |id| id != asked && self.topology().tree().is_within(id, asked);
-        let is_redirect = Reason::of(&refusal) == Some(Reason::NotLeader);
-        if is_redirect && shard_in(&refusal, "shard").is_some_and(is_below) {
+        let is_redirect =
+            matches!(Reason::of(&refusal), Some(Reason::NotLeader | Reason::NoLeader));
+        if is_redirect && self.local_shard_in(&refusal).is_some_and(is_below) {
             return self.split_status(asked);
         }
         refusal
+    }
+
+    /// The shard that a status names, if it is known to come from this region.
+    fn local_shard_in(&self, status: &Status) -> Option<ShardId> {
+        let is_local = metadata(status, "region")? == self.topology().local_name();
+        shard_in(status, "shard").filter(|_| is_local)
     }
 
     /// The status for a shard that is sealed in this region.
@@ -169,6 +188,13 @@ impl Gateway {
 /// Whether a shard serves no requests any more. The catalog's shard keeps the system namespaces.
 pub(super) fn is_retired(topology: &Topology, id: ShardId) -> bool {
     topology.splits.map().has_split(id) && id != topology.catalog_shard()
+}
+
+/// The metadata of a refusal by a shard. That of a child tells other nodes of the region about the split.
+pub(super) fn naming_shard(topology: &Topology, id: ShardId) -> Vec<(&'static str, String)> {
+    let is_child = topology.tree().parent(id).is_some_and(|it| topology.splits.map().has_split(it));
+    let region = is_child.then(|| ("region", topology.local_name()));
+    [("shard", id.to_string())].into_iter().chain(region).collect()
 }
 
 /// The status of a write that may have had an effect before its shard split, and that is safe to repeat.

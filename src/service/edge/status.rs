@@ -15,7 +15,10 @@ use tonic::Status;
 use tonic_types::StatusExt;
 
 pub(crate) use self::refusal::Refused;
-use crate::edge::{reason::Reason, splits::is_retired};
+use crate::edge::{
+    reason::Reason,
+    splits::{interrupted, is_retired, naming_shard},
+};
 
 /// Longest token in a status. The size of response headers is limited.
 const TOKEN_BYTES_MAX: usize = 4 << 10;
@@ -39,16 +42,17 @@ pub(crate) fn shard_error_status(topology: &Topology, error: ShardError) -> Stat
             shard_error_status(topology, ShardError::Split { shard })
         }
         ShardError::NotLeader { shard, leader: None } => {
-            Reason::NoLeader.status(text, &[("shard", shard.to_string())])
+            Reason::NoLeader.status(text, &naming_shard(topology, shard))
         }
         ShardError::NotLeader { shard, leader: Some(leader) } => {
-            let mut metadata = vec![("shard", shard.to_string())];
+            let mut metadata = naming_shard(topology, shard);
             if let Some(node) = topology.node(leader) {
                 metadata.push(("leader", node.client.clone()));
                 metadata.push(("leader_node_id", leader.to_string()));
             }
             Reason::NotLeader.status(text, &metadata)
         }
+        ShardError::SplitMidway { shard } => interrupted(shard, text),
         ShardError::NoQuorum { shard } => Reason::NoQuorum.status(text, &for_shard(shard)),
         ShardError::OutcomeUnknown { shard, .. } => {
             Reason::OutcomeUnknown.status(text, &for_shard(shard))

@@ -18,13 +18,14 @@ use tombolo_core::{
     token::{SessionToken, encode_context},
 };
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{Revision, Shard, WriteOutcome};
+use tombolo_shard::{Coverage, Revision, Shard, WriteOutcome};
 use tonic::Status;
 
 use super::{
     Scope, Values,
     lock::LockCommit,
     seen::deletions_of_seen,
+    span::span_of,
     typed::{MUTATIONS_MAX, encode_mutate_response, refusal_status},
     write::WriteKind,
 };
@@ -42,6 +43,8 @@ use crate::edge::{
 struct PreparedWrite {
     namespace: Allowed,
     shard: Shard,
+    /// The smallest shard with all keys. If that is an ancestor, only a repeated request can succeed.
+    span: ShardId,
     write: Write,
     session: SessionToken,
     ack_regions: u32,
@@ -56,15 +59,24 @@ impl PreparedWrite {
 }
 
 impl Values {
-    pub(crate) async fn put_value(
+    pub(crate) fn put_value<'a>(
+        &'a self,
+        message: &'a pb::PutRequest,
+        call: &'a CallOptions,
+    ) -> impl Future<Output = Result<pb::PutResponse, Status>> + 'a {
+        let attempt = move |id, shard| self.put_in((id, shard), message, call);
+        self.gateway.on_shard_of(&message.key, call, attempt)
+    }
+
+    async fn put_in(
         &self,
+        (id, shard): (ShardId, Option<Shard>),
         message: &pb::PutRequest,
         call: &CallOptions,
     ) -> Result<pb::PutResponse, Status> {
         check_key(&message.key).map_err(key_error_status)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Write], call).await?;
-        let id = self.gateway.topology().shard_of(&message.key);
-        let Some(shard) = self.gateway.local_for(id, call) else {
+        let Some(shard) = shard else {
             let granted = namespace.check_key(Verb::Write, &message.key);
             return self.write_at_host((&namespace, id), granted, call, message).await;
         };
@@ -82,15 +94,24 @@ impl Values {
         self.regions.write_at_home(prepared.target(), call, message, local).await
     }
 
-    pub(crate) async fn delete_key(
+    pub(crate) fn delete_key<'a>(
+        &'a self,
+        message: &'a pb::DeleteRequest,
+        call: &'a CallOptions,
+    ) -> impl Future<Output = Result<pb::DeleteResponse, Status>> + 'a {
+        let attempt = move |id, shard| self.delete_in((id, shard), message, call);
+        self.gateway.on_shard_of(&message.key, call, attempt)
+    }
+
+    async fn delete_in(
         &self,
+        (id, shard): (ShardId, Option<Shard>),
         message: &pb::DeleteRequest,
         call: &CallOptions,
     ) -> Result<pb::DeleteResponse, Status> {
         check_key(&message.key).map_err(key_error_status)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Write], call).await?;
-        let id = self.gateway.topology().shard_of(&message.key);
-        let Some(shard) = self.gateway.local_for(id, call) else {
+        let Some(shard) = shard else {
             let granted = namespace.check_key(Verb::Write, &message.key);
             return self.write_at_host((&namespace, id), granted, call, message).await;
         };
@@ -105,15 +126,24 @@ impl Values {
         self.regions.write_at_home(prepared.target(), call, message, local).await
     }
 
-    pub(crate) async fn mutate_value(
+    pub(crate) fn mutate_value<'a>(
+        &'a self,
+        message: &'a pb::MutateRequest,
+        call: &'a CallOptions,
+    ) -> impl Future<Output = Result<pb::MutateResponse, Status>> + 'a {
+        let attempt = move |id, shard| self.mutate_in((id, shard), message, call);
+        self.gateway.on_shard_of(&message.key, call, attempt)
+    }
+
+    async fn mutate_in(
         &self,
+        (id, shard): (ShardId, Option<Shard>),
         message: &pb::MutateRequest,
         call: &CallOptions,
     ) -> Result<pb::MutateResponse, Status> {
         check_key(&message.key).map_err(key_error_status)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Write], call).await?;
-        let id = self.gateway.topology().shard_of(&message.key);
-        let Some(shard) = self.gateway.local_for(id, call) else {
+        let Some(shard) = shard else {
             let granted = namespace.check_key(Verb::Write, &message.key);
             return self.write_at_host((&namespace, id), granted, call, message).await;
         };
@@ -141,23 +171,31 @@ impl Values {
         self.regions.write_at_home(prepared.target(), call, message, local).await
     }
 
-    pub(crate) async fn commit_batch(
+    pub(crate) fn commit_batch<'a>(
+        &'a self,
+        message: &'a pb::CommitRequest,
+        call: &'a CallOptions,
+    ) -> impl Future<Output = Result<pb::CommitResponse, Status>> + 'a {
+        let attempt = move |id, shard| self.commit_in((id, shard), message, call);
+        self.gateway.on_shard_of(first_key(message).unwrap_or_default(), call, attempt)
+    }
+
+    async fn commit_in(
         &self,
+        (id, shard): (ShardId, Option<Shard>),
         message: &pb::CommitRequest,
         call: &CallOptions,
     ) -> Result<pb::CommitResponse, Status> {
         let namespace = self.gateway.namespace(&message.namespace, KEYS, call).await?;
-        let checked = message.checks.first().map(|check| &check.key);
-        let Some(key) = checked.or_else(|| message.writes.first().map(|write| &write.key)) else {
+        if first_key(message).is_none() {
             return Err(Reason::RequestInvalid.status("the commit is empty", &[]));
-        };
+        }
         let count = message.checks.len() + message.writes.len();
         if BATCH_OPERATIONS_MAX < count {
             return Err(batch_too_large("checks and writes", count));
         }
         call.caller.count_batch(count);
-        let id = self.gateway.topology().shard_of(key);
-        let Some(shard) = self.gateway.local_for(id, call) else {
+        let Some(shard) = shard else {
             let granted = check_commit_grants(&namespace, message);
             return self.write_at_host((&namespace, id), granted, call, message).await;
         };
@@ -231,34 +269,21 @@ impl Values {
         ack_regions: u32,
     ) -> Result<PreparedWrite, Status> {
         check_grants(&namespace, &write)?;
-        self.check_one_shard(&write)?;
+        let span = span_of(&write, &shard, request_id.is_some())?;
         tombolo_trace::set_target(&namespace.name, Some(shard.id().0));
         self.gateway.check_holders((&shard, namespace.id), "ack_regions", ack_regions)?;
         write.request = decode_request_id(request_id)?;
         super::large::extend(&mut write, &shard);
         let session = self.gateway.session(session_token)?;
-        Ok(PreparedWrite { namespace, shard, write, session, ack_regions, kind: WriteKind::Plain })
-    }
-
-    /// Refuses writes to several shards.
-    fn check_one_shard(&self, write: &Write) -> Result<(), Status> {
-        let topology = self.gateway.topology();
-        let mut keys = write.checks.iter().map(|check| &check.key).chain(changed_keys(write));
-        let Some(first) = keys.next() else {
-            return Err(Reason::RequestInvalid.status("the commit is empty", &[]));
-        };
-        let shard = topology.shard_of(first);
-        match keys.find(|key| topology.shard_of(key) != shard) {
-            None => Ok(()),
-            Some(other) => {
-                let (first, other) = (quoted(first), quoted(other));
-                let text = format!(
-                    "keys {first} and {other} are in different shards; give them the same hash \
-                     tag, as in `{{tag}}:name`"
-                );
-                Err(Reason::CrossShardBatch.status(text, &[]))
-            }
-        }
+        Ok(PreparedWrite {
+            namespace,
+            shard,
+            span,
+            write,
+            session,
+            ack_regions,
+            kind: WriteKind::Plain,
+        })
     }
 
     /// Executes a write if this node leads the shard. Returns its results or its failed checks.
@@ -268,6 +293,9 @@ impl Values {
         call: &CallOptions,
     ) -> Result<(Result<Vec<WriteResult>, Vec<FailedCheck>>, Revision), Status> {
         let PreparedWrite { namespace, shard, write, session, .. } = prepared;
+        if prepared.span != shard.id() {
+            Box::pin(self.require_repeated(shard, write, call.deadline)).await?;
+        }
         if let Some(seen) = &session.seen(shard.topology().tree(), write.namespace, shard.id()) {
             // Only the leader waits, because it may already have applied these writes. Other nodes
             // must return here: they could become the leader before they propose the write.
@@ -423,18 +451,10 @@ impl Values {
         // The write is committed. On "not leader", the node that forwarded it would send it again.
         let call = &CallOptions { no_forward: false, ..call.clone() };
         let metadata = [("dot", dot.to_string())];
-        let mut coverage = self.gateway.await_shard(&awaited, count, call).await;
-        let AwaitedWrites { namespace, shard, needed } = &awaited;
-        // With a policy, only a replica can tell whether the write is late.
-        if coverage.is_err()
-            && self.gateway.has_moved(shard)
-            && shard.policy(namespace.id).is_none()
-        {
-            coverage = self.gateway.await_seen(namespace, (shard.id(), needed), count, call).await;
-        }
+        let (coverage, judge) = self.await_written(prepared, &awaited, call).await;
         let status = match coverage {
             // The wait was in one epoch, but a repeated request has the result of an earlier one.
-            Ok(_) if prepared.shard.may_be_late(&prepared.write, &awaited.needed) => {
+            Ok(_) if judge.may_be_late(&prepared.write, &awaited.needed) => {
                 let text = "the write is committed, but its home has changed since, and the new one may \
                             have opened without it; see `tombolo ctl namespace late-writes`";
                 Reason::AckRegionsPending.status(text, &metadata)
@@ -460,13 +480,49 @@ impl Values {
         Err(with_token(&status, "session_token", &self.token_after(prepared, results)))
     }
 
+    /// Waits in the shard that has executed a write, or wherever its keys have gone. Also returns the replica
+    /// that can tell whether the write is late.
+    async fn await_written(
+        &self,
+        prepared: &PreparedWrite,
+        awaited: &AwaitedWrites,
+        call: &CallOptions,
+    ) -> (Result<Coverage, Status>, Shard) {
+        let (gateway, count) = (&self.gateway, prepared.ack_regions as usize);
+        let AwaitedWrites { namespace, shard, needed } = awaited;
+        let has_policy = || shard.policy(namespace.id).is_some();
+        if prepared.span == shard.id() {
+            match gateway.await_shard(awaited, count, call).await {
+                Err(_) if gateway.has_split(shard.id()) => {}
+                Err(_) if gateway.has_moved(shard) && !has_policy() => {}
+                coverage => return (coverage, shard.clone()),
+            }
+        }
+        let mut session = SessionToken::default();
+        session.observe(namespace.id, prepared.span, needed);
+        let coverage = gateway.await_session(namespace, &session, count, call).await;
+        if !has_policy() {
+            return (coverage, shard.clone());
+        }
+        match gateway.successor(prepared.target().2, call.deadline).await {
+            Some(child) => (coverage, child),
+            None => (Err(gateway.no_leader(shard)), shard.clone()),
+        }
+    }
+
     /// The session token after a write.
     fn token_after(&self, prepared: &PreparedWrite, results: &[WriteResult]) -> Bytes {
         let mut seen = VersionVector::new();
         results.iter().for_each(|written| seen.join(&written.context));
-        let PreparedWrite { namespace, shard, session, .. } = prepared;
-        self.gateway.token(session.clone(), namespace, shard.id(), &seen)
+        let PreparedWrite { namespace, span, session, .. } = prepared;
+        self.gateway.token(session.clone(), namespace, *span, &seen)
     }
+}
+
+/// The key by which a commit is routed.
+fn first_key(commit: &pb::CommitRequest) -> Option<&[u8]> {
+    let checked = commit.checks.first().map(|check| &check.key[..]);
+    checked.or_else(|| commit.writes.first().map(|write| &write.key[..]))
 }
 
 /// Says which of a request's keys an error is about.
@@ -490,7 +546,7 @@ fn check_commit_grants(namespace: &Allowed, commit: &pb::CommitRequest) -> Resul
 }
 
 /// The key of each operation and mutation, in the order of their results.
-fn changed_keys(write: &Write) -> impl Iterator<Item = &Bytes> {
+pub(super) fn changed_keys(write: &Write) -> impl Iterator<Item = &Bytes> {
     let operations = write.operations.iter().map(|operation| &operation.key);
     operations.chain(write.mutations.iter().map(|mutation| &mutation.key))
 }

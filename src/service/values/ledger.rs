@@ -61,6 +61,10 @@ impl Question for FindEntry {
     type Answer = EntryKey;
     type Context = Gateway;
 
+    fn includes_catalog(&self) -> bool {
+        NamespaceId(self.namespace).is_system()
+    }
+
     async fn answer(
         &self,
         gateway: &Gateway,
@@ -122,12 +126,16 @@ impl Values {
         call: &CallOptions,
     ) -> Result<Option<Found>, Status> {
         let local = |shard| self.gateway.local_for(shard, call);
-        let shards: Vec<_> = self.gateway.shards().ids().filter_map(local).collect();
+        let shards: Vec<_> =
+            self.gateway.shards_of(namespace.id).into_iter().filter_map(local).collect();
         let (number, rule) = (namespace.id, namespace.rule);
         // The id does not contain the shard. Filters in memory rule out most of them.
         let search = move || {
             for shard in shards {
                 let entry = shard.store().ledger_entry(number, id)?;
+                if shard.check_unsealed(number).is_err() {
+                    continue;
+                }
                 shard.check_still_held(number)?;
                 if let Some(entry) = entry {
                     return Ok(Some((shard, entry)));

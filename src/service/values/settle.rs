@@ -8,7 +8,7 @@ mod field;
 
 use bytes::Bytes;
 use tombolo_core::{
-    Content, Dot, NamespaceId, RequestId, Rule, VersionVector,
+    Content, Dot, NamespaceId, RequestId, Rule, ShardId, VersionVector,
     access::Verb,
     command::{Answer, Check, Condition, Operation, Write, WriteResult},
     element::user_key,
@@ -71,12 +71,22 @@ impl Values {
         message: &pb::RestoreConflictRequest,
         call: &CallOptions,
     ) -> Result<pb::RestoreConflictResponse, Status> {
+        self.gateway.across_splits(|| self.restore_once(message, call)).await
+    }
+
+    async fn restore_once(
+        &self,
+        message: &pb::RestoreConflictRequest,
+        call: &CallOptions,
+    ) -> Result<pb::RestoreConflictResponse, Status> {
         let namespace = self.settled_namespace(&message.namespace, call).await?;
         if namespace.rule == Rule::Map {
             let what = "restoring a field of a map";
             self.gateway.require_level(level::THIRD, what, call.deadline).await?;
         }
-        let (shard, entry) = match self.find_conflict(&namespace, &message.id, call).await? {
+        let found = self.find_conflict(&namespace, &message.id, call).await?;
+        self.gateway.check_named_shard(call)?;
+        let (shard, entry) = match found {
             Found::Here(shard, entry) => (shard, entry),
             Found::Elsewhere(shard, key) => {
                 namespace.check_key(Verb::Write, &key)?;
@@ -109,6 +119,16 @@ impl Values {
         message: &pb::ResolveConflictRequest,
         call: &CallOptions,
     ) -> Result<pb::ResolveConflictResponse, Status> {
+        let attempt = |id, shard| self.resolve_in((id, shard), message, call);
+        self.gateway.on_shard_of(&message.key, call, attempt).await
+    }
+
+    async fn resolve_in(
+        &self,
+        (id, shard): (ShardId, Option<Shard>),
+        message: &pb::ResolveConflictRequest,
+        call: &CallOptions,
+    ) -> Result<pb::ResolveConflictResponse, Status> {
         let namespace = self.settled_namespace(&message.namespace, call).await?;
         let scope = Scope::new(&self.gateway, namespace.id);
         if namespace.rule.is_typed() {
@@ -128,8 +148,7 @@ impl Values {
             let text = "the choice is missing: give a dot, a value, or delete";
             Reason::RequestInvalid.status(text, &[])
         })?;
-        let id = self.gateway.topology().shard_of(&key);
-        let Some(shard) = self.gateway.local_for(id, call) else {
+        let Some(shard) = shard else {
             return self.gateway.forward_to_host(id, call, message).await;
         };
         let settlement = Settlement { namespace, shard, key, context, request };
@@ -161,8 +180,9 @@ impl Values {
             Ok(Found::Here(_, entry)) if entry.key == settlement.key => {
                 Ok(Some(entry.position(settlement.namespace.id)))
             }
-            // The shard has just moved.
+            // The shard has just moved or split.
             Ok(Found::Elsewhere(shard, key)) if key == settlement.key => {
+                self.gateway.check_user_data(&settlement.shard)?;
                 Err(self.gateway.not_leader(shard))
             }
             Ok(_) => {
@@ -184,13 +204,20 @@ impl Values {
         review: &mut Option<pb::ConflictReview>,
         call: &CallOptions,
     ) {
-        let Settlement { namespace, shard, .. } = settlement;
+        let Settlement { namespace, shard, key, .. } = settlement;
         // Of a forwarded write, only the caller's region has seen the conflict.
         if shard.is_leader() && !call.is_from_region {
             // The response must arrive in time, even if the mark does not.
             let deadline = halfway_to(call.deadline);
-            let marked =
-                self.mark_conflict(shard, (namespace.id, entry), Some(outcome), deadline).await;
+            let (entry, outcome) = ((namespace.id, entry), Some(outcome));
+            let mut marked = self.mark_conflict(shard, entry, outcome, deadline).await;
+            // The parent's leader is normally the first one of its children.
+            if marked.as_ref().is_err_and(|it| self.gateway.learn_split(it))
+                && let Some(child) = self.gateway.successor(key, deadline).await
+                && child.wait_for_leader(deadline).await.is_ok()
+            {
+                marked = self.mark_conflict(&child, entry, outcome, deadline).await;
+            }
             *review = marked.ok().and_then(|head| head.review).map(encode_review);
         }
     }

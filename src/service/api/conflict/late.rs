@@ -3,6 +3,8 @@
 //! The list has those in the annex, and those in the change log that are not there yet. If both lack some,
 //! it searches the data for them, and counts the ones that it does not find.
 
+mod cursor;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,6 +19,7 @@ use tombolo_core::{
     late::{Gaps, LateIndex},
     ledger::{Cause, LedgerHead, LedgerId},
     record::Sibling,
+    split::ShardMap,
 };
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{
@@ -25,6 +28,7 @@ use tombolo_shard::{
 };
 use tonic::Status;
 
+use self::cursor::{Cursor, Position};
 use super::{ConflictApi, ENTRIES_READ_MAX, Unreachable};
 use crate::api::watch::encode_element;
 use crate::edge::{
@@ -38,44 +42,8 @@ use crate::edge::{
 };
 use crate::values::ledger::prepare_list;
 
-/// The parts of a shard, by their numbers in tokens. `None`: the annex and the change log.
-const PARTS: [Option<Place>; 4] =
-    [Some(Place::Ledger), Some(Place::Records), Some(Place::Tombstones), None];
-/// Added to the number of the part if a count follows. Tokens of release 0.3 have none.
-const COUNTED: u8 = 0x80;
 /// The work for one page.
 const STEPS_MAX: usize = ENTRIES_READ_MAX / STEP_ENTRIES_MAX;
-
-/// Where the list continues.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Position {
-    shard: u16,
-    part: Option<Place>,
-    /// How many writes of the shard's gaps were listed.
-    found: u64,
-    /// The position in the place, or the next dot. Empty at the start of a part.
-    from: Bytes,
-}
-
-impl Position {
-    fn encode(&self) -> Vec<u8> {
-        let part = (0..).zip(PARTS).find(|it| it.1 == self.part).map_or(0, |it| it.0);
-        [&self.shard.to_be_bytes()[..], &[COUNTED | part], &self.found.to_be_bytes(), &self.from]
-            .concat()
-    }
-
-    fn decode(bytes: &Bytes) -> Option<Self> {
-        let (&[high, low, part], rest) = bytes.split_first_chunk()?;
-        let (found, from) =
-            if part < COUNTED { (&[0; 8], rest) } else { rest.split_first_chunk()? };
-        Some(Self {
-            shard: u16::from_be_bytes([high, low]),
-            part: *PARTS.get(usize::from(part & !COUNTED))?,
-            found: u64::from_be_bytes(*found),
-            from: Bytes::copy_from_slice(from),
-        })
-    }
-}
 
 /// Where a shard has its late writes at present.
 struct Source<'a> {
@@ -160,7 +128,7 @@ pub(crate) struct LatePart {
     /// How many writes were not found, if the shard has ended.
     #[prost(uint64, tag = "2")]
     missing: u64,
-    /// In the same shard if the page has ended, and otherwise in the next one.
+    /// In the same shard if the page has ended, and otherwise in another one.
     #[prost(bytes = "bytes", tag = "3")]
     position: Bytes,
     /// Including those of earlier shards.
@@ -281,7 +249,10 @@ impl Listing {
             // If the log has just been trimmed, the next step reads the annex.
             for write in store.logged_writes(id, from, STEP_BYTES_MAX)? {
                 next.seq = write.sibling.dot.seq + 1;
-                if source.index.is_late(&self.user_key(&write.key), &write.sibling) {
+                // The log of a child also has the keys of its sibling.
+                let key = self.user_key(&write.key);
+                let is_own = source.shard.topology().tree().contains(source.shard.id(), &key);
+                if is_own && source.index.is_late(&key, &write.sibling) {
                     writes.push((write.key, write.sibling));
                 }
             }
@@ -374,36 +345,43 @@ impl ConflictApi {
         let limit = decode_page_size(message.page_size)?;
         let hash = hash_parts([&b"late"[..], message.namespace.as_bytes()]).finalize();
         let token_key = self.gateway.token_key();
-        let position = decode_text_token(token_key, hash, &message.page_token, Position::decode)?;
-        let mut at = position.unwrap_or_default();
+        let cursor = decode_text_token(token_key, hash, &message.page_token, Cursor::decode)?;
+        let mut cursor = cursor.unwrap_or_default();
         let namespace = self.gateway.whole_namespace(&message.namespace, Verb::Read, call).await?;
         let (namespace, mut unreachable) = (namespace.id.0, Unreachable::default());
         // All at once, so that the waits for silent leaders do not add up.
         let answers = ask_all_shards(&self.gateway, &IsStale { namespace }, call.deadline).await;
         let is_stale = answers.answered.clone();
+        let asked = answers.answered.keys().chain(answers.failed.keys()).copied();
+        let map = ShardMap::with_shards(self.gateway.topology().tree(), asked);
         unreachable.accept(answers, |&it| it)?;
         let mut page = pb::ListLateWritesResponse::default();
         let (mut room, mut steps) = (PageRoom::default(), 0);
-        while let Some((&shard, &is_stale)) = is_stale.range(ShardId(at.shard)..).next() {
-            if at.shard != shard.0 {
-                at = Position { shard: shard.0, ..Position::default() };
-            }
+        while let Some(at) = cursor.current(&map) {
+            let shard = ShardId(at.shard);
+            let Some(&is_stale) = is_stale.get(&shard) else {
+                cursor.advance(&map);
+                continue;
+            };
             let [limit, bytes] = [limit.saturating_sub(page.writes.len()), room.used]
                 .map(|it| u32::try_from(it).unwrap_or(u32::MAX));
             let position = at.encode().into();
             let question = ListLate { namespace, position, limit, bytes, steps, is_stale };
             let part = ask_shard(&self.gateway, shard, &question, call.deadline).await?;
             unreachable.0.extend(part.is_stale.then_some(shard));
-            (at, steps) = (Position::decode(&part.position).ok_or_else(unreadable)?, part.steps);
+            let next = Position::decode(&part.position).ok_or_else(unreadable)?;
+            steps = part.steps;
             page.missing = page.missing.saturating_add(part.missing);
             for write in part.writes {
                 room.take(&write);
                 page.writes.push(write);
             }
-            if at.shard == shard.0 {
-                page.next_page_token = encode_text_token(token_key, hash, &at.encode());
+            if next.shard == shard.0 {
+                *at = next;
+                page.next_page_token = encode_text_token(token_key, hash, &cursor.encode());
                 break;
             }
+            cursor.advance(&map);
         }
         Ok(pb::ListLateWritesResponse { unreachable: unreachable.names(), ..page })
     }

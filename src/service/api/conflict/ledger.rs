@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 use tombolo_core::{
-    HybridTime, Rule,
+    HybridTime, NamespaceId, Rule,
     catalog::Namespace,
     element,
     ledger::{LedgerHead, LedgerPosition},
@@ -79,6 +79,10 @@ impl Question for ListLedger {
     const NAME: &'static str = "list ledger";
     type Answer = LedgerPage;
     type Context = Gateway;
+
+    fn includes_catalog(&self) -> bool {
+        NamespaceId(self.namespace).is_system()
+    }
 
     async fn answer(
         &self,

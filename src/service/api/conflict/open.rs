@@ -12,7 +12,7 @@ use tonic::Status;
 use super::{ConflictApi, ENTRIES_READ_MAX, Page, Unreachable};
 use crate::{
     edge::{
-        ask::{Question, ask_all_shards, ask_shards, unreadable},
+        ask::{Question, ask_all_shards, ask_leaves, unreadable},
         convert::{decode_page_size, decode_text_token, encode_text_token, hash_parts, timestamp},
         gateway::{CallOptions, Gateway},
         pages::PageRoom,
@@ -54,6 +54,10 @@ impl Question for ListOpen {
     type Answer = OpenPage;
     type Context = Gateway;
 
+    fn includes_catalog(&self) -> bool {
+        NamespaceId(self.namespace).is_system()
+    }
+
     async fn answer(
         &self,
         gateway: &Gateway,
@@ -92,6 +96,10 @@ impl Question for DescribeOpen {
     type Answer = pb::ListOpenConflictsResponse;
     type Context = Values;
 
+    fn includes_catalog(&self) -> bool {
+        NamespaceId(self.namespace).is_system()
+    }
+
     async fn answer(
         &self,
         values: &Values,
@@ -108,7 +116,7 @@ impl Question for DescribeOpen {
         let mut merger = ReadMerger::new(values, namespace.id, deadline);
         for row in &self.rows {
             let (since, key) = decode_position(row).ok_or_else(unreadable)?;
-            if shard.topology().shard_of(&key) != shard.id() {
+            if !shard.topology().tree().contains(shard.id(), &key) {
                 continue;
             }
             let record = shard.record(namespace.id, &key).await;
@@ -196,9 +204,13 @@ impl ConflictApi {
             rows: rows.iter().map(encode_position).collect(),
             stale_shards: unreachable.0.iter().map(|id| id.0.into()).collect(),
         };
-        let shards: BTreeSet<_> =
-            rows.iter().map(|(_, key)| self.gateway.topology().shard_of(key)).collect();
-        let answers = ask_shards(&self.values, shards, &question, call.deadline).await;
+        let map = self.gateway.topology().splits.map();
+        let shard_of = |(_, key): &OpenConflict| match namespace.is_system() {
+            true => map.tree().catalog(),
+            false => map.shard_of(key),
+        };
+        let shards: BTreeSet<_> = rows.iter().map(shard_of).collect();
+        let answers = ask_leaves(&self.values, shards, &question, call.deadline).await;
         let answers = unreachable.accept(answers, |it| !it.unreachable.is_empty())?;
         Ok(answers.into_iter().flat_map(|it| it.conflicts).map(|it| (it.key.clone(), it)).collect())
     }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use futures::future::join_all;
 use tokio::time::Instant;
-use tombolo_core::{HybridTime, NamespaceId, RegionId, access::Verb};
+use tombolo_core::{HybridTime, NamespaceId, RegionId, access::Verb, catalog::Namespace};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Shard, ShardError, blocking};
 use tonic::Status;
@@ -11,14 +12,14 @@ use tonic::Status;
 use super::{ConflictApi, Unreachable, encode_cause, removed::removed_time};
 use crate::{
     edge::{
-        ask::{Question, ask_all_shards},
+        ask::{Question, ask_leaves},
         convert::timestamp,
         gateway::{CallOptions, Gateway},
     },
     values::ledger::prepare_list,
 };
 
-/// Counts the entries of the ledger, in all namespaces or in one.
+/// Counts the entries of the ledger, in one namespace or in all those of users.
 #[derive(Clone, prost::Message)]
 pub(crate) struct CountLedger {
     #[prost(uint32, optional, tag = "1")]
@@ -80,6 +81,10 @@ impl Question for CountLedger {
     type Answer = LedgerCounts;
     type Context = Gateway;
 
+    fn includes_catalog(&self) -> bool {
+        self.namespace.is_some_and(|it| NamespaceId(it).is_system())
+    }
+
     async fn answer(
         &self,
         gateway: &Gateway,
@@ -96,8 +101,9 @@ impl Question for CountLedger {
 
 fn count(shard: &Shard, requested: Option<NamespaceId>) -> Result<LedgerCounts, ShardError> {
     let mut tallies = Tallies::default();
+    let is_counted = |id: &NamespaceId| requested.map_or(!id.is_system(), |it| it == *id);
     let namespaces = shard.store().ledger_sizes().into_keys().filter(|&id| shard.holds(id));
-    for namespace in namespaces.filter(|id| requested.is_none_or(|requested| requested == *id)) {
+    for namespace in namespaces.filter(is_counted) {
         shard.store().each_conflict(namespace, HybridTime::ZERO, None, |position, head| {
             tallies.add(Tally {
                 namespace: namespace.0,
@@ -124,17 +130,23 @@ impl ConflictApi {
         name: &str,
         call: &CallOptions,
     ) -> Result<pb::GetConflictStatsResponse, Status> {
-        let namespace = if name.is_empty() {
-            // Includes the namespaces of the system.
+        let namespaces: Vec<_> = if name.is_empty() {
             call.caller.check(Verb::Admin)?;
-            None
+            // Those of the system are asked for apart, because they stay in a shard that has split.
+            Namespace::system().into_iter().map(|it| Some(it.id.0)).chain([None]).collect()
         } else {
-            Some(self.gateway.whole_namespace(name, Verb::Read, call).await?.id.0)
+            vec![Some(self.gateway.whole_namespace(name, Verb::Read, call).await?.id.0)]
         };
-        let answers =
-            ask_all_shards(&self.gateway, &CountLedger { namespace }, call.deadline).await;
+        let ask = |namespace: Option<u32>| async move {
+            let shards =
+                self.gateway.shards_of(namespace.map_or(NamespaceId::DEFAULT, NamespaceId));
+            ask_leaves(&self.gateway, shards, &CountLedger { namespace }, call.deadline).await
+        };
         let (mut unreachable, mut tallies) = (Unreachable::default(), Tallies::default());
-        let counts = unreachable.accept(answers, |it| it.is_stale)?;
+        let mut counts = Vec::new();
+        for answers in join_all(namespaces.into_iter().map(ask)).await {
+            counts.extend(unreachable.accept(answers, |it| it.is_stale)?);
+        }
         counts.iter().flat_map(|it| &it.tallies).for_each(|tally| tallies.add(*tally));
         let time = |bits| timestamp(HybridTime::from_bits(bits));
         let region = |number: u32| {

@@ -90,7 +90,8 @@ impl KvApi {
                 reply => return reply,
             };
             let has_moved = batch.local.iter().any(|it| self.gateway.has_moved(&it.shard));
-            if !has_moved || call.deadline <= Instant::now() {
+            if !(has_moved || self.gateway.learn_split(&status)) || call.deadline <= Instant::now()
+            {
                 return Err(self.gateway.with_valid_token(status, &session, call.deadline).await);
             }
             tokio::task::yield_now().await;
@@ -105,8 +106,9 @@ impl KvApi {
         call: &CallOptions,
     ) -> Batch<'a> {
         let (mut local, mut remote) = (Vec::new(), BTreeMap::<ShardId, Vec<usize>>::new());
+        let map = self.gateway.topology().splits.map();
         for (index, key) in message.keys.iter().enumerate() {
-            remote.entry(self.gateway.topology().shard_of(key)).or_default().push(index);
+            remote.entry(map.shard_of(key)).or_default().push(index);
         }
         remote.retain(|&id, indexes| {
             let Some(shard) = self.gateway.local_for(id, call) else { return true };

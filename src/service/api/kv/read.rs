@@ -5,7 +5,7 @@ use std::{iter, slice};
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{
-    Record, Rule, VersionVector,
+    Record, Rule, ShardId, VersionVector,
     access::Verb,
     catalog::Namespace,
     key::check_key,
@@ -41,17 +41,26 @@ pub(super) struct TypedRead {
 }
 
 impl KvApi {
-    pub(super) async fn get_key(
+    pub(super) fn get_key<'a>(
+        &'a self,
+        message: &'a pb::GetRequest,
+        call: &'a CallOptions,
+    ) -> impl Future<Output = Result<Reserved<pb::GetResponse>, Status>> + 'a {
+        let attempt = move |id, shard| self.get_in((id, shard), message, call);
+        self.gateway.on_shard_of(&message.key, call, attempt)
+    }
+
+    async fn get_in(
         &self,
+        (id, shard): (ShardId, Option<Shard>),
         message: &pb::GetRequest,
         call: &CallOptions,
     ) -> Result<Reserved<pb::GetResponse>, Status> {
         check_key(&message.key).map_err(key_error_status)?;
         let session = self.gateway.session(&message.session_token)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
-        let id = self.gateway.topology().shard_of(&message.key);
         tombolo_trace::set_target(&namespace.name, Some(id.0));
-        if let Some(shard) = &self.gateway.local_for(id, call) {
+        if let Some(shard) = &shard {
             let status =
                 match self.get_here(&namespace, shard, message, &session, call.deadline).await {
                     Ok(reply) => return Ok(reply),

@@ -3,7 +3,8 @@
 //! A scan pins a snapshot of every shard when it opens. Shards are pinned one after the other, so
 //! there is no common snapshot of all. A scan that continues from a page token pins new snapshots.
 //! Pins keep old versions of a whole store, so a scan ends if its client reads nothing for
-//! [`STALL_TIMEOUT`], or a pinned replica is dropped. The client can then continue.
+//! [`STALL_TIMEOUT`], or a pinned replica is dropped. The client can then continue. When a shard
+//! splits, the scan itself continues from its last page token.
 
 pub(crate) mod host;
 mod local;
@@ -11,12 +12,15 @@ mod pins;
 mod remote;
 pub(crate) mod start;
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{collections::VecDeque, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, future, stream};
 use prost::Message;
-use tokio::sync::mpsc;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, timeout},
+};
 use tokio_stream::wrappers::ReceiverStream;
 use tombolo_core::{
     Record, Rule, ShardId, VersionVector,
@@ -54,6 +58,8 @@ const RESPONSE_KEYS_MAX: usize = 512;
 /// Responses that are buffered for a slow client.
 const RESPONSES_MAX: usize = 2;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a scan waits for the children of a shard that has split.
+const REPIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running scan. It ends when the client drops its stream.
 struct Scan {
@@ -62,8 +68,8 @@ struct Scan {
     shards: Vec<ShardScan>,
     /// The number of keys that may still be sent.
     limit: u64,
-    reverse: bool,
-    keys_only: bool,
+    /// With the page token of the last response.
+    request: pb::ScanRequest,
     request_hash: u32,
     session: SessionToken,
     /// In a typed namespace: the key whose elements are being read.
@@ -102,14 +108,32 @@ impl Scan {
     fn new(
         gateway: Arc<Gateway>,
         namespace: Allowed,
-        message: &pb::ScanRequest,
+        request: pb::ScanRequest,
         session: SessionToken,
         memory: Reservation,
         pins: Pins,
     ) -> Result<Self, Status> {
-        let request_hash = hash_of(message);
-        let mut range = decode_range(gateway.token_key(), message, request_hash)?;
-        if namespace.rule.is_typed() {
+        let mut scan = Self {
+            shards: Vec::new(),
+            pins,
+            session,
+            limit: if request.limit == 0 { u64::MAX } else { request.limit },
+            request_hash: hash_of(&request),
+            request,
+            current: None,
+            memory,
+            is_throttled: false,
+            range: None,
+            gateway,
+            namespace,
+        };
+        scan.seek().map(|()| scan)
+    }
+
+    /// Puts all shards at the page token.
+    fn seek(&mut self) -> Result<(), Status> {
+        let mut range = decode_range(self.gateway.token_key(), &self.request, self.request_hash)?;
+        if self.namespace.rule.is_typed() {
             range = range.as_ref().map(element_range);
         }
         let shard_scan = |(id, frontier)| ShardScan {
@@ -118,21 +142,21 @@ impl Scan {
             page: VecDeque::new(),
             frontier,
         };
-        Ok(Self {
-            shards: pins.frontiers().into_iter().map(shard_scan).collect(),
-            pins,
-            session,
-            limit: if message.limit == 0 { u64::MAX } else { message.limit },
-            reverse: message.reverse,
-            keys_only: message.keys_only,
-            request_hash,
-            current: None,
-            memory,
-            is_throttled: false,
-            range,
-            gateway,
-            namespace,
-        })
+        self.shards = self.pins.frontiers().into_iter().map(shard_scan).collect();
+        (self.range, self.current) = (range, None);
+        Ok(())
+    }
+
+    /// Continues with new snapshots if a split has ended a pin, and otherwise returns the failure. Discards
+    /// all that is not in a response, so that no value has elements of two snapshots.
+    async fn follow_split(&mut self, failure: Status) -> Result<(), Status> {
+        if !self.gateway.learn_split(&failure) {
+            return Err(failure);
+        }
+        let (indexes, deadline) = (self.pins.indexes.clone(), Instant::now() + REPIN_TIMEOUT);
+        self.pins =
+            Box::pin(Pins::open(&self.gateway, self.namespace.id, indexes, deadline)).await?;
+        self.seek()
     }
 
     /// Starts the scan. `permits` are dropped when it ends.
@@ -152,33 +176,44 @@ impl Scan {
             let failed = || Err(Reason::Internal.status("the scan has failed", &[]));
             future::ready(end.ok().flatten().unwrap_or_else(failed).err().map(Err))
         });
-        ReceiverStream::new(receiver).map(|(response, _)| response).chain(error)
+        ReceiverStream::new(receiver).map(|(response, _)| Ok(response)).chain(error)
     }
 
     async fn run(
         mut self,
-        responses: mpsc::Sender<Reserved<Result<pb::ScanResponse, Status>>>,
+        responses: mpsc::Sender<Reserved<pb::ScanResponse>>,
     ) -> Result<(), Status> {
         loop {
+            let limit = self.limit;
             // If few keys match, reading takes long, and the client may disconnect meanwhile.
             let response = tokio::select! {
                 response = self.next_response() => response,
                 () = responses.closed() => return Ok(()),
             };
-            let is_last = response.as_ref().map_or(true, |it| it.page_token.is_empty());
-            let memory =
-                self.memory.pool().charge(response.as_ref().map_or(0, Message::encoded_len));
+            let response = match response {
+                Ok(response) => response,
+                Err(failure) => {
+                    self.follow_split(failure).await?;
+                    self.limit = limit;
+                    continue;
+                }
+            };
+            self.request.page_token = response.page_token.clone();
+            let is_last = response.page_token.is_empty() || self.limit == 0;
+            let memory = self.memory.pool().charge(response.encoded_len());
             self.count_pages();
-            let response = (response, memory);
-            // The pins must not keep an erased namespace or a dropped replica on the disk.
-            tokio::select! {
-                biased;
-                sent = tokio::time::timeout(STALL_TIMEOUT, responses.send(response)) => match sent {
-                    Ok(Ok(())) if !is_last && self.limit > 0 => {}
-                    Ok(Ok(()) | Err(_)) => return Ok(()),
-                    Err(_) => return Err(stall_status()),
-                },
-                refusal = self.pins.ended() => return Err(refusal),
+            let mut send = pin!(timeout(STALL_TIMEOUT, responses.send((response, memory))));
+            let sent = loop {
+                // The pins must not keep an erased namespace or a dropped replica on the disk.
+                let refusal = tokio::select! {
+                    biased;
+                    sent = &mut send => break sent.map_err(|_| stall_status())?,
+                    refusal = self.pins.ended() => refusal,
+                };
+                self.follow_split(refusal).await?;
+            };
+            if is_last || sent.is_err() {
+                return Ok(());
             }
         }
     }
@@ -218,7 +253,7 @@ impl Scan {
         }
         let page_token = match results.last() {
             Some(last) if !self.is_exhausted() => {
-                let next = continuation(&last.key, self.reverse);
+                let next = continuation(&last.key, self.request.reverse);
                 encode_page(self.gateway.token_key(), self.request_hash, &next)
             }
             Some(_) | None => Bytes::new(),
@@ -241,14 +276,20 @@ impl Scan {
             let next = self.next_typed().await?;
             let Some(TypedKey { key, value, partial, frontier }) = next else { return Ok(None) };
             let (scope, value) = (Scope::new(&self.gateway, self.namespace.id), value.assembly);
-            let result = scope.encode_typed_result(rule, key, value, &frontier, self.keys_only);
+            let result =
+                scope.encode_typed_result(rule, key, value, &frontier, self.request.keys_only);
             return Ok(Some(pb::KeyResult { partial, ..result }));
         }
         self.fill().await?;
         let first = self.first_shard().and_then(|shard| shard.page.pop_front());
         let Some((key, record)) = first else { return Ok(None) };
         let scope = Scope::new(&self.gateway, self.namespace.id);
-        Ok(Some(scope.encode_key_result(&self.namespace, key, Some(&record), self.keys_only)))
+        Ok(Some(scope.encode_key_result(
+            &self.namespace,
+            key,
+            Some(&record),
+            self.request.keys_only,
+        )))
     }
 
     /// Assembles the next document from all its records.
@@ -265,7 +306,12 @@ impl Scan {
             self.fill().await?;
         }
         let scope = Scope::new(&self.gateway, self.namespace.id);
-        Ok(Some(scope.encode_document(key, &nodes.at_time(scope.now), &frontier, self.keys_only)))
+        Ok(Some(scope.encode_document(
+            key,
+            &nodes.at_time(scope.now),
+            &frontier,
+            self.request.keys_only,
+        )))
     }
 
     /// Assembles the next key's elements, and skips those above the limit.
@@ -330,13 +376,13 @@ impl Scan {
         PageLimits {
             keys_max: (4096 / self.shards.len()).min(wanted.unwrap_or(usize::MAX)).max(16),
             bytes_max: (buffer_bytes / self.shards.len()).max(PAGE_BYTES_MIN),
-            omits_values: self.keys_only && is_plain,
+            omits_values: self.request.keys_only && is_plain,
         }
     }
 
     /// The shard with the next key. Linear in the number of shards, which is small.
     fn first_shard(&mut self) -> Option<&mut ShardScan> {
-        let reverse = self.reverse;
+        let reverse = self.request.reverse;
         self.shards.iter_mut().filter(|shard| !shard.page.is_empty()).min_by(|left, right| {
             let order = left.page[0].0.cmp(&right.page[0].0);
             if reverse { order.reverse() } else { order }

@@ -21,6 +21,7 @@ use crate::edge::{
     ask::{Question, ask_all_shards},
     gateway::{CallOptions, Gateway},
     reason::Reason,
+    splits::is_retired,
 };
 
 /// How long a replica may take to catch up, before it refuses a request by its own state.
@@ -77,6 +78,10 @@ impl Gateway {
             if !shard.holds(namespace) {
                 self.catch_up_briefly(shard, namespace, deadline).await;
             }
+            // Its children may have taken further steps.
+            if is_retired(self.topology(), shard.id()) {
+                return Err(self.split_status(shard.id()));
+            }
             shard.check_held(namespace).map_err(|error| self.status(error))
         })
         .await
@@ -118,12 +123,16 @@ impl Gateway {
         namespace: NamespaceId,
         call: &CallOptions,
     ) -> Result<(), Status> {
-        let is_in_doubt =
-            |it: &Shard| !serves_at_once(it, namespace) && self.local_for(it.id(), call).is_some();
+        let is_gone = |it: &Shard| self.has_moved(it) || is_retired(self.topology(), it.id());
+        let is_in_doubt = |it: &Shard| {
+            !serves_at_once(it, namespace)
+                && self.local_for(it.id(), call).is_some()
+                && !is_gone(it)
+        };
         let shards: Vec<_> = self.shards().local_replicas().filter(is_in_doubt).collect();
         let checks = shards.into_iter().map(|shard| async move {
             let held = self.require_held(&shard, namespace, call.deadline).await;
-            if self.has_moved(&shard) { Ok(()) } else { held }
+            if is_gone(&shard) { Ok(()) } else { held }
         });
         join_all(checks).await.into_iter().collect()
     }
@@ -142,13 +151,16 @@ impl Gateway {
         granted
     }
 
-    /// Fails if this replica has closed or stopped holding a namespace, so that what was read may be incomplete.
+    /// Fails if this replica has closed, split or stopped holding a namespace, so that a read may be incomplete.
     pub(crate) fn check_still_held(
         &self,
         shard: &Shard,
         namespace: NamespaceId,
     ) -> Result<(), Status> {
         let held = shard.check_still_held(namespace);
+        if !namespace.is_system() {
+            self.check_user_data(shard)?;
+        }
         shard.check_open().and(held).map_err(|error| self.status(error))
     }
 
@@ -160,6 +172,8 @@ impl Gateway {
         deadline: Instant,
     ) {
         let until = halfway_to(deadline).min(Instant::now() + CATCH_UP_TIMEOUT);
+        // The catalog's shard records policies even after it has split.
+        let namespace = if shard.is_sealed() { NamespaceId::CATALOG } else { namespace };
         // If it fails, the replica's own state is the best answer.
         let _ = self.prepare_read(shard, namespace, &Consistency::Linearizable, until).await;
     }

@@ -1,6 +1,9 @@
 //! The session tokens of requests and responses.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -11,7 +14,7 @@ use tombolo_shard::Shard;
 use tonic::Status;
 
 use crate::edge::{
-    ask::{Question, ask_shards, unreadable},
+    ask::{Question, ask_leaves, unreadable},
     gateway::{Gateway, halfway_to},
     reason::Reason,
     status::{token_error_status, with_token},
@@ -87,14 +90,14 @@ impl Gateway {
     ) -> SessionToken {
         let parts = session.iter().map(|(namespace, id, seen)| Seen::new(namespace, id, seen));
         let question = SurvivingWrites { parts: parts.collect() };
-        let named: BTreeSet<_> = session.iter().map(|(_, id, _)| id).collect();
-        let shards: Vec<_> = self.shards().ids().filter(|id| named.contains(id)).collect();
+        let map = self.topology().splits.map();
+        let shards: BTreeSet<_> = session.iter().flat_map(|(_, id, _)| map.leaves_of(id)).collect();
         let until = halfway_to(deadline).min(Instant::now() + ASK_TIMEOUT);
         let mut remaining = session.clone();
-        for (id, answer) in ask_shards(self, shards, &question, until).await.answered {
+        for (id, answer) in ask_leaves(self, shards, &question, until).await.answered {
             for part in answer.parts {
                 if let Ok(seen) = VersionVector::from_bytes(part.writes) {
-                    remaining.replace(NamespaceId(part.namespace), id, seen);
+                    remaining.limit(map.tree(), NamespaceId(part.namespace), id, &seen);
                 }
             }
         }
@@ -132,10 +135,19 @@ impl Question for SurvivingWrites {
     type Context = Gateway;
 
     async fn answer(&self, _: &Gateway, shard: &Shard, _: Instant) -> Result<Self, Status> {
+        let mut required = BTreeMap::<NamespaceId, VersionVector>::new();
+        for part in &self.parts {
+            let id = ShardId(part.shard.try_into().map_err(|_| unreadable())?);
+            if shard.topology().tree().overlap(id, shard.id()) {
+                let seen =
+                    VersionVector::from_bytes(part.writes.clone()).map_err(|_| unreadable())?;
+                required.entry(NamespaceId(part.namespace)).or_default().join(&seen);
+            }
+        }
+        // The system namespaces stay in the catalog's shard.
+        required.retain(|id, _| !id.is_system() || shard.id() == shard.topology().catalog_shard());
         let mut parts = Vec::new();
-        for part in self.parts.iter().filter(|it| it.shard == u32::from(shard.id().0)) {
-            let namespace = NamespaceId(part.namespace);
-            let seen = VersionVector::from_bytes(part.writes.clone()).map_err(|_| unreadable())?;
+        for (namespace, seen) in required {
             // The namespace may be erased meanwhile.
             if shard.holds(namespace)
                 && let Some(surviving) = shard.surviving_part(namespace, &seen)

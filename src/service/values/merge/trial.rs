@@ -81,7 +81,7 @@ impl Question for TryModule {
         let is_stale = prepare_list(&values.gateway, shard, id, deadline).await?;
         let end_by = halfway_to(deadline);
         let patience = Patience { start_by: end_by.min(Instant::now() + TIME_MAX), end_by };
-        let limit = CONFLICTS_MAX.div_ceil(values.gateway.shards().ids().len());
+        let limit = CONFLICTS_MAX.div_ceil(values.gateway.shards().data_ids().len());
         let open = shard.read(move |store| store.open_conflicts(id, None, limit + 1)).await;
         let open = open.map_err(|error| values.gateway.status(error))?;
         let mut part = TryAttachmentResponse::default();

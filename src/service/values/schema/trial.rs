@@ -1,6 +1,6 @@
 //! Counts the stored values of this region that a schema would refuse.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -43,14 +43,21 @@ pub(crate) async fn trial(
 ) -> Result<TryAttachmentResponse, Status> {
     let mut total = TryAttachmentResponse::default();
     let (until, mut time_left) = (halfway_to(deadline), DURATION_MAX);
-    for shard in values.gateway.shards().ids() {
+    let mut left: VecDeque<_> = values.gateway.shards().data_ids().collect();
+    while let Some(shard) = left.pop_front() {
         let question = TrySchema {
             namespace: namespace.id.0,
             schema: schema.clone(),
             values_max: VALUES_MAX.saturating_sub(total.tried),
             micros_max: micros(time_left.min(until.saturating_duration_since(Instant::now()))),
         };
-        let part = ask_shard(values, shard, &question, deadline).await?;
+        let part = match ask_shard(values, shard, &question, deadline).await {
+            Err(_) if values.gateway.has_split(shard) => {
+                left.extend(values.gateway.topology().splits.map().leaves_of(shard));
+                continue;
+            }
+            part => part?,
+        };
         total.tried += part.tried;
         total.failed += part.failed;
         time_left = time_left.saturating_sub(Duration::from_micros(part.micros.into()));

@@ -81,9 +81,10 @@ impl LocalPins {
         pages.await
     }
 
-    /// Fails if a replica has closed, or no longer holds the namespace.
+    /// Fails if a replica has closed or split, or no longer holds the namespace.
     pub(super) fn check(&self) -> Result<(), ShardError> {
         self.pins.values().try_for_each(|ShardPin { shard, .. }| {
+            shard.check_unsealed(self.namespace)?;
             shard.check_open().and(shard.check_still_held(self.namespace))
         })
     }
@@ -94,6 +95,7 @@ impl LocalPins {
         for ShardPin { shard, .. } in self.pins.values() {
             let closed = ShardError::NotLeader { shard: shard.id(), leader: None };
             waits.push(shard.closed().map(|()| closed).boxed());
+            waits.push(shard.sealed().map(|_| ShardError::Split { shard: shard.id() }).boxed());
             waits.push(shard.wait_not_held(self.namespace).boxed());
         }
         future::select_all(waits).await.0

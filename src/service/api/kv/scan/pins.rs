@@ -20,11 +20,29 @@ pub(super) struct Pins {
     gateway: Arc<Gateway>,
     local: LocalPins,
     remote: Vec<Arc<RemotePins>>,
+    /// The log index that each replica had to have applied.
+    pub(super) indexes: BTreeMap<ShardId, u64>,
 }
 
 impl Pins {
-    /// Pins each shard in a replica that has applied the given log index.
+    /// Pins each shard in a replica that has applied the given log index. Of a shard that has split, it pins
+    /// the descendants, which begin with all its writes.
     pub(super) async fn open(
+        gateway: &Arc<Gateway>,
+        namespace: NamespaceId,
+        indexes: BTreeMap<ShardId, u64>,
+        deadline: Instant,
+    ) -> Result<Self, Status> {
+        let attempt = || async {
+            let map = gateway.topology().splits.map();
+            let index = |id| (id, indexes.get(&id).copied().unwrap_or(0));
+            let of_leaves: BTreeMap<_, _> = map.leaves().into_iter().map(index).collect();
+            Self::open_leaves(gateway, namespace, &of_leaves, deadline).await
+        };
+        gateway.across_splits(attempt).await
+    }
+
+    async fn open_leaves(
         gateway: &Arc<Gateway>,
         namespace: NamespaceId,
         indexes: &BTreeMap<ShardId, u64>,
@@ -49,7 +67,7 @@ impl Pins {
         let mut remote: Vec<_> = hosts.all()?.into_values().collect();
         remote.sort_by_key(Arc::as_ptr);
         remote.dedup_by(|left, right| Arc::ptr_eq(left, right));
-        Ok(Self { gateway: Arc::clone(gateway), local, remote })
+        Ok(Self { gateway: Arc::clone(gateway), local, remote, indexes: indexes.clone() })
     }
 
     pub(super) fn frontiers(&self) -> BTreeMap<ShardId, VersionVector> {

@@ -15,7 +15,7 @@ use crate::{
     api::kv::KvApi,
     config::SCANS_MAX,
     edge::{
-        ask::{Question, ask_shard, ask_shards},
+        ask::{Question, ask_leaves},
         convert::key_range,
         gateway::CallOptions,
         memory::reserve_until,
@@ -58,9 +58,8 @@ impl KvApi {
         };
         drop(admission);
         let memory = reserve_until(&gateway.memory().replies, BUFFER_BYTES_MAX, deadline).await?;
-        let pins = Pins::open(gateway, namespace.id, &indexes, deadline).await?;
-        let scan =
-            Scan::new(Arc::clone(gateway), namespace, &question.scan, session, memory, pins)?;
+        let pins = Pins::open(gateway, namespace.id, indexes, deadline).await?;
+        let scan = Scan::new(Arc::clone(gateway), namespace, question.scan, session, memory, pins)?;
         Ok(scan.spawn((permit, own_permit)))
     }
 }
@@ -83,22 +82,22 @@ impl PrepareScan {
         deadline: Instant,
     ) -> Result<BTreeMap<ShardId, u64>, Status> {
         let (gateway, mut local, mut remote) = (values.gateway(), Vec::new(), Vec::new());
-        for id in gateway.shards().ids() {
+        for id in gateway.shards().data_ids() {
             let Some(shard) = gateway.local(id) else {
                 remote.push(id);
                 continue;
             };
             local.push(async move {
-                let mut index = self.in_replica(values, &shard, namespace, session, deadline).await;
-                if shard.check_open().is_err() {
-                    index = Box::pin(ask_shard(values, id, self, deadline)).await;
+                let index = self.in_replica(values, &shard, namespace, session, deadline).await;
+                if shard.check_open().is_err() || gateway.has_split(id) {
+                    return Box::pin(ask_leaves(values, [id], self, deadline)).await.all();
                 }
-                index.map(|index| (id, index))
+                index.map(|index| BTreeMap::from([(id, index)]))
             });
         }
-        let remote = Box::pin(async { ask_shards(values, remote, self, deadline).await.all() });
+        let remote = Box::pin(async { ask_leaves(values, remote, self, deadline).await.all() });
         let (local, remote) = future::try_join(future::try_join_all(local), remote).await?;
-        Ok(local.into_iter().chain(remote).collect())
+        Ok(local.into_iter().flatten().chain(remote).collect())
     }
 
     async fn in_replica(
