@@ -11,7 +11,7 @@ import { Filter, Missing } from './activity/parts.js';
 /** @import { ClusterEvent, ListEventsResponse } from '../types.js' */
 
 const KINDS = new Map(Object.entries({
-  election: 'Elections', node: 'Nodes', move: 'Moves', repair: 'Repairs', link: 'Links', region: 'Regions', policy: 'Policies', backup: 'Backups', problem: 'Problems',
+  election: 'Elections', node: 'Nodes', move: 'Moves', split: 'Splits', repair: 'Repairs', link: 'Links', region: 'Regions', policy: 'Policies', backup: 'Backups', problem: 'Problems',
 }));
 const PERIODS = [
   { name: '15m', title: 'Last 15 minutes', seconds: 900 },

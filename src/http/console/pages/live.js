@@ -49,7 +49,7 @@ function Changes({ namespace, query }) {
   return html`<${Card} title=${namespace} hint=${hint} actions=${actions}>
     <${Command} args=${[...keyCommand(['watch'], namespace, query.prefix ?? ''), ...(query.origin ? ['--origin', query.origin] : [])]} />
     ${!paused && !!feed.error?.status && html`<${Problem} error=${feed.error} />`}
-    ${feed.skipped > 0 && html`<${Note} tone="warn" title="Some changes before ${timestamp(feed.skipped)} are missing.">The change log could not supply them.<//>`}
+    ${feed.skipped > 0 && html`<${Note} tone="warn" title="Some changes before ${timestamp(feed.skipped)} are missing.">A shard has split, or the change log could not supply them.<//>`}
     ${(feed.retries || feed.rows.length > 0) && html`<div class="feed">${table}</div>`}
   <//>`;
 }

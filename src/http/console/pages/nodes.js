@@ -7,6 +7,7 @@ import { html, useState } from '../preact.js';
 import { session } from '../session.js';
 import { Moves } from './nodes/moves.js';
 import { isSilent, Shards, zoneHeadings } from './nodes/shards.js';
+import { Split } from './nodes/split.js';
 
 /** @import { Node, NodeOverview, Overview, Region, RegionOverview } from '../types.js' */
 /** @template T @typedef {(import('../components.js').Column<T> | false)[]} Columns */
@@ -85,7 +86,8 @@ function Details({ overview, it: { region, report } }) {
   ];
   const hint = report && `As ${region.name}-${report.nodeId} sees them.`;
   const zoneOf = zoneHeadings(nodes.map((it) => it.node));
-  return html`${placement && html`<${Moves} region=${region.name} placement=${placement} />`}
+  return html`<${Split} overview=${overview} />
+    ${placement && html`<${Moves} region=${region.name} placement=${placement} />`}
     <${Card} title="Machines" hint=${hint}>
       <${Table} label="Nodes" columns=${nodeColumns} rows=${nodes} group=${(/** @type {NodeOverview} */ row) => zoneOf(row.node)} empty="Unknown" />
     <//>

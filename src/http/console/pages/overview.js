@@ -2,7 +2,7 @@
 import { Chart } from '../cluster/chart.js';
 import { FEW_REGIONS, LinkDialog, Matrix, RegionMap } from '../cluster/links.js';
 import { isCurrent, isMember, lagText, largestLag, Problems, regionState, Runbook, shownRegions, StateBadge, useHistory, useOverview, Verdict } from '../cluster/state.js';
-import { Card, Loaded, Page, Stats, Table } from '../components.js';
+import { Card, Loaded, Note, Page, Stats, Table } from '../components.js';
 import { count, decimal, list, plural, sum } from '../format.js';
 import { html } from '../preact.js';
 import { href, navigate } from '../router.js';
@@ -28,6 +28,12 @@ function Figures({ overview }) {
   ];
   // The others are about replication.
   return html`<${Stats} items=${members.length > 1 ? items : items.slice(0, 2)} />`;
+}
+
+/** @param {{ overview: Overview }} props */
+function Splitting({ overview }) {
+  const counts = overview.regions.filter(isCurrent).flatMap(({ region, report: { split } = {} }) => (split && !split.finished ? `${region.name} has ${split.shardCount} of ${split.wantedCount}` : []));
+  return counts.length > 0 && html`<${Note} tone="info" title="The shards are splitting:">${list(counts)}. <a href=${href('nodes')}>Show the progress</a><//>`;
 }
 
 /** @param {{ overview: Overview }} props */
@@ -76,6 +82,7 @@ export default function OverviewPage({ query }) {
     const table = html`<${Card} title="Regions"><${Table} label="State of each region" columns=${REGION_COLUMNS} rows=${regions} /><//>`;
     return html`<${Verdict} tone=${tone} title=${poll.error ? `Last known: ${summary}` : summary} />
       <span class="unseen" role="status">${plural(problems.length, 'problem')}</span>
+      <${Splitting} overview=${overview} />
       <${Figures} overview=${overview} />
       <div class="columns">
         <${Card} title="Map" hint="Seen from the region ${overview.region}."><${RegionMap} overview=${overview} /><//>

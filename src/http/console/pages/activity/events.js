@@ -22,7 +22,7 @@ export const toneOf = (event) => ({ '': 'info', warning: 'warn' })[severity(even
 function target({ kind, namespace, peerRegion, nodeId }) {
   if (namespace) return href('namespaces', [namespace]);
   if (peerRegion) return href('region', [peerRegion]);
-  return href(Number(nodeId) || ['election', 'move', 'backup'].includes(kind) ? 'nodes' : 'overview');
+  return href(Number(nodeId) || ['election', 'move', 'split', 'backup'].includes(kind) ? 'nodes' : 'overview');
 }
 
 /** @type {import('../../components.js').Column<ClusterEvent>[]} */

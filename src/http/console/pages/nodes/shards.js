@@ -19,9 +19,12 @@ export const isSilent = (node) => node.state === 'NODE_STATE_UNREACHABLE';
 /** Returns the heading under which a node stands; none in a region without zones. @param {Node[]} nodes */
 export const zoneHeadings = (nodes) => (/** @type {Node} */ node) => (node.zone ? `Zone ${node.zone}` : nodes.some((it) => it.zone) ? 'No zone' : '');
 
+/** After a split, ids are no indexes. @param {Report | undefined} report @param {Shard} shard */
+const placementOf = (report, shard) => report?.placement?.shards.find((it) => it.shard === shard.shard);
+
 /** @param {Report | undefined} report @param {Shard} shard @param {Node} node @returns {Role | undefined} */
 function roleOf(report, shard, node) {
-  const [placed, id] = [report?.placement?.shards[shard.shard], node.nodeId];
+  const [placed, id] = [placementOf(report, shard), node.nodeId];
   // Without a leader, a node that lacks the shard knows only who should have it.
   const votes = (shard.voters.length ? shard.voters : placed?.hosts)?.includes(id);
   const arrives = placed?.next.includes(id) && !placed.hosts.includes(id);
@@ -38,10 +41,10 @@ function HostMap({ region, report, nodes }) {
   const headings = nodes.map(zoneHeadings(nodes));
   const rows = nodes.map((node, index) => {
     const name = `${region}-${node.nodeId}`;
-    const marks = shards.flatMap((it) => {
+    const marks = shards.flatMap((it, column) => {
       const role = roleOf(report, it, node);
       if (!role) return [];
-      return html`<rect class=${role} x=${across(it.shard + 0.08)} width=${across(0.84)} y=${MARKS[role][0]} height=${MARKS[role][1]}>
+      return html`<rect class=${role} x=${across(column + 0.08)} width=${across(0.84)} y=${MARKS[role][0]} height=${MARKS[role][1]}>
         <title>Shard ${it.shard} on ${name}: ${role}</title>
       </rect>`;
     });
@@ -49,11 +52,11 @@ function HostMap({ region, report, nodes }) {
       <span class="nowrap">${name}</span>
       <svg role="img" aria-label="${name} has ${plural(marks.length, 'shard')}"><rect class="track" width="100%" height="16" />${marks}</svg>`;
   });
-  const labelled = shards.filter((it) => it.shard % Math.ceil(shards.length / 12) === 0);
+  const labelled = shards.filter((_, column) => column % Math.ceil(shards.length / 12) === 0);
   return html`<div class="hosts">
       ${rows}
       <span class="muted">Shard</span>
-      <svg aria-hidden="true">${labelled.map((it) => html`<text x=${across(it.shard + 0.5)} y="12" text-anchor="middle">${it.shard}</text>`)}</svg>
+      <svg aria-hidden="true">${labelled.map((it) => html`<text x=${across(shards.indexOf(it) + 0.5)} y="12" text-anchor="middle">${it.shard}</text>`)}</svg>
     </div>
     <ul class="legend roles">
       ${Object.entries(MARKS).map(([role, [y, height]]) => html`<li><svg aria-hidden="true"><rect class=${role} width="9" y=${y} height=${height} /></svg>${role}</li>`)}
@@ -68,7 +71,7 @@ export function Shards({ region, report, nodes }) {
   /** @param {Shard} shard */
   const fault = (shard) => {
     const led = nodes.some((node) => node.nodeId === shard.leaderNodeId && !isSilent(node)) && !report?.missingShards.includes(shard.shard);
-    return shard.problem ? 'failed' : led ? '' : 'no leader';
+    return shard.problem ? 'failed' : led || shard.starting ? '' : 'no leader';
   };
   /** @param {Node} node */
   const ofNode = (node) => ({
@@ -86,18 +89,19 @@ export function Shards({ region, report, nodes }) {
   const byRole = [ofRoles('Leader', 'leader'), ofRoles('Other voters', 'voter'), ofRoles('Learners', 'learner', 'arriving'), ofRoles('Unreachable', 'unreachable')];
   /** @type {(import('../../components.js').Column<Shard> | false)[]} */
   const columns = [
-    { title: 'Shard', cell: (it) => it.shard },
-    { title: 'State', cell: (it) => html`<${Badge} tone=${fault(it) ? 'bad' : 'ok'}>${fault(it) || 'serving'}<//> ${it.problem || it.waitsFor}` },
+    { title: 'Shard', cell: (it) => (it.sealed ? `${it.shard} (only the catalog)` : it.shard) },
+    { title: 'State', cell: (it) => html`<${Badge} tone=${fault(it) ? 'bad' : 'ok'}>${fault(it) || (it.leaderNodeId === '0' ? 'starting' : 'serving')}<//> ${it.problem || it.waitsFor}` },
     ...(nodes.length > FEW_NODES ? byRole : nodes.map(ofNode)),
-    !!placement?.placed && { title: 'Data', numeric: true, cell: (it) => (fault(it) ? '–' : bytes(placement.shards[it.shard]?.bytes)) },
+    !!placement?.placed && { title: 'Data', numeric: true, cell: (it) => (fault(it) ? '–' : bytes(placementOf(report, it)?.bytes)) },
     { title: 'Term', numeric: true, cell: (it) => count(it.term) },
     { title: 'Committed entries', numeric: true, cell: (it) => (it.remote ? '–' : count(it.commitIndex)) },
   ];
   const faulty = shards.filter(fault);
   const rows = isLarge && !all ? faulty : shards;
   const replicas = placement?.placed ? ` Each should have ${plural(Math.min(placement.replicas, nodes.length), 'replica')}; every node has the one with the catalog.` : '';
-  const hint = isLarge && `${shards.length - faulty.length} of ${plural(shards.length, 'shard')} are serving.${replicas}`;
-  const toggle = isLarge && html`<button class="quiet" onClick=${() => setAll(!all)}>${all ? 'List fewer' : `List all ${shards.length}`}</button>`;
+  const withKeys = shards.filter((it) => !it.sealed);
+  const hint = isLarge && `${withKeys.filter((it) => !fault(it)).length} of ${plural(withKeys.length, 'shard')} are serving.${replicas}`;
+  const toggle = isLarge && html`<button class="quiet" onClick=${() => setAll(!all)}>${all ? 'List fewer' : `List all ${withKeys.length}`}</button>`;
   return html`<${Card} title="Shards" hint=${hint} actions=${toggle}>
     ${isLarge && html`<${HostMap} region=${region} report=${report} nodes=${nodes} />`}
     ${(!isLarge || rows.length > 0) && html`<${Table} label="Shards by node" columns=${columns} rows=${rows} empty="Unknown" />`}
