@@ -70,7 +70,7 @@ pub struct ServerArgs {
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
 
-    /// Number of shards. Fixed at the first start, and the same in every region.
+    /// Number of shards of a new cluster; the same in every region, also after `ctl shards split`.
     #[arg(long, value_name = "NUMBER")]
     shards: Option<u16>,
 

@@ -567,3 +567,16 @@ tests:
         eval_time: 61m
         exp_samples:
           - { labels: '{alertname="TomboloFewShards", region="us"}', value: 1 }
+
+  - name: a split makes no progress; elsewhere, only one node thinks so
+    interval: 1m
+    input_series:
+      - { series: 'tombolo_split_idle_seconds{region="us", node="us-1"}', values: 0+60x15 }
+      - { series: 'tombolo_split_idle_seconds{region="eu", node="eu-1"}', values: 0+60x15 }
+      - { series: 'tombolo_split_idle_seconds{region="eu", node="eu-2"}', values: 5x15 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 9m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - { labels: '{alertname="TomboloSplitStalled", region="us"}', value: 1 }

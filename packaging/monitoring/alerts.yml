@@ -128,7 +128,16 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Region {{ $labels.region }} has fewer than two shards for each node.
-          runbook: docs/operate/runbooks/scale-out.md
+          runbook: docs/operate/runbooks/split.md
+
+      - alert: TomboloSplitStalled
+        expr: |
+          min by (cluster, region) (tombolo_split_idle_seconds) >= 600
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The split of region {{ $labels.region }} has made no progress for ten minutes.
+          runbook: docs/operate/runbooks/split.md
 
   - name: tombolo-replication
     rules:

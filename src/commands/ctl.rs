@@ -13,6 +13,7 @@ mod node;
 pub(crate) mod placement;
 pub(crate) mod region;
 mod repair;
+pub(crate) mod shards;
 pub(crate) mod status;
 mod upgrade;
 mod verify;
@@ -29,6 +30,7 @@ use self::node::{NodeCommand, node};
 use self::placement::{PlacementCommand, placement};
 use self::region::{RegionCommand, region};
 use self::repair::{AtRisk, Repair, at_risk, repair, show_progress};
+use self::shards::{ShardsCommand, shards};
 use self::status::Status;
 use self::upgrade::{UpgradeCommand, upgrade};
 use self::verify::{Verify, verify};
@@ -93,6 +95,9 @@ Examples:
     /// Shows and changes which nodes host each shard
     #[command(subcommand)]
     Placement(PlacementCommand),
+    /// Lists and splits shards
+    #[command(subcommand)]
+    Shards(ShardsCommand),
     /// Shows and finishes upgrades to a new version
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
@@ -267,6 +272,7 @@ impl Ctl {
             CtlCommand::Activity(command) => command.connection(),
             CtlCommand::Node(command) => command.connection(),
             CtlCommand::Placement(command) => command.connection(),
+            CtlCommand::Shards(command) => command.connection(),
             CtlCommand::Upgrade(command) => command.connection(),
             CtlCommand::Region(command) => command.connection(),
             CtlCommand::Conflict(command) => command.connection(),
@@ -306,6 +312,7 @@ pub(crate) async fn ctl(args: &Ctl, io: &mut Io) -> Result<Exit, Failure> {
         CtlCommand::Activity(command) => activity(command, io).await,
         CtlCommand::Node(command) => node(command, io).await,
         CtlCommand::Placement(command) => placement(command, io).await,
+        CtlCommand::Shards(command) => shards(command, io).await,
         CtlCommand::Upgrade(command) => upgrade(command, io).await,
         CtlCommand::Region(command) => region(command, io).await,
         CtlCommand::Conflict(command) => conflict(command, io).await,

@@ -2,6 +2,7 @@
 
 mod latencies;
 mod placement;
+mod split;
 
 use crate::{
     edge::{reason::Reason, user_limits::LIMITS},
@@ -20,7 +21,7 @@ use tonic::Code;
 
 use self::latencies::Latencies;
 pub(crate) use self::latencies::RequestCounts;
-pub use self::placement::PlacementMetrics;
+pub use self::{placement::PlacementMetrics, split::SplitMetrics};
 pub use crate::metrics_process::count_dropped_log_line;
 
 /// Upper bounds of the request duration buckets, in seconds.

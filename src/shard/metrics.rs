@@ -4,14 +4,14 @@ mod conflicts;
 mod timings;
 mod waiting;
 
-use std::{fmt, time::Duration};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
-use tombolo_core::{HybridTime, clock_guard::ClockState};
+use tombolo_core::{HybridTime, NamespaceId, clock_guard::ClockState};
 use tombolo_metrics::{Collector, Counter, DescriptorEncoder, Exposition};
 
 pub(crate) use self::timings::Arrivals;
 pub use self::timings::Timings;
-use crate::{collect::Garbage, quota::Refusals, shards::Shards};
+use crate::{collect::Garbage, quota::Refusals, shard::Shard, shards::Shards};
 
 /// Counters of the collector, the scrubber and quotas.
 #[derive(Clone, Debug, Default)]
@@ -70,14 +70,28 @@ impl Collector for Shards {
     }
 }
 
+impl Shard {
+    /// Leaves out the figures of the namespaces that this shard has passed on to its children.
+    pub fn own_figures<T>(
+        &self,
+        figures: BTreeMap<NamespaceId, T>,
+    ) -> impl Iterator<Item = (NamespaceId, T)> + use<T> {
+        let has_user_data = self.has_user_data();
+        figures.into_iter().filter(move |(id, _)| has_user_data || id.is_system())
+    }
+}
+
 impl Shards {
     fn write_sizes(&self, out: &mut Exposition<'_>) -> fmt::Result {
         let catalog = self.catalog().current();
         let rows = catalog.iter().filter_map(|namespace| {
-            let sums = self.led().try_fold((0, 0), |(keys, bytes): (u64, u64), shard| {
-                let size = self.size_in(&shard, namespace)?;
-                Some((keys + size.keys, bytes + size.bytes))
-            });
+            let sums = self.led().filter(Shard::has_user_data).try_fold(
+                (0, 0),
+                |(keys, bytes): (u64, u64), shard| {
+                    let size = self.size_in(&shard, namespace)?;
+                    Some((keys + size.keys, bytes + size.bytes))
+                },
+            );
             Some(([&namespace.name], sums?))
         });
         out.each(["namespace"], rows)
@@ -96,13 +110,13 @@ impl Shards {
     }
 
     fn write_retained(&self, out: &mut Exposition<'_>) -> fmt::Result {
-        let tombstones = self.led().flat_map(|shard| shard.store().tombstone_counts());
+        let tombstones = self.led().flat_map(|it| it.own_figures(it.store().tombstone_counts()));
         out.gauge(
             "tombolo_tombstones",
             "Deletions kept until every holder has them, in shards that this node leads",
             tombstones.map(|(_, count)| count).sum::<u64>(),
         )?;
-        let ledgers = || self.led().flat_map(|shard| shard.store().ledger_sizes());
+        let ledgers = || self.led().flat_map(|it| it.own_figures(it.store().ledger_sizes()));
         out.gauge(
             "tombolo_ledger_entries",
             "Conflicts in the ledger, in shards that this node leads",
@@ -161,7 +175,7 @@ impl Shards {
     /// Zero if the ledger is empty.
     fn oldest_conflict_age(&self) -> Duration {
         let oldest = self.led().flat_map(|shard| {
-            let namespaces = shard.store().ledger_sizes().into_keys();
+            let namespaces = shard.own_figures(shard.store().ledger_sizes()).map(|(id, _)| id);
             namespaces.filter_map(move |namespace| {
                 shard.store().oldest_conflict_time(namespace).unwrap_or_else(|error| {
                     tracing::warn!(%error, "cannot read the ledger");

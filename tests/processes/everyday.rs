@@ -152,22 +152,10 @@ async fn keys_are_counted_touched_and_deleted_by_prefix() {
 async fn deleting_a_namespace_asks_only_on_a_terminal() {
     let (_dir, server, client) = start().await;
     let exists = async || client.admin().get_namespace("carts").await.is_ok();
-    // `script` runs a command on a new terminal.
     let on_terminal = async |flags: &str, answer: &str| {
-        let line = format!("\"$PROGRAM\" ctl namespace delete carts --timeout 60s {flags}");
-        let mut script = Invocation::of("script")
-            .args(["--quiet", "--return", "--command", &line, "/dev/null"])
-            .envs(&[("SHELL", "/bin/sh"), ("TOMBOLO_ENDPOINTS", &server.address())])
-            .env("PROGRAM", program())
-            .in_own_group()
-            .into_command();
-        let mut process = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (mut keyboard, mut screen) = (process.stdin.take().unwrap(), String::new());
-        keyboard.write_all(answer.as_bytes()).await.unwrap();
-        let read = process.stdout.as_mut().unwrap().read_to_string(&mut screen);
-        timeout(TIMEOUT, read).await.unwrap().unwrap();
-        let status = in_time("the command ends", process.wait()).await.unwrap();
-        (status.code().unwrap(), screen.contains("Type its name"))
+        let line = format!("ctl namespace delete carts {flags}");
+        let (code, screen) = run_on_terminal(&server.address(), &line, answer).await;
+        (code, screen.contains("Type its name"))
     };
 
     server.command("ctl namespace create carts").await.succeeds();
@@ -177,4 +165,22 @@ async fn deleting_a_namespace_asks_only_on_a_terminal() {
         server.command("ctl namespace create carts").await.succeeds();
         assert_eq!((on_terminal(flags, "").await, exists().await), ((0, false), false));
     }
+}
+
+/// Runs a command on a new terminal, and types an answer. Returns the exit code and the screen.
+pub(crate) async fn run_on_terminal(address: &str, line: &str, answer: &str) -> (i32, String) {
+    let line = format!("\"$PROGRAM\" {line} --timeout 60s");
+    let mut script = Invocation::of("script")
+        .args(["--quiet", "--return", "--command", &line, "/dev/null"])
+        .envs(&[("SHELL", "/bin/sh"), ("TOMBOLO_ENDPOINTS", address)])
+        .env("PROGRAM", program())
+        .in_own_group()
+        .into_command();
+    let mut process = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let (mut keyboard, mut screen) = (process.stdin.take().unwrap(), String::new());
+    keyboard.write_all(answer.as_bytes()).await.unwrap();
+    let read = process.stdout.as_mut().unwrap().read_to_string(&mut screen);
+    timeout(TIMEOUT, read).await.unwrap().unwrap();
+    let status = in_time("the command ends", process.wait()).await.unwrap();
+    (status.code().unwrap(), screen)
 }

@@ -2,7 +2,7 @@
 
 mod backups;
 mod disks;
-mod everyday;
+pub(crate) mod everyday;
 mod nodes;
 mod object_storage;
 mod pipes;

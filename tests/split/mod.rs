@@ -1,3 +1,4 @@
 //! Clusters whose shards split.
 
+mod commands;
 mod nodes;

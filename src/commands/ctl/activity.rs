@@ -44,7 +44,8 @@ Examples:
   tombolo ctl events --since 1h
   tombolo ctl events --kind election,node")]
     Events {
-        /// Only these kinds: election, node, move, repair, link, region, policy, backup, problem
+        /// Only these kinds: election, node, move, split, repair, link, region, policy, backup,
+        /// problem
         #[arg(long, value_name = "KIND", value_delimiter = ',')]
         kind: Vec<String>,
         /// Only events after this time, or within this duration, such as 2h

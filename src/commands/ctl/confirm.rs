@@ -1,4 +1,4 @@
-//! The question before a namespace is deleted.
+//! The questions before changes that cannot be undone.
 
 use std::io::{BufRead, BufReader, IsTerminal, Read, Write};
 
@@ -18,9 +18,8 @@ pub(super) async fn confirm_deletion(
     name: &str,
     io: &mut Io,
 ) -> Result<Option<String>, Failure> {
-    let is_interactive = io.out_is_tty && io.err_is_tty && std::io::stdin().is_terminal();
     // The server refuses to delete the default namespace.
-    if !is_interactive || name == DEFAULT_NAME {
+    if !is_interactive(io) || name == DEFAULT_NAME {
         return Ok(None);
     }
     let namespace = client.admin().get_namespace(name).await?;
@@ -35,11 +34,33 @@ pub(super) async fn confirm_deletion(
         "This deletes the namespace `{name}` and {contents} in every region of the cluster \
          `{cluster}`.\nType its name to confirm: "
     )?;
-    io.err.flush()?;
-    let mut answer = Vec::new();
-    BufReader::new(io.input.by_ref().take(ANSWER_BYTES_MAX)).read_until(b'\n', &mut answer)?;
-    if answer.trim_ascii() != name.as_bytes() {
+    if !is_answer(name, io)? {
         return Err(Failure::Other("not confirmed; nothing was deleted".to_owned()));
     }
     Ok(Some(namespace.etag))
+}
+
+/// Asks for the number of shards. Fails on any other answer, and without a terminal.
+pub(super) fn confirm_split(count: u32, io: &mut Io) -> Result<(), Failure> {
+    if !is_interactive(io) {
+        let text = "nothing was split: there is no terminal to ask on, so confirm with --yes";
+        return Err(Failure::Usage(text.to_owned()));
+    }
+    write!(io.err, "Type the new number of shards to confirm: ")?;
+    if !is_answer(&count.to_string(), io)? {
+        return Err(Failure::Other("not confirmed; nothing was split".to_owned()));
+    }
+    Ok(())
+}
+
+fn is_interactive(io: &Io) -> bool {
+    io.out_is_tty && io.err_is_tty && std::io::stdin().is_terminal()
+}
+
+/// Reads a line.
+fn is_answer(expected: &str, io: &mut Io) -> std::io::Result<bool> {
+    io.err.flush()?;
+    let mut answer = Vec::new();
+    BufReader::new(io.input.by_ref().take(ANSWER_BYTES_MAX)).read_until(b'\n', &mut answer)?;
+    Ok(answer.trim_ascii() == expected.as_bytes())
 }

@@ -157,6 +157,9 @@ impl Goal {
             Some(it) if !it.next.contains(&to) => {
                 Err(Failure::Other(format!("the move of shard {shard} to node {to} was cancelled")))
             }
+            None if placement.placed => Err(Failure::Other(format!(
+                "shard {shard} has split; `tombolo ctl shards list` shows the hosts of the new shards"
+            ))),
             Some(_) | None => Ok(false),
         }
     }

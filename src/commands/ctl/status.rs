@@ -4,14 +4,16 @@
 
 use crate::backup::status::{RegionBackupsJson, summarize};
 use crate::ctl::region::{RegionJson, print_regions};
-use crate::ctl::{LinkJson, placement};
+use crate::ctl::{LinkJson, placement, shards};
 use crate::exit::Failure;
 use crate::output::{Format, MessageJson, json, label, show_seconds, table, table_with_optional};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::Write;
 use tombolo_client::{Client, Code, proto as v1};
-use tombolo_health::{Facts, PlacementFacts, forget_lost_leaders, is_warning, show::show_offset};
+use tombolo_health::{
+    Facts, PlacementFacts, forget_lost_leaders, is_warning, lacks_leader, show::show_offset,
+};
 use tombolo_text::printable;
 
 pub(crate) struct Status {
@@ -21,8 +23,8 @@ pub(crate) struct Status {
     regions: Vec<v1::Region>,
     links: Vec<v1::Link>,
     unreachable: Vec<String>,
-    /// The problems of namespaces, in all regions that report.
-    namespaces: Vec<v1::Problem>,
+    /// Has the problems of namespaces and splits, in all regions that report.
+    overview: v1::GetOverviewResponse,
     pub(crate) placement: Option<v1::GetPlacementResponse>,
 }
 
@@ -47,13 +49,13 @@ struct StatusJson {
 impl Status {
     pub(crate) async fn read(client: &Client) -> Result<Self, Failure> {
         let admin = client.admin();
-        let (cluster, nodes, mut shards, regions, links, namespaces, placement) = tokio::try_join!(
+        let (cluster, nodes, mut shards, regions, links, overview, placement) = tokio::try_join!(
             admin.cluster(),
             admin.list_nodes(),
             admin.list_shards(),
             admin.list_regions(),
             admin.list_links(None),
-            async { Ok(Box::pin(namespace_problems(client)).await) },
+            async { Ok(Box::pin(read_overview(client)).await) },
             placement::read(&admin),
         )?;
         forget_lost_leaders(&mut shards, &nodes);
@@ -62,14 +64,14 @@ impl Status {
         unreachable.sort();
         unreachable.dedup();
         let (regions, links) = (regions.regions, links.links);
-        Ok(Self { cluster, nodes, shards, regions, links, unreachable, namespaces, placement })
+        Ok(Self { cluster, nodes, shards, regions, links, unreachable, overview, placement })
     }
 
     /// The sentences of the problems that pass a filter.
     fn sentences(&self, filter: impl Fn(&v1::Problem) -> bool) -> Vec<String> {
         let Self { cluster, nodes, shards, regions, links, .. } = self;
         let facts = Facts { region: &cluster.region, nodes, shards, regions, links };
-        let problems = facts.problems().into_iter().chain(self.namespaces.iter().cloned());
+        let problems = facts.problems().into_iter().chain(self.overview.problems.iter().cloned());
         let placement =
             self.placement.iter().flat_map(|it| PlacementFacts(it).problems(facts.region));
         problems.chain(placement).filter(filter).map(|problem| problem.text).collect()
@@ -112,6 +114,9 @@ impl Status {
             "cluster {cluster_id}, region {region}, {shard_count} shards, version {version}: {summary}"
         );
         writeln!(out, "{}", printable(&title))?;
+        if let Some(split) = show_split(&self.overview) {
+            writeln!(out, "splitting: {}; see `tombolo ctl shards list`", printable(&split))?;
+        }
         writeln!(out, "{}\n", printable(&summarize(&self.regions)))?;
 
         let mut shards_led: BTreeMap<u64, u32> = BTreeMap::new();
@@ -141,8 +146,7 @@ impl Status {
             self.print_links(out)?;
         }
 
-        let shown =
-            |it: &&v1::Shard| all_shards || it.leader_node_id == 0 || !it.problem.is_empty();
+        let shown = |it: &&v1::Shard| all_shards || lacks_leader(it) || !it.problem.is_empty();
         let mut shards = self.shards.iter().filter(shown).peekable();
         if shards.peek().is_some() {
             writeln!(out)?;
@@ -249,18 +253,34 @@ impl Status {
     }
 }
 
-/// A failure is a problem of its own, so that the rest of the status is still shown.
-async fn namespace_problems(client: &Client) -> Vec<v1::Problem> {
-    let is_of_namespace =
-        |it: &v1::Problem| it.subject.as_ref().is_some_and(|it| !it.namespace.is_empty());
+/// The overview, with only the problems that the other replies do not show. A failure is a problem of its
+/// own, so that the rest of the status is still shown.
+async fn read_overview(client: &Client) -> v1::GetOverviewResponse {
+    let is_new = |it: &v1::Problem| {
+        tombolo_health::Code::SplitStalled.is_of(it)
+            || it.subject.as_ref().is_some_and(|it| !it.namespace.is_empty())
+    };
     match client.admin().overview(v1::GetOverviewRequest::default()).await {
-        Ok(overview) => overview.problems.into_iter().filter(is_of_namespace).collect(),
-        Err(error) if error.code() == Code::Unimplemented => Vec::new(),
+        Ok(mut overview) => {
+            overview.problems.retain(is_new);
+            overview
+        }
+        Err(error) if error.code() == Code::Unimplemented => v1::GetOverviewResponse::default(),
         Err(error) => {
             let text = format!("the state of the namespaces is unknown: {error}");
-            vec![v1::Problem { text, severity: v1::Severity::Error.into(), ..Default::default() }]
+            let problem =
+                v1::Problem { text, severity: v1::Severity::Error.into(), ..Default::default() };
+            v1::GetOverviewResponse { problems: vec![problem], ..Default::default() }
         }
     }
+}
+
+/// How far the regions are, if any of them is splitting its shards.
+fn show_split(overview: &v1::GetOverviewResponse) -> Option<String> {
+    let current = overview.regions.iter().filter(|it| !it.report_outdated);
+    let regions = current
+        .filter_map(|it| Some((&*it.region.as_ref()?.name, it.report.as_ref()?.split.as_ref()?)));
+    regions.clone().any(|(_, it)| !it.finished).then(|| shards::counts(regions))
 }
 
 /// A region with few enough addresses for one line. `ctl region list` has all.
@@ -313,7 +333,7 @@ mod tests {
             shards: vec![],
             regions: vec![],
             links: vec![],
-            namespaces: vec![],
+            overview: v1::GetOverviewResponse::default(),
             placement: None,
             unreachable: vec![],
         };
@@ -347,7 +367,7 @@ mod tests {
             shards: vec![v1::Shard { problem: text(), ..Default::default() }],
             regions: vec![v1::Region { backups, ..Default::default() }],
             links: vec![v1::Link { last_error: text(), ..Default::default() }],
-            namespaces: vec![],
+            overview: v1::GetOverviewResponse::default(),
             placement: None,
             unreachable: vec![text()],
         };
@@ -381,7 +401,7 @@ mod tests {
             shards: vec![],
             regions: vec![region("us", false), region("eu", true)],
             links: vec![],
-            namespaces: vec![],
+            overview: v1::GetOverviewResponse::default(),
             placement: None,
             unreachable: vec![],
         };
@@ -409,7 +429,7 @@ mod tests {
             shards: vec![],
             regions: vec![region],
             links: vec![],
-            namespaces: vec![],
+            overview: v1::GetOverviewResponse::default(),
             placement: None,
             unreachable: vec![],
         };
@@ -433,7 +453,7 @@ mod tests {
                 shards: vec![],
                 regions: vec![],
                 links: vec![],
-                namespaces: vec![],
+                overview: v1::GetOverviewResponse::default(),
                 placement: None,
                 unreachable: vec![],
             };

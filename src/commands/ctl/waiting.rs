@@ -1,4 +1,4 @@
-//! The pauses and reports of `--wait` while shards move.
+//! The pauses and reports of `--wait` while shards move or split.
 
 use std::{io::Write, time::Duration};
 
@@ -19,7 +19,10 @@ pub(super) struct Waiting {
 
 impl Waiting {
     pub(super) fn new(connection: &Connection) -> Self {
-        let timeout = connection.timeout.unwrap_or(DEFAULT_TIMEOUT);
+        Self::with_timeout(connection.timeout.unwrap_or(DEFAULT_TIMEOUT))
+    }
+
+    pub(super) fn with_timeout(timeout: Duration) -> Self {
         Self { began_at: Instant::now(), timeout, reported: Vec::new() }
     }
 

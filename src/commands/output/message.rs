@@ -19,7 +19,7 @@ macro_rules! printed {
 }
 
 printed! {
-    ClusterEvent GetLoadResponse SlowCall
+    ClusterEvent GetLoadResponse GetSplitResponse SlowCall
     DataSize FailedBackup GetOverviewResponse GetPlacementResponse Link MergeError NamespacePolicy Node
     PolicyVersion Region Problem RegionChange RegionProgress Shard Tombstones Trial User VerifiedBackup
 }

@@ -167,9 +167,9 @@ impl Node {
             config,
             &backend,
             &links,
-            (namespaces, overview, watch, activity),
+            (namespaces, overview.clone(), watch, activity),
         );
-        let registry = self.registry(metrics, &backend, &links);
+        let registry = self.registry(metrics, &backend, &links, overview);
         if let Some(log) = &self.audit_log {
             log.record(Event::of_node("NodeStarted"));
         }
@@ -187,7 +187,13 @@ impl Node {
     }
 
     /// The metrics of all parts.
-    fn registry(&self, metrics: Arc<Metrics>, backend: &Backend, links: &Links) -> Registry {
+    fn registry(
+        &self,
+        metrics: Arc<Metrics>,
+        backend: &Backend,
+        links: &Links,
+        overview: tombolo_service::OverviewApi,
+    ) -> Registry {
         let gateway = backend.gateway();
         let shards = gateway.shards();
         let mut registry = Registry::default();
@@ -200,6 +206,7 @@ impl Node {
         registry.register_collector(Box::new(tombolo_service::metrics::PlacementMetrics(
             shards.clone(),
         )));
+        registry.register_collector(Box::new(tombolo_service::metrics::SplitMetrics(overview)));
         registry.register_collector(Box::new(self.log.clone()));
         registry.register_collector(Box::new(self.store.clone()));
         registry.register_collector(Box::new(MergeMetrics::of(&backend.values())));

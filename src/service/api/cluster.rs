@@ -3,9 +3,11 @@
 mod compact;
 pub(crate) mod placement;
 mod replicas;
+mod split;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use tokio::time::Instant;
 use tombolo_core::{
     NamespaceId, NodeId, ShardId, allocator,
     clock_guard::ClockState,
@@ -80,22 +82,7 @@ impl ClusterApi {
         let call = &self.gateway.call_options(request);
         let shards = self.gateway.shards();
         let local = || async {
-            // After a start, this node may not have applied its log yet.
-            let latest = Consistency::Linearizable;
-            let read =
-                shards.catalog_shard().prepare_read(NamespaceId::CATALOG, &latest, call.deadline);
-            read.await.map_err(|error| self.gateway.status(error))?;
-            // A new region creates its roster as soon as all nodes respond, and then places its shards.
-            let mut roster = shards.catalog_shard().store().watch_roster();
-            let is_complete =
-                |it: &Arc<Roster>| it.is_placed() || (1..level::THIRD).contains(&it.level);
-            let is_late =
-                tokio::time::timeout(ROSTER_TIMEOUT, roster.wait_for(is_complete)).await.is_err();
-            if is_late && roster.borrow().version == 0 {
-                let text = "this region cannot change its nodes yet: all of them must be running, \
-                            with a version that supports it";
-                return Err(Reason::NodeNeeded.status(text, &[]));
-            }
+            self.await_complete_roster(call.deadline).await?;
             let changed = shards.change_roster(call.deadline, &change).await;
             changed.map_err(|error| self.nodes.nodes_status(error))?;
             self.nodes.await_roster_everywhere(call.deadline).await;
@@ -103,6 +90,27 @@ impl ClusterApi {
         };
         let shard = shards.catalog_shard();
         self.gateway.forward(shard, call, request.get_ref(), local).await.map(Response::new)
+    }
+
+    /// Waits until the leader of the catalog's shard has a roster that it can change.
+    async fn await_complete_roster(&self, deadline: Instant) -> Result<(), Status> {
+        let shards = self.gateway.shards();
+        // After a start, this node may not have applied its log yet.
+        let latest = Consistency::Linearizable;
+        let read = shards.catalog_shard().prepare_read(NamespaceId::CATALOG, &latest, deadline);
+        read.await.map_err(|error| self.gateway.status(error))?;
+        // A new region creates its roster as soon as all nodes respond, and then places its shards.
+        let mut roster = shards.catalog_shard().store().watch_roster();
+        let is_complete =
+            |it: &Arc<Roster>| it.is_placed() || (1..level::THIRD).contains(&it.level);
+        let is_late =
+            tokio::time::timeout(ROSTER_TIMEOUT, roster.wait_for(is_complete)).await.is_err();
+        if is_late && roster.borrow().version == 0 {
+            let text = "this region cannot change its nodes or shards yet: all of them must be running, \
+                            with a version that supports it";
+            return Err(Reason::NodeNeeded.status(text, &[]));
+        }
+        Ok(())
     }
 
     /// The response to `GetCluster`.
@@ -388,9 +396,15 @@ impl ClusterService for ClusterApi {
 
     async fn split_shards(
         &self,
-        _: Request<pb::SplitShardsRequest>,
+        request: Request<pb::SplitShardsRequest>,
     ) -> Result<Response<pb::SplitShardsResponse>, Status> {
-        Err(Status::unimplemented("this version cannot split shards"))
+        let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
+        let local = || async {
+            self.await_complete_roster(call.deadline).await?;
+            split::decide(&self.nodes, *message, call.deadline).await
+        };
+        let shard = self.gateway.shards().catalog_shard();
+        self.gateway.forward(shard, call, message, local).await.map(Response::new)
     }
 
     async fn compact(

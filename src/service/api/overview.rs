@@ -179,6 +179,11 @@ impl OverviewApi {
         Some(problems.into_iter().map(|it| (summary::fault_of(&it), it)).collect())
     }
 
+    /// How far this region has split its shards.
+    pub(crate) fn split_progress(&self) -> pb::SplitProgress {
+        self.0.split_progress()
+    }
+
     /// The problems that concern a namespace, in all regions that report.
     pub(crate) async fn problems_of(
         &self,

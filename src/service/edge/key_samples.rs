@@ -18,7 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tombolo_core::{NamespaceId, ShardId, access::Verb, key::check_key};
+use tombolo_core::{NamespaceId, access::Verb, key::check_key};
 use tombolo_proto::v1 as pb;
 
 use super::{
@@ -37,7 +37,6 @@ const KEY_BYTES_MAX: usize = 128 << 10;
 pub(crate) struct KeySample {
     pub(crate) namespace: NamespaceId,
     pub(crate) key: Bytes,
-    pub(crate) shard: ShardId,
     pub(crate) is_write: bool,
     /// How many halvings it survives.
     level: u32,
@@ -181,7 +180,7 @@ impl Gateway {
         // A copy, because the key shares its buffer with the value.
         let key = Bytes::copy_from_slice(key);
         let mut current = self.key_samples().current.lock();
-        current.add(KeySample { namespace, key, shard, is_write, level });
+        current.add(KeySample { namespace, key, is_write, level });
         self.key_samples().halvings.store(current.halvings, Ordering::Relaxed);
     }
 
@@ -212,13 +211,7 @@ mod tests {
     use super::*;
 
     fn sample(namespace: u32, key: String, level: u32) -> KeySample {
-        KeySample {
-            namespace: NamespaceId(namespace),
-            key: key.into(),
-            shard: ShardId(0),
-            is_write: false,
-            level,
-        }
+        KeySample { namespace: NamespaceId(namespace), key: key.into(), is_write: false, level }
     }
 
     #[test]

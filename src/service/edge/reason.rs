@@ -253,7 +253,7 @@ reasons! {
         "Dump the namespace, delete it, and create it again."
     RegionBusy "REGION_BUSY" FailedPrecondition Never 0
         "Another region, named in metadata `region`, is copying data; only one region can do so \
-         at a time."
+         at a time. A split of the shards needs all regions to be active."
         "Wait until `tombolo ctl region list` shows it as active, or fence it."
     RegionFenced "REGION_FENCED" FailedPrecondition Never 0
         "The other regions have fenced this one, so they would not receive its writes."

@@ -40,7 +40,8 @@ impl Collector for PlacementMetrics {
         out.gauge(
             "tombolo_shards_without_leader",
             "Shards of the region of which this node knows no leader, hosted here or not",
-            placement.shards.iter().filter(|it| it.leader_node_id == 0).count() as u64,
+            placement.shards.iter().filter(|it| it.leader_node_id == 0 && !it.starting).count()
+                as u64,
         )?;
         let verdicts = facts.verdicts().map(|(code, text)| ([code.as_str()], text));
         out.each(["code"], verdicts).gauge(

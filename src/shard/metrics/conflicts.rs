@@ -52,7 +52,8 @@ impl Shards {
         )?;
 
         let mut open: BTreeMap<NamespaceId, u64> = BTreeMap::new();
-        for (namespace, count) in self.led().flat_map(|it| self.open_conflicts(&it)) {
+        for (namespace, count) in self.led().flat_map(|it| it.own_figures(self.open_conflicts(&it)))
+        {
             *open.entry(namespace).or_default() += count;
         }
         let catalog = self.catalog().current();

@@ -5,8 +5,8 @@
 //! acknowledged write is lost. If the repair added nodes, the drill kills another one first. Without
 //! the repair, the check fails: `--skip-repair` shows it.
 //!
-//! Modules: `region_loss`, `failover`, `disk_full`, `scale_out` and `upgrade_rollback` are the drills of
-//! those names; the others are here.
+//! Modules: `region_loss`, `failover`, `disk_full`, `scale_out`, `split` and `upgrade_rollback` are the
+//! drills of those names; the others are here.
 //!
 //! Not here: the guarantees of the database under faults (`tour`).
 
@@ -14,6 +14,7 @@ mod disk_full;
 mod failover;
 mod region_loss;
 mod scale_out;
+mod split;
 mod upgrade_rollback;
 
 use std::{
@@ -64,6 +65,8 @@ enum Drill {
     Grow,
     /// A region grows from three nodes to six, and then loses a zone
     ScaleOut,
+    /// Three shards become twelve, while a node is killed
+    Split,
     /// A machine is lost, and another one replaces it
     NodeLoss,
     /// A machine keeps running, but its disk is lost
@@ -99,6 +102,7 @@ pub async fn run(args: DrillArgs, out: &mut (dyn Write + Send)) -> anyhow::Resul
     let result = match args.drill {
         Drill::Grow => rehearsal.grow().await,
         Drill::ScaleOut => rehearsal.scale_out().await,
+        Drill::Split => rehearsal.split().await,
         Drill::NodeLoss => rehearsal.lose_node().await,
         Drill::DiskLoss => rehearsal.lose_disk().await,
         Drill::RegionLoss => rehearsal.lose_region().await,

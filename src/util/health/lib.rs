@@ -5,18 +5,20 @@
 //! namespace is served as its policy intends.
 //!
 //! `GetOverview` applies the rules on the server. `ctl status` applies them to the replies that it
-//! prints, so it also works with servers that lack that RPC. Only the problems of namespaces come
-//! from the server.
+//! prints, so it also works with servers that lack that RPC. Only the problems of namespaces and
+//! splits come from the server.
 
 mod code;
 mod namespace;
 mod placement;
 mod rules;
 pub mod show;
+mod split;
 #[cfg(test)]
 mod tests;
 
 pub use code::Code;
 pub use namespace::{NamespaceFacts, concerns, escalate};
 pub use placement::PlacementFacts;
-pub use rules::{Facts, forget_lost_leaders, is_warning};
+pub use rules::{Facts, forget_lost_leaders, is_warning, lacks_leader};
+pub use split::stalled_split;

@@ -14,6 +14,9 @@ use crate::{
     show::{by_reason, list},
 };
 
+/// The most shards that a cluster can have.
+const SHARDS_MAX: usize = 1024;
+
 /// What a node replies to `GetPlacement`.
 #[derive(Clone, Copy, Debug)]
 pub struct PlacementFacts<'a>(pub &'a v1::GetPlacementResponse);
@@ -150,12 +153,18 @@ impl<'a> PlacementFacts<'a> {
     }
 
     fn few_shards(self) -> Option<String> {
-        let (shards, nodes) = (self.0.shards.len(), self.staying().count());
-        (self.is_divided() && shards < 2 * nodes).then(|| {
-            format!(
-                "there are fewer than two shards for each node ({shards} for {nodes}), so the load \
-                 may be uneven"
-            )
-        })
+        let shards = self.0.shards.iter().filter(|it| !it.sealed).count();
+        let nodes = self.staying().count();
+        if !self.is_divided() || self.0.splitting || 2 * nodes <= shards {
+            return None;
+        }
+        let possible = (1..=SHARDS_MAX.ilog2()).map(|n| shards << n).filter(|it| *it <= SHARDS_MAX);
+        let count = possible.clone().find(|it| 2 * nodes <= *it).or_else(|| possible.max());
+        let advice = count.map(|it| format!("; see `tombolo ctl shards split {it} --dry-run`"));
+        Some(format!(
+            "there are fewer than two shards for each node ({shards} for {nodes}), so the load may be \
+             uneven{}",
+            advice.unwrap_or_default()
+        ))
     }
 }

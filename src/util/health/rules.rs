@@ -31,10 +31,15 @@ pub fn is_warning(problem: &Problem) -> bool {
     problem.severity() == Severity::Warning
 }
 
+/// Whether a shard has no leader, although it has had the time to elect one.
+pub const fn lacks_leader(shard: &v1::Shard) -> bool {
+    shard.leader_node_id == 0 && !shard.starting
+}
+
 /// Sets the leader of each shard without a quorum to 0.
 pub fn forget_lost_leaders(shards: &mut [v1::Shard], nodes: &[v1::Node]) {
     for shard in shards.iter_mut().filter(|it| lacks_quorum(it, nodes)) {
-        shard.leader_node_id = 0;
+        (shard.leader_node_id, shard.starting) = (0, false);
     }
 }
 
@@ -131,7 +136,7 @@ impl Facts<'_> {
     fn faults_of_shard(&self, shard: &v1::Shard) -> impl Iterator<Item = Problem> {
         let id = shard.shard;
         let subject = || ProblemSubject { shard: Some(id), ..region(self.region) };
-        let leaderless = (shard.leader_node_id == 0).then(|| {
+        let leaderless = lacks_leader(shard).then(|| {
             let text =
                 format!("shard {id} has no leader; start or reconnect a majority of its nodes");
             Code::ShardNoLeader.problem(subject(), text)

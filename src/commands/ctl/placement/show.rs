@@ -39,7 +39,9 @@ pub(crate) fn print(
     let stale = Vec::from_iter(placement.nodes.iter().filter(|it| it.stale_replicas > 0));
     if !stale.is_empty() {
         let nodes = list("node", stale.iter().map(|it| it.node_id));
-        lines.push(format!("waiting  {nodes}: replicas that have moved away are not dropped yet"));
+        lines.push(format!(
+            "waiting  {nodes}: replicas that have moved away or split are not dropped yet"
+        ));
     }
     if !lines.is_empty() {
         writeln!(out)?;
@@ -70,13 +72,14 @@ fn title(placement: &v1::GetPlacementResponse) -> String {
     let count = |n: usize, noun| format!("{n} {noun}{}", if n == 1 { "" } else { "s" });
     let state = match (moves.len(), blocked.len()) {
         _ if placement.stable => "stable".to_owned(),
+        (0, 0) if placement.splitting => "splitting".to_owned(),
         (0, 0) => "waiting".to_owned(),
         (moving, 0) => format!("{moving} moving"),
         (moving, blocked) => format!("{moving} moving, {blocked} blocked"),
     };
     format!(
         "{} on {}, {}{replicas} replicas of each: {state}{}",
-        count(shards.len(), "shard"),
+        count(shards.iter().filter(|it| !it.sealed).count(), "shard"),
         count(nodes.len(), "node"),
         if nodes.len() < *replicas as usize { "up to " } else { "" },
         if placement.paused { ", paused" } else { "" },
@@ -88,6 +91,8 @@ fn print_nodes(placement: &v1::GetPlacementResponse, out: &mut dyn Write) -> io:
         0 => "-".to_owned(),
         _ => format!("{:.0}%", 100.0 * part as f64 / whole as f64),
     };
+    // Every node has the catalog's shard, but after a split that is no share of the data.
+    let sealed = placement.shards.iter().filter(|it| it.sealed).count() as u64;
     let row = |it: &v1::NodePlacement| {
         let states = [
             (it.responds, "up"),
@@ -100,7 +105,10 @@ fn print_nodes(placement: &v1::GetPlacementResponse, out: &mut dyn Write) -> io:
             it.zone.clone(),
             Vec::from_iter(states.iter().filter_map(|&(is, state)| is.then_some(state))).join(", "),
             it.replicas.to_string(),
-            percent(it.replicas.into(), placement.shards.len() as u64),
+            percent(
+                u64::from(it.replicas).saturating_sub(sealed),
+                placement.shards.len() as u64 - sealed,
+            ),
             it.leaders.to_string(),
             DecimalBytes(it.bytes).to_string(),
             percent(it.disk_bytes.saturating_sub(it.disk_free_bytes), it.disk_bytes),
@@ -121,7 +129,12 @@ fn print_shards(shards: &[v1::ShardPlacement], out: &mut dyn Write) -> io::Resul
             join(&it.hosts),
             join(&it.next),
             DecimalBytes(it.bytes).to_string(),
-            if it.catalog { "has the catalog, so all nodes keep a copy" } else { "" }.to_owned(),
+            match (it.catalog, it.sealed) {
+                (true, true) => "has only the catalog, and all nodes keep a copy",
+                (true, false) => "has the catalog, so all nodes keep a copy",
+                (false, _) => "",
+            }
+            .to_owned(),
         ]
     };
     let header = ["SHARD", "LEADER", "HOSTS", "NEXT", "DATA", "NOTE"];
@@ -143,7 +156,9 @@ fn obstacles(placement: &v1::GetPlacementResponse) -> impl Iterator<Item = Strin
         placement.shards.iter().filter(|it| it.next.is_empty() && !it.waits_for.is_empty());
     let waiting = by_reason(waiting.map(|it| (it.shard, &it.waits_for)));
     let blocked = blocked.into_iter().map(|it| format!("blocked  {it}"));
-    blocked.chain(waiting.into_iter().map(|it| format!("waiting  {it}")))
+    let split = "the shards are splitting; see `tombolo ctl shards list`";
+    let waiting = waiting.into_iter().chain(placement.splitting.then(|| split.to_owned()));
+    blocked.chain(waiting.map(|it| format!("waiting  {it}")))
 }
 
 #[cfg(test)]

@@ -24,8 +24,9 @@ pub(super) use self::{journal::Journal, observer::Observer};
 use super::{order_of, rows};
 use crate::edge::{reason::Reason, status::quoted};
 
-const KINDS: [&str; 9] =
-    ["election", "node", "move", "repair", "link", "region", "policy", "backup", "problem"];
+const KINDS: [&str; 10] = [
+    "election", "node", "move", "split", "repair", "link", "region", "policy", "backup", "problem",
+];
 
 pub(super) fn check_kinds(kinds: &[String]) -> Result<(), Status> {
     let Some(unknown) = kinds.iter().find(|it| !KINDS.contains(&it.as_str())) else {

@@ -30,7 +30,7 @@ pub(super) fn part(
         let row = keys.entry((id, sample.key.clone())).or_insert_with(|| pb::HotKey {
             namespace: namespace.name.clone(),
             key: sample.key.clone(),
-            shard: sample.shard.0.into(),
+            shard: gateway.topology().shard_of(&sample.key).0.into(),
             ..Default::default()
         });
         row.samples += 1;

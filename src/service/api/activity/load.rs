@@ -117,14 +117,15 @@ impl Recorder {
         let is_wanted = |it: &&pb::LoadSample| {
             request.include_history && order_of(request.history_after_time) < order_of(it.time)
         };
+        let hosted = || shards.ids().filter_map(|id| shards.replica(id).ok());
         let node = pb::NodeLoad {
             node_id: shards.topology().node.0,
             start_time: Some(self.started_at.into()),
             reads: load_of(&periods, READS),
             writes: load_of(&periods, WRITES),
             resources: past.history.back().and_then(|it| it.resources),
-            shards_led: to_u32(shards.led().count()),
-            shards_hosted: to_u32(shards.local_replicas().len()),
+            shards_led: to_u32(hosted().filter(|it| it.is_leader()).count()),
+            shards_hosted: to_u32(hosted().count()),
             history: past.history.iter().filter(is_wanted).cloned().collect(),
         };
         let method = |&name: &&str| pb::MethodLoad {
@@ -142,16 +143,17 @@ impl Recorder {
         }
     }
 
-    /// All shards, in order.
+    /// The shards with keys, in order. A sample counts for the shard that has its key now.
     fn shards(&self) -> Vec<pb::ShardLoad> {
         let shards = self.gateway.shards();
-        let mut rows = Vec::from_iter(shards.ids().map(|id| pb::ShardLoad {
+        let map = shards.topology().splits.map();
+        let mut rows = Vec::from_iter(map.leaves().into_iter().map(|id| pb::ShardLoad {
             shard: id.0.into(),
             leader_node_id: shards.leader_of(id).map_or(0, |it| it.0),
             ..Default::default()
         }));
         self.gateway.key_samples().each(|sample, rate| {
-            let row = &mut rows[usize::from(sample.shard.0)];
+            let Some(row) = row_of(&mut rows, map.shard_of(&sample.key).0.into()) else { return };
             match sample.is_write {
                 true => row.writes_per_second += rate,
                 false => row.reads_per_second += rate,
@@ -159,6 +161,11 @@ impl Recorder {
         });
         rows
     }
+}
+
+fn row_of(sorted: &mut [pb::ShardLoad], shard: u32) -> Option<&mut pb::ShardLoad> {
+    let index = sorted.binary_search_by_key(&shard, |it| it.shard).ok()?;
+    sorted.get_mut(index)
 }
 
 /// The requests of some methods in consecutive periods that end now.
@@ -224,7 +231,9 @@ pub(super) fn merge(
                 None => all.methods.push(part),
             }
         }
-        for (sum, part) in all.shards.iter_mut().zip(other.shards) {
+        for part in other.shards {
+            // For a moment after a seal, nodes know different shards.
+            let Some(sum) = row_of(&mut all.shards, part.shard) else { continue };
             sum.reads_per_second += part.reads_per_second;
             sum.writes_per_second += part.writes_per_second;
         }

@@ -24,6 +24,7 @@ pub(crate) fn describe(shards: &Shards) -> pb::GetPlacementResponse {
     let moves: Vec<_> =
         roster.placement.shards.iter().flat_map(|(&id, hosts)| view.moves(id, hosts)).collect();
     let stable = view.is_current()
+        && !roster.is_splitting()
         && planned.roster.is_none()
         && planned.blocked.is_empty()
         && moves.is_empty()
@@ -43,7 +44,7 @@ pub(crate) fn describe(shards: &Shards) -> pb::GetPlacementResponse {
         moves,
         blocked: planned.blocked.into_iter().map(blocked).collect(),
         roster_version: roster.version,
-        splitting: shards.data_ids().count() < usize::from(shards.wanted_count()),
+        splitting: roster.is_splitting(),
     }
 }
 
@@ -71,6 +72,7 @@ impl View<'_> {
             catalog: id == self.survey.catalog,
             ..Default::default()
         };
+        (row.sealed, row.starting) = replicas::split_state(self.shards, id);
         if let Some(Some(group)) = self.survey.shards.get(&id) {
             (row.voters, row.learners) = (numbers(&group.voters), numbers(&group.learners));
             row.bytes = group.bytes;

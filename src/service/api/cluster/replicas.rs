@@ -34,7 +34,15 @@ pub(super) fn describe(shards: &Shards, id: ShardId) -> pb::Shard {
     if let Some(status) = status {
         row.waits_for = status.waits_for;
     }
+    (row.sealed, row.starting) = split_state(shards, id);
     row
+}
+
+/// Whether a shard is sealed, and whether a split has just created it.
+pub(super) fn split_state(shards: &Shards, id: ShardId) -> (bool, bool) {
+    let splits = &shards.topology().splits;
+    let is_sealed = splits.map().has_split(id);
+    (is_sealed, !is_sealed && splits.is_starting(id))
 }
 
 /// The number of a shard's leader; 0 if there is none, or if it has lost its majority.

@@ -101,13 +101,14 @@ impl Overview {
     fn shard_figures(&self, shard: &Shard) -> Result<internal::ShardFigures, ShardError> {
         let (store, actor) = (shard.store(), shard.actor());
         let open = self.gateway.shards().open_conflicts(shard);
+        let ledgers = store.ledger_sizes();
         let mut figures = internal::ShardFigures {
             shard: u32::from(shard.id().0),
-            ledger_entries: store.ledger_sizes().values().map(|size| size.entries).sum(),
-            open_conflicts: open.values().sum(),
+            ledger_entries: shard.own_figures(ledgers).map(|(_, size)| size.entries).sum(),
+            open_conflicts: shard.own_figures(open).map(|(_, count)| count).sum(),
             ..Default::default()
         };
-        for (namespace, frontier) in store.frontiers() {
+        for (namespace, frontier) in shard.own_figures(store.frontiers()) {
             if !namespace.is_system() {
                 figures.writes += frontier.get(actor);
             }

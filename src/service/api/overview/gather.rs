@@ -99,6 +99,11 @@ impl Overview {
         let (nodes, mut replicas) = (self.cluster.nodes(clusters), self.cluster.replicas());
         forget_lost_leaders(&mut replicas, &nodes);
         let (placement, links) = (self.cluster.placement(), merge_links(links, unreachable));
+        // Around a seal, one node may report the parent, and another its children.
+        for node in figures.values_mut() {
+            node.shards
+                .retain(|it| replicas.binary_search_by_key(&it.shard, |it| it.shard).is_ok());
+        }
         Gathered { at, nodes, replicas, placement, links, figures }
     }
 

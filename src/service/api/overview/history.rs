@@ -68,6 +68,10 @@ impl History {
 pub(super) struct Onsets(BTreeMap<String, u64>);
 
 impl Onsets {
+    pub(super) fn get(&self, fault: &str) -> Option<u64> {
+        self.0.get(fault).copied()
+    }
+
     /// Keeps a fault of `earlier`, or adds a new one. Returns its onset.
     pub(super) fn carry_over(&mut self, earlier: &Self, fault: String, now_ms: u64) -> u64 {
         let onset = earlier.0.get(&fault).map_or(now_ms, |&onset| onset.min(now_ms));
@@ -155,7 +159,7 @@ impl Overview {
             incomplete: previous.is_none()
                 || rates.incomplete
                 || now.figures.len() < now.nodes.len()
-                || shards.len() < usize::from(topology.tree().founding()),
+                || shards.len() < now.replicas.len(),
             ..rates
         };
         let mut past = self.past.lock();
@@ -165,7 +169,8 @@ impl Overview {
     }
 }
 
-/// The rates between two times, from the nodes and shards that have given figures at both.
+/// The rates between two times, from the nodes and shards that have given figures at both. So
+/// the writes that new shards have inherited from their parent do not count.
 fn rates(before: &Gathered, now: &Gathered) -> (pb::Sample, TrafficRates) {
     let seconds = now.at.duration_since(before.at).as_secs_f64().max(0.001);
     let rate = |before: u64, now: u64| now.saturating_sub(before) as f64 / seconds;

@@ -1,6 +1,73 @@
 //! How far the regions have split their shards.
 
+use std::{fmt::Write as _, time::SystemTime};
+
+use tombolo_core::{NodeId, ShardId, allocator::NodeStatus};
 use tombolo_proto::v1 as pb;
+use tombolo_shard::{ShardSplit, SplitPhase};
+
+use super::{Overview, to_millis};
+
+impl Overview {
+    /// The progress of this region.
+    pub(super) fn split_progress(&self) -> pb::SplitProgress {
+        let shards = self.gateway.shards();
+        let (progress, survey) = (shards.split_progress(), shards.survey_region());
+        let map = shards.topology().splits.map();
+        let size = |id: &ShardId| if map.is_leaf(*id) { survey.bytes(*id) } else { 0 };
+        let lacks_room = |(_, node): &(&NodeId, &NodeStatus)| {
+            let free = node.disk_free_bytes.saturating_sub(node.reserve_bytes);
+            node.disk_bytes > 0 && node.replicas.iter().any(|id| free < size(id))
+        };
+        let mut progress = pb::SplitProgress {
+            shard_count: progress.count.into(),
+            wanted_count: progress.wanted.into(),
+            finished: progress.is_finished,
+            shards: progress.shards.into_iter().map(encode_shard).collect(),
+            idle_seconds: 0.0,
+            room_bytes: map.leaves().iter().map(size).max().unwrap_or(0),
+            nodes_without_room: survey
+                .nodes
+                .iter()
+                .filter(lacks_room)
+                .map(|(id, _)| id.0)
+                .collect(),
+        };
+        if let Some(onset) = state_of(&progress).and_then(|it| self.past.lock().onsets.get(&it)) {
+            progress.idle_seconds = to_millis(SystemTime::now()).saturating_sub(onset) as f64 / 1e3;
+        }
+        progress
+    }
+}
+
+/// A text that changes whenever a split advances; `None` if it is finished. Its onset is kept like that
+/// of a fault, so the restart of a node does not hide a stall.
+pub(super) fn state_of(progress: &pb::SplitProgress) -> Option<String> {
+    let mut state = format!("split {}", progress.shard_count);
+    for it in progress.shards.iter().filter(|it| it.phase() != pb::SplitPhase::Queued) {
+        // A copy that waits still grows with the clients' writes.
+        let is_copying = it.phase() == pb::SplitPhase::Preparing && it.waits_for.is_empty();
+        let copied = if is_copying { it.copied_bytes } else { 0 };
+        write!(state, " {}:{}:{copied}", it.shard, it.phase).ok()?;
+    }
+    (!progress.finished).then_some(state)
+}
+
+fn encode_shard((id, split): (ShardId, ShardSplit)) -> pb::ShardSplit {
+    let phase = match split.phase {
+        SplitPhase::Queued => pb::SplitPhase::Queued,
+        SplitPhase::Preparing => pb::SplitPhase::Preparing,
+        SplitPhase::Prepared => pb::SplitPhase::Prepared,
+        SplitPhase::Sealed => pb::SplitPhase::Sealed,
+    };
+    pb::ShardSplit {
+        shard: id.0.into(),
+        phase: phase.into(),
+        copied_bytes: split.copied_bytes.min(split.total_bytes),
+        total_bytes: split.total_bytes,
+        waits_for: split.waits_for.unwrap_or_default(),
+    }
+}
 
 /// The response to `GetSplit`.
 pub(super) fn of_all_regions(regions: Vec<pb::RegionOverview>) -> pb::GetSplitResponse {

@@ -6,11 +6,11 @@ use std::{
 };
 
 use tombolo_core::NodeId;
-use tombolo_health::{Code, Facts, PlacementFacts, escalate};
+use tombolo_health::{Code, Facts, PlacementFacts, escalate, lacks_leader, stalled_split};
 use tombolo_proto::{internal::v1 as internal, v1 as pb};
 use tombolo_shard::catalog::Region;
 
-use super::{Overview, Parts, exchange::Contact, gather::Gathered, timestamp, to_millis};
+use super::{Overview, Parts, exchange::Contact, gather::Gathered, split, timestamp, to_millis};
 use crate::api::region::to_u32;
 
 #[derive(Clone, Debug, Default)]
@@ -30,18 +30,21 @@ impl Overview {
     ) -> (Vec<pb::Region>, Summary) {
         let topology = self.gateway.topology();
         let report = self.report(gathered, parts);
+        // Just after a seal, links may still be connecting.
+        let linked = self.gateway.shards().ids().filter(|&id| !topology.splits.is_starting(id));
+        let linked = BTreeSet::from_iter(linked.map(|id| u32::from(id.0)));
         let (mut rows, mut peers) = (Vec::new(), Vec::new());
         for region in topology.regions().iter() {
             let mut row = self.regions.encode_region(region, &gathered.links);
             if row.local {
-                row.shards_with_leader = report.shards_with_leader;
-                if report.shards_with_leader < report.shard_count {
+                if gathered.replicas.iter().any(lacks_leader) {
+                    row.shards_with_leader = report.shards_with_leader;
                     row.set_state(pb::RegionState::Degraded);
                 }
             } else if !region.member().state.is_excluded() {
                 let contact = self.peer(region.id).contact();
                 row.set_state(state_with(row.state(), contact.as_ref()));
-                peers.push(peer_summary(gathered, region, contact, topology.tree().founding()));
+                peers.push(peer_summary(gathered, region, contact, &linked));
             }
             rows.push(row);
         }
@@ -54,6 +57,7 @@ impl Overview {
         };
         let mut problems = facts.problems();
         problems.extend(PlacementFacts(&gathered.placement).problems(facts.region));
+        problems.extend(report.split.as_ref().and_then(|it| stalled_split(it, facts.region)));
         problems.extend(peers.iter().filter_map(|peer| paused_link(peer, facts.region)));
         problems.extend(self.namespace_problems(gathered, &rows));
         let mut summary = Summary { report, problems, peers };
@@ -63,19 +67,24 @@ impl Overview {
 
     fn report(&self, gathered: &Gathered, parts: Parts) -> pb::RegionReport {
         let (topology, shards) = (self.gateway.topology(), gathered.shards());
-        let shard_count = u32::from(topology.tree().founding());
         let Gathered { nodes, replicas, .. } = gathered;
+        let with_keys = || replicas.iter().filter(|it| !it.sealed);
         let mut report = pb::RegionReport {
             node_id: topology.node.0,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             nodes_up: to_u32(nodes.iter().filter(|it| it.state() == pb::NodeState::Up).count()),
             node_count: to_u32(nodes.len()),
-            shards_with_leader: to_u32(replicas.iter().filter(|it| it.leader_node_id != 0).count()),
-            shard_count,
+            shards_with_leader: to_u32(with_keys().filter(|it| !lacks_leader(it)).count()),
+            shard_count: to_u32(with_keys().count()),
+            split: Some(self.split_progress()),
             at_risk: Some(writes_at_risk(shards.values().flat_map(|it| &it.at_risk))),
             ledger_entries: shards.values().map(|it| it.ledger_entries).sum(),
             open_conflicts: shards.values().map(|it| it.open_conflicts).sum(),
-            missing_shards: (0..shard_count).filter(|it| !shards.contains_key(it)).collect(),
+            missing_shards: replicas
+                .iter()
+                .map(|it| it.shard)
+                .filter(|it| !shards.contains_key(it))
+                .collect(),
             ..Default::default()
         };
         if parts.nodes {
@@ -103,6 +112,9 @@ impl Overview {
             if peer.state != i32::from(pb::LinkState::Streaming) {
                 peer.since_ms = Some(onset_of(format!("link {}", peer.region)));
             }
+        }
+        if let Some(state) = summary.report.split.as_ref().and_then(split::state_of) {
+            onset_of(state);
         }
         past.problems = Some(summary.problems.clone());
         summary.report.latest = past.history.latest().cloned();
@@ -151,14 +163,14 @@ fn peer_summary(
     gathered: &Gathered,
     region: &Region,
     contact: Option<Contact>,
-    shard_count: u16,
+    linked: &BTreeSet<u32>,
 ) -> internal::PeerSummary {
     let links = gathered.links_with(&region.name);
     let sum = |figure: fn(&pb::Link) -> u64| links.clone().map(figure).reduce(u64::saturating_add);
     let link_error = links.clone().map(|link| &link.last_error).find(|error| !error.is_empty());
     let (state, silence) = match contact {
         Some(Contact::Silent(error)) => (pb::LinkState::Down, Some(error)),
-        _ => (link_state(&Vec::from_iter(links.clone()), shard_count), None),
+        _ => (link_state(&Vec::from_iter(links.clone()), linked), None),
     };
     internal::PeerSummary {
         region: region.name.clone(),
@@ -173,17 +185,18 @@ fn peer_summary(
     }
 }
 
-/// The state of all links over which this region pulls from another one.
-fn link_state(links: &[&pb::Link], shard_count: u16) -> pb::LinkState {
+/// The state of the links over which the `expected` shards pull from another region.
+fn link_state(links: &[&pb::Link], expected: &BTreeSet<u32>) -> pb::LinkState {
     use pb::LinkPhase::{Paused, Repairing, Seeding, Streaming};
+    let links = Vec::from_iter(links.iter().filter(|link| expected.contains(&link.shard)));
     let phases = || links.iter().map(|link| link.phase());
     let is_connected = |phase| matches!(phase, Streaming | Repairing | Seeding);
     let linked_shards = links.iter().map(|link| link.shard).collect::<BTreeSet<_>>().len();
     if phases().any(|phase| phase == Paused) {
         pb::LinkState::Paused
-    } else if !phases().any(is_connected) {
+    } else if !expected.is_empty() && !phases().any(is_connected) {
         pb::LinkState::Down
-    } else if !phases().all(is_connected) || linked_shards < usize::from(shard_count) {
+    } else if !phases().all(is_connected) || linked_shards < expected.len() {
         pb::LinkState::Degraded
     } else if phases().any(|phase| phase != Streaming) {
         pb::LinkState::CatchingUp

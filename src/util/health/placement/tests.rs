@@ -70,3 +70,14 @@ fn many_blocked_moves_are_one_short_problem() {
     let expected = "a move is blocked for shards 0, 1, 2, 3, 4, 5, 6, 7, 8 and 81 more: no room";
     assert_eq!(texts(&placement), [expected]);
 }
+
+#[test]
+fn too_few_shards_are_advised_to_split_unless_they_do() {
+    let mut placement = region("-------------", HALVES);
+    placement.shards.push(v1::ShardPlacement { catalog: true, sealed: true, ..Default::default() });
+    let expected = "there are fewer than two shards for each node (12 for 13), so the load may be \
+                    uneven; see `tombolo ctl shards split 48 --dry-run`";
+    assert_eq!(texts(&placement), [expected]);
+    placement.splitting = true;
+    assert!(texts(&placement).is_empty());
+}

@@ -5,7 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use tombolo_core::{MemberState, level, roster::Roster};
+use tombolo_core::{
+    MemberState, level,
+    roster::{Roster, SplitDecision},
+};
 use tombolo_health::{Code, show::list};
 use tombolo_proto::v1::{self as pb, ClusterEvent};
 use tombolo_shard::{Shards, catalog::Namespaces};
@@ -71,7 +74,24 @@ pub(super) fn roster(roster: &Roster) -> Facts {
         facts.add(event("move", topic, list("node", hosts.target()), text), None).shard =
             Some(shard.0.into());
     }
+    add_splits(&mut facts, roster);
     facts
+}
+
+fn add_splits(facts: &mut Facts, roster: &Roster) {
+    let Some(SplitDecision { tree, count, .. }) = roster.split else { return };
+    let text = format!("the region began to split into {count} shards");
+    facts.add(event("split", format!("split decided {count}"), "", text), None);
+    for parent in roster.shard_map(tree).parents() {
+        let children = list("shard", tree.children(parent).into_iter().flatten());
+        let text = format!("shard {parent} was split into {children}");
+        facts.add(event("split", format!("split of {parent}"), "", text), None).shard =
+            Some(parent.0.into());
+    }
+    if !roster.is_splitting() {
+        let text = format!("the region now has {count} shards");
+        facts.add(event("split", format!("split reached {count}"), "", text), None);
+    }
 }
 
 pub(super) fn namespaces(catalog: &Namespaces) -> Facts {
@@ -183,6 +203,7 @@ pub(super) fn problems(problems: Vec<(String, pb::Problem)>, local: &str) -> Fac
             Some(
                 Code::RegionUnreachable | Code::RegionDegraded | Code::LinkStalled | Code::LinkDown,
             ) => "link",
+            Some(Code::SplitStalled) => "split",
             Some(Code::BackupFailed) => "backup",
             _ => "problem",
         };

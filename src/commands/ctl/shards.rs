@@ -1,0 +1,167 @@
+//! `ctl shards`: lists the shards of a region, and splits those of all regions.
+
+mod list;
+mod show;
+
+use std::{io::Write, time::Duration};
+
+use clap::Subcommand;
+use serde::Serialize;
+use tombolo_client::{Admin, Code, proto as v1};
+
+pub(super) use self::show::counts;
+use super::{confirm::confirm_split, waiting::Waiting};
+use crate::{
+    connection::Connection,
+    exit::{Exit, Failure},
+    io::Io,
+    output::{Format, MessageJson, json},
+};
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum ShardsCommand {
+    /// Lists the shards of the region, and shows the progress of a split in all regions
+    #[command(after_long_help = "\
+Example:
+  tombolo ctl shards list")]
+    List {
+        #[command(flatten)]
+        connection: Connection,
+    },
+    Split(Split),
+}
+
+/// Doubles the shards of all regions, once or several times, while clients continue
+///
+/// A split cannot be undone. The command first says what it needs and what changes for
+/// applications, and asks. Repeat it with --wait to follow a split that has begun.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_long_help = "\
+Examples:
+  tombolo ctl shards split 24 --dry-run
+  tombolo ctl shards split 24 --wait")]
+pub struct Split {
+    /// The new number of shards: the present one times 2, 4, 8 and so on
+    #[arg(value_name = "NUMBER")]
+    count: u32,
+    /// Only check that the cluster can split, and say what would happen
+    #[arg(long)]
+    dry_run: bool,
+    /// Wait until all regions have split, or for --timeout
+    #[arg(long)]
+    wait: bool,
+    /// Do not ask; required without a terminal
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct SplitJson {
+    previous_count: u32,
+    count: u32,
+    dry_run: bool,
+    split: MessageJson,
+}
+
+impl ShardsCommand {
+    pub(crate) fn connection(&self) -> &Connection {
+        let (Self::List { connection } | Self::Split(Split { connection, .. })) = self;
+        connection
+    }
+}
+
+pub(crate) async fn shards(command: &ShardsCommand, io: &mut Io) -> Result<Exit, Failure> {
+    let connection = command.connection();
+    let admin = connection.connect(io, None).await?.0.admin();
+    let result = match command {
+        ShardsCommand::List { .. } => Box::pin(list::list(&admin, connection.format(io), io)).await,
+        ShardsCommand::Split(args) => Box::pin(split(&admin, args, io)).await,
+    };
+    match result {
+        Err(Failure::Remote(error)) if error.code() == Code::Unimplemented => {
+            let text = "the server's release cannot split shards; `tombolo ctl status --shards` lists them";
+            Err(Failure::Other(text.to_owned()))
+        }
+        result => result,
+    }
+}
+
+async fn split(admin: &Admin, args: &Split, io: &mut Io) -> Result<Exit, Failure> {
+    let &Split { count, dry_run, .. } = args;
+    let previous_count = admin.check_split(count).await?;
+    let mut status = admin.split_status().await?;
+    if previous_count < count {
+        let cluster = admin.cluster().await?.cluster_id;
+        show::print_plan(&cluster, (previous_count, count), &status, &mut io.err)?;
+        if !dry_run {
+            if !args.yes {
+                confirm_split(count, io)?;
+            }
+            admin.split_shards(count).await?;
+            (status.wanted_count, status.finished) = (count, false);
+            // The split has begun, so a failure to read its progress must not look like a refusal.
+            status = admin.split_status().await.unwrap_or(status);
+        }
+    }
+    if args.wait && !dry_run {
+        let timeout = args.connection.timeout.unwrap_or(Duration::MAX);
+        let Some(last) = wait(admin, count, timeout, io).await? else {
+            return Ok(Exit::Unavailable);
+        };
+        status = last;
+    }
+    match args.connection.format(io) {
+        format @ (Format::Json | Format::Jsonl) => {
+            let split = MessageJson::new(&status);
+            json(&mut io.out, format, &SplitJson { previous_count, count, dry_run, split })?;
+        }
+        Format::Table | Format::Raw => {
+            let text = if dry_run && previous_count < count {
+                "dry run: the split can begin, and nothing was changed".to_owned()
+            } else if has_reached(&status, count) {
+                format!("every region has {}", show::shards(status.wanted_count))
+            } else {
+                format!("splitting into {count} shards: run `tombolo ctl shards list` to follow it")
+            };
+            writeln!(io.out, "{text}")?;
+        }
+    }
+    Ok(Exit::Ok)
+}
+
+/// Waits until all regions have at least `count` shards, and reports their progress.
+pub(crate) async fn wait_for_split(admin: &Admin, io: &mut Io, count: u32) -> Result<(), Failure> {
+    wait(admin, count, Duration::MAX, io).await.map(drop)
+}
+
+/// Returns the last status; `None` if the time is up.
+async fn wait(
+    admin: &Admin,
+    count: u32,
+    timeout: Duration,
+    io: &mut Io,
+) -> Result<Option<v1::GetSplitResponse>, Failure> {
+    let mut waiting = Waiting::with_timeout(timeout);
+    loop {
+        match admin.split_status().await {
+            Ok(status) if has_reached(&status, count) => return Ok(Some(status)),
+            // The node has just started, and has not applied the decision again.
+            Ok(status) if status.wanted_count < count => {}
+            Ok(status) => waiting.report(show::progress(&status), io)?,
+            Err(error) if error.is_retryable() => {
+                waiting.report(vec![format!("waiting  {error}")], io)?;
+            }
+            Err(error) => return Err(error.into()),
+        }
+        if !waiting.pause("ctl shards list", io).await? {
+            return Ok(None);
+        }
+    }
+}
+
+const fn has_reached(status: &v1::GetSplitResponse, count: u32) -> bool {
+    status.finished && count <= status.wanted_count
+}

@@ -1,0 +1,100 @@
+//! The texts before and during a split.
+
+use std::{
+    io::{self, Write},
+    iter::{once, successors},
+};
+
+use indicatif::DecimalBytes;
+use tombolo_client::proto as v1;
+use tombolo_health::show::list;
+use tombolo_text::printable;
+
+/// While it waits, the command prints a line for each of so many parts of a copy.
+const PROGRESS_STEPS: u64 = 5;
+
+const CONSEQUENCES: &str = "\
+What changes for applications:
+- With each doubling, every watcher and sink gets a snapshot, and misses the single changes in
+  between.
+- An event may be repeated under the id of a new shard. Identify events by key and dot.
+- A commit whose keys share a shard without a hash tag may become visible in two steps, and may be
+  refused afterwards. Give such keys a common tag, as in `{cart7}/items`.";
+
+/// Says what a split needs and changes.
+pub(super) fn print_plan(
+    cluster: &str,
+    (from, to): (u32, u32),
+    status: &v1::GetSplitResponse,
+    out: &mut dyn Write,
+) -> io::Result<()> {
+    let counts = successors(Some(from.max(1)), |it| it.checked_mul(2)).take_while(|it| *it <= to);
+    writeln!(
+        out,
+        "This splits the shards in every region of the cluster `{}`: {}.\n\
+         It cannot be undone: shards never merge.\n\n\
+         Each node copies its data once for each doubling, and needs room for one more shard:",
+        printable(cluster),
+        Vec::from_iter(counts.map(|it| it.to_string())).join(" -> ")
+    )?;
+    for v1::RegionSplit { region, progress, error } in &status.regions {
+        let room = match progress {
+            Some(it) if it.nodes_without_room.is_empty() => {
+                format!("about {}", DecimalBytes(it.room_bytes))
+            }
+            Some(it) => format!(
+                "about {}; the split would wait for more room on {}",
+                DecimalBytes(it.room_bytes),
+                list("node", &it.nodes_without_room)
+            ),
+            None => format!("unknown ({error}); the split waits until it responds or is fenced"),
+        };
+        writeln!(out, "- {}", printable(&format!("{region}: {room}")))?;
+    }
+    writeln!(out, "\n{CONSEQUENCES}\n")
+}
+
+pub(super) fn shards(count: u32) -> String {
+    format!("{count} shard{}", if count == 1 { "" } else { "s" })
+}
+
+/// As in "us 9 of 12 shards, eu 8 of 12".
+pub(crate) fn counts<'a>(
+    regions: impl Iterator<Item = (&'a str, &'a v1::SplitProgress)> + Clone,
+) -> String {
+    let wanted = regions.clone().map(|(_, it)| it.wanted_count).max().unwrap_or(0);
+    let parts = regions.enumerate().map(|(index, (name, it))| {
+        format!("{name} {} of {wanted}{}", it.shard_count, if index == 0 { " shards" } else { "" })
+    });
+    Vec::from_iter(parts).join(", ")
+}
+
+/// The progress of all regions, in lines that change only now and then.
+pub(super) fn progress(status: &v1::GetSplitResponse) -> Vec<String> {
+    let known = status.regions.iter().filter_map(|it| Some((&*it.region, it.progress.as_ref()?)));
+    let details = status.regions.iter().flat_map(|it| details(it, status.wanted_count));
+    once(counts(known)).chain(details).collect()
+}
+
+fn details(region: &v1::RegionSplit, wanted: u32) -> Vec<String> {
+    let waiting = |reason: &str| format!("waiting  {}: {reason}", region.region);
+    let Some(progress) = &region.progress else {
+        return vec![waiting(&format!("no report: {}", region.error))];
+    };
+    if progress.wanted_count < wanted {
+        return vec![waiting("it has not heard of the split yet")];
+    }
+    let line = |it: &v1::ShardSplit| {
+        if !it.waits_for.is_empty() {
+            return Some(waiting(&it.waits_for));
+        }
+        let steps = it.copied_bytes.saturating_mul(PROGRESS_STEPS).checked_div(it.total_bytes)?;
+        let percent = steps.min(PROGRESS_STEPS) * 100 / PROGRESS_STEPS;
+        (it.phase() == v1::SplitPhase::Preparing)
+            .then(|| format!("copying  {}: shard {}, {percent}%", region.region, it.shard))
+    };
+    let mut lines = Vec::from_iter(progress.shards.iter().filter_map(line));
+    lines.sort();
+    lines.dedup();
+    lines
+}

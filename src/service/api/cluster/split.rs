@@ -1,0 +1,98 @@
+//! `ClusterService.SplitShards`: checks and records the decision to split.
+//!
+//! The checks only keep a split from beginning when it would have to wait. Its safety does not depend on
+//! them, because a failover or a recovery can begin at any time.
+
+use tokio::time::Instant;
+use tombolo_core::{
+    MemberState, RegionId, roster::SplitDecision, split::ShardTree, token::encode_split,
+};
+use tombolo_health::show::list;
+use tombolo_proto::v1 as pb;
+use tombolo_shard::Shards;
+use tonic::Status;
+
+use crate::{api::namespace::unfinished_changes, edge::reason::Reason, nodes::Nodes};
+
+/// Runs on the leader of the catalog's shard.
+pub(super) async fn decide(
+    nodes: &Nodes,
+    request: pb::SplitShardsRequest,
+    deadline: Instant,
+) -> Result<pb::SplitShardsResponse, Status> {
+    let shards = nodes.gateway().shards();
+    let (tree, previous) = (shards.topology().tree(), shards.wanted_count());
+    let response = pb::SplitShardsResponse { previous_count: previous.into() };
+    if request.count == response.previous_count {
+        return Ok(response);
+    }
+    let count = check_count(tree, previous, request.count)
+        .map_err(|text| Reason::RequestInvalid.status(text, &[]))?;
+    let unready = shards.unready_regions(deadline).await;
+    check_members(shards, &unready.not_active)?;
+    check_levels(shards, unready.below_level)?;
+    check_policies(shards)?;
+    if !request.dry_run {
+        let signed = encode_split(&shards.topology().key, count);
+        let decided = shards.decide_split(SplitDecision { tree, count, signed }, deadline).await;
+        decided.map_err(|error| nodes.nodes_status(error))?;
+        nodes.await_roster_everywhere(deadline).await;
+    }
+    Ok(response)
+}
+
+fn check_count(tree: ShardTree, present: u16, wanted: u32) -> Result<u16, String> {
+    let possible = Vec::from_iter(tree.counts().filter(|&it| present < it));
+    if let Some(&count) = possible.iter().find(|&&it| u32::from(it) == wanted) {
+        return Ok(count);
+    }
+    let most = possible.last().copied().unwrap_or(present);
+    let why = if wanted < u32::from(present) {
+        "shards never merge".to_owned()
+    } else if u32::from(most) < wanted {
+        format!("this cluster can have at most {most}")
+    } else {
+        let counts = Vec::from_iter(possible.iter().map(u16::to_string));
+        format!("a split doubles them, so choose one of {}", counts.join(", "))
+    };
+    Err(format!("the number of shards cannot change from {present} to {wanted}: {why}"))
+}
+
+fn check_members(shards: &Shards, not_active: &[(RegionId, MemberState)]) -> Result<(), Status> {
+    let Some(&(region, state)) = not_active.first() else { return Ok(()) };
+    let name = shards.topology().region_name(region);
+    let (reason, remedy) = match state {
+        MemberState::Fenced | MemberState::Removed => (Reason::RegionFenced, "use another region"),
+        MemberState::Regressed => (Reason::RegionBusy, "recover or fence it"),
+        MemberState::Joining | MemberState::Recovering | MemberState::Active => {
+            (Reason::RegionBusy, "wait until it is active, or fence it")
+        }
+    };
+    let state = format!("{state:?}").to_lowercase();
+    let text = format!("the shards cannot split, because region {name} is {state}; {remedy}");
+    Err(reason.status(text, &[("region", name)]))
+}
+
+fn check_levels(shards: &Shards, below: Vec<RegionId>) -> Result<(), Status> {
+    let names = Vec::from_iter(below.into_iter().map(|id| shards.topology().region_name(id)));
+    if names.is_empty() {
+        return Ok(());
+    }
+    let text = format!(
+        "a split needs release level 3, which {} did not report; upgrade the nodes there and run \
+         `tombolo ctl upgrade finish`, or fence a region that is lost",
+        list("region", &names)
+    );
+    Err(Reason::UpgradeNeeded.status(text, &[("regions", names.join(","))]))
+}
+
+fn check_policies(shards: &Shards) -> Result<(), Status> {
+    let names = unfinished_changes(shards);
+    let Some(first) = names.first() else { return Ok(()) };
+    let text = format!(
+        "the shards cannot split while the policy of {} is changing; `tombolo ctl namespace status \
+         {first}` shows what it waits for",
+        list("namespace", &names)
+    );
+    Err(Reason::PolicyBusy.status(text, &[]))
+}
