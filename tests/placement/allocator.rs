@@ -245,7 +245,7 @@ async fn only_the_first_start_says_how_far_the_region_can_grow_and_a_later_one_c
     let mut server = Server::start(dir.path().join("a"), None);
     let client = server.client().await;
     let log = server.log();
-    assert!(log.contains("at most 6 nodes") && log.contains("--shards 48"), "{log}");
+    assert!(log.contains("at most 6 nodes") && log.contains("ctl shards split"), "{log}");
     server.kill().await;
     server.start_again(&["--zone", "b"]);
     let has_zone = async || client.admin().list_nodes().await.is_ok_and(|it| it[0].zone == "b");
