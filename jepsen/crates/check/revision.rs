@@ -34,13 +34,18 @@ pub(crate) fn find_regression<'a>(ops: &[&'a Op]) -> Option<Regression<'a>> {
             }
         }
         match newest {
-            Some((earlier, newest)) if revision < newest => {
+            Some((earlier, newest)) if goes_back(newest, revision) => {
                 return Some(Regression { earlier, later });
             }
             Some(_) | None => {}
         }
     }
     None
+}
+
+/// The children of a shard have higher ids, and continue its log.
+fn goes_back(from: Revision, to: Revision) -> bool {
+    to.shard < from.shard || (to.term, to.index) < (from.term, from.index)
 }
 
 #[cfg(test)]
@@ -62,6 +67,14 @@ mod tests {
             output: Value::Null,
             details: Details { rev, ..Details::default() },
         }
+    }
+
+    #[test]
+    fn a_key_continues_in_a_child_and_never_returns_to_the_parent() {
+        let at = |shard, index| Revision { shard, term: 1, index };
+        assert!(!goes_back(at(1, 7), at(5, 8)));
+        assert!(goes_back(at(1, 7), at(5, 1)));
+        assert!(goes_back(at(5, 8), at(1, 9)));
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! The nodes of a run: their processes, and queries of their state.
 //!
 //! Modules: `members` (nodes that start a region or join one), `commands` (the command line),
-//! `placement` (the hosts of shards).
+//! `placement` (the hosts of shards), `splits`.
 
 mod commands;
 mod members;
 mod placement;
+mod splits;
 
 use self::members::NodeIds;
 use crate::client::Client;

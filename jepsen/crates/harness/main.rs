@@ -104,7 +104,7 @@ enum Command {
     Suite {
         #[arg(value_enum)]
         suite: Suite,
-        /// Execute only this many runs [default for `past` and `zones`: 20].
+        /// Execute only this many runs [default for `past`, `zones` and `split`: 20].
         #[arg(long, value_name = "NUMBER")]
         runs: Option<usize>,
         #[command(flatten)]
@@ -138,6 +138,8 @@ enum Suite {
     Past,
     /// Regions of six nodes with moves and lost zones, with consecutive seeds.
     Zones,
+    /// Shards that split during faults, with consecutive seeds.
+    Split,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -255,6 +257,7 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
                     suite::quick(&base).into_iter().take(runs.unwrap_or(usize::MAX)).collect()
                 }
                 Suite::Zones => suite::zones(&base).take(runs.unwrap_or(SEEDS)).collect(),
+                Suite::Split => suite::split(&base).take(runs.unwrap_or(SEEDS)).collect(),
                 Suite::Past => suite::past(&base).take(runs.unwrap_or(SEEDS)).collect(),
             };
             run_all(plans, &common.out_dir()?, false, &mut out)

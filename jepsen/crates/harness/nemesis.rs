@@ -8,7 +8,7 @@
 //!
 //! Modules: `schedule` (which faults happen when), `intra_region` (faults within a region),
 //! `inter_region` (faults between regions), `disks`, `clocks`, `links` (delayed and lost packets),
-//! `certificates`, `members` (replaced and added nodes), and `zones` (moves and lost zones).
+//! `certificates`, `members` (replaced and added nodes), `split`, and `zones` (moves and lost zones).
 //!
 //! Not here: waiting for convergence after the faults (`converge`).
 
@@ -20,6 +20,7 @@ mod intra_region;
 mod links;
 mod members;
 mod schedule;
+mod split;
 mod zones;
 
 use self::schedule::{Fault, Schedule};
@@ -115,7 +116,9 @@ impl FaultInjector {
         sleep(PAUSE_BEFORE).await;
         while let Some(faults) = schedule.next(remaining()) {
             self.run_round(&faults, injections).await?;
-            sleep(PAUSE_BETWEEN.min(remaining())).await;
+            // Clients and sinks must also use the last new shards.
+            let is_split = faults.iter().any(|it| it.nemesis == Nemesis::Split);
+            sleep(if is_split { PAUSE_BETWEEN } else { PAUSE_BETWEEN.min(remaining()) }).await;
         }
         tokio::time::sleep_until(until).await;
         Ok(())
@@ -210,6 +213,7 @@ impl FaultInjector {
             Nemesis::Resize => self.resize(&region, effect).await,
             Nemesis::Move => self.move_and_return(&region, round, effect).await,
             Nemesis::ZoneKill => self.kill_zone(&region, round, effect).await,
+            Nemesis::Split => self.split(fault, effect).await,
             Nemesis::LossyLinks => self.lossy_links(&region, round, duration, effect).await,
         }
     }

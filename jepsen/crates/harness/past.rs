@@ -2,8 +2,8 @@
 //!
 //! The cluster begins as one node with TLS and access control. It grows by `--join`, gets more
 //! regions, has a node replaced and its logs purged, and loses a region that is then restored from a
-//! backup. The seed decides the order. Last, the first region finishes its upgrade from release level 1.
-//! Data is written between all these chapters.
+//! backup. The seed decides the order. Last, the first region finishes its upgrade from release level 1,
+//! and the shards may split. Data is written between all these chapters.
 //!
 //! Invariant: [`Past::check`] knows exactly what every node must have of that data, because a region
 //! is only lost after the others have its writes, or with writes that are meant to be lost.
@@ -127,6 +127,7 @@ impl Past {
             Chapter::Replace(region, position) => self.replace(region, *position).await,
             Chapter::FinishUpgrade => self.finish_upgrade().await,
             Chapter::Purge => self.purge().await,
+            Chapter::Split => self.split().await,
         }
     }
 
@@ -218,6 +219,13 @@ impl Past {
             self.cluster.run(home, &["ctl", "placement", "replicas", "3", "--wait"]).await?;
         }
         Ok(format!("finish the upgrade in the region of {home}"))
+    }
+
+    async fn split(&self) -> anyhow::Result<String> {
+        let region = self.regions.last().context("the cluster has no region yet")?;
+        let count = self.cluster.begin_split(region).await?;
+        self.cluster.finish_split(region, count).await?;
+        Ok(format!("split into {count} shards"))
     }
 
     /// Writes until every replica has purged its log twice: then no log has the entries that changed

@@ -146,6 +146,8 @@ pub(crate) enum Nemesis {
     ZoneKill,
     /// The previous two in turn.
     Zones,
+    /// The shards double twice, each time with a kill, a power loss, a pause or a partition in the middle.
+    Split,
     /// All of the above, two at a time where possible, on any node. Needs `--past`.
     All,
 }
@@ -165,6 +167,7 @@ impl Nemesis {
                 | BitFlip
                 | MissingFile
                 | OldImage
+                | Split
                 | All
         )
     }
@@ -186,7 +189,7 @@ impl Nemesis {
     /// Whether it affects packets between the nodes of a region.
     fn needs_namespaces(self) -> bool {
         use Nemesis::*;
-        matches!(self, Partition | Mixed | SlowLinks | LossyLinks | LostDisk)
+        matches!(self, Partition | Mixed | SlowLinks | LossyLinks | LostDisk | Split)
     }
 }
 
@@ -385,6 +388,8 @@ impl Plan {
     pub(crate) fn server_arguments(&self) -> Vec<String> {
         // The nodes may share a disk with anything else.
         let mut settings = vec!["placement.max_disk_percent=100".to_owned()];
+        // The delay only serves clients of earlier releases.
+        settings.push("placement.split_delay=0s".to_owned());
         if self.has_small_change_log() {
             settings.push(format!("{CHANGE_LOG_KEY}={}", self.change_log_bytes()));
         }

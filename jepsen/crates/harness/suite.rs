@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 type QuickRun = (Workload, Nemesis, usize, u16, u64);
 
 /// At most 20 minutes on two cores: every workload, every kind of nemesis, 2, 3 and 5 regions.
-const QUICK: [QuickRun; 31] = [
+const QUICK: [QuickRun; 32] = [
     (Workload::Register, Nemesis::Partition, 2, 3, 18),
     (Workload::Register, Nemesis::LeaderKill, 2, 3, 18),
     (Workload::Register, Nemesis::Pause, 2, 3, 20),
@@ -42,6 +42,7 @@ const QUICK: [QuickRun; 31] = [
     (Workload::Stock, Nemesis::Isolation, 3, 1, 18),
     (Workload::Residency, Nemesis::Bridge, 3, 1, 18),
     (Workload::Register, Nemesis::Zones, 1, ZONED_NODES, ZONES_SECS),
+    (Workload::Register, Nemesis::Split, 2, 3, SPLIT_SECS),
 ];
 
 /// The last quick runs: workload, nemesis, seconds, and whether the clients are busy. The others of
@@ -64,6 +65,7 @@ const SABOTAGE_RUNS: [(Workload, Nemesis, Sabotage); 4] = [
 const SABOTAGE_SECS: u64 = 8;
 const NIGHTLY_SECS: u64 = 40;
 const ZONES_SECS: u64 = 15;
+const SPLIT_SECS: u64 = 15;
 const PAST_SECS: u64 = 30;
 
 /// Returns the runs of the quick suite. `base` has the common settings.
@@ -134,6 +136,16 @@ pub(crate) fn zones(base: &Plan) -> impl Iterator<Item = Plan> + use<> {
         short_log: plan.short_log || plan.seed.is_multiple_of(4),
         past: has_past,
         ..plan
+    })
+}
+
+/// As [`zones`], with splits of two or three shards. Some runs have six nodes in one region.
+pub(crate) fn split(base: &Plan) -> impl Iterator<Item = Plan> + use<> {
+    zones(base).map(|plan| {
+        let is_zoned = plan.regions == 1 && plan.seed.is_multiple_of(3);
+        let (regions, nodes) = if is_zoned { (1, ZONED_NODES) } else { (2, 3) };
+        let shards = if plan.seed % 3 == 1 { 3 } else { 2 };
+        Plan { nemesis: Nemesis::Split, regions, nodes, shards, secs: SPLIT_SECS, ..plan }
     })
 }
 

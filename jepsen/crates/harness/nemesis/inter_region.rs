@@ -68,7 +68,8 @@ impl FaultInjector {
         kill: bool,
         effect: &mut Effect,
     ) -> anyhow::Result<String> {
-        let budget = self.plan.change_log_bytes() * u64::from(self.plan.shards);
+        let budget =
+            self.plan.change_log_bytes() * u64::from(self.cluster.shard_counts(region).await?.0);
         let pairs = self.pairs_of(region);
         let repairs_before = self.repair_count().await;
         let mut isolation = Effect::default();

@@ -23,6 +23,10 @@ const MIXED: [Nemesis; 4] =
     [Nemesis::Partition, Nemesis::RegionKill, Nemesis::Pause, Nemesis::LeaderKill];
 /// The faults of [`Nemesis::Zones`].
 const ZONES: [Nemesis; 2] = [Nemesis::Move, Nemesis::ZoneKill];
+/// The doublings of [`Nemesis::Split`].
+const SPLITS: usize = 2;
+/// Duration of the fault during a split: long enough for an election.
+const SPLIT_FAULT_DURATION: Duration = Duration::from_secs(3);
 
 /// One fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +70,10 @@ impl Schedule {
             Nemesis::Zones => {
                 let region = self.rng.random_range(0..self.plan.regions);
                 return Some(vec![self.draw(ZONES[round % ZONES.len()], region)]);
+            }
+            Nemesis::Split => {
+                let region = self.rng.random_range(0..self.plan.regions);
+                return (round < SPLITS).then(|| vec![self.draw(Nemesis::Split, region)]);
             }
             Nemesis::Mixed => MIXED[round % MIXED.len()],
             nemesis => nemesis,
@@ -144,9 +152,8 @@ fn reach(nemesis: Nemesis) -> Reach {
         Partition | LeaderKill | RegionKill | Pause | Isolation | PowerLoss | RegionPowerLoss
         | DiskError | DiskFull | DiskSlow | DiskHang | BitFlip | MissingFile | OldImage
         | ClockJump | ClockDrift | LostDisk | Resize | Move | ZoneKill => Reach::Region,
-        None | Mixed | Zones | All | Bridge | LongIsolation | RepairKill | Storm | NewRoot => {
-            Reach::Cluster
-        }
+        None | Mixed | Zones | All | Bridge | LongIsolation | RepairKill | Storm | NewRoot
+        | Split => Reach::Cluster,
     }
 }
 
@@ -168,6 +175,7 @@ fn duration(nemesis: Nemesis, long_isolation: Duration) -> Duration {
         RegionKill | RegionPowerLoss | DiskError | BitFlip | MissingFile | LostDisk | Resize
         | NewRoot | Move | ZoneKill | Zones => Duration::ZERO,
         Isolation | Storm => ISOLATION_DURATION,
+        Split => SPLIT_FAULT_DURATION,
         Bridge => BRIDGE_DURATION,
         LongIsolation | RepairKill => long_isolation,
     }

@@ -24,6 +24,8 @@ pub(super) enum Chapter {
     /// The first region leaves release level 1. The others have begun at the newest level.
     FinishUpgrade,
     Purge,
+    /// The shards double. The new ones begin with purged logs.
+    Split,
 }
 
 /// Returns the past of a plan. At its end, a node runs on every host, and all logs are purged.
@@ -62,6 +64,7 @@ pub(super) fn chapters(plan: &Plan) -> Vec<Chapter> {
         done.push(Purge);
     }
     done.insert(done.len() - 1, FinishUpgrade);
+    done.extend(rng.random::<bool>().then_some(Split));
     done
 }
 
@@ -70,7 +73,7 @@ fn is_possible(chapter: &Chapter, open: &[Chapter], done: &[Chapter]) -> bool {
     let exists = |region: &String| !open.contains(&AddRegion(region.clone()));
     let has_backup = done.iter().any(|it| matches!(it, BackUp(_)));
     match chapter {
-        Found(_) | RestoreCluster | FinishUpgrade | Purge => true,
+        Found(_) | RestoreCluster | FinishUpgrade | Purge | Split => true,
         // In the order of their numbers.
         AddRegion(_) => open.iter().find(|it| matches!(it, AddRegion(_))) == Some(chapter),
         Grow(region) | BackUp(region) => exists(region),
@@ -104,10 +107,12 @@ mod tests {
                 assert!(grown > last(Chapter::RestoreRegion(region.clone())), "{text}");
                 assert!(grown > last(Chapter::AddRegion(region)), "{text}");
             }
-            assert!(past.ends_with(&[Chapter::FinishUpgrade, Chapter::Purge]), "{text}");
+            let unsplit = past.strip_suffix(&[Chapter::Split]).unwrap_or(&past);
+            assert!(unsplit.ends_with(&[Chapter::FinishUpgrade, Chapter::Purge]), "{text}");
             assert_eq!(past, chapters(&plan));
             orders.insert(text);
         }
+        assert!(orders.iter().any(|it| it.contains("Split")));
         assert!(orders.len() > 90, "{} different pasts", orders.len());
     }
 }
