@@ -9,8 +9,8 @@
 //! `bulk`, `store`, `disk`, `echo` and `visibility`; `growth` measures series; `versus` compares
 //! servers, and has `presets`, with `schema` and `collector`. `repair`, `seed` and `moves` measure what
 //! happens between regions, with their own `calls`. `size` runs every kind of job on much data, `scale`
-//! and `join` add nodes, and `timeline` explains stalls. `report` and `plot` show each `quantity`, and
-//! `results` and `docs` store them.
+//! and `join` add nodes, `split` adds shards, and `phases` and `timeline` explain stalls. `report` and
+//! `plot` show each `quantity`, and `results` and `docs` store them.
 //!
 //! Invariants:
 //! * The exit code does not depend on timings. It is 1 only if a measurement failed.
@@ -30,6 +30,7 @@ mod growth;
 mod idle;
 mod join;
 mod moves;
+mod phases;
 mod plot;
 mod presets;
 mod progress;
@@ -44,6 +45,7 @@ mod seed;
 mod servers;
 mod session;
 mod size;
+mod split;
 mod statistics;
 mod store;
 mod timeline;
@@ -128,6 +130,16 @@ enum Command {
         /// Puts per second; they should leave the machine half idle
         #[arg(long, value_name = "CALLS", default_value_t = scale::PUTS_PER_SECOND, value_parser = clap::value_parser!(u32).range(1..=100_000))]
         rate: u32,
+        #[command(flatten)]
+        size: SizeArgs,
+        #[command(flatten)]
+        args: MeasureArgs,
+    },
+    /// Double the shards of a region with 5 GB while clients write (about 20 minutes, and 35 GB of disk)
+    Split {
+        /// Puts per second [default: half of the highest rate]
+        #[arg(long, value_name = "CALLS", value_parser = clap::value_parser!(u32).range(1..=100_000))]
+        rate: Option<u32>,
         #[command(flatten)]
         size: SizeArgs,
         #[command(flatten)]
@@ -309,6 +321,10 @@ async fn measure(command: Command, environment: Environment) -> anyhow::Result<(
         Command::Join { rate, size, args } => {
             ensure!(!args.save, "the results of `join` are not stored");
             join::measure(&Session::new(environment, args.options(12, 15)), size, rate).await?
+        }
+        Command::Split { rate, size, args } => {
+            ensure!(!args.save, "the results of `split` are not stored");
+            split::measure(&Session::new(environment, args.options(4, 15)), size, rate).await?
         }
         Command::Timeline { rate, keys, args } => {
             ensure!(!args.save, "the results of `timeline` are not stored");
