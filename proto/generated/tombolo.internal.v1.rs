@@ -3598,6 +3598,7 @@ pub struct LinkIdentity {
     pub to_region: ::prost::alloc::string::String,
     #[prost(uint32, tag = "4")]
     pub from_region_number: u32,
+    /// At the founding of the cluster.
     #[prost(uint32, tag = "5")]
     pub shard_count: u32,
     /// The newest version of the link protocol that the caller supports.
@@ -3661,6 +3662,22 @@ pub struct LinkStamp {
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
 }
+/// How far the sender's region is with splitting. Absent if it has no such decision.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkSplit {
+    /// The number of shards that the region should have.
+    #[prost(uint32, tag = "1")]
+    pub wanted_count: u32,
+    /// The same number, authenticated with the cluster key. Empty unless the region is active.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub decision: ::prost::bytes::Bytes,
+    /// Of the link's shard.
+    #[prost(enumeration = "LinkSplitStage", tag = "3")]
+    pub stage: i32,
+    /// The numbers of the other regions that have prepared the link's shard.
+    #[prost(uint32, repeated, tag = "4")]
+    pub prepared_regions: ::prost::alloc::vec::Vec<u32>,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PullRequest {
     #[prost(oneof = "pull_request::Body", tags = "1, 2, 3")]
@@ -3687,6 +3704,11 @@ pub struct Open {
     /// The addresses for links of the nodes in the caller's region.
     #[prost(string, repeated, tag = "3")]
     pub link_addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "4")]
+    pub split: ::core::option::Option<LinkSplit>,
+    /// The peer responds only with its identity and `split`, and ends the stream.
+    #[prost(bool, tag = "5")]
+    pub split_only: bool,
 }
 /// Starts or restarts the stream of one namespace after `frontier`. While the policy forbids it, the peer sends
 /// nothing of this namespace, and keeps the subscription.
@@ -3777,6 +3799,9 @@ pub struct OpenResponse {
     /// For a caller that is not active: the present namespaces. Releases before 0.4 send none.
     #[prost(message, repeated, tag = "40")]
     pub namespaces: ::prost::alloc::vec::Vec<ListedNamespace>,
+    /// If the shard has no links in the peer's region, any node responds, with only this and its identity.
+    #[prost(message, optional, tag = "41")]
+    pub split: ::core::option::Option<LinkSplit>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListedNamespace {
@@ -3865,6 +3890,8 @@ pub struct Heartbeat {
     /// Whether someone waits for the caller to catch up in a namespace with a rate. Repeated every second.
     #[prost(bool, tag = "7")]
     pub is_awaited: bool,
+    #[prost(message, optional, tag = "8")]
+    pub split: ::core::option::Option<LinkSplit>,
 }
 /// A region's frontier of a namespace, and the members that it had recorded at that moment. Ignored until the
 /// receiver has recorded every listed member.
@@ -4031,6 +4058,40 @@ pub struct RepairRest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RepairEnd {}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LinkSplitStage {
+    Unspecified = 0,
+    Prepared = 1,
+    /// The link ends. That of the catalog's shard continues with the system's namespaces.
+    Sealed = 2,
+    /// The region has not split the shard's parent.
+    Absent = 3,
+}
+impl LinkSplitStage {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "LINK_SPLIT_STAGE_UNSPECIFIED",
+            Self::Prepared => "LINK_SPLIT_STAGE_PREPARED",
+            Self::Sealed => "LINK_SPLIT_STAGE_SEALED",
+            Self::Absent => "LINK_SPLIT_STAGE_ABSENT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LINK_SPLIT_STAGE_UNSPECIFIED" => Some(Self::Unspecified),
+            "LINK_SPLIT_STAGE_PREPARED" => Some(Self::Prepared),
+            "LINK_SPLIT_STAGE_SEALED" => Some(Self::Sealed),
+            "LINK_SPLIT_STAGE_ABSENT" => Some(Self::Absent),
+            _ => None,
+        }
+    }
+}
 /// Generated client implementations.
 pub mod link_service_client {
     #![allow(
@@ -4156,7 +4217,7 @@ pub mod link_service_client {
         /// `RepairOpen`, reads `RepairCut`, sends its digests of the leaves that differ, and ends its stream. The peer
         /// responds to each leaf in order, then sends the data that is not in the Merkle trees, then `RepairEnd`.
         /// Fails like `Pull` on a node that does not lead the shard, and with ABORTED if the policy of the namespace
-        /// does not allow the repair at present.
+        /// does not allow the repair at present, or if only one of the two regions has split the shard.
         pub async fn repair(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::RepairRequest>,
@@ -4220,7 +4281,7 @@ pub mod link_service_server {
         /// `RepairOpen`, reads `RepairCut`, sends its digests of the leaves that differ, and ends its stream. The peer
         /// responds to each leaf in order, then sends the data that is not in the Merkle trees, then `RepairEnd`.
         /// Fails like `Pull` on a node that does not lead the shard, and with ABORTED if the policy of the namespace
-        /// does not allow the repair at present.
+        /// does not allow the repair at present, or if only one of the two regions has split the shard.
         async fn repair(
             &self,
             request: tonic::Request<tonic::Streaming<super::RepairRequest>>,

@@ -4907,7 +4907,8 @@ pub struct Region {
     /// The largest `lag_seconds` of the links to this region.
     #[prost(double, tag = "6")]
     pub lag_seconds: f64,
-    /// The number of shards with a leader. Only set for the contacted region.
+    /// The number of shards with a leader. Only set for the contacted region. During a split, a shard counts here and in
+    /// `shards_active` as all those that it will become.
     #[prost(uint32, tag = "7")]
     pub shards_with_leader: u32,
     #[prost(uint32, tag = "8")]
@@ -5125,6 +5126,10 @@ pub struct Tombstones {
 pub struct SummarizeNamespaceRequest {
     #[prost(string, tag = "1")]
     pub namespace: ::prost::alloc::string::String,
+    /// Also returns the shards that a running split will replace. The caller must then check that the shards cover all
+    /// keys, instead of counting them.
+    #[prost(bool, tag = "2")]
+    pub includes_splitting: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SummarizeNamespaceResponse {
@@ -5495,7 +5500,7 @@ impl Membership {
 #[repr(i32)]
 pub enum RegionState {
     Unspecified = 0,
-    /// All links to it are streaming.
+    /// All links to it are streaming, or wait for a split.
     Up = 1,
     /// Some links are not streaming, or have a backlog and make no progress.
     Degraded = 2,
@@ -5537,6 +5542,8 @@ pub enum LinkPhase {
     Paused = 5,
     /// Waiting for the next attempt after an error, which is in `last_error`.
     Blocked = 6,
+    /// Waiting until one of the two regions has split a shard; `last_error` says which.
+    Splitting = 7,
 }
 impl LinkPhase {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -5552,6 +5559,7 @@ impl LinkPhase {
             Self::Seeding => "LINK_PHASE_SEEDING",
             Self::Paused => "LINK_PHASE_PAUSED",
             Self::Blocked => "LINK_PHASE_BLOCKED",
+            Self::Splitting => "LINK_PHASE_SPLITTING",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -5564,6 +5572,7 @@ impl LinkPhase {
             "LINK_PHASE_SEEDING" => Some(Self::Seeding),
             "LINK_PHASE_PAUSED" => Some(Self::Paused),
             "LINK_PHASE_BLOCKED" => Some(Self::Blocked),
+            "LINK_PHASE_SPLITTING" => Some(Self::Splitting),
             _ => None,
         }
     }

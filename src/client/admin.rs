@@ -349,7 +349,8 @@ impl Admin {
         &self,
         name: impl Into<String>,
     ) -> Result<v1::SummarizeNamespaceResponse> {
-        let request = v1::SummarizeNamespaceRequest { namespace: name.into() };
+        let request =
+            v1::SummarizeNamespaceRequest { namespace: name.into(), includes_splitting: true };
         call_any!(self, Safety::Idempotent, RegionServiceClient, summarize_namespace, request)
     }
 

@@ -7,6 +7,7 @@ mod activity;
 mod compact;
 mod confirm;
 pub(crate) mod conflict;
+mod lineage;
 pub(crate) mod merge;
 mod namespace;
 mod node;

@@ -16,7 +16,7 @@ use tombolo_core::{
 };
 use tombolo_shard::Shard;
 
-use crate::status::LinkStatuses;
+use crate::{split::region_behind, status::LinkStatuses};
 
 /// What crosses a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,6 +67,8 @@ pub(crate) enum Closed {
     /// Its data is being deleted, so what was read may be incomplete.
     #[error("the replica has moved to another node")]
     Moved,
+    #[error("only one of the two regions has split the shard")]
+    Split,
     /// The peer should have known this.
     #[error("the policy of the namespace excludes one of the two regions")]
     Forbidden,
@@ -93,9 +95,14 @@ impl Gate {
         if is_other { Err(Closed::OtherNamespace) } else { Ok(()) }
     }
 
+    fn check_unsplit(&self, namespace: NamespaceId) -> Result<(), Closed> {
+        region_behind(&self.shard, self.peer, namespace).map_or(Ok(()), |_| Err(Closed::Split))
+    }
+
     /// Checks that the peer, which has asked under the stamp `asked`, may get data. Returns this
     /// shard's stamp.
     pub(crate) fn may_serve(&self, namespace: NamespaceId, asked: Stamp) -> Result<Stamp, Closed> {
+        self.check_unsplit(namespace)?;
         self.shard.check_open().map_err(|_| Closed::Moved)?;
         match self.shard.policy(namespace) {
             Some(recorded) => may_serve(&recorded, self.peer, asked),
@@ -118,13 +125,16 @@ impl Gate {
 
     /// Whether this shard subscribes to a namespace of the peer.
     pub(crate) fn pulls(&self, namespace: NamespaceId) -> bool {
-        self.shard.policy(namespace).is_none_or(|recorded| {
-            recorded.stage == Stage::Holding && self.shard.counted(namespace).contains(&self.peer)
-        })
+        self.check_unsplit(namespace).is_ok()
+            && self.shard.policy(namespace).is_none_or(|recorded| {
+                recorded.stage == Stage::Holding
+                    && self.shard.counted(namespace).contains(&self.peer)
+            })
     }
 
     /// Checks that this shard may repair from the peer, and compare with it. Returns its stamp.
     pub(crate) fn may_repair(&self, namespace: NamespaceId) -> Result<Stamp, Closed> {
+        self.check_unsplit(namespace)?;
         self.shard.check_open().map_err(|_| Closed::Moved)?;
         let Some(recorded) = self.shard.policy(namespace) else { return Ok(Stamp::ZERO) };
         if !recorded.stage.takes_repairs() {
@@ -152,6 +162,7 @@ impl Gate {
         sent: Stamp,
         payload: Payload,
     ) -> Result<(), Closed> {
+        self.check_unsplit(namespace)?;
         match self.shard.policy(namespace) {
             Some(recorded) => may_use(&recorded, self.peer, sent, payload),
             None => check_covers(Stamp::ZERO, sent),

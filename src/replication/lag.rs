@@ -21,7 +21,7 @@ pub struct Lag {
 /// # Errors
 /// If the change log cannot be read.
 pub fn lag_of(shard: &Shard, namespace: NamespaceId, peer: RegionId) -> Result<Lag, ShardError> {
-    if !shard.is_holder(namespace, peer) {
+    if !shard.is_holder(namespace, peer) || !shard.has_namespace(namespace) {
         return Ok(Lag::default());
     }
     let actor = shard.actor();

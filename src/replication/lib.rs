@@ -14,6 +14,7 @@
 //! * A region acknowledges only changes that it has applied and that a majority of its nodes has
 //!   stored.
 //! * The data of a namespace leaves and enters only through the `gate`, which obeys its policy.
+//! * Only shards with the same id exchange data (`split`).
 //! * Links never delay a local write: they only read committed data.
 //!
 //! Not here: applying changes (`tombolo_core::execute`), trimming (`tombolo_shard::Collector`).
@@ -38,6 +39,7 @@ mod repair;
 mod seed;
 mod sender;
 mod server;
+mod split;
 mod stall;
 mod status;
 #[cfg(feature = "testing")]

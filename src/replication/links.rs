@@ -1,4 +1,5 @@
-//! Starts and stops the pullers of each shard as this node gains and loses its leadership.
+//! Starts and stops the pullers of each shard as this node gains and loses its leadership. They end at
+//! the seal, except in the catalog's shard.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,7 +19,7 @@ use crate::{
     relay::Paths,
     repair::{RepairLocks, RepairSlots, comparer::Comparer},
     seed::{Copies, SeedSources},
-    stall,
+    split, stall,
     status::LinkStatuses,
 };
 
@@ -78,10 +79,10 @@ impl Links {
         self.shards.spawn_in_each_replica("links", shutdown, move |shard| {
             // In a task of its own, which still removes the statuses after the replica has closed.
             let stop = stopping.child_token();
-            links.shards.tasks().spawn("links", links.run_shard(shard, stop.clone()));
+            links.shards.tasks().spawn("links", links.run_shard(shard.clone(), stop.clone()));
             let stop_at_close = stop.clone().drop_guard();
             async move {
-                stop.cancelled().await;
+                stop.run_until_cancelled(shard.retired()).await;
                 drop(stop_at_close);
             }
         });
@@ -113,6 +114,13 @@ impl Links {
                     pullers.spawn("folding", folding::run(shard.clone(), stop.clone()));
                     let stalls = stall::run(shard.clone(), Arc::clone(&statuses), stop.clone());
                     pullers.spawn("stall detection", stalls);
+                    if shard.id() == shard.topology().catalog_shard() {
+                        let adopt = split::adopt_decisions(shards.clone(), Arc::clone(&statuses));
+                        pullers.spawn(
+                            "split decisions",
+                            stop.clone().run_until_cancelled_owned(adopt),
+                        );
+                    }
                     let others = shard.topology().others();
                     // Includes fenced and removed regions: other regions relay their changes.
                     let origins = others.iter().map(|peer| peer.id);
@@ -145,6 +153,8 @@ impl Links {
                         // They would take the deleted data of a closed replica for lost writes.
                         pullers.spawn("link", shard.until_closed(compare));
                         if is_pulled {
+                            let announce = puller.clone().announce_splits(stop.clone());
+                            pullers.spawn("link", shard.until_closed(announce));
                             pullers.spawn("link", shard.until_closed(puller.run(stop.clone())));
                         }
                     }

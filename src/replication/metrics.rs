@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::UNIX_EPOCH};
 
-use tombolo_core::{RegionId, catalog::Namespace};
+use tombolo_core::{RegionId, ShardId, catalog::Namespace};
 use tombolo_metrics::{Collector, DescriptorEncoder, Exposition};
 use tombolo_shard::Shards;
 
@@ -115,7 +115,7 @@ fn write_phases(peers: &[Peer], out: &mut Exposition<'_>) -> fmt::Result {
     out.each(["peer_region", "phase"], phases).gauge(
         "tombolo_links",
         "Links from the region, one for each namespace of a shard that this node leads: \
-         connecting, streaming, seeding, repairing, paused or blocked",
+         connecting, streaming, seeding, repairing, paused, blocked or splitting",
         |count| *count,
     )?;
     Ok(())
@@ -178,7 +178,7 @@ impl LinkMetrics {
         peers
             .map(|peer| Peer {
                 name: peer.name,
-                is_up: self.links.is_up(peer.id, self.shards.led().map(|it| it.id())),
+                is_up: self.links.is_up(peer.id, self.linked_shards()),
                 phases: LinkPhase::NAMED
                     .map(|(phase, name)| (name, self.links.count_in(peer.id, phase))),
                 lag: self.total_lag(peer.id),
@@ -186,6 +186,12 @@ impl LinkMetrics {
                 repairs: self.links.repairs(peer.id),
             })
             .collect()
+    }
+
+    /// The shards that this node leads, except those that a split has ended or just begun.
+    fn linked_shards(&self) -> impl Iterator<Item = ShardId> {
+        let led = self.shards.led().filter(|it| !it.is_retired()).map(|it| it.id());
+        led.filter(|&id| !self.shards.topology().splits.is_starting(id))
     }
 
     fn total_lag(&self, peer: RegionId) -> Lag {

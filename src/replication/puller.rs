@@ -13,6 +13,7 @@ mod compare;
 mod connect;
 mod contact;
 mod repairs;
+mod splitting;
 mod stream;
 mod subscriptions;
 mod unshared;
@@ -86,6 +87,9 @@ pub(crate) enum PullError {
     /// Retry after a pause.
     #[error("{0}")]
     Broken(String),
+    /// Retry when one of the two regions has split.
+    #[error("{0}")]
+    Splitting(String),
     /// Reject writes: this region has lost writes that other regions have.
     #[error("{0}")]
     Regressed(String),
@@ -136,9 +140,10 @@ impl Puller {
         let mut search = self.leader_search();
         while let Some(address) = search.next().filter(|_| !shutdown.is_cancelled()) {
             let (mut progress, started_at) = (Progress::None, Instant::now());
+            let split_advances = self.split_advances();
             let result = shutdown.run_until_cancelled(self.pull(&address, &mut progress)).await;
             self.paths.down(self.peer.id);
-            let Some(Err(error)) = result else { break };
+            let Some(Err(error)) = result.filter(|_| !self.shard.is_retired()) else { break };
             let was_open = progress != Progress::None;
             if was_open {
                 search.begin_round();
@@ -165,13 +170,18 @@ impl Puller {
                 {
                     Duration::ZERO
                 }
-                PullError::Unavailable { .. } | PullError::Broken(_) => backoff.next_pause(),
+                PullError::Unavailable { .. } | PullError::Broken(_) | PullError::Splitting(_) => {
+                    backoff.next_pause()
+                }
             };
             if !pause.is_zero() || search.is_exhausted() {
                 search.begin_round();
             }
             self.report(&error, was_open, pause);
-            shutdown.run_until_cancelled(tokio::time::sleep(pause)).await;
+            let paused = tokio::time::timeout(pause, split_advances);
+            if let Some(Ok(())) = shutdown.run_until_cancelled(paused).await {
+                backoff.reset();
+            }
         }
     }
 
@@ -181,7 +191,7 @@ impl Puller {
 
     fn report(&self, error: &PullError, was_open: bool, pause: Duration) {
         let reason = error.to_string();
-        if was_open && !matches!(error, PullError::Paused) {
+        if was_open && !matches!(error, PullError::Paused | PullError::Splitting(_)) {
             tracing::warn!(
                 shard = %self.shard.id(),
                 peer = %self.peer.name,
@@ -195,6 +205,7 @@ impl Puller {
             self.statuses.update(self.key(namespace), |status| {
                 status.phase = match error {
                     PullError::Paused => LinkPhase::Paused,
+                    PullError::Splitting(_) => LinkPhase::Splitting,
                     _ if pause.is_zero() => LinkPhase::Connecting,
                     _ => LinkPhase::Blocked,
                 };
@@ -231,12 +242,13 @@ impl Puller {
         self.shards.catalog_shard().store().link(self.peer.id)
     }
 
-    /// The namespaces of the shard: all, and those of the system in the catalog's shard.
+    /// The namespaces of the shard: all until its seal, and those of the system in the catalog's shard.
     pub(crate) fn namespaces(&self) -> BTreeMap<NamespaceId, Arc<Namespace>> {
         let catalog = self.shards.catalog().current();
         let mut namespaces: BTreeMap<_, _> = catalog
             .iter()
             .filter(|namespace| catalog.shared_number(namespace).is_none())
+            .filter(|namespace| self.shard.has_namespace(namespace.id))
             .map(|namespace| (namespace.id, Arc::clone(namespace)))
             .collect();
         if self.shard.id() == self.shard.topology().catalog_shard() {
@@ -249,7 +261,12 @@ impl Puller {
     /// catalog's, which is empty in this shard: its heartbeats and its status show that the link works.
     fn linked_namespaces(&self) -> BTreeMap<NamespaceId, Arc<Namespace>> {
         let (mut namespaces, gate) = (self.namespaces(), self.gate());
-        namespaces.retain(|&id, _| self.awaits_data(id).is_some() || gate.pulls(id));
+        let is_shared = |id| self.shard.holds(id) && self.shard.is_holder(id, self.peer.id);
+        namespaces.retain(|&id, _| {
+            self.awaits_data(id).is_some()
+                || gate.pulls(id)
+                || (self.awaits_split(id) && is_shared(id))
+        });
         if !namespaces.keys().any(|&id| gate.pulls(id)) {
             namespaces.insert(NamespaceId::CATALOG, Arc::new(Namespace::catalog()));
         }

@@ -116,7 +116,12 @@ impl RepairSlots {
 pub(crate) fn policy_rate(shard: &Shard, namespace: NamespaceId) -> u64 {
     let recorded = shard.store().policy(namespace);
     let rate = recorded.map_or(0, |it| it.version().settings.schedule.bytes_per_second);
-    rate.div_ceil(shard.topology().tree().founding().max(1).into())
+    rate.div_ceil(rate_shares(shard).into())
+}
+
+/// Into how many shares a rate is divided for a shard. Its share is that of its keys, also during a split.
+pub(crate) fn rate_shares(shard: &Shard) -> u16 {
+    shard.topology().tree().position(shard.id()).map_or(1, |it| it.count)
 }
 
 /// Fails if the other side of a repair has writes beyond an incarnation that this shard has closed. A

@@ -34,7 +34,7 @@ use crate::{
     config::{FRONTIER_INTERVAL, HEARTBEAT_INTERVAL, QUORUM_AGE_MAX, ReplicationConfig},
     gate::{Gate, Payload},
     server::{admit, not_leader},
-    traces, wire,
+    split, traces, wire,
 };
 
 /// For this long after a namespace has sent changes, those of a lower priority yield to it.
@@ -78,15 +78,24 @@ impl ChangeSender {
         }
     }
 
-    /// Sends until the peer disconnects, this node loses leadership, or `shutdown` fires.
+    /// Sends until the peer disconnects, this node loses leadership, the shard ends, or `shutdown` fires.
     pub(crate) async fn run(
         mut self,
         mut requests: Streaming<pb::PullRequest>,
         replies: Replies,
         shutdown: CancellationToken,
     ) {
-        if let Err(status) = self.serve(&mut requests, &replies, &shutdown).await {
-            // If the queue is full, the peer only sees the stream end.
+        let shard = self.gate.shard.clone();
+        // Cancellation safe: the peer continues from its frontier.
+        let served = tokio::select! {
+            served = self.serve(&mut requests, &replies, &shutdown) => served,
+            () = shard.retired() => Ok(()),
+        };
+        // If the queue is full, the peer only sees the stream end.
+        if shard.is_retired() {
+            let body = Some(Body::Heartbeat(heartbeat(&shard, NamespaceId::CATALOG)));
+            let _ = replies.try_send(Ok(pb::PullResponse { body }));
+        } else if let Err(status) = served {
             let _ = replies.try_send(Err(status));
         }
     }
@@ -338,6 +347,7 @@ fn heartbeat(shard: &Shard, namespace: NamespaceId) -> pb::Heartbeat {
         time: shard.clock().now().to_bits(),
         level: topology.levels.of(topology.region),
         shared_level: topology.levels.shared(),
+        split: split::state_of(shard).filter(|_| topology.splits.must_split(shard.id())),
         ..pb::Heartbeat::default()
     }
 }

@@ -18,7 +18,7 @@ use tombolo_proto::internal::v1::{
     self as pb,
     link_service_server::{LinkService, LinkServiceServer},
 };
-use tombolo_shard::{Consistency, Shard, Shards, catalog::Topology};
+use tombolo_shard::{Consistency, PeerSplit, Shard, Shards, catalog::Topology};
 use tonic::{Extensions, Request, Response, Status, Streaming, codec::CompressionEncoding};
 
 use crate::{
@@ -27,6 +27,7 @@ use crate::{
     leader_search::with_leader_hint,
     repair::source,
     sender::ChangeSender,
+    split,
     status::LinkStatuses,
     wire::{self, check_identity, link_identity},
 };
@@ -71,24 +72,69 @@ impl LinkServer {
         if is_beside { Ok(()) } else { admit(shard, caller, is_joining) }
     }
 
-    /// Returns the requested shard, the caller, and whether the caller is still being seeded. Fails
-    /// if this node does not lead the shard.
-    fn open(
+    /// Returns the requested shard, the caller, and whether the caller is still being seeded.
+    fn identify(
         &self,
         extensions: &Extensions,
         identity: Option<pb::LinkIdentity>,
         number: u32,
-    ) -> Result<(Shard, Actor, bool), Status> {
+    ) -> Result<(ShardId, Actor, bool), Status> {
         let is_joining = identity.as_ref().is_some_and(|identity| identity.from_joining);
         let caller = check_caller(&self.shards, extensions, identity)?;
         let topology = self.shards.topology();
         let id = topology.shard_numbered(number.into());
         let id =
             id.ok_or_else(|| Status::invalid_argument(format!("there is no shard {number}")))?;
-        let refuse = || refer_to_leader(topology, id, self.shards.leader_of(id));
+        Ok((id, caller, is_joining))
+    }
+
+    /// Takes what a caller says about splits, and what follows from the shard that it names.
+    fn hear_split(&self, id: ShardId, peer: RegionId, state: &pb::LinkSplit) {
+        split::offer_decision(&self.shards, &self.statuses, peer, state);
+        let lineage = self.shards.topology().tree().lineage(id);
+        for shard in lineage.filter_map(|it| self.shards.replica(it).ok()).filter(Shard::is_leader)
+        {
+            if shard.id() == id {
+                split::record_state(&shard, peer, state);
+                shard.peers().splits.record_call(peer);
+            } else {
+                shard.peers().splits.record(peer, PeerSplit::Sealed);
+            }
+        }
+    }
+
+    /// A stream that only says how far this region is with splitting.
+    fn split_only(&self, caller: Actor, split: Option<pb::LinkSplit>) -> Response<PullStream> {
+        let (topology, own) = (self.shards.topology(), self.shards.catalog_shard().own_member());
+        let identity = topology.region(caller.region).map(|it| link_identity(topology, own, &it));
+        let opened = pb::OpenResponse { identity, split, ..Default::default() };
+        let response = pb::PullResponse { body: Some(pb::pull_response::Body::Opened(opened)) };
+        Response::new(Box::pin(tokio_stream::once(Ok(response))))
+    }
+
+    /// Fails, with the region that must split, unless this one has a namespace in the caller's shard.
+    fn check_same_shard(
+        &self,
+        id: ShardId,
+        namespace: NamespaceId,
+        caller: RegionId,
+    ) -> Result<(), Status> {
+        let (topology, catalog) = (self.shards.topology(), self.shards.catalog_shard());
+        let reason = if id == catalog.id() && !catalog.has_namespace(namespace) {
+            Some(split::must_split_first(topology, caller, id))
+        } else {
+            let stage = split::stage_without_links(&self.shards, id);
+            stage.and_then(|it| split::mismatch(topology, (caller, topology.region), id, it))
+        };
+        reason.map_or(Ok(()), |reason| Err(Status::aborted(reason)))
+    }
+
+    /// Fails if this node does not lead the shard.
+    fn led(&self, id: ShardId) -> Result<Shard, Status> {
+        let refuse = || refer_to_leader(self.shards.topology(), id, self.shards.leader_of(id));
         let shard = self.shards.replica(id).map_err(|_| refuse())?;
         let is_leader = shard.group().has_quorum(QUORUM_AGE_MAX);
-        if is_leader { Ok((shard, caller, is_joining)) } else { Err(refuse()) }
+        if is_leader { Ok(shard) } else { Err(refuse()) }
     }
 }
 
@@ -148,6 +194,7 @@ fn opened(shard: &Shard, caller: Actor, refusal: Option<&Status>) -> pb::OpenRes
     let topology = shard.topology();
     let policies_before = shard.store().policies();
     let mut frontiers = shard.store().frontiers();
+    frontiers.retain(|&id, _| shard.has_namespace(id));
     if shard.own_member().state == MemberState::Joining {
         // It may have restored a backup of another history. The caller must not conclude from those
         // writes that it has lost its own.
@@ -164,7 +211,11 @@ fn opened(shard: &Shard, caller: Actor, refusal: Option<&Status>) -> pb::OpenRes
         }
     });
     let known = known.collect();
-    let policies = shard.store().policies().into_iter().filter(|(_, it)| !it.is_deleted);
+    let policies = shard
+        .store()
+        .policies()
+        .into_iter()
+        .filter(|(id, it)| !it.is_deleted && shard.has_namespace(*id));
     let policies = policies.map(|(namespace, recorded)| pb::RecordedPolicy {
         namespace: namespace.0,
         stamp: wire::encode_stamp(recorded.stamp()),
@@ -198,6 +249,7 @@ fn opened(shard: &Shard, caller: Actor, refusal: Option<&Status>) -> pb::OpenRes
         deleted_namespaces: Vec::new(),
         regressed: false,
         namespaces: Vec::new(),
+        split: split::state_of(shard),
     }
 }
 
@@ -233,7 +285,16 @@ impl LinkService for LinkServer {
         let Some(pb::pull_request::Body::Open(open)) = first.body else {
             return Err(Status::invalid_argument("the first message must be `open`"));
         };
-        let (shard, peer, is_joining) = self.open(&extensions, open.identity, open.shard)?;
+        let (id, peer, is_joining) = self.identify(&extensions, open.identity, open.shard)?;
+        self.hear_split(id, peer.region, &open.split.unwrap_or_default());
+        if let Some(stage) = split::stage_without_links(&self.shards, id) {
+            let state = split::with_decision(self.shards.catalog_shard(), stage);
+            return Ok(self.split_only(peer, Some(state)));
+        }
+        let shard = self.led(id)?;
+        if open.split_only {
+            return Ok(self.split_only(peer, split::state_of(&shard)));
+        }
         let (replies, receiver) = mpsc::channel(STREAM_MESSAGES_MAX);
         let refusal = self.admit_copy(&shard, peer, is_joining).err();
         let mut opened = opened(&shard, peer, refusal.as_ref());
@@ -275,8 +336,10 @@ impl LinkService for LinkServer {
         let Some(pb::repair_request::Body::Open(open)) = first.body else {
             return Err(Status::invalid_argument("the first message must be `open`"));
         };
-        let (shard, peer, is_joining) =
-            self.open(&extensions, open.identity.clone(), open.shard)?;
+        let (id, peer, is_joining) =
+            self.identify(&extensions, open.identity.clone(), open.shard)?;
+        self.check_same_shard(id, NamespaceId(open.namespace), peer.region)?;
+        let shard = self.led(id)?;
         if !NamespaceId(open.namespace).is_system() {
             // A new holder must not take an old disk image for all data.
             shard.wait_for_start_check().await;

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use tombolo_core::{Actor, VersionVector, policy::Stage};
 use tombolo_shard::Shard;
 
-use crate::status::{LinkKey, LinkStatuses};
+use crate::status::{LinkKey, LinkPhase, LinkStatuses};
 
 /// A backlog that has not moved for this long is stalled. An election takes much less.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
@@ -61,6 +61,9 @@ impl LinkStatuses {
         let own = local.iter().filter(|(actor, _)| actor.region == shard.topology().region);
         let allowed = Allowance::of(shard, key);
         let stall = self.update_existing(key, |status| {
+            if status.phase == LinkPhase::Splitting {
+                return Stall::default();
+            }
             let receiving = status.unapplied.update(peer.iter(), &local, now);
             let sending = status.unacknowledged.update(own, &peer, now);
             Stall {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use parking_lot::{Mutex, RwLock};
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 use tombolo_core::{Member, NamespaceId, RegionId, ShardId};
 use tombolo_shard::catalog::Region;
 
@@ -43,17 +43,20 @@ pub enum LinkPhase {
     Paused,
     /// Failed, and waiting for the next attempt.
     Blocked,
+    /// Waiting until one of the two regions has split a shard.
+    Splitting,
 }
 
 impl LinkPhase {
     /// All phases, with their labels in metrics.
-    pub(crate) const NAMED: [(Self, &str); 6] = [
+    pub(crate) const NAMED: [(Self, &str); 7] = [
         (Self::Connecting, "connecting"),
         (Self::Streaming, "streaming"),
         (Self::Seeding, "seeding"),
         (Self::Repairing, "repairing"),
         (Self::Paused, "paused"),
         (Self::Blocked, "blocked"),
+        (Self::Splitting, "splitting"),
     ];
 }
 
@@ -171,6 +174,8 @@ pub struct LinkStatuses {
     repair_requests: Mutex<BTreeSet<LinkKey>>,
     receive_budget: Arc<ReceiveBudget>,
     pub(crate) awaited: AwaitedPeers,
+    /// The highest number of shards that another region is known to have decided on.
+    pub(crate) offered_count: watch::Sender<u16>,
     client_addresses: Mutex<BTreeMap<RegionId, Vec<String>>>,
     /// The shards whose peers have another cluster key.
     other_keys: Mutex<BTreeSet<(RegionId, ShardId)>>,

@@ -247,7 +247,7 @@ pub(crate) fn check_identity(
     if identity.shard_count != u32::from(topology.tree().founding()) {
         return refuse(format!(
             "region `{}` has {} shards and region `{}` has {}: all regions of a cluster must have \
-             the same number of shards, which is fixed when the cluster is created",
+             the same number of shards in the setting `shards`, which a split does not change",
             identity.from_region,
             identity.shard_count,
             topology.local_name(),
@@ -323,15 +323,6 @@ fn check_levels(
         return Err(behind(own_name, own_written_level, peer, level));
     }
     Ok(())
-}
-
-pub(crate) fn open(
-    identity: pb::LinkIdentity,
-    shard: u32,
-    link_addresses: Vec<String>,
-) -> pb::PullRequest {
-    let open = pb::Open { identity: Some(identity), shard, link_addresses };
-    pb::PullRequest { body: Some(pb::pull_request::Body::Open(open)) }
 }
 
 pub(crate) fn subscribe(

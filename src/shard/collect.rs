@@ -250,10 +250,20 @@ impl Worker {
         // Unless the region is active, its data may be incomplete.
         let needs_all_data =
             !matches!(self.kind, Garbage::Ledger | Garbage::RequestResults | Garbage::Changes);
-        self.shard.is_leader()
-            // Without the catalog, the namespaces are unknown.
+        self.shard.is_leader() && (!self.shard.is_sealed() || self.continues_after_seal())
+// Without the catalog, the namespaces are unknown.
             && self.shards.catalog_shard().check_not_rebuilding().is_ok()
             && (!needs_all_data || self.shard.own_member().state == MemberState::Active)
+    }
+
+    /// The catalog's shard keeps the system's namespaces. It collects nothing while a replica may still copy
+    /// from it to the children.
+    fn continues_after_seal(&self) -> bool {
+        !matches!(
+            self.kind,
+            Garbage::ExpiredValues | Garbage::OverdueConflicts | Garbage::LateWrites
+        ) && !self.shard.is_retired()
+            && self.shards.roster().has_replaced(self.shard.id())
     }
 
     /// `before`: the end of the retention time, for kinds that have one.
@@ -460,7 +470,7 @@ impl Worker {
             counts.conflicts_over_budget.inc_by(over_budget);
             // First, so that no list lacks an entry without saying so.
             let newest = found.iter().map(|it| it.recorded_at).max();
-            let note = newest.filter(|_| shard.has_annexes()).map(|time| {
+            let note = newest.filter(|_| shard.has_annexes() && !shard.is_sealed()).map(|time| {
                 let (local, change) = (shard.actor(), AnnexChange::NotePruned(time));
                 Command::ChangeAnnex(Box::new(ChangeAnnex { namespace, local, change }))
             });
@@ -552,7 +562,7 @@ async fn close_incarnations(shard: &Shard) -> Result<(), ShardError> {
     // A new home waits for this even if the shard has no data.
     let (with_data, with_policy) = (shard.store().frontiers(), shard.store().policies());
     for namespace in with_data.into_keys().chain(with_policy.into_keys()).collect::<BTreeSet<_>>() {
-        if !shard.holds(namespace) {
+        if !shard.holds(namespace) || !shard.has_namespace(namespace) {
             continue;
         }
         let (incarnations, members) = shard.closable(namespace);

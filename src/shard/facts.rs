@@ -136,17 +136,33 @@ impl Shards {
         &self,
         deadline: Instant,
     ) -> Result<BTreeMap<ShardId, ShardFacts>, Unanswered> {
+        loop {
+            let ids: Vec<_> = self.ids().collect();
+            let all = self.facts_of(&ids, deadline).await;
+            // Otherwise a shard has split meanwhile.
+            if self.ids().eq(ids) {
+                return all;
+            }
+        }
+    }
+
+    async fn facts_of(
+        &self,
+        ids: &[ShardId],
+        deadline: Instant,
+    ) -> Result<BTreeMap<ShardId, ShardFacts>, Unanswered> {
+        let ids = || ids.iter().copied();
         let local = |id| {
             let shard = self.serving(id)?;
             let facts = ShardFacts::of(&shard);
             shard.check_open().is_ok().then_some((id, facts))
         };
-        let mut all: BTreeMap<_, _> = self.ids().filter_map(local).collect();
-        let remote: Vec<_> = self.ids().filter(|id| !all.contains_key(id)).collect();
+        let mut all: BTreeMap<_, _> = ids().filter_map(local).collect();
+        let remote: Vec<_> = ids().filter(|id| !all.contains_key(id)).collect();
         if let Some(others) = self.other_nodes().filter(|_| !remote.is_empty()) {
             all.extend(others.ask_facts(remote, deadline.min(Instant::now() + TIMEOUT)).await);
         }
-        let missing = self.ids().find(|id| !all.contains_key(id));
+        let missing = ids().find(|id| !all.contains_key(id));
         missing.map_or(Ok(all), |shard| Err(Unanswered(shard)))
     }
 }

@@ -24,7 +24,8 @@ impl Shard {
     /// Cancellation safe: it only waits.
     ///
     /// # Errors
-    /// [`ShardError::NotLeader`] if this node does not lead the shard, or loses leadership.
+    /// [`ShardError::NotLeader`] if this node does not lead the shard, or loses leadership;
+    /// [`ShardError::Split`] at its seal, after which only its children get acknowledgements.
     pub async fn wait_replicated(
         &self,
         namespace: NamespaceId,
@@ -32,6 +33,7 @@ impl Shard {
         count: usize,
         deadline: Instant,
     ) -> Result<Coverage, ShardError> {
+        self.check_unsealed(namespace)?;
         let mut leadership = self.inner.group.leadership();
         self.send_at_once(namespace);
         let others = || self.other_holders(namespace);
@@ -43,6 +45,7 @@ impl Shard {
                 Err(ShardError::NotLeader { shard: self.inner.id, leader })
             }
             coverage = covered => Ok(coverage),
+            () = self.sealed(), if !namespace.is_system() => Err(self.split_error()),
             never = self.mark_overdue(namespace) => match never {},
         }
     }

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use tombolo_core::{
-    Actor, Change, MemberState, NamespaceId, RegionId, VersionVector, policy::Stage,
+    Actor, Change, MemberState, NamespaceId, RegionId, Rule, VersionVector, policy::Stage,
+    split::owns,
 };
 
 use crate::{error::ShardError, shard::Shard};
@@ -13,7 +14,7 @@ use crate::{error::ShardError, shard::Shard};
 pub struct AtRisk {
     pub count: u64,
     /// The oldest changes with such writes that are still in the change log, all of one
-    /// incarnation. The first one may begin with replicated writes.
+    /// incarnation. The first one may begin with replicated writes. They have only this shard's keys.
     pub changes: Vec<Change>,
     /// Another region has acknowledged all writes of that incarnation up to this sequence number.
     pub replicated_seq: u64,
@@ -38,31 +39,65 @@ struct Unconfirmed {
 }
 
 const READ_BYTES_MAX: usize = 1 << 20;
+/// Beyond this many reads, a child also counts the writes of its parent that belong to the other child.
+const CHILD_READS_MAX: usize = 16;
 
 impl Shard {
     /// The writes that would be lost if this region were lost now. Only meaningful on the leader.
-    /// Blocks on the disk.
+    /// Blocks on the disk. `rule` is that of the namespace, if it is known.
     ///
     /// # Errors
     /// If the change log cannot be read.
-    pub fn at_risk(&self, namespace: NamespaceId) -> Result<AtRisk, ShardError> {
+    pub fn at_risk(
+        &self,
+        namespace: NamespaceId,
+        rule: Option<Rule>,
+    ) -> Result<AtRisk, ShardError> {
         let (acknowledged, silent) = self.acknowledged_by_any(namespace);
-        let (store, replicated_seq) = (self.store(), acknowledged.get(self.actor()));
+        let replicated_seq = acknowledged.get(self.actor());
         let mut risk = AtRisk { replicated_seq, silent, ..AtRisk::default() };
-        for Unconfirmed { actor, replicated_seq, count } in self.unconfirmed(namespace) {
-            risk.count += count;
+        for unconfirmed in self.unconfirmed(namespace) {
+            let (changes, foreign) = self.read_unconfirmed(namespace, rule, &unconfirmed)?;
+            risk.count += unconfirmed.count - foreign;
             if risk.changes.is_empty() {
-                let from_seq = replicated_seq.max(store.trimmed(namespace).get(actor)) + 1;
-                let stored = store.changes(namespace, actor, from_seq, READ_BYTES_MAX)?;
-                risk.changes.extend(stored.into_iter().map(|stored| stored.decoded));
-                risk.replicated_seq = replicated_seq;
+                (risk.changes, risk.replicated_seq) = (changes, unconfirmed.replicated_seq);
             }
         }
         Ok(risk)
     }
 
+    /// The oldest of these changes, and the number of writes that belong to other shards: a child has the
+    /// whole log of its parent.
+    fn read_unconfirmed(
+        &self,
+        namespace: NamespaceId,
+        rule: Option<Rule>,
+        &Unconfirmed { actor, replicated_seq, count }: &Unconfirmed,
+    ) -> Result<(Vec<Change>, u64), ShardError> {
+        let (store, position) = (self.store(), self.store().position());
+        let counted = replicated_seq + 1..=replicated_seq + count;
+        let mut from_seq = replicated_seq.max(store.trimmed(namespace).get(actor)) + 1;
+        let (mut oldest, mut foreign) = (Vec::new(), 0);
+        for _ in 0..position.map_or(1, |_| CHILD_READS_MAX) {
+            let stored = store.changes(namespace, actor, from_seq, READ_BYTES_MAX)?;
+            let mut changes: Vec<_> = stored.into_iter().map(|stored| stored.decoded).collect();
+            let Some(last) = changes.last().map(Change::last) else { break };
+            from_seq = last.seq + 1;
+            for change in &mut changes {
+                let others = change
+                    .deltas
+                    .extract_if(.., |it| rule.is_some_and(|rule| !owns(position, rule, &it.key)));
+                foreign += others.filter(|it| counted.contains(&it.sibling.dot.seq)).count() as u64;
+            }
+            if oldest.is_empty() {
+                oldest.extend(changes.into_iter().filter(|it| !it.deltas.is_empty()));
+            }
+        }
+        Ok((oldest, foreign))
+    }
+
     /// As [`at_risk`](Self::at_risk), without the writes themselves. Takes a few seeks if there are
-    /// any.
+    /// any. Both children of a shard count the writes from before its seal.
     ///
     /// # Errors
     /// If the change log cannot be read.
@@ -87,6 +122,9 @@ impl Shard {
     /// Whether this replica's writes of a namespace can be at risk: others copy from it, or did so
     /// until this region was excluded.
     pub fn can_be_at_risk(&self, namespace: NamespaceId) -> bool {
+        if !self.has_namespace(namespace) {
+            return false;
+        }
         let stage = self.stage_of(namespace);
         stage.is_source() || (stage == Stage::Suspended && self.own_member().state.is_excluded())
     }

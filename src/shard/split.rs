@@ -79,6 +79,19 @@ impl Shard {
         has_split && self.id() != topology.catalog_shard()
     }
 
+    /// Waits until this replica is [retired](Self::is_retired) by its seal. Cancellation safe.
+    pub async fn retired(&self) {
+        if self.id() == self.topology().catalog_shard() {
+            std::future::pending::<()>().await;
+        }
+        self.sealed().await;
+    }
+
+    /// Whether a namespace is still this shard's. After a seal, only the catalog's shard keeps any.
+    pub fn has_namespace(&self, id: NamespaceId) -> bool {
+        !self.is_sealed() || (id.is_system() && self.id() == self.topology().catalog_shard())
+    }
+
     /// Sends the caller to the children, instead of letting it look for a parent's leader.
     pub(crate) fn or_split(&self, error: ShardError) -> ShardError {
         use ShardError::{NoQuorum, NotLeader, Split, Stopped};

@@ -300,6 +300,7 @@ async fn record_regression(shard: Shard) {
         }
         let (region, deadline) = (shard.topology().region, Instant::now() + PROPOSAL_TIMEOUT);
         if shard.is_leader()
+            && !shard.is_retired()
             && let Err(error) = shard.set_member(region, member, deadline).await
         {
             tracing::debug!(shard = %shard.id(), %error, "cannot record a regression yet");

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use tombolo_client::{Client, proto as v1};
 
 use crate::connection::Connection;
+use crate::ctl::lineage::Lineage;
 use crate::ctl::verify::Verify;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
@@ -66,7 +67,7 @@ pub(crate) async fn repair(args: &Repair, io: &mut Io) -> Result<Exit, Failure> 
         let chosen = |link: &v1::Link| args.only.as_ref().is_none_or(|it| *it == link.namespace);
         Ok::<_, Failure>(links.into_iter().filter(chosen).collect::<Vec<_>>())
     };
-    let before: BTreeMap<_, _> =
+    let mut before: BTreeMap<_, _> =
         links().await?.iter().map(|link| (link_id(link), link.repairs_done)).collect();
     let reply = client.admin().start_repair(&args.peer, args.only.as_deref()).await?;
     warn_unreachable(&reply.unreachable, io)?;
@@ -79,14 +80,26 @@ pub(crate) async fn repair(args: &Repair, io: &mut Io) -> Result<Exit, Failure> 
         return Ok(Exit::Ok);
     }
     let deadline = Instant::now() + args.connection.timeout.unwrap_or(DEFAULT_TIMEOUT);
+    let lineage = Lineage::of(&client.cluster().await?);
     loop {
         let now = links().await?;
+        // A new leader, or the child of a shard that has split, does not know of the request.
+        if now.iter().any(|link| !before.contains_key(&link_id(link))) {
+            for link in &now {
+                before.entry(link_id(link)).or_insert(link.repairs_done);
+            }
+            client.admin().start_repair(&args.peer, args.only.as_deref()).await?;
+        }
         let is_done = |link: &&v1::Link| {
             let done = before.get(&link_id(link)).copied().unwrap_or_default();
             link.repairs_done > done && link.phase() != v1::LinkPhase::Repairing
         };
         let done = now.iter().filter(is_done).count();
-        if done > 0 && done == now.len() {
+
+        if done > 0
+            && done == now.len()
+            && before.keys().all(|(name, shard, _)| is_linked(lineage, &now, name, *shard))
+        {
             return Ok(Exit::Ok);
         }
         let paused = now.iter().any(|link| link.phase() == v1::LinkPhase::Paused);
@@ -108,6 +121,13 @@ pub(crate) async fn repair(args: &Repair, io: &mut Io) -> Result<Exit, Failure> 
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Whether all keys of a shard still have links of a namespace, unless that has none at all.
+fn is_linked(lineage: Lineage, links: &[v1::Link], namespace: &str, shard: u32) -> bool {
+    let shards =
+        Vec::from_iter(links.iter().filter(|it| it.namespace == namespace).map(|it| it.shard));
+    shards.is_empty() || lineage.gaps_in(shard, &shards).is_empty()
 }
 
 /// Identifies a link. Includes the node, because a new leader counts its repairs from zero.

@@ -4,6 +4,8 @@
 //! are compared key by key. They are equal only if each region has all writes that the other had at the
 //! start, because scripts wait for replication with this command, and if each key was equal in some
 //! comparison, because a write in flight hides damage of its key.
+//!
+//! During a split, only shards that both regions have are compared. Those must cover all keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -16,6 +18,7 @@ use tombolo_client::{Client, proto as v1};
 use tombolo_core::VersionVector;
 
 use crate::connection::Connection;
+use crate::ctl::lineage::Lineage;
 use crate::ctl::repair::list_differences;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
@@ -107,14 +110,12 @@ pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> 
     let (client_b, _) = connect(&args.region_b).connect(io, None).await?;
     let deadline = Instant::now() + args.connection.timeout.unwrap_or(DEFAULT_TIMEOUT);
     let (one, other) = tokio::try_join!(client_a.cluster(), client_b.cluster())?;
-    let (shards, are_peers) = (
-        one.shard_count as usize,
-        one.cluster_id == other.cluster_id && one.region != other.region,
-    );
+    let (lineage, are_peers) =
+        (Lineage::of(&one), one.cluster_id == other.cluster_id && one.region != other.region);
     let (mut at_start, mut keys_due) = (BTreeMap::new(), Instant::now() + KEYS_INTERVAL);
     let (mut obstacles, mut unproven) = (None, Unproven::default());
     let mut rows: BTreeMap<u32, Row> = BTreeMap::new();
-    loop {
+    let (gaps, listed) = loop {
         let (admin_a, admin_b) = (client_a.admin(), client_b.admin());
         let (reply_a, reply_b) = tokio::join!(
             admin_a.summarize_namespace(&namespace),
@@ -122,7 +123,13 @@ pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> 
         );
         let shards_b: BTreeMap<u32, v1::ShardSummary> =
             reply_b?.shards.into_iter().map(|row| (row.shard, row)).collect();
-        for a in reply_a?.shards {
+        let shards_a = reply_a?.shards;
+        let listed: [Vec<u32>; 2] =
+            [shards_a.iter().map(|it| it.shard).collect(), shards_b.keys().copied().collect()];
+        rows.retain(|&shard, row| {
+            row.verdict != Verdict::Moving || !listed.iter().any(|it| has_split(lineage, it, shard))
+        });
+        for a in shards_a {
             let Some(b) = shards_b.get(&a.shard) else { continue };
             let is_decided = rows.get(&a.shard).is_some_and(|row| row.verdict != Verdict::Moving);
             if is_decided {
@@ -147,11 +154,12 @@ pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> 
             keys_due = Instant::now() + KEYS_INTERVAL;
         }
         let moving = rows.values().filter(|row| row.verdict == Verdict::Moving).count();
-        if (moving == 0 && rows.len() >= shards) || Instant::now() >= deadline {
-            break;
+        let gaps = lineage.gaps(&Vec::from_iter(rows.keys().copied()));
+        if (moving == 0 && gaps.is_empty()) || Instant::now() >= deadline {
+            break (gaps, listed);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    };
     let rows: Vec<Row> = rows.into_values().collect();
     let format = args.connection.format(io);
     print(&rows, format, &mut io.out)?;
@@ -164,7 +172,19 @@ pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> 
             rows.len()
         )));
     }
-    let missing = shards.saturating_sub(rows.len());
+    let (shards, mut missing) = (rows.len() + gaps.len(), 0);
+    for &gap in &gaps {
+        match region_behind(lineage, &listed, gap) {
+            Some((index, shard)) => {
+                let region = tombolo_text::printable([&one.region, &other.region][index]);
+                writeln!(
+                    io.err,
+                    "cannot compare shard {shard}: region `{region}` must split it first"
+                )?;
+            }
+            None => missing += 1,
+        }
+    }
     if missing > 0 {
         writeln!(io.err, "{missing} of {shards} shards have no leader in one of the regions")?;
     }
@@ -186,10 +206,24 @@ pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> 
             writeln!(io.err, "cannot compare their keys: {}", tombolo_text::printable(&obstacle))?;
         }
     }
-    if missing + moving > 0 {
+    if gaps.len() + moving > 0 {
         return Ok(Exit::Unavailable);
     }
     Ok(Exit::Ok)
+}
+
+/// Whether a region that lists these shards has replaced one.
+fn has_split(lineage: Lineage, listed: &[u32], shard: u32) -> bool {
+    !listed.contains(&shard) && listed.iter().any(|&it| lineage.is_ancestor(shard, it))
+}
+
+/// The index of a region, and a shard of it within `gap` that only the other region has split.
+fn region_behind(lineage: Lineage, listed: &[Vec<u32>; 2], gap: u32) -> Option<(usize, u32)> {
+    (0..2).find_map(|index| {
+        let mut within =
+            listed[index].iter().filter(|&&it| it == gap || lineage.is_ancestor(gap, it));
+        within.find(|&&it| has_split(lineage, &listed[1 - index], it)).map(|&it| (index, it))
+    })
 }
 
 fn frontier(summary: &v1::ShardSummary) -> Result<VersionVector, Failure> {

@@ -49,6 +49,9 @@ impl Puller {
             )));
         }
         topology.regions.report(self.peer.id, link_addresses);
+        if own.state.is_joining() {
+            self.check_split_finished(&contact)?;
+        }
         Ok((halves, contact))
     }
 
@@ -87,6 +90,7 @@ impl Puller {
                 self.adopt(contact, member, deadline).await?
             }
             NextStep::StartOver(start) => {
+                self.check_split_finished(contact)?;
                 self.check_catalog_is_last(contact, start.local.incarnation, deadline).await?;
                 self.mark_governed(contact, deadline).await?;
                 self.shard.start_over(start, deadline).await?;
@@ -121,12 +125,16 @@ impl Puller {
         deadline: Instant,
     ) -> Result<(), PullError> {
         let handshake = &contact.handshake;
+        if member.state == MemberState::Recovering {
+            self.check_split_finished(contact)?;
+        }
         let _lock = self.shard.lock_imports().await;
         if handshake.own.state == MemberState::Joining {
             // The empty command follows all that an import has proposed.
             self.shard.record_members(Members::new(), deadline).await?;
             let is_checked = |(id, frontier)| {
-                contact.governed.contains_key(&id)
+                contact.omits(id)
+                    || contact.governed.contains_key(&id)
                     || handshake.histories.get(&id).is_some_and(|it| it.frontier == frontier)
             };
             if !self.shard.store().frontiers().into_iter().all(is_checked) {

@@ -20,7 +20,7 @@ use crate::{
     channels::link_client,
     config::{CONNECT_TIMEOUT, STREAM_MESSAGES_MAX},
     leader_search::leader_hint,
-    wire,
+    split, wire,
 };
 
 /// The two directions of a stream.
@@ -39,6 +39,11 @@ pub(crate) struct Contact {
     pub(super) created: BTreeMap<NamespaceId, HybridTime>,
     /// The namespaces that the peer knows to be deleted, unless it takes this region for active.
     pub(super) deleted: BTreeSet<NamespaceId>,
+    /// The number of shards that the peer should have; 0 if it has never split.
+    pub(super) wanted_count: u16,
+    /// Whether one of the two regions has sealed the shard. The catalog's shard then deletes users' data,
+    /// which must not look like lost writes, so their histories and policies are left out.
+    pub(crate) omits_users: bool,
 }
 
 pub(crate) struct PeerPolicy {
@@ -48,6 +53,10 @@ pub(crate) struct PeerPolicy {
 }
 
 impl Contact {
+    pub(super) fn omits(&self, id: NamespaceId) -> bool {
+        self.omits_users && !id.is_system()
+    }
+
     /// The peer's policies and grants, if this is the catalog's shard.
     pub(super) fn catalog_frontiers(&self) -> Vec<(NamespaceId, VersionVector)> {
         let of_peer = |id| Some((id, self.handshake.histories.get(&id)?.peer_frontier.clone()));
@@ -85,13 +94,31 @@ impl Puller {
         address: &str,
         own: Member,
     ) -> Result<(Halves, pb::OpenResponse), PullError> {
+        self.send_open(address, self.first_message(own)).await
+    }
+
+    pub(super) fn first_message(&self, own: Member) -> pb::Open {
+        let topology = self.shard.topology();
+        pb::Open {
+            identity: Some(wire::link_identity(topology, own, &self.peer)),
+            shard: u32::from(self.shard.id().0),
+            link_addresses: topology.link_addresses(),
+            split: split::state_of(&self.shard),
+            split_only: false,
+        }
+    }
+
+    /// Fails with [`PullError::Splitting`] unless both regions have the shard.
+    pub(super) async fn send_open(
+        &self,
+        address: &str,
+        open: pb::Open,
+    ) -> Result<(Halves, pb::OpenResponse), PullError> {
         let channel = self.channels.get(&self.peer.name, address);
         let channel = channel.map_err(|error| broken(error.to_string()))?;
         let mut client = link_client(channel);
         let (requests, receiver) = mpsc::channel(STREAM_MESSAGES_MAX);
-        let topology = self.shard.topology();
-        let identity = wire::link_identity(topology, own, &self.peer);
-        let open = wire::open(identity, u32::from(self.shard.id().0), topology.link_addresses());
+        let open = pb::PullRequest { body: Some(pb::pull_request::Body::Open(open)) };
         // The channel is new and has room.
         let _ = requests.try_send(open);
         let opening = async {
@@ -103,7 +130,12 @@ impl Puller {
             }
         };
         match tokio::time::timeout(CONNECT_TIMEOUT, opening).await {
-            Ok(Ok((stream, opened))) => Ok(((requests, stream), opened)),
+            Ok(Ok((stream, opened))) => {
+                wire::check_identity(self.shard.topology(), opened.identity.clone())
+                    .map_err(|status| classify(address, &status))?;
+                self.hear_split(&opened.split.clone().unwrap_or_default())?;
+                Ok(((requests, stream), opened))
+            }
             Ok(Err(status)) => Err(classify(address, &status)),
             Err(_) => Err(PullError::Unavailable {
                 reason: format!("{address} did not respond in time"),
@@ -141,6 +173,13 @@ impl Puller {
                 .insert(NamespaceId(policy.namespace), PeerPolicy { stamp, is_holding, created });
         }
         let after = store.policies();
+        // After the frontiers were read, because the seal precedes their deletion.
+        let split = opened.split.unwrap_or_default();
+        let omits_users = self.shard.is_sealed() || split.stage() == pb::LinkSplitStage::Sealed;
+        if omits_users {
+            histories.retain(|id, _| id.is_system());
+            policies.clear();
+        }
         let is_held = |id: NamespaceId| {
             [&before, &after]
                 .iter()
@@ -164,7 +203,8 @@ impl Puller {
             .map(|it| (NamespaceId(it.namespace), HybridTime::from_bits(it.created)))
             .collect();
         let deleted = opened.deleted_namespaces.into_iter().map(NamespaceId).collect();
-        Ok(Contact { handshake, governed, policies, created, deleted })
+        let wanted_count = u16::try_from(split.wanted_count).unwrap_or(u16::MAX);
+        Ok(Contact { handshake, governed, policies, created, deleted, wanted_count, omits_users })
     }
 }
 

@@ -174,6 +174,8 @@ impl<'a> Stream<'a> {
                         // A leaver stops counting when its cut is applied.
                         self.subscribe().await?;
                         self.restart_stuck().await?;
+                    } else if self.puller.awaits_split(NamespaceId::DEFAULT) {
+                        self.subscribe().await?;
                     } else {
                         self.update_relays().await?;
                     }
@@ -206,6 +208,7 @@ impl<'a> Stream<'a> {
                 let levels = &self.puller.shard.topology().levels;
                 levels.raise(self.source.region, heartbeat.level);
                 levels.raise_shared(heartbeat.shared_level);
+                heartbeat.split.iter().try_for_each(|it| self.puller.hear_split(it))?;
                 let reports = heartbeat.reports.into_iter().map(wire::decode_report);
                 let reports = reports.collect::<Result<Vec<Report>, Status>>()?;
                 let stamp = wire::decode_stamp(heartbeat.stamp)?;

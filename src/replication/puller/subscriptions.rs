@@ -94,6 +94,7 @@ impl Stream<'_> {
         let puller = self.puller;
         let mut namespaces = puller.linked_namespaces();
         puller.drop_links_except(&namespaces);
+        namespaces.keys().for_each(|&id| puller.report_awaited_split(id));
         namespaces.retain(|&id, _| self.gate.pulls(id));
         let is_gone = |id: &NamespaceId, old: &mut Subscription| {
             namespaces.get(id).is_none_or(|it| it.created != old.namespace.created)

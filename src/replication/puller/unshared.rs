@@ -40,6 +40,9 @@ impl Puller {
         contact: &Contact,
         deadline: Instant,
     ) -> Result<bool, PullError> {
+        if self.shard.is_sealed() {
+            return Ok(true);
+        }
         let (topology, unshared) = (self.shard.topology(), self.unshared(contact)?);
         if topology.levels.of(topology.region) < POLICIES {
             return Ok(!unshared.iter().any(|it| contact.created.contains_key(&it.id)));

@@ -12,7 +12,10 @@ use super::{
     receiver::{Comparison, Repair, RepairError, SentValues},
 };
 use crate::{
-    channels::LinkChannels, config::ReplicationConfig, leader_search::LeaderSearch,
+    channels::LinkChannels,
+    config::ReplicationConfig,
+    leader_search::LeaderSearch,
+    split::{must_split_first, region_behind},
     status::LinkStatuses,
 };
 
@@ -121,6 +124,9 @@ impl Comparer {
         limit: usize,
         until: Instant,
     ) -> Result<Differences, CompareError> {
+        if let Some(behind) = region_behind(shard, peer, namespace.id).filter(|&it| it != peer) {
+            return Err(CompareError(must_split_first(shard.topology(), behind, shard.id())));
+        }
         let region = shard.topology().region(peer);
         let region = region.ok_or_else(|| CompareError(format!("there is no region {peer}")))?;
         let mut last_error =
@@ -198,7 +204,7 @@ async fn examine(
             found.add(KeyDifference { key: diff.key, here, there, cause }, limit);
         }
     }
-    shard.check_open().map_err(failed)?;
+    shard.check_open().and_then(|()| shard.check_unsealed(namespace)).map_err(failed)?;
     Ok(found)
 }
 

@@ -120,7 +120,8 @@ impl Puller {
 
     /// The policy of a namespace whose next step may need a contact with the peer.
     pub(crate) fn awaits_data(&self, id: NamespaceId) -> Option<Arc<Recorded>> {
-        self.shard.store().policy(id).filter(|recorded| match recorded.stage {
+        let recorded = self.shard.store().policy(id).filter(|_| !self.awaits_split(id));
+        recorded.filter(|recorded| match recorded.stage {
             Stage::Seeding => self.shard.counted(id).contains(&self.peer.id),
             Stage::Returning => recorded.version().holds(self.peer.id),
             Stage::Absent | Stage::Holding | Stage::Leaving | Stage::Suspended => false,
@@ -189,6 +190,9 @@ impl Puller {
         // The policy is read first: the data is frozen while it stays the same, which the step checks.
         let Some(recorded) = self.shard.store().policy(id) else { return Ok(()) };
         let contact = self.contact(address).await?;
+        if contact.omits_users {
+            return Ok(());
+        }
         let is_complete = match contact.policies.get(&id) {
             Some(theirs) => theirs.is_holding && theirs.stamp == recorded.stamp(),
             // Without a policy, every active region has all data.

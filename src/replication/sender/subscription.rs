@@ -21,6 +21,7 @@ use super::pacer::{Due, Pacer, is_paced};
 use crate::{
     awaited::Awaited,
     gate::{Closed, Gate, Payload, Side},
+    repair::rate_shares,
 };
 
 #[derive(Debug)]
@@ -121,7 +122,7 @@ impl Subscription {
     pub(super) fn follow_schedule(&mut self, shard: &Shard) {
         let recorded = shard.store().policy(self.namespace);
         let schedule = recorded.map_or(Schedule::default(), |it| it.version().settings.schedule);
-        self.pacer.set_schedule(schedule, shard.topology().tree().founding());
+        self.pacer.set_schedule(schedule, rate_shares(shard));
     }
 
     /// This region's report, and those that are forwarded.

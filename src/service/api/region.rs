@@ -17,7 +17,7 @@ use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::sync::Mutex;
 use tombolo_core::{
-    Member, MemberState, NamespaceId, RegionId,
+    Member, MemberState, NamespaceId, RegionId, ShardId,
     access::Verb,
     command::LinkSetting,
     element::user_key,
@@ -28,14 +28,14 @@ use tombolo_proto::v1::{
     region_service_server::{RegionService, RegionServiceServer},
 };
 use tombolo_replication::{Comparer, LinkStatuses};
-use tombolo_shard::catalog::Region;
+use tombolo_shard::{Shards, catalog::Region};
 use tonic::{Request, Response, Status};
 
 use self::{membership::encode_membership, repair::row_limit};
 use crate::{
     api::{backup::encode_backups, namespace::catalog_error_status},
     edge::{
-        forward::with_caller_of,
+        forward::{THIS_NODE_ONLY, is_set, with_caller_of},
         gateway::{CallOptions, Gateway},
         methods::{ForwardedRequest, Leader},
         reply_limit::ReplyLimit,
@@ -167,8 +167,7 @@ impl RegionApi {
         let state = if region.id == self.gateway.topology().region {
             self.local_state(links.unreachable.len())
         } else {
-            let shards = usize::from(self.gateway.topology().tree().founding());
-            let state = peer_state(region, links, shards);
+            let state = peer_state(region, links, self.gateway.shards());
             pb::Region { client_addresses: seen.client_addresses, ..state }
         };
         let backups = self.gateway.shards().catalog().backups_of(&region.name);
@@ -190,11 +189,20 @@ impl RegionApi {
         }
     }
 
+    /// How many of the wanted shards have their keys in a shard that meets a condition.
+    fn count_positions(&self, condition: impl Fn(ShardId) -> bool) -> usize {
+        let (shards, tree) = (self.gateway.shards(), self.gateway.topology().tree());
+        let positions =
+            shards.data_ids().filter(|&id| condition(id)).filter_map(|id| tree.position(id));
+        positions.map(|it| usize::from(shards.wanted_count().div_ceil(it.count))).sum()
+    }
+
     /// The state of this region, in which `unreachable` nodes did not respond.
     fn local_state(&self, unreachable: usize) -> pb::Region {
         let (shards, nodes) = (self.gateway.shards(), self.gateway.topology().nodes());
-        let with_leader = shards.ids().filter_map(|id| shards.leader_of(id)).count();
-        let is_up = with_leader == shards.ids().len();
+        let is_led =
+            |id| shards.leader_of(id).is_some() || shards.topology().splits.is_starting(id);
+        let (with_leader, is_up) = (self.count_positions(is_led), shards.ids().all(is_led));
         let mut members: Vec<Member> = shards.ids().filter_map(|id| shards.member_in(id)).collect();
         let newest = members.iter().map(|member| member.incarnation).max().unwrap_or_default();
         for member in &mut members {
@@ -203,7 +211,8 @@ impl RegionApi {
                 member.state = MemberState::Joining;
             }
         }
-        let active = members.iter().filter(|member| member.state == MemberState::Active).count();
+        let current = Member { incarnation: newest, state: MemberState::Active };
+        let active = self.count_positions(|id| shards.member_in(id) == Some(current));
         // The state of the shards is current. The catalog is updated later.
         let order = |member: &Member| (urgency(member.state), Reverse(member.incarnation));
         let member = members.into_iter().max_by_key(order);
@@ -237,23 +246,32 @@ fn unlisted_id(name: &str) -> Option<NamespaceId> {
 }
 
 /// The state of another region, derived from the links to it, of which each shard has one.
-fn peer_state(region: &Region, response: &pb::ListLinksResponse, shards: usize) -> pb::Region {
+fn peer_state(region: &Region, response: &pb::ListLinksResponse, shards: &Shards) -> pb::Region {
     use pb::{
-        LinkPhase::{Repairing, Seeding, Streaming},
+        LinkPhase::{Repairing, Seeding, Splitting, Streaming},
         RegionState,
     };
     let links = || response.links.iter().filter(|link| link.peer_region == region.name);
     let phases = || links().map(pb::Link::phase);
-    let linked_shards = links().map(|link| link.shard).collect::<BTreeSet<_>>().len();
+    let (working, failing): (Vec<_>, Vec<_>) =
+        links().partition(|it| matches!(it.phase(), Streaming | Splitting));
+    let [working, failing] =
+        [working, failing].map(|it| BTreeSet::from_iter(it.iter().map(|link| link.shard)));
+    let is_linked = |id: ShardId| {
+        let number = u32::from(id.0);
+        (working.contains(&number) && !failing.contains(&number))
+            || shards.topology().splits.is_starting(id)
+    };
     let is_stalled =
         links().any(|it| it.receive_stall_seconds > 0.0 || it.send_stall_seconds > 0.0);
-    let state = if !phases().any(|phase| matches!(phase, Streaming | Repairing | Seeding)) {
-        RegionState::Unreachable
-    } else if phases().all(|phase| phase == Streaming) && linked_shards == shards && !is_stalled {
-        RegionState::Up
-    } else {
-        RegionState::Degraded
-    };
+    let state =
+        if !phases().any(|phase| matches!(phase, Streaming | Repairing | Seeding | Splitting)) {
+            RegionState::Unreachable
+        } else if shards.ids().all(is_linked) && !is_stalled {
+            RegionState::Up
+        } else {
+            RegionState::Degraded
+        };
     let member = region.member();
     pb::Region {
         state: state.into(),
@@ -482,7 +500,11 @@ impl RegionService for RegionApi {
         let mut shards: Vec<_> =
             responses.into_iter().flat_map(|response| response.shards).collect();
         shards.sort_by_key(|row| row.shard);
-        Ok(Response::new(pb::SummarizeNamespaceResponse { shards, unreachable }))
+        let mut all = pb::SummarizeNamespaceResponse { shards, unreachable };
+        if !is_set(request.metadata(), THIS_NODE_ONLY) {
+            all.unreachable.extend(self.omit_splitting(request.get_ref(), &mut all.shards));
+        }
+        Ok(Response::new(all))
     }
 
     async fn list_tombstones(

@@ -64,7 +64,10 @@ async fn check_region(gateway: &Gateway, region: &RegionCheck) {
         let mut left = not_compared(gateway, shards.ids().collect()).await;
         while !left.is_empty() {
             sleep(POLL_INTERVAL).await;
-            left = not_compared(gateway, left).await;
+            // The children of a shard that has split meanwhile are compared in its place.
+            let (tree, map) = (shards.topology().tree(), shards.topology().splits.map());
+            let successors = |id| if id == tree.catalog() { vec![id] } else { map.leaves_of(id) };
+            left = not_compared(gateway, left.into_iter().flat_map(successors).collect()).await;
         }
     };
     if timeout(TIMEOUT, compare).await.is_err() {

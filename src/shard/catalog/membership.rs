@@ -31,7 +31,7 @@ pub async fn reconcile_membership(shards: Shards, shutdown: CancellationToken) {
             _ = ticks.tick() => {}
         }
         let _pass = passes.begin();
-        for shard in shards.led() {
+        for shard in shards.led().filter(|it| !it.is_retired()) {
             if let Err(error) = propose_decisions(&shard).await {
                 tracing::debug!(shard = %shard.id(), %error, "cannot update the members yet");
             }

@@ -112,7 +112,7 @@ impl Worker {
         let (mut progress, unstable) = (BTreeMap::new(), Cell::new(0));
         // Also those that are being copied.
         for id in self.shards.catalog().current().iter().map(|it| it.id) {
-            if shard.stage_of(id) != Stage::Absent {
+            if shard.stage_of(id) != Stage::Absent && shard.has_namespace(id) {
                 let (stable, closed) = (shard.collectable(id).0, shard.store().closed(id));
                 progress.insert(id, (stable, closed, shard.frontier(id)));
             }
@@ -171,7 +171,7 @@ impl Worker {
     fn held_with(&self, rules: &[Rule]) -> Vec<NamespaceId> {
         let catalog = self.shards.catalog().current();
         let found = catalog.iter().filter(|it| rules.contains(&it.rule)).map(|it| it.id);
-        found.filter(|&namespace| self.shard.holds(namespace)).collect()
+        found.filter(|&id| self.shard.holds(id) && self.shard.has_namespace(id)).collect()
     }
 }
 

@@ -34,6 +34,9 @@ pub(crate) struct Confirmed {
     term: u64,
     #[prost(uint64, tag = "2")]
     node: u64,
+    /// Only the catalog's shard answers after its seal. Its children then have the rows of users.
+    #[prost(bool, tag = "3")]
+    is_sealed: bool,
 }
 
 impl Question for LeaderTerm {
@@ -49,11 +52,11 @@ impl Question for LeaderTerm {
         shard: &Shard,
         deadline: Instant,
     ) -> Result<Confirmed, Status> {
-        let read = shard.prepare_read(NamespaceId::DEFAULT, &Consistency::Linearizable, deadline);
+        let read = shard.prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline);
         let term = read.await.map_err(|error| gateway.status(error))?.term;
         // Responses go by this view, which lags behind the group's.
         gateway.require_leader(shard)?;
-        Ok(Confirmed { term, node: gateway.topology().node.0 })
+        Ok(Confirmed { term, node: gateway.topology().node.0, is_sealed: shard.is_sealed() })
     }
 }
 
@@ -137,6 +140,10 @@ impl RegionApi {
 
     async fn terms(&self, deadline: Instant) -> BTreeMap<ShardId, Confirmed> {
         let until = halfway_to(deadline).min(Instant::now() + PEER_TIMEOUT);
-        ask_all_shards(&*self.gateway, &LeaderTerm {}, until).await.answered
+        let terms = ask_all_shards(&*self.gateway, &LeaderTerm {}, until).await.answered;
+        for (&id, _) in terms.iter().filter(|(_, it)| it.is_sealed) {
+            self.gateway.topology().splits.learn(id);
+        }
+        terms
     }
 }

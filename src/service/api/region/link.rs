@@ -7,9 +7,11 @@ use std::{
     time::Duration,
 };
 
+use tokio::time::{Instant, timeout_at};
 use tombolo_core::{RegionId, command::LinkSetting};
 use tombolo_proto::v1 as pb;
 use tombolo_replication::{LinkKey, LinkPhase, LinkStatus, lag_of};
+use tombolo_shard::ShardError;
 use tonic::{Request, Response, Status};
 
 use super::{PEER_TIMEOUT, RegionApi};
@@ -90,6 +92,15 @@ impl RegionApi {
         seen.into_iter().map(describe).collect()
     }
 
+    /// The catalog's shard takes no settings between its seal and its replacement.
+    async fn wait_while_catalog_splits(&self, deadline: Instant) -> Result<(), Status> {
+        let (shards, shard) = (self.gateway.shards(), self.gateway.shards().catalog_shard());
+        let mut rosters = shards.watch_located_nodes();
+        let replaced = rosters.wait_for(|it| !shard.is_sealed() || it.has_replaced(shard.id()));
+        let late = |_| self.gateway.status(ShardError::DeadlineExceeded { shard: shard.id() });
+        timeout_at(deadline, replaced).await.map(drop).map_err(late)
+    }
+
     /// Changes how this region pulls from the region named `peer`.
     pub(crate) async fn change_link<M: ForwardedRequest<Target = Leader>>(
         &self,
@@ -100,6 +111,7 @@ impl RegionApi {
         let call = &self.gateway.call_options(request);
         let (peer, shard) = (self.peer_id(peer)?, self.gateway.shards().catalog_shard());
         let local = || async {
+            self.wait_while_catalog_splits(call.deadline).await?;
             let setting = change(shard.store().link(peer));
             let result = shard.set_link(peer, setting, call.deadline).await;
             result.map(|()| M::Reply::default()).map_err(|error| self.gateway.status(error))
@@ -147,5 +159,6 @@ fn encode_phase(phase: LinkPhase) -> pb::LinkPhase {
         LinkPhase::Repairing => pb::LinkPhase::Repairing,
         LinkPhase::Paused => pb::LinkPhase::Paused,
         LinkPhase::Blocked => pb::LinkPhase::Blocked,
+        LinkPhase::Splitting => pb::LinkPhase::Splitting,
     }
 }

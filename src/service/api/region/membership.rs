@@ -49,8 +49,10 @@ impl RegionApi {
             let stored = blocking(move || store.namespaces()).await;
             let stored = stored.map_err(|it| self.gateway.status(ShardError::from(it)))?;
             let mut namespaces = Vec::from_iter(stored);
-            namespaces
-                .retain(|&id| is_requested(&request.namespace, &self.gateway.namespace_name(id)));
+            namespaces.retain(|&id| {
+                shard.has_namespace(id)
+                    && is_requested(&request.namespace, &self.gateway.namespace_name(id))
+            });
             // Those of the system first, then the others by name.
             namespaces.sort_by_cached_key(|&id| {
                 (!id.is_system()).then(|| self.gateway.namespace_name(id))
@@ -101,12 +103,13 @@ impl RegionApi {
         reviews: &[pb::Review],
         call: &CallOptions,
     ) -> Result<(), Status> {
-        for shard in self.led_shards() {
+        for shard in self.led_with(namespace) {
             let mut writes = Vec::new();
             for review in reviews {
                 // The catalog may not know whether the key is that of an element. The other shard has no such write.
                 let keys = [Rule::Lww, Rule::Map].map(|rule| user_key(rule, &review.key));
-                if keys.iter().any(|key| self.gateway.topology().shard_of(key) == shard.id()) {
+                let tree = self.gateway.topology().tree();
+                if namespace.is_system() || keys.iter().any(|key| tree.contains(shard.id(), key)) {
                     let dot = review
                         .dot
                         .ok_or_else(|| Reason::RequestInvalid.status("a review has no dot", &[]))?;
@@ -121,7 +124,9 @@ impl RegionApi {
                 let result = shard.remove_reviewed(namespace, writes, call.deadline).await;
                 result.map_err(|error| match error {
                     // Without a leader hint, because the reviews may be in several shards.
-                    ShardError::NotLeader { .. } => self.gateway.no_leader(&shard),
+                    ShardError::NotLeader { .. } | ShardError::Split { .. } => {
+                        self.gateway.no_leader(&shard)
+                    }
                     error => self.gateway.status(error),
                 })?;
             }

@@ -25,7 +25,38 @@ pub(crate) fn row_limit(limit: u32) -> usize {
 
 impl RegionApi {
     pub(crate) fn led_shards(&self) -> impl Iterator<Item = Shard> {
-        self.gateway.shards().led()
+        self.gateway.shards().led().filter(|shard| !shard.is_retired())
+    }
+
+    /// Those that have not passed a namespace on to their children.
+    pub(super) fn led_with(&self, namespace: NamespaceId) -> impl Iterator<Item = Shard> {
+        self.gateway.shards().led().filter(move |shard| shard.has_namespace(namespace))
+    }
+
+    /// Removes the summaries that would mislead a caller who counts shards. Returns why they are missing.
+    pub(super) fn omit_splitting(
+        &self,
+        request: &pb::SummarizeNamespaceRequest,
+        rows: &mut Vec<pb::ShardSummary>,
+    ) -> Vec<String> {
+        let (topology, catalog) =
+            (self.gateway.topology(), self.gateway.topology().catalog_shard());
+        if Namespace::system().into_iter().any(|it| it.name == request.namespace) {
+            // Its empty children must not stand in for the catalog's shard.
+            if topology.splits.is_decided()
+                && rows.iter().all(|it| it.shard != u32::from(catalog.0))
+            {
+                rows.clear();
+            }
+            return Vec::new();
+        }
+        let is_omitted = |row: &mut pb::ShardSummary| {
+            let id = topology.shard_numbered(row.shard.into());
+            !request.includes_splitting && id.is_some_and(|id| topology.splits.must_split(id))
+        };
+        rows.extract_if(.., is_omitted)
+            .map(|row| format!("shard {}: it is being split", row.shard))
+            .collect()
     }
 
     /// The id of another region.
@@ -47,6 +78,9 @@ impl RegionApi {
             for (namespace, count) in counts {
                 let replica = shard.clone();
                 let blockers = blocking(move || replica.tombstone_blockers(namespace)).await;
+                if !shard.has_namespace(namespace) {
+                    continue;
+                }
                 let blockers = blockers.map_err(|error| self.gateway.status(error))?;
                 rows.push(pb::Tombstones {
                     namespace: self.gateway.namespace_name(namespace),
@@ -70,7 +104,7 @@ impl RegionApi {
     ) -> Result<Vec<pb::ShardSummary>, Status> {
         let namespace = self.gateway.whole_namespace(namespace, Verb::Read, call).await?;
         self.gateway.require_source(namespace.id, call.deadline).await?;
-        let led: Vec<_> = self.led_shards().collect();
+        let led: Vec<_> = self.led_with(namespace.id).collect();
         let summaries = join_all(led.iter().map(|shard| async {
             // Without a linearizable read, a deposed leader could return stale data.
             let consistency = Consistency::Linearizable;
@@ -87,7 +121,8 @@ impl RegionApi {
                 repairing: !is_exact,
             })
         }));
-        summaries.await.into_iter().collect()
+        let summaries = summaries.await.into_iter().zip(&led);
+        summaries.filter(|(_, shard)| shard.has_namespace(namespace.id)).map(|(it, _)| it).collect()
     }
 
     /// Requests repairs on the links from `peer`, and returns their number.
@@ -112,7 +147,7 @@ impl RegionApi {
         time: Duration,
     ) -> pb::ListDifferencesResponse {
         let mut local = pb::ListDifferencesResponse::default();
-        let (start, led) = (Instant::now(), Vec::from_iter(self.led_shards()));
+        let (start, led) = (Instant::now(), Vec::from_iter(self.led_with(namespace.id)));
         let share = time / to_u32(led.len()).max(1);
         for (count, shard) in (1_u32..).zip(led) {
             let until = start + share * count;
@@ -144,9 +179,14 @@ impl RegionApi {
         for shard in self.led_shards() {
             for namespace in shard.store().frontiers().into_keys() {
                 let replica = shard.clone();
-                let risk = blocking(move || replica.at_risk(namespace)).await;
+                let rule =
+                    self.gateway.shards().catalog().current().with_id(namespace).map(|it| it.rule);
+                let risk = blocking(move || replica.at_risk(namespace, rule)).await;
+                if !shard.can_be_at_risk(namespace) {
+                    continue;
+                }
                 let risk = risk.map_err(|error: ShardError| self.gateway.status(error))?;
-                if risk.count > 0 && shard.can_be_at_risk(namespace) {
+                if risk.count > 0 {
                     rows.push(self.encode_at_risk(&shard, namespace, risk, limit));
                 }
             }

@@ -21,6 +21,7 @@ pub(super) async fn review_abandoned(
 ) -> Result<(), CatalogError> {
     let (topology, member) = (shards.topology(), shard.own_member());
     if member.incarnation == 1
+        || shard.is_sealed()
         || member.state != MemberState::Active
         || member != shards.catalog_shard().own_member()
         || topology.levels.of(topology.region) < POLICIES

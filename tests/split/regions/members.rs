@@ -1,0 +1,170 @@
+//! Regions that join, return or are recovered in a cluster that has split without them.
+
+use tombolo_client::proto::Membership;
+use tombolo_testing::{
+    TestNode, at_level, wait_for_membership, with_cluster_key, world::held_by_all,
+};
+
+use super::*;
+
+async fn reviewed_keys(client: &Client) -> BTreeSet<String> {
+    let listed = client.admin().list_reviews(Some("default"), 100).await.unwrap();
+    assert!(listed.unreachable.is_empty(), "{listed:?}");
+    listed.reviews.iter().map(|it| String::from_utf8(it.key.to_vec()).unwrap()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_region_joins_a_cluster_that_has_split_twice_and_replaced_its_key_since() {
+    let prepare = async |nodes: &mut [TestNode]| {
+        nodes[0].config.regions.truncate(1);
+        (nodes[1].config.join, nodes[1].starts_later) = (true, true);
+    };
+    let mut cluster = Cluster::start_prepared(&US_AND_EU, 1, prepare).await;
+    let us = cluster.client("us").await;
+    us.admin().create_namespace("stock", pb::Rule::Counter).await.unwrap();
+    for number in 0..16 {
+        us.namespace("stock").add(format!("item-{number}"), 1).await.unwrap();
+    }
+    cluster.split(4).await;
+    cluster.node("us").stop().await;
+    cluster.nodes.iter_mut().for_each(|it| with_cluster_key(&mut it.config));
+    let (us, eu) = (cluster.start_region("us").await, cluster.start_region("eu").await);
+
+    let link = cluster.node("eu").config.listen.link.clone();
+    us.admin().add_region("eu", 2, vec![link]).await.unwrap();
+    wait_for_membership(&us, "eu", Membership::Active).await;
+    assert_eq!(cluster.shard_ids("eu"), cluster.shard_ids("us"));
+    assert_eq!(values(&eu, "stock").await.len(), 16);
+    put_keys(&cluster, &eu, "eu-", 1).await;
+    verify(&cluster).words("-n stock").await.succeeds();
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_region_holds_up_a_split_until_it_is_fenced_and_splits_before_it_starts_over() {
+    let world = World::start_with(&US_AND_EU, |_| {}).await;
+    let (cluster, us, eu) = (&world.cluster, world.client("us"), world.client("eu"));
+    world.create("seats", pb::Rule::Lww, held_by_all()).await;
+    for key in keys(cluster, "seat-") {
+        eu.namespace("seats").put(key, "v").ack_regions(1).await.unwrap();
+    }
+    put_keys(cluster, &eu, "kept-", 1).await;
+    world.cut_off("eu");
+    cluster.begin_split(4).await;
+    let shards = cluster.nodes[0].running().shards();
+    wait_until("the split says that it waits for eu", async || {
+        let mut reasons =
+            shards.split_progress().shards.into_values().filter_map(|it| it.waits_for);
+        reasons.any(|it| it.contains("region eu has not prepared"))
+    })
+    .await;
+    put_keys(cluster, &us, "us-", 0).await;
+    assert_eq!(cluster.shard_ids("us").len(), 2);
+    us.admin().fence_region("eu").await.unwrap();
+    cluster.wait_for_split("us", 4).await;
+
+    us.admin().add_region("eu", 0, vec![]).await.unwrap();
+    cluster.nodes[0].wait_for_passes("membership", 1).await;
+    cluster.suspend_splits_before("eu", Some(SplitStep::Seal));
+    world.heal();
+    wait_until("eu says why it does not start over", async || {
+        let links = eu.admin().list_links(None).await.unwrap().links;
+        links.iter().any(|it| it.last_error.contains("region `eu` must split its shards before"))
+    })
+    .await;
+    finish_split(cluster, "eu").await;
+    wait_for_membership(&us, "eu", Membership::Active).await;
+    assert_eq!(reviewed_keys(&eu).await, BTreeSet::new());
+    assert_eq!(values(&eu, "default").await.len(), 8);
+    wait_for_keys(&eu, "seats", 4).await;
+    world.wait_finished("seats").await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_at_level_2_is_fenced_for_a_split_and_returns_with_only_its_unreplicated_writes_for_review()
+ {
+    let world = World::start_with(&US_AND_EU, |config| {
+        if config.region == "eu" {
+            at_level(config, 2);
+        }
+    })
+    .await;
+    let (cluster, us, eu) = (&world.cluster, world.client("us"), world.client("eu"));
+    put_keys(cluster, &eu, "kept-", 1).await;
+    let refusal = us.admin().split_shards(4).await.unwrap_err();
+    assert_eq!(refusal.reason(), Some("UPGRADE_NEEDED"), "{refusal}");
+    assert!(
+        refusal.to_string().split(|it: char| !it.is_alphabetic()).any(|it| it == "eu"),
+        "{refusal}"
+    );
+
+    world.cut_off("eu");
+    put_keys(cluster, &eu, "lost-", 0).await;
+    us.admin().fence_region("eu").await.unwrap();
+    us.admin().split_shards(4).await.unwrap();
+    cluster.wait_for_split("us", 4).await;
+    put_keys(cluster, &us, "us-", 0).await;
+
+    world.heal();
+    wait_until("the upgrade is finished", async || eu.admin().finish_upgrade().await.is_ok()).await;
+    wait_for_membership(&eu, "eu", Membership::Fenced).await;
+    us.admin().add_region("eu", 0, vec![]).await.unwrap();
+    wait_for_membership(&us, "eu", Membership::Active).await;
+    assert_eq!(cluster.shard_ids("eu"), CHILDREN);
+    assert_eq!(reviewed_keys(&eu).await, BTreeSet::from_iter(keys(cluster, "lost-")));
+    assert_eq!(values(&eu, "default").await.len(), 8);
+    verify(cluster).await.succeeds();
+
+    let reviews = eu.admin().list_reviews(Some("default"), 100).await.unwrap().reviews;
+    eu.admin().dismiss_reviews("default", reviews).await.unwrap();
+    assert_eq!(reviewed_keys(&eu).await, BTreeSet::new());
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_on_disk_images_from_before_a_split_refuses_writes_once_it_has_split_and_is_recovered()
+ {
+    let (mut cluster, us, eu) = Cluster::start_pair(SHARDS).await;
+    put_keys(&cluster, &eu, "kept-", 1).await;
+    put_keys(&cluster, &eu, "deleted-", 1).await;
+    let image = cluster.node("eu").stop_and_back_up().await;
+    let eu = cluster.start_region("eu").await;
+    cluster.split(4).await;
+    for key in keys(&cluster, "deleted-") {
+        eu.namespace("default").delete(key).ack_regions(1).await.unwrap();
+    }
+    cluster.node("eu").stop_and_restore(&image).await;
+    let eu = cluster.start_region("eu").await;
+
+    cluster.wait_for_split("eu", 4).await;
+    wait_for_membership(&us, "eu", Membership::Regressed).await;
+    for key in keys(&cluster, "new-") {
+        let refusal = eu.namespace("default").put(key, "v").await.unwrap_err();
+        assert_eq!(refusal.reason(), Some("COUNTERS_WENT_BACK"), "{refusal}");
+    }
+    us.admin().recover_region("eu").await.unwrap();
+    wait_for_membership(&us, "eu", Membership::Active).await;
+    assert_eq!(values(&eu, "default").await.len(), 4);
+    put_keys(&cluster, &eu, "new-", 1).await;
+    verify(&cluster).await.succeeds();
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_that_has_lost_its_disks_splits_before_it_is_recovered() {
+    let (mut cluster, us, eu) = Cluster::start_pair(SHARDS).await;
+    put_keys(&cluster, &eu, "kept-", 1).await;
+    cluster.split(4).await;
+    let node = cluster.node("eu");
+    node.stop().await;
+    std::fs::remove_dir_all(&node.config.data_dir).unwrap();
+    node.config.join = true;
+    let eu = cluster.start_region("eu").await;
+    cluster.wait_for_split("eu", 4).await;
+
+    us.admin().recover_region("eu").await.unwrap();
+    wait_for_membership(&us, "eu", Membership::Active).await;
+    assert_eq!(values(&eu, "default").await.len(), 4);
+    cluster.stop().await;
+}
