@@ -187,10 +187,10 @@ fn peer_summary(
 
 /// The state of the links over which the `expected` shards pull from another region.
 fn link_state(links: &[&pb::Link], expected: &BTreeSet<u32>) -> pb::LinkState {
-    use pb::LinkPhase::{Paused, Repairing, Seeding, Streaming};
+    use pb::LinkPhase::{Paused, Repairing, Seeding, Splitting, Streaming};
     let links = Vec::from_iter(links.iter().filter(|link| expected.contains(&link.shard)));
     let phases = || links.iter().map(|link| link.phase());
-    let is_connected = |phase| matches!(phase, Streaming | Repairing | Seeding);
+    let is_connected = |phase| matches!(phase, Streaming | Repairing | Seeding | Splitting);
     let linked_shards = links.iter().map(|link| link.shard).collect::<BTreeSet<_>>().len();
     if phases().any(|phase| phase == Paused) {
         pb::LinkState::Paused
