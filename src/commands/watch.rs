@@ -361,12 +361,14 @@ impl Follower<'_> {
         out: &mut dyn Write,
     ) -> Result<(), Failure> {
         let encoding = self.args.connection.key_encoding;
+        let split = Some(proto::ResetReason::Split);
+        let is_split = matches!(event, WatchEvent::Reset { shard, .. } if self.stream.reset_reason(*shard) == split);
         match self.format {
             // A stream has no end, so `json` cannot print one document either.
             Format::Json | Format::Jsonl => {
-                json(out, Format::Jsonl, &event_json(event, token, encoding))?;
+                json(out, Format::Jsonl, &event_json(event, is_split, token, encoding))?;
             }
-            Format::Table => writeln!(out, "{}", printable(&show(event, encoding)))?,
+            Format::Table => writeln!(out, "{}", printable(&show(event, is_split, encoding)))?,
             Format::Raw => match event {
                 WatchEvent::Change(Change { key, .. })
                 | WatchEvent::Entry { entry: Entry { key, .. }, .. } => {
@@ -385,8 +387,8 @@ fn write_token(path: &Path, token: &Bytes) -> std::io::Result<()> {
     replace_file(path, format!("{}\n", base64(token)).as_bytes())
 }
 
-/// Formats an event for people.
-fn show(event: &WatchEvent, encoding: KeyEncoding) -> String {
+/// Formats an event for people. `is_split`: it is a reset that a split has caused.
+fn show(event: &WatchEvent, is_split: bool, encoding: KeyEncoding) -> String {
     match event {
         WatchEvent::Change(change) => {
             let (key, part) = (encoding.show(&change.key), part(change.element.as_ref()));
@@ -412,6 +414,7 @@ fn show(event: &WatchEvent, encoding: KeyEncoding) -> String {
             let reason = match reason {
                 ResetReason::HistoryGone => "the change log no longer reaches back",
                 ResetReason::StartedOver => "a region started a new incarnation",
+                ResetReason::Other if is_split => "it or its parent has split",
                 ResetReason::Other => "unknown",
             };
             format!("reset   shard {shard}: {reason}")
@@ -594,7 +597,12 @@ struct DeletionJson {
     hybrid_time: String,
 }
 
-fn event_json(event: &WatchEvent, token: Option<&Bytes>, encoding: KeyEncoding) -> EventJson {
+fn event_json(
+    event: &WatchEvent,
+    is_split: bool,
+    token: Option<&Bytes>,
+    encoding: KeyEncoding,
+) -> EventJson {
     let (shard, body) = match event {
         WatchEvent::Change(change) => {
             (change.shard, BodyJson::Change(Box::new(change_json(change, encoding))))
@@ -619,6 +627,7 @@ fn event_json(event: &WatchEvent, token: Option<&Bytes>, encoding: KeyEncoding) 
             let reason = match reason {
                 ResetReason::HistoryGone => "RESET_REASON_HISTORY_GONE",
                 ResetReason::StartedOver => "RESET_REASON_STARTED_OVER",
+                ResetReason::Other if is_split => "RESET_REASON_SPLIT",
                 ResetReason::Other => "RESET_REASON_UNSPECIFIED",
             };
             (*shard, BodyJson::Reset { reason })

@@ -14,12 +14,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tombolo_core::{
-    Actor, Change, Dot, MemberState, NamespaceId, Record, VersionVector,
+    Actor, Change, Dot, MemberState, NamespaceId, Record, Rule, VersionVector,
     feed::{
         Conflict, Extent, Feed, Filter, FilteredChange, Page, ResetReason, Source, Step,
         conflict_of, is_current,
     },
     record::{Content, Delta, Sibling},
+    split::owns,
 };
 use tombolo_storage::{ShardStore, StorageError};
 
@@ -38,6 +39,7 @@ const TAKE_OVER_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub struct FeedRequest {
     pub namespace: NamespaceId,
+    pub rule: Rule,
     pub filter: Filter,
     /// Limit on the replaced values of one atomic batch; `None` if they are not requested.
     pub previous_bytes_max: Option<usize>,
@@ -154,8 +156,9 @@ impl Shard {
     /// like one whose history is gone.
     ///
     /// # Errors
-    /// If the replica is closed or being restored, or the region is not active or no holder.
+    /// If the replica is sealed, closed or being restored, or the region is not active or no holder.
     pub fn check_feed(&self, namespace: NamespaceId) -> Result<(), ShardError> {
+        self.check_unsealed(namespace)?;
         let verdict = self.check_active().and_then(|()| self.check_still_held(namespace));
         self.check_open().and_then(|()| self.check_not_rebuilding()).and(verdict)
     }
@@ -211,7 +214,10 @@ impl Shard {
     fn read_batch(&self, feed: &mut Feed, request: &FeedRequest) -> Result<FeedBatch, ShardError> {
         let source = Replica { store: self.store(), namespace: request.namespace };
         let mut events = Vec::new();
-        let step = feed.step(&source, &request.filter, BATCH_BYTES_MAX, |change| {
+        let position = self.store().position();
+        let step = feed.step(&source, &request.filter, BATCH_BYTES_MAX, |mut change| {
+            // The log of a child has its parent's changes whole.
+            change.deltas.retain(|it| owns(position, request.rule, &it.key));
             source.add_events(change, request.previous_bytes_max, &mut events)
         })?;
         let head = self.feed_head(request.namespace);

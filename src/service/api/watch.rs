@@ -413,7 +413,8 @@ impl Watcher {
                         if self.shard_map().has_split(id) =>
                     {
                         self.rewind();
-                        true
+                        has_advanced = true;
+                        break;
                     }
                     result => result?,
                 };

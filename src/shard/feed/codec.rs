@@ -30,7 +30,7 @@ macro_rules! bound_fields {
     };
 }
 
-bound_fields!(FeedRequest { namespace, filter, previous_bytes_max });
+bound_fields!(FeedRequest { namespace, rule, filter, previous_bytes_max });
 bound_fields!(FeedHead { frontier, is_served, index });
 bound_fields!(FeedBatch { reset, events, records, is_done, moved, waits, head });
 bound_fields!(

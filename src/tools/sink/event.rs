@@ -199,6 +199,13 @@ impl Encoder {
         self.sent.as_ref().map(|sent| sent.outdated(place)).unwrap_or_default()
     }
 
+    /// Remembers these keys under another shard.
+    pub(crate) fn move_keys(&mut self, from: u32, to: u32, moves: impl Fn(&[u8]) -> bool) {
+        if let Some(sent) = &mut self.sent {
+            sent.move_keys(from, to, moves);
+        }
+    }
+
     /// The event of a write. With `state`, that is in `after` instead of the write.
     pub(crate) fn change(
         &mut self,

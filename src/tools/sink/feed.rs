@@ -10,6 +10,7 @@
 //! * An event of a typed value always has the value that was read.
 
 mod snapshot;
+mod split;
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
@@ -21,8 +22,10 @@ use bytes::Bytes;
 use futures::{StreamExt, future::try_join_all};
 use tokio::sync::mpsc;
 use tombolo_client::{
-    Change, GetResult, Keyspace, WatchEvent, WatchItem, WatchStream, proto::Rule,
+    Change, GetResult, Keyspace, WatchEvent, WatchItem, WatchStream,
+    proto::{ResetReason, Rule},
 };
+use tombolo_core::split::ShardTree;
 use tombolo_json::{base64, unbase64};
 
 use crate::{
@@ -90,6 +93,7 @@ impl Part {
 pub(crate) struct Feed {
     keys: Keyspace,
     rule: Rule,
+    tree: ShardTree,
     options: Arc<Options>,
     encoder: Encoder,
     monitor: Monitor,
@@ -111,6 +115,7 @@ impl Feed {
     pub(crate) fn new(
         keys: Keyspace,
         rule: Rule,
+        tree: ShardTree,
         options: Arc<Options>,
         position: Position,
         monitor: Monitor,
@@ -122,6 +127,7 @@ impl Feed {
         Self {
             keys,
             rule,
+            tree,
             options,
             encoder,
             monitor,
@@ -148,7 +154,8 @@ impl Feed {
             let items: Result<Vec<_>, _> = chunk.into_iter().collect();
             let items = items.map_err(|error| self.explain(error))?;
             let was_exact = self.encoder.is_exact();
-            Box::pin(self.process(&items)).await?;
+            let reasons = reset_reasons(&items, chunks.get_ref());
+            Box::pin(self.process(&items, &reasons)).await?;
             if was_exact && !self.encoder.is_exact() {
                 self.monitor.log(INEXACT.to_owned());
             }
@@ -182,7 +189,11 @@ impl Feed {
         ))
     }
 
-    async fn process(&mut self, items: &[WatchItem]) -> Result<()> {
+    async fn process(
+        &mut self,
+        items: &[WatchItem],
+        reasons: &HashMap<u32, ResetReason>,
+    ) -> Result<()> {
         let mut last_change = HashMap::new();
         for item in items {
             if let WatchEvent::Change(change) = &item.event {
@@ -206,11 +217,16 @@ impl Feed {
                         self.repeat_split(*shard, Some(&entry.key), &states);
                         self.entry(*shard, entry, deletion.as_ref(), state);
                     }
-                    WatchEvent::SnapshotDone { shard, .. } => {
+                    WatchEvent::SnapshotDone { shard, shards_left } => {
                         self.repeat_split(*shard, None, &states);
                         Box::pin(self.snapshot_done(*shard)).await?;
+                        if *shards_left == 0 {
+                            self.position.end_snapshots();
+                        }
                     }
-                    WatchEvent::Reset { shard, reason } => self.reset(*shard, *reason),
+                    WatchEvent::Reset { shard, .. } => {
+                        self.reset(*shard, reasons.get(shard).copied().unwrap_or_default())
+                    }
                     WatchEvent::Checkpoint { shards_waiting } => self.checkpoint(*shards_waiting),
                 }
                 if let Some(token) = &item.token {
@@ -337,7 +353,7 @@ impl Feed {
         if before < waiting {
             self.monitor.log(format!(
                 "warning: {waiting} shards wait for writes that were delivered from another \
-                 region, or for a repair; if that region is lost, fence it"
+                 region, for a repair, or for a split; if that region is lost, fence it"
             ));
         }
         (self.part.is_idle, self.latest_ms) = (waiting == 0, now_ms());
@@ -351,6 +367,15 @@ impl Feed {
         // If the delivery has ended, so does `run`.
         self.parts.send(part).await.ok();
     }
+}
+
+/// The reason of each shard's last reset among `items`.
+fn reset_reasons(items: &[WatchItem], stream: &WatchStream) -> HashMap<u32, ResetReason> {
+    let reason = |item: &WatchItem| match item.event {
+        WatchEvent::Reset { shard, .. } => Some((shard, stream.reset_reason(shard)?)),
+        _ => None,
+    };
+    items.iter().filter_map(reason).collect()
 }
 
 async fn read_key(keys: Keyspace, key: Bytes, is_typed: bool) -> Result<(Bytes, GetResult)> {

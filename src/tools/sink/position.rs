@@ -129,6 +129,12 @@ impl Position {
         self.shards.entry(shard).or_default()
     }
 
+    /// The watch has no snapshot left. A position may name shards that the region does not have, as
+    /// after a restore from before a split.
+    pub(crate) fn end_snapshots(&mut self) {
+        self.shards.values_mut().for_each(|it| it.in_snapshot = false);
+    }
+
     pub(crate) fn shards_in_snapshot(&self) -> u64 {
         self.shards.values().map(|it| u64::from(it.in_snapshot)).sum()
     }
@@ -153,6 +159,11 @@ impl Shard {
     /// Whether the watch has passed this write. It sends the writes of each region in order.
     pub(crate) fn has_seen(&self, dot: Dot) -> bool {
         self.seen.iter().any(|it| is_actor_of(it, dot) && dot.seq <= it.2)
+    }
+
+    /// Whether anything was delivered since the last snapshot began.
+    pub(crate) const fn has_seen_any(&self) -> bool {
+        !self.seen.is_empty()
     }
 
     /// Whether any write of another region or incarnation was delivered.

@@ -12,7 +12,11 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
-use tombolo_client::{Client, ClientConfig, Error as ClientError, Keyspace, proto::Rule};
+use tombolo_client::{
+    Client, ClientConfig, Error as ClientError, Keyspace,
+    proto::{GetClusterResponse, Rule},
+};
+use tombolo_core::split::ShardTree;
 
 use crate::{
     BACKOFF, Error, Options, Receiver, Result,
@@ -141,19 +145,19 @@ impl Sink {
             let state = client.namespace(options.state_namespace.clone());
             *claimed = Some(state.clone());
             let sealer = Sealer::start(&client, options).await?;
-            let lease =
-                Lease::acquire(state, sealer, options, owner, monitor, cluster.shard_count).await?;
+            let shards = tree_of(&cluster).founding().into();
+            let lease = Lease::acquire(state, sealer, options, owner, monitor, shards).await?;
             // The wait may have been long.
             namespaces::check(&client, options).await?;
-            Ok::<(Client, Rule, String, Lease<'_>), Error>((client, rule, cluster.region, lease))
+            Ok::<(Client, Rule, _, Lease<'_>), Error>((client, rule, cluster, lease))
         };
-        let (client, rule, region, lease) = tokio::select! {
+        let (client, rule, cluster, lease) = tokio::select! {
             started = Box::pin(start) => started?,
             () = stop.clone() => return Ok(()),
         };
         let position = lease.position.lock().clone();
         let from = if position.token.is_empty() { "a snapshot" } else { "the stored position" };
-        let namespace = &options.namespace;
+        let (namespace, region, tree) = (&options.namespace, &cluster.region, tree_of(&cluster));
         monitor.log(format!(
             "delivering `{namespace}` of region {region} to {receiver}, starting with {from}"
         ));
@@ -163,7 +167,7 @@ impl Sink {
 
         let (sender, parts) = mpsc::channel(QUEUE_PARTS);
         let keys = client.namespace(namespace.clone());
-        let feed = Feed::new(keys, rule, options.clone(), position, monitor.clone(), sender);
+        let feed = Feed::new(keys, rule, tree, options.clone(), position, monitor.clone(), sender);
         let mut feeds = JoinSet::new();
         feeds.spawn(feed.run());
         let result = {
@@ -203,6 +207,12 @@ impl Sink {
         }
         result
     }
+}
+
+fn tree_of(cluster: &GetClusterResponse) -> ShardTree {
+    // A server of a release without splits reports only one count.
+    let founding = Some(cluster.founding_shard_count).filter(|&it| it > 0);
+    ShardTree::new(founding.unwrap_or(cluster.shard_count).try_into().unwrap_or(u16::MAX))
 }
 
 fn check(options: &Options) -> Result<(), &'static str> {

@@ -59,7 +59,8 @@ pub(super) fn decode(
     let message_bytes_max = gateway.limits().max_message_bytes;
     let previous_bytes_max =
         message.previous.then(|| message_bytes_max.saturating_sub(OVERHEAD_BYTES));
-    let feed = FeedRequest { namespace: namespace.id, filter, previous_bytes_max };
+    let feed =
+        FeedRequest { namespace: namespace.id, rule: namespace.rule, filter, previous_bytes_max };
     Ok(WatchRequest { feed, start, checkpoint_interval })
 }
 

@@ -82,7 +82,7 @@ impl ShardFeed {
     }
 }
 
-/// The head of every shard. Starts over if one splits meanwhile.
+/// The head of every shard. Starts over if one has split.
 pub(super) async fn read_heads(
     gateway: &Gateway,
     question: &StartFeed,
@@ -92,7 +92,7 @@ pub(super) async fn read_heads(
     loop {
         let map = splits.map();
         let heads = read_heads_of(gateway, map.leaves(), question, deadline).await;
-        if map == splits.map() {
+        if heads.is_ok() || map == splits.map() {
             return heads;
         }
     }
@@ -133,7 +133,7 @@ where
             return Err(gateway.no_host(&silent));
         }
         match ask_shard(gateway, shard, &question, deadline).await {
-            Err(status) if gateway.topology().splits.map().has_split(shard) => return Err(status),
+            Err(status) if gateway.has_split(shard) => return Err(status),
             Err(status) if is_for_another_host(&status) && Instant::now() < deadline => {}
             answer => return answer,
         }

@@ -88,6 +88,14 @@ impl Sent {
         previous
     }
 
+    pub(super) fn move_keys(&mut self, from: u32, to: u32, moves: impl Fn(&[u8]) -> bool) {
+        for half in [&mut self.older, &mut self.recent] {
+            let Some(mut keys) = half.shards.remove(&from) else { continue };
+            half.shards.entry(to).or_default().extend(keys.extract_if(|key, _| moves(key)));
+            half.shards.extend((!keys.is_empty()).then_some((from, keys)));
+        }
+    }
+
     /// The keys of a shard that have a row of an earlier generation.
     pub(super) fn outdated(&self, place: Place) -> Vec<Box<[u8]>> {
         let halves = [&self.older, &self.recent].into_iter();

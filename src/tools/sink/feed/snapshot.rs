@@ -16,8 +16,8 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use tombolo_client::{
-    Deletion, Entry, GetResult, ResetReason, WatchEvent,
-    proto::{Element, Rule},
+    Deletion, Entry, GetResult, WatchEvent,
+    proto::{Element, ResetReason, Rule},
 };
 use tombolo_core::key::KEY_BYTES_MAX;
 use tombolo_json::{base64, unbase64};
@@ -72,8 +72,8 @@ impl Feed {
     pub(super) fn end_response(&mut self, last: &WatchEvent) {
         let (uncovered, repeated) = (std::mem::take(&mut self.uncovered), self.repeated.take());
         let whole = self.whole.take();
-        if matches!(last, WatchEvent::Checkpoint { .. }) {
-            // After a broken connection, this is the token from before the uncovered events.
+        if matches!(last, WatchEvent::Checkpoint { .. } | WatchEvent::Reset { .. }) {
+            // A broken connection or a split has interrupted the batch of the uncovered events.
             for (shard, key) in uncovered {
                 let shard = self.position.shard(shard);
                 shard.ahead.extend(shard.in_snapshot.then_some(key));
@@ -176,22 +176,27 @@ impl Feed {
     }
 
     pub(super) fn reset(&mut self, shard: u32, reason: ResetReason) {
-        let (reason, cause) = match reason {
+        let (name, cause) = match reason {
             ResetReason::HistoryGone => {
                 ("history_gone", "the change log no longer has its position")
             }
             ResetReason::StartedOver => {
                 ("started_over", "delivered writes were lost with a region")
             }
-            ResetReason::Other => ("other", "the region cannot continue from its position"),
+            ResetReason::Split => ("split", "it has split"),
+            ResetReason::Unspecified => ("other", "the region cannot continue from its position"),
         };
-        self.monitor.log(format!(
+        // A child, or a parent in the first snapshot, has no position to lose.
+        if reason != ResetReason::Split || self.position.shard(shard).has_seen_any() {
+            self.monitor.log(format!(
             "warning: shard {shard} gets a new snapshot, because {cause}; the receiver may have \
              missed deletions"
         ));
-        self.monitor.update(|it| it.resets += 1);
+            self.monitor.update(|it| it.resets += 1);
+        }
+        self.inherit(shard);
         self.position.shard(shard).reset(now_ms());
         let place = self.place(shard);
-        self.part.push(self.encoder.snapshot_started(place, reason));
+        self.part.push(self.encoder.snapshot_started(place, name));
     }
 }
