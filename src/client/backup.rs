@@ -3,7 +3,8 @@
 use tombolo_proto::v1::{
     self, backup_service_client::BackupServiceClient, record_backup_request::Report,
 };
-use tonic::Streaming;
+use tonic::{Code, Status, Streaming};
+use tonic_types::StatusExt as _;
 
 use crate::admin::{Admin, call_any};
 use crate::error::Result;
@@ -13,14 +14,39 @@ impl Admin {
     /// Streams the data of a shard, from any node.
     ///
     /// # Errors
-    /// As any read.
+    /// As any read, and `SHARD_SPLIT` if its children have its data.
     pub async fn export_shard(&self, shard: u32) -> Result<Streaming<v1::ExportShardResponse>> {
-        let request = v1::ExportShardRequest { shard, keeps_policies: true, ..Default::default() };
+        self.export(shard, false).await
+    }
+
+    /// Streams what the catalog's shard keeps after its split.
+    ///
+    /// # Errors
+    /// As any read.
+    pub async fn export_catalog(&self, shard: u32) -> Result<Streaming<v1::ExportShardResponse>> {
+        self.export(shard, true).await
+    }
+
+    async fn export(
+        &self,
+        shard: u32,
+        catalog_only: bool,
+    ) -> Result<Streaming<v1::ExportShardResponse>> {
+        let request = v1::ExportShardRequest {
+            shard,
+            keeps_policies: true,
+            knows_splits: true,
+            catalog_only,
+        };
         let (plan, client) = (self.plan(Safety::Idempotent), &self.client);
         let export = client.call(plan, request, |node, request| async move {
             let client = BackupServiceClient::new(node.channel);
             // A record with many concurrent values can have any size.
-            client.max_decoding_message_size(usize::MAX).export_shard(request).await
+            client
+                .max_decoding_message_size(usize::MAX)
+                .export_shard(request)
+                .await
+                .map_err(split_is_final)
         });
         export.await
     }
@@ -43,7 +69,10 @@ impl Admin {
     ) -> Result<v1::ImportShardResponse> {
         let (plan, client) = (self.plan(Safety::Idempotent), &self.client);
         let import = client.call_of_any_size(plan, request, |node, request| async move {
-            BackupServiceClient::new(node.channel).import_shard(request).await
+            BackupServiceClient::new(node.channel)
+                .import_shard(request)
+                .await
+                .map_err(split_is_final)
         });
         import.await
     }
@@ -57,4 +86,16 @@ impl Admin {
         let request = v1::RecordBackupRequest { report: Some(report) };
         call_any!(self, Safety::Idempotent, BackupServiceClient, record_backup, request).map(drop)
     }
+}
+
+/// These calls name their shard, so repeating them does not reach its children.
+fn split_is_final(status: Status) -> Status {
+    if status.get_details_error_info().is_none_or(|it| it.reason != "SHARD_SPLIT") {
+        return status;
+    }
+    Status::with_details(
+        Code::FailedPrecondition,
+        status.message(),
+        status.details().to_vec().into(),
+    )
 }

@@ -15,15 +15,16 @@ use clap::Subcommand;
 use indicatif::DecimalBytes;
 use tombolo_backup::{
     Backup, BackupError, Identities, Recipients, ShardIndex, StoreError, Summary, Target, Verifier,
-    complete_backups, delete_backup, delete_old, shard_order,
+    complete_backups, delete_backup, delete_old, shard_map,
 };
 use tombolo_client::{
     Client,
     proto::{self as v1, record_backup_request::Report},
 };
+use tombolo_core::{ShardId, split::ShardMap};
 use tombolo_text::printable;
 
-use self::export::store_shard;
+use self::export::store_shards;
 use self::notes::open_target;
 use self::restore::restore_region;
 use self::restore_as::restore_namespace;
@@ -36,6 +37,8 @@ use crate::output::{Format, json, json_list, table};
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// For reaching the region only to report invalid settings.
 const SETTINGS_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The reason of a call to a shard that its children have replaced.
+const SHARD_SPLIT: &str = "SHARD_SPLIT";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Creates, verifies and restores backups
@@ -292,15 +295,11 @@ async fn create(
     io: &mut Io,
 ) -> Result<(String, Summary), Failure> {
     let cluster = client.cluster().await?;
-    let v1::GetClusterResponse { cluster_id, region, shard_count, .. } = cluster;
-    let mut backup = Backup::begin(target, &cluster_id, &region, shard_count, recipients).await?;
-    for (number, shard) in (1..).zip(shard_order(shard_count)) {
-        if backup.shard(shard).await?.is_some() {
-            continue;
-        }
-        let records = store_shard(client, &mut backup, shard, io).await?;
-        writeln!(io.err, "shard {shard}: {records} records ({number} of {shard_count} shards)")?;
-    }
+    let map = map_of_region(&cluster);
+    let (v1::GetClusterResponse { cluster_id, region, .. }, shards) =
+        (cluster, map.tree().founding().into());
+    let mut backup = Backup::begin(target, &cluster_id, &region, shards, recipients).await?;
+    store_shards(client, &mut backup, map, io).await?;
     let summary = backup.finish(VERSION).await?;
     Ok((backup.name().to_owned(), summary))
 }
@@ -326,7 +325,7 @@ async fn prune(
 async fn verify(backup: &Backup<'_>, summary: &Summary, io: &mut Io) -> Result<(), Failure> {
     let name = printable(backup.name());
     let mut records = std::collections::BTreeMap::<String, u64>::new();
-    for shard in 0..summary.shards {
+    for shard in summary.shard_map().groups() {
         let failed = |problem: String| {
             Failure::Other(format!("{name}, shard {shard}: {}", printable(&problem)))
         };
@@ -376,8 +375,21 @@ async fn report_verified(
     Ok(())
 }
 
-async fn shard_of(backup: &Backup<'_>, shard: u32) -> Result<ShardIndex, Failure> {
-    Ok(backup.complete_shard(shard).await?)
+async fn shard_of(backup: &Backup<'_>, shard: ShardId) -> Result<ShardIndex, Failure> {
+    Ok(backup.complete_shard(shard.0.into()).await?)
+}
+
+fn map_of_region(cluster: &v1::GetClusterResponse) -> ShardMap {
+    match cluster.founding_shard_count {
+        // The server is of a release without splits.
+        0 => shard_map(cluster.shard_count, &[]),
+        founding => shard_map(founding, &cluster.shard_ids),
+    }
+}
+
+/// A request that only reads the state of a shard.
+fn import_request(shard: ShardId) -> v1::ImportShardRequest {
+    v1::ImportShardRequest { shard: shard.0.into(), knows_splits: true, ..Default::default() }
 }
 
 fn print(backups: &[(String, Summary)], format: Format, io: &mut Io) -> Result<(), Failure> {

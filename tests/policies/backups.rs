@@ -1,7 +1,9 @@
 //! Backups of regions that hold only some namespaces, and where they can be restored.
 
 use tempfile::TempDir;
-use tombolo_backup::{Backup, PartWriter, Recipients, ShardIndex, Summary, Target, shard_order};
+use tombolo_backup::{
+    Backup, PartWriter, Recipients, ShardIndex, Summary, Target, shard_map, shard_order,
+};
 use tombolo_client::Client;
 use tombolo_core::ShardId;
 use tombolo_proto::v1::{
@@ -382,7 +384,8 @@ async fn a_backup_during_a_change_of_the_schema_has_the_earlier_one() {
     let world = World::start_with(&[("us", 1)], |_| {}).await;
     world.create("orders", pb::Rule::Lww, with_schema(r#"{"type": "integer"}"#)).await;
     // More than the connection buffers, so that the export waits between the catalog and `orders`.
-    let (us, shard) = (world.client("us"), shard_order(SHARDS.into()).last().unwrap());
+    let (us, shard) =
+        (world.client("us"), shard_order(&shard_map(SHARDS.into(), &[])).next_back().unwrap());
     let value = random_bytes(0, 600_000);
     for number in 0..16 {
         let key = key_in(ShardId(shard.try_into().unwrap()), &format!("{number}-"));

@@ -1,30 +1,72 @@
-//! Copies one shard of a region into a backup.
+//! Copies the shards of a region into a backup.
 
-use std::io::Write;
+use std::{cmp::Reverse, io::Write};
 
 use tombolo_backup::{Backup, PartWriter, ShardIndex};
-use tombolo_client::{Client, Code, Status};
+use tombolo_client::{Client, Code, Status, Streaming, proto as v1};
+use tombolo_core::split::ShardMap;
 use tombolo_text::printable;
 
+use super::SHARD_SPLIT;
 use crate::exit::Failure;
 use crate::io::Io;
 
-/// Exports of one shard. Each replica that moves or fails can end one.
+/// Exports of one shard. Each replica that moves, splits or fails can end one.
 const ATTEMPTS: u32 = 5;
 
-/// Returns the number of records.
-pub(super) async fn store_shard(
+/// Stores the shards that the backup lacks, or their children, and the catalog last.
+pub(super) async fn store_shards(
     client: &Client,
     backup: &mut Backup<'_>,
-    shard: u32,
+    mut map: ShardMap,
     io: &mut Io,
-) -> Result<u64, Failure> {
+) -> Result<(), Failure> {
+    let (tree, mut number) = (map.tree(), 0);
+    let mut pending: Vec<_> = tree.ids_at(tree.founding()).collect();
+    pending.sort_by_key(|&id| Reverse((id == tree.catalog(), id)));
+    while let Some(id) = pending.pop() {
+        let empty = ShardIndex { shard: id.0.into(), ..ShardIndex::default() };
+        if backup.shard(empty.shard).await?.is_some_and(|it| !it.catalog_only) {
+            number += map.leaves_of(id).len();
+        } else if !map.has_split(id)
+            && let Some(records) = store_shard(client, backup, empty, io).await?
+        {
+            number += 1;
+            writeln!(io.err, "shard {id}: {records} records ({number} of {} shards)", map.count())?;
+        } else {
+            map.split(id);
+            pending.extend(tree.children(id).into_iter().flatten().rev());
+        }
+    }
+    let shard = tree.catalog().0.into();
+    if map.has_split(tree.catalog()) && backup.shard(shard).await?.is_none() {
+        let empty = ShardIndex { shard, catalog_only: true, ..ShardIndex::default() };
+        store_shard(client, backup, empty, io).await?;
+    }
+    Ok(())
+}
+
+/// Returns the number of records; `None` if the shard has split.
+async fn store_shard(
+    client: &Client,
+    backup: &mut Backup<'_>,
+    empty: ShardIndex,
+    io: &mut Io,
+) -> Result<Option<u64>, Failure> {
     let mut attempt = 1;
     loop {
-        let mut index = ShardIndex { shard, ..ShardIndex::default() };
-        let Some(status) = store_parts(client, backup, &mut index).await? else {
+        let (admin, mut index) = (client.admin(), empty.clone());
+        let opened = match index.catalog_only {
+            true => admin.export_catalog(index.shard).await,
+            false => admin.export_shard(index.shard).await,
+        };
+        let messages = match opened {
+            Err(error) if error.reason() == Some(SHARD_SPLIT) => return Ok(None),
+            opened => opened?,
+        };
+        let Some(status) = store_parts(messages, backup, &mut index).await? else {
             backup.finish_shard(&index).await?;
-            return Ok(index.records);
+            return Ok(Some(index.records));
         };
         // Without details, the connection has broken.
         let has_other_host = status.code() == Code::Unavailable && !status.details().is_empty();
@@ -39,12 +81,11 @@ pub(super) async fn store_shard(
 
 /// Stores one export. Returns the status that has interrupted it, if any.
 async fn store_parts(
-    client: &Client,
+    mut messages: Streaming<v1::ExportShardResponse>,
     backup: &Backup<'_>,
     index: &mut ShardIndex,
 ) -> Result<Option<Status>, Failure> {
     let mut part = PartWriter::default();
-    let mut messages = client.admin().export_shard(index.shard).await?;
     while let Some(message) = messages.message().await.transpose() {
         let Ok(message) = message else { return Ok(message.err()) };
         index.count(&message).map_err(Failure::Other)?;

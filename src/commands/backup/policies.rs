@@ -85,8 +85,9 @@ pub(super) async fn check_copy(
 /// ignore the policies.
 pub(super) async fn wait_for_level(client: &Client, summary: &Summary) -> Result<(), Failure> {
     let Some(needed) = summary.level else { return Ok(()) };
+    let catalog = summary.shard_map().tree().catalog();
     for _ in 0..LEVEL_ATTEMPTS {
-        match client.admin().import_part(v1::ImportShardRequest::default()).await?.level {
+        match client.admin().import_part(super::import_request(catalog)).await?.level {
             0 => break,
             level if needed <= level => return Ok(()),
             _ => tokio::time::sleep(LEVEL_INTERVAL).await,
@@ -142,9 +143,10 @@ impl Policies {
             ));
         }
         let (mut plan, mut refusals) = (Plan::default(), Vec::new());
+        let map = summary.shard_map();
         for mut cuts in self.0.into_values() {
             let missing = cuts.values().any(is_missing);
-            let last = shard_order(summary.shards).filter_map(|shard| cuts.remove(&shard)).last();
+            let last = shard_order(&map).rev().find_map(|shard| cuts.remove(&shard));
             let Some(mut cut) = last else { continue };
             let policy = v1::BackupPolicy { missing, ..cut.policy.take().unwrap_or_default() };
             let decided = match to.has_peers {

@@ -1,5 +1,8 @@
 //! `backup restore`: restores all data in a region that has none.
 
+mod import;
+mod region;
+
 use std::{collections::BTreeSet, io::Write};
 
 use tombolo_backup::{Backup, ShardIndex, Summary, is_missing, shard_order};
@@ -10,7 +13,12 @@ use tombolo_client::{
 use tombolo_core::{RegionId, VersionVector};
 use tombolo_text::printable;
 
+use self::{
+    import::Import,
+    region::{send_to_all, split_like},
+};
 use super::{
+    import_request, map_of_region,
     policies::{Destination, Policies, wait_for_level},
     shard_of,
 };
@@ -30,20 +38,20 @@ pub(super) async fn restore_region(
     check_cluster(&client.cluster().await?, summary, has_peers)?;
     let local = regions.into_iter().find(|region| region.local).unwrap_or_default();
     let region = RegionId(u16::try_from(local.number).unwrap_or(u16::MAX));
-    let (mut indexes, mut used, mut before) = (Vec::new(), BTreeSet::new(), Vec::new());
+    let (mut indexes, mut used, stored) = (Vec::new(), BTreeSet::new(), summary.shard_map());
     let mut policies = Policies::default();
-    for shard in 0..summary.shards {
+    for shard in stored.groups() {
         // Nothing is restored if a part is damaged.
         writeln!(io.err, "checking shard {shard} of the backup")?;
         let index = shard_of(backup, shard).await?;
         used.extend(incarnations(backup, &index, region, &mut policies).await?);
-        indexes.push(index);
-        let read = v1::ImportShardRequest { shard, ..Default::default() };
-        before.push(admin.import_part(read).await?);
+        indexes.push((shard, index));
     }
     wait_for_level(client, summary).await?;
     let plan = policies.plan(summary, Destination { region: &local.name, has_peers, rehome })?;
     super::policies::note_missing(summary, io)?;
+    let mut map = split_like(client, &stored, has_peers, io).await?;
+    let before = send_to_all(client, &mut map, import_request).await?;
     let incarnation = if has_peers {
         // The region never writes in this one. It must precede the one in which the region is recovered,
         // even if the backup is of a history with later ones.
@@ -57,36 +65,40 @@ pub(super) async fn restore_region(
     if has_changed && !has_peers {
         writeln!(io.err, "region {} has no others, and starts a new cluster", local.name)?;
     }
-    let request = |shard| v1::ImportShardRequest { shard, incarnation, ..Default::default() };
-    // Nothing is restored if one of the shards has data.
-    for shard in 0..summary.shards {
-        let begin = v1::ImportShardRequest { await_finish: true, ..request(shard) };
-        if let Err(error) = admin.import_part(begin).await {
-            let is_unused = shard == 0 && before.iter().all(|it| it.incarnation != incarnation);
-            if is_unused && !has_peers && error.reason() == Some("REGION_NOT_EMPTY") {
-                backup.release_incarnation(incarnation).await;
-            }
-            return Err(error.into());
+    let request = |shard| v1::ImportShardRequest { incarnation, ..import_request(shard) };
+    // Nothing is restored if one of the shards has data. From now on, none splits.
+    let begin = |shard| v1::ImportShardRequest { await_finish: true, ..request(shard) };
+    if let Err(error) = send_to_all(client, &mut map, begin).await {
+        if !has_peers
+            && error.reason() == Some("REGION_NOT_EMPTY")
+            && let Ok(after) = send_to_all(client, &mut map, import_request).await
+            && after.iter().all(|it| it.incarnation != incarnation)
+        {
+            backup.release_incarnation(incarnation).await;
         }
+        return Err(error.into());
     }
-    for index in &indexes {
-        let ShardIndex { shard, records, .. } = *index;
-        for cut in &plan.recorded {
-            let cut = Some(cut.clone());
-            let record =
-                v1::ImportShardRequest { cut, record_policy: true, rehome, ..request(shard) };
-            admin.import_part(record).await?;
-        }
-        has_changed |= import_shard(client, backup, index, &plan.left_out, request(shard)).await?;
+    for cut in &plan.recorded {
+        let record = |shard| v1::ImportShardRequest {
+            cut: Some(cut.clone()),
+            record_policy: true,
+            rehome,
+            ..request(shard)
+        };
+        send_to_all(client, &mut map, record).await?;
+    }
+    let import = Import { client, map: &map, incarnation, left_out: &plan.left_out };
+    for (number, (shard, index)) in (1..).zip(&indexes) {
+        has_changed |= import.shard(backup, *shard, index).await?;
         if has_changed {
-            let (number, count) = (shard + 1, summary.shards);
+            let (records, count) = (index.records, indexes.len());
             writeln!(io.err, "shard {shard}: {records} records ({number} of {count} shards)")?;
         }
     }
     // The catalog's shard goes first, so that it has the new policies before the region is ready.
-    let order: Vec<u32> = shard_order(summary.shards).collect();
-    for &shard in order.iter().rev() {
-        admin.import_part(v1::ImportShardRequest { finish: true, ..request(shard) }).await?;
+    let finish = v1::ImportShardRequest { finish: true, ..request(map.tree().catalog()) };
+    for shard in shard_order(&map).rev() {
+        admin.import_part(v1::ImportShardRequest { shard, ..finish.clone() }).await?;
     }
     let name = &local.name;
     for note in plan.notes.iter().filter(|_| has_changed) {
@@ -115,10 +127,13 @@ fn check_cluster(
     summary: &Summary,
     has_peers: bool,
 ) -> Result<(), Failure> {
-    if cluster.shard_count != summary.shards {
+    let founding = u32::from(map_of_region(cluster).tree().founding());
+    if founding != summary.shards {
+        let has_split = founding != cluster.shard_count || !summary.shard_ids.is_empty();
+        let note = if has_split { ", not counting splits" } else { "" };
         return Err(Failure::Usage(format!(
-            "the backup has {} shards, but the region has {}: create a new region with --shards {0}",
-            summary.shards, cluster.shard_count
+            "the backup has {} shards, but the region has {founding}{note}: create a new region with --shards {0}",
+            summary.shards
         )));
     }
     if has_peers && cluster.cluster_id != summary.cluster_id {
@@ -155,52 +170,4 @@ async fn incarnations(
         }
     }
     Ok(found)
-}
-
-/// Imports the namespaces that a shard lacks, except those in `left_out`. Returns whether there were any.
-async fn import_shard(
-    client: &Client,
-    backup: &Backup<'_>,
-    index: &ShardIndex,
-    left_out: &BTreeSet<u32>,
-    mut import: v1::ImportShardRequest,
-) -> Result<bool, Failure> {
-    let (admin, mut has_changed) = (client.admin(), false);
-    for number in 0..index.parts.len() {
-        for message in backup.part(index, number).await? {
-            match message?.body {
-                Some(Body::Cut(cut)) => {
-                    complete_namespace(client, &mut import).await?;
-                    if left_out.contains(&cut.namespace_id) {
-                        continue;
-                    }
-                    import.cut = Some(cut);
-                    if admin.import_part(import.clone()).await?.skipped {
-                        import.cut = None;
-                    } else {
-                        has_changed = true;
-                    }
-                }
-                Some(Body::Items(items)) if import.cut.is_some() => {
-                    let request = v1::ImportShardRequest { items: Some(items), ..import.clone() };
-                    admin.import_part(request).await?;
-                }
-                Some(Body::Items(_)) | None => {}
-            }
-        }
-    }
-    complete_namespace(client, &mut import).await?;
-    Ok(has_changed)
-}
-
-/// Completes the namespace that is being imported, if any.
-async fn complete_namespace(
-    client: &Client,
-    import: &mut v1::ImportShardRequest,
-) -> Result<(), Failure> {
-    if let Some(cut) = import.cut.take() {
-        let request = v1::ImportShardRequest { cut: Some(cut), complete: true, ..import.clone() };
-        client.admin().import_part(request).await?;
-    }
-    Ok(())
 }

@@ -47,10 +47,9 @@ pub(super) async fn restore_namespace(
     });
     let mut writer = NamespaceWriter::new(&client.await?, new, io).await?;
     let (mut is_known, mut conflicts) = (false, 0);
-    for shard in 0..summary.shards {
-        let progress =
-            format!("reading shard {shard} ({} of {} shards)", shard + 1, summary.shards);
-        writeln!(writer.io.err, "{progress}")?;
+    let shards = summary.shard_map().leaves();
+    for (number, &shard) in (1..).zip(&shards) {
+        writeln!(writer.io.err, "reading shard {shard} ({number} of {} shards)", shards.len())?;
         let (index, mut values) = (shard_of(backup, shard).await?, Values::new(name));
         if matches!(writer.rule, Rule::Map | Rule::Bounded) {
             writer.write_shard(backup, &index, &mut values, Values::survey).await?;

@@ -15,6 +15,7 @@
 //!   incarnation of the import, so it never runs at the same time as the copying.
 //! * Regions in the catalog of the backup are not imported, nor their labels and progress: they belong to
 //!   the old cluster.
+//! * A shard that has split refuses users' data in both directions, so no caller takes it for empty.
 //! * A namespace with a policy is imported only into a holder (`policy`).
 //!
 //! Not here: whether the other regions have given up writes of the backup. That is decided when the
@@ -100,28 +101,48 @@ impl BackupApi {
         BackupServiceServer::new(self).max_decoding_message_size(IMPORT_BYTES_MAX)
     }
 
+    /// Fails if the caller would count the ids of shards from 0, although they split.
+    fn check_caller(&self, knows_splits: bool) -> Result<(), Status> {
+        let founding = self.gateway.topology().tree().founding();
+        if knows_splits || self.gateway.shards().wanted_count() == founding {
+            return Ok(());
+        }
+        let text = "the cluster has split its shards, which this program cannot back up or restore: \
+                    use the version of `tombolo` that the servers run";
+        Err(Reason::RequestInvalid.status(text, &[]))
+    }
+
     /// Begins to read this node's replica.
     async fn export(
         &self,
         shard: Shard,
-        keeps_policies: bool,
+        request: pb::ExportShardRequest,
         limit: ReplyLimit,
         call: &CallOptions,
     ) -> Result<ExportStream, Status> {
         let latest = Consistency::Linearizable;
         // Fails if the region does not have all data yet.
-        self.gateway.prepare_read(&shard, NamespaceId::DEFAULT, &latest, call.deadline).await?;
+        let namespace =
+            if request.catalog_only { NamespaceId::CATALOG } else { NamespaceId::DEFAULT };
+        self.gateway.prepare_read(&shard, namespace, &latest, call.deadline).await?;
         let member = shard.own_member();
         if member.state != MemberState::Active {
             return Err(self.gateway.status(ShardError::NotActive { shard: shard.id(), member }));
         }
         self.gateway.refresh_catalog(call.deadline).await?;
+        self.check_caller(request.knows_splits)?;
+        if request.catalog_only
+            && !(shard.is_sealed() && shard.id() == shard.topology().catalog_shard())
+        {
+            let text = "`catalog_only` is for the catalog's shard after its split";
+            return Err(Reason::RequestInvalid.status(text, &[]));
+        }
         let policies = shard.topology().policies.current();
-        for &namespace in policies.namespaces.keys() {
+        for &namespace in policies.namespaces.keys().filter(|_| !request.catalog_only) {
             // Until the shard has recorded a new namespace's policy, it would count as missing.
             shard.settled_policy(namespace, call.deadline).await;
         }
-        let export = Export { gateway: Arc::clone(&self.gateway), shard, keeps_policies };
+        let export = Export { gateway: Arc::clone(&self.gateway), shard, request };
         export.check_caller(policies.is_in_use)?;
         let ((sender, messages), runtime) = (mpsc::channel(MESSAGES_BUFFERED), Handle::current());
         let read = move || {
@@ -131,6 +152,7 @@ impl BackupApi {
                     tokio::select! {
                         biased;
                         () = export.shard.closed() => false,
+                        () = export.shard.sealed(), if !request.catalog_only => false,
                         sent = sender.send(Ok(message)) => sent.is_ok(),
                     }
                 })
@@ -159,6 +181,14 @@ impl BackupApi {
         call: &CallOptions,
     ) -> Result<pb::ImportShardResponse, Status> {
         let failed = |error| self.gateway.status(error);
+        if request.check_empty {
+            if request.incarnation > 0 {
+                return Err(
+                    Reason::RequestInvalid.status("`check_empty` cannot have an incarnation", &[])
+                );
+            }
+            self.check_unused(u32::MAX, call).await?;
+        }
         let local = self.begin(shard, request, call).await?;
         if request.finish && request.incarnation > 0 {
             if request.cut.is_some() {
@@ -178,7 +208,7 @@ impl BackupApi {
             restoring,
             skipped: false,
             level,
-            catalog_only: false,
+            catalog_only: shard.is_sealed() && shard.id() == shard.topology().catalog_shard(),
         };
         let skipped = pb::ImportShardResponse { skipped: true, ..response };
         let cut = request.cut.as_ref().filter(|_| request.incarnation > 0);
@@ -195,6 +225,7 @@ impl BackupApi {
                 .await?;
             return Ok(response);
         }
+        shard.check_unsealed(namespace).map_err(failed)?;
         if !policy::admit(&self.gateway, shard, cut, call.deadline).await? {
             return Ok(skipped);
         }
@@ -214,6 +245,7 @@ impl BackupApi {
             diffs: decode_records(namespace, items.records)?,
             ledger: decode(items.ledger, LedgerEntry::from_bytes)?,
         };
+        stage.retain_owned(shard.store().position(), rule);
         if is_beginning {
             check_no_large_records(shard, &stage)?;
         }
@@ -265,6 +297,11 @@ impl BackupApi {
         let latest = Consistency::Linearizable;
         let ready = shard.prepare_read(NamespaceId::CATALOG, &latest, call.deadline).await;
         ready.map_err(|error| self.gateway.status(error))?;
+        if shard.id() != shard.topology().catalog_shard() {
+            shard
+                .check_unsealed(NamespaceId::DEFAULT)
+                .map_err(|error| self.gateway.status(error))?;
+        }
         let present = shard.own_member();
         if incarnation == 0 {
             return Ok(Actor { region, incarnation: present.incarnation });
@@ -282,10 +319,8 @@ impl BackupApi {
         if incarnation == present.incarnation {
             return Ok(local);
         }
-        let answers = ask_all_shards(&self.gateway, &IsUsed { incarnation }, call.deadline).await;
-        if let Some((used, _)) = answers.all()?.into_iter().find(|&(_, is_used)| is_used) {
-            return Err(not_empty(used));
-        }
+        self.check_unused(incarnation, call).await?;
+        let _lock = shard.lock_imports().await;
         if request.await_finish {
             let announced = shard.announce_restore(incarnation, call.deadline).await;
             announced.map_err(|error| self.gateway.status(error))?;
@@ -295,6 +330,15 @@ impl BackupApi {
         let started = shard.start_over(start, call.deadline).await;
         started.map_err(|error| self.gateway.status(error))?;
         Ok(local)
+    }
+
+    /// Fails if any shard has other data than that of the restore in this incarnation.
+    async fn check_unused(&self, incarnation: u32, call: &CallOptions) -> Result<(), Status> {
+        let answers = ask_all_shards(&self.gateway, &IsUsed { incarnation }, call.deadline).await;
+        if let Some((used, _)) = answers.all()?.into_iter().find(|&(_, is_used)| is_used) {
+            return Err(not_empty(used));
+        }
+        Ok(())
     }
 }
 
@@ -362,9 +406,10 @@ impl BackupService for BackupApi {
     ) -> Result<Response<Self::ExportShardStream>, Status> {
         let (call, limit) = (&self.gateway.call_options(&request), ReplyLimit::of(&request));
         let message = request.get_ref();
+        self.check_caller(message.knows_splits)?;
         let id = self.gateway.shard_of_number(message.shard.into())?;
         let mut response = Response::new(match self.gateway.local_for(id, call) {
-            Some(shard) => self.export(shard, message.keeps_policies, limit, call).await?,
+            Some(shard) => self.export(shard, *message, limit, call).await?,
             None => relay::export(&self.gateway, (id, message), limit, call).await?,
         });
         // A backup reads nothing while it stores a part, and cannot resume.
@@ -378,6 +423,7 @@ impl BackupService for BackupApi {
     ) -> Result<Response<pb::ImportShardResponse>, Status> {
         let call = &self.gateway.call_options(&request);
         let message = request.get_ref();
+        self.check_caller(message.knows_splits)?;
         let id = self.gateway.shard_of_number(message.shard.into())?;
         let Some(shard) = self.gateway.local_for(id, call) else {
             return self.gateway.forward_to_host(id, call, message).await.map(Response::new);

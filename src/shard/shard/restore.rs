@@ -53,7 +53,8 @@ impl Shard {
     }
 
     /// Held on the leader while imported data becomes visible, and while a recovery decides whether to
-    /// keep the data. Otherwise, a recovery could keep data that it has not checked.
+    /// keep the data. Otherwise, a recovery could keep data that it has not checked. Also held while a
+    /// restore begins and while the shard is sealed, which exclude each other.
     ///
     /// Cancellation safe: it only waits.
     pub async fn lock_imports(&self) -> MutexGuard<'_, ()> {

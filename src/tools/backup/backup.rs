@@ -6,9 +6,10 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tombolo_core::{
-    catalog::NEXT_ID_KEY, key_hash::shard_of_key, lock::fencing, members::RESTORED_INCARNATION_MIN,
+    key_hash::SHARDS_MAX, lock::fencing, members::RESTORED_INCARNATION_MIN, split::ShardMap,
 };
 
+use crate::layout::{listed_ids, map_of_indexes, shard_map, shard_order};
 use crate::part::PART_BYTES_MAX;
 use crate::target::is_inside;
 use crate::{
@@ -20,6 +21,8 @@ const FORMAT: u32 = 1;
 const ENCRYPTED_FORMAT: u32 = 2;
 /// The format of backups, encrypted or not, that need a release level. Only `backup.json` has it.
 const POLICIES_FORMAT: u32 = 3;
+/// The format of backups in which a shard has split. Only `backup.json` has it.
+const SPLIT_FORMAT: u32 = 4;
 /// An interrupted backup is continued for this long. Its first shards get older all the time.
 const CONTINUED_MAX: Duration = Duration::from_secs(3600);
 /// Backups that begin in such an interval would have the same name.
@@ -58,7 +61,11 @@ pub struct Summary {
     pub format: u32,
     pub cluster_id: String,
     pub region: String,
+    /// The number of shards with which the cluster was created.
     pub shards: u32,
+    /// The shards with users' keys, in ascending order; only if one has split.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shard_ids: Vec<u32>,
     /// The version that has written it.
     pub version: String,
     /// When the last shard was read.
@@ -73,6 +80,24 @@ pub struct Summary {
     /// The namespaces with a policy, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub policies: BTreeMap<String, Residency>,
+}
+
+impl Summary {
+    /// The backup has an index for each group of this map.
+    pub fn shard_map(&self) -> ShardMap {
+        shard_map(self.shards, &self.shard_ids)
+    }
+
+    fn check_shards(&self) -> Result<(), String> {
+        if !(1..=u32::from(SHARDS_MAX)).contains(&self.shards) {
+            return Err(format!("no region has {} shards", self.shards));
+        }
+        let lacks_ids = self.format == SPLIT_FORMAT && self.shard_ids.is_empty();
+        if lacks_ids || self.shard_ids != listed_ids(&self.shard_map()) {
+            return Err("its shards do not cover every key once".to_owned());
+        }
+        Ok(())
+    }
 }
 
 /// A backup that is being written or read.
@@ -121,7 +146,7 @@ impl<'a> Backup<'a> {
             if is_recent
                 && !latest.has(SUMMARY).await?
                 && latest.read(BEGIN).await? == Some(begin.clone())
-                && latest.can_continue(shards).await?
+                && latest.can_continue().await?
             {
                 return Ok(Self { recipients, ..latest });
             }
@@ -143,14 +168,8 @@ impl<'a> Backup<'a> {
     ///
     /// A damaged one is not written again: the place may forbid replacing its index, and the catalog
     /// must be read after it (see [`shard_order`]).
-    async fn can_continue(&self, shards: u32) -> Result<bool, BackupError> {
-        let checked = async {
-            let mut indexes = Vec::new();
-            for shard in 0..shards {
-                indexes.extend(self.shard(shard).await?);
-            }
-            self.check_parts(&indexes).await
-        };
+    async fn can_continue(&self) -> Result<bool, BackupError> {
+        let checked = async { self.check_parts(&self.indexes().await?).await };
         match checked.await {
             Err(error @ BackupError::Damaged { .. }) => {
                 self.target.note(&format!("warning: {error}; beginning a new backup"));
@@ -158,6 +177,17 @@ impl<'a> Backup<'a> {
             }
             result => result.map(|()| true),
         }
+    }
+
+    /// The indexes that were written so far.
+    async fn indexes(&self) -> Result<Vec<ShardIndex>, BackupError> {
+        let mut indexes = Vec::new();
+        for object in self.target.objects(&self.name).await? {
+            if let Some(shard) = shard_of_index(&object.name) {
+                indexes.extend(self.shard(shard).await?);
+            }
+        }
+        Ok(indexes)
     }
 
     /// Requires every part that the indexes name, with its size.
@@ -209,13 +239,10 @@ impl<'a> Backup<'a> {
         for name in names.into_iter().rev() {
             let backup = Self::new(target, name);
             if let Some(summary) = backup.read::<Summary>(SUMMARY).await? {
-                if summary.format > POLICIES_FORMAT {
+                if summary.format > SPLIT_FORMAT {
                     return Err(BackupError::Version(backup.name));
                 }
-                if !(1..=u32::from(u16::MAX)).contains(&summary.shards) {
-                    let problem = format!("no region has {} shards", summary.shards);
-                    return Err(backup.damaged(SUMMARY, &problem));
-                }
+                summary.check_shards().map_err(|problem| backup.damaged(SUMMARY, &problem))?;
                 return Ok((backup, summary));
             }
         }
@@ -394,7 +421,8 @@ impl<'a> Backup<'a> {
         let begin: Begin = self.read(BEGIN).await?.ok_or_else(|| self.missing(BEGIN))?;
         let (mut records, mut bytes, mut indexes) = (0, 0, Vec::new());
         let (mut level, mut policies) = (None, BTreeMap::<String, Residency>::new());
-        for shard in shard_order(begin.shards) {
+        let map = map_of_indexes(begin.shards, &self.indexes().await?);
+        for shard in shard_order(&map) {
             let index = self.complete_shard(shard).await?;
             level = index.level.max(level);
             for (name, later) in &index.policies {
@@ -410,11 +438,14 @@ impl<'a> Backup<'a> {
         let Begin { format, cluster_id, region, shards, recipients } = begin;
         let complete_time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
         let version = version.to_owned();
+        let shard_ids = listed_ids(&map);
+        let format = if level.is_some() { POLICIES_FORMAT } else { format };
         let summary = Summary {
-            format: if level.is_some() { POLICIES_FORMAT } else { format },
+            format: if shard_ids.is_empty() { format } else { SPLIT_FORMAT },
             cluster_id,
             region,
             shards,
+            shard_ids,
             version,
             complete_time,
             records,
@@ -440,20 +471,16 @@ pub fn begun_at(name: &str) -> Option<SystemTime> {
     humantime::parse_rfc3339(&format!("{date}T{}", time.replace('-', ":"))).ok()
 }
 
-/// The order in which shards are read. That of the catalog is the last one, so that the backup knows
-/// every namespace whose records it has.
-pub fn shard_order(shards: u32) -> impl Iterator<Item = u32> {
-    let count = u16::try_from(shards).unwrap_or(u16::MAX).max(1);
-    let last = u32::from(shard_of_key(NEXT_ID_KEY, count).0);
-    (0..shards).filter(move |shard| *shard != last).chain([last])
-}
-
 fn folder(shard: u32) -> String {
     format!("shard-{shard:04}")
 }
 
 fn index_name(shard: u32) -> String {
     format!("{}/{INDEX}", folder(shard))
+}
+
+fn shard_of_index(name: &str) -> Option<u32> {
+    name.strip_prefix("shard-")?.strip_suffix(INDEX)?.strip_suffix('/')?.parse().ok()
 }
 
 fn json(value: &impl Serialize) -> Bytes {
@@ -549,7 +576,7 @@ mod tests {
         let none = Recipients::default();
         let finish = async |indexes: [ShardIndex; 2]| {
             let backup = Backup::begin(&target, "c", "us", 2, &none).await.unwrap();
-            for (shard, index) in shard_order(2).zip(indexes) {
+            for (shard, index) in shard_order(&shard_map(2, &[])).zip(indexes) {
                 backup.finish_shard(&ShardIndex { shard, ..index }).await.unwrap();
             }
             let summary = backup.finish("1").await.unwrap();

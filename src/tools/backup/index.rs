@@ -13,6 +13,9 @@ use tombolo_proto::v1::{
 #[serde(rename_all = "camelCase")]
 pub struct ShardIndex {
     pub shard: u32,
+    /// Whether this is the catalog's shard after its split. The cuts of users' namespaces are then empty.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub catalog_only: bool,
     pub parts: Vec<PartEntry>,
     /// Records, deletions included.
     pub records: u64,

@@ -4,7 +4,7 @@
 //! other regions can observe, not files of the storage engine, so that later versions can read it:
 //!
 //! ```text
-//! 2026-12-24T02-50-11Z/begin.json           the cluster, and the number of shards
+//! 2026-12-24T02-50-11Z/begin.json           the cluster, and the number of shards at its founding
 //! 2026-12-24T02-50-11Z/shard-0000/00001     parts: compressed messages of `BackupService`, encrypted on demand
 //! 2026-12-24T02-50-11Z/shard-0000/index     the parts of a shard, with their checksums
 //! 2026-12-24T02-50-11Z/backup.json          written last; without it, there is no backup
@@ -16,6 +16,7 @@
 //! * A backup has all its parts, and is durable, before `backup.json` is written.
 //! * A backup of a cluster that uses policies has a format that earlier versions refuse, because they
 //!   would restore its namespaces in any region.
+//! * So has a backup with the children of a shard, because earlier versions count ids from 0.
 //! * Nothing that was read is used before its checksum was compared.
 //!
 //! Not here: how a region reads and restores its data (`tombolo-service`), and the commands
@@ -27,6 +28,7 @@ mod directory;
 mod encryption;
 mod fields;
 mod index;
+mod layout;
 #[cfg(test)]
 mod memory;
 mod part;
@@ -39,9 +41,10 @@ mod verify;
 
 use std::path::PathBuf;
 
-pub use backup::{Backup, Begin, Summary, begun_at, shard_order};
+pub use backup::{Backup, Begin, Summary, begun_at};
 pub use encryption::{Identities, Recipients};
 pub use index::{PartEntry, Residency, ShardIndex, is_missing};
+pub use layout::{divide_items, shard_map, shard_order};
 pub use part::{PartReader, PartWriter};
 pub use retention::{complete_backups, delete_backup, delete_old};
 pub use store::{Notes, StoreError};

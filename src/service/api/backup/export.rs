@@ -5,6 +5,8 @@
 //!   is missing.
 //! * The policy in a cut is at least as new as the records, and as the catalog in the same export.
 //! * Only its schema and module may be older than the records: that catalog has them.
+//! * After its split, the catalog's shard still has a cut for each policy, without records: a restore
+//!   needs the policies that match the catalog.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -14,7 +16,8 @@ use tombolo_core::{
     catalog::Namespace,
     codec::{Codec as _, Writer},
     level,
-    policy::{NamespacePolicy, Recorded},
+    merkle::Tree,
+    policy::{NamespacePolicy, Recorded, Stage},
     repair::RecordDiff,
 };
 use tombolo_proto::v1::{self as pb, export_shard_response::Body};
@@ -37,14 +40,13 @@ const SNAPSHOT_ATTEMPTS: usize = 8;
 pub(super) struct Export {
     pub(super) gateway: Arc<Gateway>,
     pub(super) shard: Shard,
-    /// See [`pb::ExportShardRequest`].
-    pub(super) keeps_policies: bool,
+    pub(super) request: pb::ExportShardRequest,
 }
 
 impl Export {
     /// Fails if the caller would store the data of a cluster with policies without them.
     pub(super) fn check_caller(&self, uses_policies: bool) -> Result<(), Status> {
-        if uses_policies && !self.keeps_policies {
+        if uses_policies && !self.request.keeps_policies {
             let text = "the cluster uses namespace policies, which this program would leave out of the \
                         backup: use the version of `tombolo` that the servers run";
             return Err(Reason::RequestInvalid.status(text, &[]));
@@ -55,10 +57,13 @@ impl Export {
     /// Sends the data of the shard, until `send` returns false.
     pub(super) fn run(&self, mut send: impl FnMut(Body) -> bool) -> Result<(), Status> {
         let (shard, system) = (&self.shard, Namespace::system());
+        let region = shard.topology().region;
         let earlier = self.gateway.shards().catalog().current();
         let (catalog, namespaces, policies) = self.snapshot_catalog()?;
         let mut catalog = Some(catalog).filter(|it| !it.frontier().is_empty());
         let mut ids: BTreeSet<_> = shard.store().frontiers().into_keys().collect();
+        let has_records = |id: NamespaceId| id.is_system() || !self.request.catalog_only;
+        ids.retain(|&id| has_records(id));
         ids.extend(policies.namespaces.keys());
         for id in ids {
             let listed = policies.namespaces.get(&id).map(|it| &it.policy);
@@ -69,10 +74,19 @@ impl Export {
                 continue;
             };
             let (snapshot, recorded) = match catalog.take_if(|_| id == NamespaceId::CATALOG) {
-                Some(snapshot) => (snapshot, None),
-                None => self.snapshot(id)?,
+                Some(snapshot) => (Some(snapshot), None),
+                None if has_records(id) => {
+                    self.snapshot(id).map(|(it, policy)| (Some(it), policy))?
+                }
+                None => (None, shard.store().policy(id).filter(|it| it.stage != Stage::Suspended)),
             };
-            let is_held = recorded.as_ref().map_or(listed.is_none(), |it| it.stage.is_source());
+            let is_held = match snapshot {
+                Some(_) => recorded.as_ref().map_or(listed.is_none(), |it| it.stage.is_source()),
+                // If the children lack the data, their own cuts say so.
+                None => listed.is_some_and(|it| {
+                    it.version.holds(region) || it.version.leavers.contains_key(&region)
+                }),
+            };
             let policy = match (listed, &recorded) {
                 (Some(listed), Some(recorded)) if is_held => Some(listed.join(&recorded.policy)),
                 (Some(listed), _) => Some(listed.clone()),
@@ -96,24 +110,41 @@ impl Export {
                 level: if level::FIRST < needed { level::of_region(needed) } else { 0 },
                 ..Default::default()
             };
-            if is_held && !snapshot.is_exact() {
-                let text = format!("shard {} is still merging the result of a repair", shard.id());
-                return Err(Reason::Overloaded.status(text, &[]));
-            }
-            let sent = match is_held {
-                true => send(Body::Cut(cut(head, &snapshot))) && send_items(&snapshot, &mut send)?,
-                false => send(Body::Cut(head)),
+            let sent = match &snapshot {
+                _ if !is_held => send(Body::Cut(head)),
+                Some(snapshot) => self.send_namespace(head, snapshot, &mut send)?,
+                None => send(Body::Cut(empty_cut(head))),
             };
-            if !sent || (is_held && !super::marks::export(&self.gateway, shard, id, &mut send)?) {
+            if !sent {
                 return Ok(());
             }
         }
         Ok(())
     }
 
-    /// Fails if the replica has closed, so that what was sent may be incomplete.
+    /// Sends a cut and its records. Returns false if the caller has gone.
+    fn send_namespace(
+        &self,
+        head: pb::NamespaceCut,
+        snapshot: &NamespaceSnapshot<'_>,
+        send: &mut impl FnMut(Body) -> bool,
+    ) -> Result<bool, Status> {
+        let (shard, id) = (&self.shard, NamespaceId(head.namespace_id));
+        if !snapshot.is_exact() {
+            let text = format!("shard {} is still merging the result of a repair", shard.id());
+            return Err(Reason::Overloaded.status(text, &[]));
+        }
+        Ok(send(Body::Cut(cut(head, snapshot)))
+            && send_items(snapshot, send)?
+            && super::marks::export(&self.gateway, shard, id, send)?)
+    }
+
+    /// Fails if the replica has split or closed, so that what was sent may be incomplete.
     pub(super) fn finish(self) -> Result<(), Status> {
         let id = self.shard.id();
+        if !self.request.catalog_only && self.shard.is_sealed() {
+            return Err(self.gateway.split_status(id));
+        }
         self.shard.check_open().map_err(|_| {
             let text = format!("shard {id} has moved to another node during the export");
             Reason::NoLeader.status(text, &[("shard", id.to_string())])
@@ -173,13 +204,21 @@ fn changing() -> Status {
 fn cut(head: pb::NamespaceCut, snapshot: &NamespaceSnapshot<'_>) -> pb::NamespaceCut {
     let mut branches = Writer::default();
     snapshot.branches().encode(&mut branches);
-    let nodes = snapshot.tree().nodes();
     pb::NamespaceCut {
         frontier: snapshot.frontier().to_bytes(),
         branches: branches.finish(),
-        tree: nodes.into_iter().flat_map(u64::to_le_bytes).collect(),
+        tree: encode_tree(snapshot.tree()),
         ..head
     }
+}
+
+fn empty_cut(head: pb::NamespaceCut) -> pb::NamespaceCut {
+    let (frontier, tree) = (VersionVector::new().to_bytes(), encode_tree(&Tree::default()));
+    pb::NamespaceCut { frontier, tree, ..head }
+}
+
+fn encode_tree(tree: &Tree) -> Bytes {
+    tree.nodes().into_iter().flat_map(u64::to_le_bytes).collect()
 }
 
 /// Sends the records with a value, the tombstones, and the ledger. Returns false if the caller has

@@ -31,7 +31,8 @@ impl Shard {
     ) -> Result<(), ShardError> {
         let namespace = policy.version.namespace;
         self.record_policy(policy, true, deadline).await?;
-        match self.store().policy(namespace) {
+        // The catalog's shard takes no steps after its split.
+        match self.store().policy(namespace).filter(|_| self.has_user_data()) {
             Some(recorded) if recorded.is_holder() && recorded.stage != Stage::Holding => {
                 self.take_step(&recorded, Step::Hold, deadline).await.map(drop)
             }
