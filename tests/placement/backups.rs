@@ -21,7 +21,7 @@ struct Cli {
 }
 
 /// Runs `backup create` in this task, so that it reads nothing while it is not polled.
-async fn create_backup(node: &TestNode, place: &Path, log: &Path) -> Exit {
+pub(crate) async fn create_backup(node: &TestNode, place: &Path, log: &Path) -> Exit {
     let (place, address) = (place.to_str().unwrap(), node.config.listen.client.as_str());
     let cli = Cli::parse_from(["tombolo", "backup", "create", place, "-e", address]);
     let io = Io {
@@ -37,7 +37,7 @@ async fn create_backup(node: &TestNode, place: &Path, log: &Path) -> Exit {
     Box::pin(tombolo_commands::run(cli.command, Cli::command(), io)).await
 }
 
-fn has_begun_export(node: &TestNode) -> bool {
+pub(crate) fn has_begun_export(node: &TestNode) -> bool {
     let mut has_begun = false;
     tombolo_audit::read(&node.config.data_dir.join("audit"), |line| {
         has_begun |= line.event.method == "ExportShard" && line.event.outcome == "OK";

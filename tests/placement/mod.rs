@@ -2,7 +2,7 @@
 
 mod allocator;
 mod any_node;
-mod backups;
+pub(crate) mod backups;
 mod killed_moves;
 mod operations;
 mod regions;

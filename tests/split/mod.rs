@@ -3,3 +3,6 @@
 mod commands;
 mod nodes;
 mod regions;
+mod backups;
+mod nodes;
+mod watchers;

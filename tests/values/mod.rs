@@ -8,5 +8,5 @@ mod large;
 mod merge;
 mod retention;
 mod schema;
-mod sink;
+pub(crate) mod sink;
 mod unchanged;

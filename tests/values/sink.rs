@@ -3,7 +3,7 @@
 mod erasure;
 mod events;
 mod failures;
-mod harness;
+pub(crate) mod harness;
 mod lease;
 mod moves;
 mod options;

@@ -20,28 +20,28 @@ use tombolo_client::{Client, proto::Rule};
 use tombolo_testing::{tombolo, wait_for_namespace, wait_until};
 
 /// In the path of the webhook's URL.
-pub(super) const SECRET: &str = "hunter2";
+pub(crate) const SECRET: &str = "hunter2";
 
 #[derive(Default)]
-pub(super) struct Inbox {
+pub(crate) struct Inbox {
     /// The events of requests that were answered with 200.
-    pub(super) events: Vec<Value>,
+    pub(crate) events: Vec<Value>,
     /// The statuses of the next answers; 200 after them.
-    pub(super) answers: VecDeque<u16>,
+    pub(crate) answers: VecDeque<u16>,
     /// Longer requests are answered with 413.
-    pub(super) bytes_max: Option<usize>,
+    pub(crate) bytes_max: Option<usize>,
     /// After this number of events, requests are recorded, but answered with 503.
-    pub(super) unconfirmed_after: Option<usize>,
+    pub(crate) unconfirmed_after: Option<usize>,
     /// Requests with more events get no answer.
-    pub(super) hangs_above: Option<usize>,
+    pub(crate) hangs_above: Option<usize>,
     /// The answer to requests that contain the word `poison`.
-    pub(super) poison: Option<u16>,
-    pub(super) requests: usize,
-    pub(super) headers: HeaderMap,
+    pub(crate) poison: Option<u16>,
+    pub(crate) requests: usize,
+    pub(crate) headers: HeaderMap,
 }
 
-pub(super) struct Webhook {
-    pub(super) url: String,
+pub(crate) struct Webhook {
+    pub(crate) url: String,
     inbox: Arc<Mutex<Inbox>>,
     _server: JoinSet<()>,
 }
@@ -74,7 +74,7 @@ async fn receive(
 }
 
 impl Webhook {
-    pub(super) async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/{SECRET}", listener.local_addr().unwrap());
         let (inbox, mut server) = (Arc::<Mutex<Inbox>>::default(), JoinSet::new());
@@ -84,21 +84,21 @@ impl Webhook {
         Self { url, inbox, _server: server }
     }
 
-    pub(super) fn inbox(&self) -> MutexGuard<'_, Inbox> {
+    pub(crate) fn inbox(&self) -> MutexGuard<'_, Inbox> {
         self.inbox.lock().unwrap()
     }
 
-    pub(super) fn of_type(&self, kind: &str) -> Vec<Value> {
+    pub(crate) fn of_type(&self, kind: &str) -> Vec<Value> {
         self.inbox().events.iter().filter(|it| it["type"] == kind).cloned().collect()
     }
 
     /// The changes of one key.
-    pub(super) fn changes(&self, key: &str) -> Vec<Value> {
+    pub(crate) fn changes(&self, key: &str) -> Vec<Value> {
         self.of_type("change").into_iter().filter(|it| key_of(it) == key).collect()
     }
 
     /// The last change of each key that is not deleted.
-    pub(super) fn copy(&self) -> BTreeMap<String, Value> {
+    pub(crate) fn copy(&self) -> BTreeMap<String, Value> {
         let changes = self.of_type("change").into_iter().map(|it| (key_of(&it).to_owned(), it));
         let mut copy: BTreeMap<_, _> = BTreeMap::new();
         copy.extend(changes);
@@ -107,82 +107,82 @@ impl Webhook {
     }
 
     /// Waits until a key's last change satisfies a condition, and returns it.
-    pub(super) async fn wait_for(&self, key: &str, condition: impl Fn(&Value) -> bool) -> Value {
+    pub(crate) async fn wait_for(&self, key: &str, condition: impl Fn(&Value) -> bool) -> Value {
         let last = || self.changes(key).pop().filter(&condition);
         wait_until(&format!("the change of {key} arrives"), async || last().is_some()).await;
         last().unwrap()
     }
 
-    pub(super) async fn wait_for_text(&self, key: &str, text: &str) -> Value {
+    pub(crate) async fn wait_for_text(&self, key: &str, text: &str) -> Value {
         self.wait_for(key, |it| it["after"]["value_text"] == text).await
     }
 
-    pub(super) async fn wait_for_count(&self, kind: &str, count: usize) {
+    pub(crate) async fn wait_for_count(&self, kind: &str, count: usize) {
         wait_until(&format!("{count} of {kind}"), async || count <= self.of_type(kind).len()).await;
     }
 }
 
-pub(super) fn key_of(change: &Value) -> &str {
+pub(crate) fn key_of(change: &Value) -> &str {
     let row = if change["op"] == "d" { &change["before"] } else { &change["after"] };
     row["key"].as_str().or(row["key_base64"].as_str()).unwrap()
 }
 
 /// A running `tombolo sink`, whose output must have neither the secret nor a panic.
-pub(super) struct Sink(tombolo_testing::Process);
+pub(crate) struct Sink(tombolo_testing::Process);
 
 impl Sink {
-    pub(super) fn start(line: &str) -> Self {
+    pub(crate) fn start(line: &str) -> Self {
         Self(tombolo(line).env("TOKIO_WORKER_THREADS", "2").spawn())
     }
 
     /// A sink that has the name of its namespace.
-    pub(super) fn of(namespace: &str, endpoint: &str, webhook: &Webhook, more: &str) -> Self {
+    pub(crate) fn of(namespace: &str, endpoint: &str, webhook: &Webhook, more: &str) -> Self {
         let url = &webhook.url;
         Self::start(&format!(
             "sink run {namespace} -n {namespace} -e {endpoint} --webhook {url} {more}"
         ))
     }
 
-    pub(super) fn output(&self) -> String {
+    pub(crate) fn output(&self) -> String {
         let output = self.0.output();
         assert!(!output.contains(SECRET) && !output.contains("panicked"), "{output}");
         output
     }
 
-    pub(super) async fn wait_for_log(&self, text: &str) {
+    pub(crate) async fn wait_for_log(&self, text: &str) {
         wait_until(&format!("the log has `{text}`"), async || self.output().contains(text)).await;
     }
 
-    pub(super) async fn fails(mut self, code: i32, text: &str) {
+    pub(crate) async fn fails(mut self, code: i32, text: &str) {
         let outcome = self.0.end().await;
         assert!(outcome.code == Some(code) && self.output().contains(text), "{text}: {outcome:?}");
     }
 
-    pub(super) async fn terminate(mut self) {
+    pub(crate) async fn terminate(mut self) {
         self.0.signal(Signal::TERM);
         self.fails(0, "").await;
     }
 
-    pub(super) async fn kill(mut self) {
+    pub(crate) async fn kill(mut self) {
         assert_eq!(self.0.end_with(Signal::KILL).await.code, None, "it has ended by itself");
     }
 }
 
-pub(super) async fn status(name: &str, endpoint: &str) -> Value {
+pub(crate) async fn status(name: &str, endpoint: &str) -> Value {
     let status = tombolo("sink status").arg(name).at(endpoint).await;
     assert!(!status.text().contains(SECRET), "{status:?}");
     status.json()
 }
 
 /// Creates a namespace through the first client, and waits until all have it.
-pub(super) async fn create(clients: &[&Client], name: &str, rule: Rule) {
+pub(crate) async fn create(clients: &[&Client], name: &str, rule: Rule) {
     clients[0].admin().create_namespace(name, rule).await.unwrap();
     for client in clients {
         wait_for_namespace(client, name).await;
     }
 }
 
-pub(super) fn file(dir: &tempfile::TempDir, name: &str, text: &str) -> String {
+pub(crate) fn file(dir: &tempfile::TempDir, name: &str, text: &str) -> String {
     let path: PathBuf = dir.path().join(name);
     std::fs::write(&path, text).unwrap();
     path.display().to_string()
