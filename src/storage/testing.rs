@@ -7,6 +7,8 @@ use std::{
     io::ErrorKind,
     ops::ControlFlow,
     path::{Path, PathBuf},
+    thread,
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -32,7 +34,8 @@ use tombolo_core::{
 };
 
 use crate::{
-    ApplyEntry, ApplyPayload, LedgerSize, Position, ScanRange, ShardStore, Store, StoreConfig,
+    ApplyEntry, ApplyPayload, LedgerSize, Position, Purge, PurgeWait, ReceivedSnapshot, ScanRange,
+    ShardStore, Store, StoreConfig,
     layout::{self, Kind, Meta},
     pairs::Batch,
     seal::StoredSeal,
@@ -180,6 +183,38 @@ pub(crate) fn run_write(shard: &ShardStore, write: Write) -> Outcome {
 pub(crate) fn run_write_at(shard: &ShardStore, level: u32, write: Write) {
     let index = shard.applied().map_or(0, |applied| applied.index) + 1;
     shard.apply(&[entry_at(level, index, &[Command::Write(write)])]).unwrap();
+}
+
+/// Sends a snapshot of a shard to a store.
+pub(crate) fn copy_of(source: &ShardStore, target: &Store) -> ReceivedSnapshot {
+    let mut export = source.export().unwrap();
+    let mut copy = target.begin_install(source.id(), "copy").unwrap();
+    while let Some(chunk) = export.chunk(copy.next_chunk()).unwrap() {
+        copy.write(chunk.number, &chunk.data, chunk.crc).unwrap();
+    }
+    copy.finish(export.totals().unwrap()).unwrap()
+}
+
+/// Takes steps until the purge waits or is done.
+pub(crate) fn advance_purge(purge: &mut Purge) -> Option<PurgeWait> {
+    for _ in 0..100 {
+        let wait = purge.step().unwrap();
+        if wait.is_some() || purge.is_done() {
+            return wait;
+        }
+    }
+    panic!("the purge does not end");
+}
+
+/// RocksDB deletes files in the background.
+pub(crate) fn finish_purge(purge: &mut Purge) {
+    for _ in 0..6000 {
+        if advance_purge(purge).is_none() {
+            return;
+        }
+        thread::sleep(Duration::from_millis(10));
+    }
+    panic!("the purge still waits");
 }
 
 /// Replaces or deletes a pair, as damage would.

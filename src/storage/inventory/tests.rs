@@ -5,16 +5,7 @@ use std::ops::ControlFlow;
 use tombolo_core::Rule;
 
 use super::*;
-use crate::{ReceivedSnapshot, ScanRange, ShardStore, testing::*};
-
-fn copy_of(source: &ShardStore, target: &Store) -> ReceivedSnapshot {
-    let mut export = source.export().unwrap();
-    let mut copy = target.begin_install(SHARD, "copy").unwrap();
-    while let Some(chunk) = export.chunk(copy.next_chunk()).unwrap() {
-        copy.write(chunk.number, &chunk.data, chunk.crc).unwrap();
-    }
-    copy.finish(export.totals().unwrap()).unwrap()
-}
+use crate::{ScanRange, testing::*};
 
 #[track_caller]
 fn assert_dropped<T>(result: Result<T, StorageError>) {

@@ -1,6 +1,6 @@
 //! Erased data leaves every file, and other data stays.
 
-use std::{path::Path, thread, time::Duration};
+use std::path::Path;
 
 use tombolo_core::{Rule, command::Write};
 
@@ -42,28 +42,6 @@ fn fill(store: &Store, shard: &ShardStore) {
     assert_eq!(leftovers(store), ["MANIFEST", "blob", "sst"].map(str::to_owned).into());
 }
 
-/// Takes steps until the purge waits or is done.
-fn advance(purge: &mut Purge) -> Option<PurgeWait> {
-    for _ in 0..100 {
-        let wait = purge.step().unwrap();
-        if wait.is_some() || purge.is_done() {
-            return wait;
-        }
-    }
-    panic!("the purge does not end");
-}
-
-/// RocksDB deletes files in the background.
-fn finish(purge: &mut Purge) {
-    for _ in 0..6000 {
-        if advance(purge).is_none() {
-            return;
-        }
-        thread::sleep(Duration::from_millis(10));
-    }
-    panic!("the purge still waits");
-}
-
 #[test]
 fn a_purge_removes_keys_and_values_from_every_file_and_keeps_other_namespaces() {
     let (dir, store, shard) = fresh();
@@ -77,7 +55,7 @@ fn a_purge_removes_keys_and_values_from_every_file_and_keeps_other_namespaces() 
     let erased = dump(&shard);
     assert_eq!(erased.records.len(), 2);
 
-    finish(&mut store.purge(&[(LWW, SHARD)], [].into()).unwrap());
+    finish_purge(&mut store.purge(&[(LWW, SHARD)], [].into()).unwrap());
 
     assert_eq!(leftovers(&store), BTreeSet::new());
     let copy = crashed(&store);
@@ -94,13 +72,13 @@ fn a_purge_waits_for_older_snapshots_and_iterators_but_not_for_newer_snapshots()
     let mut purge = store.purge(&[(LWW, SHARD)], [].into()).unwrap();
     let _new = shard.export().unwrap();
 
-    assert_eq!(advance(&mut purge), Some(PurgeWait::Reader));
+    assert_eq!(advance_purge(&mut purge), Some(PurgeWait::Reader));
     assert!(matches!(purge.phase, Phase::Snapshots));
     drop(old);
-    assert_eq!(advance(&mut purge), Some(PurgeWait::Reader));
+    assert_eq!(advance_purge(&mut purge), Some(PurgeWait::Reader));
     assert!(leftovers(&store).contains("sst"));
     drop(cursor);
-    finish(&mut purge);
+    finish_purge(&mut purge);
 
     assert_eq!(leftovers(&store), BTreeSet::new());
 }
@@ -124,7 +102,7 @@ fn a_dropped_shard_leaves_every_file_even_if_it_has_returned() {
         }
         let kept = [dump(&new), dump(&other)];
 
-        finish(&mut store.purge(&[], [SHARD].into()).unwrap());
+        finish_purge(&mut store.purge(&[], [SHARD].into()).unwrap());
 
         assert_eq!(leftovers(&store), BTreeSet::new());
         let copy = crashed(&store);
@@ -143,10 +121,10 @@ fn the_purge_of_a_dropped_shard_waits_for_its_old_transfer_but_not_for_a_new_one
     store.drop_shard(SHARD).unwrap();
     let mut purge = store.purge(&[], [SHARD].into()).unwrap();
 
-    assert_eq!(advance(&mut purge), Some(PurgeWait::Transfer(SHARD)));
+    assert_eq!(advance_purge(&mut purge), Some(PurgeWait::Transfer(SHARD)));
     drop(old);
     let _new = store.begin_install(SHARD, "new").unwrap();
-    finish(&mut purge);
+    finish_purge(&mut purge);
 
     assert_eq!(leftovers(&store), BTreeSet::new());
 }

@@ -1,0 +1,193 @@
+//! Crashes, abandoned copies, and the end of a parent.
+
+use tombolo_core::{
+    command::ChangeRoster,
+    roster::{Hosts, Roster, SplitDecision},
+};
+
+use super::*;
+use crate::StoreConfig;
+
+/// Applies the roster in which the children replace the catalog's shard.
+fn replace(parent: &ShardStore) {
+    let split = Some(SplitDecision { tree: tree(), count: 2, signed: Bytes::new() });
+    let mut roster = Roster { version: 1, level: level::THIRD, split, ..Roster::default() };
+    roster.placement.shards.extend(CHILDREN.map(|id| (id, Hosts::default())));
+    run(parent, &[Command::ChangeRoster(ChangeRoster(roster))]);
+}
+
+fn purge_drops(store: &Store) {
+    finish_purge(&mut store.purge(&[], store.dropped_shards()).unwrap());
+}
+
+#[track_caller]
+fn assert_abandoned(parent: &ShardStore) {
+    assert_eq!(parent.preparation(), None);
+    assert!(parent.store().dropped_shards().is_superset(&CHILDREN.into()));
+    assert_eq!(CHILDREN.map(|id| all_pairs(&parent.store().shard(id).unwrap()).len()), [0, 0]);
+}
+
+#[test]
+fn a_split_continues_after_a_crash_at_any_step() {
+    let steps: [fn(&ShardStore); 5] = [
+        |it| _ = step(it, &rules()),
+        |it| _ = prepare(it, &rules()),
+        |it| _ = seal(it),
+        |it| it.complete_children(&CHILDREN, None).unwrap(),
+        replace,
+    ];
+    let sealed = seal(&filled().2);
+    for flushed in 0..=steps.len() {
+        let (_dir, store, parent) = filled();
+        steps[..flushed].iter().for_each(|step| step(&parent));
+        store.flush().unwrap();
+        steps[flushed..].iter().for_each(|step| step(&parent));
+
+        let copy = crashed(&store);
+
+        let offline = Store::open_read_only(copy.path()).unwrap().shards().unwrap();
+        let offline: BTreeSet<_> = offline.into_iter().map(|it| it.id()).collect();
+        let (store, parent) = open_parent(copy.path());
+        assert_eq!(offline.len(), if 4 <= flushed { 3 } else { 1 });
+        assert_eq!((store.stored_shards(), parent.sealed().is_some()), (offline, 3 <= flushed));
+        match flushed {
+            0 | 4 => assert_eq!(store.dropped_shards(), [].into()),
+            5 => assert_eq!(store.dropped_shards(), [PARENT].into()),
+            _ => assert_abandoned(&parent),
+        }
+        seal(&parent);
+        build(&parent, &sealed);
+        assert_eq!(open_parent(crashed(&store).path()).0.stored_shards().len(), 3);
+    }
+}
+
+#[test]
+fn an_erasure_a_snapshot_and_a_drop_abandon_the_copy() {
+    let causes: [fn(&ShardStore); 3] = [
+        |it| _ = run(it, &[erase_deleted(LWW, LOCAL)]),
+        |it| it.install(copy_of(it, &it.store())).unwrap(),
+        |it| it.store().drop_shard(PARENT).unwrap(),
+    ];
+    for cause in causes {
+        let (_dir, store, parent) = filled();
+        prepare(&parent, &rules());
+        let Preparation { copied_bytes, total_bytes, is_complete } = parent.preparation().unwrap();
+        assert!(is_complete && 0 < total_bytes && copied_bytes == total_bytes);
+        assert_eq!(store.stored_shards(), [PARENT].into());
+
+        cause(&parent);
+
+        assert_abandoned(&parent);
+    }
+}
+
+#[test]
+fn a_copy_waits_for_an_unknown_rule_and_begins_again_after_a_wrong_one() {
+    let (_dir, store, parent) = filled();
+    let mut known = Rules::from([(LWW, Rule::Lww)]);
+    prepare(&parent, &known);
+    (0..16).for_each(|member| _ = run_write(&parent, insert(0, member)));
+    store.flush().unwrap();
+    assert_abandoned(&parent);
+    assert_eq!(prepare(&parent, &known), PrepareStep::UnknownRule(SETS));
+
+    known.insert(SETS, Rule::Lww);
+    assert_eq!(prepare(&parent, &known), PrepareStep::Prepared);
+
+    build(&parent, &seal(&parent));
+}
+
+#[test]
+fn a_child_that_gets_a_snapshot_is_left_alone_and_its_sibling_is_built() {
+    let ((_source_dir, _source_store, source), (_dir, store, parent)) = (filled(), filled());
+    let [ahead, _] = build(&source, &seal(&source));
+    run(&ahead, &[erase_deleted(LWW, LOCAL)]);
+    prepare(&parent, &rules());
+
+    let received = copy_of(&ahead, &store);
+    let sealed = seal(&parent);
+    assert_eq!(parent.build_children(&CHILDREN, None).unwrap(), CHILDREN[1..]);
+    store.shard(CHILDREN[0]).unwrap().install(received).unwrap();
+    assert_eq!(parent.build_children(&CHILDREN, None).unwrap(), CHILDREN);
+
+    assert_eq!(store.dropped_shards(), [CHILDREN[0]].into());
+    assert_eq!(
+        CHILDREN.map(|id| dump(&store.shard(id).unwrap())),
+        [dump(&ahead), sealed.child(CHILDREN[1])]
+    );
+}
+
+#[test]
+fn only_a_complete_copy_outlasts_the_user_data_of_the_catalogs_shard() {
+    for is_complete in [true, false] {
+        let (_dir, _store, parent) = filled();
+        let _ = if is_complete { prepare(&parent, &rules()) } else { step(&parent, &rules()) };
+        let sealed = seal(&parent);
+
+        replace(&parent);
+
+        let mut expected = sealed.clone();
+        expected.drop_user_data();
+        assert_eq!(MemoryState { roster: Roster::default(), ..dump(&parent) }, expected);
+        assert_eq!(parent.can_build_children(), is_complete);
+        if is_complete {
+            build(&parent, &sealed);
+        } else {
+            assert_eq!(parent.build_children(&CHILDREN, None).unwrap(), []);
+            assert_abandoned(&parent);
+        }
+    }
+}
+
+#[test]
+fn snapshots_carry_the_seal_and_the_deletion_of_the_user_data() {
+    let ((_source_dir, _source_store, source), (_dir, store, parent)) = (filled(), new_parent());
+    let sealed = seal(&source);
+    run_write(&source, in_catalog("after"));
+    parent.install(copy_of(&source, &store)).unwrap();
+    assert_eq!(
+        (parent.sealed_at(), &*parent.watch_sealed().borrow()),
+        (source.sealed_at(), &sealed.sealed)
+    );
+    assert_eq!(store.format_version(), format::NEWEST);
+    build(&parent, &sealed);
+
+    replace(&source);
+    parent.install(copy_of(&source, &store)).unwrap();
+
+    assert!(parent.has_deleted_user_data());
+    assert_eq!(store.dropped_shards(), [PARENT].into());
+    assert_eq!(open_parent(crashed(&store).path()).0.dropped_shards(), [PARENT].into());
+}
+
+#[test]
+fn a_purge_frees_the_space_of_the_parent_and_of_abandoned_copies() {
+    let (_dir, store, parent) = filled();
+    run(&parent, &[Command::Trim(Trim { namespace: LWW, upto: parent.frontier(LWW) })]);
+    finish_purge(&mut store.purge(&[], [PARENT].into()).unwrap());
+    let before = store.file_bytes();
+    prepare(&parent, &rules());
+    store.flush().unwrap();
+    parent.abandon_preparation().unwrap();
+    let sealed = seal(&parent);
+    build(&parent, &sealed);
+    replace(&parent);
+    assert!(before * 3 / 2 < store.file_bytes());
+
+    purge_drops(&store);
+
+    assert!(store.file_bytes() < before * 11 / 10, "{} after {before}", store.file_bytes());
+    build(&parent, &sealed);
+}
+
+#[test]
+fn only_a_sealed_shard_copies_into_the_reserve() {
+    let (dir, ..) = filled();
+    let config = StoreConfig { reserve_bytes: u64::MAX, ..StoreConfig::default() };
+    let parent = Store::open(dir.path(), config).unwrap().shard(PARENT).unwrap();
+
+    let refused = parent.prepare_step(tree(), &rules());
+
+    assert!(matches!(refused, Err(StorageError::InsufficientSpace { .. })), "{refused:?}");
+    build(&parent, &seal(&parent));
+}
