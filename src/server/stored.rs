@@ -4,9 +4,10 @@
 //! The output equals that of a region with the same data, but lacks writes that a crashed node had
 //! only in its Raft log. A directory without some shards is read only if the caller names the others.
 
+mod parts;
+
 use std::{
-    collections::{BTreeSet, VecDeque},
-    fmt::Display,
+    collections::VecDeque,
     iter,
     ops::Range,
     path::Path,
@@ -19,11 +20,14 @@ use tombolo_core::{
     catalog::Namespace,
     document::Nodes,
     element::{self, Element, Kind},
+    split::{Position, owns},
     typed::{Assembly, Value},
 };
 use tombolo_shard::{catalog::Namespaces, end_of_prefix};
 use tombolo_storage::{ReadOnlyStore, ScanRange, ShardStore, StorageError, Store};
 use tombolo_stored::{Entries, Entry, ReadError, StoredNamespace};
+
+use self::parts::{Part, select};
 
 /// Limits of a page that is read from one shard.
 const PAGE_KEYS: usize = 512;
@@ -53,47 +57,6 @@ pub fn open(
     let (shards, incomplete) = select(shards, wanted, owner.as_deref())
         .map_err(|problem| ReadError::LacksShards(format!("{}: {problem}", dir.display())))?;
     Ok(Box::new(OfflineNamespace { namespace, rule, now, shards, incomplete, store }))
-}
-
-/// The wanted shards and the incomplete ones among them, or a text that names the missing ones. An
-/// incomplete one is read only if it is named: it may be the last copy. `owner`: the id of the directory.
-fn select(
-    mut shards: Vec<ShardStore>,
-    wanted: &[ShardId],
-    owner: Option<&str>,
-) -> Result<(Vec<ShardStore>, Vec<ShardId>), String> {
-    let rosters = shards.iter().map(|shard| shard.watch_roster().borrow().clone());
-    let roster = rosters.max_by_key(|roster| roster.version).unwrap_or_default();
-    let present: BTreeSet<_> = shards.iter().map(ShardStore::id).collect();
-    // Without placement, every node has every shard.
-    let all: BTreeSet<_> = roster.placement.shards.keys().chain(&present).copied().collect();
-    let mut nodes = roster.nodes.iter().chain(&roster.removed);
-    let node = nodes.find(|(_, it)| Some(it.directory.as_str()) == owner).map(|(id, _)| id);
-    let mut complete = present.clone();
-    complete.retain(|&id| {
-        let hosts =
-            roster.placement.shards.get(&id).filter(|_| roster.placement.catalog != Some(id));
-        hosts.is_none_or(|it| node.is_some_and(|node| it.present.contains(node)))
-    });
-    let usable = if wanted.is_empty() { &complete } else { &present };
-    let wanted = if wanted.is_empty() { all } else { wanted.iter().copied().collect() };
-    let describe = |id: &ShardId| match roster.placement.shards.get(id) {
-        Some(hosts) => format!("shard {id} (on node {})", list(&hosts.present, " or ")),
-        None => format!("shard {id}"),
-    };
-    if !wanted.is_subset(usable) {
-        return Err(format!(
-            "it lacks {}; dump what it has with --shards {}, and each other shard from one of its nodes",
-            list(wanted.difference(usable).map(describe), ", "),
-            list(&complete, ","),
-        ));
-    }
-    shards.retain(|shard| wanted.contains(&shard.id()));
-    Ok((shards, wanted.difference(&complete).copied().collect()))
-}
-
-fn list(items: impl IntoIterator<Item: Display>, separator: &str) -> String {
-    Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(separator)
 }
 
 fn storage_failure(error: &StorageError) -> ReadError {
@@ -128,7 +91,7 @@ struct OfflineNamespace {
     namespace: NamespaceId,
     rule: Rule,
     now: HybridTime,
-    shards: Vec<ShardStore>,
+    shards: Vec<Part>,
     incomplete: Vec<ShardId>,
     /// Keeps the store locked, so that no node can open it.
     store: ReadOnlyStore,
@@ -145,7 +108,9 @@ impl StoredNamespace for OfflineNamespace {
         let bound = |key: Bytes| if is_typed { element::lower_bound(&key).into() } else { key };
         let end = end_of_prefix(&prefix).map(bound);
         let range = ScanRange { start: bound(start.max(prefix)), end, reverse: false };
-        let records_of = |shard| Records::new(shard, namespace, range.clone()).peekable();
+        let records_of = |Part { source, position }| {
+            Records { rule, position, ..Records::new(source, namespace, range.clone()) }.peekable()
+        };
         let mut shards: Vec<_> = shards.into_iter().map(records_of).collect();
         let merged = iter::from_fn(move || {
             let _lock = &store;
@@ -251,6 +216,9 @@ fn next_element(
 struct Records {
     shard: ShardStore,
     namespace: NamespaceId,
+    /// Selects the keys of a descendant, by `rule`.
+    position: Option<Position>,
+    rule: Rule,
     /// The range that has not been read yet.
     unread: Option<ScanRange>,
     page: VecDeque<(Bytes, Record)>,
@@ -258,7 +226,14 @@ struct Records {
 
 impl Records {
     fn new(shard: ShardStore, namespace: NamespaceId, range: ScanRange) -> Self {
-        Self { shard, namespace, unread: Some(range), page: VecDeque::new() }
+        Self {
+            shard,
+            namespace,
+            position: None,
+            rule: Rule::Lww,
+            unread: Some(range),
+            page: VecDeque::new(),
+        }
     }
 }
 
@@ -271,6 +246,7 @@ impl Iterator for Records {
             match self.shard.scan(self.namespace, &range, PAGE_KEYS, PAGE_BYTES) {
                 Ok(page) => {
                     self.page = page.records.into();
+                    self.page.retain(|(key, _)| owns(self.position, self.rule, key));
                     self.unread = page.next.map(|start| ScanRange { start, ..range });
                 }
                 Err(error) => return Some(Err(storage_failure(&error))),
