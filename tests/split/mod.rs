@@ -1,8 +1,9 @@
 //! Clusters whose shards split.
 
+mod backups;
 mod commands;
 mod nodes;
-mod regions;
-mod backups;
 mod nodes;
+mod regions;
+mod stored;
 mod watchers;
