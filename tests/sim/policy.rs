@@ -1,4 +1,5 @@
-//! Seeded simulation of one namespace's policy, in three to five regions with one shard each.
+//! Seeded simulation of one namespace's policy, in three to five regions. Each begins with one shard, the
+//! catalog's, which may split into two or four.
 //!
 //! The regions run the production code of `tombolo-core`: the state machine, the planner, the rules of
 //! [`tombolo_core::policy::Standing`], reports, the order of changes, and repairs. The simulation
@@ -10,7 +11,7 @@
 //!
 //! Reading order: [`step`], `region`, `world`, `oracle`.
 //!
-//! Not here: several shards of data, and files.
+//! Not here: files.
 
 mod catalog;
 mod incident;

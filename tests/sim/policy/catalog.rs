@@ -45,6 +45,13 @@ impl Catalog {
         other.log.iter().filter(|it| self.has.get(it.number) != Some(&true)).cloned().collect()
     }
 
+    /// Every entry with progress, also those that were replaced.
+    pub(super) fn all_progress(&self) -> impl Iterator<Item = &Progress> {
+        self.log
+            .iter()
+            .filter_map(|it| if let Entry::Progress(it) = &it.entry { Some(it) } else { None })
+    }
+
     pub(super) fn apply(&mut self, written: Rc<Written>) {
         let number = written.number;
         self.has.resize(self.has.len().max(number + 1), false);

@@ -29,6 +29,16 @@ pub enum Incident {
         at: usize,
         key: usize,
     },
+    /// A region seals a shard, and starts its children.
+    Split {
+        at: usize,
+        shard: u16,
+    },
+    /// These shards of a region run no tasks, until the next such step.
+    Neglect {
+        at: usize,
+        shards: u8,
+    },
 }
 
 /// Inserts incidents, each of which is a few steps in their order.
@@ -53,6 +63,24 @@ pub(super) fn weave(steps: &mut Vec<Step>, regions: usize, seed: u64) {
         for step in story {
             steps.insert(position, step);
             position = (position + random.random_range(1..40)).min(steps.len());
+        }
+    }
+}
+
+/// Inserts one or two doublings. The regions split almost together, or far apart.
+pub(super) fn weave_splits(steps: &mut Vec<Step>, regions: usize, seed: u64) {
+    let mut random = StdRng::seed_from_u64(seed.rotate_left(32) ^ 1);
+    let parents = [1, 1, 3][random.random_range(0..3)];
+    let spread = [4, 25, 80][random.random_range(0..3)];
+    let start = random.random_range(0..steps.len() * 3 / 4);
+    for at in 0..regions {
+        let splits = (0..parents).map(|shard| Incident::Split { at, shard });
+        let lag = [random.random::<u8>() & !1, 0].map(|shards| Incident::Neglect { at, shards });
+        let mut position = start;
+        // Twice, because an old image or a backup may undo the first ones.
+        for incident in splits.clone().chain(lag).chain(splits) {
+            position = (position + random.random_range(1..spread)).min(steps.len());
+            steps.insert(position, Step::Incident(incident));
         }
     }
 }

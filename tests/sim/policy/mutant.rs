@@ -81,10 +81,20 @@ pub enum Mutant {
     InheritBeforeClosed,
     /// Every holder takes itself for the heir.
     TwoHeirs,
+    /// A child reads no progress of a region that has not split.
+    IgnoreAncestor,
+    /// A child's progress replaces that of its parent.
+    RemoveParentEntry,
+    /// A parent reads the progress of a child in another region.
+    ReadDescendant,
+    /// A child begins without its parent's cut.
+    ChildForgetsCut,
+    /// The catalog's shard publishes progress after its seal.
+    SealedShardPublishes,
 }
 
 impl Mutant {
-    pub const ALL: [Self; 37] = [
+    pub const ALL: [Self; 42] = [
         Self::NoStamp,
         Self::LeaverIngests,
         Self::EraseAtOnce,
@@ -122,6 +132,11 @@ impl Mutant {
         Self::AllowDeletion,
         Self::InheritBeforeClosed,
         Self::TwoHeirs,
+        Self::IgnoreAncestor,
+        Self::RemoveParentEntry,
+        Self::ReadDescendant,
+        Self::ChildForgetsCut,
+        Self::SealedShardPublishes,
     ];
 
     /// The name on the command line.
@@ -141,6 +156,18 @@ impl Mutant {
                 | Self::RestoreAnywhere
                 | Self::RestoreKeepsPolicy
                 | Self::KeepSuspended
+        )
+    }
+
+    /// Whether it matters only if shards split.
+    pub const fn needs_splits(self) -> bool {
+        matches!(
+            self,
+            Self::IgnoreAncestor
+                | Self::RemoveParentEntry
+                | Self::ReadDescendant
+                | Self::ChildForgetsCut
+                | Self::SealedShardPublishes
         )
     }
 
@@ -167,7 +194,13 @@ impl Mutant {
             | Self::UncheckedSender
             | Self::UncheckedReceiver => Theme::Holders,
             Self::CutOfOwnWrites | Self::ForgetFenced | Self::SharedRelay => Theme::Fences,
-            Self::OpenWithoutCuts | Self::TimeBeforeEpoch => Theme::Homes,
+            Self::OpenWithoutCuts
+            | Self::TimeBeforeEpoch
+            | Self::IgnoreAncestor
+            | Self::RemoveParentEntry
+            | Self::ReadDescendant
+            | Self::ChildForgetsCut
+            | Self::SealedShardPublishes => Theme::Homes,
             Self::AcknowledgeAcrossEpochs
             | Self::LeaseNotAwaited
             | Self::LeaseFromReceipt

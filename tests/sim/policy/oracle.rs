@@ -9,7 +9,7 @@ use tombolo_core::{
     record::Delta,
 };
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Write {
     /// With the epoch that its origin had recorded.
     pub(super) delta: Delta,

@@ -1,10 +1,12 @@
-//! A region: its shard, its catalog, the memory of its leader, and its clocks.
+//! A region: its shards, its catalog, the memory of its leaders, and its clocks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem::swap,
     sync::Arc,
 };
 
+use bytes::Bytes;
 use tombolo_core::{
     Actor, Command, Dot, HybridTime, Member, MemberState, Members, RegionId, ShardId, ShardState,
     VersionVector,
@@ -20,7 +22,11 @@ use tombolo_core::{
 use super::catalog::Catalog;
 use crate::region::NAMESPACE;
 
-pub(super) const SHARD: ShardId = ShardId(0);
+pub(super) const FIRST_SHARD: ShardId = ShardId(0);
+
+pub(super) fn tree() -> ShardTree {
+    ShardTree::new(1)
+}
 
 /// A command in a region's Raft log that is not committed yet.
 #[derive(Debug)]
@@ -51,9 +57,28 @@ pub(super) struct Leader {
 /// A copy of a region's disks, which also serves as its backup.
 #[derive(Clone, Debug)]
 pub(super) struct Image {
-    pub(super) state: MemoryState,
+    /// Each with the number of applied commands.
+    pub(super) shards: BTreeMap<ShardId, (MemoryState, u64)>,
     pub(super) catalog: Catalog,
+    pub(super) catalog_shard: Option<MemoryState>,
+}
+
+impl Image {
+    /// The shard with the keys of a part.
+    pub(super) fn state_of(&self, part: ShardId) -> Option<&MemoryState> {
+        tree().lineage(part).find_map(|id| Some(&self.shards.get(&id)?.0))
+    }
+}
+
+/// A shard that is not selected. [`Region`] has the same fields for the selected one.
+#[derive(Debug, Default)]
+pub(super) struct OtherShard {
+    pub(super) state: MemoryState,
     pub(super) index: u64,
+    pub(super) stalled: Option<Vec<Proposal>>,
+    pub(super) leader: Leader,
+    pub(super) session: u64,
+    pub(super) collected: BTreeMap<Bytes, VersionVector>,
 }
 
 /// What follows from a region's last start in its incarnation.
@@ -74,6 +99,15 @@ pub(super) struct Started {
 pub(super) struct Region {
     pub(super) id: RegionId,
     pub(super) others: BTreeSet<RegionId>,
+    /// The selected shard.
+    pub(super) shard: ShardId,
+    other_shards: BTreeMap<ShardId, OtherShard>,
+    /// The shards that run no tasks, as bits.
+    pub(super) neglected: u8,
+    /// The first shard, once it is sealed.
+    pub(super) catalog_shard: Option<MemoryState>,
+    /// For the checks: the keys and contexts of the tombstones that the shard has dropped.
+    pub(super) collected: BTreeMap<Bytes, VersionVector>,
     pub(super) state: MemoryState,
     /// The number of applied commands.
     pub(super) index: u64,
@@ -109,6 +143,11 @@ impl Region {
         Self {
             id,
             others,
+            shard: FIRST_SHARD,
+            other_shards: BTreeMap::new(),
+            neglected: 0,
+            catalog_shard: None,
+            collected: BTreeMap::new(),
             state: MemoryState::default(),
             index: 0,
             stalled: None,
@@ -123,6 +162,61 @@ impl Region {
             unrecorded: [first, Stage::Suspended].map(unrecorded),
             clock_error: clock_error.into(),
         }
+    }
+
+    pub(super) fn shards(&self) -> BTreeSet<ShardId> {
+        self.other_shards.keys().copied().chain([self.shard]).collect()
+    }
+
+    /// Selects the shard with the keys of a part.
+    pub(super) fn select(&mut self, part: ShardId) {
+        let previous = self.exchange(part);
+        self.other_shards.extend(previous);
+    }
+
+    /// Drops the selected shard, and selects the one of `shards` that has the keys of a part.
+    pub(super) fn replace_selected(
+        &mut self,
+        shards: impl IntoIterator<Item = (ShardId, OtherShard)>,
+        part: ShardId,
+    ) {
+        self.other_shards.extend(shards);
+        self.exchange(part);
+    }
+
+    /// Returns the shard that was selected, if another one has the keys of a part.
+    fn exchange(&mut self, part: ShardId) -> Option<(ShardId, OtherShard)> {
+        let (id, mut other) =
+            tree().lineage(part).find_map(|id| self.other_shards.remove_entry(&id))?;
+        swap(&mut other.state, &mut self.state);
+        swap(&mut other.index, &mut self.index);
+        swap(&mut other.stalled, &mut self.stalled);
+        swap(&mut other.leader, &mut self.leader);
+        swap(&mut other.session, &mut self.session);
+        swap(&mut other.collected, &mut self.collected);
+        Some((std::mem::replace(&mut self.shard, id), other))
+    }
+
+    pub(super) fn to_image(&self) -> Image {
+        let others = self.other_shards.iter().map(|(&id, it)| (id, (it.state.clone(), it.index)));
+        let shards = others.chain([(self.shard, (self.state.clone(), self.index))]).collect();
+        Image { shards, catalog: self.catalog.clone(), catalog_shard: self.catalog_shard.clone() }
+    }
+
+    /// Replaces the region's disks, and selects the shard with the keys of a part.
+    pub(super) fn load(&mut self, image: Image, part: ShardId) {
+        let former = std::mem::take(&mut self.other_shards).into_values();
+        let session = former.map(|it| it.session).fold(self.session, u64::max);
+        let open = |(id, (state, index))| {
+            (id, OtherShard { state, index, session, ..OtherShard::default() })
+        };
+        self.replace_selected(image.shards.into_iter().map(open), part);
+        (self.catalog, self.catalog_shard) = (image.catalog, image.catalog_shard);
+    }
+
+    /// Whether the selected shard has a key.
+    pub(super) fn owns(&self, key: &str) -> bool {
+        self.state.position.is_none_or(|it| it.contains(key.as_bytes()))
     }
 
     pub(super) fn has_recorded(&self) -> bool {
@@ -173,8 +267,8 @@ impl Region {
         read: impl FnOnce(&Standing<'_>) -> T,
     ) -> T {
         read(&Standing {
-            tree: ShardTree::new(1),
-            shard: SHARD,
+            tree: tree(),
+            shard: self.shard,
             recorded,
             frontier: &self.frontier(),
             members: &self.state.members,

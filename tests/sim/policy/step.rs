@@ -6,7 +6,10 @@
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tombolo_core::Rule;
 
-use super::{Incident, Mutant, incident::weave};
+use super::{
+    Incident, Mutant,
+    incident::{weave, weave_splits},
+};
 
 /// Copies the entries of the peers' catalogs.
 pub const CATALOG: u8 = 1;
@@ -168,6 +171,9 @@ impl History {
         }
         if mutant.map_or(seed / 6 % 2 == 1, Mutant::needs_incidents) {
             weave(&mut steps, regions, seed);
+        }
+        if mutant.map_or(seed / 12 % 2 == 1, Mutant::needs_splits) {
+            weave_splits(&mut steps, regions, seed);
         }
         Self { start, steps }
     }

@@ -4,6 +4,7 @@
 //! * `shard`: a region's own tasks, as in `tombolo-shard`.
 //! * `links`: the messages between regions, as in `tombolo-replication`.
 //! * `rights`: bounded counters.
+//! * `splits`: a region's shards, and which of them the other modules see.
 //! * `images`, `backups` and `deletion`: a region's past returns, or the namespace ends.
 //! * `checks` and `healing`: the invariants after each command, and at the end.
 
@@ -17,19 +18,20 @@ mod operator;
 mod restocks;
 mod rights;
 mod shard;
+mod splits;
 mod succession;
 
 use std::{collections::BTreeMap, rc::Rc, sync::Arc};
 
-use bytes::Bytes;
 use tombolo_core::{
-    Actor, Command, Dot, Outcome, VersionVector,
+    Actor, Command, Dot, Outcome, ShardId, VersionVector,
     catalog::Namespace,
     command::AdvanceOutcome,
     execute,
     invariant::Invariant,
     members::CopySources,
     policy::{self, Account, Epoch, NamespacePolicy, Recorded, Stage},
+    split::ShardMap,
 };
 
 use self::links::Link;
@@ -37,8 +39,8 @@ use super::{
     Counts, History, Incident, Mutant,
     catalog::{Entry, Written},
     oracle::Oracle,
-    region::{Leader, Proposal, Region, Started, has, id_of},
-    step::{ALL, CATALOG, COLLECT, CONFIRM, PUBLISH, PULL, PUSH, RECONCILE, RELAY, Step},
+    region::{FIRST_SHARD, Leader, Proposal, Region, Started, has, id_of, tree},
+    step::{ALL, CATALOG, COLLECT, CONFIRM, KEYS, PUBLISH, PULL, PUSH, RECONCILE, RELAY, Step},
 };
 use crate::{Violation, region::NAMESPACE};
 
@@ -64,8 +66,11 @@ pub(super) struct World {
     /// Increases whenever a region's data, policy, members or catalog change.
     changes: u64,
     oracle: Oracle,
-    /// For each region, the keys and contexts of the tombstones that it has dropped.
-    collected: [BTreeMap<Bytes, VersionVector>; 5],
+    /// The shards that have split in any region.
+    parts: ShardMap,
+    /// The part to which `restocks` and the oracle's writes belong.
+    part: ShardId,
+    other_parts: BTreeMap<ShardId, splits::Part>,
     restocks: restocks::Restocks,
     /// What each giver has replied that it has given to an account in all.
     replies: BTreeMap<(Actor, Account), i64>,
@@ -105,7 +110,9 @@ impl World {
             entries: 0,
             changes: 0,
             oracle: Oracle::default(),
-            collected: Default::default(),
+            parts: ShardMap::new(tree()),
+            part: FIRST_SHARD,
+            other_parts: BTreeMap::new(),
             restocks: restocks::Restocks::default(),
             replies: BTreeMap::new(),
             counts: Counts::default(),
@@ -123,9 +130,13 @@ impl World {
             match steps.get(index) {
                 Some(&step) => {
                     self.note(|| describe(step));
+                    // Faults of one shard hit the parts in turn.
+                    self.select(self.parts.leaves()[index % self.parts.count()]);
                     self.step(step);
-                    self.check_homes();
-                    self.check_started();
+                    self.in_all_parts(|world| {
+                        world.check_homes();
+                        world.check_started();
+                    });
                     self.resume_home();
                 }
                 None => self.heal(),
@@ -143,18 +154,22 @@ impl World {
             Step::Round(regions) => self.round(regions, ALL),
             Step::Put { at, key } => self.write(at, key, false),
             Step::Delete { at, key } => self.write(at, key, true),
-            Step::Add { at, amount, request } => self.add(at, amount, request),
-            Step::Clear(at) => self.clear(at),
-            Step::AskRights { at, from, missing } => self.ask_rights(at, from, missing),
+            Step::Add { at, amount, request } => {
+                self.in_part_of(rights::KEY, |it| it.add(at, amount, request))
+            }
+            Step::Clear(at) => self.in_part_of(rights::KEY, |it| it.clear(at)),
+            Step::AskRights { at, from, missing } => {
+                self.in_part_of(rights::KEY, |it| it.ask_rights(at, from, missing));
+            }
             Step::Trim(at) => self.trim(at),
             Step::Tick(ms) => self.now += ms,
             Step::Partition(regions) => self.partition = regions,
             Step::Delay { from, to } => {
                 self.links[from][to].is_delayed ^= true;
-                self.deliver(from, to);
+                self.in_all_shards(to, |it| it.deliver(from, to));
             }
             Step::Stall(at) => drop(self.regions[at].stalled.get_or_insert_default()),
-            Step::Resume(at) => self.resume(at),
+            Step::Resume(at) => drop(self.in_all_shards(at, |it| it.resume(at))),
             Step::Crash(at) => {
                 self.counts.count("crashes");
                 self.regions[at].stalled = None;
@@ -188,7 +203,9 @@ impl World {
             Incident::DeleteNamespace => self.delete_namespace(),
             Incident::Interrupt(at) => self.regions[at].is_interrupted = true,
             Incident::Pace(at) => self.regions[at].is_paced ^= true,
-            Incident::Forward { at, key } => self.forward(at, key),
+            Incident::Forward { at, key } => self.in_part_of(KEYS[key], |it| it.forward(at, key)),
+            Incident::Split { at, shard } => self.split(at, ShardId(shard)),
+            Incident::Neglect { at, shards } => self.regions[at].neglected = shards,
         }
     }
 
@@ -203,6 +220,17 @@ impl World {
         let runs = |task: u8| tasks & task != 0;
         if runs(CATALOG) {
             peers.clone().for_each(|peer| self.copy_catalog(at, peer));
+        }
+        if runs(RECONCILE) {
+            self.record_in_catalog_shard(at);
+        }
+        self.in_all_shards(at, |it| it.work_in_shard(at, tasks, peers.clone()));
+    }
+
+    fn work_in_shard(&mut self, at: usize, tasks: u8, peers: impl Iterator<Item = usize> + Clone) {
+        let (region, runs) = (&self.regions[at], |task: u8| tasks & task != 0);
+        if has(region.neglected, region.shard.0.into()) {
+            return;
         }
         if runs(RECONCILE) {
             self.record(at);
@@ -256,7 +284,9 @@ impl World {
 
     fn note(&mut self, line: impl FnOnce() -> String) {
         if let Some(trace) = self.trace.as_mut().filter(|_| self.finding.is_none()) {
-            trace.push(line());
+            let line = line();
+            let is_of_part = self.part != FIRST_SHARD && line.starts_with(' ');
+            trace.push(if is_of_part { format!("{line} (part {})", self.part) } else { line });
         }
     }
 
@@ -285,7 +315,7 @@ impl World {
     }
 
     fn submit(&mut self, at: usize, proposal: Proposal) {
-        self.check_proposal(at, &proposal.command);
+        self.in_parts_of_shard(at, |it| it.check_proposal(at, &proposal.command));
         match &mut self.regions[at].stalled {
             Some(queue) => queue.push(proposal),
             None => self.commit(at, proposal),
@@ -329,7 +359,7 @@ impl World {
                 self.regions[at].end_session();
             }
         }
-        self.observe(at, &command, &outcome, &before);
+        self.in_parts_of_shard(at, |it| it.observe(at, &command, &outcome, &before));
     }
 
     /// Executes a command, with the state that a mutant pretends.

@@ -3,7 +3,7 @@
 use tombolo_core::{Rule, invariant::Invariant};
 use tombolo_sim::policy::{
     Counts, History,
-    Incident::{DeleteNamespace, Restore, Rewind, Save},
+    Incident::{DeleteNamespace, Restore, Rewind, Save, Split},
     Mutant, check, run,
     step::{
         ALL, CATALOG, COLLECT, CONFIRM, Home, Mode, PUBLISH, PULL, PUSH, RECONCILE, Start,
@@ -55,6 +55,14 @@ fn all_invariants_hold_and_the_histories_reach_every_stage_and_step() {
         "reversals",
         "sales",
         "shortfalls",
+        "splits during failovers",
+        "splits during moves",
+        "splits of fenced regions",
+        "splits of leavers",
+        "splits of newcomers",
+        "splits of old images",
+        "splits of restored backups",
+        "splits of returning regions",
         "switches of automatic failover",
         "transfers",
         "waits for a stamp",
@@ -124,6 +132,13 @@ fn detection(mutant: Mutant) -> (Invariant, Option<History>) {
         Mutant::NoStartCheck | Mutant::StartWithOldCatalog => (Invariant::OneWriter, None),
         Mutant::RestoreAnywhere => (Invariant::Residency, None),
         Mutant::RestoreKeepsPolicy => (Invariant::Settles, None),
+        Mutant::ChildForgetsCut | Mutant::ReadDescendant | Mutant::SealedShardPublishes => {
+            (Invariant::HomeComplete, None)
+        }
+        Mutant::IgnoreAncestor => isolated_after_force(&[split(2)]),
+        Mutant::RemoveParentEntry => {
+            isolated_after_force(&[split(0), split(1), Round(ALL), Crash(2)])
+        }
         Mutant::RegressOneShard => {
             let steps: [&[Step]; 3] = [
                 &[Incident(Save(1)), Move(Home::One(0))],
@@ -240,6 +255,17 @@ fn detection(mutant: Mutant) -> (Invariant, Option<History>) {
             (Invariant::NeverNegative, bounded(&steps))
         }
     }
+}
+
+/// Every region records a forced failover to region 2, which is cut off after these steps.
+fn isolated_after_force(steps: &[Step]) -> (Invariant, Option<History>) {
+    let steps: [&[Step]; 4] =
+        [&[Force(2)], &[Round(ALL); 3], steps, &[Partition(0b100), Tick(7_000)]];
+    (Invariant::OneWriter, Some(written(3, (ALL, Home::One(1), Mode::ReadOnly), &steps)))
+}
+
+const fn split(at: usize) -> Step {
+    Incident(Split { at, shard: 0 })
 }
 
 #[test]

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tombolo_core::{
-    Actor, Command, Content, HybridTime, Member, MemberState, Members, RegionId, Rule, ShardState,
+    Actor, Command, Content, HybridTime, Member, MemberState, Members, RegionId, Rule, ShardId,
+    ShardState,
     bounded::{Surplus, restock::Clearance},
     command::{Close, Operation, RecordPolicy, StartOver, TakeStep, Write},
     execute,
@@ -23,7 +24,7 @@ use crate::{
     policy::{
         Mutant,
         catalog::Catalog,
-        region::{Region, Started, id_of},
+        region::{FIRST_SHARD, Image, Region, Started, id_of, tree},
         step::KEYS,
     },
     region::NAMESPACE,
@@ -36,8 +37,9 @@ impl World {
     /// The data and the policy in a region's backup, which has only what the region held.
     fn backup_of(&self, of: usize) -> Option<(&MemoryState, &NamespacePolicy)> {
         let image = self.regions[of].image.as_ref().filter(|it| !it.catalog.is_deleted)?;
-        let recorded = image.state.policies.get(&NAMESPACE)?;
-        (recorded.stage == Stage::Holding).then_some((&image.state, &recorded.policy))
+        let state = image.state_of(self.part)?;
+        let recorded = state.policies.get(&NAMESPACE)?;
+        (recorded.stage == Stage::Holding).then_some((state, &recorded.policy))
     }
 
     pub(super) fn restore(&mut self, at: usize, of: usize) {
@@ -45,8 +47,21 @@ impl World {
             return;
         }
         self.stop(at);
+        let shards = self.in_all_parts(|it| it.restored_shard(at, of));
+        let shards = shards.into_iter().map(|(id, state)| (id, (state, 0))).collect();
+        self.regions[at]
+            .load(Image { shards, catalog: Catalog::default(), catalog_shard: None }, self.part);
+        self.regions[at].started = Started::default();
+        self.recover(at);
+    }
+
+    /// The shard with the selected part's keys, in a region that has split as far as the backup.
+    fn restored_shard(&mut self, at: usize, of: usize) -> (ShardId, MemoryState) {
+        let mut saved = self.regions[of].image.iter().flat_map(|it| it.shards.keys().copied());
+        let id = saved.find(|&id| tree().is_within(self.part, id)).unwrap_or(FIRST_SHARD);
         let local = Actor { region: id_of(at), incarnation: 2 };
         let mut state = empty(local);
+        state.position = tree().parent(id).and(tree().position(id));
         if let Some((backup, policy)) = self.backup_of(of) {
             let mut policy = policy.clone();
             if self.has_bug(Mutant::RestoreAnywhere) {
@@ -64,11 +79,7 @@ impl World {
             local,
             frontier.iter().map(|(actor, seq)| tombolo_core::Dot { actor, seq }),
         );
-        let region = &mut self.regions[at];
-        (region.state, region.catalog) = (state, Catalog::default());
-        (region.index, region.started) = (0, Started::default());
-        self.collected[at].clear();
-        self.recover(at);
+        (id, state)
     }
 
     /// Checks that a new cluster can overwrite every key of a backup, and sell exactly its stock.

@@ -150,7 +150,7 @@ impl World {
             self.fail(Invariant::Residency, format!("{at} is leaving, and receives data"));
         }
         if !frontier.covers_all(&before.frontier) {
-            self.collected[at].clear();
+            self.regions[at].collected.clear();
         }
         if participates && stage.is_source() {
             self.oracle.safe.join(frontier);
@@ -229,7 +229,7 @@ impl World {
                 );
             }
             self.counts.count("dropped tombstones");
-            self.collected[at].insert(key, context);
+            self.regions[at].collected.insert(key, context);
         }
     }
 
@@ -240,7 +240,7 @@ impl World {
         let is_new = |write: &&Write| !before.frontier.covers(write.delta.sibling.dot);
         let finding = self.oracle.applied(frontier).filter(is_new).find_map(|write| {
             let dot = write.delta.sibling.dot;
-            let dropped = self.collected[at].get(&write.delta.key);
+            let dropped = self.regions[at].collected.get(&write.delta.key);
             let (invariant, problem) = if !self.oracle.may_reach(dot, id_of(at)) {
                 (Invariant::Residency, "which it must not hold")
             } else if !self.participates(region) {
@@ -265,7 +265,8 @@ impl World {
         }
         for key in KEYS {
             let actual = live_dots(self.regions[at].state.records.get(&(NAMESPACE, key.into())));
-            let expected = self.oracle.values(key.as_bytes(), frontier, rule);
+            let mut expected = self.oracle.values(key.as_bytes(), frontier, rule);
+            expected.retain(|_| self.regions[at].owns(key));
             if actual == expected || !self.participates(&self.regions[at]) {
                 continue;
             }
@@ -288,6 +289,7 @@ impl World {
         if self.oracle.epochs.is_empty() {
             return;
         }
+        self.among(ALL).for_each(|at| self.check_isolated(at));
         for key in KEYS {
             let open = self.among(ALL).filter(|&at| self.admits(at, key));
             let open = open.fold(0, |set, at| set | 1 << at);

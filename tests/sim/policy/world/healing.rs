@@ -24,10 +24,12 @@ impl World {
     pub(super) fn heal(&mut self) {
         self.note(|| "all links and logs work again".to_owned());
         self.partition = 0;
-        self.restocks.young_receipt = None;
+        self.in_all_parts(|it| it.restocks.young_receipt = None);
+        self.regions.iter_mut().for_each(|it| it.neglected = 0);
         self.links.iter_mut().flatten().for_each(|link| link.is_delayed = false);
         self.regions.iter_mut().for_each(|it| (it.is_paced, it.is_interrupted) = (false, false));
-        self.among(ALL).for_each(|at| self.resume(at));
+        self.in_all_parts(|it| it.among(ALL).for_each(|at| it.resume(at)));
+        self.finish_splits();
         self.settle();
         if let Some(at) = self.among(ALL).find(|&at| self.regions[at].started.is_rewound) {
             self.recover(at);
@@ -35,11 +37,12 @@ impl World {
             self.settle();
         }
         if self.participants().count() < self.regions.len() {
-            if self.needs_no_fenced_region()
-                && self.among(ALL).all(|at| !self.has_lost_own_writes(at))
-            {
+            let can_settle = |it: &mut Self| {
+                it.needs_no_fenced_region() && it.among(ALL).all(|at| !it.has_lost_own_writes(at))
+            };
+            if !self.in_all_parts(can_settle).contains(&false) {
                 self.counts.count("histories that settle with fenced regions");
-                self.check_settled();
+                self.in_all_parts(Self::check_settled);
             }
             self.note(|| "the fenced regions return".to_owned());
             for at in self.among(ALL) {
@@ -50,7 +53,7 @@ impl World {
             }
         }
         for at in self.among(ALL) {
-            if self.has_lost_own_writes(at) {
+            if self.in_all_parts(|it| it.has_lost_own_writes(at)).contains(&true) {
                 self.counts.count("newcomers whose earlier writes were lost");
                 self.recover(at);
                 self.settle();
@@ -59,9 +62,9 @@ impl World {
         if self.participants().count() < self.regions.len() {
             self.fail(Invariant::Settles, "a region does not return".to_owned());
         }
-        self.check_settled();
+        self.in_all_parts(Self::check_settled);
         if self.namespace.rule == Rule::Bounded {
-            self.sell_out();
+            self.in_part_of(super::rights::KEY, Self::sell_out);
         }
     }
 
@@ -71,7 +74,7 @@ impl World {
             let before = self.changes;
             self.now += 2 * LEASE_MS;
             self.round(ALL, ALL);
-            self.check_homes();
+            self.in_all_parts(Self::check_homes);
             self.resume_home();
             quiet = if self.changes == before { quiet + 1 } else { 0 };
             if quiet == QUIET_ROUNDS || self.finding.is_some() {

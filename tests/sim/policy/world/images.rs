@@ -4,7 +4,7 @@
 //! has no timeout here, because a region that hears no peer cannot know the age of its disks.
 
 use tombolo_core::{
-    Command, Member, MemberState, Members, ShardState, VersionVector,
+    Member, MemberState, Members, ShardState, VersionVector,
     invariant::Invariant,
     members::{Handshake, Histories},
     policy::Stage,
@@ -15,7 +15,7 @@ use crate::{
     policy::{
         Mutant,
         catalog::Entry,
-        region::{Image, Region, Started, has, id_of},
+        region::{Region, Started, has, id_of},
         step::{ALL, KEYS},
     },
     region::NAMESPACE,
@@ -23,10 +23,9 @@ use crate::{
 
 impl World {
     pub(super) fn save(&mut self, at: usize) {
-        let region = &self.regions[at];
-        if region.is_trusted() && region.state.is_folded(NAMESPACE) {
-            let (state, catalog) = (region.state.clone(), region.catalog.clone());
-            self.regions[at].image = Some(Image { state, catalog, index: region.index });
+        let (region, image) = (&self.regions[at], self.regions[at].to_image());
+        if region.is_trusted() && image.shards.values().all(|it| it.0.is_folded(NAMESPACE)) {
+            self.regions[at].image = Some(image);
         }
     }
 
@@ -54,6 +53,10 @@ impl World {
 
     /// Ends a region's process. What it has sent has been applied or is lost when it is back.
     pub(super) fn stop(&mut self, at: usize) {
+        self.in_all_parts(|it| it.stop_shard(at));
+    }
+
+    fn stop_shard(&mut self, at: usize) {
         self.regions[at].stalled = None;
         self.lose_leader(at);
         for peer in self.among(!(1 << at)) {
@@ -67,8 +70,10 @@ impl World {
     pub(super) fn rewind(&mut self, at: usize) {
         // A region would repeat a recovery that a peer takes for unfinished. It then copies all writes that
         // still exist, and uses the dots of the others again, which the oracle cannot tell apart.
-        let is_known = |it: &Region| it.state.members.get(id_of(at)) == self.regions[at].member();
-        let is_possible = self.is_calm() && self.regions.iter().all(is_known);
+        let own = self.regions[at].member();
+        let is_known = |it: &Region| it.state.members.get(id_of(at)) == own;
+        let is_possible = self.is_calm()
+            && !self.in_all_parts(|it| it.regions.iter().all(is_known)).contains(&false);
         let Some(image) = self.regions[at].image.clone().filter(|_| is_possible) else { return };
         if !self.leave(at) {
             return;
@@ -76,51 +81,47 @@ impl World {
         let is_home = self.absent_home == Some(at);
         self.counts.count(if is_home { "old images of the catalog's home" } else { "old images" });
         self.restart(at);
-        let region = &mut self.regions[at];
-        (region.state, region.catalog, region.index) = (image.state, image.catalog, image.index);
-        region.started.is_rewound = true;
-        self.collected[at].clear();
-        self.excuse_endangered();
+        self.regions[at].load(image, self.part);
+        self.regions[at].started.is_rewound = true;
+        self.in_all_parts(Self::excuse_endangered);
+    }
+
+    /// The handshake of a region's selected shard with a peer. Returns whether it has lost writes.
+    fn has_lost_data(&self, at: usize, from: usize) -> bool {
+        let (region, peer) = (&self.regions[at], &self.regions[from]);
+        let acknowledged = peer.leader.acknowledged.get(&region.actor());
+        let histories = Histories {
+            frontier: region.frontier(),
+            branches: region.state.branches(NAMESPACE),
+            peer_frontier: peer.frontier(),
+            peer_branches: peer.state.branches(NAMESPACE),
+            acknowledged: acknowledged.cloned().unwrap_or_default(),
+            ..Histories::default()
+        };
+        self.can_talk(at, from)
+            && (region.stage() == Stage::Holding || !region.has_recorded())
+            && has_regressed(region, peer, histories)
     }
 
     /// The handshakes of a region's shards with a peer. Returns whether the catalog's link opens.
     pub(super) fn shake_hands(&mut self, at: usize, from: usize) -> bool {
-        let (region, peer) = (&self.regions[at], &self.regions[from]);
-        if !region.started.unheard.is_some_and(|it| has(it, from)) {
-            return !region.started.is_catalog_regressed;
+        let started = &self.regions[at].started;
+        if !started.unheard.is_some_and(|it| has(it, from)) {
+            return !started.is_catalog_regressed;
         }
-        let has_regressed = |histories| {
-            let handshake = Handshake {
-                region: region.id,
-                own: region.member(),
-                // The link opens again when the catalog has brought the peer's present membership.
-                members: Members::new(),
-                peer: peer.actor(),
-                peer_members: peer.state.members.clone(),
-                authenticated: peer.state.members.clone(),
-                histories: [(NAMESPACE, histories)].into(),
-            };
-            handshake.next_step().is_err_and(|it| it.is_regression())
-        };
-        let in_catalog = has_regressed(Histories {
+        let in_data = self.in_all_shards(at, |it| it.has_lost_data(at, from)).contains(&true);
+        let (region, peer) = (&self.regions[at], &self.regions[from]);
+        let histories = Histories {
             frontier: region.catalog.frontier.clone(),
             peer_frontier: peer.catalog.frontier.clone(),
             ..Histories::default()
-        });
-        let acknowledged = peer.leader.acknowledged.get(&region.actor());
-        let in_data = (region.stage() == Stage::Holding || !region.has_recorded())
-            && has_regressed(Histories {
-                frontier: region.frontier(),
-                branches: region.state.branches(NAMESPACE),
-                peer_frontier: peer.frontier(),
-                peer_branches: peer.state.branches(NAMESPACE),
-                acknowledged: acknowledged.cloned().unwrap_or_default(),
-                ..Histories::default()
-            });
+        };
+        let in_catalog = has_regressed(region, peer, histories);
+        let heard = u8::from(self.have_same_shards(at, from)) << from;
         let own = region.member();
         let started = &mut self.regions[at].started;
         if !in_catalog && !in_data {
-            started.unheard = started.unheard.map(|it| it & !(1 << from));
+            started.unheard = started.unheard.map(|it| it & !heard);
             let awaited = self.regions[from].catalog.frontier.clone();
             self.regions[at].started.awaited.join(&awaited);
             return true;
@@ -130,19 +131,19 @@ impl World {
         self.note(|| format!("    {at} has regressed, in its data: {in_data}"));
         if in_data || !self.has_bug(Mutant::RegressOneShard) {
             let member = own.beside(Member { state: MemberState::Regressed, ..own });
-            self.resume(at);
-            self.propose(at, Command::RecordMembers([(id_of(at), member)].into_iter().collect()));
+            self.record_own_member(at, member);
         }
         false
     }
 
     /// Ends the start check of a region that has heard all peers, and has recorded their policy.
     pub(super) fn end_start_check(&mut self, at: usize) {
+        let Some(unheard) = self.regions[at].started.unheard else { return };
+        let stamps = self.in_all_shards(at, |it| it.regions[at].recorded().stamp());
         let region = &self.regions[at];
-        let Some(unheard) = region.started.unheard else { return };
         let listed = region.catalog.policy.as_ref().filter(|_| !region.catalog.is_deleted);
         let is_current = region.catalog.frontier.covers_all(&region.started.awaited)
-            && listed.is_none_or(|it| region.recorded().stamp().covers(it.stamp()));
+            && listed.is_none_or(|it| stamps.iter().all(|own| own.covers(it.stamp())));
         if self.has_bug(Mutant::NoStartCheck) {
             self.regions[at].started.unheard = None;
         } else if unheard == 0 && (is_current || self.has_bug(Mutant::StartWithOldCatalog)) {
@@ -150,14 +151,14 @@ impl World {
             self.counts.count("passed start checks");
             self.regions[at].started.unheard = None;
             if std::mem::take(&mut self.regions[at].started.is_rewound) {
-                self.forget_unseen_writes(at);
+                self.counts.count("old images that nobody notices");
+                self.in_all_parts(|it| it.forget_unseen_writes(at));
             }
         }
     }
 
     /// No region has noticed the old image, so the writes that only its successor had never happened.
     fn forget_unseen_writes(&mut self, at: usize) {
-        self.counts.count("old images that nobody notices");
         let (mut seen, own) = (VersionVector::new(), self.regions[at].frontier());
         self.regions.iter().for_each(|it| seen.join(&it.frontier()));
         let (actor, handed_over) =
@@ -169,7 +170,9 @@ impl World {
         // Only a leader remembers acknowledgements.
         self.oracle.writes.iter_mut().for_each(|(dot, it)| it.is_acknowledged &= own.covers(*dot));
         for region in &mut self.regions {
-            region.image.take_if(|it| last < it.state.frontier(NAMESPACE).get(actor));
+            region.image.take_if(|it| {
+                it.state_of(self.part).is_some_and(|it| last < it.frontier(NAMESPACE).get(actor))
+            });
         }
     }
 
@@ -210,4 +213,18 @@ impl World {
             self.fail(Invariant::HandoverComplete, format!("{at} erases what {id} has lost"));
         }
     }
+}
+
+fn has_regressed(region: &Region, peer: &Region, histories: Histories) -> bool {
+    let handshake = Handshake {
+        region: region.id,
+        own: region.member(),
+        // The link opens again when the catalog has brought the peer's present membership.
+        members: Members::new(),
+        peer: peer.actor(),
+        peer_members: peer.state.members.clone(),
+        authenticated: peer.state.members.clone(),
+        histories: [(NAMESPACE, histories)].into(),
+    };
+    handshake.next_step().is_err_and(|it| it.is_regression())
 }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tombolo_core::{
-    Actor, Change, Command, Member, MemberState, RegionId, ShardState, VersionVector,
+    Actor, Change, Command, Member, MemberState, RegionId, ShardId, ShardState, VersionVector,
     command::{Ingest, StartOver},
     members::{CopySources, Handshake, Histories},
     outgoing::Outgoing,
@@ -31,7 +31,7 @@ const MESSAGES_MAX: usize = 6;
 #[derive(Debug, Default)]
 pub(super) struct Link {
     pub(super) is_delayed: bool,
-    messages: VecDeque<Message>,
+    messages: BTreeMap<ShardId, VecDeque<Message>>,
 }
 
 #[derive(Debug)]
@@ -95,35 +95,48 @@ impl World {
     }
 
     fn begin_again(&mut self, at: usize, from: usize, member: Member) {
-        self.resume(at);
-        let (id, peer) = (id_of(at), &self.regions[from]);
-        let command = if member.state == MemberState::Joining {
-            let local = Actor { region: id, incarnation: member.incarnation };
-            let known = [(NAMESPACE, peer.frontier())].into();
-            let start = StartOver { local, known, members: peer.state.members.clone() };
-            self.regions[at].catalog = Catalog::default();
-            Command::StartOver(start)
-        } else {
-            Command::RecordMembers(peer.state.members.clone())
-        };
+        if !self.have_same_shards(at, from) {
+            return;
+        }
+        let local = Actor { region: id_of(at), incarnation: member.incarnation };
+        let members = self.regions[from].state.members.clone();
+        self.in_all_shards(at, |it| it.resume(at));
         self.regions[at].catalog_copies = CopySources::default();
-        self.propose(at, command);
+        self.in_all_shards(at, |world| {
+            let command = if member.state == MemberState::Joining {
+                let known = [(NAMESPACE, world.regions[from].frontier())].into();
+                world.regions[at].catalog = Catalog::default();
+                Command::StartOver(StartOver { local, known, members: members.clone() })
+            } else {
+                Command::RecordMembers(members.clone())
+            };
+            world.propose(at, command);
+        });
         self.copy_catalog(at, from);
     }
 
     /// Ends the joining of a region that has the catalog of every other one.
     fn activate(&mut self, at: usize) {
-        self.resume(at);
-        self.record(at);
+        self.in_all_shards(at, |world| {
+            world.resume(at);
+            world.record(at);
+        });
         let region = &self.regions[at];
         let (members, others) = (&region.state.members, region.others.iter().copied());
         if region.catalog_copies.is_enough(region.member(), members, others) {
             let (id, member) =
                 (region.id, Member { state: MemberState::Active, ..region.member() });
             self.counts.count("returns");
-            self.propose(at, Command::RecordMembers([(id, member)].into_iter().collect()));
+            self.record_own_member(at, member);
             self.put_entry(at, Entry::Member(id, member));
         }
+    }
+
+    pub(super) fn record_own_member(&mut self, at: usize, member: Member) {
+        self.in_all_shards(at, |world| {
+            world.resume(at);
+            world.propose(at, Command::RecordMembers([(id_of(at), member)].into_iter().collect()));
+        });
     }
 
     /// Asks the peers for what the region's stage needs.
@@ -175,7 +188,7 @@ impl World {
         let is_candidate = |&peer: &usize| {
             let source = &self.regions[peer];
             (is_shared || (counted.contains(&source.id) && source.stage().is_source()))
-                && self.is_connected(at, peer)
+                && self.can_talk(at, peer)
                 && self.regions[at].state.members.admits(source.actor())
         };
         let events = |&peer: &usize| {
@@ -193,7 +206,7 @@ impl World {
     fn compare(&mut self, at: usize, from: usize) {
         let (region, peer) = (&self.regions[at], &self.regions[from]);
         let (recorded, theirs) = (region.recorded(), peer.recorded());
-        let is_usable = self.is_connected(at, from)
+        let is_usable = self.can_talk(at, from)
             && self.accepts(at, peer.actor())
             && self.accepts(from, region.actor())
             && recorded.stamp().covers(theirs.stamp());
@@ -302,7 +315,7 @@ impl World {
 
     fn send(&mut self, at: usize, to: Actor, session: u64, body: Body) {
         let (from, stamp) = (self.regions[at].actor(), self.regions[at].recorded().stamp());
-        if !self.is_connected(at, index_of(to.region)) {
+        if !self.can_talk(at, index_of(to.region)) {
             return;
         }
         match &body {
@@ -318,7 +331,8 @@ impl World {
             | Body::Confirmed(..)
             | Body::Forward(_) => {}
         }
-        let messages = &mut self.links[at][index_of(to.region)].messages;
+        let messages =
+            self.links[at][index_of(to.region)].messages.entry(self.regions[at].shard).or_default();
         if messages.len() == MESSAGES_MAX {
             messages.pop_front();
         }
@@ -334,7 +348,10 @@ impl World {
         loop {
             let stamp = self.regions[at].recorded().stamp();
             let ignores_stamps = self.has_bug(Mutant::NoStamp);
-            let messages = &mut self.links[from][at].messages;
+            let Some(messages) = self.links[from][at].messages.get_mut(&self.regions[at].shard)
+            else {
+                return;
+            };
             let next = messages.iter().position(|it| ignores_stamps || stamp.covers(it.stamp));
             let Some(message) = next.and_then(|index| messages.remove(index)) else {
                 if !messages.is_empty() {
@@ -415,19 +432,24 @@ impl World {
         let recorded = self.regions[at].recorded().clone();
         let holders = self.among(ALL).filter(|&it| recorded.version().holds(id_of(it)));
         let holders = holders.fold(0_u8, |set, it| set | 1 << it);
-        let (writes, counts) = (&mut self.oracle.writes, &mut self.counts);
+        let mut answered = BTreeSet::new();
         self.regions[at].leader.waiting.retain_mut(|(dot, epoch, regions)| {
             if *epoch != recorded.epoch() && !ignores_epochs {
                 return false;
             }
             *regions |= u8::from(frontier.covers(*dot)) << peer;
             let is_majority = holders.count_ones() < 2 * (*regions & holders).count_ones();
-            if let Some(write) = writes.get_mut(dot).filter(|_| is_majority) {
-                write.is_acknowledged = true;
-                counts.count("writes that a majority acknowledged");
-            }
+            answered.extend(is_majority.then_some(*dot));
             !is_majority
         });
+        for dot in answered {
+            self.in_parts_of_shard(at, |world| {
+                if let Some(write) = world.oracle.writes.get_mut(&dot) {
+                    write.is_acknowledged = true;
+                    world.counts.count("writes that a majority acknowledged");
+                }
+            });
+        }
     }
 
     fn ingest(&mut self, at: usize, source: Actor, changes: Vec<Change>, reports: Vec<Report>) {

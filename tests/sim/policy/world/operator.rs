@@ -9,7 +9,6 @@ use tombolo_core::{
         Author, Consent, EpochKind, FailoverMode, Homes, NamespacePolicy, OnIsolation, Planner,
         PolicyError, Settings, Stage, Version, Wanted,
     },
-    split::ShardTree,
 };
 
 use super::{LEASE_MS, World};
@@ -17,7 +16,7 @@ use crate::policy::{
     Mutant,
     catalog::Entry,
     oracle::Promise,
-    region::{id_of, index_of},
+    region::{id_of, index_of, tree},
     step::{ALL, Home, Mode},
 };
 
@@ -36,7 +35,7 @@ impl World {
             regions: &regions,
             labels: &BTreeMap::new(),
             progress: &catalog.progress,
-            tree: ShardTree::new(1),
+            tree: tree(),
         };
         plan(planner, Author { region: id_of(at), ..Author::NONE })
     }
@@ -149,8 +148,9 @@ impl World {
     }
 
     fn fail_over(&mut self, at: usize, kind: EpochKind) {
+        let stages = self.in_all_shards(at, |it| it.regions[at].recorded().stage);
         let (region, replaced) = (&self.regions[at], self.policy_in(at).writers);
-        if !region.is_serving() || region.recorded().stage != Stage::Holding {
+        if !region.is_serving() || stages.iter().any(|&it| it != Stage::Holding) {
             return;
         }
         let homes = replaced.homes.regions();
@@ -216,7 +216,7 @@ impl World {
         self.note(|| format!("    {at} is {member:?}"));
         self.oracle.members.record(id_of(at), member);
         self.put_entry(self.catalog_home, Entry::Member(id_of(at), member));
-        self.excuse_endangered();
+        self.in_all_parts(Self::excuse_endangered);
     }
 }
 

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{policy::Mutant, region::NAMESPACE};
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Restocks {
     /// What each write of a client has added, with its request.
     pub(super) executed: BTreeMap<Dot, (i64, Option<RequestId>)>,

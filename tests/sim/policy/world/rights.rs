@@ -20,7 +20,7 @@ use crate::{
     region::NAMESPACE,
 };
 
-const KEY: &str = "stock";
+pub(super) const KEY: &str = "stock";
 /// More rights than any history creates.
 const PLENTY: i64 = 1_000_000;
 
@@ -53,7 +53,7 @@ impl World {
     pub(super) fn ask_rights(&mut self, at: usize, from: usize, need: u64) {
         let (region, giver) = (&self.regions[at], self.regions[from].actor());
         let Some(to) = region.recorded().account() else { return };
-        let is_reachable = self.is_connected(at, from) && self.accepts(from, region.actor());
+        let is_reachable = self.can_talk(at, from) && self.accepts(from, region.actor());
         if at == from || !is_reachable || region.stage() != Stage::Holding {
             return;
         }
@@ -114,6 +114,9 @@ impl World {
     }
 
     pub(super) fn check_sum(&mut self, at: usize) {
+        if !self.regions[at].owns(KEY) {
+            return;
+        }
         let (region, sum) = (&self.regions[at], self.stored_sum(at));
         let expected: i64 = self.oracle.applied(&region.frontier()).map(|write| write.amount).sum();
         if sum < 0 {

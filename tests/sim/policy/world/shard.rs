@@ -12,12 +12,7 @@ use tombolo_core::{
 
 use super::{LEASE_MS, World};
 use crate::{
-    policy::{
-        Mutant,
-        catalog::Entry,
-        region::{SHARD, index_of},
-        step::KEYS,
-    },
+    policy::{Mutant, catalog::Entry, region::index_of, step::KEYS},
     region::NAMESPACE,
 };
 
@@ -26,6 +21,7 @@ impl World {
     pub(super) fn admits(&self, at: usize, key: &str) -> bool {
         let region = &self.regions[at];
         region.is_serving()
+            && region.owns(key)
             && region.recorded().check_write([key.as_bytes()]).is_ok()
             && self.has_lease(at)
     }
@@ -51,7 +47,8 @@ impl World {
             manual
         });
         let quorum = region.standing(pretended.as_ref().unwrap_or(recorded), |it| {
-            it.quorum(|peer| lease(peer).is_some())
+            Standing { progress: &self.progress_for(at), ..*it }
+                .quorum(|peer| lease(peer).is_some())
         });
         let leases = quorum.voters.iter().filter_map(|&peer| lease(peer));
         quorum.needed <= leases.filter(|(_, since)| now < since + LEASE_MS).count()
@@ -73,7 +70,10 @@ impl World {
     }
 
     pub(super) fn write(&mut self, at: usize, key: usize, is_deletion: bool) {
-        let key = KEYS[key];
+        self.in_part_of(KEYS[key], |it| it.write_in_part(at, KEYS[key], is_deletion));
+    }
+
+    fn write_in_part(&mut self, at: usize, key: &'static str, is_deletion: bool) {
         // A client that is refused tries the other regions.
         let count = self.regions.len();
         let Some(at) = (at..at + count).map(|it| it % count).find(|&it| self.admits(it, key))
@@ -119,7 +119,9 @@ impl World {
             let members = &known.filter(|(_, it)| it.state != MemberState::Regressed).collect();
             return region.standing(region.recorded(), |it| read(&Standing { members, ..*it }));
         }
-        region.standing(region.recorded(), read)
+        region.standing(region.recorded(), |it| {
+            read(&Standing { progress: &self.progress_for(at), ..*it })
+        })
     }
 
     pub(super) fn take_next_step(&mut self, at: usize) {
@@ -202,7 +204,8 @@ impl World {
         let published = region.catalog.progress.get(&region.id);
         let mut progress =
             published.cloned().unwrap_or_else(|| Progress::new(NAMESPACE, region.id));
-        progress.update(SHARD, state);
+        progress.update(region.shard, state);
+        self.spoil_parent_entry(at, &mut progress);
         if published != Some(&progress) {
             self.put_entry(at, Entry::Progress(progress));
         }
