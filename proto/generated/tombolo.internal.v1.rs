@@ -4673,6 +4673,9 @@ pub struct RequestRightsRequest {
     /// The version of the policy that the caller has recorded.
     #[prost(uint64, tag = "6")]
     pub version: u64,
+    /// The shard of the key in the calling region. Earlier releases name none.
+    #[prost(uint32, optional, tag = "7")]
+    pub shard: ::core::option::Option<u32>,
 }
 /// The rights themselves arrive only by replication.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

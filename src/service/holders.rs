@@ -9,6 +9,7 @@
 //! * `marks`: the marks of reviewed conflicts.
 //! * `describe`: the sizes for dry runs.
 //! * `sealing`: the encryption keys that are erased with a namespace.
+//! * `splits`: calls while only one of two regions has split a shard.
 //!
 //! Not here: changes and repairs (`tombolo-replication`).
 
@@ -21,6 +22,7 @@ pub(crate) mod lease;
 pub(crate) mod marks;
 pub(crate) mod rights;
 pub(crate) mod sealing;
+mod splits;
 
 use std::{collections::BTreeMap, sync::Arc};
 

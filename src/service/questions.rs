@@ -56,6 +56,7 @@ questions! {
     crate::edge::gateway::RequireHeld => gateway,
     crate::edge::gateway::SurvivingWrites => gateway,
     crate::holders::describe::DescribeShard => gateway,
+    crate::nodes::facts::AnsweringHolders => gateway,
     crate::nodes::facts::Facts => gateway,
     crate::nodes::facts::ReportProgress => gateway,
     crate::nodes::start_check::ComparedMember => gateway,

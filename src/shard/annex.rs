@@ -61,6 +61,8 @@ impl Shard {
     async fn stored_secret(&self, namespace: NamespaceId) -> Result<Option<Bytes>, ShardError> {
         let store = self.store().clone();
         let entry = blocking(move || store.annex(namespace, AnnexKey::Secret)).await?;
+        self.check_unsealed(namespace)?;
+        self.check_open()?;
         self.check_held(namespace)?;
         Ok(if let Some(AnnexEntry::Secret(secret)) = entry { Some(secret) } else { None })
     }

@@ -35,6 +35,13 @@ pub trait OtherNodes: Send + Sync {
         deadline: Instant,
     ) -> BoxFuture<'_, BTreeMap<ShardId, ShardFacts>>;
 
+    /// [`Shard::answering_holders`] in the shard that has succeeded the catalog's; empty if it has no leader.
+    fn ask_answering_holders(
+        &self,
+        namespace: NamespaceId,
+        deadline: Instant,
+    ) -> BoxFuture<'_, BTreeSet<RegionId>>;
+
     /// Tries to call [`Shards::receive_progress`] on the leader of the catalog's shard.
     fn send_progress(&self, reports: Bytes, deadline: Instant) -> BoxFuture<'_, ()>;
 }

@@ -10,9 +10,11 @@ use tokio::time::Instant;
 use tombolo_core::{
     Actor, HybridTime, NamespaceId, Record,
     annex::{AnnexChange, AnnexEntry, AnnexKey},
+    catalog::Namespace,
     late::{LateIndex, LateWrite, Takeover},
     ledger::{LedgerHead, LedgerPosition},
     record::Sibling,
+    split::owns,
 };
 use tombolo_storage::{ScanRange, StorageError};
 
@@ -148,16 +150,18 @@ impl Shard {
         Ok((found, (!has_room).then_some(at)))
     }
 
-    /// Adds late writes to the annex, in commands that fit into a log entry.
+    /// Adds late writes to the annex, in commands that fit into a log entry. Skips the keys of other shards,
+    /// which a child finds in the changes of its parent.
     ///
     /// # Errors
     /// See [`ShardError`]. Safe to repeat.
     pub async fn keep_late(
         &self,
-        namespace: NamespaceId,
+        namespace: &Namespace,
         mut writes: Vec<LateWrite>,
         deadline: Instant,
     ) -> Result<(), ShardError> {
+        writes.retain(|it| owns(self.store().position(), namespace.rule, &it.key));
         let bytes_max = STEP_BYTES_MAX.min(self.group().command_bytes_max() / 2) as u64;
         while !writes.is_empty() {
             let mut bytes = 0;
@@ -166,7 +170,7 @@ impl Shard {
                 bytes_max < bytes
             });
             let rest = writes.split_off(excess.map_or(writes.len(), |at| at.max(1)));
-            self.change_annex(namespace, AnnexChange::KeepLate(writes), deadline).await?;
+            self.change_annex(namespace.id, AnnexChange::KeepLate(writes), deadline).await?;
             writes = rest;
         }
         Ok(())

@@ -84,7 +84,15 @@ impl Shard {
         };
         // If it takes longer, the caller finds the namespace suspended.
         let until = deadline.min(Instant::now() + RECORD_TIMEOUT);
-        let _ = Box::pin(tokio::time::timeout_at(until, first)).await;
+        let is_catalog = self.id() == self.topology().catalog_shard();
+        let wait = async {
+            // Cancellation safe: both branches only wait.
+            tokio::select! {
+                _ = tokio::time::timeout_at(until, first) => {}
+                _ = self.sealed(), if !is_catalog => {}
+            }
+        };
+        Box::pin(wait).await;
         self.policy(namespace)
     }
 
@@ -123,7 +131,13 @@ impl Shard {
         }
     }
 
+    /// A sealed shard leaves the verdict to its children. That of the catalog still knows the holders.
     pub fn refused(&self, namespace: NamespaceId, refusal: Refusal) -> ShardError {
+        let is_current = self.id() == self.topology().catalog_shard()
+            && matches!(refusal, Refusal::NotHolder | Refusal::Seeding);
+        if !is_current && let Err(split) = self.check_unsealed(namespace) {
+            return split;
+        }
         ShardError::Refused { shard: self.id(), namespace, refusal }
     }
 

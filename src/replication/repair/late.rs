@@ -141,6 +141,6 @@ impl<'a> LateReceiver<'a> {
             // A clock that is ahead does not extend the retention.
             write.kept_at = write.kept_at.min(now);
         }
-        self.shard.keep_late(self.namespace.id, writes, Instant::now() + MERGE_TIMEOUT).await
+        self.shard.keep_late(self.namespace, writes, Instant::now() + MERGE_TIMEOUT).await
     }
 }

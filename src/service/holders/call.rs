@@ -50,7 +50,7 @@ impl RegionCalls {
     ///
     /// # Errors
     /// The region's own error, which has a reason; `REGION_UNREACHABLE` if the message had no effect; or
-    /// `OUTCOME_UNKNOWN`.
+    /// `OUTCOME_UNKNOWN`. `SPLIT_PENDING` names the one of the two regions that must split first.
     pub(crate) async fn call_region<M: Clone, R, F>(
         &self,
         (region, shard): (RegionId, ShardId),
@@ -106,7 +106,7 @@ impl RegionCalls {
         let pings_last = leader.is_some() && safety == RetrySafety::Unsafe;
         let regions = &self.gateway.topology().regions;
         let mut search = LeaderSearch::new(regions, peer, last.map(|it| it.0));
-        let (mut error, mut may_have_run) = (None, false);
+        let (mut error, mut may_have_run, mut unsplit) = (None, false, None);
         while let Some(address) = search.next() {
             let is_last = search.is_exhausted() && peer.link_addresses.contains(&address);
             let is_trusted = (is_last && !pings_last) || alive.as_ref() == Some(&address);
@@ -139,6 +139,11 @@ impl RegionCalls {
                 (_, Some(_)) if is_follower => search.follow(leader_hint(&status)),
                 // It says nothing about an earlier attempt.
                 (Some(reason), Some(_)) if may_have_run && reason.write_outcome().is_none() => {}
+                // This node may only lag behind its region.
+                (Some(Reason::SplitPending), Some(_)) => unsplit = Some(status.clone()),
+                (Some(Reason::ShardSplit), Some((_, shard))) => {
+                    return Err(self.gateway.split_pending(self.gateway.topology().region, shard));
+                }
                 (Some(_), _) => return Err(status),
                 (None, Some(leader)) => {
                     self.answered.lock().remove(&leader);
@@ -153,6 +158,9 @@ impl RegionCalls {
             if deadline <= Instant::now() || (may_have_run && safety == RetrySafety::Unsafe) {
                 break;
             }
+        }
+        if let Some(status) = unsplit.filter(|_| !may_have_run) {
+            return Err(status);
         }
         let (reason, problem) = match may_have_run {
             true => (Reason::OutcomeUnknown, "did not respond"),

@@ -12,7 +12,7 @@ use tonic::{Request, Status};
 
 use super::RegionCalls;
 use crate::edge::{
-    ask::{Question, ask_shards},
+    ask::{Question, ask_leaves},
     gateway::{Gateway, RetrySafety, halfway_to},
 };
 
@@ -74,9 +74,9 @@ async fn describe(
         call(regions, peer.id, probe, deadline).await.is_none().then_some(u32::from(peer.id.0))
     }));
     let is_known = shards.catalog().current().with_id(namespace).is_some();
-    let asked: Vec<_> = shards.ids().filter(|_| is_known).collect();
+    let asked: Vec<_> = shards.data_ids().filter(|_| is_known).collect();
     let question = DescribeShard { namespace: namespace.0 };
-    let parts = ask_shards(&*regions.gateway, asked, &question, deadline);
+    let parts = ask_leaves(&*regions.gateway, asked, &question, deadline);
     let (unreachable, parts) = tokio::join!(probes, parts);
     let (mut size, mut applied) = (is_known.then(internal::DescribedSize::default), Vec::new());
     for part in parts.all()?.into_values() {

@@ -21,7 +21,10 @@ use tombolo_proto::internal::v1::{
 use tombolo_shard::{Consistency, Shard};
 use tonic::{Request, Status};
 
-use super::RegionCalls;
+use super::{
+    RegionCalls,
+    splits::{require_unsealed, same_shard},
+};
 use crate::edge::{
     gateway::{Gateway, RetrySafety, halfway_to},
     reason::Reason,
@@ -99,7 +102,7 @@ pub(super) async fn serve(
     request: Request<RaiseFencingCounterRequest>,
 ) -> Result<RaiseFencingCounterResponse, Status> {
     let RaiseFencingCounterRequest { shard, minimum } = *request.get_ref();
-    let shard = &gateway.replica_of_number(shard.into())?;
+    let shard = &same_shard(gateway, shard)?;
     let counter = raise(gateway, shard, minimum, gateway.call_options(&request).deadline).await?;
     Ok(RaiseFencingCounterResponse { counter })
 }
@@ -122,6 +125,8 @@ async fn raise(
     }
     let counter = shard.raise_fencing_counter(minimum, deadline).await;
     let counter = counter.map_err(|error| gateway.status(error))?;
+    // The children may have higher counters.
+    require_unsealed(gateway, shard)?;
     if counter < minimum {
         return Err(Reason::NoLeader.status("the leader cannot store a fencing counter yet", &[]));
     }

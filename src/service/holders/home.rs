@@ -28,7 +28,10 @@ use tonic::Status;
 
 pub(super) use self::read::serve_frontier;
 pub(crate) use self::read::{ReadKeys, confirm_if_asked};
-use super::RegionCalls;
+use super::{
+    RegionCalls,
+    splits::{require_unsealed, same_shard},
+};
 use crate::edge::{gateway::halfway_to, reason::Reason};
 
 /// How long a request waits for a move to end. Longer than a move with healthy links.
@@ -77,10 +80,13 @@ fn decode_frontier(frontier: Bytes) -> Option<VersionVector> {
     VersionVector::from_bytes(frontier).ok()
 }
 
-/// Whether a request may succeed once the regions agree on the policy, or have a leader. It has had no
-/// effect.
+/// Whether a request may succeed once the regions agree on the policy and the shards, or have a leader. It
+/// has had no effect.
 fn is_temporary(status: &Status) -> bool {
-    matches!(Reason::of(status), Some(Reason::HomeMoving | Reason::RegionUnreachable))
+    matches!(
+        Reason::of(status),
+        Some(Reason::HomeMoving | Reason::RegionUnreachable | Reason::SplitPending)
+    )
 }
 
 /// A call that the home has accepted.
@@ -102,11 +108,12 @@ impl RegionCalls {
         let invalid = || Reason::RequestInvalid.status("the call names no valid policy", &[]);
         let call = call.ok_or_else(invalid)?;
         let (shard, namespace) =
-            (self.gateway.replica_of_number(call.shard.into())?, NamespaceId(call.namespace));
+            (same_shard(&self.gateway, call.shard)?, NamespaceId(call.namespace));
         let author = RegionId(u16::try_from(call.author).map_err(|_| invalid())?);
         let stamp = Stamp { version: call.version, author, epoch: Epoch::from_bits(call.epoch) };
         let mut attempts = Attempts::new(&shard, deadline);
         loop {
+            require_unsealed(&self.gateway, &shard)?;
             self.gateway.require_leader(&shard)?;
             if shard.stamp(namespace).covers(stamp) {
                 break;

@@ -18,7 +18,10 @@ use tombolo_shard::{
 };
 use tonic::{Request, Status};
 
-use super::RegionCalls;
+use super::{
+    RegionCalls,
+    splits::{require_unsealed, same_shard},
+};
 use crate::edge::{
     gateway::{Gateway, RetrySafety},
     reason::Reason,
@@ -38,12 +41,13 @@ pub(super) async fn serve(
     request: Request<internal::ConfirmRequest>,
 ) -> Result<internal::ConfirmResponse, Status> {
     let request = request.into_inner();
-    let shard = &gateway.replica_of_number(request.shard.into())?;
+    let shard = &same_shard(gateway, request.shard)?;
     gateway.require_leader(shard)?;
     // A leader that was replaced could confirm an epoch that has ended.
     let (latest, deadline) = (Consistency::Linearizable, Instant::now() + CALL_TIMEOUT);
     let ready = shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await;
     ready.map_err(|error| gateway.status(error))?;
+    require_unsealed(gateway, shard)?;
     let confirm = |asked: &internal::NamespaceEpoch| {
         let (namespace, epoch) = (NamespaceId(asked.namespace), Epoch::from_bits(asked.epoch));
         let confirmed = shard.confirm(caller, namespace, epoch)?;

@@ -21,7 +21,7 @@ use tombolo_proto::internal::v1::{self as internal, holder_service_client::Holde
 use tombolo_shard::{Shard, blocking};
 use tonic::{Request, Status};
 
-use super::RegionCalls;
+use super::{RegionCalls, splits::same_shard};
 use crate::edge::{
     gateway::{Gateway, RetrySafety},
     reason::Reason,
@@ -55,7 +55,7 @@ pub async fn copy_marks(
 async fn copy_in_shard(regions: &RegionCalls, shard: &Shard, interval: Duration) {
     let (topology, links) = (shard.topology(), regions.gateway.shards().catalog_shard().store());
     let mut compared: BTreeMap<RegionId, BTreeMap<NamespaceId, Compared>> = BTreeMap::new();
-    loop {
+    while shard.has_user_data() {
         tokio::time::sleep(interval).await;
         let mut earlier = std::mem::take(&mut compared);
         let has_level = level::THIRD <= topology.written_level();
@@ -160,7 +160,7 @@ pub(super) async fn serve(
     caller: Actor,
     request: internal::ListMarksRequest,
 ) -> Result<internal::ListMarksResponse, Status> {
-    let shard = &gateway.replica_of_number(request.shard.into())?;
+    let shard = &same_shard(gateway, request.shard)?;
     gateway.require_leader(shard)?;
     let is_shared = |id| shard.holds(id) && shard.is_holder(id, caller.region);
     let Some(namespace) = request.namespace.map(NamespaceId) else {

@@ -32,7 +32,7 @@ use tonic::{Request, Status};
 
 use self::waiting::Waiter;
 pub(super) use self::waiting::Waiting;
-use super::RegionCalls;
+use super::{RegionCalls, splits::same_shard};
 use crate::edge::{
     gateway::{RetrySafety, halfway_to},
     reason::Reason,
@@ -57,9 +57,18 @@ pub(super) async fn serve(
 ) -> Result<internal::RequestRightsResponse, Status> {
     let gateway = &regions.gateway;
     let deadline = gateway.call_options(&request).deadline;
-    let internal::RequestRightsRequest { namespace_id, key, since, need, seen, version } =
-        request.into_inner();
+    let internal::RequestRightsRequest {
+        namespace_id,
+        key,
+        since,
+        need,
+        seen,
+        version,
+        shard: named,
+    } = request.into_inner();
     check_key(&key).map_err(key_error_status)?;
+    // The rights could not reach another shard until both regions have split.
+    named.map(|number| same_shard(gateway, number)).transpose()?;
     let (shard, failed) = (gateway.replica_of_key(&key)?, |error| gateway.status(error));
     // First, because the caller takes any other error of a lagging node as final.
     gateway.require_leader(&shard)?;
@@ -232,6 +241,7 @@ impl Search<'_> {
                 need,
                 seen,
                 version: recorded.stamp().version,
+                shard: Some(shard.id().0.into()),
             };
             match self.ask(giver.region, &request).await {
                 Some(false) => continue,
@@ -273,6 +283,7 @@ impl Search<'_> {
         let (to, safety) = ((region, shard.id()), RetrySafety::Idempotent);
         match self.regions.call_region(to, request, safety, self.until, send).await {
             Ok(response) => Some(response.given),
+            Err(status) if Reason::of(&status) == Some(Reason::SplitPending) => Some(false),
             Err(status) => {
                 let (shard, reason) = (shard.id(), Reason::of(&status));
                 tracing::debug!(%shard, %namespace, %region, ?reason, "a region gave no rights");
@@ -289,7 +300,11 @@ impl Search<'_> {
     ) -> Result<bool, ShardError> {
         let mut frontiers = self.shard.store().watch_frontiers();
         while !condition(&self.shard.counter(self.namespace, key).await?) {
-            let changed = tokio::time::timeout_at(self.until, frontiers.changed()).await;
+            // Cancellation safe: both branches only wait.
+            let changed = tokio::select! {
+                changed = tokio::time::timeout_at(self.until, frontiers.changed()) => changed,
+                _ = self.shard.sealed() => return Err(ShardError::Split { shard: self.shard.id() }),
+            };
             if !matches!(changed, Ok(Ok(()))) || self.until <= Instant::now() {
                 return Ok(false);
             }

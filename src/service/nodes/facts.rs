@@ -1,11 +1,11 @@
 //! Makes the calls to other nodes for `tombolo-shard`: the facts of shards, and the progress of policies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
-use tombolo_core::ShardId;
+use tombolo_core::{NamespaceId, RegionId, ShardId, catalog::NEXT_ID_KEY};
 use tombolo_shard::{OtherNodes, Shard, ShardFacts};
 use tonic::Status;
 
@@ -53,6 +53,36 @@ impl Question for ReportProgress {
     }
 }
 
+/// Asks for [`Shard::answering_holders`].
+#[derive(Clone, prost::Message)]
+pub(crate) struct AnsweringHolders {
+    #[prost(uint32, tag = "1")]
+    namespace: u32,
+}
+
+#[derive(Clone, prost::Message)]
+pub(crate) struct Regions {
+    #[prost(uint32, repeated, tag = "1")]
+    numbers: Vec<u32>,
+}
+
+impl Question for AnsweringHolders {
+    const NAME: &'static str = "answering-holders";
+    const ROUTE: Route = Route::Leader;
+    type Answer = Regions;
+    type Context = Gateway;
+
+    async fn answer(
+        &self,
+        _: &Gateway,
+        shard: &Shard,
+        deadline: Instant,
+    ) -> Result<Regions, Status> {
+        let regions = shard.answering_holders(NamespaceId(self.namespace), deadline).await;
+        Ok(Regions { numbers: regions.iter().map(|it| it.0.into()).collect() })
+    }
+}
+
 impl OtherNodes for Nodes {
     fn ask_facts(
         &self,
@@ -63,6 +93,21 @@ impl OtherNodes for Nodes {
             let answers = ask_shards(&*self.gateway, shards, &Facts {}, deadline).await;
             let decode = |(id, bytes)| Some((id, ShardFacts::from_bytes(bytes).ok()?));
             answers.answered.into_iter().filter_map(decode).collect()
+        })
+    }
+
+    fn ask_answering_holders(
+        &self,
+        namespace: NamespaceId,
+        deadline: Instant,
+    ) -> BoxFuture<'_, BTreeSet<RegionId>> {
+        Box::pin(async move {
+            let (gateway, question) =
+                (&*self.gateway, &AnsweringHolders { namespace: namespace.0 });
+            let ask =
+                || ask_shard(gateway, gateway.topology().shard_of(NEXT_ID_KEY), question, deadline);
+            let regions = gateway.across_splits(ask).await.unwrap_or_default().numbers;
+            regions.into_iter().filter_map(|it| u16::try_from(it).ok().map(RegionId)).collect()
         })
     }
 

@@ -156,7 +156,7 @@ impl Pass<'_> {
         takeover: &Takeover,
         mut writes: Vec<(Bytes, Sibling)>,
     ) -> Result<(), ShardError> {
-        let (shard, Namespace { id, rule, .. }) = (&self.worker.shard, self.namespace);
+        let (shard, Namespace { rule, .. }) = (&self.worker.shard, self.namespace);
         writes.retain(|(key, it)| {
             !takeover.examined.covers(it.dot) && takeover.is_late(&user_key(*rule, key), it)
         });
@@ -166,7 +166,7 @@ impl Pass<'_> {
         let kept_at = shard.clock().now();
         let writes =
             writes.into_iter().map(|(key, sibling)| LateWrite { key, sibling, kept_at }).collect();
-        shard.keep_late(*id, writes, Instant::now() + PROPOSAL_TIMEOUT).await?;
+        shard.keep_late(self.namespace, writes, Instant::now() + PROPOSAL_TIMEOUT).await?;
         self.prune().await
     }
 

@@ -5,6 +5,8 @@
 //! rebuild, and an interrupted one is repeated. A dropped replica needs one while it has a drop mark. All
 //! purges that are due are done together.
 //!
+//! A sealed shard erases nothing. Its children do, and the proof waits until it is dropped and purged.
+//!
 //! * `drops`: when dropped replicas are due.
 //! * `files`: the steps of a purge.
 //! * `reports`: what the nodes tell each other about their purges.
@@ -78,8 +80,8 @@ impl Shards {
         }
         let marks = self.finished_drops();
         let freed = self.purge_files(&due, &marks).await?;
-        // The purge has skipped some steps for a replica that was closed meanwhile.
-        due.retain(|_, (replica, _)| replica.check_open().is_ok());
+        // The purge has skipped some steps for a replica that was closed or sealed meanwhile.
+        due.retain(|_, (replica, _)| replica.check_open().is_ok() && replica.has_user_data());
         let (time, mut changed) = (self.clock().now(), Notes::new());
         for (namespace, freed_bytes) in freed {
             tracing::info!(%namespace, freed_bytes, "purged an erased namespace from the files");
@@ -120,7 +122,7 @@ impl Shards {
         let (mut due, mut valid) = (Due::new(), BTreeMap::<_, BTreeMap<_, _>>::new());
         let in_files = self.shards_in_files(&self.roster());
         let mut closed = in_files.clone();
-        for shard in self.local_replicas() {
+        for shard in self.local_replicas().filter(Shard::has_user_data) {
             closed.remove(&shard.id());
             for (namespace, mut erased) in erasures_of(&shard) {
                 let noted = notes.get(&namespace).and_then(|note| note.shards.get(&shard.id()));
@@ -146,7 +148,7 @@ impl Shards {
         let mut changed = Notes::new();
         for (&namespace, note) in &*notes {
             let mut shards = valid.remove(&namespace).unwrap_or_default();
-            // A closed replica gets no more data, so what it has purged stays purged.
+            // A closed or sealed replica gets no more data, so what it has purged stays purged.
             shards.extend(note.shards.iter().filter(|(shard, _)| closed.contains(shard)));
             let has_copies = note.has_copies && !copies.is_empty();
             if (&shards, has_copies) != (&note.shards, note.has_copies) {
@@ -193,7 +195,7 @@ const REVIEWS: &str = "values under review: list them with `tombolo ctl region r
 
 /// The namespaces that a replica has erased and does not hold again, as if they had no reviews.
 fn erasures_of(shard: &Shard) -> Vec<(NamespaceId, PurgedShard)> {
-    if shard.check_not_rebuilding().is_err() {
+    if shard.check_not_rebuilding().is_err() || shard.is_sealed() {
         return Vec::new();
     }
     let policies = shard.store().policies().into_iter();

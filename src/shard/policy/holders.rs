@@ -13,7 +13,7 @@ use crate::shard::Shard;
 
 impl Shard {
     /// Calls `read` with this shard's standing and its applied log index; `None` if it has recorded no
-    /// policy for the namespace.
+    /// policy for the namespace, or is sealed.
     pub fn with_standing<T>(
         &self,
         namespace: NamespaceId,
@@ -22,6 +22,10 @@ impl Shard {
         static NONE: BTreeMap<RegionId, Progress> = BTreeMap::new();
         let PolicyState { recorded, frontier, members, closed, index } =
             self.store().policy_state(namespace)?;
+        // Checked afterwards: what the catalog's shard records after its seal is not true of any data.
+        if self.is_sealed() {
+            return None;
+        }
         let listed = self.topology().policies.of(namespace);
         let standing = Standing {
             tree: self.topology().tree(),

@@ -129,12 +129,19 @@ impl Shard {
         let until = wait_ends.min(now + deadline.saturating_duration_since(now) / 2);
         let mut answered = leases.answered.subscribe();
         while !self.is_confirmed(recorded) {
+            if self.is_sealed() {
+                return Err(Refusal::Isolated);
+            }
             if until <= Instant::now() {
                 self.report_isolation(recorded);
                 return Err(Refusal::Isolated);
             }
             leases.demand.notify_one();
-            let _ = tokio::time::timeout_at(until, answered.changed()).await;
+            // Cancellation safe: both branches only wait.
+            tokio::select! {
+                _ = tokio::time::timeout_at(until, answered.changed()) => {}
+                _ = self.sealed() => {}
+            }
         }
         Ok(())
     }
@@ -183,8 +190,11 @@ impl Shard {
         self.with_lease(recorded, keep) == Some(true)
     }
 
-    /// The present term, if this node leads the shard.
+    /// The present term, if this node leads the shard. A sealed shard neither has nor confirms a lease.
     fn leading_term(&self) -> Option<u64> {
+        if self.is_sealed() {
+            return None;
+        }
         let leadership = self.group().leadership();
         let leadership = leadership.borrow();
         leadership.is_leader.then_some(leadership.term)

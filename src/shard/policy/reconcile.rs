@@ -127,13 +127,22 @@ impl<'a> Reconciler<'a> {
         if !shard.is_leader() || topology.levels.of(topology.region) < level::POLICIES {
             return Ok(());
         }
+        if shard.is_sealed() && shard.id() != topology.catalog_shard() {
+            return Ok(());
+        }
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;
         let recorded = shard.store().policy(namespace);
         if let Some(recorded) = recorded.as_ref().filter(|it| it.stage == Stage::Suspended) {
             return self.resume(recorded, deadline).await;
         }
+        // No step ends the stage in which the catalog's shard was sealed, but recording again does.
+        let is_stuck = |it: &Recorded| {
+            shard.is_sealed() && !matches!(it.stage, Stage::Holding | Stage::Absent)
+        };
         if let Some(listed) = topology.policies.of(namespace).filter(|it| it.is_authenticated)
-            && recorded.is_none_or(|it| !it.is_deleted && !it.stamp().covers(listed.policy.stamp()))
+            && recorded.is_none_or(|it| {
+                !it.is_deleted && (is_stuck(&it) || !it.stamp().covers(listed.policy.stamp()))
+            })
         {
             // The first stage depends on this region's membership, and the next steps on the others'.
             propose_decisions(shard).await?;
@@ -175,6 +184,7 @@ impl<'a> Reconciler<'a> {
                 propose_decisions(shard).await?;
                 shard.record_policy(policies.in_force(namespace), true, deadline).await
             }
+            None if shard.is_sealed() => Ok(()),
             // Garbage collection erases it.
             None if shards.deleted_namespaces().await?.contains(&id) => Ok(()),
             None => shard.take_step(recorded, Step::Disown, deadline).await.map(drop),

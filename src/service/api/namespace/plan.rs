@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::join_all;
 use tokio::time::Instant;
 use tombolo_core::{
-    NamespaceId, RegionId,
+    NamespaceId, RegionId, ShardId,
     policy::{OnIsolation, Retention, Settings, Wanted},
+    split::{ShardMap, ShardTree},
 };
 use tombolo_proto::{
     internal::v1::{DescribeResponse, DescribedSize},
@@ -41,7 +42,7 @@ pub(super) async fn of_update(
             false => (pb::RegionEffect::Erase, size_in(region)),
         };
         let own = described.get(region);
-        let lacking = |holder| missing_writes(own?, described.get(holder)?);
+        let lacking = |holder| missing_writes(topology.tree(), own?, described.get(holder)?);
         let staying = held.intersection(&will_hold).filter(|_| effect == pb::RegionEffect::Erase);
         pb::RegionChange {
             region: topology.region_name(*region),
@@ -93,12 +94,24 @@ async fn describe_all(
     join_all(answers).await.into_iter().flatten().collect()
 }
 
-/// The number of writes that `leaver` has and `holder` lacks.
-fn missing_writes(leaver: &DescribeResponse, holder: &DescribeResponse) -> Option<u64> {
-    let applied: BTreeMap<_, _> =
-        holder.applied.iter().map(|it| ((it.shard, it.region, it.incarnation), it.seq)).collect();
+/// The number of writes that `leaver` has and `holder` lacks. A write from before a split counts in both
+/// children, because both must receive it.
+fn missing_writes(
+    tree: ShardTree,
+    leaver: &DescribeResponse,
+    holder: &DescribeResponse,
+) -> Option<u64> {
+    let id = |shard: u32| ShardId(u16::try_from(shard).unwrap_or(u16::MAX));
+    let map = ShardMap::with_shards(tree, holder.applied.iter().map(|it| id(it.shard)));
+    let applied: BTreeMap<_, _> = holder
+        .applied
+        .iter()
+        .map(|it| ((id(it.shard), it.region, it.incarnation), it.seq))
+        .collect();
     let missing = leaver.applied.iter().map(|it| {
-        let known = applied.get(&(it.shard, it.region, it.incarnation));
+        let shards = map.leaves_of(id(it.shard)).into_iter();
+        let known =
+            shards.map(|shard| applied.get(&(shard, it.region, it.incarnation))).min().flatten();
         it.seq.saturating_sub(known.copied().unwrap_or(0))
     });
     holder.size.map(|_| missing.fold(0, u64::saturating_add))

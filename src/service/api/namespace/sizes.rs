@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tombolo_core::{access::Verb, catalog::Namespace};
+use tombolo_core::{ShardId, access::Verb, catalog::Namespace, split::ShardMap};
 use tombolo_proto::v1 as pb;
 use tonic::{Request, Status};
 
@@ -40,7 +40,12 @@ pub(super) async fn list(
         }
         let replicas = reported.iter().filter(|it| it.id == size.id).flat_map(|it| &it.shards);
         size.shards = most_recent(replicas);
-        let is_complete = size.shards.len() == usize::from(gateway.topology().tree().founding());
+        // A replica that lags may still report a shard that has split.
+        let id = |it: &pb::ShardSize| u16::try_from(it.shard).ok().map(ShardId);
+        let map =
+            ShardMap::with_shards(gateway.topology().tree(), size.shards.iter().filter_map(id));
+        size.shards.retain(|it| id(it).is_some_and(|id| map.is_leaf(id)));
+        let is_complete = size.shards.len() == map.count();
         size.total = is_complete.then(|| total(&size.shards));
     }
     Ok(pb::ListNamespaceSizesResponse { sizes })
@@ -50,8 +55,10 @@ fn local_size(gateway: &Gateway, namespace: &Namespace) -> pb::NamespaceSize {
     let topology = gateway.topology();
     let listed = topology.policies.of(namespace.id);
     let not_held = listed.is_some_and(|it| !it.policy.version.holds(topology.region));
-    let holding =
-        gateway.shards().local_replicas().filter(|shard| !not_held && shard.holds(namespace.id));
+    let holding = gateway
+        .shards()
+        .local_replicas()
+        .filter(|shard| !not_held && shard.has_user_data() && shard.holds(namespace.id));
     let shards = holding.filter_map(|shard| {
         let applied_index = shard.store().applied().map_or(0, |applied| applied.index);
         let size = gateway.shards().size_in(&shard, namespace)?;

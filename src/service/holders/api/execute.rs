@@ -56,6 +56,12 @@ pub(crate) async fn serve_write(
     };
 
     let frontier = shard.frontier(namespace).to_bytes();
+    // A parent's frontier ends with its data.
+    if shard.check_open().is_err() || shard.store().has_deleted_user_data() {
+        return Err(
+            Reason::OutcomeUnknown.status("the shard has moved or split during the write", &[])
+        );
+    }
     shard.send_at_once_to(namespace, caller.region, options.deadline);
     // The response may have values, and the caller may have been removed meanwhile.
     regions.policy_for(caller.region, &shard, namespace).map_err(|status| {

@@ -23,7 +23,7 @@ use crate::{
         gateway::{Gateway, RetrySafety, halfway_to},
         reason::Reason,
     },
-    holders::RegionCalls,
+    holders::{RegionCalls, splits::require_unsealed},
 };
 
 /// Metadata of `ReadIndex`: a namespace for which the leader must check that the region is not isolated.
@@ -94,6 +94,7 @@ impl RegionCalls {
         keys: ReadKeys<'_>,
         deadline: Instant,
     ) -> Result<(), Status> {
+        require_unsealed(&self.gateway, shard)?;
         let has_homes = |recorded: &Arc<Recorded>| !recorded.policy.writers.homes.is_any();
         if !shard.store().policy(namespace).as_ref().is_some_and(has_homes) {
             self.gateway.catch_up_briefly(shard, namespace, deadline).await;
@@ -183,6 +184,7 @@ impl RegionCalls {
         self.gateway.prepare_read(shard, namespace, &Consistency::Linearizable, deadline).await?;
         // Before the checks, which prove that it was not erased.
         let frontier = shard.frontier(namespace);
+        require_unsealed(&self.gateway, shard)?;
         shard.check_active().map_err(|error| self.gateway.status(error))?;
         let recorded = policy()?;
         if !recorded.is_open
@@ -205,6 +207,7 @@ impl RegionCalls {
         let mut metadata = MetadataMap::new();
         metadata.insert(CONFIRM, namespace.0.into());
         while Instant::now() < deadline {
+            require_unsealed(&self.gateway, shard)?;
             if shard.is_leader() {
                 let confirmed = shard.check_confirmed(recorded, deadline).await;
                 return confirmed
@@ -213,6 +216,7 @@ impl RegionCalls {
             if let Some(leader) = shard.leader() {
                 match self.gateway.read_index_from(leader, shard, metadata.clone(), deadline).await
                 {
+                    Err(status) if self.gateway.learn_split(&status) => return Err(status),
                     Err(status) if Reason::of(&status) != Some(Reason::RegionIsolated) => {}
                     result => return result.map(drop),
                 }

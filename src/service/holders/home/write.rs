@@ -18,7 +18,7 @@ use tombolo_proto::{
     },
     v1 as pb,
 };
-use tombolo_shard::{Consistency, Revision, Shard};
+use tombolo_shard::{Consistency, Revision, Shard, ShardError};
 use tombolo_trace::Stage;
 use tonic::Status;
 
@@ -27,7 +27,7 @@ use crate::{
     edge::{
         convert::encode_revision,
         forward::RESPONSE_BYTES_MAX,
-        gateway::{CallOptions, halfway_to},
+        gateway::{CallOptions, Gateway, halfway_to},
         methods::{ForwardedRequest, Leader},
         reason::Reason,
         status::with_token,
@@ -119,7 +119,7 @@ impl RegionCalls {
                 {
                     return Err(refusal);
                 }
-                match self.send_write((shard, &recorded), home, call, message).await {
+                match self.send_write((shard, &recorded, key), home, call, message).await {
                     Err(status) if is_temporary(&status) => refusal = status,
                     result => return result,
                 }
@@ -139,7 +139,7 @@ impl RegionCalls {
     /// Lets the home execute a write, and waits until this replica has applied it.
     async fn send_write<M>(
         &self,
-        (shard, recorded): (&Shard, &Recorded),
+        (shard, recorded, key): (&Shard, &Recorded, &[u8]),
         home: RegionId,
         call: &CallOptions,
         message: &M,
@@ -177,11 +177,16 @@ impl RegionCalls {
             Outcome::Response(bytes) => M::Reply::decode(bytes).map_err(|_| unreadable())?,
             Outcome::ConflictMoved(text) => {
                 // The refusal is true even if the newer values are not here yet.
-                let _ = apply(shard, namespace, frontier, halfway_to(deadline)).await;
+                let _ =
+                    apply(&self.gateway, (shard, namespace, key), frontier, halfway_to(deadline))
+                        .await;
                 return Err(Reason::ConflictMoved.status(text, &[]));
             }
         };
-        match (apply(shard, namespace, frontier, deadline).await, reply.written()) {
+        match (
+            apply(&self.gateway, (shard, namespace, key), frontier, deadline).await,
+            reply.written(),
+        ) {
             (Some(revision), _) => reply.set_revision(revision),
             // Nothing was written, and the session token covers the values in the response.
             (None, None) => {}
@@ -211,13 +216,22 @@ fn other_home(recorded: &Recorded, key: &[u8]) -> Option<RegionId> {
     home.filter(|&home| home != recorded.local.region && recorded.may_send_to(home))
 }
 
-/// Waits until this replica has applied a frontier. Returns `None` if it has not in time.
+/// Waits until this replica, or the child with the key, has applied a frontier. Returns `None` if it has not
+/// in time.
 async fn apply(
-    shard: &Shard,
-    namespace: NamespaceId,
+    gateway: &Gateway,
+    (shard, namespace, key): Target<'_>,
     frontier: VersionVector,
     deadline: Instant,
 ) -> Option<Revision> {
     let _stage = tombolo_trace::enter(Stage::CatchUp);
-    shard.prepare_read(namespace, &Consistency::Causal(frontier), deadline).await.ok()
+    let (mut shard, causal) = (shard.clone(), Consistency::Causal(frontier));
+    loop {
+        match shard.prepare_read(namespace, &causal, deadline).await {
+            Err(ShardError::Split { .. }) => {
+                shard = gateway.successor(key, deadline).await.filter(|it| it.id() != shard.id())?
+            }
+            result => return result.ok(),
+        }
+    }
 }

@@ -16,7 +16,7 @@ use tombolo_core::{
     command::{Check, Condition, Operation, WriteOutcome},
     level::POLICIES,
     policy::{Author, Consent, NamespacePolicy, Planner, PolicyError, Progress, Stage, Wanted},
-    split::ShardTree,
+    split::{ShardMap, ShardTree},
 };
 
 use super::{CatalogError, Entry, REFUSED, put, unchanged};
@@ -364,7 +364,9 @@ impl Shards {
             );
             PolicyError::Busy { text, regions: [topology.region].into() }
         };
-        for (shard, facts) in self.all_facts(deadline).await.map_err(|it| busy(it.to_string()))? {
+        let all = self.all_facts(deadline).await.map_err(|it| busy(it.to_string()))?;
+        let map = ShardMap::with_shards(topology.tree(), all.keys().copied());
+        for (shard, facts) in all.into_iter().filter(|(id, _)| map.is_leaf(*id)) {
             let stage = facts.stages.get(&namespace).copied().unwrap_or(Stage::Suspended);
             if stage != Stage::Holding || facts.member.state != MemberState::Active {
                 let state = if stage == Stage::Holding { "not active" } else { stage.name() };

@@ -47,10 +47,11 @@ impl Shards {
             return false;
         }
         let (roster, topology) = (self.roster(), self.topology());
-        let expects_more = self.ids().any(|id| {
-            roster.next(id).is_some()
-                || (!roster.names(id, topology.node) && self.replica(id).is_ok())
-        });
+        let expects_more = self.is_splitting()
+            || self.ids().any(|id| {
+                roster.next(id).is_some()
+                    || (!roster.names(id, topology.node) && self.replica(id).is_ok())
+            });
         // The proof of a recent erasure may wait for a replica that had not erased yet.
         let (delay, now) = (topology.placement.purge_delay, self.clock().now().physical_ms());
         let ages = notes.values().map(|note| now.saturating_sub(note.time.physical_ms()));
@@ -59,15 +60,22 @@ impl Shards {
             || self.headroom().is_low()
     }
 
-    /// The shards of which this node has data in a file, or can get some without a newer roster.
+    /// The shards of which this node has user data in a file, or can get some without a newer roster.
     pub(super) fn shards_in_files(&self, roster: &Roster) -> BTreeSet<ShardId> {
         let (catalog, node) = (self.catalog_shard(), self.topology().node);
+        let map = self.topology().splits.map();
+        let replaced = roster.shard_map(map.tree());
         // In the order of a replica's life, so that one which advances meanwhile is not missed.
-        let in_use = self.ids().filter(|&id| {
-            roster.names(id, node) || self.replica(id).is_ok() || catalog.group().node_has_log(id)
+        let in_use = map.parents().chain(map.leaves()).filter(|&id| {
+            (roster.names(id, node) && !replaced.has_split(id))
+                || self.replica(id).is_ok()
+                || catalog.group().node_has_log(id)
         });
         let (mut shards, store) = (in_use.collect::<BTreeSet<_>>(), catalog.store().store());
         shards.extend(store.stored_shards());
+        if catalog.store().has_deleted_user_data() {
+            shards.remove(&catalog.id());
+        }
         shards.extend(store.dropped_shards());
         shards
     }

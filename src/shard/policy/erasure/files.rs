@@ -42,9 +42,15 @@ impl Shards {
         due: &Due,
         marks: &[DropMark],
     ) -> Result<BTreeMap<NamespaceId, u64>, PurgeError> {
-        let shards: BTreeMap<_, _> = due.values().map(|(it, _)| (it.id(), it.clone())).collect();
+        let mut shards: BTreeMap<_, _> =
+            due.values().map(|(it, _)| (it.id(), it.clone())).collect();
         if !shards.is_empty() {
             self.remove_results(&shards.keys().copied().collect()).await?;
+        }
+        // The catalog's shard drops its user data after a split, but keeps its log.
+        let catalog = self.catalog_shard();
+        if marks.iter().any(|it| it.shard == catalog.id()) {
+            shards.insert(catalog.id(), catalog.clone());
         }
         let (shards, dropped) =
             (Vec::from_iter(shards.into_values()), marks.iter().map(|it| it.shard).collect());
@@ -62,7 +68,7 @@ impl Shards {
         let (since, mut done) = (Instant::now(), BTreeMap::new());
         loop {
             let mut remaining = None;
-            for shard in self.local_replicas() {
+            for shard in self.local_replicas().filter(Shard::has_user_data) {
                 let (is_needed, erased) = (needed.contains(&shard.id()), erasures_of(&shard));
                 if !(is_needed || shard.is_leader()) || done.get(&shard.id()) == Some(&erased) {
                     continue;

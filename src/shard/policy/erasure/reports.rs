@@ -41,8 +41,10 @@ impl Shards {
         };
         let purged = |id: ShardId| note.shards.get(&id).map_or(0, |it| it.erasures);
         let is_due = |&id: &ShardId| match self.replica(id) {
-            Ok(shard) => shard.store().policy(namespace).is_some_and(|it| purged(id) < it.erasures),
-            Err(_) => purged(id) == 0,
+            Ok(shard) if shard.has_user_data() => {
+                shard.store().policy(namespace).is_some_and(|it| purged(id) < it.erasures)
+            }
+            Ok(_) | Err(_) => purged(id) == 0,
         };
         blockers.extend(delay.filter(|_| shards.iter().any(is_due)));
         let purged = shards.into_iter().map(|id| (id, purged(id))).collect();

@@ -89,24 +89,18 @@ impl Shards {
         namespace: NamespaceId,
         deadline: Instant,
     ) -> Result<(), PolicyError> {
-        let (shard, asked_at) = (self.catalog_shard(), Instant::now());
-        let until = asked_at + WAIT_MAX.min(deadline.saturating_duration_since(asked_at) / 2);
-        let quorum = Quorum::majority(shard.holders(namespace));
-        let mut answered = shard.inner.leases.answered.subscribe();
-        loop {
-            let recorded = shard.store().policy(namespace);
-            let heard =
-                recorded.and_then(|it| shard.with_lease(&it, |it| it.answers.since(asked_at)));
-            let heard = &heard.unwrap_or_default() & &quorum.voters;
-            if quorum.needed <= heard.len() {
-                return Ok(());
-            }
-            if until <= Instant::now() {
-                return Err(self.no_majority(&quorum.voters - &heard));
-            }
-            shard.inner.leases.demand.notify_one();
-            let _ = tokio::time::timeout_at(until, answered.changed()).await;
+        let catalog = self.catalog_shard();
+        let mut heard = catalog.answering_holders(namespace, deadline).await;
+        if catalog.is_sealed()
+            && let Some(others) = self.other_nodes()
+        {
+            heard = others.ask_answering_holders(namespace, deadline).await;
         }
+        let quorum = Quorum::majority(catalog.holders(namespace));
+        if quorum.needed <= heard.intersection(&quorum.voters).count() {
+            return Ok(());
+        }
+        Err(self.no_majority(&quorum.voters - &heard))
     }
 
     fn no_majority(&self, regions: BTreeSet<RegionId>) -> PolicyError {
@@ -155,6 +149,32 @@ impl Shard {
     pub fn silent_homes(&self) -> Vec<(NamespaceId, Epoch)> {
         let due = self.leased().into_iter().filter(|(_, it)| self.is_turn_to_take_over(it));
         due.map(|(namespace, recorded)| (namespace, recorded.epoch())).collect()
+    }
+
+    /// Asks the other holders for confirmations, and returns those that answer until they are a majority, or
+    /// for a short time. Only on the leader.
+    ///
+    /// Cancellation safe: it only waits.
+    pub async fn answering_holders(
+        &self,
+        namespace: NamespaceId,
+        deadline: Instant,
+    ) -> BTreeSet<RegionId> {
+        let asked_at = Instant::now();
+        let until = asked_at + WAIT_MAX.min(deadline.saturating_duration_since(asked_at) / 2);
+        let quorum = Quorum::majority(self.holders(namespace));
+        let mut answered = self.inner.leases.answered.subscribe();
+        loop {
+            let recorded = self.store().policy(namespace);
+            let heard =
+                recorded.and_then(|it| self.with_lease(&it, |it| it.answers.since(asked_at)));
+            let heard = &heard.unwrap_or_default() & &quorum.voters;
+            if quorum.needed <= heard.len() || until <= Instant::now() || self.is_sealed() {
+                return heard;
+            }
+            self.inner.leases.demand.notify_one();
+            let _ = tokio::time::timeout_at(until, answered.changed()).await;
+        }
     }
 
     pub(crate) fn is_working(&self) -> bool {
