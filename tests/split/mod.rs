@@ -7,3 +7,4 @@ mod nodes;
 mod regions;
 mod stored;
 mod watchers;
+mod policies;

@@ -132,8 +132,12 @@ fn detection(mutant: Mutant) -> (Invariant, Option<History>) {
         Mutant::NoStartCheck | Mutant::StartWithOldCatalog => (Invariant::OneWriter, None),
         Mutant::RestoreAnywhere => (Invariant::Residency, None),
         Mutant::RestoreKeepsPolicy => (Invariant::Settles, None),
-        Mutant::ChildForgetsCut | Mutant::ReadDescendant | Mutant::SealedShardPublishes => {
-            (Invariant::HomeComplete, None)
+        Mutant::ChildForgetsCut | Mutant::SealedShardPublishes => (Invariant::HomeComplete, None),
+        Mutant::ReadDescendant => {
+            // Only the first child has a write, and region 2 reads the cut of the second.
+            let steps: [&[Step]; 2] =
+                [&[split(1), Put { at: 1, key: 1 }, Move(Home::One(2))], &[Round(ALL); 3]];
+            (Invariant::HomeComplete, Some(written(3, (ALL, Home::One(1), Mode::Continue), &steps)))
         }
         Mutant::IgnoreAncestor => isolated_after_force(&[split(2)]),
         Mutant::RemoveParentEntry => {
