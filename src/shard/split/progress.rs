@@ -70,21 +70,27 @@ fn of_shard(shards: &Shards, roster: &Roster, known: &ShardMap, id: ShardId) -> 
             ..Default::default()
         };
     }
-    let hosts = roster.hosts(id).into_iter().filter(|&node| shards.responds(node));
+    let mut hosts = roster.hosts(id);
+    hosts.retain(|&node| shards.responds(node));
     let reports: Vec<_> =
-        hosts.map(|node| shards.split_state.report(node, id).unwrap_or_default()).collect();
+        hosts.iter().map(|&node| shards.split_state.report(node, id).unwrap_or_default()).collect();
     let begun = reports.iter().filter(|it| it.phase != SplitPhase::Queued);
     let mut split = begun.min_by_key(|it| (it.phase, it.copied_bytes)).cloned().unwrap_or_default();
-    let mut needed = vec![id];
+    let (mut needed, mut late) = (vec![id], None);
     if known.has_split(id) {
         split.phase = SplitPhase::Sealed;
         needed = [known.leaves_of(id), vec![known.tree().catalog()]].concat();
+        let is_late =
+            |it: &ShardSplit| matches!(it.phase, SplitPhase::Preparing | SplitPhase::Prepared);
+        late = hosts.iter().zip(&reports).find(|(_, it)| is_late(it)).map(|(node, _)| *node);
     } else if reports.iter().any(|it| it.phase == SplitPhase::Queued) {
         split.phase = split.phase.min(SplitPhase::Preparing);
     }
     split.waits_for = reports.into_iter().find_map(|it| it.waits_for).or_else(|| {
-        let leaderless = needed.into_iter().find(|&it| shards.status_of(it).is_none())?;
-        Some(format!("shard {leaderless} has no leader"))
+        match needed.into_iter().find(|&it| shards.status_of(it).is_none()) {
+            Some(leaderless) => Some(format!("shard {leaderless} has no leader")),
+            None => late.map(|node| format!("node {node} has not applied the seal of shard {id}")),
+        }
     });
     split
 }
