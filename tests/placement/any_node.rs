@@ -12,8 +12,8 @@ use tombolo_client::proto::{Rule, Verb};
 use tombolo_core::ShardId;
 use tombolo_net::ChannelConfig;
 use tombolo_testing::{
-    Certificates, Cluster, TIMEOUT, TestNode, create_user, free_address, grant, in_time, values,
-    wait_for_namespace, wait_until, wait_until_equal, with_cluster_key, with_links_paused,
+    Certificates, Cluster, SplitStep, TIMEOUT, TestNode, create_user, free_address, grant, in_time,
+    values, wait_for_namespace, wait_until, wait_until_equal, with_cluster_key, with_links_paused,
 };
 
 use self::call::{Transport, route_of, routes};
@@ -146,9 +146,24 @@ async fn run(ways: &mut [Way], case: &Case) -> Result<(), String> {
     }
 }
 
+/// How the cluster has got its four shards.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Layout {
+    Founded,
+    /// Two shards have split, among them the catalog's.
+    Split,
+    /// The first of three shards has split, and the roster does not have its children yet.
+    Splitting,
+}
+
 /// Two hosts in `us`, one in `eu`, and the last node, which has and leads only the catalog of `us`.
-async fn start(certificates: &Certificates) -> Cluster {
-    let mut cluster = Cluster::start_configured(&[("us", 2), ("eu", 1)], 4, |config| {
+async fn start(certificates: &Certificates, layout: Layout) -> Cluster {
+    let founding = match layout {
+        Layout::Founded => 4,
+        Layout::Split => 2,
+        Layout::Splitting => 3,
+    };
+    let mut cluster = Cluster::start_configured(&[("us", 2), ("eu", 1)], founding, |config| {
         certificates.protect(config);
         with_cluster_key(config);
         (config.limits.default_deadline, config.raft.balance) = (TIMEOUT / 2, false);
@@ -156,18 +171,35 @@ async fn start(certificates: &Certificates) -> Cluster {
     })
     .await;
     cluster.wait_in("us", "it is placed", async || cluster.roster("us").is_placed()).await;
+    if layout == Layout::Split {
+        cluster.split(4).await;
+    }
     let admin = Way::new(certificates, &cluster.nodes[0], false).admin;
     assert_eq!(admin.call("UpdatePlacement", r#"{"paused":true}"#).await, json!({}));
     let last = cluster.join_configured("us", "", |config| certificates.protect(config)).await;
     cluster.wait_ready().await;
     cluster.make_leader_of(cluster.catalog_shard(), last).await;
-    for (index, shard) in cluster.data_shards().into_iter().enumerate() {
+    if layout == Layout::Splitting {
+        for region in ["us", "eu"] {
+            cluster.suspend_splits_before(region, Some(SplitStep::Replace));
+        }
+        cluster.begin_split(6).await;
+        for region in ["us", "eu"] {
+            cluster.wait_until_suspended(region).await;
+        }
+    }
+    for (index, shard) in remote_shards(&cluster).into_iter().enumerate() {
         cluster.make_leader_of(shard, index % 2).await;
     }
     let shards = cluster.nodes[last].running().shards();
     let knows_all = async || shards.ids().all(|id| shards.status_of(id).is_some());
     cluster.wait_in("us", "the new node knows all leaders", knows_all).await;
     cluster
+}
+
+/// The shards that the last node lacks.
+fn remote_shards(cluster: &Cluster) -> Vec<ShardId> {
+    cluster.shard_ids("us").into_iter().filter(|&it| it != cluster.catalog_shard()).collect()
 }
 
 /// Creates the user `stranger`, and conflicts of these keys.
@@ -213,22 +245,32 @@ fn every_rpc_and_route_has_a_case() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_only_the_catalog_answers_and_refuses_like_a_host() {
+    run_all_cases(Layout::Founded).await;
+}
+
+pub(crate) async fn run_all_cases(layout: Layout) {
     let certificates = Certificates::without_intermediates();
-    let mut cluster = start(&certificates).await;
+    let mut cluster = start(&certificates, layout).await;
     // No key is the prefix of another one.
     let key =
         |shard: ShardId, letter| cluster.keys_in(shard, &format!("{letter}{shard}-"), 1).remove(0);
-    let keys: Vec<_> = (0..4).flat_map(|id| ['a', 'b'].map(|it| key(ShardId(id), it))).collect();
+    let keys: Vec<_> = cluster
+        .shard_ids("us")
+        .into_iter()
+        .flat_map(|id| ['a', 'b'].map(|it| key(id, it)))
+        .collect();
     populate(&certificates, &cluster, &keys).await;
     let mut ways = [(0, false), (3, false), (3, true)]
         .map(|(node, is_http)| Way::new(&certificates, &cluster.nodes[node], is_http));
-    let shards = cluster.data_shards();
+    let (shards, known) = (remote_shards(&cluster), cluster.nodes[0].running().shards());
     for (number, way) in ways.iter_mut().enumerate() {
         let variables = [
             ("n", number.to_string()),
             ("key", key(shards[number], 'a')),
             ("first", key(shards[0], 'b')),
             ("shard", shards[0].to_string()),
+            ("count", known.wanted_count().to_string()),
+            ("groups", known.ids().len().to_string()),
             ("keys", json!(keys).to_string()),
             ("module", json!(include_str!("../../examples/merge/longest.wat")).to_string()),
             ("unused", free_address()),

@@ -1,7 +1,7 @@
 //! Regions in which each shard is on some of the nodes.
 
 mod allocator;
-mod any_node;
+pub(crate) mod any_node;
 pub(crate) mod backups;
 mod killed_moves;
 mod operations;

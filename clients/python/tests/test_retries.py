@@ -10,6 +10,7 @@ import tombolo
 from fake import SILENCE, Failure, Region
 from support import PATIENCE, eventually, run
 from tombolo import Batch, Session
+from tombolo._topology import shard_of
 
 UNKNOWN = Failure("UNAVAILABLE", "OUTCOME_UNKNOWN", {"write": "may stand"})
 ISOLATED = Failure("UNAVAILABLE", "REGION_ISOLATED")
@@ -44,6 +45,21 @@ def world(us, eu, connect, mode):
 def request_ids(*regions, method="Put"):
     calls = [call for region in regions for call in region.received.get(method, [])]
     return [(call.request.request_id.client, call.request.request_id.number) for call in calls]
+
+
+@pytest.mark.parametrize("deletes", [False, True])
+def test_a_commit_whose_shard_has_split_is_sent_to_each_child(us, db, deletes):
+    children = [[key for key in (b"k%d" % it for it in range(10, 50)) if shard_of(key, 4) == at] for at in (0, 1)]
+    keys = sorted(children[0] + children[1])
+    us.script["Commit"] = [Failure("FAILED_PRECONDITION", "CROSS_SHARD_BATCH"), {"committed": True}]
+    if deletes:
+        versions = [{"dot": {"region": 1, "incarnation": 1, "seq": 1}}]
+        us.script["Scan"] = [[{"results": [{"key": key, "versions": versions} for key in keys]}], [{}]]
+        assert db.delete_prefix("k").deleted == len(keys)
+    else:
+        db.put_many(dict.fromkeys(keys, "v"))
+    first, *others = [[write.key for write in call.request.writes] for call in us.received["Commit"]]
+    assert (first, sorted(others)) == (keys, sorted(children))
 
 
 def test_writes_go_to_the_leader_and_follow_a_redirect(us, db):

@@ -1,0 +1,207 @@
+//! Three shards become twelve under load.
+
+use std::{
+    cell::{Cell, RefCell},
+    ffi::OsString,
+    process::Stdio,
+    time::Duration,
+};
+
+use futures::future::{join_all, join3};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    process::Child,
+};
+use tombolo_client::{Client, Keyspace, Operations, proto::Rule};
+use tombolo_core::{ShardId, split::ShardTree};
+use tombolo_jepsen_check::{Action, Call, CheckResult, STEPS_MAX, check_calls};
+use tombolo_testing::{Cluster, Invocation, RULES, frequent_cleanup, in_time, random_bytes};
+
+use super::key_in;
+
+/// Leaves the cores to the split.
+const PAUSE: Duration = Duration::from_millis(60);
+/// Enough for a value to become a blob.
+const BLOB_BYTES: usize = 5000;
+
+/// A client of registers.
+enum Caller {
+    Library(Keyspace),
+    /// A program, and the address of a node.
+    Program(OsString, String),
+    Python(Box<Child>),
+}
+
+impl Caller {
+    /// Writes a number, or else reads. Returns what it has read.
+    async fn call(&mut self, key: &str, number: Option<u64>) -> Option<u64> {
+        let value = number.map(|it| format!("{it:0BLOB_BYTES$}"));
+        let line = value.as_ref().map_or(format!("get {key}"), |it| format!("put {key} {it}"));
+        let text = match (self, value) {
+            (Self::Library(keys), Some(value)) => {
+                keys.put(key, value).await.map(|_| String::new()).unwrap()
+            }
+            (Self::Library(keys), None) => {
+                String::from_utf8(keys.get(key).await.unwrap().value()?.to_vec()).unwrap()
+            }
+            (Self::Program(program, address), _) => {
+                let outcome =
+                    Invocation::of(&*program).words(&line).words("-o raw").at(address).await;
+                let is_absent = outcome.code == Some(3);
+                (!is_absent).then(|| outcome.succeeds())?
+            }
+            (Self::Python(child), _) => {
+                child.stdin.as_mut().unwrap().write_all((line + "\n").as_bytes()).await.unwrap();
+                let mut lines = BufReader::new(child.stdout.as_mut().unwrap()).lines();
+                in_time("Python replies", lines.next_line()).await.unwrap().expect("no exception")
+            }
+        };
+        text.trim().parse().ok()
+    }
+}
+
+/// The calls on one key in each founding shard.
+struct Registers {
+    calls: [(String, RefCell<Vec<Call>>); 3],
+    clock: Cell<u64>,
+}
+
+impl Registers {
+    async fn exercise(&self, mut caller: Caller, is_done: &Cell<bool>) {
+        let tick = || self.clock.replace(self.clock.get() + 1);
+        let mut is_last = false;
+        while !is_last {
+            is_last = is_done.get();
+            for (turn, (key, calls)) in self.calls.iter().cycle().take(6).enumerate() {
+                let call = tick();
+                let written = (turn % 2 == 0).then_some(call);
+                let read = caller.call(key, written).await;
+                let action = written.map_or(Action::Read(read), Action::Write);
+                calls.borrow_mut().push(Call { action, call, ret: Some(tick()) });
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
+    }
+}
+
+fn rules() -> impl Iterator<Item = (&'static str, Rule)> {
+    RULES.into_iter().chain([("json", Rule::Json), ("bounded", Rule::Bounded)])
+}
+
+async fn write(keys: &Keyspace, rule: Rule, number: u64) {
+    let (key, new) = (format!("k{number:05}"), Operations::new());
+    let operations = match rule {
+        Rule::Counter | Rule::Bounded => new.add(1),
+        Rule::Set => new.insert_all(["a", "b"]),
+        Rule::Map => new.field(["a"]).assign("v"),
+        Rule::Flag => new.enable(),
+        Rule::Max => new.maximum("v"),
+        Rule::Min => new.minimum("v"),
+        Rule::Json => new.patch(r#"{"a":{"b":1}}"#),
+        _ => return drop(keys.put(key, random_bytes(0, BLOB_BYTES)).await.unwrap()),
+    };
+    keys.mutate(key, operations).await.unwrap();
+}
+
+/// Gives new keys of every rule the same value, and then checks that each has it.
+async fn write_every_rule(client: &Client, is_done: &Cell<bool>) {
+    let mut rounds = 0;
+    while !is_done.get() {
+        for (name, rule) in rules() {
+            write(&client.namespace(name), rule, rounds).await;
+            tokio::time::sleep(PAUSE).await;
+        }
+        rounds += 1;
+    }
+    for (name, rule) in rules() {
+        let keys = client.namespace(name);
+        write(&keys, rule, rounds).await;
+        let entries = keys.scan().collect().await.unwrap();
+        assert_eq!(entries.len() as u64, rounds + 1, "{name}");
+        let last = &entries[entries.len() - 1].versions[0];
+        for entry in &entries {
+            let found = keys.get(&entry.key).await.unwrap().versions;
+            assert!(
+                matches!(&found[..], [it] if it.value == last.value && it.typed == last.typed),
+                "{name}"
+            );
+        }
+    }
+}
+
+/// For each founding shard, the XOR of the Merkle roots of its leaves.
+async fn roots(client: &Client, namespace: &str) -> [u64; 3] {
+    let mut roots = [0; 3];
+    for it in client.admin().summarize_namespace(namespace).await.unwrap().shards {
+        let founder = ShardTree::new(3).lineage(ShardId(it.shard.try_into().unwrap())).last();
+        roots[usize::from(founder.unwrap().0)] ^= it.root;
+    }
+    roots
+}
+
+async fn start() -> Cluster {
+    Cluster::start_configured(&[("us", 3)], 3, |config| {
+        frequent_cleanup(config);
+        (config.replication.change_log_bytes, config.watch.history_bytes) = (16 << 10, 16 << 10);
+    })
+    .await
+}
+
+async fn split_under_load(cluster: Cluster, callers: Vec<Caller>) {
+    let client = cluster.client("us").await;
+    cluster.wait_for_newest_level().await;
+    for (name, rule) in rules().chain([("still", Rule::Set)]) {
+        client.admin().create_namespace(name, rule).await.unwrap();
+    }
+    for number in 0..24 {
+        write(&client.namespace("still"), Rule::Set, number).await;
+    }
+    let (before, is_done) = (roots(&client, "still").await, Cell::new(false));
+    let calls = [0, 1, 2].map(|it| (key_in(&cluster, it), RefCell::default()));
+    let registers = Registers { calls, clock: Cell::new(0) };
+    let load = join_all(callers.into_iter().map(|it| registers.exercise(it, &is_done)));
+    let split = async {
+        cluster.begin_split(12).await;
+        // Each shard gets the whole time limit.
+        for count in 4..=12 {
+            let has_split = async || count <= cluster.shard_ids("us").len();
+            cluster.wait_in("us", "another shard has split", has_split).await;
+        }
+        cluster.wait_for_split("us", 12).await;
+        is_done.set(true);
+    };
+    Box::pin(join3(load, write_every_rule(&client, &is_done), split)).await;
+    for (key, calls) in registers.calls {
+        let calls = calls.into_inner();
+        assert_eq!(check_calls(&calls, STEPS_MAX), CheckResult::Linearizable, "{key}: {calls:?}");
+    }
+    assert!(!before.contains(&0));
+    assert_eq!(roots(&client, "still").await, before);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn registers_stay_linearizable_and_no_write_of_any_rule_is_lost() {
+    let cluster = start().await;
+    let clients = join_all(cluster.nodes.iter().map(|it| it.client())).await;
+    let callers = clients.iter().map(|it| Caller::Library(it.namespace("default"))).collect();
+    split_under_load(cluster, callers).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released programs in TOMBOLO_0_2 and TOMBOLO_0_3, and the Python tests' environment"]
+async fn registers_stay_linearizable_for_released_clients() {
+    let (cluster, source) = (start().await, tempfile::TempDir::new().unwrap());
+    let archive = Invocation::of("git").words("archive d7e28713:clients/python/src").await;
+    archive.succeeds();
+    Invocation::of("tar").arg("x").dir(&source).input(&archive.bytes).await.succeeds();
+    let addresses = cluster.addresses("us");
+    let python = Invocation::of("target/tools/pytest/bin/python").env("PYTHONPATH", source.path());
+    let mut python = python.arg("tests/split/requests/load.py").arg(&addresses[0]).into_command();
+    let python = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut callers = vec![Caller::Python(Box::new(python))];
+    for (variable, address) in ["TOMBOLO_0_2", "TOMBOLO_0_3"].into_iter().zip(&addresses[1..]) {
+        callers.push(Caller::Program(std::env::var_os(variable).unwrap(), address.clone()));
+    }
+    split_under_load(cluster, callers).await;
+}
