@@ -13,9 +13,9 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 PACKAGE = HERE / "src" / "tombolo"
 PROTOS = HERE.parent.parent / "proto" / "tombolo" / "v1"
-USED_PROTOS = ["cluster", "conflict", "history", "kv", "namespace", "policy", "types", "watch"]
+USED_PROTOS = ["cluster", "conflict", "history", "kv", "namespace", "overview", "policy", "types", "watch"]
 # Only because `namespace` imports them.
-USED_PROTOS += ["backup", "overview", "region"]
+USED_PROTOS += ["backup", "region"]
 BY_HAND = {"__init__.py", "io.py"}
 
 SYNC_WORDS = [

@@ -235,6 +235,14 @@ def test_namespaces(demo, db, key):
     assert (cluster.region, sorted(cluster.nodes.values()), len(cluster.leaders)) == ("us", demo.regions["us"], 2)
 
 
+def test_a_split_is_checked_and_reported(demo, db):
+    assert db.split_shards(2) == 2
+    for count in (-1, 5):
+        with pytest.raises(tombolo.InvalidArgumentError):
+            db.split_shards(count, dry_run=True)
+    eventually(lambda: db.split_status() == tombolo.SplitStatus(2, True, dict.fromkeys(demo.regions, 2), ()))
+
+
 def test_threads_and_tasks_share_a_client_and_a_session(demo, db, connect, mode, key):
     session = Session()
     counters, keys = db.namespace("counter").with_session(session), [f"{key}{number % 8}" for number in range(64)]

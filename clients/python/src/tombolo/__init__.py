@@ -8,7 +8,7 @@
 """
 
 from . import asyncio as asyncio
-from ._admin import ClusterInfo, NamespaceInfo, Rule
+from ._admin import ClusterInfo, NamespaceInfo, Rule, SplitStatus
 from ._batch import Batch, Operations
 from ._config import TLS
 from ._events import Change, Checkpoint, ConcurrentWrites, Element, Event, Previous, Reset, SnapshotDone, SnapshotEntry
@@ -155,6 +155,7 @@ __all__ = [
     "SiblingsError",
     "SnapshotDone",
     "SnapshotEntry",
+    "SplitStatus",
     "TomboloError",
     "Trial",
     "TypeMismatchError",

@@ -9,7 +9,7 @@ from typing import Literal, TypeAlias, get_args
 
 from . import _decode as decode
 from ._policy import Elsewhere, Policy, policy_of, with_settings
-from ._proto import cluster_pb2, namespace_pb2
+from ._proto import cluster_pb2, namespace_pb2, overview_pb2
 from .errors import InvalidArgumentError
 
 Rule: TypeAlias = Literal["lww", "siblings", "json", "counter", "bounded", "set", "map", "flag", "max", "min"]
@@ -47,7 +47,18 @@ class ClusterInfo:
     nodes: dict[int, str]
     """The address of each node, by its number."""
     leaders: tuple[int | None, ...]
-    """The node that leads each shard."""
+    """The node that leads each shard, in order of the keys' hashes."""
+
+
+@dataclass(frozen=True, slots=True)
+class SplitStatus:
+    """How far the regions have split their shards."""
+
+    wanted: int
+    finished: bool
+    shards: dict[str, int | None]
+    """The number in each region; `None` if it does not report."""
+    waits_for: tuple[str, ...]
 
 
 def namespace_info(message: namespace_pb2.Namespace) -> NamespaceInfo:
@@ -71,6 +82,13 @@ def cluster_info(reply: cluster_pb2.GetClusterResponse) -> ClusterInfo:
     nodes = {node.node_id: node.client_address for node in reply.nodes}
     leaders = tuple(leader.leader_node_id or None for leader in reply.leaders)
     return ClusterInfo(reply.cluster_id, reply.region, reply.version, nodes, leaders)
+
+
+def split_status(reply: overview_pb2.GetSplitResponse) -> SplitStatus:
+    shards = {it.region: it.progress.shard_count or None for it in reply.regions}
+    waits = {f"{it.region}: {one.waits_for}" for it in reply.regions for one in it.progress.shards if one.waits_for}
+    waits |= {f"{it.region}: {it.error}" for it in reply.regions if it.error}
+    return SplitStatus(reply.wanted_count, reply.finished, shards, tuple(sorted(waits)))
 
 
 def definition(name: str, rule: Rule, settings: Mapping[str, object]) -> namespace_pb2.Namespace:

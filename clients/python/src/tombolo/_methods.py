@@ -6,7 +6,7 @@ from typing import Generic, TypeVar
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
-from ._proto import cluster_pb2, conflict_pb2, history_pb2, kv_pb2, namespace_pb2, watch_pb2
+from ._proto import cluster_pb2, conflict_pb2, history_pb2, kv_pb2, namespace_pb2, overview_pb2, watch_pb2
 from ._status import Safety
 
 Reply = TypeVar("Reply", bound=Message)
@@ -25,6 +25,8 @@ def _method(service: str, reply: type[Reply], safety: Safety = Safety.IDEMPOTENT
 
 PING = Method("/grpc.health.v1.Health/Check", Empty)
 GET_CLUSTER = _method("Cluster", cluster_pb2.GetClusterResponse)
+SPLIT_SHARDS = _method("Cluster", cluster_pb2.SplitShardsResponse, Safety.DEDUPLICATED)
+GET_SPLIT = _method("Overview", overview_pb2.GetSplitResponse)
 
 GET = _method("Kv", kv_pb2.GetResponse)
 BATCH_GET = _method("Kv", kv_pb2.BatchGetResponse)

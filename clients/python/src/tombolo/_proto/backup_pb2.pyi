@@ -10,12 +10,16 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ExportShardRequest(_message.Message):
-    __slots__ = ("shard", "keeps_policies")
+    __slots__ = ("shard", "keeps_policies", "knows_splits", "catalog_only")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     KEEPS_POLICIES_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_SPLITS_FIELD_NUMBER: _ClassVar[int]
+    CATALOG_ONLY_FIELD_NUMBER: _ClassVar[int]
     shard: int
     keeps_policies: bool
-    def __init__(self, shard: _Optional[int] = ..., keeps_policies: _Optional[bool] = ...) -> None: ...
+    knows_splits: bool
+    catalog_only: bool
+    def __init__(self, shard: _Optional[int] = ..., keeps_policies: _Optional[bool] = ..., knows_splits: _Optional[bool] = ..., catalog_only: _Optional[bool] = ...) -> None: ...
 
 class ExportShardResponse(_message.Message):
     __slots__ = ("cut", "items", "continued")
@@ -72,7 +76,7 @@ class BackupItems(_message.Message):
     def __init__(self, records: _Optional[_Iterable[bytes]] = ..., ledger: _Optional[_Iterable[bytes]] = ..., marks: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ImportShardRequest(_message.Message):
-    __slots__ = ("shard", "incarnation", "cut", "items", "complete", "await_finish", "finish", "record_policy", "rehome")
+    __slots__ = ("shard", "incarnation", "cut", "items", "complete", "await_finish", "finish", "record_policy", "rehome", "knows_splits", "check_empty")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     CUT_FIELD_NUMBER: _ClassVar[int]
@@ -82,6 +86,8 @@ class ImportShardRequest(_message.Message):
     FINISH_FIELD_NUMBER: _ClassVar[int]
     RECORD_POLICY_FIELD_NUMBER: _ClassVar[int]
     REHOME_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_SPLITS_FIELD_NUMBER: _ClassVar[int]
+    CHECK_EMPTY_FIELD_NUMBER: _ClassVar[int]
     shard: int
     incarnation: int
     cut: NamespaceCut
@@ -91,19 +97,23 @@ class ImportShardRequest(_message.Message):
     finish: bool
     record_policy: bool
     rehome: bool
-    def __init__(self, shard: _Optional[int] = ..., incarnation: _Optional[int] = ..., cut: _Optional[_Union[NamespaceCut, _Mapping]] = ..., items: _Optional[_Union[BackupItems, _Mapping]] = ..., complete: _Optional[bool] = ..., await_finish: _Optional[bool] = ..., finish: _Optional[bool] = ..., record_policy: _Optional[bool] = ..., rehome: _Optional[bool] = ...) -> None: ...
+    knows_splits: bool
+    check_empty: bool
+    def __init__(self, shard: _Optional[int] = ..., incarnation: _Optional[int] = ..., cut: _Optional[_Union[NamespaceCut, _Mapping]] = ..., items: _Optional[_Union[BackupItems, _Mapping]] = ..., complete: _Optional[bool] = ..., await_finish: _Optional[bool] = ..., finish: _Optional[bool] = ..., record_policy: _Optional[bool] = ..., rehome: _Optional[bool] = ..., knows_splits: _Optional[bool] = ..., check_empty: _Optional[bool] = ...) -> None: ...
 
 class ImportShardResponse(_message.Message):
-    __slots__ = ("incarnation", "restoring", "skipped", "level")
+    __slots__ = ("incarnation", "restoring", "skipped", "level", "catalog_only")
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     RESTORING_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
+    CATALOG_ONLY_FIELD_NUMBER: _ClassVar[int]
     incarnation: int
     restoring: bool
     skipped: bool
     level: int
-    def __init__(self, incarnation: _Optional[int] = ..., restoring: _Optional[bool] = ..., skipped: _Optional[bool] = ..., level: _Optional[int] = ...) -> None: ...
+    catalog_only: bool
+    def __init__(self, incarnation: _Optional[int] = ..., restoring: _Optional[bool] = ..., skipped: _Optional[bool] = ..., level: _Optional[int] = ..., catalog_only: _Optional[bool] = ...) -> None: ...
 
 class RecordBackupRequest(_message.Message):
     __slots__ = ("complete", "verified", "failed")

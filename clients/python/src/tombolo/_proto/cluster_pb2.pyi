@@ -48,7 +48,7 @@ class GetClusterRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class GetClusterResponse(_message.Message):
-    __slots__ = ("cluster_id", "region", "node_id", "version", "shard_count", "nodes", "leaders", "time", "level", "founding_id", "incarnation", "hosts")
+    __slots__ = ("cluster_id", "region", "node_id", "version", "shard_count", "nodes", "leaders", "time", "level", "founding_id", "incarnation", "hosts", "founding_shard_count", "shard_ids")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     REGION_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -61,6 +61,8 @@ class GetClusterResponse(_message.Message):
     FOUNDING_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     HOSTS_FIELD_NUMBER: _ClassVar[int]
+    FOUNDING_SHARD_COUNT_FIELD_NUMBER: _ClassVar[int]
+    SHARD_IDS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     region: str
     node_id: int
@@ -73,7 +75,9 @@ class GetClusterResponse(_message.Message):
     founding_id: int
     incarnation: int
     hosts: _containers.RepeatedCompositeFieldContainer[ShardHosts]
-    def __init__(self, cluster_id: _Optional[str] = ..., region: _Optional[str] = ..., node_id: _Optional[int] = ..., version: _Optional[str] = ..., shard_count: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., leaders: _Optional[_Iterable[_Union[ShardLeader, _Mapping]]] = ..., time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., level: _Optional[int] = ..., founding_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., hosts: _Optional[_Iterable[_Union[ShardHosts, _Mapping]]] = ...) -> None: ...
+    founding_shard_count: int
+    shard_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, cluster_id: _Optional[str] = ..., region: _Optional[str] = ..., node_id: _Optional[int] = ..., version: _Optional[str] = ..., shard_count: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., leaders: _Optional[_Iterable[_Union[ShardLeader, _Mapping]]] = ..., time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., level: _Optional[int] = ..., founding_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., hosts: _Optional[_Iterable[_Union[ShardHosts, _Mapping]]] = ..., founding_shard_count: _Optional[int] = ..., shard_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ShardHosts(_message.Message):
     __slots__ = ("shard", "node_ids")
@@ -156,7 +160,7 @@ class ListShardsResponse(_message.Message):
     def __init__(self, shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ...) -> None: ...
 
 class Shard(_message.Message):
-    __slots__ = ("shard", "leader_node_id", "term", "last_log_index", "commit_index", "applied_index", "purged_index", "flushed_index", "voters", "learners", "problem", "waits_for", "remote")
+    __slots__ = ("shard", "leader_node_id", "term", "last_log_index", "commit_index", "applied_index", "purged_index", "flushed_index", "voters", "learners", "problem", "waits_for", "remote", "sealed", "starting")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     LEADER_NODE_ID_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -170,6 +174,8 @@ class Shard(_message.Message):
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
     REMOTE_FIELD_NUMBER: _ClassVar[int]
+    SEALED_FIELD_NUMBER: _ClassVar[int]
+    STARTING_FIELD_NUMBER: _ClassVar[int]
     shard: int
     leader_node_id: int
     term: int
@@ -183,7 +189,9 @@ class Shard(_message.Message):
     problem: str
     waits_for: str
     remote: bool
-    def __init__(self, shard: _Optional[int] = ..., leader_node_id: _Optional[int] = ..., term: _Optional[int] = ..., last_log_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., purged_index: _Optional[int] = ..., flushed_index: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., problem: _Optional[str] = ..., waits_for: _Optional[str] = ..., remote: _Optional[bool] = ...) -> None: ...
+    sealed: bool
+    starting: bool
+    def __init__(self, shard: _Optional[int] = ..., leader_node_id: _Optional[int] = ..., term: _Optional[int] = ..., last_log_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., purged_index: _Optional[int] = ..., flushed_index: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., problem: _Optional[str] = ..., waits_for: _Optional[str] = ..., remote: _Optional[bool] = ..., sealed: _Optional[bool] = ..., starting: _Optional[bool] = ...) -> None: ...
 
 class DrainNodeRequest(_message.Message):
     __slots__ = ("node_id", "drained")
@@ -250,7 +258,7 @@ class GetPlacementRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class GetPlacementResponse(_message.Message):
-    __slots__ = ("placed", "replicas", "paused", "stable", "nodes", "shards", "moves", "blocked", "roster_version")
+    __slots__ = ("placed", "replicas", "paused", "stable", "nodes", "shards", "moves", "blocked", "roster_version", "splitting")
     PLACED_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     PAUSED_FIELD_NUMBER: _ClassVar[int]
@@ -260,6 +268,7 @@ class GetPlacementResponse(_message.Message):
     MOVES_FIELD_NUMBER: _ClassVar[int]
     BLOCKED_FIELD_NUMBER: _ClassVar[int]
     ROSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
+    SPLITTING_FIELD_NUMBER: _ClassVar[int]
     placed: bool
     replicas: int
     paused: bool
@@ -269,7 +278,8 @@ class GetPlacementResponse(_message.Message):
     moves: _containers.RepeatedCompositeFieldContainer[ReplicaMove]
     blocked: _containers.RepeatedCompositeFieldContainer[BlockedMove]
     roster_version: int
-    def __init__(self, placed: _Optional[bool] = ..., replicas: _Optional[int] = ..., paused: _Optional[bool] = ..., stable: _Optional[bool] = ..., nodes: _Optional[_Iterable[_Union[NodePlacement, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardPlacement, _Mapping]]] = ..., moves: _Optional[_Iterable[_Union[ReplicaMove, _Mapping]]] = ..., blocked: _Optional[_Iterable[_Union[BlockedMove, _Mapping]]] = ..., roster_version: _Optional[int] = ...) -> None: ...
+    splitting: bool
+    def __init__(self, placed: _Optional[bool] = ..., replicas: _Optional[int] = ..., paused: _Optional[bool] = ..., stable: _Optional[bool] = ..., nodes: _Optional[_Iterable[_Union[NodePlacement, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardPlacement, _Mapping]]] = ..., moves: _Optional[_Iterable[_Union[ReplicaMove, _Mapping]]] = ..., blocked: _Optional[_Iterable[_Union[BlockedMove, _Mapping]]] = ..., roster_version: _Optional[int] = ..., splitting: _Optional[bool] = ...) -> None: ...
 
 class NodePlacement(_message.Message):
     __slots__ = ("node_id", "zone", "leaving", "drained", "responds", "replicas", "leaders", "bytes", "disk_bytes", "disk_free_bytes", "stale_replicas", "down")
@@ -300,7 +310,7 @@ class NodePlacement(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., zone: _Optional[str] = ..., leaving: _Optional[bool] = ..., drained: _Optional[bool] = ..., responds: _Optional[bool] = ..., replicas: _Optional[int] = ..., leaders: _Optional[int] = ..., bytes: _Optional[int] = ..., disk_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., stale_replicas: _Optional[int] = ..., down: _Optional[bool] = ...) -> None: ...
 
 class ShardPlacement(_message.Message):
-    __slots__ = ("shard", "leader_node_id", "hosts", "next", "voters", "learners", "bytes", "catalog", "waits_for")
+    __slots__ = ("shard", "leader_node_id", "hosts", "next", "voters", "learners", "bytes", "catalog", "waits_for", "sealed", "starting")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     LEADER_NODE_ID_FIELD_NUMBER: _ClassVar[int]
     HOSTS_FIELD_NUMBER: _ClassVar[int]
@@ -310,6 +320,8 @@ class ShardPlacement(_message.Message):
     BYTES_FIELD_NUMBER: _ClassVar[int]
     CATALOG_FIELD_NUMBER: _ClassVar[int]
     WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
+    SEALED_FIELD_NUMBER: _ClassVar[int]
+    STARTING_FIELD_NUMBER: _ClassVar[int]
     shard: int
     leader_node_id: int
     hosts: _containers.RepeatedScalarFieldContainer[int]
@@ -319,7 +331,9 @@ class ShardPlacement(_message.Message):
     bytes: int
     catalog: bool
     waits_for: str
-    def __init__(self, shard: _Optional[int] = ..., leader_node_id: _Optional[int] = ..., hosts: _Optional[_Iterable[int]] = ..., next: _Optional[_Iterable[int]] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., bytes: _Optional[int] = ..., catalog: _Optional[bool] = ..., waits_for: _Optional[str] = ...) -> None: ...
+    sealed: bool
+    starting: bool
+    def __init__(self, shard: _Optional[int] = ..., leader_node_id: _Optional[int] = ..., hosts: _Optional[_Iterable[int]] = ..., next: _Optional[_Iterable[int]] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., bytes: _Optional[int] = ..., catalog: _Optional[bool] = ..., waits_for: _Optional[str] = ..., sealed: _Optional[bool] = ..., starting: _Optional[bool] = ...) -> None: ...
 
 class ReplicaMove(_message.Message):
     __slots__ = ("shard", "from_node_id", "to_node_id", "copied_bytes", "total_bytes", "waits_for")
@@ -370,3 +384,17 @@ class MoveReplicaRequest(_message.Message):
 class MoveReplicaResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class SplitShardsRequest(_message.Message):
+    __slots__ = ("count", "dry_run")
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    count: int
+    dry_run: bool
+    def __init__(self, count: _Optional[int] = ..., dry_run: _Optional[bool] = ...) -> None: ...
+
+class SplitShardsResponse(_message.Message):
+    __slots__ = ("previous_count",)
+    PREVIOUS_COUNT_FIELD_NUMBER: _ClassVar[int]
+    previous_count: int
+    def __init__(self, previous_count: _Optional[int] = ...) -> None: ...

@@ -28,6 +28,14 @@ class LinkState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     LINK_STATE_STALLED: _ClassVar[LinkState]
     LINK_STATE_DEGRADED: _ClassVar[LinkState]
     LINK_STATE_DOWN: _ClassVar[LinkState]
+
+class SplitPhase(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    SPLIT_PHASE_UNSPECIFIED: _ClassVar[SplitPhase]
+    SPLIT_PHASE_QUEUED: _ClassVar[SplitPhase]
+    SPLIT_PHASE_PREPARING: _ClassVar[SplitPhase]
+    SPLIT_PHASE_PREPARED: _ClassVar[SplitPhase]
+    SPLIT_PHASE_SEALED: _ClassVar[SplitPhase]
 SEVERITY_UNSPECIFIED: Severity
 SEVERITY_WARNING: Severity
 SEVERITY_ERROR: Severity
@@ -39,6 +47,11 @@ LINK_STATE_PAUSED: LinkState
 LINK_STATE_STALLED: LinkState
 LINK_STATE_DEGRADED: LinkState
 LINK_STATE_DOWN: LinkState
+SPLIT_PHASE_UNSPECIFIED: SplitPhase
+SPLIT_PHASE_QUEUED: SplitPhase
+SPLIT_PHASE_PREPARING: SplitPhase
+SPLIT_PHASE_PREPARED: SplitPhase
+SPLIT_PHASE_SEALED: SplitPhase
 
 class GetOverviewRequest(_message.Message):
     __slots__ = ("include_nodes", "include_traffic", "include_history", "history_after_time")
@@ -125,7 +138,7 @@ class RegionOverview(_message.Message):
     def __init__(self, region: _Optional[_Union[_region_pb2.Region, _Mapping]] = ..., report: _Optional[_Union[RegionReport, _Mapping]] = ..., report_age_seconds: _Optional[float] = ..., report_outdated: _Optional[bool] = ..., via_region: _Optional[str] = ..., report_error: _Optional[str] = ...) -> None: ...
 
 class RegionReport(_message.Message):
-    __slots__ = ("node_id", "version", "nodes_up", "node_count", "shards_with_leader", "shard_count", "at_risk", "ledger_entries", "missing_shards", "latest", "nodes", "shards", "traffic", "history", "open_conflicts", "placement")
+    __slots__ = ("node_id", "version", "nodes_up", "node_count", "shards_with_leader", "shard_count", "at_risk", "ledger_entries", "missing_shards", "latest", "nodes", "shards", "traffic", "history", "open_conflicts", "placement", "split")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     NODES_UP_FIELD_NUMBER: _ClassVar[int]
@@ -142,6 +155,7 @@ class RegionReport(_message.Message):
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     OPEN_CONFLICTS_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
+    SPLIT_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     version: str
     nodes_up: int
@@ -158,7 +172,8 @@ class RegionReport(_message.Message):
     history: _containers.RepeatedCompositeFieldContainer[Sample]
     open_conflicts: int
     placement: _cluster_pb2.GetPlacementResponse
-    def __init__(self, node_id: _Optional[int] = ..., version: _Optional[str] = ..., nodes_up: _Optional[int] = ..., node_count: _Optional[int] = ..., shards_with_leader: _Optional[int] = ..., shard_count: _Optional[int] = ..., at_risk: _Optional[_Union[WritesAtRisk, _Mapping]] = ..., ledger_entries: _Optional[int] = ..., missing_shards: _Optional[_Iterable[int]] = ..., latest: _Optional[_Union[Sample, _Mapping]] = ..., nodes: _Optional[_Iterable[_Union[NodeOverview, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[_cluster_pb2.Shard, _Mapping]]] = ..., traffic: _Optional[_Iterable[_Union[NamespaceTraffic, _Mapping]]] = ..., history: _Optional[_Iterable[_Union[Sample, _Mapping]]] = ..., open_conflicts: _Optional[int] = ..., placement: _Optional[_Union[_cluster_pb2.GetPlacementResponse, _Mapping]] = ...) -> None: ...
+    split: SplitProgress
+    def __init__(self, node_id: _Optional[int] = ..., version: _Optional[str] = ..., nodes_up: _Optional[int] = ..., node_count: _Optional[int] = ..., shards_with_leader: _Optional[int] = ..., shard_count: _Optional[int] = ..., at_risk: _Optional[_Union[WritesAtRisk, _Mapping]] = ..., ledger_entries: _Optional[int] = ..., missing_shards: _Optional[_Iterable[int]] = ..., latest: _Optional[_Union[Sample, _Mapping]] = ..., nodes: _Optional[_Iterable[_Union[NodeOverview, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[_cluster_pb2.Shard, _Mapping]]] = ..., traffic: _Optional[_Iterable[_Union[NamespaceTraffic, _Mapping]]] = ..., history: _Optional[_Iterable[_Union[Sample, _Mapping]]] = ..., open_conflicts: _Optional[int] = ..., placement: _Optional[_Union[_cluster_pb2.GetPlacementResponse, _Mapping]] = ..., split: _Optional[_Union[SplitProgress, _Mapping]] = ...) -> None: ...
 
 class WritesAtRisk(_message.Message):
     __slots__ = ("writes", "oldest_seconds", "namespaces", "unheard_regions")
@@ -260,3 +275,59 @@ class RegionLink(_message.Message):
     last_error: str
     age_seconds: float
     def __init__(self, from_region: _Optional[str] = ..., to_region: _Optional[str] = ..., state: _Optional[_Union[LinkState, str]] = ..., since_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lag_seconds: _Optional[float] = ..., unacknowledged_events: _Optional[int] = ..., unacknowledged_bytes: _Optional[int] = ..., last_error: _Optional[str] = ..., age_seconds: _Optional[float] = ...) -> None: ...
+
+class GetSplitRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class GetSplitResponse(_message.Message):
+    __slots__ = ("wanted_count", "finished", "regions")
+    WANTED_COUNT_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_FIELD_NUMBER: _ClassVar[int]
+    REGIONS_FIELD_NUMBER: _ClassVar[int]
+    wanted_count: int
+    finished: bool
+    regions: _containers.RepeatedCompositeFieldContainer[RegionSplit]
+    def __init__(self, wanted_count: _Optional[int] = ..., finished: _Optional[bool] = ..., regions: _Optional[_Iterable[_Union[RegionSplit, _Mapping]]] = ...) -> None: ...
+
+class RegionSplit(_message.Message):
+    __slots__ = ("region", "progress", "error")
+    REGION_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    region: str
+    progress: SplitProgress
+    error: str
+    def __init__(self, region: _Optional[str] = ..., progress: _Optional[_Union[SplitProgress, _Mapping]] = ..., error: _Optional[str] = ...) -> None: ...
+
+class SplitProgress(_message.Message):
+    __slots__ = ("shard_count", "wanted_count", "finished", "shards", "idle_seconds", "room_bytes", "nodes_without_room")
+    SHARD_COUNT_FIELD_NUMBER: _ClassVar[int]
+    WANTED_COUNT_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    IDLE_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    ROOM_BYTES_FIELD_NUMBER: _ClassVar[int]
+    NODES_WITHOUT_ROOM_FIELD_NUMBER: _ClassVar[int]
+    shard_count: int
+    wanted_count: int
+    finished: bool
+    shards: _containers.RepeatedCompositeFieldContainer[ShardSplit]
+    idle_seconds: float
+    room_bytes: int
+    nodes_without_room: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, shard_count: _Optional[int] = ..., wanted_count: _Optional[int] = ..., finished: _Optional[bool] = ..., shards: _Optional[_Iterable[_Union[ShardSplit, _Mapping]]] = ..., idle_seconds: _Optional[float] = ..., room_bytes: _Optional[int] = ..., nodes_without_room: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class ShardSplit(_message.Message):
+    __slots__ = ("shard", "phase", "copied_bytes", "total_bytes", "waits_for")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    PHASE_FIELD_NUMBER: _ClassVar[int]
+    COPIED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    phase: SplitPhase
+    copied_bytes: int
+    total_bytes: int
+    waits_for: str
+    def __init__(self, shard: _Optional[int] = ..., phase: _Optional[_Union[SplitPhase, str]] = ..., copied_bytes: _Optional[int] = ..., total_bytes: _Optional[int] = ..., waits_for: _Optional[str] = ...) -> None: ...

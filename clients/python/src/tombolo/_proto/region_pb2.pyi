@@ -38,6 +38,7 @@ class LinkPhase(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     LINK_PHASE_SEEDING: _ClassVar[LinkPhase]
     LINK_PHASE_PAUSED: _ClassVar[LinkPhase]
     LINK_PHASE_BLOCKED: _ClassVar[LinkPhase]
+    LINK_PHASE_SPLITTING: _ClassVar[LinkPhase]
 
 class DifferenceCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -63,6 +64,7 @@ LINK_PHASE_REPAIRING: LinkPhase
 LINK_PHASE_SEEDING: LinkPhase
 LINK_PHASE_PAUSED: LinkPhase
 LINK_PHASE_BLOCKED: LinkPhase
+LINK_PHASE_SPLITTING: LinkPhase
 DIFFERENCE_CAUSE_UNSPECIFIED: DifferenceCause
 DIFFERENCE_CAUSE_IN_FLIGHT: DifferenceCause
 DIFFERENCE_CAUSE_UNDECIDED: DifferenceCause
@@ -274,10 +276,12 @@ class Tombstones(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., shard: _Optional[int] = ..., node_id: _Optional[int] = ..., count: _Optional[int] = ..., waits_for_regions: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class SummarizeNamespaceRequest(_message.Message):
-    __slots__ = ("namespace",)
+    __slots__ = ("namespace", "includes_splitting")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    INCLUDES_SPLITTING_FIELD_NUMBER: _ClassVar[int]
     namespace: str
-    def __init__(self, namespace: _Optional[str] = ...) -> None: ...
+    includes_splitting: bool
+    def __init__(self, namespace: _Optional[str] = ..., includes_splitting: _Optional[bool] = ...) -> None: ...
 
 class SummarizeNamespaceResponse(_message.Message):
     __slots__ = ("shards", "unreachable")

@@ -47,6 +47,7 @@ class ResetReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     RESET_REASON_UNSPECIFIED: _ClassVar[ResetReason]
     RESET_REASON_HISTORY_GONE: _ClassVar[ResetReason]
     RESET_REASON_STARTED_OVER: _ClassVar[ResetReason]
+    RESET_REASON_SPLIT: _ClassVar[ResetReason]
 ORIGIN_FILTER_UNSPECIFIED: OriginFilter
 ORIGIN_FILTER_LOCAL: OriginFilter
 ORIGIN_FILTER_REMOTE: OriginFilter
@@ -68,6 +69,7 @@ PREVIOUS_STATE_TOO_LARGE: PreviousState
 RESET_REASON_UNSPECIFIED: ResetReason
 RESET_REASON_HISTORY_GONE: ResetReason
 RESET_REASON_STARTED_OVER: ResetReason
+RESET_REASON_SPLIT: ResetReason
 
 class WatchRequest(_message.Message):
     __slots__ = ("namespace", "start_key", "end_key", "resume_token", "snapshot", "origin_filter", "prefix", "origin_regions", "previous", "checkpoint_interval", "linearizable")

@@ -13,13 +13,13 @@ from typing_extensions import Unpack
 from .. import _admin as admin
 from .. import _encode as encode
 from .. import _methods as methods
-from .._admin import POLICY_LEVEL, ClusterInfo, NamespaceInfo, Rule
+from .._admin import POLICY_LEVEL, ClusterInfo, NamespaceInfo, Rule, SplitStatus
 from .._batch import Batch
 from .._config import TLS, Config, Endpoints, File, log
 from .._ledger import History
 from .._placement import Need, Purpose
 from .._policy import Elsewhere, Homes, MoreSettings
-from .._proto import cluster_pb2, kv_pb2, namespace_pb2, watch_pb2
+from .._proto import cluster_pb2, kv_pb2, namespace_pb2, overview_pb2, watch_pb2
 from .._session import Session
 from .._types import Consistency, Data, Deletion, Duration, RequestId
 from ..errors import AlreadyExistsError, InvalidArgumentError, PreconditionError
@@ -271,6 +271,16 @@ class Client(Namespace):
     def cluster(self, *, region: str | None = None) -> ClusterInfo:
         """The nodes and leaders of a region. Like the calls below, it uses the first region unless told another."""
         return admin.cluster_info(call(self._admin(region), methods.GET_CLUSTER, cluster_pb2.GetClusterRequest()))
+
+    def split_shards(self, count: int, *, dry_run: bool = False, region: str | None = None) -> int:
+        """Begins to double the shards of all regions up to `count`, which cannot be undone. Returns the old number."""
+        if not 0 < count < 2**32:
+            raise InvalidArgumentError(f"a cluster cannot have {count} shards")
+        request = cluster_pb2.SplitShardsRequest(count=count, dry_run=dry_run)
+        return (call(self._admin(region), methods.SPLIT_SHARDS, request)).previous_count
+
+    def split_status(self, *, region: str | None = None) -> SplitStatus:
+        return admin.split_status(call(self._admin(region), methods.GET_SPLIT, overview_pb2.GetSplitRequest()))
 
     def list_namespaces(self, *, region: str | None = None) -> list[NamespaceInfo]:
         request, found = namespace_pb2.ListNamespacesRequest(page_size=1000), list[NamespaceInfo]()
