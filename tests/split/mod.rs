@@ -3,7 +3,6 @@
 mod backups;
 mod commands;
 mod nodes;
-mod nodes;
 mod policies;
 mod regions;
 mod requests;
