@@ -109,7 +109,10 @@ async fn a_region_that_seals_later_is_no_problem() {
         wait_until("the links are catching up, and nothing is wrong", async || {
             let overview = client.admin().overview(Default::default()).await.unwrap();
             let is_catching_up = |it: &pb::RegionLink| it.state() == pb::LinkState::CatchingUp;
-            overview.problems.is_empty() && overview.links.iter().all(is_catching_up)
+            let mut regions = overview.regions.iter().filter_map(|it| it.region.as_ref());
+            regions.all(|it| it.state() == pb::RegionState::Up)
+                && overview.problems.is_empty()
+                && overview.links.iter().all(is_catching_up)
         })
         .await;
     }

@@ -144,13 +144,13 @@ async fn wait(
     timeout: Duration,
     io: &mut Io,
 ) -> Result<Option<v1::GetSplitResponse>, Failure> {
-    let mut waiting = Waiting::with_timeout(timeout);
+    let (mut waiting, mut steady) = (Waiting::with_timeout(timeout), show::Steady::default());
     loop {
         match admin.split_status().await {
             Ok(status) if has_reached(&status, count) => return Ok(Some(status)),
             // The node has just started, and has not applied the decision again.
             Ok(status) if status.wanted_count < count => {}
-            Ok(status) => waiting.report(show::progress(&status), io)?,
+            Ok(status) => waiting.report(steady.progress(status), io)?,
             Err(error) if error.is_retryable() => {
                 waiting.report(vec![format!("waiting  {error}")], io)?;
             }

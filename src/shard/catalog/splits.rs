@@ -15,6 +15,8 @@ use tombolo_core::{
 
 /// How long new shards may take to elect their leaders, and to connect their links.
 const START_TIME: Duration = Duration::from_secs(10);
+/// How long the nodes may take to share the leadership of new shards evenly.
+const SETTLE_TIME: Duration = Duration::from_secs(600);
 
 /// The shards by which this node routes requests. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -92,6 +94,11 @@ impl Splits {
         let recent = self.recent.lock();
         let mut seals = self.tree.lineage(id).take(2).filter_map(|it| recent.learned_at.get(&it));
         seals.any(|at| at.elapsed() < START_TIME)
+    }
+
+    /// Whether leaders may still be changing because of a split.
+    pub fn is_settling(&self) -> bool {
+        self.recent.lock().learned_at.values().any(|at| at.elapsed() < SETTLE_TIME)
     }
 
     pub fn follow(&self, roster: &Roster) {

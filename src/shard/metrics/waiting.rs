@@ -46,8 +46,7 @@ impl Shards {
                 |(_, unheard)| unheard.len() as u64,
             )?;
 
-        let ids = BTreeSet::from_iter(self.ids());
-        let led: Vec<_> = self.led().map(|it| it.id()).filter(|id| ids.contains(id)).collect();
+        let led: Vec<_> = self.led().filter(|it| !it.is_retired()).map(|it| it.id()).collect();
         let kept = &self.cleanup.kept;
         out.each(["namespace"], namespaces().map(|it| ([&it.name], kept.log_share(&led, it.id))))
             .gauge(
@@ -93,9 +92,7 @@ impl Shards {
         if !self.local_replicas().any(|it| is_shared(&it)) {
             return None;
         }
-        let mut sources = self.led().filter(|shard| {
-            (shard.has_user_data() || namespace.is_system()) && shard.can_be_at_risk(namespace)
-        });
+        let mut sources = self.led().filter(|shard| shard.can_be_at_risk(namespace));
         let mut unheard = BTreeSet::new();
         let total = sources.try_fold(RiskSize::default(), |total, shard| {
             let risk = shard.risk_size(namespace);

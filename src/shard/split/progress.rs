@@ -88,6 +88,9 @@ fn of_shard(shards: &Shards, roster: &Roster, known: &ShardMap, id: ShardId) -> 
     }
     split.waits_for = reports.into_iter().find_map(|it| it.waits_for).or_else(|| {
         match needed.into_iter().find(|&it| shards.status_of(it).is_none()) {
+            Some(new) if shards.topology().splits.is_starting(new) => {
+                Some(format!("shard {new} is starting"))
+            }
             Some(leaderless) => Some(format!("shard {leaderless} has no leader")),
             None => late.map(|node| format!("node {node} has not applied the seal of shard {id}")),
         }

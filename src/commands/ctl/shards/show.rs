@@ -1,6 +1,7 @@
 //! The texts before and during a split.
 
 use std::{
+    collections::BTreeMap,
     io::{self, Write},
     iter::{once, successors},
 };
@@ -12,6 +13,8 @@ use tombolo_text::printable;
 
 /// While it waits, the command prints a line for each of so many parts of a copy.
 const PROGRESS_STEPS: u64 = 5;
+/// It prints a detail only if so many polls in a row have it.
+const STEADY_POLLS: u32 = 4;
 
 const CONSEQUENCES: &str = "\
 What changes for applications:
@@ -69,11 +72,37 @@ pub(crate) fn counts<'a>(
     Vec::from_iter(parts).join(", ")
 }
 
-/// The progress of all regions, in lines that change only now and then.
+/// The progress of all regions, in a line of counts and lines of details.
 pub(super) fn progress(status: &v1::GetSplitResponse) -> Vec<String> {
     let known = status.regions.iter().filter_map(|it| Some((&*it.region, it.progress.as_ref()?)));
     let details = status.regions.iter().flat_map(|it| details(it, status.wanted_count));
     once(counts(known)).chain(details).collect()
+}
+
+/// Keeps the short waits of a healthy split, and the lower counts of outdated reports, out of the output.
+#[derive(Default)]
+pub(super) struct Steady {
+    /// By region.
+    counts: BTreeMap<String, u32>,
+    /// By line.
+    polls: BTreeMap<String, u32>,
+}
+
+impl Steady {
+    pub(super) fn progress(&mut self, mut status: v1::GetSplitResponse) -> Vec<String> {
+        for region in &mut status.regions {
+            if let Some(it) = &mut region.progress {
+                let highest = self.counts.entry(region.region.clone()).or_default();
+                it.shard_count = it.shard_count.max(*highest);
+                *highest = it.shard_count;
+            }
+        }
+        let mut lines = progress(&status);
+        let polls = |line: &String| self.polls.get(line).map_or(1, |it| it.saturating_add(1));
+        self.polls = lines.iter().skip(1).map(|line| (line.clone(), polls(line))).collect();
+        lines.retain(|line| self.polls.get(line).is_none_or(|polls| STEADY_POLLS <= *polls));
+        lines
+    }
 }
 
 fn details(region: &v1::RegionSplit, wanted: u32) -> Vec<String> {

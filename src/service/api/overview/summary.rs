@@ -13,6 +13,9 @@ use tombolo_shard::catalog::Region;
 use super::{Overview, Parts, exchange::Contact, gather::Gathered, split, timestamp, to_millis};
 use crate::api::region::to_u32;
 
+/// How long the links of a shard may take to reconnect when its leader changes.
+const RECONNECT_TIME: Duration = Duration::from_secs(2);
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Summary {
     pub(super) report: pb::RegionReport,
@@ -103,11 +106,14 @@ impl Overview {
         let (mut past, now_ms) = (self.past.lock(), to_millis(SystemTime::now()));
         let earlier = std::mem::take(&mut past.onsets);
         let mut onset_of = |fault| past.onsets.carry_over(&earlier, fault, now_ms);
-        for problem in &mut summary.problems {
+        let is_settling = self.gateway.topology().splits.is_settling();
+        summary.problems.retain_mut(|problem| {
             let since_ms = onset_of(fault_of(problem));
             problem.since_time = Some(timestamp(since_ms));
-            escalate(problem, Duration::from_millis(now_ms - since_ms));
-        }
+            let age = Duration::from_millis(now_ms - since_ms);
+            escalate(problem, age);
+            !(is_settling && age < RECONNECT_TIME && Code::RegionDegraded.is_of(problem))
+        });
         for peer in &mut summary.peers {
             if peer.state != i32::from(pb::LinkState::Streaming) {
                 peer.since_ms = Some(onset_of(format!("link {}", peer.region)));
@@ -167,7 +173,8 @@ fn peer_summary(
 ) -> internal::PeerSummary {
     let links = gathered.links_with(&region.name);
     let sum = |figure: fn(&pb::Link) -> u64| links.clone().map(figure).reduce(u64::saturating_add);
-    let link_error = links.clone().map(|link| &link.last_error).find(|error| !error.is_empty());
+    let expected = links.clone().filter(|link| linked.contains(&link.shard));
+    let link_error = expected.map(|link| &link.last_error).find(|error| !error.is_empty());
     let (state, silence) = match contact {
         Some(Contact::Silent(error)) => (pb::LinkState::Down, Some(error)),
         _ => (link_state(&Vec::from_iter(links.clone()), linked), None),
@@ -188,11 +195,12 @@ fn peer_summary(
 /// The state of the links over which the `expected` shards pull from another region.
 fn link_state(links: &[&pb::Link], expected: &BTreeSet<u32>) -> pb::LinkState {
     use pb::LinkPhase::{Paused, Repairing, Seeding, Splitting, Streaming};
+    let is_paused = links.iter().any(|link| link.phase() == Paused);
     let links = Vec::from_iter(links.iter().filter(|link| expected.contains(&link.shard)));
     let phases = || links.iter().map(|link| link.phase());
     let is_connected = |phase| matches!(phase, Streaming | Repairing | Seeding | Splitting);
     let linked_shards = links.iter().map(|link| link.shard).collect::<BTreeSet<_>>().len();
-    if phases().any(|phase| phase == Paused) {
+    if is_paused {
         pb::LinkState::Paused
     } else if !expected.is_empty() && !phases().any(is_connected) {
         pb::LinkState::Down
