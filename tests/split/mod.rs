@@ -5,6 +5,8 @@ mod commands;
 mod nodes;
 mod policies;
 mod regions;
+mod registers;
 mod requests;
 mod stored;
+mod upgrade;
 mod watchers;

@@ -1,88 +1,13 @@
 //! Three shards become twelve under load.
 
-use std::{
-    cell::{Cell, RefCell},
-    ffi::OsString,
-    process::Stdio,
-    time::Duration,
-};
+use std::{cell::Cell, process::Stdio};
 
 use futures::future::{join_all, join3};
-use tokio::{
-    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
-    process::Child,
-};
 use tombolo_client::{Client, Keyspace, Operations, proto::Rule};
 use tombolo_core::{ShardId, split::ShardTree};
-use tombolo_jepsen_check::{Action, Call, CheckResult, STEPS_MAX, check_calls};
-use tombolo_testing::{Cluster, Invocation, RULES, frequent_cleanup, in_time, random_bytes};
+use tombolo_testing::{Cluster, Invocation, RULES, frequent_cleanup, random_bytes};
 
-use super::key_in;
-
-/// Leaves the cores to the split.
-const PAUSE: Duration = Duration::from_millis(60);
-/// Enough for a value to become a blob.
-const BLOB_BYTES: usize = 5000;
-
-/// A client of registers.
-enum Caller {
-    Library(Keyspace),
-    /// A program, and the address of a node.
-    Program(OsString, String),
-    Python(Box<Child>),
-}
-
-impl Caller {
-    /// Writes a number, or else reads. Returns what it has read.
-    async fn call(&mut self, key: &str, number: Option<u64>) -> Option<u64> {
-        let value = number.map(|it| format!("{it:0BLOB_BYTES$}"));
-        let line = value.as_ref().map_or(format!("get {key}"), |it| format!("put {key} {it}"));
-        let text = match (self, value) {
-            (Self::Library(keys), Some(value)) => {
-                keys.put(key, value).await.map(|_| String::new()).unwrap()
-            }
-            (Self::Library(keys), None) => {
-                String::from_utf8(keys.get(key).await.unwrap().value()?.to_vec()).unwrap()
-            }
-            (Self::Program(program, address), _) => {
-                let outcome =
-                    Invocation::of(&*program).words(&line).words("-o raw").at(address).await;
-                let is_absent = outcome.code == Some(3);
-                (!is_absent).then(|| outcome.succeeds())?
-            }
-            (Self::Python(child), _) => {
-                child.stdin.as_mut().unwrap().write_all((line + "\n").as_bytes()).await.unwrap();
-                let mut lines = BufReader::new(child.stdout.as_mut().unwrap()).lines();
-                in_time("Python replies", lines.next_line()).await.unwrap().expect("no exception")
-            }
-        };
-        text.trim().parse().ok()
-    }
-}
-
-/// The calls on one key in each founding shard.
-struct Registers {
-    calls: [(String, RefCell<Vec<Call>>); 3],
-    clock: Cell<u64>,
-}
-
-impl Registers {
-    async fn exercise(&self, mut caller: Caller, is_done: &Cell<bool>) {
-        let tick = || self.clock.replace(self.clock.get() + 1);
-        let mut is_last = false;
-        while !is_last {
-            is_last = is_done.get();
-            for (turn, (key, calls)) in self.calls.iter().cycle().take(6).enumerate() {
-                let call = tick();
-                let written = (turn % 2 == 0).then_some(call);
-                let read = caller.call(key, written).await;
-                let action = written.map_or(Action::Read(read), Action::Write);
-                calls.borrow_mut().push(Call { action, call, ret: Some(tick()) });
-                tokio::time::sleep(PAUSE).await;
-            }
-        }
-    }
-}
+use crate::split::registers::{BLOB_BYTES, Caller, PAUSE, Registers};
 
 fn rules() -> impl Iterator<Item = (&'static str, Rule)> {
     RULES.into_iter().chain([("json", Rule::Json), ("bounded", Rule::Bounded)])
@@ -157,8 +82,7 @@ async fn split_under_load(cluster: Cluster, callers: Vec<Caller>) {
         write(&client.namespace("still"), Rule::Set, number).await;
     }
     let (before, is_done) = (roots(&client, "still").await, Cell::new(false));
-    let calls = [0, 1, 2].map(|it| (key_in(&cluster, it), RefCell::default()));
-    let registers = Registers { calls, clock: Cell::new(0) };
+    let registers = Registers::new("register-");
     let load = join_all(callers.into_iter().map(|it| registers.exercise(it, &is_done)));
     let split = async {
         cluster.begin_split(12).await;
@@ -171,10 +95,7 @@ async fn split_under_load(cluster: Cluster, callers: Vec<Caller>) {
         is_done.set(true);
     };
     Box::pin(join3(load, write_every_rule(&client, &is_done), split)).await;
-    for (key, calls) in registers.calls {
-        let calls = calls.into_inner();
-        assert_eq!(check_calls(&calls, STEPS_MAX), CheckResult::Linearizable, "{key}: {calls:?}");
-    }
+    registers.check();
     assert!(!before.contains(&0));
     assert_eq!(roots(&client, "still").await, before);
     cluster.stop().await;
