@@ -267,7 +267,7 @@ impl Puller {
                 || gate.pulls(id)
                 || (self.awaits_split(id) && is_shared(id))
         });
-        if !namespaces.keys().any(|&id| gate.pulls(id)) {
+        if !namespaces.keys().any(|&id| gate.pulls(id) || self.awaits_split(id)) {
             namespaces.insert(NamespaceId::CATALOG, Arc::new(Namespace::catalog()));
         }
         namespaces

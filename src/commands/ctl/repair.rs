@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::Instant;
 use tombolo_client::{Client, proto as v1};
+use tombolo_core::catalog::Namespace;
 
 use crate::connection::Connection;
 use crate::ctl::lineage::Lineage;
@@ -96,10 +97,10 @@ pub(crate) async fn repair(args: &Repair, io: &mut Io) -> Result<Exit, Failure> 
         };
         let done = now.iter().filter(is_done).count();
 
-        if done > 0
-            && done == now.len()
-            && before.keys().all(|(name, shard, _)| is_linked(lineage, &now, name, *shard))
-        {
+        let unlinked =
+            before.keys().filter(|(name, shard, _)| !is_linked(lineage, &now, name, *shard));
+        let total = now.len() + unlinked.count();
+        if done > 0 && done == total {
             return Ok(Exit::Ok);
         }
         let paused = now.iter().any(|link| link.phase() == v1::LinkPhase::Paused);
@@ -113,8 +114,8 @@ pub(crate) async fn repair(args: &Repair, io: &mut Io) -> Result<Exit, Failure> 
             writeln!(
                 io.err,
                 "{} of {} links have not finished the repair: {}",
-                now.len() - done,
-                now.len(),
+                total - done,
+                total,
                 errors.join("; ")
             )?;
             return Ok(Exit::Unavailable);
@@ -127,7 +128,10 @@ pub(crate) async fn repair(args: &Repair, io: &mut Io) -> Result<Exit, Failure> 
 fn is_linked(lineage: Lineage, links: &[v1::Link], namespace: &str, shard: u32) -> bool {
     let shards =
         Vec::from_iter(links.iter().filter(|it| it.namespace == namespace).map(|it| it.shard));
-    shards.is_empty() || lineage.gaps_in(shard, &shards).is_empty()
+    // The catalog does not split, and other shards link it only while they have nothing else.
+    namespace == Namespace::catalog().name
+        || shards.is_empty()
+        || lineage.gaps_in(shard, &shards).is_empty()
 }
 
 /// Identifies a link. Includes the node, because a new leader counts its repairs from zero.
