@@ -43,6 +43,9 @@ pub enum Invariant {
     NoTombstones,
     OncePerLink,
     RequestOnce,
+    OwnKeys,
+    ChildrenExact,
+    SessionSound,
     Residency,
     HandoverComplete,
     Settles,
@@ -110,6 +113,14 @@ impl Invariant {
             Self::RequestOnce => {
                 "a request is executed once in each region that has its change, and visible once \
                  everywhere"
+            }
+            Self::OwnKeys => "a shard has records and conflicts only of its own keys",
+            Self::ChildrenExact => {
+                "a child equals its sealed parent, restricted to its keys, whenever a replica builds it"
+            }
+            Self::SessionSound => {
+                "a read includes all that its session has seen of its keys, unless the client is told of \
+                 the loss; after healing, no session waits"
             }
             Self::Residency => {
                 "no write reaches a region that its version and all later ones exclude, and a region \

@@ -17,6 +17,8 @@
 //! The MAC prevents forging, not reading: tokens contain no secrets.
 
 mod resume;
+#[cfg(test)]
+mod split_tests;
 
 use std::{borrow::Cow, fmt};
 

@@ -43,9 +43,15 @@ pub(crate) fn execute(input: Bytes) -> bool {
     let mut state = MemoryState::default();
     for payload in std::iter::from_fn(|| reader.bytes().ok()) {
         let Ok(batch) = decode_batch(payload) else { return false };
-        state.branch = batch.branch;
+        (state.branch, state.level) = (batch.branch, batch.level);
         for command in &batch.commands {
             let Ok(_) = execute_command(&mut state, command);
+        }
+        // The entries after a seal go to a child.
+        if let Some([child, _]) =
+            state.sealed.as_ref().and_then(|it| it.seal.tree.children(it.seal.shard))
+        {
+            state = state.child(child);
         }
         check_state(&state);
     }

@@ -11,7 +11,8 @@ use tombolo_core::{
     codec::Reader,
     token::{
         ResumeToken, SessionToken, TokenKey, authenticated, decode_context, decode_decision,
-        decode_page, encode_context, encode_decision, encode_page, merge as merge_tokens,
+        decode_page, decode_split, encode_context, encode_decision, encode_page, encode_split,
+        merge as merge_tokens,
     },
 };
 
@@ -48,11 +49,13 @@ pub(crate) fn decode(content: Bytes) -> bool {
         |it| decode_context(&key, NAMESPACE, USER_KEY, it),
         |it| encode_context(&key, NAMESPACE, USER_KEY, it),
     );
+    let split = round_trip(&token, |it| decode_split(&key, it), |&count| encode_split(&key, count));
     let accepted = [
         session.is_some(),
         resume.is_some(),
         page.is_some(),
         decision.is_some(),
+        split.is_some(),
         context.is_some(),
         is_access_token(&content),
     ];

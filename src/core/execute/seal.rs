@@ -27,9 +27,6 @@ fn check<S: ShardState>(state: &S, Seal { tree, shard, rules }: &Seal) -> Result
     {
         return Err(SealRefusal::Invalid);
     }
-    if state.is_moving() {
-        return Err(SealRefusal::Moving);
-    }
     for namespace in state.namespaces().into_iter().filter(|it| !it.is_system()) {
         if !rules.contains_key(&namespace) {
             return Err(SealRefusal::UnknownRule(namespace));

@@ -130,10 +130,6 @@ pub trait ShardState {
     fn position(&self) -> Option<Position>;
     /// The namespaces of which the shard may have keys, also in the ledger or for review.
     fn namespaces(&self) -> BTreeSet<NamespaceId>;
-    /// Whether the voters of the shard's group are changing.
-    fn is_moving(&self) -> bool {
-        false
-    }
 
     /// The policy that this shard's log has recorded, if any. Every write asks for it.
     fn policy(&self, namespace: NamespaceId) -> Option<Arc<Recorded>>;

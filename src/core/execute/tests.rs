@@ -24,6 +24,7 @@ use crate::{
 };
 
 mod once;
+mod split;
 
 const NS: NamespaceId = NamespaceId(5);
 

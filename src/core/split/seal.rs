@@ -43,6 +43,7 @@ pub enum SealRefusal {
     UnknownRule(NamespaceId),
     #[error("a repair or restore of namespace {0} is running")]
     Staging(NamespaceId),
+    /// The leader checks this, because the state machine does not know the voters.
     #[error("a replica is moving")]
     Moving,
     #[error("the log entry is below release level 3, or names a shard that cannot split here")]

@@ -37,7 +37,7 @@ use tombolo_core::{
     staging::{Basis, Folding, Staging},
     token::{
         ResumeToken, SessionToken, TokenKey, decode_context, decode_decision, decode_page,
-        encode_context, encode_decision, encode_page, merge,
+        encode_context, encode_decision, encode_page, encode_split, merge,
     },
     typed::{Action, Mutation, MutationError, RejectedMutation},
 };
@@ -480,6 +480,7 @@ fn hashes_and_tokens_never_change() {
         ("resume token", resume.to_vec()),
         ("context", context.to_vec()),
         ("decision", decision.to_vec()),
+        ("decision to split", encode_split(&key, 384).to_vec()),
         ("page", page.to_vec()),
     ];
     let found = found.map(|(name, bytes)| (name.to_owned(), hex(&bytes)));

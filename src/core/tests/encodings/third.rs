@@ -4,7 +4,7 @@ use tombolo_core::{
     Command, Content, NodeId, Rule, ShardId,
     annex::{AnnexChange, AnnexEntry, ChangeAnnex},
     bounded::restock::{Clearance, Restock},
-    catalog::{Deletion, Tenure},
+    catalog::{Deletion, Namespace, Tenure},
     codec::Codec,
     command::{
         Answer, ChangeResults, ChangeRoster, Condition, Expire, Extent, OwnAddition, RequestResult,
@@ -13,9 +13,10 @@ use tombolo_core::{
     late::{LateIndex, LateWrite, Takeover},
     ledger::{Mark, MarkChange, Review, ReviewOutcome},
     level::THIRD,
-    policy::{Epoch, EpochKind, Homes},
+    policy::{Epoch, EpochKind, Homes, NamespacePolicy, Recorded, Stage},
     record::Count,
-    roster::{Hosts, Placement, Roster},
+    roster::{Hosts, Placement, Roster, SplitDecision},
+    split::{Position, Seal, Sealed, ShardTree},
     typed::{Action, MutationError, RejectedMutation},
 };
 
@@ -143,6 +144,7 @@ pub(super) fn samples() -> Vec<Sample> {
         shared_level: THIRD,
         skipped_ids: [NodeId(5)].into(),
         placement: placement(),
+        split: Some(SplitDecision { tree: ShardTree::new(3), count: 384, signed: data("signed") }),
         ..roster()
     };
     let mark =
@@ -163,7 +165,22 @@ pub(super) fn samples() -> Vec<Sample> {
         sample("tenure", &tenure),
         sample("deletion", &Deletion { namespace: NAMESPACE, name: "gone".into(), time: TIME }),
     ];
-    annexes().into_iter().chain(parts_of_writes()).chain(others).collect()
+    annexes().into_iter().chain(parts_of_writes()).chain(others).chain(splits()).collect()
+}
+
+fn splits() -> [Sample; 3] {
+    let seal = Seal {
+        tree: ShardTree::new(3),
+        shard: ShardId(300),
+        rules: [(NAMESPACE, Rule::Map)].into(),
+    };
+    let policy = NamespacePolicy::initial(&Namespace::default_namespace());
+    let policies = [(NAMESPACE, Recorded::new(policy, US, Stage::Holding))].into();
+    [
+        sample("seal", &Command::from(seal.clone())),
+        sample("sealed", &Sealed { seal, members: members(), policies }),
+        sample("position", &Position { index: 111, count: 192 }),
+    ]
 }
 
 fn placement() -> Placement {
