@@ -31,6 +31,9 @@ struct Arguments {
     /// Use the rule json in every history
     #[arg(long, conflicts_with = "policies")]
     documents: bool,
+    /// Split the shard up to three times in every history, and read with sessions
+    #[arg(long, conflicts_with_all = ["policies", "catalog"])]
+    splits: bool,
     /// Run histories of namespace policies, with 3 to 5 regions
     #[arg(long, conflicts_with_all = ["regions", "mutant"])]
     policies: bool,
@@ -62,6 +65,7 @@ fn parse_policy_mutant(name: &str) -> Result<policy::Mutant, String> {
 impl Arguments {
     fn history(&self, seed: u64, regions: u16) -> History {
         let history = History::generate(seed, regions);
+        let history = if self.splits { history.with_splits(seed) } else { history };
         if self.documents { History { rule: tombolo_core::Rule::Json, ..history } } else { history }
     }
 

@@ -147,8 +147,13 @@ impl Documents {
     ///
     /// # Errors
     /// The first violation.
-    pub fn check(&self, records: &Records, has: impl Fn(Dot) -> bool) -> Result<(), Finding> {
-        for (key, all) in &self.0 {
+    pub fn check(
+        &self,
+        data: &Data,
+        records: &Records,
+        has: impl Fn(Dot) -> bool,
+    ) -> Result<(), Finding> {
+        for (key, all) in self.0.iter().filter(|(key, _)| data.owns(key)) {
             let applied: Vec<_> = all.iter().filter(|it| has(it.dot)).collect();
             let (document, deadline) = read(records, key);
             let shown = fields(&document);
@@ -194,7 +199,7 @@ impl Documents {
     /// If one is not.
     pub fn check_ledger(&self, data: &Data, has: impl Fn(Dot) -> bool) -> Result<(), Finding> {
         let records = data.memory.visible_records(NAMESPACE);
-        for (key, all) in &self.0 {
+        for (key, all) in self.0.iter().filter(|(key, _)| data.owns(key)) {
             let applied = || all.iter().filter(|it| has(it.dot));
             let shown = fields(&read(&records, key).0);
             for (written, &path) in

@@ -17,8 +17,8 @@
 //! * The checks do not use the code that they check.
 //! * The checks are effective: every [`Mutant`] is caught (`tests/regions.rs`).
 //!
-//! Reading order: [`step`], [`region`], [`link`], [`repair`], [`world`], [`oracle`]. Namespace policies
-//! have a simulation of their own, [`policy`], and so has the [`catalog`].
+//! Reading order: [`step`], [`region`], [`link`], [`repair`], [`world`], [`oracle`], [`split`]. Namespace
+//! policies have a simulation of their own, [`policy`], and so has the [`catalog`].
 //!
 //! Not here: Raft, disks, and the tasks around the core, which `tests/it` tests with real nodes.
 //! See `docs/internals/testing.md`.
@@ -32,6 +32,7 @@ pub mod oracle;
 pub mod policy;
 pub mod region;
 pub mod repair;
+pub mod split;
 pub mod step;
 pub mod world;
 
@@ -115,6 +116,13 @@ impl std::fmt::Display for Failure {
         )?;
         if history.rule == tombolo_core::Rule::Json {
             write!(f, " --documents")?;
+        }
+        if history
+            .steps
+            .iter()
+            .any(|it| matches!(it.event, step::Event::Split { .. } | step::Event::Read { .. }))
+        {
+            write!(f, " --splits")?;
         }
         match self.mutant {
             Some(mutant) => writeln!(f, " --mutant {}", mutant.name()),

@@ -110,6 +110,27 @@ pub enum Mutant {
     ForgetHiddenFields,
     /// A field's value that a repair hides is not recorded in the ledger.
     ForgetRepairedFields,
+    /// The first child keeps the id of its parent.
+    ReuseShardIds,
+    /// A shard also talks to its ancestors and descendants in other regions.
+    LinkParentAndChild,
+    /// A child numbers its writes from the beginning.
+    FreshFrontiers,
+    /// A child inherits only the changes with its own keys.
+    FilterLogs,
+    /// A child applies all keys of a late change of its parent.
+    ApplyForeignKeys,
+    /// A child inherits no results of requests.
+    DropResultsAtSplit,
+    /// A shard ignores what a session has seen in its ancestors.
+    TokensWithoutAncestors,
+    /// A shard ignores what a session has seen in its descendants.
+    TokensWithoutDescendants,
+    /// A shard is sealed before the records of a repair are folded in.
+    SealWhileFolding,
+    /// A region is recovered through the link of the catalog's shard, which the peer has sealed. That link
+    /// cannot compare users' data.
+    RecoverBeforeSplit,
 }
 
 impl Mutant {
@@ -174,11 +195,26 @@ impl Mutant {
         (Self::ForgetRepairedFields, Invariant::FieldsRecorded),
     ];
 
+    /// The same for histories in which shards split.
+    pub const OF_SPLITS: [(Self, Invariant); 10] = [
+        (Self::ReuseShardIds, Invariant::NoLostWrite),
+        (Self::LinkParentAndChild, Invariant::NoLostWrite),
+        (Self::FreshFrontiers, Invariant::FrontierSound),
+        (Self::FilterLogs, Invariant::LogComplete),
+        (Self::ApplyForeignKeys, Invariant::OwnKeys),
+        (Self::DropResultsAtSplit, Invariant::RequestOnce),
+        (Self::TokensWithoutAncestors, Invariant::SessionSound),
+        (Self::TokensWithoutDescendants, Invariant::SessionSound),
+        (Self::SealWhileFolding, Invariant::NoLostWrite),
+        (Self::RecoverBeforeSplit, Invariant::NoResurrection),
+    ];
+
     pub fn all() -> impl Iterator<Item = Self> {
         Self::COMMON
             .into_iter()
             .chain(Self::RARE)
             .chain(Self::OF_DOCUMENTS.map(|(mutant, _)| mutant))
+            .chain(Self::OF_SPLITS.map(|(mutant, _)| mutant))
     }
 
     /// The name on the command line.

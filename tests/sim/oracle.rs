@@ -213,13 +213,22 @@ impl Oracle {
         let frontier = data.frontier();
         self.check_frontier(data, &frontier, before)?;
         let records = data.memory.visible_records(NAMESPACE);
-        for key in self.by_key.keys() {
+        for key in self.keys_of(data) {
             self.check_key(key, records.get(key), &frontier)?;
+        }
+        let mut held = records.keys().chain(data.memory.ledger.values().map(|it| &it.key));
+        if let Some(key) = held.find(|key| !data.owns_record(self.rule, key)) {
+            return Err((Invariant::OwnKeys, format!("shard {} has {key:?}", data.shard())));
         }
         if data.tree != data.memory.tree(NAMESPACE) {
             return Err((Invariant::MerkleExact, "the tree does not match the records".to_owned()));
         }
         Ok(())
+    }
+
+    /// The written keys that belong to a region's shard.
+    fn keys_of(&self, data: &Data) -> impl Iterator<Item = &Bytes> {
+        self.by_key.keys().filter(|key| data.owns_record(self.rule, key))
     }
 
     fn check_frontier(
@@ -364,7 +373,7 @@ impl Oracle {
             }
         }
         let frontier = data.frontier();
-        for key in self.by_key.keys() {
+        for key in self.keys_of(data) {
             let has = |dot: Dot| frontier.covers(dot);
             let kept = self.survivors(key, has);
             let replaced: BTreeSet<Dot> =

@@ -10,10 +10,11 @@ use std::{
 use bytes::Bytes;
 use tombolo_core::{
     Actor, Change, Command, Dot, HybridClock, HybridTime, NamespaceId, Record, RegionId, RequestId,
-    ShardState, VersionVector,
+    Rule, ShardId, ShardState, VersionVector,
     annex::{AnnexEntry, AnnexKey},
     branch::{Branch, Branches},
     command::{LinkSetting, RequestResult},
+    element::user_key,
     ledger::{LedgerEntry, LedgerPosition},
     members::{CopySources, Member, MemberState, Members},
     merkle::{Tree, digest, leaf_of},
@@ -50,6 +51,23 @@ pub struct Data {
 impl Data {
     pub fn frontier(&self) -> VersionVector {
         self.memory.frontier(NAMESPACE)
+    }
+
+    /// The number of shards of this size that a region has.
+    pub fn shard_count(&self) -> u16 {
+        self.memory.position.map_or(1, |it| it.count)
+    }
+
+    pub fn shard(&self) -> ShardId {
+        ShardId(self.memory.position.map_or(0, |it| it.count - 1 + it.index))
+    }
+
+    pub fn owns(&self, user_key: &[u8]) -> bool {
+        self.memory.position.is_none_or(|it| it.contains(user_key))
+    }
+
+    pub fn owns_record(&self, rule: Rule, key: &Bytes) -> bool {
+        self.memory.position.is_none() || self.owns(&user_key(rule, key))
     }
 
     pub fn is_folded(&self) -> bool {

@@ -21,6 +21,8 @@ pub struct History {
     pub page: usize,
     /// Whether streams pause during a repair, as in the server. No invariant may depend on it.
     pub pauses_streams: bool,
+    /// The key whose shard is simulated after a split.
+    pub followed_key: u8,
     pub steps: Vec<Step>,
 }
 
@@ -114,6 +116,10 @@ pub enum Event {
     Fence { at: RegionIndex },
     /// A region receives the next decision of an operator, or a later one if some are skipped.
     ApplyMembership { at: RegionIndex, skip: u8 },
+    /// A region with fewer than `count` shards proposes a seal, and perhaps commits it at once.
+    Split { at: RegionIndex, count: u16, commits: bool },
+    /// A client reads with its session token.
+    Read { at: RegionIndex, session: u8 },
 }
 
 /// The keys of all histories. The last two are in the same leaf of the Merkle tree.
@@ -160,7 +166,7 @@ impl History {
         }
         let steps = with_rewinds(with_repeats(steps, seed, regions), seed, regions);
         let steps = with_few_links(with_backups(steps, seed, regions), seed, regions);
-        Self { regions, rule, batch, page, pauses_streams, steps }
+        Self { regions, rule, batch, page, pauses_streams, followed_key: 0, steps }
     }
 }
 

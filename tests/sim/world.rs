@@ -12,6 +12,8 @@ mod healing;
 mod members;
 mod merges;
 mod repairs;
+mod sessions;
+mod splits;
 mod streams;
 mod typed;
 
@@ -45,6 +47,7 @@ use crate::{
 };
 
 use members::EndedIncarnation;
+use sessions::Session;
 
 macro_rules! counts {
     ($($(#[$doc:meta])* $name:ident),+ $(,)?) => {
@@ -129,6 +132,27 @@ counts! {
     folding,
     /// Writes in a region that was folding in staged records.
     folding_writes,
+    splits,
+    splits_of_children,
+    /// Splits in a region that was joining or being recovered.
+    joining_splits,
+    fenced_splits,
+    rewound_splits,
+    /// Splits that dropped staged records.
+    repairing_splits,
+    refused_seals,
+    commands_after_seals,
+    /// Changes with keys of another shard that a child received.
+    foreign_changes,
+    /// Writes that a child rejected because of such keys.
+    foreign_writes,
+    /// Backups that were imported into a descendant of their shard.
+    coarser_backups,
+    /// Old copies that had to split before they were recovered.
+    coarser_copies,
+    reads,
+    waiting_reads,
+    sessions_with_lost_writes,
 }
 
 /// All regions and their links.
@@ -168,6 +192,10 @@ pub struct World {
     values: u64,
     /// The requests of all clients, in order.
     requests: Vec<Write>,
+    clients: BTreeMap<u8, Session>,
+    followed_key: Bytes,
+    /// The most shards that any region has set out to have.
+    wanted_shards: u16,
     trace: Option<Vec<String>>,
 }
 
@@ -211,6 +239,9 @@ impl World {
             processes: 0,
             values: 0,
             requests: Vec::new(),
+            clients: BTreeMap::new(),
+            followed_key: key_of(history.followed_key),
+            wanted_shards: 1,
             trace: None,
             regions,
         };
@@ -424,6 +455,10 @@ impl World {
             Event::RestoreCluster { at, back } => self.restore_cluster(index(at), back)?,
             Event::Rewind { at } => self.rewind(index(at))?,
             Event::Join { at } => self.join(index(at))?,
+            Event::Split { at, count, commits } => self.split(index(at), count, commits)?,
+            Event::Read { at, session } => {
+                self.read(index(at), session)?;
+            }
             Event::Fence { at } => self.fence(index(at)),
             Event::ApplyMembership { at, skip } => {
                 self.receive_decision(index(at), skip);
@@ -456,7 +491,8 @@ impl World {
                 };
                 let can_expire = tombolo_core::typed::can_expire(self.rule, &mutation.action);
                 let expire = deadline.filter(|_| can_expire).and_then(|ms| HybridTime::new(ms, 0));
-                Mutation { context: context.clone(), expire, ..mutation }
+                let key = self.key_in(at, mutation.key.clone());
+                Mutation { key, context: context.clone(), expire, ..mutation }
             });
             let mutations = mutations.collect();
             return self.request(at, Vec::new(), mutations);
@@ -465,7 +501,8 @@ impl World {
             .iter()
             .map(|&(key, _)| {
                 let region = self.regions.get(read_at?)?;
-                Some(context(&region.data, &key_of(key))).filter(|context| !context.is_empty())
+                Some(context(&region.data, &self.key_in(at, key_of(key))))
+                    .filter(|context| !context.is_empty())
             })
             .collect();
         let mut values = self.values;
@@ -478,7 +515,7 @@ impl World {
                 let expire = HybridTime::new(time.physical_ms() + 2_000, 0).filter(|_| expires);
                 Content::Value { data: Bytes::from(values.to_string()), expire }
             };
-            Operation { key: key_of(key), content, context }
+            Operation { key: self.key_in(at, key_of(key)), content, context }
         });
         let operations = operations.collect();
         self.values = values;
@@ -578,6 +615,9 @@ impl World {
             (Command::Advance(advance), Some(Mutant::AcceptFromFenced)) => {
                 advance.source = region.actor();
             }
+            (Command::Seal(_), Some(Mutant::SealWhileFolding)) => {
+                region.data.set_staging(NAMESPACE, None)
+            }
             _ => {}
         }
         let data_before = match &command {
@@ -621,7 +661,12 @@ impl World {
             }
             _ => None,
         };
+        let position = region.data.memory.position;
+        if let (Command::Ingest(_), Some(Mutant::ApplyForeignKeys)) = (&command, self.mutant) {
+            region.data.memory.position = None;
+        }
         let Ok(outcome) = execute(&mut region.data, &command);
+        region.data.memory.position = position;
         if let Some(ledger) = ledger {
             region.data.memory.ledger = ledger;
         }
@@ -752,7 +797,10 @@ impl World {
                     self.oracle.lose(&region.data.frontier(), &[before]);
                 }
             }
+            (_, Outcome::Write(Err(Rejection::ForeignKey))) => self.counts.foreign_writes += 1,
             (Command::Write(_), _) => {}
+            (_, Outcome::Seal(Ok(()))) => self.start_child(at)?,
+            (_, Outcome::Seal(Err(_))) => self.counts.refused_seals += 1,
             (Command::Expire(_), _) if self.regions[at].is_rewound => {}
             (Command::Expire(expire), Outcome::Expire(count)) if count > 0 => {
                 self.counts.expired += count as u64;
@@ -784,7 +832,11 @@ impl World {
                 self.merged(at, &settle, before)?;
             }
             (Command::SettleMerged(_), _) => self.counts.outdated_merges += 1,
-            (Command::Ingest(_), Outcome::Ingest(ingested)) => {
+            (Command::Ingest(ingest), Outcome::Ingest(ingested)) => {
+                let is_own = |key| self.regions[at].data.owns_record(self.rule, key);
+                let foreign =
+                    ingest.changes.iter().filter(|it| !it.deltas.iter().all(|it| is_own(&it.key)));
+                self.counts.foreign_changes += foreign.count() as u64;
                 self.counts.applied += ingested.applied;
                 self.counts.repeated_changes += ingested.repeated;
                 // The region reverts additions to counters that another region has executed, too.
@@ -905,7 +957,8 @@ impl World {
                 let (records, frontier) =
                     (region.data.memory.visible_records(NAMESPACE), region.data.frontier());
                 typed::check_documents(&records)?;
-                self.documents.check(&records, |dot| self.oracle.has(&frontier, dot))?;
+                self.documents
+                    .check(&region.data, &records, |dot| self.oracle.has(&frontier, dot))?;
             }
             self.checked[at] = region.data.frontier();
             self.check_acknowledged(at)?;
@@ -956,7 +1009,9 @@ impl World {
         let frontier = region.data.frontier();
         for other in self.participants() {
             let records = |region: &Region| region.data.memory.visible_records(NAMESPACE);
-            let is_comparable = other.id != region.id && other.data.frontier() == frontier;
+            let is_comparable = other.id != region.id
+                && other.data.shard() == region.data.shard()
+                && other.data.frontier() == frontier;
             let are_equal = |left: &Records, right: &Records| {
                 let is_equal =
                     |key: &Bytes| documents::read(left, key) == documents::read(right, key);

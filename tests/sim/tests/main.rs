@@ -3,6 +3,7 @@
 mod catalog;
 mod policies;
 mod regions;
+mod splits;
 
 const SEEDS_MIN: u64 = 100;
 const SEEDS_MAX: u64 = 1_000;

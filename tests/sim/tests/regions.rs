@@ -173,7 +173,15 @@ fn history(events: &[Event]) -> History {
 
 fn history_of(regions: u16, events: &[Event]) -> History {
     let steps = events.iter().map(|&event| Step { wait_ms: 600, event }).collect();
-    History { regions, rule: Rule::Siblings, batch: 1, page: 1, pauses_streams: true, steps }
+    History {
+        regions,
+        rule: Rule::Siblings,
+        batch: 1,
+        page: 1,
+        pauses_streams: true,
+        followed_key: 0,
+        steps,
+    }
 }
 
 /// The shortest history in which the merge of an interrupted repair is committed after the next

@@ -10,6 +10,7 @@ use tombolo_core::{
     execute,
     members::{Decision, Handshake, Histories, RESTORED_INCARNATION_MIN},
     repair::RecordDiff,
+    split::Position,
 };
 
 use crate::{
@@ -44,19 +45,26 @@ impl World {
     pub(super) fn import(&mut self, at: usize, back: Option<u8>) -> Result<(), Finding> {
         let Some(region) = self.regions.get(at) else { return Ok(()) };
         let local = Actor { region: region.id, incarnation: IMPORT_INCARNATION };
-        let data = self.imported(back.and_then(|back| self.backup(back)), local);
         self.commit_all()?;
-        if self.may_recover(at) {
-            self.counts.imports += 1;
-            self.recover_with(at, data)?;
-        }
-        Ok(())
+        let Some(peer) = self.first_peer(at).filter(|_| self.may_recover(at)) else {
+            return Ok(());
+        };
+        // The empty region splits as far as its peer, and refuses a backup with more shards.
+        let peer = &self.regions[peer].data;
+        let backup =
+            back.and_then(|back| self.backup(back)).filter(|it| it.shard() <= peer.shard());
+        let data = self.imported(backup, local, peer.memory.position);
+        self.counts.coarser_backups +=
+            u64::from(backup.is_some_and(|it| it.shard() < peer.shard()));
+        self.counts.imports += 1;
+        self.recover_with(at, data)
     }
 
     /// The data of a region that has imported a backup as `local`.
-    fn imported(&self, backup: Option<&Data>, local: Actor) -> Data {
+    fn imported(&self, backup: Option<&Data>, local: Actor, position: Option<Position>) -> Data {
         let skips_deletions = self.has_bug(Mutant::SkipDeletionsInTree);
         let mut data = Data { skips_deletions, ..Data::default() };
+        data.memory.position = position;
         let start = StartOver { local, known: BTreeMap::new(), members: Members::new() };
         let Ok(_) = execute(&mut data, &Command::StartOver(start));
         let Some(backup) = backup else { return data };
@@ -65,8 +73,9 @@ impl World {
         let records = backup.memory.records_in(namespace);
         let diffs = records.map(|(key, it)| RecordDiff::new(key.clone(), it, &nothing)).collect();
         let ledger = backup.memory.ledger.values().cloned().collect();
-        let stage =
+        let mut stage =
             Stage { namespace, local, source, time, outdated_keys: Vec::new(), diffs, ledger };
+        stage.retain_owned(position, self.rule);
         let advance = Advance {
             namespace,
             rule: self.rule,
@@ -105,8 +114,13 @@ impl World {
         let mut kept = self.frontiers_of(&self.contributors(), Some(at));
         self.regions[at].data = data;
         self.lose_leader(at);
+        let is_coarser = self.regions[at].data.shard() < self.regions[peer].data.shard();
+        self.counts.coarser_copies += u64::from(is_coarser);
         self.record_decision(id, member);
-        self.drop_abandoned(at, peer, member)?;
+        if !(is_coarser && self.has_bug(Mutant::RecoverBeforeSplit)) {
+            self.split_alike(at, peer)?;
+            self.drop_abandoned(at, peer, member)?;
+        }
         let frontier = self.regions[at].data.frontier();
         self.counts.rescued += self.oracle.unique(&frontier, &kept).len() as u64;
         kept.push(frontier);
@@ -150,7 +164,7 @@ impl World {
         };
         let restores = u32::try_from(self.counts.cluster_restores + 1).unwrap_or(1);
         let local = Actor { region: region.id, incarnation: restores * RESTORED_INCARNATION_MIN };
-        let data = self.imported(Some(backup), local);
+        let data = self.imported(Some(backup), local, backup.memory.position);
         self.counts.cluster_restores += 1;
         self.oracle.keep_only(&data.frontier());
         let mut ids = self.ids();
@@ -163,6 +177,7 @@ impl World {
             region.data.skips_deletions = data.skips_deletions;
         }
         self.links.values_mut().for_each(|link| *link = Link::default());
+        self.clients.clear();
         self.checked.fill(VersionVector::new());
         (self.decisions, self.decided, self.ended) = (Vec::new(), Members::new(), Vec::new());
         (self.regions[at].exists, self.regions[at].data) = (true, data);

@@ -47,6 +47,7 @@ impl World {
             return Err((Invariant::NoTombstones, tombstone));
         }
         self.check_all_closed()?;
+        self.check_sessions()?;
         if !self.severed.is_empty() {
             // Relayed changes may arrive twice.
             return Ok(());
@@ -120,6 +121,7 @@ impl World {
         for at in 0..self.regions.len() {
             while self.receive_decision(at, 0) {}
             self.tick(at);
+            self.propose_seal(at, self.wanted_shards);
         }
         for (puller, source) in self.pairs() {
             for _ in 0..4 {
@@ -152,6 +154,7 @@ impl World {
             |it: &Stream| it.pending.is_empty() && it.repair.is_none() && it.trimmed.is_none();
         let is_settled = |region: &Region| {
             region.is_active()
+                && region.data.shard_count() == self.wanted_shards
                 && *region.members() == self.decided
                 && region.queue.is_empty()
                 && region.data.is_folded()

@@ -157,7 +157,7 @@ impl World {
         self.commit_all()?;
         let Some(region) = self.regions.get(at) else { return Ok(()) };
         let Some(backup) = region.backup.clone() else { return Ok(()) };
-        if !region.is_active() || !self.participates(region) || self.has_recovering_region() {
+        if !self.may_recover(at) || self.has_recovering_region() {
             return Ok(());
         }
         let (actor, before) = (region.actor(), region.data.frontier());
@@ -186,6 +186,9 @@ impl World {
             return;
         };
         if !passes || !self.participates(peer) || !peer.is_active() || self.has_joining_region() {
+            return;
+        }
+        if !self.have_same_id(region, peer) {
             return;
         }
         let (id, actor) = (region.id, region.actor());
@@ -323,7 +326,8 @@ impl World {
     /// The incarnation in which a region has to start over according to a peer, if any.
     fn required_incarnation(&self, at: usize, other: usize) -> Option<Actor> {
         let (region, source) = (&self.regions[at], &self.regions[other]);
-        let connected = self.passes(at, other) && self.passes(other, at);
+        let connected =
+            self.have_same_id(region, source) && self.passes(at, other) && self.passes(other, at);
         if other == at || !connected || !source.is_active() || region.leader.start_over_proposed {
             return None;
         }
@@ -523,10 +527,13 @@ impl World {
 
     /// Commits all proposals.
     pub(super) fn commit_all(&mut self) -> Result<(), Finding> {
-        for at in 0..self.regions.len() {
-            while !self.regions[at].queue.is_empty() {
-                self.commit(at)?;
-            }
+        (0..self.regions.len()).try_for_each(|at| self.commit_queue(at))
+    }
+
+    /// Commits all proposals of a region.
+    pub(super) fn commit_queue(&mut self, at: usize) -> Result<(), Finding> {
+        while !self.regions[at].queue.is_empty() {
+            self.commit(at)?;
         }
         Ok(())
     }

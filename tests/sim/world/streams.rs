@@ -68,7 +68,11 @@ impl World {
                 Err(NotServed::Excluded(_) | NotServed::Regressed) => false,
             };
         let both_exist = puller.exists && source.exists && puller.id != source.id;
-        both_exist && serves && puller.admits(source) && !puller.leader.start_over_proposed
+        both_exist
+            && self.have_same_id(puller, source)
+            && serves
+            && puller.admits(source)
+            && !puller.leader.start_over_proposed
     }
 
     pub(super) fn open(&mut self, puller: usize, source: usize) {
