@@ -481,3 +481,22 @@ fn a_returning_region_repairs_again_after_another_region_is_fenced() {
     let invariants = [Invariant::Convergence, Invariant::StableSound];
     assert_caught(&history, Mutant::RepairBeforeFence, &invariants);
 }
+
+/// The first region is fenced while it is recovered together with the second, so it never hears that the
+/// second has finished. The third is then recovered, too, and waits for the first.
+#[test]
+fn a_returning_region_that_knows_no_active_peer_needs_an_operator() {
+    let history = history_of(
+        3,
+        &[
+            vec![Event::Import { at: 0, back: None }, Event::Import { at: 1, back: None }],
+            apply_membership(&[0, 2, 2]),
+            vec![Event::Fence { at: 0 }],
+            apply_membership(&[1, 2]),
+            vec![Event::Repair { at: 1, rounds: 20 }; 3],
+            vec![Event::Import { at: 2, back: None }, Event::Join { at: 0 }],
+        ]
+        .concat(),
+    );
+    assert_eq!(run_history(&history, None).unwrap().manual_start_overs, 1);
+}

@@ -23,7 +23,10 @@ impl World {
         while !self.has_converged() {
             rounds += 1;
             if rounds > ROUNDS_MAX {
-                return Err((Invariant::Convergence, self.describe_differences()));
+                if 0 < self.counts.manual_start_overs || !self.start_over_manually() {
+                    return Err((Invariant::Convergence, self.describe_differences()));
+                }
+                rounds = 0;
             }
             self.round()?;
         }
