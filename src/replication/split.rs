@@ -141,8 +141,7 @@ pub(crate) async fn adopt_decisions(shards: Shards, statuses: Arc<LinkStatuses>)
     let (topology, mut offered) = (shards.topology(), statuses.offered_count.subscribe());
     while let Ok(count) = offered.wait_for(|&it| shards.wanted_count() < it).await.map(|it| *it) {
         if THIRD <= shards.roster().level {
-            let (tree, signed) = (topology.tree(), encode_split(&topology.key, count));
-            let decision = SplitDecision { tree, count, signed };
+            let decision = SplitDecision { tree: topology.tree(), count };
             match shards.decide_split(decision, Instant::now() + INGEST_TIMEOUT).await {
                 Ok(_) => {
                     tracing::info!(count, "adopted another region's decision to split the shards")

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tokio::time::Instant;
 pub use tombolo::node::SplitStep;
-use tombolo_core::{ShardId, roster::SplitDecision, token::encode_split};
+use tombolo_core::{ShardId, roster::SplitDecision};
 
 use crate::{Cluster, TIMEOUT, TestNode};
 
@@ -30,8 +30,7 @@ impl Cluster {
         self.wait_in(region, "the split is decided", async || {
             for shards in self.running_in(region).map(|it| it.running().shards()) {
                 let (topology, deadline) = (shards.topology(), Instant::now() + TIMEOUT);
-                let signed = encode_split(&topology.key, count);
-                let decision = SplitDecision { tree: topology.tree(), count, signed };
+                let decision = SplitDecision { tree: topology.tree(), count };
                 if shards.decide_split(decision, deadline).await.is_ok() {
                     return true;
                 }

@@ -2,8 +2,6 @@
 
 use std::{collections::BTreeSet, iter::successors};
 
-use bytes::Bytes;
-
 use super::{Hosts, Roster};
 use crate::{
     codec::fields,
@@ -17,11 +15,9 @@ pub struct SplitDecision {
     pub tree: ShardTree,
     /// The wanted number of shards. It never falls.
     pub count: u16,
-    /// Lets other regions verify the decision.
-    pub signed: Bytes,
 }
 
-fields!(SplitDecision { tree, count, signed });
+fields!(SplitDecision { tree, count });
 
 impl Roster {
     /// Records a decision; `None` unless it wants more shards than the present one.

@@ -144,7 +144,7 @@ pub(super) fn samples() -> Vec<Sample> {
         shared_level: THIRD,
         skipped_ids: [NodeId(5)].into(),
         placement: placement(),
-        split: Some(SplitDecision { tree: ShardTree::new(3), count: 384, signed: data("signed") }),
+        split: Some(SplitDecision { tree: ShardTree::new(3), count: 384 }),
         ..roster()
     };
     let mark =

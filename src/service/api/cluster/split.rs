@@ -4,9 +4,7 @@
 //! them, because a failover or a recovery can begin at any time.
 
 use tokio::time::Instant;
-use tombolo_core::{
-    MemberState, RegionId, roster::SplitDecision, split::ShardTree, token::encode_split,
-};
+use tombolo_core::{MemberState, RegionId, roster::SplitDecision, split::ShardTree};
 use tombolo_health::show::list;
 use tombolo_proto::v1 as pb;
 use tombolo_shard::Shards;
@@ -33,8 +31,7 @@ pub(super) async fn decide(
     check_levels(shards, unready.below_level)?;
     check_policies(shards)?;
     if !request.dry_run {
-        let signed = encode_split(&shards.topology().key, count);
-        let decided = shards.decide_split(SplitDecision { tree, count, signed }, deadline).await;
+        let decided = shards.decide_split(SplitDecision { tree, count }, deadline).await;
         decided.map_err(|error| nodes.nodes_status(error))?;
         nodes.await_roster_everywhere(deadline).await;
     }

@@ -10,7 +10,7 @@ use crate::StoreConfig;
 
 /// Applies the roster in which the children replace the catalog's shard.
 fn replace(parent: &ShardStore) {
-    let split = Some(SplitDecision { tree: tree(), count: 2, signed: Bytes::new() });
+    let split = Some(SplitDecision { tree: tree(), count: 2 });
     let mut roster = Roster { version: 1, level: level::THIRD, split, ..Roster::default() };
     roster.placement.shards.extend(CHILDREN.map(|id| (id, Hosts::default())));
     run(parent, &[Command::ChangeRoster(ChangeRoster(roster))]);

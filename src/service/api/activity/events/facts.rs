@@ -79,7 +79,7 @@ pub(super) fn roster(roster: &Roster) -> Facts {
 }
 
 fn add_splits(facts: &mut Facts, roster: &Roster) {
-    let Some(SplitDecision { tree, count, .. }) = roster.split else { return };
+    let Some(SplitDecision { tree, count }) = roster.split else { return };
     let text = format!("the region began to split into {count} shards");
     facts.add(event("split", format!("split decided {count}"), "", text), None);
     for parent in roster.shard_map(tree).parents() {
