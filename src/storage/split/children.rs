@@ -4,7 +4,6 @@ use rocksdb::WriteBatch;
 use tombolo_core::{
     ShardId,
     annex::{AnnexEntry, AnnexKey},
-    merkle::Tree,
 };
 
 use super::{Mirror, census::Census};
@@ -36,7 +35,7 @@ pub(super) fn complete(parent: &Shard, seal: &StoredSeal) -> Result<(), StorageE
     };
     let mut slot = parent.pairs.lock_mirror();
     let Some(mirror) = slot.as_mut().filter(|it| it.is_complete()) else { return Ok(()) };
-    compare_roots(parent, &mirror.census);
+    pass_on_damage(parent, &mut mirror.census);
     let mut children = Vec::new();
     let mut batch = WriteBatch::default();
     for (side, target) in mirror.targets.into_iter().enumerate() {
@@ -107,17 +106,26 @@ fn inherit(parent: &Shard, census: &Census, side: usize, marks: Marks) -> Inheri
     inherited
 }
 
-/// The children's trees are computed from the records, so no later scrub would find this damage.
-fn compare_roots(parent: &Shard, census: &Census) {
+/// The children's trees are computed from the records, and would hide damage to these from every scrub. So
+/// they get the leaves' differences from the parent's tree. Both do, because a leaf has keys of both.
+fn pass_on_damage(parent: &Shard, census: &mut Census) {
     let view = parent.view.read();
-    for (namespace, [first, second]) in &census.0 {
-        let root = view.trees.get(namespace).map(Tree::root);
-        if root.is_some_and(|root| root != first.tree.root() ^ second.tree.root()) {
-            tracing::error!(
-                shard = %parent.id,
-                %namespace,
-                "the records of a shard that has split did not match its Merkle tree: rebuild this node"
-            );
+    for (&namespace, expected) in view.trees.iter().filter(|(id, _)| !id.is_system()) {
+        let found = census.0.get(&namespace).map_or(0, |it| it[0].tree.root() ^ it[1].tree.root());
+        if found == expected.root() {
+            continue;
         }
+        let [first, second] = census.0.entry(namespace).or_default();
+        for leaf in 0..=u16::MAX {
+            let difference = expected.leaf(leaf) ^ first.tree.leaf(leaf) ^ second.tree.leaf(leaf);
+            first.tree.toggle(leaf, difference);
+            second.tree.toggle(leaf, difference);
+        }
+        tracing::error!(
+            shard = %parent.id,
+            %namespace,
+            "a split found records that differ from the Merkle tree: stop this node, move `data/db` \
+             in its data directory away and start it again; it then copies the data from the other nodes"
+        );
     }
 }

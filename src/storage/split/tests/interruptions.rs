@@ -2,6 +2,7 @@
 
 use tombolo_core::{
     command::ChangeRoster,
+    merkle::leaf_of,
     roster::{Hosts, Roster, SplitDecision},
 };
 
@@ -190,4 +191,20 @@ fn only_a_sealed_shard_copies_into_the_reserve() {
 
     assert!(matches!(refused, Err(StorageError::InsufficientSpace { .. })), "{refused:?}");
     build(&parent, &seal(&parent));
+}
+
+#[test]
+fn scrubbing_finds_a_record_that_the_parent_had_lost_in_its_children() {
+    for keys in [&["lost"][..], &["lost", "kept"]] {
+        let (_dir, store, parent) = new_parent();
+        run_write(&parent, write(1, keys.iter().map(|&key| put(key, "v")).collect()));
+        overwrite(&parent, Keys::new(PARENT).record(LWW, b"lost"), None);
+        run(&parent, &[seal_of(PARENT, rules())]);
+
+        parent.build_children(&CHILDREN, None).unwrap();
+
+        for child in CHILDREN.map(|id| store.shard(id).unwrap()) {
+            assert_eq!(child.scrub(LWW).unwrap().differing, [leaf_of(b"lost")]);
+        }
+    }
 }
