@@ -56,7 +56,8 @@ pub struct Preparation {
 /// The result of [`ShardStore::prepare_step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PrepareStep {
-    /// The step has read this much, and more follows.
+    /// The step has read this much, and more follows. It is 0 if the step has only made up for new
+    /// writes, and the caller must not pause then.
     Copied { bytes: u64 },
     /// RocksDB is behind with flushes or compactions. Try again later.
     Busy,

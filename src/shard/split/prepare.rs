@@ -62,7 +62,8 @@ impl Copier {
         let sum = applied.map(|it| it.index).fold(0, u64::wrapping_add);
         self.applied.take_if(|(known, _)| *known != sum);
         let quiet = self.applied.get_or_insert_with(|| (sum, Instant::now())).1.elapsed();
-        let rest = if quiet < WRITES_AGE_MAX { work * REST_FACTOR } else { Duration::ZERO };
+        let rest =
+            if quiet < WRITES_AGE_MAX && bytes > 0 { work * REST_FACTOR } else { Duration::ZERO };
         let rate = shards.topology().placement.split_bytes_per_second.max(1);
         let time = Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate);
         time.saturating_sub(work).max(rest)

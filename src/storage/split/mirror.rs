@@ -18,7 +18,7 @@ use super::{
 use crate::{
     StorageError,
     database::Database,
-    layout::{self, Keys, Meta},
+    layout::{self, Keys, Meta, PREFIX_BYTES},
     pairs::{Key, Pairs, each_joined},
 };
 
@@ -31,6 +31,9 @@ pub(crate) struct Mirror {
     pub(super) census: Census,
     /// The first key of the parent that the copy has not passed.
     next: Vec<u8>,
+    /// The bytes that the parent has written ahead of the copy, in the kind of keys that this is passing.
+    /// Copying as many is no progress: a throttled copy would never reach the end of a growing log.
+    backlog_bytes: u64,
     /// Set while a portion is being read.
     missed: Option<Missed>,
     /// Whether the parent has written its seal. The children inherit nothing that it writes later.
@@ -60,6 +63,7 @@ impl Mirror {
             router: Arc::new(router),
             targets,
             census: Census::default(),
+            backlog_bytes: 0,
             missed: None,
             is_sealed,
             is_broken: false,
@@ -163,6 +167,13 @@ impl Mirror {
         }
         self.write(writes)?;
         routes.iter().for_each(|&(_, route)| self.census.add(route));
+        if self.next.get(..PREFIX_BYTES) != keys.end.get(..PREFIX_BYTES) {
+            self.backlog_bytes = 0;
+        } else if let PrepareStep::Copied { bytes } = outcome
+            && *bytes <= self.backlog_bytes
+        {
+            self.backlog_bytes -= std::mem::take(bytes);
+        }
         self.next.clone_from(&keys.end);
         Ok(())
     }
@@ -187,6 +198,9 @@ impl Mirror {
             self.is_sealed |= key[..] == *seal_key;
             if self.next[..] <= key[..] {
                 self.missed.iter_mut().for_each(|missed| missed.keys.push(key.clone()));
+                if key.get(..PREFIX_BYTES) == self.next.get(..PREFIX_BYTES) {
+                    self.backlog_bytes += value.map_or(0, |it| key.len() + it.len()) as u64;
+                }
             } else if result.is_ok() {
                 result = self.add_pair(parent, &mut writes, key, value);
             }

@@ -316,3 +316,25 @@ fn writes_and_trims_between_reading_and_writing_a_portion_reach_the_children() {
         assert_eq!(store.dropped_shards(), [].into());
     }
 }
+
+#[test]
+fn a_throttled_copy_ends_although_keys_are_appended_faster_than_it_may_read() {
+    let ((_dir, _store, parent), mut numbers) = (filled(), 1000..);
+    // Two portions of records during each pause.
+    let mut pause = || {
+        let puts = numbers.by_ref().take(10).map(|number| put(&format!("later-{number}"), "v"));
+        run_write(&parent, write(2, puts.collect()));
+        parent.inner.pairs.write_back().unwrap();
+    };
+
+    let has_ended = (0..3000).any(|_| {
+        let step = step(&parent, &rules());
+        if step != (PrepareStep::Copied { bytes: 0 }) {
+            pause();
+        }
+        step == PrepareStep::Prepared
+    });
+
+    assert!(has_ended);
+    build(&parent, &seal(&parent));
+}
