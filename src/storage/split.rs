@@ -20,7 +20,7 @@ mod mirror;
 mod portion;
 mod route;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Instant};
 
 use bytes::Bytes;
 use rocksdb::properties;
@@ -38,9 +38,12 @@ use crate::{
 
 /// The copy waits at this many files in level 0. RocksDB slows down all writes at 20.
 const LEVEL_0_FILES_MAX: u64 = 8;
-/// The same for the size of the compactions that are due, where RocksDB's limit is 64 GiB.
+/// The same for a prepared shard's flushes. The copy often ends at its own limit.
+const FLUSH_LEVEL_0_FILES_MAX: u64 = 16;
+/// The copy's limit on the size of the compactions that are due, where RocksDB's limit is 64 GiB.
 const COMPACTION_BYTES_MAX: u64 = 16 << 30;
-/// A prepared shard keeps the memtable below this, because writes wait for its flush after the seal.
+/// A prepared shard keeps the memtables below this, because writes wait for their flush after the seal,
+/// which has a low priority like any other.
 const UNFLUSHED_BYTES_MAX: u64 = 8 << 20;
 
 type Rules = BTreeMap<NamespaceId, Rule>;
@@ -106,7 +109,9 @@ impl ShardStore {
         }
         let step = self.copy_portion()?;
         if step == PrepareStep::Prepared {
-            if sealed.is_none() {
+            let expects_seal = |it: &mut Mirror| it.expects_seal(Instant::now());
+            if sealed.is_none() && self.inner.pairs.lock_mirror().as_mut().is_some_and(expects_seal)
+            {
                 store.flush_ahead()?;
             }
             self.inner.preparation.lock().is_complete = true;
@@ -249,23 +254,30 @@ impl ShardStore {
 }
 
 impl Store {
+    fn level_0_files(&self) -> u64 {
+        let level_0 = self.engine.db.property_value(&properties::num_files_at_level(0));
+        level_0.ok().flatten().and_then(|it| it.parse().ok()).unwrap_or(0)
+    }
+
     /// Whether more data or files could make RocksDB stall writes.
     fn is_behind(&self) -> bool {
-        let level_0 = self.engine.db.property_value(&properties::num_files_at_level(0));
-        let level_0 = level_0.ok().flatten().and_then(|it| it.parse().ok());
-        Some(LEVEL_0_FILES_MAX) <= level_0
+        LEVEL_0_FILES_MAX <= self.level_0_files()
             || Some(0) < self.property(properties::NUM_IMMUTABLE_MEM_TABLE)
             || Some(COMPACTION_BYTES_MAX)
                 <= self.property(properties::ESTIMATE_PENDING_COMPACTION_BYTES)
     }
 
     fn flush_ahead(&self) -> Result<(), StorageError> {
-        let unflushed = self.property(properties::CUR_SIZE_ACTIVE_MEM_TABLE);
-        if Some(UNFLUSHED_BYTES_MAX) <= unflushed && !self.is_behind() {
-            self.flush()
-        } else {
-            Ok(())
+        // The memtable grows during a long flush.
+        for _ in 0..2 {
+            let unflushed = self.property(properties::CUR_SIZE_ALL_MEM_TABLES);
+            if Some(UNFLUSHED_BYTES_MAX) <= unflushed
+                && self.level_0_files() < FLUSH_LEVEL_0_FILES_MAX
+            {
+                self.flush()?;
+            }
         }
+        Ok(())
     }
 }
 

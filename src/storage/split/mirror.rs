@@ -4,7 +4,12 @@
 //! protected by the lock under which the parent writes to RocksDB. Its failures abandon the copy, and do not
 //! affect the parent.
 
-use std::{collections::BTreeSet, ops::Range, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    ops::Range,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use tombolo_core::ShardId;
@@ -21,6 +26,9 @@ use crate::{
     layout::{self, Keys, Meta, PREFIX_BYTES},
     pairs::{Key, Pairs, each_joined},
 };
+
+/// A seal is expected for this long after a copy, plus the time that the copy has taken.
+const SEAL_WAIT: Duration = Duration::from_secs(300);
 
 /// The state of a copy.
 pub(crate) struct Mirror {
@@ -40,6 +48,8 @@ pub(crate) struct Mirror {
     is_sealed: bool,
     /// Whether the children may differ from the parent, so that the copy can only be abandoned.
     is_broken: bool,
+    begun_at: Instant,
+    completed_at: Option<Instant>,
 }
 
 /// What the parent has changed ahead of the copy.
@@ -67,6 +77,8 @@ impl Mirror {
             missed: None,
             is_sealed,
             is_broken: false,
+            begun_at: Instant::now(),
+            completed_at: None,
         })
     }
 
@@ -115,6 +127,13 @@ impl Mirror {
 
     pub(super) fn is_complete(&self) -> bool {
         !self.is_broken && self.next == layout::shard_end(self.router.parent)
+    }
+
+    /// Whether the seal may only be waiting for slower replicas. A lost region can hold it up for days.
+    /// Called regularly once the copy is complete.
+    pub(super) fn expects_seal(&mut self, now: Instant) -> bool {
+        let completed_at = *self.completed_at.get_or_insert(now);
+        now - completed_at < SEAL_WAIT + (completed_at - self.begun_at)
     }
 
     /// Adds rules. Returns false if the copy must begin again.

@@ -208,3 +208,16 @@ fn scrubbing_finds_a_record_that_the_parent_had_lost_in_its_children() {
         }
     }
 }
+
+#[test]
+fn a_prepared_shard_does_not_expect_its_seal_forever() {
+    let (_dir, _store, parent) = filled();
+    prepare(&parent, &rules());
+
+    let expected = [0, 3600].map(|seconds| {
+        let now = Instant::now() + std::time::Duration::from_secs(seconds);
+        parent.inner.pairs.lock_mirror().as_mut().unwrap().expects_seal(now)
+    });
+
+    assert_eq!(expected, [true, false]);
+}
