@@ -33,7 +33,7 @@ use crate::{
     compaction::check_step_space,
     engine::Engine,
     format,
-    layout::{self, Keys, Meta},
+    layout::{self, Keys, Kind, Meta},
 };
 
 /// The copy waits at this many files in level 0. RocksDB slows down all writes at 20.
@@ -194,8 +194,10 @@ impl ShardStore {
         }
         self.abandon_preparation()?;
         let (engine, total_bytes) = (&shard.engine, shard.engine.disk_bytes(shard.id));
-        let (router, has_room) =
-            (Router::new(tree, shard.id, rules)?, self.check_room(total_bytes));
+        let (router, has_room) = (
+            Router::new(tree, shard.id, rules)?,
+            self.check_room(total_bytes + self.doubled_bytes()),
+        );
         format::allow_level(&engine.db, level::THIRD)?;
         let (open, stored) = (engine.shards.lock(), self.store().stored_shards());
         let is_free = |id: &ShardId| {
@@ -217,6 +219,16 @@ impl ShardStore {
         let (is_sealed, mut mirror) = (self.sealed().is_some(), shard.pairs.lock_mirror());
         *mirror = Some(Mirror::begin(&engine.db, router, targets, is_sealed)?);
         Ok(true)
+    }
+
+    /// The size of what both children get. It includes trimmed changes, so it must not stop a sealed shard.
+    fn doubled_bytes(&self) -> u64 {
+        if self.sealed().is_some() {
+            return 0;
+        }
+        let (engine, mut keys) = (&self.inner.engine, Keys::new(self.id()));
+        let ranges = [Kind::Change, Kind::Dedup, Kind::DedupBlock].map(|it| keys.kind_range(it));
+        engine.with_blobs(ranges.iter().map(|it| engine.table_bytes_in(it)).sum())
     }
 
     /// A sealed shard may use the reserve, because its keys are unavailable until it has children.

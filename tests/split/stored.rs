@@ -1,10 +1,10 @@
-//! `dump --data-dir` reads a node that was stopped during or after a split.
+//! A node's files during and after a split: `dump --data-dir` reads them, and a purge frees their space.
 
 use std::collections::BTreeSet;
 
 use tombolo_core::ShardId;
 use tombolo_storage::{Store, StoreConfig};
-use tombolo_testing::{Cluster, Invocation, SplitStep, tombolo};
+use tombolo_testing::{Cluster, Invocation, SplitStep, TIMEOUT, random_bytes, tombolo, wait_until};
 
 /// A node that has split two shards up to a step, and the dump of its region before that.
 async fn stopped_before(step: Option<SplitStep>) -> (Cluster, String) {
@@ -68,4 +68,33 @@ async fn a_dump_names_the_children_that_a_directory_lacks() {
     dump(&cluster, "--shards 0,1").await.fails(2, problem);
     dump(&cluster, "--shards 6").await.fails(2, "lacks shard 6;");
     assert_eq!(dump(&cluster, "--shards 2,4").await.succeeds().lines().count(), 4);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_split_that_is_short_of_room_purges_what_it_has_dropped_without_delay() {
+    let mut cluster = Cluster::start_in_zones(&[""], 1, |config| {
+        config.placement.split_delay = 2 * TIMEOUT;
+    })
+    .await;
+    let keys = cluster.client("us").await.namespace("default");
+    for seed in 0..20 {
+        keys.put(format!("key-{seed}"), random_bytes(seed, 2000)).await.unwrap();
+    }
+    cluster.begin_split(2).await;
+    let node = &mut cluster.nodes[0];
+    wait_until("the copy has begun", async || {
+        node.running().shards().catalog_shard().store().preparation().is_some()
+    })
+    .await;
+    node.stop().await;
+    node.start().await;
+    assert_eq!(node.running().store().drop_marks().len(), 2);
+
+    wait_until("the abandoned copy is purged", async || {
+        node.running().shards().headroom().observe(node.config.storage.reserve_bytes + 1);
+        node.running().store().drop_marks().is_empty()
+    })
+    .await;
+
+    cluster.stop().await;
 }

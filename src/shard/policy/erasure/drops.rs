@@ -13,6 +13,9 @@ use crate::shards::Shards;
 
 /// Long enough for the allocator to begin its next move.
 const QUIET_TIME: Duration = Duration::from_secs(3);
+/// A purge does not wait with less room than this many times a shard that must split. Its copy takes up to
+/// twice its size, and compactions need some, too.
+const SPLIT_ROOM_FACTOR: u64 = 3;
 
 /// Delays the purge of dropped replicas. Has the start of the delay, and the last time at which a further
 /// drop was in sight.
@@ -58,6 +61,13 @@ impl Shards {
         let may_wait = ages.map(Duration::from_millis).all(|age| delay <= age);
         timer.has_expired(Instant::now(), expects_more && may_wait, delay)
             || self.headroom().is_low()
+            || self.split_needs_room(&roster)
+    }
+
+    fn split_needs_room(&self, roster: &Roster) -> bool {
+        let room = self.headroom().free_bytes().saturating_sub(self.headroom().reserve_bytes());
+        let mut parents = roster.to_split().filter_map(|id| self.replica(id).ok());
+        parents.any(|it| room / SPLIT_ROOM_FACTOR < it.store().disk_bytes())
     }
 
     /// The shards of which this node has user data in a file, or can get some without a newer roster.

@@ -221,3 +221,22 @@ fn a_prepared_shard_does_not_expect_its_seal_forever() {
 
     assert_eq!(expected, [true, false]);
 }
+
+#[test]
+fn a_copy_needs_room_for_two_change_logs() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = StoreConfig { reserve_bytes: u64::MAX, ..StoreConfig::default() };
+    let parent = Store::open(dir.path(), config).unwrap().shard(PARENT).unwrap();
+    for number in 0..100 {
+        run_write(&parent, write(1, vec![put("key", incompressible(number, 2000))]));
+        parent.inner.pairs.write_back().unwrap();
+    }
+    parent.store().flush().unwrap();
+
+    let refused = parent.prepare_step(tree(), &rules());
+
+    let Err(StorageError::InsufficientSpace { needed_bytes, .. }) = refused else {
+        panic!("{refused:?}");
+    };
+    assert!(parent.inner.engine.disk_bytes(PARENT) < needed_bytes);
+}
