@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tombolo_core::{MemberState, NamespaceId, Rule};
 use tombolo_storage::PrepareStep;
 use tombolo_tasks::blocking;
@@ -15,6 +15,7 @@ const BUSY_PAUSE: Duration = Duration::from_millis(50);
 /// While clients write, the copy rests for this multiple of the time that it works.
 const REST_FACTOR: u32 = 2;
 const WRITES_AGE_MAX: Duration = Duration::from_secs(1);
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) type Rules = BTreeMap<NamespaceId, Rule>;
 
@@ -83,6 +84,9 @@ impl Copier {
         let own = shard.own_member();
         if own.state == MemberState::Active && catalog.own_member().incarnation <= own.incarnation {
             unknown = &unknown & &shards.deleted_namespaces().await?;
+        } else if timeout(CATALOG_TIMEOUT, catalog.group().catch_up()).await.is_err() {
+            // Perhaps only this node lacks the namespace. A joining region keeps what it has copied.
+            return Ok(());
         }
         shards.reload_catalog()?;
         let listed = shards.catalog().current();
