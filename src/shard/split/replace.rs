@@ -3,9 +3,9 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use tokio::time::Instant;
-use tombolo_core::{NodeId, ShardId, roster::Roster};
+use tombolo_core::{NodeId, ShardId, allocator::GroupReport, roster::Roster};
 
-use super::{SplitPhase, SplitStep, seal::is_absent};
+use super::{ShardSplit, SplitPhase, SplitStep, seal::is_absent};
 use crate::{catalog::NodesError, shards::Shards};
 
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,19 +54,45 @@ fn to_replace(shards: &Shards, roster: &Roster) -> Vec<ShardId> {
     roster.to_split().filter(|&id| leads && known.has_split(id)).collect()
 }
 
-/// The voters of a child that has committed an entry. `None` while one of them is about to build it, because
-/// without the parent it would need a snapshot.
+/// The voters of a child that has committed an entry. `None` while a voter or a host is about to build it,
+/// because without the parent it would need a snapshot.
 fn running_voters(shards: &Shards, parent: ShardId, child: ShardId) -> Option<BTreeSet<NodeId>> {
     let group = shards.status_of(child).filter(|it| !it.group.is_changing)?.group;
+    let parent_group = shards.status_of(parent).map(|it| it.group);
     let is_building = |&node: &NodeId| {
         let replicas = shards.node_status(node).unwrap_or_default().replicas;
         let report = shards.split_state.report(node, parent);
-        let advances =
-            report.is_some_and(|it| it.phase < SplitPhase::Sealed || it.waits_for.is_none());
-        advances
+        report.is_some_and(|it| will_build(node, &it, parent_group.as_ref()))
             && replicas.contains(&parent)
             && !replicas.contains(&child)
             && !is_absent(shards, node)
     };
-    (!group.voters.iter().any(is_building)).then_some(group.voters)
+    let is_awaited = group.voters.union(&shards.roster().hosts(parent)).any(is_building);
+    (!is_awaited).then_some(group.voters)
+}
+
+/// Whether the node with this report gets to the children without help.
+fn will_build(node: NodeId, report: &ShardSplit, parent: Option<&GroupReport>) -> bool {
+    if report.phase == SplitPhase::Sealed {
+        return report.waits_for.is_none();
+    }
+    // A change of members may follow the seal in the log. A node that it removes may never get the seal.
+    parent.is_none_or(|it| it.voters.contains(&node) || it.learners.contains(&node))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_has_left_the_parent_without_the_seal_is_not_awaited() {
+        let (voters, learners) = ([NodeId(1)].into(), [NodeId(2)].into());
+        let parent = GroupReport { voters, learners, ..GroupReport::default() };
+        let awaited = |phase| {
+            let report = ShardSplit { phase, ..ShardSplit::default() };
+            [1, 2, 3].map(|node| will_build(NodeId(node), &report, Some(&parent)))
+        };
+        assert_eq!(awaited(SplitPhase::Prepared), [true, true, false]);
+        assert_eq!(awaited(SplitPhase::Sealed), [true; 3]);
+    }
 }

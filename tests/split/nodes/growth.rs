@@ -1,9 +1,10 @@
 //! Splits together with moves, and with nodes that come and go.
 
 use tombolo_core::ShardId;
+use tombolo_shard::{SplitPhase, replace_parents};
 use tombolo_testing::{Cluster, SplitStep, Writing, quick_elections};
 
-use super::{US, equal_roots, fill};
+use super::{US, equal_roots, fill, wait_for_reason};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn six_nodes_split_a_shard_that_moves_after_its_preparation() {
@@ -74,6 +75,45 @@ async fn a_node_that_is_lost_at_the_seal_is_replaced_in_the_children() {
     cluster.wait_for_split(US, 4).await;
     cluster.wait_for_placement(US).await;
     assert!(cluster.shard_ids(US).into_iter().all(|id| cluster.hosts(US, id) == [0, 1, 3]));
+    assert_eq!(equal_roots(&cluster).await, before);
+    cluster.stop().await;
+}
+
+/// Otherwise the learner would delete the second of two copies, and then fetch snapshots.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_parent_stays_until_a_late_learner_has_built_its_children() {
+    let mut cluster = Cluster::start_in_zones(&[""], 1, |_| {}).await;
+    cluster.join(US, "").await;
+    cluster.wait_for_placement(US).await;
+    fill(&cluster).await;
+    let before = equal_roots(&cluster).await;
+    let (voter, learner) = (cluster.nodes[0].running(), cluster.nodes[1].id());
+    let shards = voter.shards();
+    cluster.suspend_splits_before(US, Some(SplitStep::Seal));
+    cluster.begin_split(2).await;
+    cluster
+        .wait_in(US, "both nodes are prepared", async || {
+            let phase = shards.split_progress().shards[&ShardId(0)].phase;
+            shards.responds(learner) && phase == SplitPhase::Prepared
+        })
+        .await;
+
+    voter.consensus().partition_from(&[learner]);
+    cluster.suspend_splits_before(US, None);
+    cluster
+        .wait_in(US, "the children have their members", async || {
+            [1, 2].into_iter().all(|id| {
+                let group = shards.status_of(ShardId(id)).map(|it| it.group);
+                group.is_some_and(|it| !it.is_changing && it.learners.contains(&learner))
+            })
+        })
+        .await;
+    replace_parents(shards).await.unwrap();
+    assert!(shards.is_splitting());
+    wait_for_reason(&cluster, 0, "node 2 has not applied the seal of shard 0").await;
+
+    voter.consensus().partition_from(&[]);
+    cluster.wait_for_split(US, 2).await;
     assert_eq!(equal_roots(&cluster).await, before);
     cluster.stop().await;
 }
