@@ -112,7 +112,9 @@ impl Region {
     /// Whether every shard keeps its majority without a node.
     pub(super) fn can_lose(&self, node: u64) -> bool {
         let is_left = |it: &&NodeId| it.0 != node && self.survey.responds(**it);
-        self.voters().iter().all(|voters| voters.len() < 2 * voters.iter().filter(is_left).count())
+        self.voters()
+            .values()
+            .all(|voters| voters.len() < 2 * voters.iter().filter(is_left).count())
     }
 
     pub(super) fn status(&mut self, node: u64) -> &mut NodeStatus {
