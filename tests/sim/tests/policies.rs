@@ -76,6 +76,14 @@ fn all_invariants_hold_and_the_histories_reach_every_stage_and_step() {
     });
 }
 
+/// A repair follows a dropped tombstone, and a restock is pending during a start check.
+#[test]
+fn rare_histories_pass() {
+    for seed in [54_151, 57_214] {
+        assert_passes(&History::generate(seed, None));
+    }
+}
+
 #[test]
 fn a_seed_has_one_outcome() {
     for seed in 0..6 {

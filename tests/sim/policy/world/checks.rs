@@ -214,10 +214,18 @@ impl World {
             let writes = self.oracle.applied(&frontier).filter(|write| write.delta.key == key);
             let mut context = VersionVector::new();
             writes.for_each(|write| context.add(write.delta.sibling.dot));
+            // A repair from a region that has dropped a tombstone brings its dots, but no record.
+            let mut dropped = VersionVector::new();
+            self.regions
+                .iter()
+                .filter_map(|it| it.collected.get(&key))
+                .for_each(|it| dropped.join(it));
+            let needed: VersionVector =
+                context.iter().filter(|&(actor, seq)| dropped.get(actor) < seq).collect();
             let lacks = |it: &&Region| {
                 it.stage() == Stage::Holding
                     && self.oracle.is_listed(it.id)
-                    && !it.frontier().covers_all(&context)
+                    && !it.frontier().covers_all(&needed)
                     && self.regions[at].state.members.admits(it.actor())
             };
             let lacking = self.participants().find(lacks).map(|it| it.id).filter(|_| participates);

@@ -52,10 +52,12 @@ impl World {
         with_restocks(write, &self.clearance(at))
     }
 
-    /// Like a leader, finds the counter only by its reminder.
+    /// Like a leader, finds the counter only by its reminder, and writes nothing during the start check.
     pub(super) fn confirm_restocks(&mut self, at: usize) {
         let is_reminder = |key: &Bytes| Mark::from_key(key).is_some_and(|it| it.tag.is_none());
-        if self.regions[at].state.records_in(NAMESPACE).any(|(key, _)| is_reminder(key)) {
+        if self.regions[at].is_trusted()
+            && self.regions[at].state.records_in(NAMESPACE).any(|(key, _)| is_reminder(key))
+        {
             let mutations = vec![mutation(Action::Confirm(Box::new(self.clearance(at))))];
             self.propose(at, Command::Write(Write { mutations, ..self.new_write(at) }));
         }
