@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tombolo_core::NodeId;
 use tombolo_raftlog::Vote;
 use tombolo_storage::{Position, ShardStore};
@@ -27,9 +27,13 @@ use crate::types::{
 };
 
 /// The pause before a voter whose group is not open is asked again.
-const ASK_PAUSE: Duration = Duration::from_millis(10);
-/// After this time, the first leader is left to the usual elections.
-const CAMPAIGN_TIMEOUT: Duration = Duration::from_secs(10);
+const ASK_PAUSE_MIN: Duration = Duration::from_millis(10);
+const ASK_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The time until an election is repeated, because its requests may be lost. It doubles each time, so
+/// that a slow one can end.
+const ELECTION_PAUSE: Duration = Duration::from_millis(400);
+/// After these, the first leader is left to the election timeouts.
+const ELECTIONS_MAX: u32 = 7;
 
 /// The members with which both children begin: the parent's voters at the seal.
 #[derive(Clone, Debug)]
@@ -68,26 +72,39 @@ pub(crate) fn inherit_term(log: &tombolo_raftlog::Group, data: &ShardStore) -> i
     Ok(true)
 }
 
-/// Starts an election as soon as a majority has opened the group. An earlier one would fail, and the
-/// next would wait for the election timeout.
+/// Campaigns until the group has a leader, so that clients need not wait for an election timeout.
 pub(crate) async fn campaign(group: Group, transport: Arc<Transport>) {
+    let attempts = async {
+        for attempt in 0..ELECTIONS_MAX {
+            until_majority_is_open(&group, &transport).await;
+            // The group's supervision reports a stopped core.
+            let _ = group.raft().trigger().elect(true).await;
+            sleep(ELECTION_PAUSE * 2_u32.pow(attempt)).await;
+        }
+    };
+    let mut leadership = group.leadership();
+    let elected = async { leadership.wait_for(|it| it.leader.is_some()).await.is_ok() };
+    // Cancellation safe: an election that has begun continues.
+    tokio::select! {
+        biased;
+        _ = elected => {}
+        () = attempts => {}
+    }
+}
+
+async fn until_majority_is_open(group: &Group, transport: &Transport) {
     let (members, own) = (group.latest_members(), group.node().0);
-    let (first_vote, number) = (group.replica().newest_vote(), group.replica().group());
-    let transport = &transport;
+    let (begun, number) = (Instant::now(), group.replica().group());
     let until_open = |voter| async move {
         while voter != own && transport.newest_vote(voter, number).await.is_err() {
-            sleep(ASK_PAUSE).await;
+            sleep((begun.elapsed() / 10).clamp(ASK_PAUSE_MIN, ASK_PAUSE_MAX)).await;
         }
         voter
     };
     let mut opening: FuturesUnordered<_> = members.voter_ids().map(until_open).collect();
     let mut open = BTreeSet::new();
     while !has_majority(&members, |voter| open.contains(voter)) {
-        let Ok(Some(voter)) = timeout(CAMPAIGN_TIMEOUT, opening.next()).await else { return };
+        let Some(voter) = opening.next().await else { return };
         open.insert(voter);
-    }
-    if group.replica().newest_vote() == first_vote {
-        // The group's supervision reports a stopped core.
-        let _ = group.raft().trigger().elect(true).await;
     }
 }
