@@ -26,7 +26,7 @@ use tombolo_core::{
     decode_batch,
     element::Kind,
     encode_batch,
-    feed::{Cursor, Progress},
+    feed::{Cursor, PendingSplits, Progress},
     ledger::{Cause, LedgerEntry, LedgerHead, LedgerId, LedgerPosition, Review, ReviewOutcome},
     level,
     merkle::digest,
@@ -456,6 +456,15 @@ fn hashes_and_tokens_never_change() {
         vec![cursor(Progress::Start), cursor(Progress::Before(data("k"))), cursor(Progress::Live)];
     let (cursors, splits) = ((0..).map(ShardId).zip(cursors).collect(), Default::default());
     let resume = ResumeToken { namespace: NAMESPACE, filter: 0xf1, cursors, splits }.encode(&key);
+    let after_split = ResumeToken {
+        namespace: NAMESPACE,
+        filter: 0xf1,
+        cursors: vec![
+            (ShardId(301), cursor(Progress::Live)),
+            (ShardId(302), cursor(Progress::Start)),
+        ],
+        splits: PendingSplits { children: [ShardId(302)].into(), parents: [ShardId(150)].into() },
+    };
     let context = encode_context(&key, NAMESPACE, b"key", &vector());
     let member = Member { incarnation: 3, state: MemberState::Active };
     let decision = encode_decision(&key, EU.region, member);
@@ -478,6 +487,7 @@ fn hashes_and_tokens_never_change() {
         ("session token", sessions[0].to_vec()),
         ("token set", set.to_vec()),
         ("resume token", resume.to_vec()),
+        ("resume token after a split", after_split.encode(&key).to_vec()),
         ("context", context.to_vec()),
         ("decision", decision.to_vec()),
         ("decision to split", encode_split(&key, 384).to_vec()),
