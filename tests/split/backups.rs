@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, future::poll_fn, path::Path, task::Poll};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tombolo_client::{
-    Client, Operations,
+    Client, ConflictFilter, Operations,
     proto::{self as pb, Rule},
 };
 use tombolo_commands::Exit;
@@ -15,8 +15,8 @@ use tombolo_proto::v1::{
 };
 use tombolo_testing::{
     Cluster, Invocation, US_AND_EU, channel, copy_dir, frequent_cleanup, in_time, program,
-    random_bytes, values, wait_for_keys, wait_for_membership, wait_until, wait_until_no_tombstones,
-    world::held_by,
+    random_bytes, values, wait_for_keys, wait_for_membership, wait_for_namespace, wait_until,
+    wait_until_no_tombstones, with_links_paused, world::held_by,
 };
 
 use crate::placement::backups::{create_backup, has_begun_export};
@@ -246,4 +246,65 @@ async fn a_backup_has_the_children_of_a_shard_that_splits_during_the_export() {
     assert_eq!(manifest["shardIds"], json!([2, 3, 4, 5]), "{log}");
     cluster.command("us", "backup verify").arg(&place).await.shows("default: 30 records");
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_interrupted_backup_keeps_a_stored_parent_and_continues_with_children() {
+    let old = start(2).await;
+    fill(&old.client("us").await, "default").await;
+    let (stored, (place, first)) = (old.data_shards()[0].0, back_up(&old).await);
+    // As if the command had ended in the last shard, which is the catalog's.
+    let (folder, last) = (place.path().join(first["name"].as_str().unwrap()), 1 - stored);
+    for file in ["backup.json".to_owned(), format!("shard-{last:04}/index")] {
+        std::fs::remove_file(folder.join(file)).unwrap();
+    }
+    old.split(4).await;
+
+    let manifest = old.command("us", "backup create -o json").arg(place.path()).await.json();
+    assert_eq!(manifest["name"], first["name"]);
+    assert_eq!(manifest["shardIds"], json!([stored, 2 + 2 * last, 3 + 2 * last]));
+    let expected = roots(&old);
+    old.stop().await;
+
+    let new = start(2).await;
+    new.command("us", "backup restore").arg(place.path()).await.succeeds();
+    assert_eq!(roots(&new), expected);
+    new.stop().await;
+}
+
+/// The id of each conflict in `documents`, and whether it is reviewed.
+async fn ledger(client: &Client) -> Vec<(String, bool)> {
+    let list = client.conflicts("documents").list(&ConflictFilter::default(), 100).await.unwrap();
+    let mut rows: Vec<_> = list.rows.into_iter().map(|it| (it.id, it.review.is_some())).collect();
+    rows.sort();
+    rows
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_divides_conflicts_and_their_marks_among_the_children() {
+    let (old, us, eu) = Cluster::start_pair(1).await;
+    old.wait_for_newest_level().await;
+    us.admin().create_namespace("documents", Rule::Json).await.unwrap();
+    wait_for_namespace(&eu, "documents").await;
+    with_links_paused(&us, &eu, async || {
+        for number in 0..12 {
+            for (client, value) in [(&us, r#"{"a":1}"#), (&eu, r#"{"a":2}"#)] {
+                client.namespace("documents").put(format!("k{number}"), value).await.unwrap();
+            }
+        }
+    })
+    .await;
+    wait_until("us has all conflicts", async || ledger(&us).await.len() == 12).await;
+    for (id, _) in ledger(&us).await.into_iter().skip(2) {
+        us.conflicts("documents").review(id).await.unwrap();
+    }
+    let (expected, (place, _)) = (ledger(&us).await, back_up(&old).await);
+    old.stop().await;
+
+    let new = start(1).await;
+    new.split(4).await;
+    new.command("us", "backup restore").arg(place.path()).await.succeeds();
+    new.wait_ready().await;
+    assert_eq!(ledger(&new.client("us").await).await, expected);
+    new.stop().await;
 }

@@ -4,6 +4,7 @@ mod backups;
 mod commands;
 mod nodes;
 mod policies;
+mod python;
 mod regions;
 mod registers;
 mod requests;

@@ -17,7 +17,8 @@ use tombolo_testing::{
     wait_until, wait_until_no_tombstones,
 };
 
-use crate::values::sink::harness::{Webhook, create, key_of, status};
+use super::python::released_python;
+use crate::values::sink::harness::{self, Webhook, create, key_of, status};
 
 type Rows = BTreeMap<String, String>;
 
@@ -188,14 +189,9 @@ async fn sinks_and_a_stopped_watcher_end_equal_to_the_data_after_two_doublings()
 #[ignore = "needs the program of release 0.3 in TOMBOLO_0_3, and `scripts/lib/test-python setup`"]
 async fn sinks_and_a_python_watcher_of_release_0_3_end_equal_to_the_data_after_two_doublings() {
     let old = Path::new(&std::env::var_os("TOMBOLO_0_3").unwrap()).canonicalize().unwrap();
-    let (root, files) = (Path::new(env!("CARGO_MANIFEST_DIR")), TempDir::new().unwrap());
-    let archive = files.path().join("client.zip");
-    let git = Invocation::of("git").dir(root).words("archive d7e28713:clients/python/src -o");
-    git.arg(&archive).await.succeeds();
-    let tools = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("tools");
+    let files = TempDir::new().unwrap();
     Box::pin(follow_two_doublings(&old, async |cluster| {
-        let python = Invocation::of(tools.join("pytest/bin/python")).env("PYTHONPATH", &archive);
-        let watcher = python.arg(root.join("tests/split/watcher.py"));
+        let watcher = released_python("watcher.py", files.path()).await;
         watcher.arg(&cluster.addresses("us")[0]).arg(files.path().join("copy")).await.json()
     }))
     .await;
@@ -285,5 +281,33 @@ async fn a_token_waits_for_a_region_to_split_whose_late_commit_arrives_once_in_e
         changes.sort();
         assert_eq!(changes, [1, 1, 2, 2].map(|id: u32| (id, keys[id as usize - 1].clone())));
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_children_delete_the_keys_that_an_interrupted_snapshot_has_delivered_ahead() {
+    let cluster = Cluster::start_configured(&[("us", 1)], 1, frequent_cleanup).await;
+    cluster.wait_for_placement("us").await;
+    let (us, endpoint) = (cluster.client("us").await, &cluster.addresses("us")[0]);
+    create(&[&us], "sinks", Rule::Lww).await;
+    let (keys, webhook) = (us.namespace("default"), Webhook::start().await);
+    ('a'..='l').fold(keys.commit(), |all, it| all.put(it.to_string(), "v")).await.unwrap();
+    // The receiver gets keys, but the sink never learns that.
+    webhook.inbox().unconfirmed_after = Some(1);
+    let sink = harness::Sink::of("default", endpoint, &webhook, "--instance a");
+    webhook.wait_for_text("a", "v").await;
+    sink.kill().await;
+    keys.delete("a").await.unwrap();
+    cluster.split(4).await;
+    wait_until_no_tombstones(&[&us]).await;
+
+    webhook.inbox().unconfirmed_after = None;
+    let sink = harness::Sink::of("default", endpoint, &webhook, "--instance a");
+    sink.wait_for_log("the snapshot is delivered").await;
+    sink.terminate().await;
+    assert_eq!(String::from_iter(webhook.copy().into_keys()), "bcdefghijkl");
+    let deletion = webhook.changes("a").pop().unwrap();
+    let owner = cluster.nodes[0].running().shards().topology().shard_of(b"a");
+    assert_eq!(deletion["source"]["shard"], owner.0);
     cluster.stop().await;
 }

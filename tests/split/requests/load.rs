@@ -5,9 +5,12 @@ use std::{cell::Cell, process::Stdio};
 use futures::future::{join_all, join3};
 use tombolo_client::{Client, Keyspace, Operations, proto::Rule};
 use tombolo_core::{ShardId, split::ShardTree};
-use tombolo_testing::{Cluster, Invocation, RULES, frequent_cleanup, random_bytes};
+use tombolo_testing::{Cluster, RULES, frequent_cleanup, random_bytes};
 
-use crate::split::registers::{BLOB_BYTES, Caller, PAUSE, Registers};
+use crate::split::{
+    python::released_python,
+    registers::{BLOB_BYTES, Caller, PAUSE, Registers},
+};
 
 fn rules() -> impl Iterator<Item = (&'static str, Rule)> {
     RULES.into_iter().chain([("json", Rule::Json), ("bounded", Rule::Bounded)])
@@ -113,12 +116,9 @@ async fn registers_stay_linearizable_and_no_write_of_any_rule_is_lost() {
 #[ignore = "needs the released programs in TOMBOLO_0_2 and TOMBOLO_0_3, and the Python tests' environment"]
 async fn registers_stay_linearizable_for_released_clients() {
     let (cluster, source) = (start().await, tempfile::TempDir::new().unwrap());
-    let archive = Invocation::of("git").words("archive d7e28713:clients/python/src").await;
-    archive.succeeds();
-    Invocation::of("tar").arg("x").dir(&source).input(&archive.bytes).await.succeeds();
     let addresses = cluster.addresses("us");
-    let python = Invocation::of("target/tools/pytest/bin/python").env("PYTHONPATH", source.path());
-    let mut python = python.arg("tests/split/requests/load.py").arg(&addresses[0]).into_command();
+    let python = released_python("requests/load.py", source.path()).await;
+    let mut python = python.arg(&addresses[0]).into_command();
     let python = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut callers = vec![Caller::Python(Box::new(python))];
     for (variable, address) in ["TOMBOLO_0_2", "TOMBOLO_0_3"].into_iter().zip(&addresses[1..]) {
