@@ -12,6 +12,7 @@
 mod compare;
 mod connect;
 mod contact;
+mod descendants;
 mod repairs;
 mod splitting;
 mod stream;

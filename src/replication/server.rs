@@ -286,7 +286,12 @@ impl LinkService for LinkServer {
             return Err(Status::invalid_argument("the first message must be `open`"));
         };
         let (id, peer, is_joining) = self.identify(&extensions, open.identity, open.shard)?;
-        self.hear_split(id, peer.region, &open.split.unwrap_or_default());
+        let state = open.split.unwrap_or_default();
+        // A caller that lacks the shard only checks an ancestor for lost writes.
+        let lacks_shard = state.stage() == pb::LinkSplitStage::Absent;
+        if !lacks_shard {
+            self.hear_split(id, peer.region, &state);
+        }
         if let Some(stage) = split::stage_without_links(&self.shards, id) {
             let state = split::with_decision(self.shards.catalog_shard(), stage);
             return Ok(self.split_only(peer, Some(state)));
@@ -312,7 +317,7 @@ impl LinkService for LinkServer {
         let opened = pb::pull_response::Body::Opened(opened);
         // The channel is new and has room.
         let _ = replies.try_send(Ok(pb::PullResponse { body: Some(opened) }));
-        if refusal.is_some() || shard.own_member().state.is_joining() {
+        if lacks_shard || refusal.is_some() || shard.own_member().state.is_joining() {
             return Ok(Response::new(Box::pin(ReceiverStream::new(receiver))));
         }
         shard.topology().regions.report(peer.region, open.link_addresses);

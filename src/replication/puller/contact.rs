@@ -114,6 +114,16 @@ impl Puller {
         address: &str,
         open: pb::Open,
     ) -> Result<(Halves, pb::OpenResponse), PullError> {
+        let (halves, opened) = self.call_peer(address, open).await?;
+        self.hear_split(&opened.split.clone().unwrap_or_default())?;
+        Ok((halves, opened))
+    }
+
+    pub(super) async fn call_peer(
+        &self,
+        address: &str,
+        open: pb::Open,
+    ) -> Result<(Halves, pb::OpenResponse), PullError> {
         let channel = self.channels.get(&self.peer.name, address);
         let channel = channel.map_err(|error| broken(error.to_string()))?;
         let mut client = link_client(channel);
@@ -133,7 +143,6 @@ impl Puller {
             Ok(Ok((stream, opened))) => {
                 wire::check_identity(self.shard.topology(), opened.identity.clone())
                     .map_err(|status| classify(address, &status))?;
-                self.hear_split(&opened.split.clone().unwrap_or_default())?;
                 Ok(((requests, stream), opened))
             }
             Ok(Err(status)) => Err(classify(address, &status)),

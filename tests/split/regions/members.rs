@@ -168,3 +168,94 @@ async fn a_region_that_has_lost_its_disks_splits_before_it_is_recovered() {
     assert_eq!(values(&eu, "default").await.len(), 4);
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_on_disk_images_from_before_two_doublings_refuses_writes_before_it_has_split() {
+    // One of the two is the catalog's shard, whose link stays open.
+    for parent in [ShardId(0), ShardId(1)] {
+        let (mut cluster, us, eu) = Cluster::start_pair(SHARDS).await;
+        let key = cluster.keys_in(parent, "lost-", 1).remove(0);
+        put_keys(&cluster, &eu, "kept-", 1).await;
+        let image = cluster.node("eu").stop_and_back_up().await;
+        let eu = cluster.start_region("eu").await;
+        cluster.split(8).await;
+        eu.namespace("default").put(key.clone(), "v").ack_regions(1).await.unwrap();
+        cluster.node("eu").stop_and_restore(&image).await;
+        cluster.node("eu").config.placement.split_delay = Duration::from_secs(600);
+        let eu = cluster.start_region("eu").await;
+
+        wait_for_membership(&us, "eu", Membership::Regressed).await;
+        let refusal = eu.namespace("default").put(key, "v").await.unwrap_err();
+        assert_eq!(refusal.reason(), Some("COUNTERS_WENT_BACK"), "{refusal}");
+        assert_eq!(cluster.shard_ids("eu").len(), 2);
+        cluster.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_that_restarts_while_only_its_peer_has_split_keeps_writing() {
+    let (mut cluster, us, eu) = Cluster::start_pair(SHARDS).await;
+    put_keys(&cluster, &eu, "kept-", 1).await;
+    prepare_both(&cluster).await;
+    finish_split(&cluster, "us").await;
+    put_keys(&cluster, &us, "us-", 0).await;
+    cluster.node("eu").stop().await;
+    cluster.node("eu").config.placement.split_delay = Duration::from_secs(600);
+    let eu = cluster.start_region("eu").await;
+
+    wait_until_links_wait_for_eu(&eu, 2).await;
+    put_keys(&cluster, &eu, "eu-", 0).await;
+    cluster.stop().await;
+}
+
+/// Cuts eu off, lets it decide on four shards, and fences it.
+async fn fenced_with_a_decision() -> World {
+    let world = World::start_with(&US_AND_EU, |_| {}).await;
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    put_keys(&world.cluster, &eu, "eu-", 1).await;
+    put_keys(&world.cluster, &us, "us-", 1).await;
+    wait_until("eu knows the level of us", async || eu.admin().check_split(4).await.is_ok()).await;
+    world.cut_off("eu");
+    eu.admin().split_shards(4).await.unwrap();
+    us.admin().fence_region("eu").await.unwrap();
+    world.cluster.nodes[0].wait_for_passes("membership", 1).await;
+    world
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_decision_of_a_fenced_region_counts_only_after_its_return() {
+    let world = fenced_with_a_decision().await;
+    let (cluster, us, eu) = (&world.cluster, world.client("us"), world.client("eu"));
+    world.heal();
+    // The handshake that tells eu has carried its signed decision.
+    wait_for_membership(&eu, "eu", Membership::Fenced).await;
+    put_keys(cluster, &us, "later-", 0).await;
+    assert_eq!(cluster.nodes[0].running().shards().wanted_count(), 2);
+
+    us.admin().add_region("eu", 0, vec![]).await.unwrap();
+    wait_for_membership(&us, "eu", Membership::Active).await;
+    for region in ["us", "eu"] {
+        cluster.wait_for_split(region, 4).await;
+    }
+    verify(cluster).await.succeeds();
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_decision_that_is_signed_with_another_key_counts_only_when_the_keys_are_equal() {
+    let (mut cluster, us, _) = Cluster::start_pair(SHARDS).await;
+    cluster.node("eu").stop().await;
+    cluster.begin_split(4).await;
+    let key = cluster.node("eu").config.cluster_key.replace("the secret of another cluster".into());
+    let eu = cluster.start_region("eu").await;
+    // The handshakes of these links have carried the decision.
+    put_keys(&cluster, &us, "us-", 1).await;
+    put_keys(&cluster, &eu, "eu-", 1).await;
+    assert_eq!(cluster.node("eu").running().shards().wanted_count(), 2);
+
+    cluster.node("eu").stop().await;
+    cluster.node("eu").config.cluster_key = key;
+    cluster.start_region("eu").await;
+    cluster.wait_for_split("eu", 4).await;
+    cluster.stop().await;
+}

@@ -1,0 +1,83 @@
+//! Checks a shard for lost writes when the peer has already split it.
+//!
+//! The two regions then have no link for its keys. But until this region seals the shard, no descendant
+//! anywhere can have more of this region's writes than the shard itself. Without this check, a region on
+//! disk images from before a split would serve old data for as long as it takes to split again.
+
+use futures::future::join_all;
+use tokio::time::Instant;
+use tombolo_core::{Member, MemberState, NamespaceId, ShardId, members::Mismatch};
+use tombolo_proto::internal::v1::{self as pb, LinkSplitStage};
+use tombolo_shard::{Consistency, PeerSplit};
+
+use super::{PullError, Puller, broken};
+use crate::config::INGEST_TIMEOUT;
+
+impl Puller {
+    /// Fails if the peer's descendants of the shard prove a regression. Returns whether all were compared.
+    /// Does nothing after the first contact with the peer.
+    pub(super) async fn check_descendants(&self, own: Member) -> Result<bool, PullError> {
+        let (shard, tree) = (&self.shard, self.shard.topology().tree());
+        if own.state != MemberState::Active
+            || shard.is_sealed()
+            || shard.has_contact(self.peer.id)
+            || shard.peers().splits.of(self.peer.id) != PeerSplit::Sealed
+        {
+            return Ok(false);
+        }
+        let (mut sealed, mut is_complete) = (vec![shard.id()], true);
+        while !sealed.is_empty() {
+            let ids = Vec::from_iter(sealed.drain(..).filter_map(|id| tree.children(id)).flatten());
+            let asked = Vec::from_iter(ids.iter().map(|&id| self.ask_descendant(id, own)));
+            let answers = join_all(asked).await;
+            for (id, answer) in ids.into_iter().zip(answers) {
+                match answer {
+                    Some(opened) if stage_of(&opened) == LinkSplitStage::Sealed => sealed.push(id),
+                    Some(opened) => self.check_descendant(own, opened).await?,
+                    None => is_complete = false,
+                }
+            }
+        }
+        Ok(is_complete)
+    }
+
+    async fn ask_descendant(&self, id: ShardId, own: Member) -> Option<pb::OpenResponse> {
+        let mut search = self.leader_search();
+        while let Some(address) = search.next() {
+            let split =
+                pb::LinkSplit { stage: LinkSplitStage::Absent.into(), ..Default::default() };
+            let open =
+                pb::Open { shard: id.0.into(), split: Some(split), ..self.first_message(own) };
+            match self.call_peer(&address, open).await {
+                Ok((_, opened)) if stage_of(&opened) != LinkSplitStage::Absent => {
+                    return Some(opened);
+                }
+                // That node has not learned of the seal yet.
+                Ok(_) => {}
+                Err(error) => search.follow(error.leader_hint()),
+            }
+        }
+        None
+    }
+
+    async fn check_descendant(
+        &self,
+        own: Member,
+        opened: pb::OpenResponse,
+    ) -> Result<(), PullError> {
+        // Followers may have started the children already. If so, this applies the seal.
+        let (latest, deadline) = (Consistency::Linearizable, Instant::now() + INGEST_TIMEOUT);
+        let ready = self.shard.prepare_read(NamespaceId::CATALOG, &latest, deadline);
+        ready.await.map_err(|error| broken(format!("not ready to compare: {error}")))?;
+        let contact = self.read_contact(own, opened)?;
+        let steps = [contact.handshake.next_step(), contact.handshake_on_held().next_step()];
+        match steps.into_iter().filter_map(Result::err).find(Mismatch::is_regression) {
+            Some(mismatch) if !contact.omits_users => Err(self.mismatch(&mismatch)),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn stage_of(opened: &pb::OpenResponse) -> LinkSplitStage {
+    opened.split.as_ref().map_or(LinkSplitStage::Unspecified, pb::LinkSplit::stage)
+}
