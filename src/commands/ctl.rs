@@ -14,7 +14,7 @@ mod node;
 pub(crate) mod placement;
 pub(crate) mod region;
 mod repair;
-pub(crate) mod shards;
+mod shards;
 pub(crate) mod status;
 mod upgrade;
 mod verify;

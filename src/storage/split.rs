@@ -267,7 +267,7 @@ impl ShardStore {
 
 impl Store {
     fn level_0_files(&self) -> u64 {
-        let level_0 = self.engine.db.property_value(&properties::num_files_at_level(0));
+        let level_0 = self.engine.db.property_value(properties::num_files_at_level(0));
         level_0.ok().flatten().and_then(|it| it.parse().ok()).unwrap_or(0)
     }
 

@@ -132,11 +132,6 @@ async fn split(admin: &Admin, args: &Split, io: &mut Io) -> Result<Exit, Failure
     Ok(Exit::Ok)
 }
 
-/// Waits until all regions have at least `count` shards, and reports their progress.
-pub(crate) async fn wait_for_split(admin: &Admin, io: &mut Io, count: u32) -> Result<(), Failure> {
-    wait(admin, count, Duration::MAX, io).await.map(drop)
-}
-
 /// Returns the last status; `None` if the time is up.
 async fn wait(
     admin: &Admin,

@@ -7,7 +7,7 @@ use crate::run_until_covered;
 const MUTANT_SEEDS: u64 = 4_000;
 
 fn history(seed: u64) -> History {
-    History::generate(seed, [2, 3, 5][usize::try_from(seed % 3).unwrap()]).with_splits(seed)
+    History::generate(seed, [2, 3, 5][usize::try_from(seed % 3).expect("small")]).with_splits(seed)
 }
 
 #[test]
