@@ -20,7 +20,7 @@ pub(crate) async fn measure(
     let load = size.load(session);
     let measure = async |servers: &Servers| {
         phases::store(session, servers, load).await?;
-        phases::observe(session, servers, (load, rate), "join", join(servers)).await
+        Box::pin(phases::observe(session, servers, (load, rate), "join", join(servers))).await
     };
     size.start(session, cluster).await?.stop_after(measure).await
 }

@@ -26,7 +26,8 @@ pub(crate) async fn measure(
             None => half_of_highest_rate(session, servers, load).await?,
         };
         let tables =
-            phases::observe(session, servers, (load, rate), "split", split(servers)).await?;
+            Box::pin(phases::observe(session, servers, (load, rate), "split", split(servers)))
+                .await?;
         Ok(format!("{} shards double, at {rate} puts a second. {tables}", servers.shards))
     };
     size.start(session, cluster).await?.stop_after(measure).await
