@@ -4065,7 +4065,7 @@ pub enum LinkSplitStage {
     Prepared = 1,
     /// The link ends. That of the catalog's shard continues with the system's namespaces.
     Sealed = 2,
-    /// The region has not split the shard's parent.
+    /// The region has not split the shard's parent. Such a caller gets only the handshake.
     Absent = 3,
 }
 impl LinkSplitStage {
