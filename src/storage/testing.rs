@@ -840,10 +840,13 @@ pub(crate) fn assert_caches_match(shard: &ShardStore, state: &MemoryState) {
         );
         let stored: Vec<_> =
             state.records_in(namespace).map(|(key, it)| (key.clone(), it.clone())).collect();
-        assert_eq!(shard.page(namespace, b"", None, 99, usize::MAX).unwrap().records, stored);
+        assert_eq!(
+            shard.page(namespace, b"", None, stored.len() + 1, usize::MAX).unwrap().records,
+            stored
+        );
         let (mut with_value, dead): (Vec<_>, Vec<_>) =
             stored.into_iter().partition(|(_, record)| !record.is_dead());
-        assert_eq!(shard.tombstones(namespace, b"", 99).unwrap(), dead);
+        assert_eq!(shard.tombstones(namespace, b"", dead.len() + 1).unwrap(), dead);
         with_value.reverse();
         let is_next = |key, record| with_value.pop().unwrap() == (key, record);
         shard.namespace_snapshot(namespace).each_record(is_next).unwrap();

@@ -38,8 +38,12 @@ pub(crate) async fn create_backup(node: &TestNode, place: &Path, log: &Path) -> 
 }
 
 pub(crate) fn has_begun_export(node: &TestNode) -> bool {
-    let mut has_begun = false;
-    tombolo_audit::read(&node.config.data_dir.join("audit"), |line| {
+    let (dir, mut has_begun) = (node.config.data_dir.join("audit"), false);
+    // The first event creates it.
+    if !dir.exists() {
+        return false;
+    }
+    tombolo_audit::read(&dir, |line| {
         has_begun |= line.event.method == "ExportShard" && line.event.outcome == "OK";
     })
     .unwrap();
