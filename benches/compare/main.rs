@@ -135,7 +135,7 @@ enum Command {
         #[command(flatten)]
         args: MeasureArgs,
     },
-    /// Double the shards of a region with 5 GB while clients write (about 20 minutes, and 35 GB of disk)
+    /// Double the shards of a region with 5 GB while clients write (about 45 minutes, and 35 GB of disk)
     Split {
         /// Puts per second [default: half of the highest rate]
         #[arg(long, value_name = "CALLS", value_parser = clap::value_parser!(u32).range(1..=100_000))]
