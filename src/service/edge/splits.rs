@@ -161,9 +161,7 @@ impl Gateway {
     /// Whether a shard is a child that the roster does not have yet, so that its group may not be running.
     pub(super) fn is_starting(&self, id: ShardId) -> bool {
         let (tree, roster) = (self.topology().tree(), self.shards().roster());
-        // Every forwarded request asks, and `has_replaced` reads all shards.
-        !roster.placement.shards.contains_key(&id)
-            && tree.parent(id).is_some_and(|it| self.has_split(it) && !roster.has_replaced(it))
+        tree.parent(id).is_some_and(|it| self.has_split(it) && !roster.has_replaced(it))
     }
 
     /// Waits a moment for a child that this node is about to start.
