@@ -130,14 +130,20 @@ impl Observer<'_> {
     }
 
     async fn observe(&self, phase: &'static str) -> anyhow::Result<Window> {
-        progress::show(phase);
         self.servers.pids().into_iter().try_for_each(usage::reset_peak_memory)?;
         sleep(self.length).await;
         let peaks = self.servers.pids().into_iter().filter_map(usage::peak_memory);
         let (peak_bytes, latencies) = (peaks.max().unwrap_or(0), self.latencies.take());
         // A new node may not listen yet.
         let stored = of_each_node(self.servers, &STORED).await.unwrap_or_default();
-        Ok(Window { phase, latencies, peak_bytes, stored })
+        let window = Window { phase, latencies, peak_bytes, stored };
+        let ([_, p99, slowest], bytes) =
+            (percentiles([&window]), window.stored.iter().sum::<f64>());
+        progress::show(&format!(
+            "{phase}: p99 {p99:.1} ms, slowest {slowest:.0} ms, {:.0} MB stored",
+            bytes / 1e6
+        ));
+        Ok(window)
     }
 }
 

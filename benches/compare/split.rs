@@ -42,7 +42,7 @@ async fn half_of_highest_rate(
     // Long enough for flushes and compactions.
     let load = Load { seconds: 2 * load.seconds, ..load };
     let run = run::measure(&session.environment.data, servers, "", 1, load).await?;
-    idle::wait(servers, idle::MOMENT).await?;
+    idle::wait(servers, idle::SETTLED).await?;
     load.at_rate(run.throughput / 2.0).rate.context("no rate")
 }
 
