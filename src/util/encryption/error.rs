@@ -1,0 +1,34 @@
+//! A problem with a master key is never damage: damaged data is set aside, and fetched again.
+
+use std::{io, path::PathBuf};
+
+use crate::MasterKeyId;
+
+/// Why a keyring cannot be opened or changed. No message contains a key.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyError {
+    #[error("cannot use the key in {origin}: {detail}")]
+    Invalid { origin: String, detail: String },
+    #[error(
+        "the key in {origin} does not belong to this data directory: {} needs the master key {needed}, not {given}",
+        dir.display()
+    )]
+    Wrong { origin: String, dir: PathBuf, needed: MasterKeyId, given: MasterKeyId },
+    #[error("both copies of the keyring in {} are damaged or missing", dir.display())]
+    LostKeyring { dir: PathBuf },
+    #[error("a newer release has written the keyring in {}", dir.display())]
+    NewerFormat { dir: PathBuf },
+    #[error("cannot access {}: {error}", path.display())]
+    Io { path: PathBuf, error: io::Error },
+}
+
+/// Bytes that the directory's keys cannot decrypt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the encrypted data is damaged, or belongs to another data directory")]
+pub struct Damaged;
+
+impl From<Damaged> for io::Error {
+    fn from(error: Damaged) -> Self {
+        Self::new(io::ErrorKind::InvalidData, error)
+    }
+}
