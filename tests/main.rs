@@ -7,6 +7,7 @@ mod cli;
 mod compiler;
 mod config;
 mod docs;
+mod encryption;
 mod errors;
 mod inputs;
 mod it;

@@ -24,6 +24,7 @@ pub mod demo;
 pub mod drill;
 pub mod extra_region;
 pub mod http;
+pub mod key_file;
 pub mod latency;
 pub mod layout;
 pub mod network;
