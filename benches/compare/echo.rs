@@ -103,6 +103,20 @@ impl ClusterService for Cluster {
         Err(Status::unimplemented("this server stores nothing on disk"))
     }
 
+    async fn reload_master_key(
+        &self,
+        _: Request<v1::ReloadMasterKeyRequest>,
+    ) -> Result<Response<v1::ReloadMasterKeyResponse>, Status> {
+        Err(Status::unimplemented("this server stores nothing on disk"))
+    }
+
+    async fn renew_data_keys(
+        &self,
+        _: Request<v1::RenewDataKeysRequest>,
+    ) -> Result<Response<v1::RenewDataKeysResponse>, Status> {
+        Err(Status::unimplemented("this server stores nothing on disk"))
+    }
+
     async fn finish_upgrade(
         &self,
         _: Request<v1::FinishUpgradeRequest>,

@@ -2709,6 +2709,45 @@ pub struct Node {
     /// Whether an operator has removed it, and its replicas are still moving away.
     #[prost(bool, tag = "19")]
     pub leaving: bool,
+    /// Unset if it did not respond, has an older version, or the caller lacks the grant `observe`.
+    #[prost(message, optional, tag = "20")]
+    pub encryption: ::core::option::Option<NodeEncryption>,
+}
+/// The encryption of a node's data directory.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeEncryption {
+    /// If false, the other fields are empty.
+    #[prost(bool, tag = "1")]
+    pub encrypted: bool,
+    /// The key that the node needs to start: the first 16 hexadecimal digits of its SHA-256.
+    #[prost(string, tag = "2")]
+    pub master_key_id: ::prost::alloc::string::String,
+    /// The keys that are still in use. New files get the last one. With more than one, a renewal is running.
+    #[prost(message, repeated, tag = "3")]
+    pub data_keys: ::prost::alloc::vec::Vec<DataKey>,
+    /// What holds the renewal up; empty if nothing does.
+    #[prost(string, tag = "4")]
+    pub renewal_waits_for: ::prost::alloc::string::String,
+    /// Why the last step of the renewal failed. The node tries again.
+    #[prost(string, tag = "5")]
+    pub renewal_problem: ::prost::alloc::string::String,
+    /// Why the key file or key command, when it was last tried, did not open the directory. The node keeps running, but
+    /// could not restart.
+    #[prost(string, tag = "6")]
+    pub key_problem: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DataKey {
+    /// Each node counts its data keys from 1.
+    #[prost(uint32, tag = "1")]
+    pub id: u32,
+    #[prost(message, optional, tag = "2")]
+    pub create_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The files that used it when the node last counted them, and their size.
+    #[prost(uint64, tag = "3")]
+    pub files: u64,
+    #[prost(uint64, tag = "4")]
+    pub bytes: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShardLeader {
@@ -2994,6 +3033,41 @@ pub struct SplitShardsResponse {
     /// The number that was wanted before. If it equals `count`, the request has changed nothing.
     #[prost(uint32, tag = "1")]
     pub previous_count: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReloadMasterKeyRequest {
+    /// 0 for all nodes of the region.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReloadMasterKeyResponse {
+    /// In order of their numbers.
+    #[prost(message, repeated, tag = "1")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeKeyChange>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewDataKeysRequest {
+    /// 0 for all nodes of the region.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RenewDataKeysResponse {
+    /// In order of their numbers.
+    #[prost(message, repeated, tag = "1")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeKeyChange>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeKeyChange {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// The state afterwards. Unset if the node did not respond, or has an older version.
+    #[prost(message, optional, tag = "2")]
+    pub encryption: ::core::option::Option<NodeEncryption>,
+    /// Why the node has not confirmed the change; empty if it has, or is not encrypted.
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
 }
 /// The state of a node's clock, compared with the other clocks of its region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -3478,6 +3552,58 @@ pub mod cluster_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "SplitShards"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lets encrypted nodes read their key file or run their key command now, and change to its first key. A node refuses
+        /// if its present master key is not among the keys. Needs no quorum. Safe to repeat.
+        pub async fn reload_master_key(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReloadMasterKeyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReloadMasterKeyResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.ClusterService/ReloadMasterKey",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.ClusterService", "ReloadMasterKey"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Gives encrypted nodes a new data key. They rewrite their files in the background, also after a restart, and then
+        /// destroy the older keys. ListNodes shows the progress. Repeating it begins the renewal again.
+        pub async fn renew_data_keys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RenewDataKeysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RenewDataKeysResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.ClusterService/RenewDataKeys",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.ClusterService", "RenewDataKeys"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -3585,6 +3711,24 @@ pub mod cluster_service_server {
             request: tonic::Request<super::SplitShardsRequest>,
         ) -> std::result::Result<
             tonic::Response<super::SplitShardsResponse>,
+            tonic::Status,
+        >;
+        /// Lets encrypted nodes read their key file or run their key command now, and change to its first key. A node refuses
+        /// if its present master key is not among the keys. Needs no quorum. Safe to repeat.
+        async fn reload_master_key(
+            &self,
+            request: tonic::Request<super::ReloadMasterKeyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReloadMasterKeyResponse>,
+            tonic::Status,
+        >;
+        /// Gives encrypted nodes a new data key. They rewrite their files in the background, also after a restart, and then
+        /// destroy the older keys. ListNodes shows the progress. Repeating it begins the renewal again.
+        async fn renew_data_keys(
+            &self,
+            request: tonic::Request<super::RenewDataKeysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RenewDataKeysResponse>,
             tonic::Status,
         >;
     }
@@ -4146,6 +4290,98 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SplitShardsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.ClusterService/ReloadMasterKey" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReloadMasterKeySvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::ReloadMasterKeyRequest>
+                    for ReloadMasterKeySvc<T> {
+                        type Response = super::ReloadMasterKeyResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReloadMasterKeyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::reload_master_key(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReloadMasterKeySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.ClusterService/RenewDataKeys" => {
+                    #[allow(non_camel_case_types)]
+                    struct RenewDataKeysSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::RenewDataKeysRequest>
+                    for RenewDataKeysSvc<T> {
+                        type Response = super::RenewDataKeysResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RenewDataKeysRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::renew_data_keys(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RenewDataKeysSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -7388,7 +7624,7 @@ pub struct Problem {
     /// Stable; later releases add others.
     ///
     /// * Of a node: NODE_UNREACHABLE, NODE_NOT_READY, NODE_DRAINED, DISK_LOW, CLOCK_OUTSIDE, CLOCK_UNDECIDED,
-    ///   CERTIFICATE_NOT_LOADED, CERTIFICATE_EXPIRING.
+    ///   CERTIFICATE_NOT_LOADED, CERTIFICATE_EXPIRING, MASTER_KEY_UNAVAILABLE, KEY_RENEWAL_FAILING, NODE_NOT_ENCRYPTED.
     /// * Of a shard: SHARD_NO_LEADER, SHARD_FAILED.
     /// * Of a region: REGION_UNREACHABLE, REGION_DEGRADED, REGION_JOINING, REGION_RECOVERING, REGION_REGRESSED,
     ///   REGION_FENCED, REGION_CLOCK_AHEAD, CLUSTER_KEY_DIFFERS, ACCESS_CONTROL_MISSING, BACKUP_FAILED, TWO_VOTERS,

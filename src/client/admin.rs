@@ -4,6 +4,7 @@
 //! Not here: users, roles and tokens (`access`).
 
 mod activity;
+mod encryption;
 mod placement;
 mod policy;
 mod split;

@@ -52,6 +52,8 @@ pub(crate) const TABLE: &[(Method, &str, &str)] = &[
     (Method::GET, "/v1/cluster", "GetCluster"),
     (Method::POST, "/v1/cluster:compact", "Compact"),
     (Method::POST, "/v1/cluster:finishUpgrade", "FinishUpgrade"),
+    (Method::POST, "/v1/cluster:reloadMasterKey", "ReloadMasterKey"),
+    (Method::POST, "/v1/cluster:renewDataKeys", "RenewDataKeys"),
     (Method::GET, "/v1/nodes", "ListNodes"),
     (Method::POST, "/v1/nodes/{nodeId}:drain", "DrainNode"),
     (Method::POST, "/v1/nodes/{nodeId}:remove", "RemoveNode"),

@@ -32,6 +32,7 @@ mod router;
 mod values;
 
 pub use api::activity::{ActivityApi, ActivitySources, DiskUse, Machine};
+pub use api::cluster::encryption::Encryption;
 pub use api::kv::scan::host::PinApi;
 pub use api::{
     access::AccessApi, backup::BackupApi, cluster::ClusterApi, conflict::ConflictApi,
@@ -53,6 +54,7 @@ pub use edge::{
     wrong_port::WrongPort,
 };
 pub use holders::{RegionCalls, api::HolderApi, lease::keep_leases, marks::copy_marks};
+pub use metrics::encryption::EncryptionMetrics;
 pub use metrics_tls::TlsMetrics;
 pub use nodes::{
     Nodes, api::NodeApi, peer_monitor::PeerMonitor, protection::ProtectionReporter,

@@ -1,5 +1,6 @@
 //! Metrics of requests, watches, the process and the binary.
 
+pub(crate) mod encryption;
 mod latencies;
 mod placement;
 mod split;

@@ -1,6 +1,7 @@
 //! `ClusterService`: the nodes and shards of this region.
 
 mod compact;
+pub(crate) mod encryption;
 pub(crate) mod placement;
 mod replicas;
 mod split;
@@ -9,7 +10,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 use tombolo_core::{
-    NamespaceId, NodeId, ShardId, allocator,
+    NamespaceId, NodeId, ShardId,
+    access::Verb,
+    allocator,
     clock_guard::ClockState,
     level,
     roster::{Roster, RosterError},
@@ -22,14 +25,17 @@ use tombolo_proto::v1::{
 use tombolo_shard::{Consistency, NodeClock, Shards, catalog::Node};
 use tonic::{Request, Response, Status};
 
-use self::compact::compact;
+use self::{
+    compact::compact,
+    encryption::{Encryption, change_keys, status_of},
+};
 use crate::{
     api::region::to_u32,
     edge::{
         convert::timestamp,
         forward::with_caller_of,
         gateway::Gateway,
-        methods::{ForwardedRequest, Leader},
+        methods::{ForwardedRequest, Leader, Needs},
         reason::Reason,
     },
     http::Checks,
@@ -42,6 +48,7 @@ pub struct ClusterApi {
     nodes: Arc<Nodes>,
     checks: Arc<Checks>,
     security: Security,
+    encryption: Option<Arc<dyn Encryption>>,
 }
 
 /// How long a change of the nodes waits for the roster of a new region.
@@ -53,7 +60,13 @@ impl ClusterApi {
     /// A service for the region of `nodes`. `checks` determine whether this node is ready, and
     /// `security` has its certificate.
     pub fn new(nodes: Arc<Nodes>, checks: Arc<Checks>, security: Security) -> Self {
-        Self { gateway: Arc::clone(nodes.gateway()), nodes, checks, security }
+        Self { gateway: Arc::clone(nodes.gateway()), nodes, checks, security, encryption: None }
+    }
+
+    /// Adds the keys of this node, if it is encrypted.
+    #[must_use]
+    pub fn with_encryption(self, encryption: Option<Arc<dyn Encryption>>) -> Self {
+        Self { encryption, ..self }
     }
 
     /// The tonic service.
@@ -199,6 +212,7 @@ impl ClusterApi {
             drained: node.is_drained,
             zone: roster.zone(node.id).unwrap_or_default().to_owned(),
             leaving: roster.is_leaving(node.id),
+            encryption: is_self.then(|| status_of(self.encryption.as_deref())),
             raft_address: node.raft.clone(),
             certificate_expire_time: certificate
                 .as_ref()
@@ -231,6 +245,7 @@ impl ClusterApi {
         described.access_control = reported.access_control;
         described.certificate_expire_time = reported.certificate_expire_time;
         described.certificate_problem = reported.certificate_problem;
+        described.encryption = reported.encryption;
         described
     }
 
@@ -255,6 +270,17 @@ fn shards_by_position(shards: &Shards) -> Vec<ShardId> {
     map.tree().ids_at(count).flat_map(|id| map.leaves_of(id)).collect()
 }
 
+/// The node with this number, or all for 0.
+fn chosen_nodes(gateway: &Gateway, node_id: u64) -> Result<Vec<Node>, Status> {
+    let all = gateway.topology().nodes();
+    let chosen = Vec::from_iter(all.iter().filter(|it| [0, it.id.0].contains(&node_id)).cloned());
+    if chosen.is_empty() {
+        let text = format!("this region has no node {}", NodeId(node_id));
+        return Err(Reason::NodeNotFound.status(text, &[]));
+    }
+    Ok(chosen)
+}
+
 fn numbers<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> Vec<u64> {
     nodes.into_iter().map(|node| node.0).collect()
 }
@@ -273,9 +299,15 @@ const fn clock_state(state: ClockState) -> pb::ClockState {
 impl ClusterService for ClusterApi {
     async fn get_cluster(
         &self,
-        _: Request<pb::GetClusterRequest>,
+        request: Request<pb::GetClusterRequest>,
     ) -> Result<Response<pb::GetClusterResponse>, Status> {
-        Ok(Response::new(self.cluster()))
+        let mut cluster = self.cluster();
+        let caller = self.gateway.access().caller(request.extensions());
+        // Every client makes this call, and the problem of a key may quote a key service.
+        if caller.check_needs(Needs::One(Verb::Observe)).is_err() {
+            cluster.nodes.iter_mut().for_each(|node| node.encryption = None);
+        }
+        Ok(Response::new(cluster))
     }
 
     async fn list_nodes(
@@ -405,6 +437,22 @@ impl ClusterService for ClusterApi {
         };
         let shard = self.gateway.shards().catalog_shard();
         self.gateway.forward(shard, call, message, local).await.map(Response::new)
+    }
+
+    async fn reload_master_key(
+        &self,
+        request: Request<pb::ReloadMasterKeyRequest>,
+    ) -> Result<Response<pb::ReloadMasterKeyResponse>, Status> {
+        let nodes = change_keys(&self.nodes, self.encryption.as_deref(), &request).await?;
+        Ok(Response::new(pb::ReloadMasterKeyResponse { nodes }))
+    }
+
+    async fn renew_data_keys(
+        &self,
+        request: Request<pb::RenewDataKeysRequest>,
+    ) -> Result<Response<pb::RenewDataKeysResponse>, Status> {
+        let nodes = change_keys(&self.nodes, self.encryption.as_deref(), &request).await?;
+        Ok(Response::new(pb::RenewDataKeysResponse { nodes }))
     }
 
     async fn compact(

@@ -256,6 +256,8 @@ methods! {
         ListNodes Admin Never observe,
         ListShards Admin Never observe EveryNode(ListShardsRequest -> ListShardsResponse),
         Compact Admin Always operate EveryNode(CompactRequest -> CompactResponse),
+        ReloadMasterKey Admin Always operate EveryNode(ReloadMasterKeyRequest -> ReloadMasterKeyResponse),
+        RenewDataKeys Admin Always operate EveryNode(RenewDataKeysRequest -> RenewDataKeysResponse),
         DrainNode Admin Always operate Leader(DrainNodeRequest -> DrainNodeResponse),
         FinishUpgrade Admin Always operate Leader(FinishUpgradeRequest -> FinishUpgradeResponse),
         RemoveNode Admin Always operate Leader(RemoveNodeRequest -> RemoveNodeResponse),

@@ -101,10 +101,9 @@ fn target_of(method: &str, message: Bytes) -> Option<String> {
             let it = decode!(SplitShardsRequest);
             format!("shards:{}{}", it.count, if it.dry_run { " dry_run:true" } else { "" })
         }
-        "Compact" => match decode!(CompactRequest).node_id {
-            0 => "node:*".to_owned(),
-            id => format!("node:{id}"),
-        },
+        "Compact" => node_or_all(decode!(CompactRequest).node_id),
+        "ReloadMasterKey" => node_or_all(decode!(ReloadMasterKeyRequest).node_id),
+        "RenewDataKeys" => node_or_all(decode!(RenewDataKeysRequest).node_id),
         "Join" => joining_node(internal::JoinRequest::decode(message).ok()?),
         "PauseLink" => named("region", &decode!(PauseLinkRequest).peer_region),
         "ResumeLink" => named("region", &decode!(ResumeLinkRequest).peer_region),
@@ -180,6 +179,10 @@ fn namespace(namespace: Option<pb::Namespace>) -> String {
 
 fn token(id: &str) -> String {
     format!("token:{}", if id.parse::<TokenId>().is_ok() { id } else { INVALID })
+}
+
+fn node_or_all(id: u64) -> String {
+    if id == 0 { "node:*".to_owned() } else { format!("node:{id}") }
 }
 
 /// A new node has no number yet, so it is named by its Raft address.

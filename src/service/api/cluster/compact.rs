@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use tombolo_core::{NamespaceId, NodeId};
+use tombolo_core::NamespaceId;
 use tombolo_proto::v1::{self as pb, CompactStep};
 use tombolo_shard::{Consistency, ShardError, catalog::Node};
 use tonic::{Code, Request, Status};
 
+use super::chosen_nodes;
 use crate::{
     edge::{access::Caller, forward::send, gateway::Gateway, reason::Reason},
     nodes::Nodes,
@@ -31,18 +32,14 @@ pub(crate) async fn compact(
         return run_here(gateway, step).await;
     }
     let all = gateway.topology().nodes();
-    let chosen: Vec<&Node> = all.iter().filter(|it| [0, it.id.0].contains(&node_id)).collect();
-    if chosen.is_empty() {
-        let text = format!("this region has no node {}", NodeId(node_id));
-        return Err(Reason::NodeNotFound.status(text, &[]));
-    }
+    let chosen = chosen_nodes(gateway, node_id)?;
     let caller = &gateway.call_options(request).caller;
     // The steps have no time limit, so a node that hangs must not get them.
     let responding = &nodes.responding_nodes().await;
     let run = |node, step| run_on(gateway, caller, node, step, responding.contains_key(&node.id));
     // A node that fails here reports the cause in the next step.
     join_all(all.iter().map(|node| run(node, CompactStep::Collect))).await;
-    let compacted = chosen.into_iter().map(|node| run(node, CompactStep::Rewrite));
+    let compacted = chosen.iter().map(|node| run(node, CompactStep::Rewrite));
     Ok(pb::CompactResponse { nodes: join_all(compacted).await })
 }
 

@@ -1,0 +1,45 @@
+//! The keys of encrypted nodes. [`Admin::list_nodes`] shows them.
+
+use std::time::Duration;
+
+use tombolo_proto::v1::{self, cluster_service_client::ClusterServiceClient};
+
+use crate::admin::Admin;
+use crate::error::Result;
+use crate::retry::Safety;
+
+impl Admin {
+    /// Lets one node of the region, or all if `None`, read the key file or run the key command now, and
+    /// change to its first key. Returns a result for each, which has an `error` if that node failed.
+    ///
+    /// A key service may be slow, so the deadline is at least a minute.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`](crate::Error::NotFound) for an unknown node; otherwise as any write. Safe
+    /// to repeat.
+    pub async fn reload_master_key(&self, node_id: Option<u64>) -> Result<Vec<v1::NodeKeyChange>> {
+        let request = v1::ReloadMasterKeyRequest { node_id: node_id.unwrap_or(0) };
+        // A slow attempt must not be repeated on another node.
+        let mut plan = self.plan(Safety::NotIdempotent);
+        plan.deadline = plan.deadline.max(self.client.deadline(Some(Duration::from_secs(60))));
+        let reload = self.client.call(plan, request, |node, request| async move {
+            ClusterServiceClient::new(node.channel).reload_master_key(request).await
+        });
+        Ok(reload.await?.nodes)
+    }
+
+    /// Gives one node of the region, or all if `None`, a new data key. They then rewrite their files in
+    /// the background. Returns a result for each, which has an `error` if that node failed.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`](crate::Error::NotFound) for an unknown node; otherwise as any write.
+    /// Repeating it begins the renewal again.
+    pub async fn renew_data_keys(&self, node_id: Option<u64>) -> Result<Vec<v1::NodeKeyChange>> {
+        let request = v1::RenewDataKeysRequest { node_id: node_id.unwrap_or(0) };
+        let plan = self.plan(Safety::NotIdempotent);
+        let renew = self.client.call(plan, request, |node, request| async move {
+            ClusterServiceClient::new(node.channel).renew_data_keys(request).await
+        });
+        Ok(renew.await?.nodes)
+    }
+}
