@@ -425,6 +425,30 @@ tests:
         exp_samples:
           - { labels: '{alertname="TomboloCertificateNotLoaded", region="us", node="us-1"}', value: 1 }
 
+  - name: a master key is gone, and elsewhere a key service fails for a moment
+    interval: 1m
+    input_series:
+      - { series: 'tombolo_encryption_master_key_unavailable{region="us", node="us-1"}', values: 1x15 }
+      - { series: 'tombolo_encryption_master_key_unavailable{region="us", node="us-2"}', values: 1x5 0x9 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 9m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - { labels: '{alertname="TomboloMasterKeyUnavailable", region="us", node="us-1"}', value: 1 }
+
+  - name: one renewal of data keys ends, and another does not
+    interval: 4m
+    input_series:
+      - { series: 'tombolo_encryption_data_keys{region="us", node="us-1"}', values: 2x370 }
+      - { series: 'tombolo_encryption_data_keys{region="us", node="us-2"}', values: 2x300 1x69 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 23h, exp_samples: [] }
+      - expr: *firing
+        eval_time: 24h5m
+        exp_samples:
+          - { labels: '{alertname="TomboloKeyRenewalSlow", region="us", node="us-1"}', value: 1 }
+
   - name: an audit log fails, and another loses events
     interval: 1m
     input_series:

@@ -377,6 +377,24 @@ groups:
           summary: Node {{ $labels.node }} in {{ $labels.region }} cannot load its changed certificates.
           runbook: docs/operate/runbooks/certificate.md
 
+      - alert: TomboloMasterKeyUnavailable
+        expr: |
+          max by (cluster, region, node) (tombolo_encryption_master_key_unavailable) > 0
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: Node {{ $labels.node }} in {{ $labels.region }} cannot get its master key, and could not restart.
+          runbook: docs/operate/runbooks/encryption.md
+
+      - alert: TomboloKeyRenewalSlow
+        expr: |
+          max by (cluster, region, node) (tombolo_encryption_data_keys) > 1
+        for: 24h
+        labels: { severity: warning }
+        annotations:
+          summary: Node {{ $labels.node }} in {{ $labels.region }} has been renewing its data keys for a day.
+          runbook: docs/operate/runbooks/encryption.md
+
       - alert: TomboloAuditLogFailing
         expr: |
           sum by (cluster, region, node) (increase(tombolo_audit_failures_total[15m])) > 0

@@ -9,6 +9,7 @@
 //! splits come from the server.
 
 mod code;
+mod encryption;
 mod namespace;
 mod placement;
 mod rules;
@@ -18,6 +19,7 @@ mod split;
 mod tests;
 
 pub use code::Code;
+pub use encryption::is_encrypted;
 pub use namespace::{NamespaceFacts, concerns, escalate};
 pub use placement::PlacementFacts;
 pub use rules::{Facts, forget_lost_leaders, is_warning, lacks_leader};

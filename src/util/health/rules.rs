@@ -7,6 +7,7 @@ use tombolo_text::printable;
 
 use crate::{
     code::Code,
+    encryption,
     namespace::remedy,
     show::{days_until, label, list, show_age, show_offset, show_seconds, show_state},
 };
@@ -68,6 +69,7 @@ impl Facts<'_> {
         problems.extend(self.expiring_certificates(&EXPIRY_WARNING_DAYS));
         problems.extend(self.regions.iter().filter_map(failed_backup));
         problems.extend(self.two_voters());
+        problems.sort_by_key(is_warning);
         for problem in &mut problems {
             self.region.clone_into(&mut problem.reporter_region);
         }
@@ -94,7 +96,7 @@ impl Facts<'_> {
         Some(code.problem(self.node(node), text))
     }
 
-    /// The problems of a node's disk, certificate files and clock.
+    /// The problems of a node's disk, certificate files, keys and clock.
     fn faults_of(&self, node: &v1::Node) -> Vec<Problem> {
         let (id, mut problems) = (node.node_id, Vec::new());
         let mut add = |code: Code, text| problems.push(code.problem(self.node(node), text));
@@ -112,6 +114,9 @@ impl Facts<'_> {
                 node.certificate_problem
             );
             add(Code::CertificateNotLoaded, text);
+        }
+        for (code, text) in encryption::faults(node, self.nodes) {
+            add(code, text);
         }
         let offset = show_offset(node.clock_offset_seconds);
         match node.clock() {

@@ -213,6 +213,9 @@ pub(super) fn problems(problems: Vec<(String, pb::Problem)>, local: &str) -> Fac
             // Their texts quote arbitrary errors.
             (Some(Code::BackupFailed), _) => format!("a backup of region {region} failed"),
             (Some(Code::ShardFailed), Some(shard)) => format!("a replica of shard {shard} failed"),
+            (Some(Code::MasterKeyUnavailable | Code::KeyRenewalFailing), _) => {
+                problem.text.split(": ").next().unwrap_or_default().to_owned()
+            }
             // The remedy follows a semicolon.
             _ => problem.text.split("; ").next().unwrap_or_default().to_owned(),
         };
