@@ -15,7 +15,7 @@ use crate::output::{Format, json, json_list, table};
 use crate::since::parse_since;
 
 /// The data directory of an installed package.
-const DEFAULT_DIR: &str = "/var/lib/tombolo";
+pub(crate) const DEFAULT_DIR: &str = "/var/lib/tombolo";
 
 /// Reads and checks the audit log of a node, on its machine
 #[derive(Clone, Debug, clap::Subcommand)]

@@ -7,6 +7,7 @@ mod activity;
 mod compact;
 mod confirm;
 pub(crate) mod conflict;
+mod encryption;
 mod lineage;
 pub(crate) mod merge;
 mod namespace;
@@ -25,6 +26,7 @@ use self::activity::{ActivityCommand, activity};
 use self::compact::{Compact, compact};
 use self::confirm::confirm_deletion;
 use self::conflict::{ConflictCommand, conflict};
+use self::encryption::{EncryptionCommand, encryption};
 use self::merge::{MergeCommand, merge};
 use self::namespace::{PolicyCommand, Values, policy, policy_json, print_warnings, show_values};
 use self::node::{NodeCommand, node};
@@ -99,6 +101,9 @@ Examples:
     /// Lists and splits shards
     #[command(subcommand)]
     Shards(ShardsCommand),
+    /// Shows and changes the keys with which the nodes encrypt their files
+    #[command(subcommand)]
+    Encryption(EncryptionCommand),
     /// Shows and finishes upgrades to a new version
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
@@ -274,6 +279,7 @@ impl Ctl {
             CtlCommand::Node(command) => command.connection(),
             CtlCommand::Placement(command) => command.connection(),
             CtlCommand::Shards(command) => command.connection(),
+            CtlCommand::Encryption(command) => &command.nodes().connection,
             CtlCommand::Upgrade(command) => command.connection(),
             CtlCommand::Region(command) => command.connection(),
             CtlCommand::Conflict(command) => command.connection(),
@@ -314,6 +320,7 @@ pub(crate) async fn ctl(args: &Ctl, io: &mut Io) -> Result<Exit, Failure> {
         CtlCommand::Node(command) => node(command, io).await,
         CtlCommand::Placement(command) => placement(command, io).await,
         CtlCommand::Shards(command) => shards(command, io).await,
+        CtlCommand::Encryption(command) => Box::pin(encryption(command, io)).await,
         CtlCommand::Upgrade(command) => upgrade(command, io).await,
         CtlCommand::Region(command) => region(command, io).await,
         CtlCommand::Conflict(command) => conflict(command, io).await,

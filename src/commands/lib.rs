@@ -27,6 +27,7 @@ mod dump;
 mod exit;
 mod history;
 mod io;
+mod key;
 mod lines;
 mod load;
 mod lock;
@@ -67,6 +68,7 @@ pub use dump::Dump;
 pub use exit::{Exit, Failure};
 pub use history::History;
 pub use io::Io;
+pub use key::KeyCommand;
 pub use lines::LineFormat;
 pub use load::{Load, LoadFormat};
 pub use lock::Lock;
@@ -113,6 +115,8 @@ pub enum DataCommand {
     #[command(subcommand)]
     Debug(DebugCommand),
     Cert(Cert),
+    #[command(subcommand)]
+    Key(KeyCommand),
     Completions(Completions),
     ManPages(ManPages),
     Version(Version),
@@ -190,6 +194,7 @@ async fn dispatch(
         DataCommand::Audit(command) => audit::audit(command, io).await,
         DataCommand::Debug(DebugCommand::Zip(args)) => debug::zip(args, io).await,
         DataCommand::Cert(args) => cert::cert(args, io).await,
+        DataCommand::Key(command) => key::key(command, io),
         DataCommand::Completions(args) => Ok(meta::completions(args, &mut root, io)),
         DataCommand::ManPages(args) => meta::man_pages(args, root),
         DataCommand::Version(args) => meta::version(args, io),
@@ -226,7 +231,7 @@ impl DataCommand {
             Self::Audit(command) => command.output(),
             Self::Debug(DebugCommand::Zip(args)) => args.connection.output,
             Self::Cert(args) => args.output(),
-            Self::Completions(_) | Self::ManPages(_) => None,
+            Self::Key(_) | Self::Completions(_) | Self::ManPages(_) => None,
             Self::Version(args) => args.output,
         };
         output.unwrap_or(Format::Table)

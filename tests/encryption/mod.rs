@@ -1,1 +1,3 @@
 //! Nodes that encrypt their files.
+
+mod commands;

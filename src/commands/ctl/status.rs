@@ -3,6 +3,7 @@
 //! Not here: what counts as a problem (`tombolo-health`).
 
 use crate::backup::status::{RegionBackupsJson, summarize};
+use crate::ctl::encryption::{self, NodeKeys};
 use crate::ctl::region::{RegionJson, print_regions};
 use crate::ctl::{LinkJson, placement, shards};
 use crate::exit::Failure;
@@ -12,7 +13,8 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use tombolo_client::{Client, Code, proto as v1};
 use tombolo_health::{
-    Facts, PlacementFacts, forget_lost_leaders, is_warning, lacks_leader, show::show_offset,
+    Facts, PlacementFacts, forget_lost_leaders, is_encrypted, is_warning, lacks_leader,
+    show::show_offset,
 };
 use tombolo_text::printable;
 
@@ -138,6 +140,11 @@ impl Status {
         let header = ["NODE", "ADDRESS", "STATE", "LEADS", "SEEN", "CLOCK", "VERSION", "ZONE"];
         table_with_optional(out, header, self.nodes.iter().map(row), &["ZONE"])?;
 
+        if self.nodes.iter().any(is_encrypted) {
+            writeln!(out)?;
+            encryption::print_table(&Vec::from_iter(self.nodes.iter().map(NodeKeys::from)), out)?;
+        }
+
         writeln!(out)?;
         print_regions(&Vec::from_iter(self.regions.iter().map(abridged)), Format::Table, out)?;
 
@@ -227,7 +234,7 @@ impl Status {
         let node = |it: &v1::Node| {
             MessageJson::coarse(it).only(
                 "nodeId clientAddress httpAddress state lastSeenSeconds version clock \
-                 clockOffsetSeconds clockUncertaintySeconds certificateExpireTime zone",
+                 clockOffsetSeconds clockUncertaintySeconds certificateExpireTime zone encryption",
             )
         };
         let shard = |it: &v1::Shard| {

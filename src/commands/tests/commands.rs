@@ -840,6 +840,7 @@ fn help_texts_match_their_snapshots() {
       audit              Reads and checks the audit log of a node, on its machine
       debug              Collects information for finding the cause of a problem
       cert               Creates, renews and shows certificates
+      key                Creates and edits the file with a node's master keys, for encryption at rest
       completions        Prints shell completions, to be sourced or installed
       man-pages          Writes manual pages for all commands into a directory
       version            Prints the version

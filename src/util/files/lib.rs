@@ -4,7 +4,7 @@
 use std::{
     fs::{self, File, Permissions},
     io::{self, Write as _},
-    os::unix::fs::PermissionsExt as _,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown},
     path::{Path, PathBuf},
 };
 
@@ -74,6 +74,18 @@ impl PreparedFile {
     pub fn replace(self) -> io::Result<()> {
         self.temporary.persist(&self.path)?;
         self.directory.sync_all()
+    }
+
+    /// As [`Self::replace`], and gives the file the owner, group and mode of the one that it replaces.
+    ///
+    /// # Errors
+    /// Any I/O error, also if there is no such file.
+    pub fn replace_keeping_access(self) -> io::Result<()> {
+        let (old, new) = (fs::metadata(&self.path)?, self.temporary.as_file());
+        fchown(new, Some(old.uid()), Some(old.gid()))?;
+        new.set_permissions(old.permissions())?;
+        new.sync_all()?;
+        self.replace()
     }
 }
 
