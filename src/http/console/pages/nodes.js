@@ -1,10 +1,11 @@
-// The nodes of a region: their zones, shards, clocks, disks and certificates, and its backups.
+// The nodes of a region: their zones, shards, clocks, disks, certificates and keys, and its backups.
 import { post, url } from '../api.js';
 import { lasted, RegionTabs, seconds, useOverview, When } from '../cluster/state.js';
 import { Badge, Card, Confirm, Empty, Facts, Loaded, Page, Table } from '../components.js';
 import { ago, bytes, duration, plural, word } from '../format.js';
 import { html, useState } from '../preact.js';
 import { session } from '../session.js';
+import { Encryption } from './nodes/encryption.js';
 import { Moves } from './nodes/moves.js';
 import { isSilent, Shards, zoneHeadings } from './nodes/shards.js';
 import { Split } from './nodes/split.js';
@@ -92,6 +93,7 @@ function Details({ overview, it: { region, report } }) {
       <${Table} label="Nodes" columns=${nodeColumns} rows=${nodes} group=${(/** @type {NodeOverview} */ row) => zoneOf(row.node)} empty="Unknown" />
     <//>
     <${Shards} region=${region.name} report=${report} nodes=${nodes.map((it) => it.node)} />
+    <${Encryption} region=${region.name} nodes=${nodes.map((it) => it.node)} />
     <${Backups} region=${region} />
     ${chosen &&
     html`<${Confirm} title="${verb(chosen)} ${name(chosen)}?" verb=${verb(chosen)} args=${['ctl', 'node', verb(chosen).toLowerCase(), chosen.nodeId]}
