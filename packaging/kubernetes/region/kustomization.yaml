@@ -1,7 +1,8 @@
 # One region of three nodes: see docs/operate/kubernetes.md.
 namespace: tombolo
 resources: [namespace.yaml, services.yaml, statefulset.yaml, backup.yaml]
-# ONLY FOR A TRIAL, remove this line: without TLS, everyone who reaches a pod can read and change all data.
+# To encrypt the files, add ../encryption before the first start.
+# ONLY FOR A TRIAL, remove ../tls: without TLS, everyone who reaches a pod can read and change all data.
 components: [../tls]
 images:
   - name: tombolo
