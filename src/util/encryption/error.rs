@@ -9,12 +9,20 @@ use crate::MasterKeyId;
 pub enum KeyError {
     #[error("cannot use the key in {origin}: {detail}")]
     Invalid { origin: String, detail: String },
+    #[error("the key command failed: {0}")]
+    Command(io::Error),
+    #[error("the data directory {} is encrypted, and needs the master key {needed}", dir.display())]
+    Missing { dir: PathBuf, needed: MasterKeyId },
     #[error(
         "the key in {origin} does not belong to this data directory: {} needs the master key {needed}, not {given}",
         dir.display()
     )]
     Wrong { origin: String, dir: PathBuf, needed: MasterKeyId, given: MasterKeyId },
-    #[error("both copies of the keyring in {} are damaged or missing", dir.display())]
+    #[error(
+        "both copies of the keyring in {} are damaged or missing, and the encrypted files cannot be \
+         read without one: put the file `keyring` back, or replace the node as after the loss of its disk",
+        dir.display()
+    )]
     LostKeyring { dir: PathBuf },
     #[error("a newer release has written the keyring in {}", dir.display())]
     NewerFormat { dir: PathBuf },

@@ -8,6 +8,7 @@ mod stored;
 use std::{
     collections::BTreeSet,
     fmt,
+    ops::AddAssign,
     path::{Path, PathBuf},
     sync::Arc,
     time::SystemTime,
@@ -16,10 +17,13 @@ use std::{
 use parking_lot::{Mutex, RwLock};
 
 use crate::{
-    KeyError, MasterKeyId, MasterKeys, RecordCipher,
+    KeyError, KeySource, MasterKeyId, MasterKeys, RecordCipher,
     cipher::{Secret, random_secret},
     master::MasterKey,
 };
+
+/// The deepest part of a data directory that tools read is `data/COPY/db`.
+const PART_DEPTH_MAX: usize = 3;
 
 /// Counts the data keys of a directory from 1.
 pub type DataKeyId = u32;
@@ -30,6 +34,20 @@ pub struct DataKeyInfo {
     pub id: DataKeyId,
     /// Seconds since 1970.
     pub created_seconds: u64,
+}
+
+/// The files that have one data key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyUse {
+    pub files: u64,
+    pub bytes: u64,
+}
+
+impl AddAssign for KeyUse {
+    fn add_assign(&mut self, other: Self) {
+        self.files += other.files;
+        self.bytes += other.bytes;
+    }
 }
 
 pub(crate) struct DataKey {
@@ -89,12 +107,37 @@ impl Keyring {
         Ok(Self::new(dir, keys))
     }
 
-    /// Returns the master key that a directory needs, or `None` if it has no keyring.
+    /// Whether a directory has a copy of a keyring, even a damaged one.
+    pub fn exists_in(dir: &Path) -> bool {
+        Self::FILES.iter().any(|name| dir.join(name).is_file())
+    }
+
+    /// Opens the keyring of a data directory, or of the one that contains `path`, only for reading.
+    /// `None` if there is none.
+    ///
+    /// # Errors
+    /// If no copy is readable, or the master key is missing or wrong.
+    pub fn find(path: &Path, source: Option<&KeySource>) -> Result<Option<Self>, KeyError> {
+        // The path may be a link into a data directory, or from one to another disk.
+        let paths = [path.canonicalize(), std::path::absolute(path)];
+        let is_direct = |path: &&PathBuf| path.iter().all(|part| part != "..");
+        let paths = paths.iter().flatten().filter(is_direct);
+        let mut dirs = paths.flat_map(|it| it.ancestors().take(PART_DEPTH_MAX + 1));
+        let Some(dir) = dirs.find(|dir| Self::exists_in(dir)) else { return Ok(None) };
+        match (source, Self::needed_master_key(dir)?) {
+            (Some(source), _) => Self::open(dir, &source.read()?).map(Some),
+            (None, Some(needed)) => Err(KeyError::Missing { dir: dir.to_owned(), needed }),
+            (None, None) => Ok(None),
+        }
+    }
+
+    /// Returns the master key that a directory needs, or `None` if it has no keyring. That is the old one
+    /// until a change has reached both copies, because a running node may still go back to it.
     ///
     /// # Errors
     /// If no copy is readable.
     pub fn needed_master_key(dir: &Path) -> Result<Option<MasterKeyId>, KeyError> {
-        Ok(stored::read(dir)?.first().map(|it| it.master))
+        Ok(stored::read(dir)?.last().map(|it| it.master))
     }
 
     /// Reads a keyring, and changes nothing. Call [`Self::use_master_keys`] before writing files.

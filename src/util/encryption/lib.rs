@@ -11,13 +11,17 @@ mod error;
 mod file_key;
 mod keyring;
 mod master;
+mod small_files;
+mod source;
 
 pub use crate::{
     cipher::{RecordCipher, StreamCipher, TRAILER_BYTES},
     error::{Damaged, KeyError},
     file_key::{FileKey, HEADER_BYTES},
-    keyring::{DataKeyId, DataKeyInfo, Keyring},
+    keyring::{DataKeyId, DataKeyInfo, KeyUse, Keyring},
     master::{MasterKeyId, MasterKeys},
+    small_files::{SmallFile, SmallFiles},
+    source::KeySource,
 };
 
 #[cfg(test)]

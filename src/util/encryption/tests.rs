@@ -1,4 +1,4 @@
-use std::{collections::BTreeSet, fs, path::Path};
+use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
 use super::*;
 use crate::cipher::Secret;
@@ -147,4 +147,58 @@ fn a_data_key_stays_while_a_file_has_it_or_is_about_to() {
 
     let reopened = Keyring::open(dir.path(), &masters(&[1])).unwrap();
     assert_eq!(FileKey::decrypt_file(&reopened, &file), Err(Damaged));
+}
+
+#[test]
+fn the_old_master_key_is_needed_until_both_copies_have_the_new_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let keyring = Keyring::create(dir.path(), &masters(&[1])).unwrap();
+    fs::create_dir(dir.path().join("keyring.copy.new")).unwrap();
+
+    keyring.use_master_keys(&masters(&[2, 1])).unwrap_err();
+
+    assert_eq!(Keyring::needed_master_key(dir.path()).unwrap(), Some(keyring.master_key()));
+}
+
+#[test]
+fn a_renewal_rewrites_small_files_and_does_not_wait_for_damaged_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let keyring = Keyring::create(dir.path(), &masters(&[1])).unwrap();
+    let files = SmallFiles::new(dir.path(), Some(keyring.clone()));
+    files.write(SmallFile::ClusterKey, b"secret").unwrap();
+    fs::write(files.path(SmallFile::Events), FileKey::generate(&keyring).header()).unwrap();
+    keyring.add_data_key().unwrap();
+    assert!(files.key_use().unwrap().into_keys().eq([1]));
+
+    files.renew().unwrap();
+
+    assert!(files.key_use().unwrap().into_keys().eq([2]));
+    assert_eq!(remove_unused(&keyring, &[2]), [1]);
+    assert_eq!(files.read(SmallFile::ClusterKey).unwrap(), b"secret");
+}
+
+#[test]
+fn a_failed_key_command_is_explained_without_its_text_or_output() {
+    for (line, problem) in [
+        ("echo secret; exit 3", "exit status: 3"),
+        ("no-such-program secret", "not found"),
+        ("/no/program secret", "cannot start /no/program"),
+        ("echo secret", "line 1 is not a key"),
+        ("true secret", "it has no key"),
+        ("yes secret", "more than 65536 bytes"),
+    ] {
+        let source = KeySource::Command(line.to_owned());
+        let text = format!("{source:?} {}", source.read().unwrap_err());
+        assert!(text.contains(problem) && !text.contains("secret"), "{text}");
+    }
+}
+
+#[test]
+fn a_key_command_has_a_time_limit_and_may_leave_an_agent() {
+    let error = source::run("sleep 600 | cat", Duration::from_millis(20)).unwrap_err();
+    assert_eq!(error.to_string(), "it did not end within 20ms");
+
+    // The agent ends when the pipe is closed.
+    let output = source::run("echo key; while echo; do sleep 1; done &", Duration::from_secs(60));
+    assert!(output.unwrap().starts_with(b"key\n"));
 }

@@ -1,0 +1,123 @@
+//! Where master keys come from: a file, or the output of a command.
+
+use std::{
+    fmt,
+    io::{self, ErrorKind, IsTerminal as _, Read as _},
+    os::unix::process::CommandExt as _,
+    path::PathBuf,
+    process::{Child, Command, ExitStatus, Stdio},
+    thread,
+    time::{Duration, Instant},
+};
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use zeroize::Zeroizing;
+
+use crate::{KeyError, MasterKeys};
+
+const BYTES_MAX: usize = 64 << 10;
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Where master keys come from.
+#[derive(Clone)]
+pub enum KeySource {
+    File(PathBuf),
+    /// A line for `/bin/sh`. It may contain a secret, so it is never shown.
+    Command(String),
+}
+
+impl KeySource {
+    /// Reads the file, or runs the command. Blocks.
+    ///
+    /// # Errors
+    /// If that fails, or gives anything but keys.
+    pub fn read(&self) -> Result<MasterKeys, KeyError> {
+        match self {
+            Self::File(path) => {
+                let origin = path.display().to_string();
+                match tombolo_text::read(path, BYTES_MAX as u64).map(Zeroizing::new) {
+                    Ok(content) => MasterKeys::parse(&content, &origin),
+                    Err(error) => Err(KeyError::Invalid { origin, detail: error.to_string() }),
+                }
+            }
+            Self::Command(line) => {
+                let output = run(line, COMMAND_TIMEOUT).map_err(KeyError::Command)?;
+                MasterKeys::parse(&output, "the output of the key command")
+            }
+        }
+    }
+}
+
+impl fmt::Debug for KeySource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(path) => f.debug_tuple("File").field(path).finish(),
+            Self::Command(_) => f.write_str("Command(hidden)"),
+        }
+    }
+}
+
+/// Returns the standard output of a command that succeeds in time.
+pub(crate) fn run(line: &str, timeout: Duration) -> io::Result<Zeroizing<Vec<u8>>> {
+    // Its messages may quote a key or a token, so they must not get into a log.
+    let shows_messages = io::stderr().is_terminal();
+    let (program, arguments) = program_of(line);
+    let mut child = Command::new(program)
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(if shows_messages { Stdio::inherit() } else { Stdio::null() })
+        .process_group(0)
+        .spawn()
+        .map_err(|error| io::Error::other(format!("cannot start {program}: {error}")))?;
+    // It never grows, which would leave copies in memory.
+    let mut output = Zeroizing::new(Vec::with_capacity(BYTES_MAX + 1));
+    let status = collect(&mut child, &mut output, timeout).inspect_err(|_| {
+        // These fail only if the processes have ended.
+        let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
+        let _ = child.kill().and_then(|()| child.wait());
+    })?;
+    let hint = match status.code() {
+        Some(0) => return Ok(output),
+        Some(126) => "; a program is not executable",
+        Some(127) => "; a program was not found",
+        _ if shows_messages => "",
+        _ => "; to see its messages, run it or `tombolo config check` in a terminal",
+    };
+    Err(io::Error::other(format!("{status}{hint}")))
+}
+
+/// An absolute path with simple words runs without a shell, which the container image lacks.
+fn program_of(line: &str) -> (&str, Vec<&str>) {
+    let is_simple = line.chars().all(|it| it.is_alphanumeric() || " /._-=:,@+%".contains(it));
+    let mut words = line.split_whitespace();
+    match words.next() {
+        Some(program) if is_simple && program.starts_with('/') => (program, words.collect()),
+        _ => ("/bin/sh", vec!["-c", line]),
+    }
+}
+
+/// Reads until the process ends. The pipe may stay open for longer, in an agent that it has started.
+fn collect(child: &mut Child, output: &mut Vec<u8>, timeout: Duration) -> io::Result<ExitStatus> {
+    let (pipe, start) = (child.stdout.take().ok_or(ErrorKind::BrokenPipe)?, Instant::now());
+    rustix::io::ioctl_fionbio(&pipe, true)?;
+    let mut pipe = pipe.take(BYTES_MAX as u64 + 1);
+    loop {
+        let status = child.try_wait()?;
+        match pipe.read_to_end(output) {
+            Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error),
+            Ok(_) | Err(_) => {}
+        }
+        if BYTES_MAX < output.len() {
+            return Err(io::Error::other(format!("it printed more than {BYTES_MAX} bytes")));
+        }
+        if let Some(status) = status {
+            return Ok(status);
+        }
+        if timeout <= start.elapsed() {
+            return Err(io::Error::other(format!("it did not end within {timeout:?}")));
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
