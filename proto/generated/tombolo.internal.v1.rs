@@ -4551,7 +4551,7 @@ pub struct TryAttachmentResponse {
     pub complete: bool,
 }
 /// The last write of an incarnation that a shard has applied.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AppliedWrites {
     #[prost(uint32, tag = "1")]
     pub shard: u32,
@@ -4561,6 +4561,9 @@ pub struct AppliedWrites {
     pub incarnation: u32,
     #[prost(uint64, tag = "4")]
     pub seq: u64,
+    /// The same for each ancestor of the shard at its seal, the parent first.
+    #[prost(uint64, repeated, tag = "5")]
+    pub seals: ::prost::alloc::vec::Vec<u64>,
 }
 /// One shard of a namespace, and the policy that the caller has recorded there.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

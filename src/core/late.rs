@@ -139,6 +139,10 @@ impl LateIndex {
 pub struct Gaps(Vec<(Actor, u64, u64)>);
 
 impl Gaps {
+    pub fn ranges(&self) -> &[(Actor, u64, u64)] {
+        &self.0
+    }
+
     pub fn writes(&self) -> u64 {
         self.0.iter().fold(0, |sum, (_, after, last)| sum.saturating_add(last - after))
     }

@@ -7,11 +7,13 @@
 //!
 //! Not here: when a shard splits (`tombolo-shard`), and copying its data (`tombolo-storage`).
 
+mod inherited;
 mod map;
 mod seal;
 mod tree;
 
 pub use self::{
+    inherited::{WriteRange, WriteSet},
     map::ShardMap,
     seal::{Seal, SealRefusal, Sealed},
     tree::{Position, SHARD_IDS_MAX, ShardTree, owns},

@@ -9,10 +9,11 @@ use tombolo_shard::{Shard, ShardError};
 /// This region's writes that a peer has not acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Lag {
+    /// Each child of a shard counts half of those from before its seal.
     pub events: u64,
     /// The age of the oldest one; 0 if there is none.
     pub seconds: f64,
-    /// Their size in the change log, excluding those that were trimmed.
+    /// Their size in the change log, excluding those that were trimmed. Both children send all of them.
     pub bytes: u64,
 }
 
@@ -31,10 +32,11 @@ pub fn lag_of(shard: &Shard, namespace: NamespaceId, peer: RegionId) -> Result<L
         || shard.store().trimmed(namespace).get(actor),
         |frontier| frontier.get(actor),
     );
-    let events = written.saturating_sub(acknowledged);
-    if events == 0 {
+    if written <= acknowledged {
         return Ok(Lag::default());
     }
+    let events =
+        shard.write_range(namespace, actor, acknowledged, written).share(shard.topology().tree());
     // An atomic batch is one change. A peer has all of it or nothing.
     let oldest = shard.store().oldest_change_time(namespace, actor, acknowledged + 1)?;
     let age_ms = oldest

@@ -45,6 +45,7 @@ questions! {
     crate::api::conflict::CountLedger => gateway,
     crate::api::conflict::DescribeOpen => values,
     crate::api::conflict::IsStale => gateway,
+    crate::api::conflict::LateGaps => gateway,
     crate::api::conflict::ListLate => gateway,
     crate::api::conflict::ListLedger => gateway,
     crate::api::conflict::ListOpen => gateway,

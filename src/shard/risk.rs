@@ -97,7 +97,7 @@ impl Shard {
     }
 
     /// As [`at_risk`](Self::at_risk), without the writes themselves. Takes a few seeks if there are
-    /// any. Both children of a shard count the writes from before its seal.
+    /// any. Each child of a shard counts half of the writes from before its seal.
     ///
     /// # Errors
     /// If the change log cannot be read.
@@ -112,7 +112,8 @@ impl Shard {
                     if is_current { self.made_at(namespace, from_seq, time) } else { time };
                 self.clock().now().physical_ms().saturating_sub(made_at.physical_ms())
             });
-            size.writes += count;
+            let writes = self.write_range(namespace, actor, replicated_seq, replicated_seq + count);
+            size.writes += writes.share(self.topology().tree());
             size.bytes += store.log_bytes_from(namespace, actor, from_seq)?;
             size.age = size.age.max(Duration::from_millis(age_ms));
         }

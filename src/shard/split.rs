@@ -24,9 +24,10 @@ use std::{collections::BTreeMap, sync::atomic::Ordering};
 
 use tokio::time::Instant;
 use tombolo_core::{
-    NamespaceId, NodeId, ShardId,
+    Actor, NamespaceId, NodeId, ShardId,
     level::THIRD,
     roster::{Roster, RosterError, SplitDecision},
+    split::WriteRange,
 };
 
 pub use self::{
@@ -90,6 +91,18 @@ impl Shard {
     /// Whether a namespace is still this shard's. After a seal, only the catalog's shard keeps any.
     pub fn has_namespace(&self, id: NamespaceId) -> bool {
         !self.is_sealed() || (id.is_system() && self.id() == self.topology().catalog_shard())
+    }
+
+    /// An actor's writes above `after` and up to `last`, for a count across shards.
+    pub fn write_range(
+        &self,
+        namespace: NamespaceId,
+        actor: Actor,
+        after: u64,
+        last: u64,
+    ) -> WriteRange {
+        let seals = self.store().seqs_at_seals(namespace, actor);
+        WriteRange { shard: self.id(), actor, after, last, seals }
     }
 
     /// Sends the caller to the children, instead of letting it look for a parent's leader.

@@ -132,6 +132,8 @@ pub(crate) enum Meta {
     Seal,
     /// The keys of a child.
     Position,
+    /// The frontiers of a child's ancestors at their seals.
+    Ancestors,
 }
 
 impl Meta {
@@ -158,6 +160,7 @@ impl Meta {
             [11] => Some(Self::Packed),
             [13] => Some(Self::Seal),
             [14] => Some(Self::Position),
+            [15] => Some(Self::Ancestors),
             [3, rest @ ..] => Some(Self::Frontier(namespace(rest)?)),
             [4, rest @ ..] => Some(Self::Trimmed(namespace(rest)?)),
             [5, rest @ ..] => Some(Self::Staging(namespace(rest)?)),
@@ -223,6 +226,7 @@ impl Keys {
             Meta::Packed => (11, None),
             Meta::Seal => (13, None),
             Meta::Position => (14, None),
+            Meta::Ancestors => (15, None),
             Meta::Frontier(namespace) => (3, Some(namespace)),
             Meta::Trimmed(namespace) => (4, Some(namespace)),
             Meta::Staging(namespace) => (5, Some(namespace)),
@@ -627,6 +631,7 @@ mod tests {
             Meta::Packed,
             Meta::Seal,
             Meta::Position,
+            Meta::Ancestors,
             Meta::Policy(namespace),
         ];
         for meta in all {

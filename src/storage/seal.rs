@@ -10,7 +10,7 @@ use std::sync::{Arc, atomic::Ordering};
 use bytes::Bytes;
 use tokio::sync::watch;
 use tombolo_core::{
-    DecodeError, NamespaceId,
+    Actor, DecodeError, NamespaceId,
     codec::{Codec, Reader, Writer},
     split::{self, Sealed},
 };
@@ -92,6 +92,12 @@ impl ShardStore {
     /// for the shard from then until the data is purged.
     pub fn has_deleted_user_data(&self) -> bool {
         self.inner.seal().is_some_and(|it| it.has_deleted_user_data)
+    }
+
+    /// Returns an actor's last sequence number at the seal of each ancestor, the parent first.
+    pub fn seqs_at_seals(&self, namespace: NamespaceId, actor: Actor) -> Vec<u64> {
+        let view = self.inner.view.read();
+        view.ancestors.iter().map(|all| all.get(&namespace).map_or(0, |it| it.get(actor))).collect()
     }
 
     /// Returns the keys of a child; `None` in a founding shard.

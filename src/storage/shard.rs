@@ -203,6 +203,8 @@ pub(crate) struct View {
     pub(crate) seal: Option<Arc<StoredSeal>>,
     /// The keys of a child.
     pub(crate) position: Option<split::Position>,
+    /// The frontiers of a child's ancestors at their seals, the parent first.
+    pub(crate) ancestors: Vec<BTreeMap<NamespaceId, VersionVector>>,
     /// Number of tombstones per namespace, without zeros.
     pub(crate) tombstones: BTreeMap<NamespaceId, u64>,
     /// Number of open conflicts per namespace, without zeros.
@@ -338,6 +340,7 @@ impl Shard {
                 Some(Meta::Seal) => {
                     view.seal = Some(Arc::new(decode_meta(self.id, "seal", value)?))
                 }
+                Some(Meta::Ancestors) => view.ancestors = decode_meta(self.id, "ancestors", value)?,
                 Some(Meta::Position) => {
                     view.position = Some(decode_meta(self.id, "position", value)?)
                 }

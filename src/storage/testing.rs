@@ -302,7 +302,8 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
                     Some(Meta::Position) => {
                         state.position = Some(decode_meta(inner.id, "position", value).unwrap());
                     }
-                    Some(Meta::Applied | Meta::Membership | Meta::Packed) | None => {}
+                    Some(Meta::Applied | Meta::Membership | Meta::Packed | Meta::Ancestors)
+                    | None => {}
                 }
             }
             kind if kind == Kind::Record as u8 || kind == Kind::Tombstone as u8 => {

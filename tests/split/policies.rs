@@ -7,6 +7,7 @@ use tombolo_core::split::ShardTree;
 use tombolo_proto::v1::{self as pb, kv_service_client::KvServiceClient, read_consistency::Level};
 use tombolo_testing::{
     SplitStep, US_AND_EU, put_request, random_bytes, values, wait_for_keys, wait_until,
+    with_links_paused,
     world::{SHARDS, World, held_by, held_by_all, marker, reason, with_home},
 };
 use tonic::{Request, Status};
@@ -120,6 +121,21 @@ fn assert_gone(world: &World, region: &str, markers: &[String]) {
     assert_eq!(files(world, region, markers), Vec::<PathBuf>::new());
 }
 
+/// What a dry run says that eu must hand over if it leaves.
+async fn writes_to_hand_over(world: &World) -> u64 {
+    let (name, policy, mut writes) = (NAME.into(), Some(held_by(&["us"])), None);
+    let namespace = Some(pb::Namespace { name, policy, ..Default::default() });
+    let request =
+        pb::UpdateNamespaceRequest { namespace, validate_only: true, ..Default::default() };
+    wait_until("both regions have described the namespace", async || {
+        let reply = world.namespaces("us").await.update_namespace(request.clone()).await;
+        writes = reply.unwrap().into_inner().plan.unwrap().regions[0].handover_writes;
+        writes.is_some()
+    })
+    .await;
+    writes.unwrap()
+}
+
 async fn sealing_key(world: &World, region: &str) -> Bytes {
     let keys = world.client(region).admin().sealing_keys(NAME, Bytes::new()).await.unwrap();
     keys.into_iter().find(|it| it.region == region).unwrap().secret
@@ -183,9 +199,16 @@ async fn a_holder_that_has_split_alone_erases_only_after_its_children_have_hande
     let world = World::start_with(&US_AND_EU, |_| {}).await;
     world.create(NAME, pb::Rule::Lww, held_by_all()).await;
     let (markers, key) = (write_markers(&world, "eu").await, sealing_key(&world, "eu").await);
-    split_alone(&world, "eu").await;
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    wait_for_keys(&us, NAME, 8).await;
+    with_links_paused(&us, &eu, async || {
+        write_all(&world, "eu", "unsent").await;
+        split_alone(&world, "eu").await;
+    })
+    .await;
     assert_eq!(sealing_key(&world, "eu").await, key);
     write_all(&world, "eu", "unsent").await;
+    assert_eq!(writes_to_hand_over(&world).await, 8);
 
     world.update(NAME, held_by(&["us"])).await.unwrap();
     world.wait_for_progress(("eu", "us"), NAME, |it| it.version == 2).await;

@@ -203,6 +203,12 @@ async fn regions_split_while_their_links_are_paused_and_list_each_write_at_risk_
         assert_eq!(Vec::from_iter(rows.iter().map(|it| it.count)), [1; 4], "{rows:?}");
         let listed = rows.iter().flat_map(|it| &it.writes).map(|it| it.key.clone());
         assert_eq!(Vec::from_iter(listed), keys(&cluster, "risk-"));
+        wait_until("each unacknowledged write counts once", async || {
+            let mut links = us.admin().list_links(None).await.unwrap().links;
+            links.retain(|it| it.namespace == "default");
+            links.iter().map(|it| it.unacknowledged_events).eq([1; 4])
+        })
+        .await;
         assert!(values(&eu, "default").await.is_empty());
     })
     .await;

@@ -36,7 +36,7 @@ use tombolo_shard::{catalog::Topology, end_of_prefix};
 use tonic::{Request, Response, Status};
 
 pub(crate) use self::{
-    late::{IsStale, ListLate},
+    late::{IsStale, LateGaps, ListLate},
     ledger::ListLedger,
     open::{DescribeOpen, ListOpen},
     stats::CountLedger,

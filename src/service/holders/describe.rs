@@ -126,7 +126,8 @@ impl Question for DescribeShard {
         });
         let encode = |(actor, seq): (Actor, u64)| {
             let (region, incarnation) = (actor.region.0.into(), actor.incarnation);
-            internal::AppliedWrites { shard: shard.id().0.into(), region, incarnation, seq }
+            let seals = shard.store().seqs_at_seals(id, actor);
+            internal::AppliedWrites { shard: shard.id().0.into(), region, incarnation, seq, seals }
         };
         let applied = shard.frontier(id).iter().map(encode).collect();
         Ok(internal::DescribeResponse { size, applied, ..Default::default() })

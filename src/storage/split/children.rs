@@ -1,5 +1,8 @@
 //! Turns a complete copy into shards. The work does not depend on the number of keys.
 
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
 use rocksdb::WriteBatch;
 use tombolo_core::{
     ShardId,
@@ -10,10 +13,10 @@ use super::{Mirror, census::Census};
 use crate::{
     Area, StorageError,
     apply::Tally,
-    layout::{Keys, Meta},
+    layout::{Keys, Kind, Meta, PREFIX_BYTES},
     requests::Marks,
     seal::StoredSeal,
-    shard::{Counts, Shard, encode_membership, encode_meta},
+    shard::{Counts, Shard, decode_meta, encode_membership, encode_meta},
     sizes::Sizes,
     tree,
 };
@@ -47,6 +50,7 @@ pub(super) fn complete(parent: &Shard, seal: &StoredSeal) -> Result<(), StorageE
             let put = |key, value| batch.put(keys.tree(key), value);
             tree::encode_whole(namespace, &figures[side].tree, seal.applied.index, put);
         }
+        put_ancestors(&mut batch, parent, child)?;
         put_late_indexes(&mut batch, parent, mirror, (side, child))?;
         children.push((child, marks.clone().map(|it| inherit(parent, &mirror.census, side, it))));
     }
@@ -64,6 +68,30 @@ fn put_metadata(batch: &mut WriteBatch, keys: &mut Keys, seal: &StoredSeal) {
     for (&namespace, recorded) in &seal.sealed.policies {
         batch.put(keys.meta(Meta::Policy(namespace)), encode_meta(recorded));
     }
+}
+
+/// Takes the parent's frontiers from the copy, because the catalog's shard may have deleted its own.
+fn put_ancestors(
+    batch: &mut WriteBatch,
+    parent: &Shard,
+    child: ShardId,
+) -> Result<(), StorageError> {
+    let (copy, mut keys) = (parent.engine.buffers.of(child), Keys::new(child));
+    let (mut pairs, mut frontiers) =
+        (copy.iterate(keys.kind_range(Kind::Meta), false), BTreeMap::new());
+    pairs.seek_to_first();
+    while let Some((key, value)) = pairs.item() {
+        if let Some(Meta::Frontier(namespace)) = Meta::from_rest(&key[PREFIX_BYTES..]) {
+            frontiers
+                .insert(namespace, decode_meta(child, "frontier", Bytes::copy_from_slice(value))?);
+        }
+        pairs.advance();
+    }
+    pairs.check()?;
+    let mut ancestors = parent.view.read().ancestors.clone();
+    ancestors.insert(0, frontiers);
+    batch.put(keys.meta(Meta::Ancestors), encode_meta(&ancestors));
+    Ok(())
 }
 
 /// Subtracts the late writes of the other child from the copied indexes.

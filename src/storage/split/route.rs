@@ -170,7 +170,8 @@ fn is_copied(meta: Meta) -> bool {
         | Meta::Roster
         | Meta::Policy(_)
         | Meta::Seal
-        | Meta::Position => false,
+        | Meta::Position
+        | Meta::Ancestors => false,
     }
 }
 

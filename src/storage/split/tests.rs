@@ -110,6 +110,9 @@ fn build(parent: &ShardStore, sealed: &MemoryState) -> [ShardStore; 2] {
         assert_eq!(dump(&child), sealed.child(id));
         assert_caches_match(&child, &sealed.child(id));
         assert_eq!(child.applied().map(|it| (it, child.membership())), parent.sealed_at());
+        let ancestors = child.inner.view.read().ancestors.clone();
+        assert_eq!(ancestors[0], child.frontiers());
+        assert_eq!(ancestors[1..], parent.inner.view.read().ancestors);
         let scanned = child.inner.load_state().unwrap().0.open_conflicts;
         assert_eq!(child.inner.view.read().open_conflicts, scanned);
         child

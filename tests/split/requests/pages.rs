@@ -1,6 +1,7 @@
 //! Lists that a split interrupts return each row once.
 
 use bytes::Bytes;
+use tombolo::config::Config;
 use tombolo_proto::v1::{self as pb, conflict_service_client::ConflictServiceClient};
 use tombolo_testing::{
     Cluster, US_AND_EU, channel, wait_until_equal,
@@ -59,21 +60,37 @@ async fn open_scans_and_page_tokens_continue_in_the_children() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pages_of_late_writes_continue_in_the_children() {
-    let world = World::start_with(&US_AND_EU, patient).await;
+    assert_eq!(missing_late_writes(patient, 0).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_children_count_a_late_write_that_their_parent_has_dropped_once() {
+    let keep_none = |config: &mut Config| {
+        patient(config);
+        config.ledger.bytes = 1024;
+    };
+    assert_eq!(missing_late_writes(keep_none, 5).await, 5);
+}
+
+/// Lists the late writes of 20 keys, of which `overwritten` have two, with a split after the first page.
+/// Each key must be listed once.
+async fn missing_late_writes(configure: impl Fn(&mut Config), overwritten: usize) -> u64 {
+    let world = World::start_with(&US_AND_EU, configure).await;
     world.create("seats", pb::Rule::Lww, with_home(held_by_all(), "us")).await;
     world.cut_off("us");
     world.fail_over("eu", "seats").await;
     world.wait_for_progress(("eu", "eu"), "seats", |it| it.open && it.home).await;
     let keys: Vec<_> = (10..30).map(|it| format!("k{it}")).collect();
-    for key in &keys {
-        world.client("us").namespace("seats").put(key.clone(), "v").await.unwrap();
+    for key in keys.iter().chain(&keys[..overwritten]) {
+        world.client("us").namespace("seats").put(key.clone(), vec![0; 2000]).await.unwrap();
     }
     world.heal();
     world.wait_finished("seats").await;
     wait_until_equal(&world.client("us"), &world.client("eu"), "seats").await;
+    world.cluster.nodes[1].running().shards().collect_now().await;
 
-    let (mut service, mut found) =
-        (ConflictServiceClient::new(world.channel("eu").await), Vec::new());
+    let (mut service, mut found, mut missing) =
+        (ConflictServiceClient::new(world.channel("eu").await), Vec::new(), 0);
     let mut request = pb::ListLateWritesRequest {
         namespace: "seats".to_owned(),
         page_size: 3,
@@ -81,7 +98,7 @@ async fn pages_of_late_writes_continue_in_the_children() {
     };
     for number in 0..keys.len() {
         let page = service.list_late_writes(request.clone()).await.unwrap().into_inner();
-        assert_eq!(page.missing, 0);
+        missing += page.missing;
         found.extend(page.writes.into_iter().map(|it| it.key));
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() {
@@ -94,4 +111,5 @@ async fn pages_of_late_writes_continue_in_the_children() {
     found.sort();
     assert_eq!(found, keys);
     world.stop().await;
+    missing
 }

@@ -4,6 +4,7 @@
 //! it searches the data for them, and counts the ones that it does not find.
 
 mod cursor;
+mod gaps;
 
 use std::sync::Arc;
 
@@ -29,6 +30,7 @@ use tombolo_shard::{
 use tonic::Status;
 
 use self::cursor::{Cursor, Position};
+pub(crate) use self::gaps::LateGaps;
 use super::{ConflictApi, ENTRIES_READ_MAX, Unreachable};
 use crate::api::watch::encode_element;
 use crate::edge::{
@@ -136,6 +138,9 @@ pub(crate) struct LatePart {
     steps: u32,
     #[prost(bool, tag = "5")]
     is_stale: bool,
+    /// How many writes of its gaps the shard has listed, if it has ended.
+    #[prost(uint64, tag = "6")]
+    found: u64,
 }
 
 impl Question for ListLate {
@@ -178,7 +183,7 @@ impl Listing {
         mut at: Position,
         mut steps: u32,
     ) -> Result<LatePart, ShardError> {
-        let mut not_found = 0;
+        let (mut found, mut not_found) = (0, 0);
         while at.shard == shard.id().0 && !self.is_full && (steps as usize) < STEPS_MAX {
             let source = Source::new(shard, &self.namespace)?;
             let next = match at.part {
@@ -198,13 +203,13 @@ impl Listing {
                 (None, Some(Place::Ledger)) if missing > 0 => start_of(Place::Records),
                 (None, Some(Place::Records)) if missing > 0 => start_of(Place::Tombstones),
                 (None, Some(_)) => {
-                    not_found = missing;
+                    (found, not_found) = (at.found, missing);
                     Position { shard: at.shard + 1, ..Position::default() }
                 }
             };
         }
         let (writes, position) = (self.writes, at.encode().into());
-        Ok(LatePart { writes, missing: not_found, position, steps, is_stale: false })
+        Ok(LatePart { writes, missing: not_found, position, steps, is_stale: false, found })
     }
 
     /// Adds the late writes of one key, all or none.
@@ -357,6 +362,7 @@ impl ConflictApi {
         unreachable.accept(answers, |&it| it)?;
         let mut page = pb::ListLateWritesResponse::default();
         let (mut room, mut steps) = (PageRoom::default(), 0);
+        let is_child = |id: &ShardId| map.tree().parent(*id).is_some();
         while let Some(at) = cursor.current(&map) {
             let shard = ShardId(at.shard);
             let Some(&is_stale) = is_stale.get(&shard) else {
@@ -371,7 +377,6 @@ impl ConflictApi {
             unreachable.0.extend(part.is_stale.then_some(shard));
             let next = Position::decode(&part.position).ok_or_else(unreadable)?;
             steps = part.steps;
-            page.missing = page.missing.saturating_add(part.missing);
             for write in part.writes {
                 room.take(&write);
                 page.writes.push(write);
@@ -381,7 +386,17 @@ impl ConflictApi {
                 page.next_page_token = encode_text_token(token_key, hash, &cursor.encode());
                 break;
             }
+            if is_child(&shard) {
+                cursor.found += part.found;
+            } else {
+                page.missing = page.missing.saturating_add(part.missing);
+            }
             cursor.advance(&map);
+        }
+        let children: Vec<_> = is_stale.into_keys().filter(is_child).collect();
+        if page.next_page_token.is_empty() && !children.is_empty() {
+            let in_gaps = gaps::count(&self.gateway, namespace, children, call.deadline).await?;
+            page.missing = page.missing.saturating_add(in_gaps.saturating_sub(cursor.found));
         }
         Ok(pb::ListLateWritesResponse { unreachable: unreachable.names(), ..page })
     }

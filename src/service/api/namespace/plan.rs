@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::join_all;
 use tokio::time::Instant;
 use tombolo_core::{
-    NamespaceId, RegionId, ShardId,
+    Actor, NamespaceId, RegionId, ShardId,
     policy::{OnIsolation, Retention, Settings, Wanted},
-    split::{ShardMap, ShardTree},
+    split::{ShardMap, ShardTree, WriteRange, WriteSet},
 };
 use tombolo_proto::{
     internal::v1::{DescribeResponse, DescribedSize},
@@ -94,8 +94,7 @@ async fn describe_all(
     join_all(answers).await.into_iter().flatten().collect()
 }
 
-/// The number of writes that `leaver` has and `holder` lacks. A write from before a split counts in both
-/// children, because both must receive it.
+/// The number of writes that `leaver` has and `holder` lacks.
 fn missing_writes(
     tree: ShardTree,
     leaver: &DescribeResponse,
@@ -108,13 +107,17 @@ fn missing_writes(
         .iter()
         .map(|it| ((id(it.shard), it.region, it.incarnation), it.seq))
         .collect();
-    let missing = leaver.applied.iter().map(|it| {
+    let mut missing = WriteSet::default();
+    for it in &leaver.applied {
         let shards = map.leaves_of(id(it.shard)).into_iter();
         let known =
             shards.map(|shard| applied.get(&(shard, it.region, it.incarnation))).min().flatten();
-        it.seq.saturating_sub(known.copied().unwrap_or(0))
-    });
-    holder.size.map(|_| missing.fold(0, u64::saturating_add))
+        let actor =
+            Actor { region: RegionId(it.region.try_into().ok()?), incarnation: it.incarnation };
+        let (after, seals) = (known.copied().unwrap_or(0), it.seals.clone());
+        missing.add(tree, &WriteRange { shard: id(it.shard), actor, after, last: it.seq, seals });
+    }
+    holder.size.map(|_| missing.count())
 }
 
 fn list(topology: &Topology, regions: &BTreeSet<RegionId>) -> String {

@@ -11,7 +11,7 @@ const PARTS: [Option<Place>; 4] =
     [Some(Place::Ledger), Some(Place::Records), Some(Place::Tombstones), None];
 /// Added to the number of the part if a count follows. Tokens of release 0.3 have none.
 const COUNTED: u8 = 0x80;
-/// Begins a token with several positions. No shard has this id.
+/// Begins a token with several positions, or with a count of earlier shards. No shard has this id.
 const SEVERAL: &[u8] = &[0xff, 0xff];
 /// Keeps tokens short. A second child repeats the writes of longer keys that begin alike.
 const WAITING_BYTES_MAX: usize = 128;
@@ -47,67 +47,80 @@ impl Position {
     }
 }
 
-/// The shards that are left of one founding shard, each with its position. The last one is read next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Cursor(Vec<Position>);
+pub(super) struct Cursor {
+    /// Of the shards that are left of one founding shard. The last one is read next.
+    positions: Vec<Position>,
+    /// How many writes of gaps were listed in earlier children, and in shards that have split meanwhile.
+    pub(super) found: u64,
+}
 
 #[derive(prost::Message)]
 struct Encoded {
     #[prost(bytes = "bytes", repeated, tag = "1")]
     positions: Vec<Bytes>,
+    #[prost(uint64, tag = "2")]
+    found: u64,
 }
 
 impl Default for Cursor {
     fn default() -> Self {
-        Self(vec![Position::default()])
+        Self { positions: vec![Position::default()], found: 0 }
     }
 }
 
 impl Cursor {
     pub(super) fn encode(&self) -> Vec<u8> {
-        if let [only] = &self.0[..] {
+        if let ([only], 0) = (&self.positions[..], self.found) {
             return only.encode();
         }
-        let positions = self.0.iter().map(|it| it.encode().into()).collect();
-        [SEVERAL, &Encoded { positions }.encode_to_vec()].concat()
+        let positions = self.positions.iter().map(|it| it.encode().into()).collect();
+        [SEVERAL, &Encoded { positions, found: self.found }.encode_to_vec()].concat()
     }
 
     pub(super) fn decode(bytes: &Bytes) -> Option<Self> {
-        let positions = match bytes.strip_prefix(SEVERAL) {
-            Some(rest) => Encoded::decode(rest).ok()?.positions,
-            None => vec![bytes.clone()],
+        let Encoded { positions, found } = match bytes.strip_prefix(SEVERAL) {
+            Some(rest) => Encoded::decode(rest).ok()?,
+            None => Encoded { positions: vec![bytes.clone()], found: 0 },
         };
-        positions.iter().map(Position::decode).collect::<Option<_>>().map(Self)
+        Some(Self {
+            positions: positions.iter().map(Position::decode).collect::<Option<_>>()?,
+            found,
+        })
     }
 
     /// The position in the next leaf. Both children continue where their parent has stopped.
     pub(super) fn current(&mut self, map: &ShardMap) -> Option<&mut Position> {
         loop {
-            let (at, tree) = (self.0.last()?.clone(), map.tree());
+            let (at, tree) = (self.positions.last()?.clone(), map.tree());
             let id = ShardId(at.shard);
             if map.is_leaf(id) {
-                return self.0.last_mut();
+                return self.positions.last_mut();
             }
             if let Some([first, second]) = tree.children(id).filter(|_| map.has_split(id)) {
                 let from = at.from.slice(..at.from.len().min(WAITING_BYTES_MAX));
-                self.0.pop();
-                self.0.push(Position { shard: second.0, from, ..at });
-                self.0.push(Position { shard: first.0, ..at });
+                // A write that is counted twice could hide a missing one.
+                self.found += if from == at.from { at.found } else { 0 };
+                self.positions.pop();
+                self.positions.push(Position { shard: second.0, found: 0, from, ..at });
+                self.positions.push(Position { shard: first.0, found: 0, ..at });
             } else {
                 // The token is from a region that has split further.
                 let leaf = *map.leaves_of(id).first()?;
-                self.0.retain(|it| !tree.is_within(ShardId(it.shard), leaf));
-                self.0.push(Position { shard: leaf.0, ..Position::default() });
+                self.found = 0;
+                self.positions.retain(|it| !tree.is_within(ShardId(it.shard), leaf));
+                self.positions.push(Position { shard: leaf.0, ..Position::default() });
             }
         }
     }
 
     /// Leaves the current shard.
     pub(super) fn advance(&mut self, map: &ShardMap) {
-        let founder = self.0.pop().and_then(|it| map.tree().lineage(ShardId(it.shard)).last());
+        let founder =
+            self.positions.pop().and_then(|it| map.tree().lineage(ShardId(it.shard)).last());
         let next = founder.map(|it| it.0 + 1).filter(|it| *it < map.tree().founding());
-        if self.0.is_empty() {
-            self.0.extend(next.map(|shard| Position { shard, ..Position::default() }));
+        if self.positions.is_empty() {
+            self.positions.extend(next.map(|shard| Position { shard, ..Position::default() }));
         }
     }
 }
