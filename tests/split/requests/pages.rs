@@ -5,7 +5,7 @@ use tombolo::config::Config;
 use tombolo_proto::v1::{self as pb, conflict_service_client::ConflictServiceClient};
 use tombolo_testing::{
     Cluster, US_AND_EU, channel, wait_until_equal,
-    world::{World, held_by_all, with_home},
+    world::{World, held_by_all, reason, with_home},
 };
 use tonic::{Streaming, transport::Endpoint};
 
@@ -22,7 +22,7 @@ async fn read(mut stream: Streaming<pb::ScanResponse>, keys: &mut Vec<Bytes>) ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn open_scans_and_page_tokens_continue_in_the_children() {
+async fn a_split_ends_open_scans_and_page_tokens_continue_in_the_children() {
     let mut cluster = Cluster::start_configured(&[("us", 1)], 2, patient).await;
     cluster.join_without_replicas("us").await;
     let default = cluster.client("us").await.namespace("default");
@@ -37,10 +37,11 @@ async fn open_scans_and_page_tokens_continue_in_the_children() {
         let endpoint =
             Endpoint::from_shared(format!("http://{}", node.config.listen.client)).unwrap();
         let channel = endpoint.initial_stream_window_size(64 << 10).connect().await.unwrap();
-        streams.push(Kv::new(channel).scan(all.clone()).await.unwrap().into_inner());
+        let mut stream = Kv::new(channel).scan(all.clone()).await.unwrap().into_inner();
+        streams.push((stream.message().await, stream));
     }
     let (mut kv, mut paged) = (Kv::new(channel(&cluster.nodes[1]).await), Vec::new());
-    let mut page = pb::ScanRequest { limit: 15, keys_only: true, ..all };
+    let mut page = pb::ScanRequest { limit: 15, keys_only: true, ..all.clone() };
     for count in [4, 8] {
         page.page_token = read(kv.scan(page.clone()).await.unwrap().into_inner(), &mut paged).await;
         cluster.split(count).await;
@@ -50,9 +51,14 @@ async fn open_scans_and_page_tokens_continue_in_the_children() {
     keys.push("last".into());
     assert_eq!(read(kv.scan(page).await.unwrap().into_inner(), &mut paged).await, "");
     assert_eq!(paged, keys);
-    for stream in streams {
-        let mut found = Vec::new();
-        read(stream, &mut found).await;
+    for (mut next, mut stream) in streams {
+        let (mut found, mut rest) = (Vec::new(), all.clone());
+        while let Ok(Some(response)) = next {
+            found.extend(response.results.into_iter().map(|it| it.key));
+            (rest.page_token, next) = (response.page_token, stream.message().await);
+        }
+        assert_eq!(reason(&next.unwrap_err()), "NO_LEADER");
+        read(kv.scan(rest).await.unwrap().into_inner(), &mut found).await;
         assert_eq!(found, keys);
     }
     cluster.stop().await;

@@ -3,8 +3,7 @@
 //! A scan pins a snapshot of every shard when it opens. Shards are pinned one after the other, so
 //! there is no common snapshot of all. A scan that continues from a page token pins new snapshots.
 //! Pins keep old versions of a whole store, so a scan ends if its client reads nothing for
-//! [`STALL_TIMEOUT`], or a pinned replica is dropped. The client can then continue. When a shard
-//! splits, the scan itself continues from its last page token.
+//! [`STALL_TIMEOUT`], or a pinned replica is dropped or splits. The client can then continue.
 
 pub(crate) mod host;
 mod local;
@@ -12,7 +11,7 @@ mod pins;
 mod remote;
 pub(crate) mod start;
 
-use std::{collections::VecDeque, pin::pin, sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, future, stream};
@@ -68,7 +67,6 @@ struct Scan {
     shards: Vec<ShardScan>,
     /// The number of keys that may still be sent.
     limit: u64,
-    /// With the page token of the last response.
     request: pb::ScanRequest,
     request_hash: u32,
     session: SessionToken,
@@ -147,12 +145,18 @@ impl Scan {
         Ok(())
     }
 
-    /// Continues with new snapshots if a split has ended a pin, and otherwise returns the failure. Discards
-    /// all that is not in a response, so that no value has elements of two snapshots.
-    async fn follow_split(&mut self, failure: Status) -> Result<(), Status> {
+    /// The status of a scan that cannot go on. After a split it must not continue by itself: the client
+    /// would get a part of a commit without notice.
+    fn final_status(&self, failure: Status) -> Status {
         if !self.gateway.learn_split(&failure) {
-            return Err(failure);
+            return failure;
         }
+        Reason::NoLeader
+            .status("a shard has split; continue the scan with its last page token", &[])
+    }
+
+    /// Begins again with new snapshots. Only before the first response.
+    async fn restart(&mut self) -> Result<(), Status> {
         let (indexes, deadline) = (self.pins.indexes.clone(), Instant::now() + REPIN_TIMEOUT);
         self.pins =
             Box::pin(Pins::open(&self.gateway, self.namespace.id, indexes, deadline)).await?;
@@ -183,8 +187,8 @@ impl Scan {
         mut self,
         responses: mpsc::Sender<Reserved<pb::ScanResponse>>,
     ) -> Result<(), Status> {
+        let (limit, mut has_responded) = (self.limit, false);
         loop {
-            let limit = self.limit;
             // If few keys match, reading takes long, and the client may disconnect meanwhile.
             let response = tokio::select! {
                 response = self.next_response() => response,
@@ -192,25 +196,23 @@ impl Scan {
             };
             let response = match response {
                 Ok(response) => response,
-                Err(failure) => {
-                    self.follow_split(failure).await?;
+                Err(failure) if !has_responded && self.gateway.learn_split(&failure) => {
+                    self.restart().await?;
                     self.limit = limit;
                     continue;
                 }
+                Err(failure) => return Err(self.final_status(failure)),
             };
-            self.request.page_token = response.page_token.clone();
+            has_responded = true;
             let is_last = response.page_token.is_empty() || self.limit == 0;
             let memory = self.memory.pool().charge(response.encoded_len());
             self.count_pages();
-            let mut send = pin!(timeout(STALL_TIMEOUT, responses.send((response, memory))));
-            let sent = loop {
-                // The pins must not keep an erased namespace or a dropped replica on the disk.
-                let refusal = tokio::select! {
-                    biased;
-                    sent = &mut send => break sent.map_err(|_| stall_status())?,
-                    refusal = self.pins.ended() => refusal,
-                };
-                self.follow_split(refusal).await?;
+            let send = timeout(STALL_TIMEOUT, responses.send((response, memory)));
+            // The pins must not keep an erased namespace or a dropped replica on the disk.
+            let sent = tokio::select! {
+                biased;
+                sent = send => sent.map_err(|_| stall_status())?,
+                refusal = self.pins.ended() => return Err(self.final_status(refusal)),
             };
             if is_last || sent.is_err() {
                 return Ok(());
