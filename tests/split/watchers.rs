@@ -98,6 +98,7 @@ impl Sink {
             }
             last.retain(|key, row| {
                 let is_older = place(row)[0] == place(event)[0] && place(row) < place(event);
+                let is_older = is_older || place(row)[1] < event["min_generation"].as_u64();
                 let is_gone =
                     row["op"] == "d" || (is_older && event["type"] == "snapshot_completed");
                 removed.extend(is_gone.then(|| (*key).to_owned()));
@@ -310,4 +311,40 @@ async fn the_children_delete_the_keys_that_an_interrupted_snapshot_has_delivered
     let owner = cluster.nodes[0].running().shards().topology().shard_of(b"a");
     assert_eq!(deletion["source"]["shard"], owner.0);
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_snapshot_after_a_restore_with_fewer_shards_removes_the_keys_of_the_former_children()
+{
+    let (old, place) = (Cluster::start(&[("us", 1)], 1).await, TempDir::new().unwrap());
+    let us = old.client("us").await;
+    create(&[&us], "sinks", Rule::Lww).await;
+    us.namespace("default").put("kept", "v").await.unwrap();
+    old.command("us", "backup create").arg(place.path()).await.reports();
+    old.split(2).await;
+    us.namespace("default").put("lost", "v").await.unwrap();
+    let mut sink = Sink::start(&program(), &old, "copy", Webhook::start().await);
+    sink.wait_until_streaming(&old, &rows(&us, "default").await).await;
+    sink.process.end_with(Signal::TERM).await.succeeds();
+    let mut record: Value = serde_json::from_str(&rows(&us, "sinks").await["copy"]).unwrap();
+    old.stop().await;
+
+    let new = Cluster::start(&[("us", 1)], 1).await;
+    new.command("us", "backup restore").arg(place.path()).await.reports();
+    new.wait_ready().await;
+    let us = new.client("us").await;
+    let sink = Sink::start(&program(), &new, "copy", sink.webhook);
+    sink.wait_until_streaming(&new, &[("kept".into(), "v".into())].into()).await;
+
+    // What is left of an encrypted position whose key is gone.
+    record["position"]["token"] = json!("");
+    record["position"]["first_generation"] = json!(1);
+    for id in ["0", "1", "2"] {
+        record["position"]["shards"][id]["in_snapshot"] = json!(true);
+        record["position"]["shards"][id]["generation"] = json!(1);
+    }
+    us.namespace("sinks").put("finer", record.to_string()).await.unwrap();
+    let finer = Sink::start(&program(), &new, "finer", Webhook::start().await);
+    finer.webhook.wait_for_count("snapshot_completed", 3).await;
+    new.stop().await;
 }

@@ -135,6 +135,9 @@ struct Rival<'a> {
 struct Snapshot {
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'static str>,
+    /// At the end of a snapshot of all shards: every key has at least this generation, whatever its shard.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    min_generation: Option<u64>,
 }
 
 /// A change without `op` and `before`, which depend on the previous event of its key.
@@ -316,28 +319,35 @@ impl Encoder {
     pub(crate) fn first_snapshot(&self, generation: u64) -> Event {
         let source =
             Source { shard: None, ..self.source(Place { shard: 0, generation }, None, true) };
-        self.snapshot("snapshot_started", Some("no_position"), source)
+        self.snapshot(
+            "snapshot_started",
+            Snapshot { reason: Some("no_position"), min_generation: None },
+            source,
+        )
     }
 
     pub(crate) fn snapshot_started(&self, place: Place, reason: &'static str) -> Event {
-        self.snapshot("snapshot_started", Some(reason), self.source(place, None, true))
+        self.snapshot(
+            "snapshot_started",
+            Snapshot { reason: Some(reason), min_generation: None },
+            self.source(place, None, true),
+        )
     }
 
-    pub(crate) fn snapshot_completed(&self, place: Place) -> Event {
-        self.snapshot("snapshot_completed", None, self.source(place, None, true))
+    pub(crate) fn snapshot_completed(&self, place: Place, min_generation: Option<u64>) -> Event {
+        self.snapshot(
+            "snapshot_completed",
+            Snapshot { reason: None, min_generation },
+            self.source(place, None, true),
+        )
     }
 
-    fn snapshot(
-        &self,
-        kind: &'static str,
-        reason: Option<&'static str>,
-        source: Source<'_>,
-    ) -> Event {
+    fn snapshot(&self, kind: &'static str, details: Snapshot, source: Source<'_>) -> Event {
         let shard = source.shard.map_or_else(|| "all".to_owned(), |it| it.to_string());
         let id = format!("{shard}/{kind}/{}", source.generation);
         // One key, so that these notices keep their order.
         let key = json(&serde_json::json!({ "sink": self.options.name }));
-        notice(id, kind, key, Snapshot { reason }, source)
+        notice(id, kind, key, details, source)
     }
 
     fn written<'a>(&self, change: &'a Change) -> Written<'a> {

@@ -219,10 +219,7 @@ impl Feed {
                     }
                     WatchEvent::SnapshotDone { shard, shards_left } => {
                         self.repeat_split(*shard, None, &states);
-                        Box::pin(self.snapshot_done(*shard)).await?;
-                        if *shards_left == 0 {
-                            self.position.end_snapshots();
-                        }
+                        Box::pin(self.snapshot_done(*shard, *shards_left == 0)).await?;
                     }
                     WatchEvent::Reset { shard, .. } => {
                         self.reset(*shard, reasons.get(shard).copied().unwrap_or_default())

@@ -70,6 +70,9 @@ pub(crate) struct Position {
     /// would skip as many again.
     #[serde(default)]
     pub(crate) skipped: u64,
+    /// The generation with which a snapshot of all shards has begun, until it ends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) first_generation: Option<u64>,
 }
 
 /// What a token does not tell about a shard.
@@ -104,18 +107,23 @@ impl Record {
 impl Position {
     /// The position before the first snapshot.
     pub(crate) fn start(shard_count: u32, now_ms: u64) -> Self {
-        let shard = Shard { generation: now_ms, in_snapshot: true, ..Shard::default() };
+        Self::before_snapshots(0..shard_count, now_ms)
+    }
+
+    fn before_snapshots(shards: impl Iterator<Item = u32>, generation: u64) -> Self {
+        let shard = Shard { generation, in_snapshot: true, ..Shard::default() };
         Self {
             token: String::new(),
-            shards: (0..shard_count).map(|it| (it, shard.clone())).collect(),
+            shards: shards.map(|it| (it, shard.clone())).collect(),
             skipped: 0,
+            first_generation: Some(generation),
         }
     }
 
     /// The start of a snapshot that replaces everything up to this position.
     pub(crate) fn start_over(&self) -> Self {
         let generation = self.shards.values().map(|it| it.generation).max().unwrap_or(0);
-        Self::start(self.shards.len().try_into().unwrap_or(0), generation.saturating_add(1))
+        Self::before_snapshots(self.shards.keys().copied(), generation.saturating_add(1))
     }
 
     /// A token has a key of each unfinished snapshot.
@@ -129,10 +137,16 @@ impl Position {
         self.shards.entry(shard).or_default()
     }
 
-    /// The watch has no snapshot left. A position may name shards that the region does not have, as
-    /// after a restore from before a split.
-    pub(crate) fn end_snapshots(&mut self) {
-        self.shards.values_mut().for_each(|it| it.in_snapshot = false);
+    /// The watch has no snapshot left. Returns the shards of a snapshot of all that it has never mentioned: the
+    /// region does not have them. Any other may only have lost its reset with a connection.
+    pub(crate) fn end_snapshots(&mut self) -> Vec<u32> {
+        let (first, mut unknown) = (self.first_generation.take(), Vec::new());
+        for (&id, shard) in &mut self.shards {
+            if std::mem::take(&mut shard.in_snapshot) && first == Some(shard.generation) {
+                unknown.push(id);
+            }
+        }
+        unknown
     }
 
     pub(crate) fn shards_in_snapshot(&self) -> u64 {
@@ -174,4 +188,18 @@ impl Shard {
 
 const fn is_actor_of(&(region, incarnation, _): &(u32, u32, u64), dot: Dot) -> bool {
     region == dot.region && incarnation == dot.incarnation
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shard_that_was_reset_is_not_taken_for_one_that_the_region_lacks() {
+        let mut position = Position::start(3, 7);
+        position.shard(0).in_snapshot = false;
+        position.shard(1).reset(7);
+        assert_eq!(position.end_snapshots(), [2]);
+        assert_eq!((position.shards_in_snapshot(), position.first_generation), (0, None));
+    }
 }

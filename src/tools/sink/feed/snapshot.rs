@@ -109,7 +109,7 @@ impl Feed {
         }
     }
 
-    pub(super) async fn snapshot_done(&mut self, shard: u32) -> Result<()> {
+    pub(super) async fn snapshot_done(&mut self, shard: u32, is_last: bool) -> Result<()> {
         let place = self.place(shard);
         let ahead = self.position.shard(shard).ahead.iter();
         let ahead: Vec<Bytes> = ahead.filter_map(|it| unbase64(it).ok()).collect();
@@ -132,7 +132,15 @@ impl Feed {
         let position = self.position.shard(shard);
         position.in_snapshot = false;
         position.ahead.clear();
-        self.part.push(self.encoder.snapshot_completed(place));
+        // The receiver may have keys under ids that no position names, as after a restore from before a split.
+        let min_generation = self.position.first_generation.filter(|_| is_last);
+        if is_last {
+            for former in self.position.end_snapshots() {
+                let place = self.place(former);
+                self.part.push(self.encoder.snapshot_completed(place, None));
+            }
+        }
+        self.part.push(self.encoder.snapshot_completed(place, min_generation));
         self.part.completes_snapshot = true;
         Ok(())
     }
