@@ -12,6 +12,8 @@ use crate::{shard::Shard, shards::Shards};
 
 /// The pause while the data store is behind with its own work.
 const BUSY_PAUSE: Duration = Duration::from_millis(50);
+/// Shorter waits for the data store are a normal part of a copy.
+const BUSY_TIME_MAX: Duration = Duration::from_secs(5);
 /// While clients write, the copy rests for this multiple of the time that it works.
 const REST_FACTOR: u32 = 2;
 const WRITES_AGE_MAX: Duration = Duration::from_secs(1);
@@ -27,6 +29,8 @@ pub(super) struct Copier {
     is_advancing: bool,
     /// The sum of the replicas' applied indexes, and when it has last changed.
     applied: Option<(u64, Instant)>,
+    /// Since when every step has found the data store busy.
+    busy_since: Option<Instant>,
 }
 
 impl Copier {
@@ -46,7 +50,12 @@ impl Copier {
         }
         let (store, rules) = (shard.store().clone(), Arc::clone(&self.rules));
         let (tree, begun) = (shards.topology().tree(), Instant::now());
-        match blocking(move || store.prepare_step(tree, &rules)).await? {
+        let step = blocking(move || store.prepare_step(tree, &rules)).await?;
+        // The roster would not wait for the children of a sealed replica that reports a reason.
+        if self.stays_busy(step, begun) && !is_urgent {
+            return Err(Wait::BusyStore);
+        }
+        match step {
             PrepareStep::Copied { .. } if is_urgent => Ok(Some(Duration::ZERO)),
             PrepareStep::Copied { bytes } => {
                 self.is_advancing = true;
@@ -56,6 +65,11 @@ impl Copier {
             PrepareStep::UnknownRule(namespace) => Err(Wait::UnknownRule(namespace)),
             PrepareStep::Prepared => Ok(None),
         }
+    }
+
+    fn stays_busy(&mut self, step: PrepareStep, now: Instant) -> bool {
+        self.busy_since = (step == PrepareStep::Busy).then(|| self.busy_since.unwrap_or(now));
+        self.busy_since.is_some_and(|since| BUSY_TIME_MAX <= now - since)
     }
 
     fn pause(&mut self, shards: &Shards, bytes: u64, work: Duration) -> Duration {
@@ -116,4 +130,18 @@ pub(super) async fn abandon(shard: &Shard) -> Result<(), Wait> {
         blocking(move || store.abandon_preparation()).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_busy_store_is_reported_only_while_the_copy_does_not_advance() {
+        let (mut copier, start) = (Copier::default(), Instant::now());
+        let (busy, copied) = (PrepareStep::Busy, PrepareStep::Copied { bytes: 1 });
+        let steps = [(0, busy), (1, busy), (2, copied), (3, busy), (4, busy)];
+        let reported = steps.map(|(time, it)| copier.stays_busy(it, start + time * BUSY_TIME_MAX));
+        assert_eq!(reported, [false, true, false, false, true]);
+    }
 }

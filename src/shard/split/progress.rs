@@ -86,11 +86,15 @@ fn of_shard(shards: &Shards, roster: &Roster, known: &ShardMap, id: ShardId) -> 
     } else if reports.iter().any(|it| it.phase == SplitPhase::Queued) {
         split.phase = split.phase.min(SplitPhase::Preparing);
     }
+    let building = hosts.iter().zip(&reports).find(|(_, it)| it.phase == SplitPhase::Sealed);
+    let building =
+        building.map(|(node, _)| format!("node {node} is building the children of shard {id}"));
     split.waits_for = reports.into_iter().find_map(|it| it.waits_for).or_else(|| {
         match needed.into_iter().find(|&it| shards.status_of(it).is_none()) {
             Some(new) if shards.topology().splits.is_starting(new) => {
                 Some(format!("shard {new} is starting"))
             }
+            _ if building.is_some() => building,
             Some(leaderless) => Some(format!("shard {leaderless} has no leader")),
             None => late.map(|node| format!("node {node} has not applied the seal of shard {id}")),
         }

@@ -13,6 +13,7 @@ pub(crate) enum Wait {
     NoMajority,
     NoData,
     NoRoom,
+    BusyStore,
     UnknownRule(NamespaceId),
     Restore,
     Clients,
@@ -30,6 +31,9 @@ impl Wait {
             Self::NoMajority => format!("too few voters of shard {shard} respond"),
             Self::NoData => format!("node {node} does not have the data of shard {shard} yet"),
             Self::NoRoom => format!("node {node} has no room for a copy of shard {shard}"),
+            Self::BusyStore => {
+                format!("node {node} must flush and compact before it copies more of shard {shard}")
+            }
             Self::UnknownRule(id) => {
                 format!("shard {shard} has namespace {id}, which the catalog of node {node} lacks")
             }
