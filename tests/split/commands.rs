@@ -167,6 +167,9 @@ async fn listings_have_the_new_ids_and_clients_get_positions() {
     ] {
         assert_eq!(events::wait_for(&client, "split", text).await, 1);
     }
+    let request = pb::ListEventsRequest { kinds: vec!["move".to_owned()], ..Default::default() };
+    let moves = client.admin().list_events(request).await.unwrap().events;
+    assert!(moves.iter().all(|it| it.shard == Some(0)), "{moves:?}");
     assert_eq!(metric(&cluster.nodes[0], "tombolo_split_shards").await, 4.0);
     cluster.stop().await;
 }

@@ -45,7 +45,7 @@ pub struct Hosts {
     pub present: BTreeSet<NodeId>,
     /// The hosts after the running move.
     pub next: Option<BTreeSet<NodeId>>,
-    /// The version of the roster in which the last move began.
+    /// The version of the roster in which the last move began; 0 if the shard has never moved.
     pub since: u64,
 }
 

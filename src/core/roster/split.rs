@@ -78,7 +78,7 @@ impl Roster {
                 let present = if voters.is_subset(&hosts) { hosts.clone() } else { voters.clone() };
                 let existing = present.iter().filter(|node| nodes.contains_key(node));
                 placement.last_moves.extend(existing.map(|node| (*node, *version)));
-                placement.shards.insert(child, Hosts { present, next: None, since: *version });
+                placement.shards.insert(child, Hosts { present, next: None, since: 0 });
             }
         }))
     }

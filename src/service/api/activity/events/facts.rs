@@ -62,6 +62,10 @@ pub(super) fn roster(roster: &Roster) -> Facts {
     let text = format!("the region reached release level {level}");
     facts.add(event("region", "level", level, text), None);
     for (shard, hosts) in &roster.placement.shards {
+        let is_child = roster.split.as_ref().is_some_and(|it| it.tree.parent(*shard).is_some());
+        if is_child && hosts.since == 0 {
+            continue;
+        }
         let present = list("node", &hosts.present);
         let text = match &hosts.next {
             Some(next) => {
