@@ -41,6 +41,9 @@ impl Puller {
         let mut search = self.leader_search();
         while let Some(address) = search.next() {
             let Err(error) = self.compare_with(&address).await else { return true };
+            if let PullError::Regressed(reason) = &error {
+                self.stop_writing(reason).await;
+            }
             search.follow(error.leader_hint());
         }
         false
@@ -50,14 +53,12 @@ impl Puller {
         let (latest, deadline) = (Consistency::Linearizable, Instant::now() + CONNECT_TIMEOUT);
         self.shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await?;
         let own = self.shard.own_member();
-        let (_, opened) = self.request_stream(address, own).await?;
+        let (_, opened) = self.request_checked_stream(address, own).await?;
         let contact = self.read_contact(own, opened)?;
         let steps = [contact.handshake.next_step(), contact.handshake_on_held().next_step()];
         if let Some(lost) = steps.into_iter().filter_map(Result::err).find(Mismatch::is_regression)
         {
-            let reason = format!("region `{}` {lost}", self.peer.name);
-            self.stop_writing(&reason).await;
-            return Err(PullError::Regressed(reason));
+            return Err(self.mismatch(&lost));
         }
         if own.state == MemberState::Regressed
             && let Ok(Some(others)) = contact.handshake.missing_members()

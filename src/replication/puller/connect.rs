@@ -21,14 +21,7 @@ impl Puller {
     /// Opens a stream.
     pub(super) async fn open(&self, address: &str) -> Result<(Halves, Contact), PullError> {
         let (own, topology) = (self.shard.own_member(), self.shard.topology());
-        let requested = self.request_stream(address, own).await;
-        if matches!(requested, Ok(_) | Err(PullError::Splitting(_)))
-            && Box::pin(self.check_descendants(own)).await?
-            && self.shard.id() != topology.catalog_shard()
-        {
-            self.shard.record_contact(self.peer.id, Vec::new());
-        }
-        let (halves, mut opened) = requested?;
+        let (halves, mut opened) = self.request_checked_stream(address, own).await?;
         let (refusal, has_regressed) = (std::mem::take(&mut opened.refused), opened.regressed);
         let client_addresses = std::mem::take(&mut opened.client_addresses);
         let fingerprints = opened.identity.as_ref().map(|it| it.key_fingerprints.clone());

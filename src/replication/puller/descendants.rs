@@ -5,22 +5,53 @@
 //! disk images from before a split would serve old data for as long as it takes to split again.
 
 use futures::future::join_all;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
+use tombolo_backoff::Backoff;
 use tombolo_core::{Member, MemberState, NamespaceId, ShardId, members::Mismatch};
 use tombolo_proto::internal::v1::{self as pb, LinkSplitStage};
 use tombolo_shard::{Consistency, PeerSplit};
 
-use super::{PullError, Puller, broken};
+use super::{PullError, Puller, broken, contact::Halves};
 use crate::config::INGEST_TIMEOUT;
 
 impl Puller {
+    /// Like [`Self::request_stream`], and checks the descendants at the first contact, for which the start
+    /// check waits.
+    pub(super) async fn request_checked_stream(
+        &self,
+        address: &str,
+        own: Member,
+    ) -> Result<(Halves, pb::OpenResponse), PullError> {
+        let requested = self.request_stream(address, own).await;
+        if matches!(requested, Ok(_) | Err(PullError::Splitting(_)))
+            && !self.shard.has_contact(self.peer.id)
+            && Box::pin(self.check_descendants(own)).await?
+            && self.shard.id() != self.shard.topology().catalog_shard()
+        {
+            self.shard.record_contact(self.peer.id, Vec::new());
+        }
+        requested
+    }
+
+    /// Repeats the check until this region seals the shard. A descendant may have had no leader at the first
+    /// contact, or may get the lost writes later, from a third region.
+    pub(super) async fn keep_checking_descendants(&self) {
+        self.until_split_is_due().await;
+        let mut backoff = Backoff::new(self.config.retry_min, self.config.retry_max);
+        while !self.shard.is_sealed() {
+            let checked = Box::pin(self.check_descendants(self.shard.own_member())).await;
+            if let Err(PullError::Regressed(reason)) = checked {
+                self.stop_writing(&reason).await;
+            }
+            sleep(backoff.next_pause()).await;
+        }
+    }
+
     /// Fails if the peer's descendants of the shard prove a regression. Returns whether all were compared.
-    /// Does nothing after the first contact with the peer.
-    pub(super) async fn check_descendants(&self, own: Member) -> Result<bool, PullError> {
+    async fn check_descendants(&self, own: Member) -> Result<bool, PullError> {
         let (shard, tree) = (&self.shard, self.shard.topology().tree());
         if own.state != MemberState::Active
             || shard.is_sealed()
-            || shard.has_contact(self.peer.id)
             || shard.peers().splits.of(self.peer.id) != PeerSplit::Sealed
         {
             return Ok(false);

@@ -24,8 +24,20 @@ impl Puller {
     /// fires. It needs no stream, so a link that is paused, refused or behind does not hold up a split.
     pub(crate) async fn announce_splits(self, shutdown: CancellationToken) {
         // Cancellation safe: an exchange can be repeated.
-        let both = async { tokio::join!(self.announce_decisions(), self.announce_prepared()) };
-        shutdown.run_until_cancelled(both).await;
+        let all = async {
+            tokio::join!(
+                self.announce_decisions(),
+                self.announce_prepared(),
+                self.keep_checking_descendants()
+            )
+        };
+        shutdown.run_until_cancelled(all).await;
+    }
+
+    pub(super) async fn until_split_is_due(&self) {
+        let splits = &self.shard.topology().splits;
+        let mut wanted = splits.watch_wanted();
+        while !splits.must_split(self.shard.id()) && wanted.changed().await.is_ok() {}
     }
 
     async fn announce_decisions(&self) {
@@ -51,9 +63,8 @@ impl Puller {
     }
 
     async fn announce_prepared(&self) {
-        let (shard, splits) = (&self.shard, &self.shard.topology().splits);
-        let (mut wanted, mut address) = (splits.watch_wanted(), None);
-        while !splits.must_split(shard.id()) && wanted.changed().await.is_ok() {}
+        self.until_split_is_due().await;
+        let (shard, mut address) = (&self.shard, None);
         let mut backoff = Backoff::new(CHECK_INTERVAL, PREPARED_INTERVAL_MAX);
         while !shard.is_sealed() {
             if shard.is_prepared() && shard.peers().splits.of(self.peer.id) != PeerSplit::Sealed {

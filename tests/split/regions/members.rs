@@ -193,6 +193,47 @@ async fn a_region_on_disk_images_from_before_two_doublings_refuses_writes_before
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_disk_image_is_detected_by_children_that_start_after_its_first_contact() {
+    let (mut cluster, us, _) = Cluster::start_pair(1).await;
+    cluster.wait_for_newest_level().await;
+    let image = cluster.node("eu").stop_and_back_up().await;
+    let eu = cluster.start_region("eu").await;
+    eu.namespace("default").put("lost", "v").ack_regions(1).await.unwrap();
+    cluster.suspend_splits_before("eu", Some(SplitStep::Seal));
+    cluster.suspend_splits_before("us", Some(SplitStep::StartChildren));
+    cluster.begin_split(2).await;
+    cluster.wait_until_suspended("us").await;
+    cluster.node("eu").stop_and_restore(&image).await;
+    cluster.node("eu").config.placement.split_delay = Duration::from_secs(600);
+    let eu = cluster.start_region("eu").await;
+    wait_until_links_wait_for_eu(&eu, 1).await;
+    wait_for_membership(&eu, "eu", Membership::Active).await;
+
+    cluster.suspend_splits_before("us", None);
+    wait_for_membership(&us, "eu", Membership::Regressed).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_disk_image_with_a_paused_link_accepts_no_write_while_its_peer_has_split() {
+    let (mut cluster, _, eu) = Cluster::start_pair(1).await;
+    eu.admin().pause_link("us").await.unwrap();
+    let image = cluster.node("eu").stop_and_back_up().await;
+    let eu = cluster.start_region("eu").await;
+    eu.admin().resume_link("us").await.unwrap();
+    eu.namespace("default").put("lost", "v").ack_regions(1).await.unwrap();
+    cluster.split(2).await;
+    cluster.node("eu").stop_and_restore(&image).await;
+    cluster.node("eu").config.placement.split_delay = Duration::from_secs(600);
+    let eu = cluster.start_region("eu").await;
+
+    wait_for_membership(&eu, "eu", Membership::Regressed).await;
+    let refusal = eu.namespace("default").put("new", "v").await.unwrap_err();
+    assert_eq!(refusal.reason(), Some("COUNTERS_WENT_BACK"), "{refusal}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_that_restarts_while_only_its_peer_has_split_keeps_writing() {
     let (mut cluster, us, eu) = Cluster::start_pair(SHARDS).await;
     put_keys(&cluster, &eu, "kept-", 1).await;
