@@ -111,9 +111,7 @@ pub fn move_replica(
         return Err(RosterError::NoPlacement);
     }
     let refused = |blocker| RosterError::CannotMove { shard, blocker };
-    // Between a seal and the next roster, only one of them has the parent, and the other its children.
-    let is_listed = roster.placement.shards.contains_key(&shard);
-    if roster.is_placed() && is_listed != survey.shards.contains_key(&shard) {
+    if roster.is_placed() && survey.awaits_replacement(roster, shard) {
         return Err(refused(Blocker::Splitting));
     }
     let hosts = roster.placement.shards.get(&shard).ok_or(refused(Blocker::NotPlaced))?;

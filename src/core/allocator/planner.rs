@@ -54,8 +54,8 @@ impl<'a> Planner<'a> {
             }
         }
         let shards: Vec<ShardId> = roster.placement.shards.keys().copied().collect();
-        // The survey lacks a sealed parent. Its children move instead, once they have replaced it.
-        let is_idle = |id: &ShardId| roster.next(*id).is_none() && survey.shards.contains_key(id);
+        let is_idle =
+            |id: &ShardId| roster.next(*id).is_none() && !survey.awaits_replacement(&roster, *id);
         let mut planner = Self {
             available: roster.staying().filter(|&node| !survey.is_down(&roster, node)).collect(),
             idle: shards.iter().copied().filter(is_idle).collect(),

@@ -114,6 +114,20 @@ impl Survey {
         })
     }
 
+    /// Whether a shard must keep its hosts until the roster replaces a sealed parent.
+    pub(super) fn awaits_replacement(&self, roster: &Roster, shard: ShardId) -> bool {
+        if shard != self.catalog {
+            // Meanwhile, the roster has only the parent, and the survey only the children.
+            return roster.placement.shards.contains_key(&shard)
+                != self.shards.contains_key(&shard);
+        }
+        // A new host would fetch the children, which do not stay there. Only a repair is worth that.
+        let children = roster.split.as_ref().and_then(|it| it.tree.children(shard));
+        children.is_some_and(|[first, _]| self.shards.contains_key(&first))
+            && !roster.has_replaced(shard)
+            && !roster.hosts(shard).into_iter().any(|node| self.is_down(roster, node))
+    }
+
     /// Whether moves no longer wait for a node.
     pub(super) fn is_given_up(&self, node: NodeId) -> bool {
         self.is_silent_for(node, MOVE_SILENCE_MAX.min(self.limits.down_after))

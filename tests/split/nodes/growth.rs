@@ -79,6 +79,26 @@ async fn a_node_that_is_lost_at_the_seal_is_replaced_in_the_children() {
     cluster.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_catalog_gets_a_new_host_only_when_its_children_have_hosts_of_their_own() {
+    let mut cluster = Cluster::start_in_zones(&[""], 1, |_| {}).await;
+    cluster.suspend_splits_before(US, Some(SplitStep::Replace));
+    cluster.begin_split(2).await;
+    cluster.wait_until_suspended(US).await;
+    let new = cluster.join(US, "").await;
+    let (shards, id) = (cluster.nodes[0].running().shards(), cluster.nodes[new].id());
+    let has_catalog = async || shards.node_status(id).is_some_and(|it| !it.replicas.is_empty());
+    cluster.wait_in(US, "the new node has the catalog", has_catalog).await;
+    cluster.nodes[0].wait_for_passes("allocator", 1).await;
+    assert!(!shards.roster().names(ShardId(1), id), "{}", cluster.describe_placement(US));
+
+    cluster.suspend_splits_before(US, None);
+    cluster.wait_for_split(US, 2).await;
+    cluster.wait_for_placement(US).await;
+    assert_eq!(cluster.hosts(US, ShardId(0)), [0, 1]);
+    cluster.stop().await;
+}
+
 /// Otherwise the learner would delete the second of two copies, and then fetch snapshots.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_parent_stays_until_a_late_learner_has_built_its_children() {
