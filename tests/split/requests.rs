@@ -6,13 +6,15 @@ mod pages;
 use std::{cell::Cell, time::Duration};
 
 use futures::future::{join, join_all, join3};
+use tokio::time::Instant;
 use tombolo::config::Config;
 use tombolo_client::{Operations, Session};
 use tombolo_core::ShardId;
 use tombolo_proto::v1::{self as pb, kv_service_client::KvServiceClient};
+use tombolo_shard::{Settlement, ShardError};
 use tombolo_testing::{
     Cluster, SplitStep, TIMEOUT, US_AND_EU, channel, new_request_id, put_request, values,
-    wait_until,
+    wait_until, with_links_paused,
     world::{World, held_by_all, reason, with_home},
 };
 use tonic::transport::Channel;
@@ -191,29 +193,38 @@ async fn the_stock_is_sold_exactly_a_conflict_is_merged_and_fencing_numbers_rise
     let namespace = Some(pb::Namespace {
         name: "notes".to_owned(),
         rule: pb::Rule::Siblings.into(),
-        hold: Some(Duration::from_secs(1).try_into().unwrap()),
+        hold: Some(Duration::from_secs(3600).try_into().unwrap()),
         policy: Some(pb::NamespacePolicy { merge, ..held_by_all() }),
         ..Default::default()
     });
     let request = pb::CreateNamespaceRequest { namespace, ..Default::default() };
     world.namespaces("us").await.create_namespace(request).await.unwrap();
     world.wait_finished("notes").await;
-    // In the shard that is sealed first.
-    let key = key_in(&world.cluster, 0);
+    // This parent stays open, so that it can refuse a late merge.
+    let parent = world.cluster.nodes[0].running().shards().catalog_shard();
+    let (key, notes) = (key_in(&world.cluster, parent.id().0), us.namespace("notes"));
     us.namespace("stock").add(key.clone(), 30).ack_regions(1).await.unwrap();
+    let context = notes.put(key.clone(), "0").await.unwrap().context;
+    for value in ["the longest", "short"] {
+        notes.put(key.clone(), value).context(&context).await.unwrap();
+    }
+    let catalog = world.cluster.nodes[0].running().shards().catalog().current();
+    let id = catalog.named("notes").unwrap().id;
+    let record = parent.store().record(id, key.as_bytes()).unwrap().unwrap();
+    let inputs = record.siblings().iter().map(|it| it.dot).collect();
+    let late = Settlement::Merged { version: parent.stamp(id).version, inputs, value: None };
     prepare_both(&world).await;
 
     let (is_split, sold, fencing) = (Cell::new(false), Cell::new(0), Cell::new(0));
+    // Returns the reason of the first refusal.
     let sell = async |region: &str| {
-        let stock = world.client(region).namespace("stock");
+        let mut kv = Kv::new(world.channel(region).await);
         loop {
-            match stock.add(key.clone(), -1).await {
+            match kv.mutate(addition("stock", &key, -1)).await {
                 Ok(_) => sold.set(sold.get() + 1),
-                Err(error) => return assert_eq!(error.reason(), Some("COUNTER_INSUFFICIENT")),
+                Err(status) => return reason(&status),
             }
-            if !is_split.get() {
-                tokio::time::sleep(Duration::from_millis(200)).await;
-            }
+            assert!(sold.get() <= 30);
         }
     };
     let contend = async || {
@@ -229,16 +240,27 @@ async fn the_stock_is_sold_exactly_a_conflict_is_merged_and_fencing_numbers_rise
         }
     };
     let split = async {
-        let notes = us.namespace("notes");
-        let context = notes.put(key.clone(), "0").await.unwrap().context;
-        for value in ["the longest", "short"] {
-            notes.put(key.clone(), value).context(&context).await.unwrap();
-        }
         seal_both(&world).await;
         is_split.set(true);
     };
-    Box::pin(join3(join(sell("us"), sell("eu")), join(contend(), contend()), split)).await;
+    Box::pin(with_links_paused(&us, &eu, async || {
+        // us gives rights, which cannot arrive.
+        assert_eq!(sell("eu").await, "RIGHTS_UNAVAILABLE");
+        join3(contend(), contend(), split).await;
+        assert_eq!(sell("us").await, "RIGHTS_UNAVAILABLE");
+        assert!((1..30).contains(&sold.get()), "{sold:?}");
+    }))
+    .await;
+    for region in ["eu", "us"] {
+        wait_until("the stock is sold", async || sell(region).await == "COUNTER_INSUFFICIENT")
+            .await;
+    }
     assert_eq!(sold.get(), 30);
+
+    let refusal = parent.settle(id, key.clone().into(), late, Instant::now() + TIMEOUT).await;
+    assert!(matches!(refusal, Err(ShardError::Split { .. })), "{refusal:?}");
+    assert_eq!(notes.get(key.clone()).await.unwrap().versions.len(), 2);
+    world.cluster.command("us", "ctl namespace update notes --hold 1s").await.reports();
     for client in [&us, &eu] {
         let merged = [(key.clone().into_bytes(), vec![b"the longest".to_vec()])];
         wait_until("the conflict is settled", async || values(client, "notes").await == merged)
