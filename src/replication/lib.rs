@@ -59,6 +59,7 @@ pub use repair::{
     comparer::{CompareError, Comparer, Differences, KeyDifference},
 };
 pub use server::{LinkServer, admit_call};
+pub use split::must_split_first;
 pub use stall::Stall;
 pub use status::{
     LinkKey, LinkPhase, LinkStatus, LinkStatuses, RepairCounts, RepairProgress, SentBytes, Traffic,

@@ -24,7 +24,7 @@ use crate::{config::INGEST_TIMEOUT, status::LinkStatuses, wire};
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Why two regions cannot exchange the keys of `parent` yet.
-pub(crate) fn must_split_first(topology: &Topology, region: RegionId, parent: ShardId) -> String {
+pub fn must_split_first(topology: &Topology, region: RegionId, parent: ShardId) -> String {
     format!("region `{}` must split shard {parent} first", topology.region_name(region))
 }
 

@@ -35,7 +35,8 @@ pub(crate) fn add_checks(checks: &Checks, shards: &Shards, log: &RaftLog, timeou
     let check = move || {
         // A departing replica loses contact with its leader before the roster shows that it has left.
         let staying = all.local_replicas().filter(|it| all.role(it.id()) == Role::Staying);
-        let needed = staying.filter(|it| !it.is_retired() && !is_starting(&all, it, timeout));
+        let needed =
+            staying.filter(|it| !it.is_retired() && !is_newly_opened_child(&all, it, timeout));
         check_groups(&Vec::from_iter(needed.map(|it| it.group().clone())), timeout)
     };
     checks.add("raft", Box::new(check));
@@ -62,7 +63,7 @@ pub(crate) fn add_checks(checks: &Checks, shards: &Shards, log: &RaftLog, timeou
 }
 
 /// Whether a running node has just opened this child, whose first election may not have ended.
-fn is_starting(shards: &Shards, shard: &Shard, timeout: Duration) -> bool {
+fn is_newly_opened_child(shards: &Shards, shard: &Shard, timeout: Duration) -> bool {
     let is_child = shards.topology().tree().parent(shard.id()).is_some();
     is_child && shards.has_caught_up() && shard.age() <= timeout
 }

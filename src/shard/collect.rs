@@ -250,8 +250,9 @@ impl Worker {
         // Unless the region is active, its data may be incomplete.
         let needs_all_data =
             !matches!(self.kind, Garbage::Ledger | Garbage::RequestResults | Garbage::Changes);
-        self.shard.is_leader() && (!self.shard.is_sealed() || self.continues_after_seal())
-// Without the catalog, the namespaces are unknown.
+        self.shard.is_leader()
+            && (!self.shard.is_sealed() || self.continues_after_seal())
+            // Without the catalog, the namespaces are unknown.
             && self.shards.catalog_shard().check_not_rebuilding().is_ok()
             && (!needs_all_data || self.shard.own_member().state == MemberState::Active)
     }

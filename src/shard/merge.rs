@@ -38,7 +38,7 @@ impl Shard {
         let recorded = self.policy(namespace)?;
         let settings = &recorded.version().settings;
         let merges = settings.merge.is_some() && settings.hold_ms.is_some();
-        let is_active = || self.has_user_data() && self.own_member().state == MemberState::Active;
+        let is_active = || !self.is_sealed() && self.own_member().state == MemberState::Active;
         (merges && self.is_leader() && is_active() && settles(self, namespace)).then_some(recorded)
     }
 

@@ -76,8 +76,8 @@ impl Shard {
         &self,
         figures: BTreeMap<NamespaceId, T>,
     ) -> impl Iterator<Item = (NamespaceId, T)> + use<T> {
-        let has_user_data = self.has_user_data();
-        figures.into_iter().filter(move |(id, _)| has_user_data || id.is_system())
+        let is_sealed = self.is_sealed();
+        figures.into_iter().filter(move |(id, _)| !is_sealed || id.is_system())
     }
 }
 
@@ -85,7 +85,7 @@ impl Shards {
     fn write_sizes(&self, out: &mut Exposition<'_>) -> fmt::Result {
         let catalog = self.catalog().current();
         let rows = catalog.iter().filter_map(|namespace| {
-            let sums = self.led().filter(Shard::has_user_data).try_fold(
+            let sums = self.led().filter(|it| !it.is_sealed()).try_fold(
                 (0, 0),
                 |(keys, bytes): (u64, u64), shard| {
                     let size = self.size_in(&shard, namespace)?;

@@ -28,7 +28,7 @@ impl Shards {
     /// while the replica lacks data, and after it has split.
     pub fn size_in(&self, shard: &Shard, namespace: &Namespace) -> Option<NamespaceSize> {
         let is_complete = self.has_caught_up()
-            && shard.has_user_data()
+            && !shard.is_sealed()
             && shard.check_seeded().is_ok()
             && self.is_up_to_date(shard, &self.roster());
         let size = shard.store().size(namespace.id, namespace.rule).filter(|_| is_complete)?;
@@ -70,7 +70,7 @@ impl Shards {
                 !listed.is_some_and(|it| it.policy.version.settings.retention.has_quota())
             });
             for namespace in namespaces {
-                for shard in self.local_replicas().filter(Shard::has_user_data) {
+                for shard in self.local_replicas().filter(|it| !it.is_sealed()) {
                     let (id, rule, store) = (namespace.id, namespace.rule, shard.store());
                     let rests = resting.get(&(shard.id(), id)).is_some_and(|&(_, has_failed)| {
                         has_failed || store.size(id, rule).is_some()

@@ -44,10 +44,6 @@ impl Shard {
         self.store().sealed().is_some()
     }
 
-    pub fn has_user_data(&self) -> bool {
-        !self.is_sealed()
-    }
-
     /// On the leader: whether only other regions can still delay the seal.
     pub fn is_prepared(&self) -> bool {
         self.inner.is_prepared.load(Ordering::Relaxed) || self.is_sealed()
@@ -73,11 +69,10 @@ impl Shard {
         ShardError::Split { shard: self.id() }
     }
 
-    /// Whether this shard has nothing left to serve. Its group ends soon, and may have no leader.
+    /// [`Splits::is_retired`](crate::catalog::Splits::is_retired), from the moment that this replica is sealed.
     pub fn is_retired(&self) -> bool {
-        let topology = self.topology();
-        let has_split = self.is_sealed() || topology.splits.map().has_split(self.id());
-        has_split && self.id() != topology.catalog_shard()
+        self.store().sealed().is_some_and(|it| !it.is_catalog())
+            || self.topology().splits.is_retired(self.id())
     }
 
     /// Waits until this replica is [retired](Self::is_retired) by its seal. Cancellation safe.

@@ -20,9 +20,14 @@ pub struct SplitDecision {
 fields!(SplitDecision { tree, count });
 
 impl Roster {
+    /// The number of shards that the region should have.
+    pub fn wanted_count(&self, tree: ShardTree) -> u16 {
+        self.split.as_ref().map_or(tree.founding(), |it| it.count)
+    }
+
     /// Records a decision; `None` unless it wants more shards than the present one.
     pub fn decide_split(&self, decision: &SplitDecision) -> Option<Self> {
-        let present = self.split.as_ref().map_or(decision.tree.founding(), |it| it.count);
+        let present = self.wanted_count(decision.tree);
         (present < decision.count).then(|| self.changed(|it| it.split = Some(decision.clone())))
     }
 

@@ -36,7 +36,7 @@ use crate::{
         hosts::Route,
         key_samples::KeySamples,
         reason::Reason,
-        splits::{interrupted, is_retired, shard_in},
+        splits::{interrupted, shard_in},
         status::{Refused, shard_error_status},
         trace::pass_on,
     },
@@ -335,7 +335,8 @@ impl Gateway {
                     return self.check_seeded(shard, namespace, revision);
                 }
             };
-            let has_ended = shard.check_open().is_err() || is_retired(self.topology(), shard.id());
+            let has_ended =
+                shard.check_open().is_err() || self.topology().splits.is_retired(shard.id());
             if has_ended || Instant::now() >= deadline {
                 return Err(self.no_leader(shard));
             }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use tombolo_core::{NamespaceId, RegionId, ShardId};
+use tombolo_replication::must_split_first;
 use tombolo_shard::{Shard, ShardError, catalog::Topology};
 use tombolo_trace::Stage;
 use tonic::Status;
@@ -45,7 +46,7 @@ impl Gateway {
             let id = self.topology().shard_of(key);
             self.check_named_shard(call).map_err(|status| final_status(status, maybe_applied))?;
             let mut shard = self.local_for(id, call);
-            if shard.is_none() && self.is_starting(id) {
+            if shard.is_none() && self.is_unlisted_child(id) {
                 Box::pin(self.wait_started(id, call.deadline)).await;
                 shard = self.local_for(id, call);
             }
@@ -97,7 +98,7 @@ impl Gateway {
     }
 
     pub(crate) fn has_split(&self, id: ShardId) -> bool {
-        self.topology().splits.map().has_split(id)
+        self.topology().splits.has_split(id)
     }
 
     /// Resolves when this node knows that a shard has split. Cancellation safe.
@@ -153,15 +154,15 @@ impl Gateway {
 
     /// The status of a call between regions, of which `region` has yet to split this shard.
     pub(crate) fn split_pending(&self, region: RegionId, shard: ShardId) -> Status {
+        let text = must_split_first(self.topology(), region, shard);
         let region = self.topology().region_name(region);
-        let text = format!("region `{region}` must split shard {shard} first");
         Reason::SplitPending.status(text, &[("region", region), ("shard", shard.to_string())])
     }
 
     /// Whether a shard is a child that the roster does not have yet, so that its group may not be running.
-    pub(super) fn is_starting(&self, id: ShardId) -> bool {
-        let (tree, roster) = (self.topology().tree(), self.shards().roster());
-        tree.parent(id).is_some_and(|it| self.has_split(it) && !roster.has_replaced(it))
+    pub(super) fn is_unlisted_child(&self, id: ShardId) -> bool {
+        let parent = self.topology().tree().parent(id);
+        parent.is_some_and(|it| self.has_split(it) && !self.shards().roster().has_replaced(it))
     }
 
     /// Waits a moment for a child that this node is about to start.
@@ -185,14 +186,9 @@ impl Gateway {
     }
 }
 
-/// Whether a shard serves no requests any more. The catalog's shard keeps the system namespaces.
-pub(super) fn is_retired(topology: &Topology, id: ShardId) -> bool {
-    topology.splits.map().has_split(id) && id != topology.catalog_shard()
-}
-
 /// The metadata of a refusal by a shard. That of a child tells other nodes of the region about the split.
 pub(super) fn naming_shard(topology: &Topology, id: ShardId) -> Vec<(&'static str, String)> {
-    let is_child = topology.tree().parent(id).is_some_and(|it| topology.splits.map().has_split(it));
+    let is_child = topology.tree().parent(id).is_some_and(|it| topology.splits.has_split(it));
     let region = is_child.then(|| ("region", topology.local_name()));
     [("shard", id.to_string())].into_iter().chain(region).collect()
 }

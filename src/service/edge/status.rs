@@ -17,7 +17,7 @@ use tonic_types::StatusExt;
 pub(crate) use self::refusal::Refused;
 use crate::edge::{
     reason::Reason,
-    splits::{interrupted, is_retired, naming_shard},
+    splits::{interrupted, naming_shard},
 };
 
 /// Longest token in a status. The size of response headers is limited.
@@ -38,7 +38,7 @@ pub(crate) fn shard_error_status(topology: &Topology, error: ShardError) -> Stat
             let metadata = [("shard", shard.to_string()), ("region", topology.local_name())];
             Reason::ShardSplit.status(text, &metadata)
         }
-        ShardError::NotLeader { shard, .. } if is_retired(topology, shard) => {
+        ShardError::NotLeader { shard, .. } if topology.splits.is_retired(shard) => {
             shard_error_status(topology, ShardError::Split { shard })
         }
         ShardError::NotLeader { shard, leader: None } => {

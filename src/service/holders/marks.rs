@@ -55,7 +55,7 @@ pub async fn copy_marks(
 async fn copy_in_shard(regions: &RegionCalls, shard: &Shard, interval: Duration) {
     let (topology, links) = (shard.topology(), regions.gateway.shards().catalog_shard().store());
     let mut compared: BTreeMap<RegionId, BTreeMap<NamespaceId, Compared>> = BTreeMap::new();
-    while shard.has_user_data() {
+    while !shard.is_sealed() {
         tokio::time::sleep(interval).await;
         let mut earlier = std::mem::take(&mut compared);
         let has_level = level::THIRD <= topology.written_level();

@@ -43,7 +43,7 @@ impl Shards {
 
     /// The number of shards that the region should have.
     pub fn wanted_count(&self) -> u16 {
-        self.roster().split.as_ref().map_or(self.topology().tree().founding(), |it| it.count)
+        self.roster().wanted_count(self.topology().tree())
     }
 
     fn applied_roster(&self) -> Arc<Roster> {

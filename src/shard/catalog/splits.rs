@@ -58,7 +58,7 @@ impl Splits {
         self.map.subscribe()
     }
 
-    /// The number of shards that the region should have.
+    /// [`Roster::wanted_count`], a moment after the roster has changed.
     pub fn wanted(&self) -> u16 {
         *self.wanted.borrow()
     }
@@ -77,6 +77,16 @@ impl Splits {
         self.tree.position(id).is_some_and(|it| it.count < self.wanted())
     }
 
+    pub fn has_split(&self, id: ShardId) -> bool {
+        self.map.borrow().has_split(id)
+    }
+
+    /// Whether a shard has nothing left to serve. Its group ends soon, and may have no leader. The catalog's
+    /// shard keeps the system namespaces.
+    pub fn is_retired(&self, id: ShardId) -> bool {
+        self.has_split(id) && id != self.tree.catalog()
+    }
+
     /// Records that a shard is sealed in this region. Returns whether that is new.
     pub fn learn(&self, sealed: ShardId) -> bool {
         self.map.send_if_modified(|map| {
@@ -89,7 +99,7 @@ impl Splits {
         })
     }
 
-    /// Whether a shard or its parent was sealed seconds ago, so that a missing leader or link is no fault.
+    /// Whether a shard or its parent was sealed seconds ago, so that it may still lack a leader or a link.
     pub fn is_starting(&self, id: ShardId) -> bool {
         let recent = self.recent.lock();
         let mut seals = self.tree.lineage(id).take(2).filter_map(|it| recent.learned_at.get(&it));
@@ -102,15 +112,15 @@ impl Splits {
     }
 
     pub fn follow(&self, roster: &Roster) {
-        if let Some(split) = roster.split.as_ref().filter(|it| self.wanted() < it.count) {
-            self.wanted.send_modify(|wanted| *wanted = split.count.max(*wanted));
+        let count = roster.wanted_count(self.tree);
+        if self.wanted() < count {
+            self.wanted.send_modify(|wanted| *wanted = count.max(*wanted));
         }
         let map = roster.shard_map(self.tree);
         for parent in map.parents() {
             self.learn(parent);
         }
-        self.recent.lock().are_expected =
-            roster.split.as_ref().is_some_and(|it| map.count() < usize::from(it.count));
+        self.recent.lock().are_expected = map.count() < usize::from(count);
     }
 
     pub(super) fn shard_of(&self, key: &[u8]) -> ShardId {

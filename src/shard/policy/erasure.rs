@@ -81,7 +81,7 @@ impl Shards {
         let marks = self.finished_drops();
         let freed = self.purge_files(&due, &marks).await?;
         // The purge has skipped some steps for a replica that was closed or sealed meanwhile.
-        due.retain(|_, (replica, _)| replica.check_open().is_ok() && replica.has_user_data());
+        due.retain(|_, (replica, _)| replica.check_open().is_ok() && !replica.is_sealed());
         let (time, mut changed) = (self.clock().now(), Notes::new());
         for (namespace, freed_bytes) in freed {
             tracing::info!(%namespace, freed_bytes, "purged an erased namespace from the files");
@@ -122,7 +122,7 @@ impl Shards {
         let (mut due, mut valid) = (Due::new(), BTreeMap::<_, BTreeMap<_, _>>::new());
         let in_files = self.shards_in_files(&self.roster());
         let mut closed = in_files.clone();
-        for shard in self.local_replicas().filter(Shard::has_user_data) {
+        for shard in self.local_replicas().filter(|it| !it.is_sealed()) {
             closed.remove(&shard.id());
             for (namespace, mut erased) in erasures_of(&shard) {
                 let noted = notes.get(&namespace).and_then(|note| note.shards.get(&shard.id()));

@@ -53,7 +53,7 @@ pub struct SplitProgress {
 pub(super) fn of_region(shards: &Shards) -> SplitProgress {
     let (roster, known) = (shards.roster(), shards.topology().splits.map());
     let replaced = roster.shard_map(known.tree());
-    let wanted = roster.split.as_ref().map_or(known.tree().founding(), |it| it.count);
+    let wanted = roster.wanted_count(known.tree());
     let due = replaced.to_split(wanted);
     SplitProgress {
         count: replaced.count().try_into().unwrap_or(u16::MAX),

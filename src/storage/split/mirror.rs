@@ -40,7 +40,7 @@ pub(crate) struct Mirror {
     /// The first key of the parent that the copy has not passed.
     next: Vec<u8>,
     /// The bytes that the parent has written ahead of the copy, in the kind of keys that this is passing.
-    /// Copying as many is no progress: a throttled copy would never reach the end of a growing log.
+    /// As many are copied without throttling, or the copy might never reach the end of a growing log.
     backlog_bytes: u64,
     /// Set while a portion is being read.
     missed: Option<Missed>,

@@ -91,7 +91,7 @@ fn print_nodes(placement: &v1::GetPlacementResponse, out: &mut dyn Write) -> io:
         0 => "-".to_owned(),
         _ => format!("{:.0}%", 100.0 * part as f64 / whole as f64),
     };
-    // Every node has the catalog's shard, but after a split that is no share of the data.
+    // Every node has the catalog's shard, but after a split it holds no users' keys.
     let sealed = placement.shards.iter().filter(|it| it.sealed).count() as u64;
     let row = |it: &v1::NodePlacement| {
         let states = [

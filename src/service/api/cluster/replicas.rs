@@ -41,7 +41,7 @@ pub(super) fn describe(shards: &Shards, id: ShardId) -> pb::Shard {
 /// Whether a shard is sealed, and whether a split has just created it.
 pub(super) fn split_state(shards: &Shards, id: ShardId) -> (bool, bool) {
     let splits = &shards.topology().splits;
-    let is_sealed = splits.map().has_split(id);
+    let is_sealed = splits.has_split(id);
     (is_sealed, !is_sealed && splits.is_starting(id))
 }
 

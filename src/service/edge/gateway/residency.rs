@@ -21,7 +21,6 @@ use crate::edge::{
     ask::{Question, ask_all_shards},
     gateway::{CallOptions, Gateway},
     reason::Reason,
-    splits::is_retired,
 };
 
 /// How long a replica may take to catch up, before it refuses a request by its own state.
@@ -79,7 +78,7 @@ impl Gateway {
                 self.catch_up_briefly(shard, namespace, deadline).await;
             }
             // Its children may have taken further steps.
-            if is_retired(self.topology(), shard.id()) {
+            if self.topology().splits.is_retired(shard.id()) {
                 return Err(self.split_status(shard.id()));
             }
             shard.check_held(namespace).map_err(|error| self.status(error))
@@ -123,7 +122,7 @@ impl Gateway {
         namespace: NamespaceId,
         call: &CallOptions,
     ) -> Result<(), Status> {
-        let is_gone = |it: &Shard| self.has_moved(it) || is_retired(self.topology(), it.id());
+        let is_gone = |it: &Shard| self.has_moved(it) || self.topology().splits.is_retired(it.id());
         let is_in_doubt = |it: &Shard| {
             !serves_at_once(it, namespace)
                 && self.local_for(it.id(), call).is_some()

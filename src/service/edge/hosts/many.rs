@@ -9,7 +9,7 @@ use tombolo_shard::catalog::Node;
 use tonic::Status;
 
 use super::{Route, Search, is_for_another_host, pause, unanswered};
-use crate::edge::{gateway::Gateway, reason::Reason, splits::is_retired};
+use crate::edge::{gateway::Gateway, reason::Reason};
 
 /// How long new rounds begin for a shard whose hosts all fail. It covers a roster that lags, and leaves a
 /// list the time to show the other shards. An election, or the start of a child, is awaited until the deadline.
@@ -79,8 +79,8 @@ impl Gateway {
             for id in std::mem::take(&mut due) {
                 let (now, is_first) = (Instant::now(), !searches.contains_key(&id));
                 let node = searches.entry(id).or_default().next(self.hosts(id, route));
-                let gives_up = node.is_none() && last_round <= now && !self.is_starting(id);
-                if is_retired(self.topology(), id) {
+                let gives_up = node.is_none() && last_round <= now && !self.is_unlisted_child(id);
+                if self.topology().splits.is_retired(id) {
                     ended.push((id, Err(self.split_status(id))));
                 } else if !is_first && (deadline <= now || gives_up) {
                     ended.push((id, Err(unanswered(&[id]))));

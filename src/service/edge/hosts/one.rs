@@ -17,7 +17,6 @@ use crate::edge::{
     memory::{ReadMemory, Reserved, reserve_until},
     methods::{ForwardedRequest, Host, Leader},
     reason::Reason,
-    splits::is_retired,
 };
 
 impl Gateway {
@@ -91,7 +90,7 @@ impl Gateway {
         }
         let (may_retry, mut search) = (call.retry_safety != RetrySafety::Unsafe, Search::default());
         while Instant::now() < call.deadline {
-            if is_retired(self.topology(), shard) {
+            if self.topology().splits.is_retired(shard) {
                 return Err(self.split_status(shard));
             }
             let next = search.next(self.hosts(shard, route));

@@ -68,7 +68,7 @@ impl Shards {
         let (since, mut done) = (Instant::now(), BTreeMap::new());
         loop {
             let mut remaining = None;
-            for shard in self.local_replicas().filter(Shard::has_user_data) {
+            for shard in self.local_replicas().filter(|it| !it.is_sealed()) {
                 let (is_needed, erased) = (needed.contains(&shard.id()), erasures_of(&shard));
                 if !(is_needed || shard.is_leader()) || done.get(&shard.id()) == Some(&erased) {
                     continue;

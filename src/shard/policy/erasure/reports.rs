@@ -41,7 +41,7 @@ impl Shards {
         };
         let purged = |id: ShardId| note.shards.get(&id).map_or(0, |it| it.erasures);
         let is_due = |&id: &ShardId| match self.replica(id) {
-            Ok(shard) if shard.has_user_data() => {
+            Ok(shard) if !shard.is_sealed() => {
                 shard.store().policy(namespace).is_some_and(|it| purged(id) < it.erasures)
             }
             Ok(_) | Err(_) => purged(id) == 0,

@@ -32,7 +32,7 @@ impl Shard {
         let namespace = policy.version.namespace;
         self.record_policy(policy, true, deadline).await?;
         // The catalog's shard takes no steps after its split.
-        match self.store().policy(namespace).filter(|_| self.has_user_data()) {
+        match self.store().policy(namespace).filter(|_| !self.is_sealed()) {
             Some(recorded) if recorded.is_holder() && recorded.stage != Stage::Holding => {
                 self.take_step(&recorded, Step::Hold, deadline).await.map(drop)
             }

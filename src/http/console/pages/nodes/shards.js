@@ -19,7 +19,7 @@ export const isSilent = (node) => node.state === 'NODE_STATE_UNREACHABLE';
 /** Returns the heading under which a node stands; none in a region without zones. @param {Node[]} nodes */
 export const zoneHeadings = (nodes) => (/** @type {Node} */ node) => (node.zone ? `Zone ${node.zone}` : nodes.some((it) => it.zone) ? 'No zone' : '');
 
-/** After a split, ids are no indexes. @param {Report | undefined} report @param {Shard} shard */
+/** Searches by id, because ids have gaps after a split. @param {Report | undefined} report @param {Shard} shard */
 const placementOf = (report, shard) => report?.placement?.shards.find((it) => it.shard === shard.shard);
 
 /** @param {Report | undefined} report @param {Shard} shard @param {Node} node @returns {Role | undefined} */
