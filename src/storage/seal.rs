@@ -75,6 +75,10 @@ impl Shard {
 impl ShardStore {
     /// Returns the seal, once the shard has applied it.
     pub fn sealed(&self) -> Option<Arc<Sealed>> {
+        // Every request asks, and should not contend for the view.
+        if !self.inner.is_sealed.load(Ordering::SeqCst) {
+            return None;
+        }
         self.inner.view.read().seal.as_ref().map(|it| Arc::clone(&it.sealed))
     }
 

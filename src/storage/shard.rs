@@ -492,8 +492,11 @@ impl ShardStore {
     /// # Errors
     /// If the shard cannot be read.
     pub fn namespaces(&self) -> Result<BTreeSet<NamespaceId>, StorageError> {
-        let mut found = self.inner.namespaces_with(&Kind::PRIMARY)?;
-        found.extend(self.inner.view.read().policies.keys());
+        let mut found = self.inner.namespaces_with(&[Kind::Record, Kind::Review])?;
+        // The view counts the other primary kinds, which saves their seeks in every pass of the cleanup.
+        let view = self.inner.view.read();
+        found.extend(view.ledgers.iter().filter(|(_, it)| it.entries > 0).map(|(id, _)| id));
+        found.extend(view.tombstones.keys().chain(view.policies.keys()));
         Ok(found)
     }
 
