@@ -27,7 +27,13 @@ impl Group {
     /// Begins to remove from the disk all entries that any group has purged or truncated so far. Blocks
     /// while it creates a segment.
     pub fn erase_purged(&self) -> Result<LogErasure, LogError> {
-        let shared = Arc::clone(&self.inner.shared);
+        LogErasure::begin(&self.inner.shared)
+    }
+}
+
+impl LogErasure {
+    pub(crate) fn begin(shared: &Arc<Shared>) -> Result<Self, LogError> {
+        let shared = Arc::clone(shared);
         let (spare, started) = (shared.helper.spare_path(&shared), Arc::new(OnceLock::new()));
         // In steps, so that the log's own syncs do not wait for the whole file.
         let bytes = shared.config.segment_bytes;
@@ -38,11 +44,9 @@ impl Group {
             },
         )?;
         shared.queue.push(Job::Erase { spare, started: Arc::clone(&started) })?;
-        Ok(LogErasure { shared, started })
+        Ok(Self { shared, started })
     }
-}
 
-impl LogErasure {
     /// Deletes the old spares, and returns whether all old files are gone. Blocks on disk I/O.
     pub fn finish(&self) -> Result<bool, LogError> {
         let Shared { dir, helper, queue, .. } = &*self.shared;

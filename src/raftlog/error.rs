@@ -28,6 +28,27 @@ pub enum LogError {
         file.display()
     )]
     Unsupported { file: PathBuf, what: String },
+    /// The log was opened without its keyring.
+    #[error(
+        "{} is encrypted; set storage.key_file or storage.key_command, and restore the file \
+         `keyring` of the data directory if it is missing",
+        file.display()
+    )]
+    Encrypted { file: PathBuf },
+    /// A plain log was opened with a keyring.
+    #[error(
+        "{} is not encrypted, and only an empty data directory can become encrypted; start \
+         without a key, or replace this node with an encrypted one",
+        file.display()
+    )]
+    NotEncrypted { file: PathBuf },
+    /// The segment's header is intact, but the keyring does not have its data key.
+    #[error(
+        "the keyring does not have the data key of {}; one of the two is from another data \
+         directory, or from an older copy of this one",
+        file.display()
+    )]
+    WrongKeyring { file: PathBuf },
     /// The directory belongs to another node.
     #[error(
         "this directory belongs to {}, not to {}; correct data_dir or node_id",

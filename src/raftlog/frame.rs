@@ -9,13 +9,20 @@
 //! after itself and starts from `salt ^ len`. The salt differs for each use of a segment file, and
 //! a CRC is injective in its start value, so a frame left over from an earlier use is never valid.
 //!
+//! In an encrypted segment, the payload of an entry is `ciphertext | tag 16 | nonce 12`. The tag also
+//! covers the header from `kind` on. Other frames have no user data, and stay readable.
+//!
 //! Frames are grouped in *batches*, the unit of writing and syncing: a batch starts with a `Batch`
 //! frame, which contains its own offset and the batch's length, and is zero-padded to a multiple of
 //! 8 bytes.
 //!
 //! Not here: the valid order of frames (`recovery`), the placement of batches (`writer`).
 
-use crate::types::{LogId, Vote};
+use std::ops::Range;
+
+use tombolo_encryption::{Damaged, RecordCipher, TRAILER_BYTES};
+
+use crate::types::{EntryKind, LogId, Vote};
 
 /// Size of a frame without its payload.
 pub(crate) const HEADER_BYTES: usize = 44;
@@ -53,6 +60,10 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
+    pub(crate) fn is_entry(self) -> bool {
+        matches!(self, Self::Entry | Self::Moved)
+    }
+
     fn from_code(code: u8) -> Option<Self> {
         match code {
             1 => Some(Self::Batch),
@@ -134,8 +145,18 @@ impl<'a> Frame<'a> {
 /// Appends the frame to `buf`. The payload is shorter than 4 GiB, which the limit on entries
 /// ensures.
 pub(crate) fn encode(buf: &mut Vec<u8>, salt: u32, frame: &Frame<'_>) {
-    let start = buf.len();
-    let len = u32::try_from(frame.payload.len()).unwrap_or(u32::MAX);
+    encode_with(buf, salt, frame, None);
+}
+
+/// Like [`encode`], but encrypts the payload of an entry if there is a cipher.
+pub(crate) fn encode_with(
+    buf: &mut Vec<u8>,
+    salt: u32,
+    frame: &Frame<'_>,
+    cipher: Option<&RecordCipher>,
+) {
+    let (start, size) = (buf.len(), encoded_len(frame, cipher));
+    let len = u32::try_from(size - HEADER_BYTES).unwrap_or(u32::MAX);
     let mut header = [0; HEADER_BYTES];
     header[0..4].copy_from_slice(&len.to_le_bytes());
     header[8] = frame.kind as u8;
@@ -145,11 +166,41 @@ pub(crate) fn encode(buf: &mut Vec<u8>, salt: u32, frame: &Frame<'_>) {
     header[20..28].copy_from_slice(&frame.index.to_le_bytes());
     header[28..36].copy_from_slice(&frame.term.to_le_bytes());
     header[36..44].copy_from_slice(&frame.node.to_le_bytes());
-    buf.reserve(HEADER_BYTES + frame.payload.len());
+    buf.reserve(size);
     buf.extend_from_slice(&header);
     buf.extend_from_slice(frame.payload);
+    if let Some(cipher) = cipher.filter(|_| frame.kind.is_entry()) {
+        let trailer = cipher.encrypt(&header[8..], &mut buf[start + HEADER_BYTES..]);
+        buf.extend_from_slice(&trailer);
+    }
     let crc = checksum(salt ^ len, &buf[start + 8..]);
     buf[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
+}
+
+/// The number of bytes that [`encode_with`] appends.
+pub(crate) fn encoded_len(frame: &Frame<'_>, cipher: Option<&RecordCipher>) -> usize {
+    let trailer = if cipher.is_some() && frame.kind.is_entry() { TRAILER_BYTES } else { 0 };
+    HEADER_BYTES + frame.payload.len() + trailer
+}
+
+/// Decrypts the payload of the entry whose frame is `bytes`, in place, and returns it.
+pub(crate) fn decrypt<'a>(bytes: &'a mut [u8], cipher: &RecordCipher) -> Result<&'a [u8], Damaged> {
+    let (header, record) = bytes.split_at_mut_checked(HEADER_BYTES).ok_or(Damaged)?;
+    cipher.decrypt(&header[8..], record)
+}
+
+/// Finds the first valid frame of an entry, at any offset.
+pub(crate) fn find_entry(bytes: &[u8], salt: u32) -> Option<Range<usize>> {
+    for (at, header) in bytes.windows(HEADER_BYTES).enumerate() {
+        if header[9] == VERSION
+            && Kind::from_code(header[8]).is_some_and(Kind::is_entry)
+            && EntryKind::from_code(u16::from_le_bytes([header[10], header[11]])).is_some()
+            && let Ok(frame) = decode(&bytes[at..], salt)
+        {
+            return Some(at..at + HEADER_BYTES + frame.payload.len());
+        }
+    }
+    None
 }
 
 /// Decodes the frame at the start of `bytes`. Never panics on invalid input.
@@ -325,6 +376,7 @@ mod tests {
         ) {
             let _ = decode(&bytes, salt);
             let _ = decode_batch(&bytes, salt, 0);
+            let _ = find_entry(&bytes, salt);
             let _ = StateRecord::decode(&bytes);
         }
 

@@ -7,14 +7,14 @@
 
 use std::{fmt, io, ops::Range, sync::Arc, time::Duration};
 
-use bytes::Bytes;
+use bytes::{Buf as _, BytesMut};
 use parking_lot::Mutex;
 use tombolo_sabotage::Bug;
 
 use crate::{
     LogError,
     cache::{Cache, Tail},
-    frame::{self, FrameError, HEADER_BYTES, Kind},
+    frame::{self, FrameError, HEADER_BYTES},
     index::{Index, Slot},
     log::{Inner, MAX_ENTRY_BYTES},
     queue::Job,
@@ -141,7 +141,7 @@ impl Group {
 
     /// The maximum size of an entry that this node should create, including its frame: a quarter of
     /// a segment, and at most [`MAX_ENTRY_BYTES`]. The log also takes larger ones, because the leader
-    /// may have larger segments.
+    /// may have larger segments. Encryption does not lower this limit.
     pub fn max_entry_bytes(&self) -> u64 {
         self.inner.shared.max_entry_bytes
     }
@@ -185,7 +185,8 @@ impl Group {
         data.ticket = data.ticket.wrapping_add(1);
         let ticket = data.ticket;
         for entry in &entries {
-            let len = u32::try_from(entry.payload.len() + HEADER_BYTES).unwrap_or(u32::MAX);
+            let len =
+                u32::try_from(entry.payload.len() + shared.entry_overhead).unwrap_or(u32::MAX);
             data.index.push(entry.id, Slot::pending(ticket, len));
             data.tail.push(&shared.cache, entry.clone());
         }
@@ -313,9 +314,8 @@ impl Group {
                 let (Some(slot), Some(id)) = (data.index.get(index), data.index.id(index)) else {
                     break;
                 };
-                let len =
-                    usize::try_from(slot.len).unwrap_or(usize::MAX).saturating_sub(HEADER_BYTES);
-                bytes = bytes.saturating_add(len);
+                let len = usize::try_from(slot.len).unwrap_or(usize::MAX);
+                bytes = bytes.saturating_add(len.saturating_sub(self.inner.shared.entry_overhead));
                 if bytes > max_bytes && index > range.start {
                     break;
                 }
@@ -396,7 +396,7 @@ fn run_len(entries: &[EntryOnDisk]) -> usize {
     len
 }
 
-/// Reads nearby entries of one segment with one read, and verifies each.
+/// Reads nearby entries of one segment, whose offsets ascend, with one read, and verifies each.
 pub(crate) fn read_run(
     group: u64,
     run: &[EntryOnDisk],
@@ -406,35 +406,46 @@ pub(crate) fn read_run(
     let file = &first.file;
     let start = first.slot.offset;
     let span = (last.slot.offset + last.slot.len).saturating_sub(start);
-    let mut buf = vec![0; usize::try_from(span).unwrap_or(0)];
+    let mut buf = BytesMut::zeroed(span as usize);
     read_up_to(&file.file, &mut buf, u64::from(start))
         .map_err(LogError::io("read segment", &file.path))?;
-    let buf = Bytes::from(buf);
+    let mut position = start;
     for EntryOnDisk { id, slot, .. } in run {
-        let at = usize::try_from(slot.offset - start).unwrap_or(usize::MAX);
-        let end = at.saturating_add(usize::try_from(slot.len).unwrap_or(usize::MAX));
+        buf.advance((slot.offset - position) as usize);
+        position = slot.offset + slot.len;
         let corrupt = |reason: String| LogError::Corrupt {
             file: file.path.clone(),
             offset: u64::from(slot.offset),
             reason,
         };
-        let bytes = buf.get(at..end).unwrap_or_default();
-        let frame = frame::decode(bytes, file.salt).map_err(|error| corrupt(describe(error)))?;
-        let kind = EntryKind::from_code(frame.flags)
-            .filter(|_| matches!(frame.kind, Kind::Entry | Kind::Moved))
-            .filter(|_| {
-                frame.group == group
-                    && frame.id() == *id
-                    && frame.payload.len() + HEADER_BYTES == bytes.len()
-            });
-        let Some(kind) = kind else {
-            return Err(corrupt(format!(
-                "expected entry {id} of group {group}, but found another record"
-            )));
-        };
-        entries.push(Entry { id: *id, kind, payload: buf.slice(at + HEADER_BYTES..end) });
+        let bytes = buf.split_to(slot.len as usize);
+        entries.push(decode_entry(bytes, file, group, *id).map_err(corrupt)?);
     }
     Ok(())
+}
+
+/// Verifies and decrypts the frame of the expected entry.
+fn decode_entry(
+    mut bytes: BytesMut,
+    file: &SegmentFile,
+    group: u64,
+    id: LogId,
+) -> Result<Entry, String> {
+    let frame = frame::decode(&bytes, file.salt).map_err(describe)?;
+    let is_expected = frame.kind.is_entry()
+        && frame.group == group
+        && frame.id() == id
+        && frame.payload.len() + HEADER_BYTES == bytes.len();
+    let Some(kind) = EntryKind::from_code(frame.flags).filter(|_| is_expected) else {
+        return Err(format!("expected entry {id} of group {group}, but found another record"));
+    };
+    if let Some(cipher) = file.cipher() {
+        let changed = |_| format!("entry {id} of group {group} cannot be decrypted");
+        let len = frame::decrypt(&mut bytes, cipher).map_err(changed)?.len();
+        bytes.truncate(HEADER_BYTES + len);
+    }
+    bytes.advance(HEADER_BYTES);
+    Ok(Entry { id, kind, payload: bytes.freeze() })
 }
 
 pub(crate) fn describe(error: FrameError) -> String {

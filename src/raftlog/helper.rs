@@ -14,10 +14,12 @@ use std::{
 };
 
 use parking_lot::{Condvar, Mutex};
+use tombolo_encryption::Keyring;
 use tombolo_files::sync_dir;
 
 use crate::{
     LogError,
+    encryption::SegmentKey,
     log::Shared,
     metrics::add,
     segment::{self, SegmentFile},
@@ -263,6 +265,8 @@ fn retire(shared: &Shared, file: &Arc<SegmentFile>) -> Result<(), LogError> {
     #[cfg(test)]
     shared.faults.before_retire().map_err(LogError::io("recycle", path))?;
     let same_size = file.capacity == shared.config.segment_bytes;
+    let active_key = shared.keyring.as_ref().map(Keyring::active_key);
+    let same_key = file.key.as_ref().map(SegmentKey::data_key) == active_key;
     // The segment list no longer contains the file, so no new reader can open it.
     let unused = Arc::strong_count(file) == 1;
     let wanted = {
@@ -272,7 +276,7 @@ fn retire(shared: &Shared, file: &Arc<SegmentFile>) -> Result<(), LogError> {
     // An earlier attempt may have failed only at the sync.
     if !path.exists() {
         sync_dir(&shared.dir).map_err(LogError::io("delete", path))?;
-    } else if unused && same_size && wanted {
+    } else if unused && same_size && same_key && wanted {
         let spare = shared.helper.spare_path(shared);
         fs::rename(path, &spare).map_err(LogError::io("recycle", path))?;
         let synced = sync_dir(&shared.dir).map_err(LogError::io("recycle", path));

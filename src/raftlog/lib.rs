@@ -11,6 +11,7 @@
 //! - `queue`, `writer`, `checkpoint`, `evacuate`: the writer thread and its state.
 //! - `helper`: the thread for slow background work (zero-filling, recycling, watermark).
 //! - `erasure`: deletes the files that have purged entries.
+//! - `encryption`: the keys of segments; `renewal`: replaces the files that have an older data key.
 //! - `index`, `cache`, `group`: the in-memory state of each group; reads.
 //! - `recovery`, `replay`, `window`: reading the log at start, and distinguishing a torn tail from
 //!   corruption.
@@ -27,6 +28,7 @@
 
 mod cache;
 mod checkpoint;
+mod encryption;
 mod erasure;
 mod error;
 mod evacuate;
@@ -38,6 +40,7 @@ mod log;
 mod metrics;
 mod queue;
 mod recovery;
+mod renewal;
 mod replay;
 mod segment;
 mod types;
@@ -49,6 +52,7 @@ mod writer;
 #[allow(clippy::unwrap_used, reason = "a failed step of a test should stop it")]
 mod failure_tests;
 
+pub use encryption::decrypt_segment;
 pub use erasure::LogErasure;
 pub use error::LogError;
 pub use group::{Callback, Group};

@@ -19,10 +19,12 @@ use std::{
 };
 
 use parking_lot::{Mutex, RwLock};
+use tombolo_encryption::Keyring;
 
 use crate::{
-    LogError, LogMetrics,
+    LogErasure, LogError, LogMetrics,
     cache::Cache,
+    encryption::entry_overhead,
     frame::{HEADER_BYTES, STATE_BYTES},
     group::{Group, GroupCell, GroupData},
     helper::{self, Helper},
@@ -82,6 +84,11 @@ pub(crate) struct Shared {
     pub(crate) config: Config,
     pub(crate) log_id: u64,
     pub(crate) max_entry_bytes: u64,
+    pub(crate) keyring: Option<Keyring>,
+    /// The size of an entry's frame, without the payload.
+    pub(crate) entry_overhead: usize,
+    /// Why the last evacuation has failed, until a renewal reports it.
+    pub(crate) evacuation_error: Mutex<Option<LogError>>,
     pub(crate) queue: Queue,
     pub(crate) segments: RwLock<BTreeMap<u32, Arc<SegmentFile>>>,
     pub(crate) cache: Cache,
@@ -136,6 +143,8 @@ impl Shared {
 pub(crate) struct Inner {
     pub(crate) shared: Arc<Shared>,
     pub(crate) max_groups: usize,
+    /// The erasure that [`RaftLog::renew`] waits for.
+    pub(crate) renewal: Mutex<Option<LogErasure>>,
     threads: Mutex<Option<Threads>>,
 }
 
@@ -162,9 +171,19 @@ impl RaftLog {
     /// Reads and verifies the whole log. Everything that [`Group::state`] returns afterwards is
     /// durable. Fails if acknowledged data is damaged or missing; the error contains the remedy.
     pub fn open(dir: &Path, config: Config) -> Result<(Self, Recovery), LogError> {
+        Self::open_with_keyring(dir, config, None)
+    }
+
+    /// Like [`open`](Self::open), but with a keyring the payloads are encrypted. A log stays encrypted or
+    /// plain as it was created: opening it in the other way fails, and changes nothing.
+    pub fn open_with_keyring(
+        dir: &Path,
+        config: Config,
+        keyring: Option<Keyring>,
+    ) -> Result<(Self, Recovery), LogError> {
         config.validate()?;
         let lock = recovery::lock_dir(dir)?;
-        let recovered = recovery::recover(dir, &config)?;
+        let recovered = recovery::recover(dir, &config, keyring.as_ref())?;
         let max_groups = config.max_groups();
         if recovered.groups.len() > max_groups {
             let reason = format!(
@@ -183,6 +202,9 @@ impl RaftLog {
             cache: Cache::new(config.cache_bytes),
             config,
             log_id: recovered.log_id,
+            entry_overhead: entry_overhead(keyring.as_ref()),
+            keyring,
+            evacuation_error: Mutex::default(),
             queue: Queue::default(),
             segments: RwLock::new(recovered.segments),
             watermark: recovered.watermark,
@@ -203,7 +225,8 @@ impl RaftLog {
             recovered.pins,
         );
         let threads = start_threads(&shared, writer, lock)?;
-        let inner = Inner { shared, max_groups, threads: Mutex::new(Some(threads)) };
+        let (renewal, threads) = (Mutex::default(), Mutex::new(Some(threads)));
+        let inner = Inner { shared, max_groups, renewal, threads };
         Ok((Self { inner: Arc::new(inner) }, recovered.report))
     }
 

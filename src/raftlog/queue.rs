@@ -51,6 +51,8 @@ pub(crate) enum Job {
     Evacuated {
         segment: u32,
     },
+    /// Begins the evacuation again that has failed.
+    RetryEvacuation,
     /// Continues the log in `spare`, a file of zeros, and sets `started` to its sequence number. The
     /// files before it are then deleted ([`crate::erasure`]).
     Erase {
@@ -65,6 +67,7 @@ impl Job {
             Self::Append { .. }
             | Self::Vote { .. }
             | Self::Evacuated { .. }
+            | Self::RetryEvacuation
             | Self::Erase { .. } => true,
             Self::Committed { .. } | Self::Truncate { .. } | Self::Purge { .. } => false,
         }
@@ -77,6 +80,7 @@ impl Job {
             | Self::Truncate { .. }
             | Self::Purge { .. }
             | Self::Evacuated { .. }
+            | Self::RetryEvacuation
             | Self::Erase { .. } => None,
         }
     }

@@ -32,13 +32,17 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tombolo_encryption::Keyring;
+
 use crate::{
     Config, LogError,
     checkpoint::Pins,
+    encryption::SegmentKey,
     frame::{
         self, BATCH_ALIGN, FLAG_CHECKPOINT, Frame, FrameError, HEADER_BYTES, Kind, StateRecord,
     },
     group::{GroupData, describe},
+    renewal::take_spare_for,
     replay::GroupReplay,
     segment::{self, DATA_START, SegmentFile, SegmentHeader},
     watermark::{Content, Marks, Watermark},
@@ -97,7 +101,11 @@ struct Listing {
     leftovers: Vec<PathBuf>,
 }
 
-pub(crate) fn recover(dir: &Path, config: &Config) -> Result<RecoveredLog, LogError> {
+pub(crate) fn recover(
+    dir: &Path,
+    config: &Config,
+    keyring: Option<&Keyring>,
+) -> Result<RecoveredLog, LogError> {
     let start = Instant::now();
     let mut listing = list(dir, config.segment_bytes)?;
     let watermark = if Watermark::path_in(dir).exists() {
@@ -119,7 +127,7 @@ pub(crate) fn recover(dir: &Path, config: &Config) -> Result<RecoveredLog, LogEr
     }
     let mut spares =
         listing.spares.split_off(listing.spares.len().saturating_sub(config.spare_segments));
-    let opened = open_segments(dir, &listing.segments)?;
+    let opened = open_segments(dir, &listing.segments, keyring)?;
     let mut replay = Replay::new(&opened);
     let (mut offset, mut torn) = (DATA_START, 0);
     for (position, (file, _)) in opened.iter().enumerate() {
@@ -135,13 +143,14 @@ pub(crate) fn recover(dir: &Path, config: &Config) -> Result<RecoveredLog, LogEr
     let (log_id, segments) = if opened.is_empty() {
         let path = dir.join(format!("spare-{:08}", listing.next_spare));
         listing.next_spare += 1;
-        let spare = match spares.pop() {
+        let key = keyring.map(SegmentKey::generate);
+        let spare = match take_spare_for(key.as_ref(), || spares.pop())? {
             Some(spare) => spare,
             None => segment::create_spare(&path, config.segment_bytes).map(|()| path)?,
         };
         let log_id = rand::random();
         let header = SegmentHeader { seq: 1, log_id, capacity: config.segment_bytes, prev_end: 0 };
-        (log_id, vec![segment::activate(dir, &spare, header)?])
+        (log_id, vec![segment::activate(dir, &spare, header, key)?])
     } else {
         (opened[0].1.log_id, opened.into_iter().map(|(file, _)| file).collect())
     };
@@ -210,9 +219,7 @@ fn list(dir: &Path, segment_bytes: u64) -> Result<Listing, LogError> {
             listing.segments.push(seq);
         } else if name.ends_with(".tmp") {
             listing.leftovers.push(entry.path());
-        } else if let Some(number) =
-            name.strip_prefix("spare-").and_then(|number| number.parse::<u64>().ok())
-        {
+        } else if let Some(number) = segment::spare_number_of(name) {
             listing.next_spare = listing.next_spare.max(number.saturating_add(1));
             let usable = entry.metadata().map_err(failed())?.len() == segment_bytes;
             if usable { &mut listing.spares } else { &mut listing.leftovers }.push(entry.path());
@@ -223,7 +230,11 @@ fn list(dir: &Path, segment_bytes: u64) -> Result<Listing, LogError> {
     Ok(listing)
 }
 
-fn open_segments(dir: &Path, seqs: &[u32]) -> Result<Vec<(SegmentFile, SegmentHeader)>, LogError> {
+fn open_segments(
+    dir: &Path,
+    seqs: &[u32],
+    keyring: Option<&Keyring>,
+) -> Result<Vec<(SegmentFile, SegmentHeader)>, LogError> {
     let mut opened: Vec<(SegmentFile, SegmentHeader)> = Vec::with_capacity(seqs.len());
     for seq in seqs {
         if let Some((last, last_header)) = opened.last() {
@@ -235,14 +246,14 @@ fn open_segments(dir: &Path, seqs: &[u32]) -> Result<Vec<(SegmentFile, SegmentHe
                     reason,
                 });
             }
-            let (file, header) = segment::open(dir, *seq)?;
+            let (file, header) = segment::open(dir, *seq, keyring)?;
             if header.log_id != last_header.log_id {
                 let reason = "it belongs to another log than the segment before it".to_owned();
                 return Err(LogError::NotASegment { file: file.path, reason });
             }
             opened.push((file, header));
         } else {
-            opened.push(segment::open(dir, *seq)?);
+            opened.push(segment::open(dir, *seq, keyring)?);
         }
     }
     Ok(opened)

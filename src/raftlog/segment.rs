@@ -5,9 +5,12 @@
 //! by batches.
 //!
 //! ```text
-//! magic 8 | version u32 | seq u32 | log_id u64 | salt u32 | reserved u32 | capacity u64
-//!     | prev_end u64 | crc u32
+//! magic 8 | version u32 | seq u32 | log_id u64 | salt u32 | key_crc u32 | capacity u64
+//!     | prev_end u64 | crc u32 | key 72
 //! ```
+//!
+//! A plain segment has version 1, and zeros for `key` and `key_crc`. An encrypted one has version 2, which
+//! older releases refuse. `key_crc` distinguishes a damaged key from one that needs another keyring.
 //!
 //! `log_id` is a random number chosen once per log, which identifies segments of other logs. The
 //! salt combines `log_id` with a bijection of `seq`, so that it is unique within a log. `prev_end`
@@ -24,10 +27,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tombolo_encryption::{Keyring, RecordCipher};
 use tombolo_files::sync_dir;
 
 use crate::{
     LogError,
+    encryption::SegmentKey,
     frame::{checksum, u32_at, u64_at},
 };
 
@@ -35,8 +40,10 @@ use crate::{
 pub(crate) const DATA_START: u64 = 4096;
 
 const MAGIC: [u8; 8] = *b"TOMBOLOG";
-const VERSION: u32 = 1;
-const HEADER_BYTES: usize = 52;
+const PLAIN_VERSION: u32 = 1;
+const ENCRYPTED_VERSION: u32 = 2;
+const KEY_START: usize = 52;
+const KEY_END: usize = KEY_START + tombolo_encryption::HEADER_BYTES;
 static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
 
 /// The content of the header page.
@@ -59,10 +66,17 @@ pub(crate) struct SegmentFile {
     pub(crate) salt: u32,
     /// File size in bytes.
     pub(crate) capacity: u64,
+    pub(crate) key: Option<SegmentKey>,
+}
+
+impl SegmentFile {
+    pub(crate) fn cipher(&self) -> Option<&RecordCipher> {
+        self.key.as_ref().map(|key| &key.cipher)
+    }
 }
 
 impl SegmentHeader {
-    fn salt(&self) -> u32 {
+    pub(crate) fn salt(&self) -> u32 {
         // The finalizer of MurmurHash3 is a bijection, so every segment gets a different salt.
         let mut mixed = self.seq;
         mixed ^= mixed >> 16;
@@ -73,42 +87,62 @@ impl SegmentHeader {
         mixed ^ u32_at(&self.log_id.to_le_bytes(), 0)
     }
 
-    fn encode(&self) -> Vec<u8> {
+    fn encode(&self, key: Option<&[u8]>) -> Vec<u8> {
+        let version = if key.is_some() { ENCRYPTED_VERSION } else { PLAIN_VERSION };
         let mut out = Vec::with_capacity(4096);
         out.extend_from_slice(&MAGIC);
-        out.extend_from_slice(&VERSION.to_le_bytes());
+        out.extend_from_slice(&version.to_le_bytes());
         out.extend_from_slice(&self.seq.to_le_bytes());
         out.extend_from_slice(&self.log_id.to_le_bytes());
         out.extend_from_slice(&self.salt().to_le_bytes());
-        out.extend_from_slice(&0_u32.to_le_bytes());
+        out.extend_from_slice(&key.map_or(0, |key| checksum(0, key)).to_le_bytes());
         out.extend_from_slice(&self.capacity.to_le_bytes());
         out.extend_from_slice(&self.prev_end.to_le_bytes());
         let crc = checksum(0, &out);
         out.extend_from_slice(&crc.to_le_bytes());
+        out.extend_from_slice(key.unwrap_or_default());
         out.resize(4096, 0);
         out
     }
 
-    fn decode(bytes: &[u8; HEADER_BYTES], path: &Path) -> Result<Self, LogError> {
+    /// Decodes the start of a file. Also returns the stored key of an encrypted segment.
+    pub(crate) fn decode<'a>(
+        bytes: &'a [u8],
+        path: &Path,
+    ) -> Result<(Self, Option<&'a [u8]>), LogError> {
+        let corrupt = |reason: &str| LogError::Corrupt {
+            file: path.to_owned(),
+            offset: 0,
+            reason: reason.to_owned(),
+        };
+        if bytes.len() < KEY_START {
+            return Err(corrupt(&format!("the file has only {} bytes", bytes.len())));
+        }
         if bytes[0..8] != MAGIC {
             let reason = "it does not start with the magic number".to_owned();
             return Err(LogError::NotASegment { file: path.to_owned(), reason });
         }
         if checksum(0, &bytes[..48]) != u32_at(bytes, 48) {
-            let reason = "the checksum of the segment header does not match".to_owned();
-            return Err(LogError::Corrupt { file: path.to_owned(), offset: 0, reason });
+            return Err(corrupt("the checksum of the segment header does not match"));
         }
-        let version = u32_at(bytes, 8);
-        if version != VERSION {
-            let what = format!("segment format {version}");
-            return Err(LogError::Unsupported { file: path.to_owned(), what });
-        }
-        Ok(Self {
+        let key = match (u32_at(bytes, 8), bytes.get(KEY_START..KEY_END)) {
+            (PLAIN_VERSION, _) => None,
+            (ENCRYPTED_VERSION, Some(key)) if checksum(0, key) == u32_at(bytes, 28) => Some(key),
+            (ENCRYPTED_VERSION, _) => {
+                return Err(corrupt("the checksum of the segment's key does not match"));
+            }
+            (version, _) => {
+                let what = format!("segment format {version}");
+                return Err(LogError::Unsupported { file: path.to_owned(), what });
+            }
+        };
+        let header = Self {
             seq: u32_at(bytes, 12),
             log_id: u64_at(bytes, 16),
             capacity: u64_at(bytes, 32),
             prev_end: u64_at(bytes, 40),
-        })
+        };
+        Ok((header, key))
     }
 }
 
@@ -124,21 +158,33 @@ pub(crate) fn seq_of(name: &str) -> Option<u32> {
         .then(|| digits.parse().ok())?
 }
 
+/// Parses the file name of a spare, such as `spare-00000007`.
+pub(crate) fn spare_number_of(name: &str) -> Option<u64> {
+    name.strip_prefix("spare-")?.parse().ok()
+}
+
+/// Reads the bytes for [`SegmentHeader::decode`].
+pub(crate) fn read_header(file: &File) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; KEY_END];
+    let read = read_up_to(file, &mut bytes, 0)?;
+    bytes.truncate(read);
+    Ok(bytes)
+}
+
 /// Opens an existing segment. The file may be shorter than its capacity, which recovery corrects.
-pub(crate) fn open(dir: &Path, seq: u32) -> Result<(SegmentFile, SegmentHeader), LogError> {
+pub(crate) fn open(
+    dir: &Path,
+    seq: u32,
+    keyring: Option<&Keyring>,
+) -> Result<(SegmentFile, SegmentHeader), LogError> {
     let path = path_of(dir, seq);
     let file = OpenOptions::new()
         .read(true)
         .write(true)
         .open(&path)
         .map_err(LogError::io("open segment", &path))?;
-    let mut bytes = [0; HEADER_BYTES];
-    let read = read_up_to(&file, &mut bytes, 0).map_err(LogError::io("read segment", &path))?;
-    if read < HEADER_BYTES {
-        let reason = format!("the file has only {read} bytes");
-        return Err(LogError::Corrupt { file: path, offset: 0, reason });
-    }
-    let header = SegmentHeader::decode(&bytes, &path)?;
+    let bytes = read_header(&file).map_err(LogError::io("read segment", &path))?;
+    let (header, stored_key) = SegmentHeader::decode(&bytes, &path)?;
     if header.seq != seq {
         let reason = format!("its header says that it is segment {}", header.seq);
         return Err(LogError::NotASegment { file: path, reason });
@@ -147,8 +193,8 @@ pub(crate) fn open(dir: &Path, seq: u32) -> Result<(SegmentFile, SegmentHeader),
         let reason = format!("its header names a capacity of {} bytes", header.capacity);
         return Err(LogError::NotASegment { file: path, reason });
     }
-    let salt = header.salt();
-    Ok((SegmentFile { seq, path, file, salt, capacity: header.capacity }, header))
+    let (salt, key) = (header.salt(), SegmentKey::open(stored_key, keyring, &path)?);
+    Ok((SegmentFile { seq, path, file, salt, capacity: header.capacity, key }, header))
 }
 
 /// Creates a file of zeros, to be used as a segment later. It gets its name only after it is
@@ -196,6 +242,7 @@ pub(crate) fn activate(
     dir: &Path,
     spare: &Path,
     header: SegmentHeader,
+    key: Option<SegmentKey>,
 ) -> Result<SegmentFile, LogError> {
     let path = path_of(dir, header.seq);
     let file = OpenOptions::new()
@@ -203,12 +250,13 @@ pub(crate) fn activate(
         .write(true)
         .open(spare)
         .map_err(LogError::io("open spare segment", spare))?;
-    file.write_all_at(&header.encode(), 0)
+    file.write_all_at(&header.encode(key.as_ref().map(SegmentKey::stored)), 0)
         .and_then(|()| file.sync_data())
         .and_then(|()| fs::rename(spare, &path))
         .and_then(|()| sync_dir(dir))
         .map_err(LogError::io("start segment", &path))?;
-    Ok(SegmentFile { seq: header.seq, path, file, salt: header.salt(), capacity: header.capacity })
+    let SegmentHeader { seq, capacity, .. } = header;
+    Ok(SegmentFile { seq, path, file, salt: header.salt(), capacity, key })
 }
 
 /// Overwrites `from..to` with zeros, extending the file if necessary. Does not sync.

@@ -27,6 +27,7 @@ use tombolo_sabotage::Bug;
 use crate::{
     cache::EvictionOrder,
     checkpoint::Pins,
+    encryption::SegmentKey,
     evacuate::{self, Evacuation, LiveEntry},
     frame::{self, BATCH_ALIGN, Frame, HEADER_BYTES, Kind, STATE_BYTES, StateRecord},
     group::{Callback, GroupCell},
@@ -34,6 +35,7 @@ use crate::{
     log::Shared,
     metrics::add,
     queue::{Job, Wake},
+    renewal::take_spare_for,
     segment::{self, DATA_START, SegmentFile, SegmentHeader},
     types::{Entry, LogId},
     watermark::LoweredMark,
@@ -190,6 +192,7 @@ impl Writer {
                 self.batch.purges.push((group, upto.index));
             }
             Job::Evacuated { segment } => self.batch.evacuated.push(segment),
+            Job::RetryEvacuation => self.consider_evacuation = true,
             Job::Erase { spare, started } => {
                 self.leave_old_files(spare)?;
                 started.get_or_init(|| self.head.seq);
@@ -247,7 +250,7 @@ impl Writer {
 
     /// Adds a frame to the batch. If there is no room, writes the batch and starts a segment first.
     fn put(&mut self, frame: &Frame<'_>) -> io::Result<Slot> {
-        let len = HEADER_BYTES + frame.payload.len();
+        let len = frame::encoded_len(frame, self.head.cipher());
         if self.buf.len() >= BATCH_BYTES {
             self.flush()?;
         }
@@ -265,7 +268,7 @@ impl Writer {
             self.start_batch();
         }
         let offset = self.offset + self.buf.len() as u64;
-        frame::encode(&mut self.buf, self.head.salt, frame);
+        frame::encode_with(&mut self.buf, self.head.salt, frame, self.head.cipher());
         self.batch.frames += 1;
         let narrow = |number: u64| {
             u32::try_from(number).map_err(|_| io::Error::other("a segment exceeds 4 GiB"))
@@ -302,7 +305,9 @@ impl Writer {
         let checkpoint = HEADER_BYTES + self.states.len() * (HEADER_BYTES + STATE_BYTES);
         let fits = DATA_START + (checkpoint + frame_bytes + BATCH_ALIGN) as u64 <= usual;
         let capacity = if fits { usual } else { usual + frame_bytes as u64 };
-        let spare = match fits.then(|| self.shared.helper.take_spare()).flatten() {
+        let key = self.shared.keyring.as_ref().map(SegmentKey::generate);
+        let take = || fits.then(|| self.shared.helper.take_spare()).flatten();
+        let spare = match take_spare_for(key.as_ref(), take).map_err(io::Error::other)? {
             Some(spare) => spare,
             None => {
                 let path = self.shared.helper.spare_path(&self.shared);
@@ -317,7 +322,8 @@ impl Writer {
             .ok_or_else(|| io::Error::other("segment numbers are exhausted"))?;
         let header =
             SegmentHeader { seq, log_id: self.shared.log_id, capacity, prev_end: self.offset };
-        let file = segment::activate(&self.shared.dir, &spare, header).map_err(io::Error::other)?;
+        let file =
+            segment::activate(&self.shared.dir, &spare, header, key).map_err(io::Error::other)?;
         self.head = Arc::new(file);
         self.offset = DATA_START;
         self.consider_evacuation = true;
@@ -464,6 +470,7 @@ impl Writer {
             Ok(live) => live,
             Err(error) => {
                 tracing::error!(%error, "an old segment is damaged and cannot be released");
+                *self.shared.evacuation_error.lock() = Some(error);
                 self.evacuation = None;
                 return Ok(());
             }
