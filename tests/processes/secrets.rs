@@ -3,12 +3,13 @@
 //! The usual builds contain only messages of `info` and above. To check all, enable the others with
 //! `cargo test --config profile.dev.package.tracing.debug-assertions=true`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use tombolo_client::{ChannelSecurity, proto::Verb};
 use tombolo_demo::{
     http,
     layout::{LayoutOptions, NodePlan},
+    search,
 };
 use tombolo_testing::{
     TIMEOUT, connect_with, create_user,
@@ -39,22 +40,14 @@ async fn http_get(node: &NodePlan, security: &ChannelSecurity, path: &str, token
     format!("{:?}\n{}", response.headers(), response.body())
 }
 
-/// The paths and contents of the files below a directory.
+/// The paths and contents of the files below a directory, decrypted if it is encrypted.
 fn files(directory: &Path) -> Vec<(String, String)> {
-    let mut found = Vec::new();
-    for entry in std::fs::read_dir(directory).expect("a directory") {
-        let path = entry.expect("an entry").path();
-        if path.is_dir() {
-            found.extend(files(&path));
-        } else {
-            let content = std::fs::read(&path).expect("a file");
-            // Most of a log segment is zeros.
-            let blocks: Vec<_> = content.chunks(4096).filter(|it| *it != [0; 4096]).collect();
-            let content = String::from_utf8_lossy(&blocks.concat()).into_owned();
-            found.push((path.display().to_string(), content));
-        }
-    }
-    found
+    let keyring = search::keyring_of(directory).expect("the key fits");
+    let read = |path: PathBuf| {
+        let content = search::contents(&path, keyring.as_ref()).expect("a file");
+        (path.display().to_string(), String::from_utf8_lossy(&content).into_owned())
+    };
+    search::files_below(directory).expect("a directory").into_iter().map(read).collect()
 }
 
 /// The lines of all private keys.
@@ -79,6 +72,7 @@ async fn no_output_has_a_secret() {
         nodes: Some(1),
         shards: Some(1),
         secure: true,
+        encrypts_files: true,
         ..LayoutOptions::default()
     };
     let demo = launch(&data, layout).await;
@@ -144,11 +138,18 @@ async fn no_output_has_a_secret() {
     let mut outputs: Vec<(String, String)> =
         outputs.into_iter().map(|output| (start(&output), output)).collect();
     // Also what the node stores, the audit log included.
-    outputs.extend(files(&node.directory.join("data")));
+    let stored = files(&node.data_dir());
+    assert!(
+        stored
+            .iter()
+            .any(|(path, content)| path.contains("/raft/") && content.contains("{catalog}"))
+    );
+    outputs.extend(stored);
 
     let secret_part = |token: &str| token.rsplit('_').next().unwrap_or_default().to_owned();
     let tokens = [&*first, &second, &wrong, "tbl1_not-a-token-but-still-secret"].map(secret_part);
-    let keys = [CLUSTER_KEY, ACCEPTED_KEY, "short-secret"].map(str::to_owned);
+    let master_key = std::fs::read_to_string(node.key_file().0).expect("a key");
+    let keys = [CLUSTER_KEY, ACCEPTED_KEY, "short-secret", master_key.trim()].map(str::to_owned);
     let private_keys = private_keys(&data.path().join("certs"));
     assert!(private_keys.len() > 3);
     for secret in tokens.into_iter().chain(keys).chain(private_keys) {

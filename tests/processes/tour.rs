@@ -13,7 +13,7 @@ fn the_secure_tour_completes_all_steps() {
     let home = Home::new();
     let demo = home.command("demo --tour --secure --tour-load-seconds 1 --data-dir");
     let demo = demo.arg(home.path("demo")).arg(format!("--base-port={}", demo_ports()));
-    demo.arg(sized("--shards=2", "--shards=4")).run_without_limit().shows("all 20 steps verified");
+    demo.arg(sized("--shards=2", "--shards=4")).run_without_limit().shows("all 21 steps verified");
 }
 
 #[test]

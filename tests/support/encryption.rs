@@ -24,7 +24,19 @@ fn create_key(data_dir: &Path) -> PathBuf {
     file.0
 }
 
+/// The files below a directory that have any marker, as they are or decrypted with the keyring.
+pub fn files_with(dir: &Path, keyring: Option<&Keyring>, markers: &[&str]) -> Vec<PathBuf> {
+    tombolo_demo::search::files_with(dir, keyring, markers).expect("the files are readable")
+}
+
 impl TestNode {
+    /// The files that have any marker, also after decrypting them.
+    pub fn files_with(&self, markers: &[&str]) -> Vec<PathBuf> {
+        let dir = &self.config.data_dir;
+        let keyring = dir.join(Keyring::FILES[0]).exists().then(|| self.stored_keyring());
+        files_with(dir, keyring.as_ref(), markers)
+    }
+
     pub fn key_file(&self) -> KeyFile {
         KeyFile(self.config.storage.key_file.clone().expect("the node has a key"))
     }

@@ -2,8 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    io,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::atomic::{AtomicU64, Ordering},
 };
 
@@ -175,7 +174,7 @@ impl World {
         found.expect("found")
     }
 
-    /// The files of a region's nodes that contain a marker.
+    /// The files of a region's nodes that contain a marker, also after decrypting them.
     pub fn files_with(&self, region: &str, marker: &str) -> Vec<PathBuf> {
         self.files_with_any(region, &[marker])
     }
@@ -183,7 +182,7 @@ impl World {
     pub fn files_with_any(&self, region: &str, markers: &[&str]) -> Vec<PathBuf> {
         let nodes = self.cluster.nodes.iter().filter(|it| it.config.region == region);
         assert!(nodes.clone().count() > 0, "there is no region `{region}`");
-        nodes.flat_map(|node| files_with(&node.config.data_dir, markers)).collect()
+        nodes.flat_map(|node| node.files_with(markers)).collect()
     }
 
     pub async fn stop(self) {
@@ -244,28 +243,4 @@ pub fn marker() -> String {
         .take(24)
         .map(char::from)
         .collect()
-}
-
-/// The files below a directory that contain any marker. Skips files that disappear meanwhile.
-fn files_with(dir: &Path, markers: &[&str]) -> Vec<PathBuf> {
-    let has_marker = |bytes: Vec<u8>| {
-        // Most of a log segment is zeros, and skipping them is faster than searching them.
-        let blocks: Vec<_> = bytes.chunks(4096).filter(|block| *block != [0; 4096]).collect();
-        let bytes = blocks.concat();
-        markers.iter().any(|marker| memchr::memmem::find(&bytes, marker.as_bytes()).is_some())
-    };
-    let mut found = Vec::new();
-    for entry in unless_gone(std::fs::read_dir(dir)).into_iter().flatten() {
-        let Some(path) = unless_gone(entry).map(|it| it.path()) else { continue };
-        if path.is_dir() {
-            found.extend(files_with(&path, markers));
-        } else if unless_gone(std::fs::read(&path)).is_some_and(has_marker) {
-            found.push(path);
-        }
-    }
-    found
-}
-
-fn unless_gone<T>(result: io::Result<T>) -> Option<T> {
-    result.inspect_err(|error| assert_eq!(error.kind(), io::ErrorKind::NotFound, "{error}")).ok()
 }

@@ -53,6 +53,7 @@ impl Net {
             shards: plan.shards,
             base_port: FIRST_PORT,
             secure: false,
+            encrypts_files: false,
         };
         let mut layout = Layout::plan(dir, shape);
         let mut namespaces = Vec::new();

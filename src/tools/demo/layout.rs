@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use tombolo_client::{ChannelSecurity, TlsError};
 
 use crate::certificates::{ADMIN, CONTEXTS_FILE, Certificates, TlsSection};
+use crate::key_file::KeyFile;
 
 /// First port of a demo, unless it is in use or another one is requested.
 pub const FIRST_PORT: u16 = 7101;
@@ -58,6 +59,8 @@ pub struct LayoutOptions {
     pub base_port: Option<u16>,
     /// Whether connections are encrypted.
     pub secure: bool,
+    /// Whether each node of a new demo gets a master key. An existing demo stays as it is.
+    pub encrypts_files: bool,
     pub tuning: Tuning,
     /// Further sections of each node's configuration, as TOML.
     pub settings: String,
@@ -93,6 +96,9 @@ pub struct Shape {
     /// Whether connections are encrypted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub secure: bool,
+    /// Whether each node has a master key.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypts_files: bool,
 }
 
 impl Shape {
@@ -142,6 +148,17 @@ impl NodePlan {
     #[must_use]
     pub fn log_path(&self) -> PathBuf {
         self.directory.join("log")
+    }
+
+    #[must_use]
+    pub fn data_dir(&self) -> PathBuf {
+        self.directory.join("data")
+    }
+
+    /// Exists if the demo encrypts files.
+    #[must_use]
+    pub fn key_file(&self) -> KeyFile {
+        KeyFile::beside(&self.data_dir())
     }
 }
 
@@ -352,7 +369,7 @@ impl Layout {
             node_id: node.node_id,
             zone: node.zone.as_deref(),
             join_at: peers().next().filter(|_| !self.is_founder(node)).map(|first| first.raft),
-            data_dir: node.directory.join("data"),
+            data_dir: node.data_dir(),
             shards: self.shape.shards,
             join,
             insecure: !node.client.ip().is_loopback() && self.certificates.is_none(),
@@ -365,13 +382,25 @@ impl Layout {
             regions,
             catalog: BTreeMap::from([("home", home)]),
         })?;
-        let config = config + &self.settings;
+        let config = config + &self.settings + &self.storage_section(node)?;
         Ok(match self.tuning {
             Tuning::Demo => {
                 format!("{config}{SETTINGS}{PROXIED}change_log_bytes = {CHANGE_LOG_BYTES}\n")
             }
             Tuning::ServerDefaults => format!("{config}\n[replication]\n{PROXIED}"),
         })
+    }
+
+    /// Empty if the node needs none.
+    fn storage_section(&self, node: &NodePlan) -> Result<String, toml::ser::Error> {
+        let mut keys = String::new();
+        if self.shape.encrypts_files {
+            keys += &toml::to_string(&BTreeMap::from([("key_file", node.key_file().0)]))?;
+        }
+        if self.tuning == Tuning::Demo {
+            keys += STORAGE_SETTINGS;
+        }
+        Ok(if keys.is_empty() { keys } else { format!("\n[storage]\n{keys}") })
     }
 
     /// Writes the configuration of every node into its directory, created if missing.
@@ -398,6 +427,9 @@ impl Layout {
         let config = self.config_with(node, regions, home, join).map_err(io::Error::other);
         let written = config.and_then(|config| {
             std::fs::create_dir_all(&node.directory)?;
+            if self.shape.encrypts_files {
+                node.key_file().create()?;
+            }
             std::fs::write(&path, config)
         });
         written.map_err(|source| LayoutError::File { path, source })
@@ -487,6 +519,7 @@ fn new_shape(options: &LayoutOptions) -> Result<Shape, LayoutError> {
         shards: options.shards.unwrap_or(if nodes > 3 { nodes.saturating_mul(2) } else { 4 }),
         base_port: options.base_port.unwrap_or(FIRST_PORT),
         secure: options.secure,
+        encrypts_files: options.encrypts_files,
     };
     check(&shape)?;
     Ok(shape)
@@ -633,14 +666,6 @@ segment_bytes = 18_874_368 # 18 MiB
 cache_bytes = 16_777_216
 retain_bytes = 67_108_864
 
-[storage]
-block_cache_bytes = 8_388_608
-memtable_bytes = 8_388_608
-write_back_bytes = 4_194_304
-record_cache_bytes = 2_097_152
-flush_log_bytes = 33_554_432
-ballast_bytes = 0
-
 [drain]
 initial_wait = "0s"
 timeout = "3s"
@@ -653,6 +678,16 @@ format = "text"
 retry_max = "1s"
 watchdog = "10s"
 "#;
+
+/// Its keys in the section `storage`.
+const STORAGE_SETTINGS: &str = "\
+block_cache_bytes = 8_388_608
+memtable_bytes = 8_388_608
+write_back_bytes = 4_194_304
+record_cache_bytes = 2_097_152
+flush_log_bytes = 33_554_432
+ballast_bytes = 0
+";
 
 /// Otherwise, regions would find each other without the proxies that inject faults.
 const PROXIED: &str = "learn_addresses = false\n";

@@ -12,6 +12,7 @@ fn shape() -> Shape {
         shards: 4,
         base_port: 7101,
         secure: false,
+        encrypts_files: false,
     }
 }
 
@@ -205,4 +206,28 @@ fn the_nodes_of_each_region_get_the_zones_in_turn() {
     assert!(layout.config(nodes[1], &proxies()).unwrap().contains("\nzone = \"a\"\n"));
     let error = layout.nodes_in_zone("eu", "c").unwrap_err().to_string();
     assert!(error.ends_with("the zones a, b"), "{error}");
+}
+
+#[test]
+fn each_node_keeps_a_master_key_of_its_own_and_a_plain_demo_stays_plain() {
+    let keys = |dir: &Path, encrypts_files, tuning| {
+        let options = LayoutOptions { encrypts_files, tuning, ..with_free_ports() };
+        let layout = Layout::load_or_create(dir, &options).unwrap();
+        layout.write_configs(&proxies()).unwrap();
+        let key = |node: &NodePlan| {
+            let text = std::fs::read_to_string(node.config_path()).unwrap();
+            let config: toml::Table = text.parse().unwrap();
+            let file = config.get("storage")?.get("key_file")?.as_str()?;
+            Some(KeyFile(file.into()).current_id().unwrap())
+        };
+        std::collections::BTreeSet::from_iter(layout.nodes.iter().filter_map(key))
+    };
+    let [encrypted, plain] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+
+    let first = keys(encrypted.path(), true, Tuning::Demo);
+    assert_eq!(first.len(), 9);
+    assert_eq!(keys(encrypted.path(), false, Tuning::ServerDefaults), first);
+    for is_requested in [false, true] {
+        assert!(keys(plain.path(), is_requested, Tuning::Demo).is_empty());
+    }
 }

@@ -34,6 +34,7 @@ pub mod proxy;
 pub mod readiness;
 pub mod registry;
 pub mod report;
+pub mod search;
 mod spawn;
 pub mod tour;
 mod traffic;
@@ -98,8 +99,8 @@ pub struct DemoArgs {
     #[arg(long, value_name = "PORT")]
     base_port: Option<u16>,
 
-    /// Encrypt all connections, and turn access control on, with certificates for the nodes and the
-    /// user `admin`.
+    /// Encrypt all connections and files, and turn access control on, with certificates for the nodes
+    /// and the user `admin`.
     #[arg(long)]
     secure: bool,
 
@@ -270,6 +271,7 @@ impl DemoArgs {
             shards: self.shards,
             base_port: self.base_port,
             secure: self.secure,
+            encrypts_files: self.secure,
             settings: layout::SHARED_DISK.to_owned(),
             ..LayoutOptions::default()
         }

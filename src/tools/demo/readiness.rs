@@ -129,6 +129,7 @@ mod tests {
             shards: 1,
             base_port: 7101,
             secure: false,
+            encrypts_files: false,
         };
         let mut layout = Layout::plan(directory, shape);
         layout.nodes[0].http = http;

@@ -186,6 +186,7 @@ mod tests {
             shards: 1,
             base_port: 7101,
             secure: false,
+            encrypts_files: false,
         };
         let layout = Layout::plan(Path::new("/demo"), shape);
         let fleet = Fleet::new(Vec::new()).unwrap();
@@ -221,6 +222,7 @@ mod tests {
             shards: 1,
             base_port: 7101,
             secure: false,
+            encrypts_files: false,
         };
         let layout = Layout::plan(Path::new("/demo"), shape);
 

@@ -7,11 +7,12 @@
 //! * A tour succeeds only if every step does, and no node exits unexpectedly.
 //! * Every wait has a deadline, and reports the last observation if it fails.
 //!
-//! Modules: `steps`, `policies`, `documents`, `access` and `growth` define the steps, `load` writes in the
-//! background, `observe` polls and compares regions.
+//! Modules: `steps`, `policies`, `documents`, `access`, `encryption` and `growth` define the steps,
+//! `load` writes in the background, `observe` polls and compares regions.
 
 mod access;
 mod documents;
+mod encryption;
 pub(crate) mod growth;
 pub(crate) mod load;
 mod observe;
@@ -196,7 +197,7 @@ pub async fn run(
         keys_compared: 0,
         grown: None,
     };
-    let steps = steps::all(tour.demo.layout().certificates.is_some());
+    let steps = steps::all(&tour.demo.layout().shape);
     let outcome = run_steps(&steps, &mut tour, out).await?;
     if outcome.is_success() {
         writeln!(

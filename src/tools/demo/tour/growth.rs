@@ -106,6 +106,7 @@ async fn launch(tour: &Tour) -> anyhow::Result<Demo> {
             shards: Some(SHARDS),
             base_port: Some(crate::ports::reserve(4 * NODES)?.start),
             secure: base.shape.secure,
+            encrypts_files: base.shape.encrypts_files,
             settings: SHARED_DISK.to_owned(),
             ..LayoutOptions::default()
         },

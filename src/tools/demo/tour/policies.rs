@@ -1,6 +1,6 @@
 //! The steps about namespace policies: residency, a home with failover, and bounded counters.
 
-use std::{path::Path, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use futures::future::join_all;
@@ -10,6 +10,7 @@ use tombolo_client::{Error, Keyspace};
 use super::observe::{CONVERGENCE_TIMEOUT, eventually, wait_for_values};
 use super::{Site, Tour};
 use crate::network::Partition;
+use crate::search::region_has;
 
 /// How long a sale waits for rights that cannot arrive.
 const REFUSAL_DEADLINE: Duration = Duration::from_secs(2);
@@ -32,8 +33,7 @@ pub(super) async fn keep_in_one_region(tour: &mut Tour) -> anyhow::Result<String
     Tour::default_keys(holder).put(tour.key("address"), "public").ack_regions(others).await?;
 
     for site in &tour.sites {
-        let mut nodes = tour.demo.layout().nodes_of(&site.region);
-        let has_secret = nodes.any(|node| contains(&node.directory, secret.as_bytes()));
+        let has_secret = region_has(tour.demo.layout(), &site.region, &secret)?;
         let is_holder = site.region == holder.region;
         let region = &site.region;
         ensure!(has_secret == is_holder, "whether a file in {region} has the value: {has_secret}");
@@ -181,13 +181,4 @@ async fn wait_until_finished(tour: &Tour, name: &str) -> anyhow::Result<()> {
         .await?;
     }
     Ok(())
-}
-
-/// Whether a file below a directory contains these bytes.
-fn contains(dir: &Path, bytes: &[u8]) -> bool {
-    let mut paths = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|it| it.path());
-    paths.any(|path| match path.is_dir() {
-        true => contains(&path, bytes),
-        false => std::fs::read(path).is_ok_and(|file| memchr::memmem::find(&file, bytes).is_some()),
-    })
 }

@@ -13,6 +13,7 @@ use tombolo_client::{Client, ClientConfig, ConflictFilter, Consistency, Error, W
 
 use super::access::refuse_without_grant;
 use super::documents::merge_edits;
+use super::encryption::search_without_key;
 use super::growth::{grow_region, lose_zone};
 use super::load::Load;
 use super::observe::{
@@ -23,7 +24,7 @@ use super::policies::{keep_in_one_region, never_oversell, sell_seat_once};
 use super::{Site, Step, Tour};
 use crate::demo::READY_TIMEOUT;
 use crate::extra_region::ExtraRegion;
-use crate::layout::CHANGE_LOG_BYTES;
+use crate::layout::{CHANGE_LOG_BYTES, Shape};
 use crate::network::Partition;
 
 /// Time for which data must not cross a partition.
@@ -37,8 +38,8 @@ const WRITERS: usize = 8;
 const NEW_REGION_DEADLINE: Duration = Duration::from_secs(3);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The steps of a tour. With access control, there is one more.
-pub(super) fn all(has_access_control: bool) -> Vec<Step<Tour>> {
+/// The steps of a tour. Access control and encrypted files add one each.
+pub(super) fn all(shape: &Shape) -> Vec<Step<Tour>> {
     fn step(
         title: &'static str,
         run: for<'c> fn(
@@ -92,7 +93,13 @@ pub(super) fn all(has_access_control: bool) -> Vec<Step<Tour>> {
         }),
         step("losing a zone under load loses no acknowledged write", |t| Box::pin(lose_zone(t))),
     ];
-    if has_access_control {
+    if shape.encrypts_files {
+        let search = step("without its key, the files of a node reveal no value", |t| {
+            Box::pin(search_without_key(t))
+        });
+        steps.insert(1, search);
+    }
+    if shape.secure {
         let refuse = step("an application can do only what its grants allow", |t| {
             Box::pin(refuse_without_grant(t))
         });
