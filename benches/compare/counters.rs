@@ -14,6 +14,7 @@ const ENTRIES: &str = "tombolo_raft_proposed_entries_total";
 const SYNCS: &str = "tombolo_raft_log_syncs_total";
 const APPENDS: &str = "tombolo_raft_appends_total";
 const WRITTEN_KEYS: &str = "tombolo_store_written_keys_total";
+const CACHE_MISSES: &str = "tombolo_rocksdb_block_cache_misses_total";
 
 /// Counts for one operation, of all nodes together unless stated otherwise.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -30,6 +31,9 @@ pub(crate) struct Counters {
     pub(crate) reads_and_writes: Option<f64>,
     /// Keys written to RocksDB on an average node.
     pub(crate) written_keys: Option<f64>,
+    /// Blocks that RocksDB has read from files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) cache_misses: Option<f64>,
 }
 
 /// The servers' totals at one time.
@@ -80,6 +84,7 @@ impl Totals {
             reads_and_writes: calls
                 .map(|(now, then)| per_operation(now.saturating_sub(then) as f64)),
             written_keys: metric(WRITTEN_KEYS, "").map(|keys| keys / self.nodes as f64),
+            cache_misses: metric(CACHE_MISSES, ""),
         }
     }
 }

@@ -11,6 +11,8 @@ use crate::{counters, progress};
 
 /// The shortest time for which servers must be quiet. The kernel reports CPU time in steps of 10 ms.
 pub(crate) const MOMENT: Duration = Duration::from_millis(250);
+/// Enough for the last flush, if `storage.flush_interval` is a second.
+pub(crate) const FLUSHED: Duration = Duration::from_secs(2);
 /// Servers that were quiet for so long have trimmed their logs, which they do every 5 s, and have
 /// started the compactions that do not wait for a quiet minute.
 pub(crate) const SETTLED: Duration = Duration::from_secs(12);

@@ -158,6 +158,8 @@ enum Command {
     },
     /// Compare puts without security, with TLS, and with a token and grants (about two minutes)
     Security(MeasureArgs),
+    /// Compare the CPU time of puts and gets with and without encrypted files (about five minutes)
+    Encryption(MeasureArgs),
     /// Compare the CPU time of gets over HTTP and gRPC (about a minute)
     Http(MeasureArgs),
     /// Compare the CPU time of puts with and without tracing (about two minutes)
@@ -204,11 +206,11 @@ struct GroupArgs {
 
 #[derive(Clone, Copy, Debug, Args)]
 struct MeasureArgs {
-    /// Number of rounds [default: 3; for security, http, traces and schema, 5]
+    /// Number of rounds [default: 3; for security, encryption, http, traces and schema, 5]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
     /// Duration of each measurement, after a warm-up of a second [default: 30; for versus,
-    /// security, http, traces and schema, 3; for growth, 1; for timeline, 60]
+    /// security, encryption, http, traces and schema, 3; for growth, 1; for timeline, 60]
     #[arg(long, visible_alias = "secs", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: Option<u32>,
     /// Number of shards [default: the server's]
@@ -331,6 +333,7 @@ async fn measure(command: Command, environment: Environment) -> anyhow::Result<(
             timeline::measure(&Session::new(environment, args.options(1, 60)), rate, keys).await?
         }
         Command::Security(args) => preset(Preset::Security, args).await?,
+        Command::Encryption(args) => preset(Preset::Encryption, args).await?,
         Command::Http(args) => preset(Preset::Http, args).await?,
         Command::Traces(args) => preset(Preset::Traces, args).await?,
         Command::Schema(args) => preset(Preset::Schema, args).await?,

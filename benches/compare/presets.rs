@@ -10,10 +10,19 @@ use crate::session::Session;
 use crate::versus::{self, Side};
 
 const DOCUMENT_BYTES: u32 = 1024;
+/// Most gets of [`UNCACHED_KEYS`] read a file, and puts cause flushes and compactions within seconds.
+const SMALL_BUFFERS: [&str; 4] = [
+    "storage.block_cache_bytes=4MiB",
+    "storage.record_cache_bytes=0",
+    "storage.memtable_bytes=16MiB",
+    "storage.flush_interval=1s",
+];
+const UNCACHED_KEYS: u64 = 200_000;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Preset {
     Security,
+    Encryption,
     Http,
     Traces,
     Schema,
@@ -37,6 +46,7 @@ impl Preset {
                 };
                 versus::measure(session, &[Side::named("plaintext"), tls, token], &puts).await
             }
+            Self::Encryption => encryption(session, puts).await,
             Self::Http => {
                 // So that neither side forwards.
                 let cluster = Cluster::SINGLE_NODE;
@@ -53,6 +63,35 @@ impl Preset {
             }
         }
     }
+}
+
+/// Measures a default region, and then one node in which the files' share of the work is largest.
+async fn encryption(session: &mut Session, [grpc, library]: [Load; 2]) -> anyhow::Result<String> {
+    let sides = with_and_without_key(session, &Side::named("three nodes"));
+    let cached = versus::measure(session, &sides, &[library.gets(), grpc, library]).await?;
+    // Their failures are reported.
+    session.runs.clear();
+
+    let small = Side {
+        changes: SMALL_BUFFERS.map(str::to_owned).into(),
+        cluster: Cluster::SINGLE_NODE,
+        counts_flushes: true,
+        ..Side::named("one node with small buffers")
+    };
+    let keys = if session.options.is_quick { grpc.keys } else { UNCACHED_KEYS };
+    let loads = [grpc.gets(), library.gets(), library].map(|load| Load { keys, ..load });
+    let sides = with_and_without_key(session, &small);
+    Ok(cached + &versus::measure(session, &sides, &loads).await?)
+}
+
+/// The baseline comes first, if there is one.
+fn with_and_without_key(session: &Session, common: &Side) -> Vec<Side> {
+    let side = |name: &str| Side { name: format!("{}, {name}", common.name), ..common.clone() };
+    let (mut baseline, mut encrypted) = (side("baseline"), side("encrypted"));
+    baseline.changes.push("baseline".to_owned());
+    encrypted.cluster.encrypts_files = true;
+    let baseline = session.environment.baseline.is_some().then_some(baseline);
+    baseline.into_iter().chain([side("no key"), encrypted]).collect()
 }
 
 async fn traces(session: &mut Session, loads: &[Load]) -> anyhow::Result<String> {

@@ -51,6 +51,8 @@ pub(crate) const READS_AND_WRITES: Quantity =
     Quantity::new("read and write syscalls", "", 2, |run| run.counters?.reads_and_writes);
 pub(crate) const WRITTEN_KEYS: Quantity =
     Quantity::new("RocksDB keys on one node", "", 2, |run| run.counters?.written_keys);
+pub(crate) const CACHE_MISSES: Quantity =
+    Quantity::new("misses of the block cache", "", 2, |run| run.counters?.cache_misses);
 
 pub(crate) const VISIBLE_P99: Quantity = Quantity::new(
     "p99 until another region shows a put, beyond the network's delay",

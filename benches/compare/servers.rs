@@ -20,7 +20,7 @@ use tombolo_demo::demo::{Demo, DemoConfig, READY_TIMEOUT};
 use tombolo_demo::latency::Latencies;
 use tombolo_demo::layout::{LayoutOptions, NodePlan, Tuning};
 use tombolo_demo::processes::{Fleet, ProcessSpec, log_tail};
-use tombolo_demo::{ports, readiness};
+use tombolo_demo::{ports, readiness, search};
 
 /// The region that serves the load, and the others.
 pub(crate) const REGIONS: [&str; 5] = ["us", "eu", "ap", "sa", "af"];
@@ -60,6 +60,8 @@ pub(crate) struct Cluster {
     pub(crate) round_trip: Duration,
     /// With TLS, access control, and a token.
     pub(crate) secure: bool,
+    /// With a master key on each node.
+    pub(crate) encrypts_files: bool,
     pub(crate) tuning: Tuning,
 }
 
@@ -72,6 +74,7 @@ impl Cluster {
         shards: None,
         round_trip: ONE_WAY_DELAY.saturating_mul(2),
         secure: false,
+        encrypts_files: false,
         tuning: Tuning::ServerDefaults,
     };
     pub(crate) const SINGLE_NODE: Self = Self { nodes: 1, ..Self::REGION };
@@ -140,7 +143,16 @@ impl Environment {
     /// # Errors
     /// If a node does not start.
     pub(crate) async fn start(&self, cluster: Cluster) -> anyhow::Result<Servers> {
-        let Cluster { regions, nodes, founders, shards, round_trip, secure, tuning } = cluster;
+        let Cluster {
+            regions,
+            nodes,
+            founders,
+            shards,
+            round_trip,
+            secure,
+            encrypts_files,
+            tuning,
+        } = cluster;
         let first_port = take_ports()?;
         let shards = shards.map_or_else(|| self.default_shards(), Ok)?;
         let directory = self.new_directory("tombolo")?;
@@ -154,6 +166,7 @@ impl Environment {
                 shards: Some(shards),
                 base_port: Some(first_port),
                 secure,
+                encrypts_files,
                 tuning,
                 ..LayoutOptions::default()
             },
@@ -162,6 +175,8 @@ impl Environment {
         })
         .await?;
         demo.wait_ready(READY_TIMEOUT).await?;
+        let keyring = search::keyring_of(&demo.layout().nodes[0].data_dir())?;
+        ensure!(keyring.is_some() || !encrypts_files, "the servers do not encrypt their files");
         let servers = Servers {
             endpoints: Vec::new(),
             shards: shards.into(),

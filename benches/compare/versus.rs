@@ -11,9 +11,9 @@ use crate::run::{Load, Operation, Run, Target};
 use crate::servers::{Cluster, Servers};
 use crate::session::Session;
 use crate::variant::Variant;
-use crate::{report, schema};
+use crate::{idle, report, schema};
 
-const QUANTITIES: [Quantity; 15] = [
+const QUANTITIES: [Quantity; 16] = [
     quantity::THROUGHPUT,
     quantity::P50,
     quantity::P99,
@@ -29,6 +29,7 @@ const QUANTITIES: [Quantity; 15] = [
     quantity::CONTEXT_SWITCHES,
     quantity::READS_AND_WRITES,
     quantity::WRITTEN_KEYS,
+    quantity::CACHE_MISSES,
 ];
 
 /// The two sides, and the load.
@@ -91,6 +92,8 @@ pub(crate) struct Side {
     pub(crate) changes: Vec<String>,
     pub(crate) cluster: Cluster,
     pub(crate) has_schema: bool,
+    /// Whether the CPU time of puts includes the flushes and compactions after them.
+    pub(crate) counts_flushes: bool,
     /// Makes its load from the common one.
     pub(crate) load: fn(Load) -> Load,
 }
@@ -99,7 +102,14 @@ impl Side {
     /// Three nodes of the default server.
     pub(crate) fn named(name: &str) -> Self {
         let (name, cluster) = (name.to_owned(), Cluster::REGION);
-        Self { name, changes: Vec::new(), cluster, has_schema: false, load: |load| load }
+        Self {
+            name,
+            changes: Vec::new(),
+            cluster,
+            has_schema: false,
+            counts_flushes: false,
+            load: |load| load,
+        }
     }
 
     /// The same with changes, which are also its name.
@@ -115,6 +125,23 @@ impl Side {
             schema::enforce(&servers).await?;
         }
         Ok(servers)
+    }
+
+    async fn measure(
+        &self,
+        session: &mut Session,
+        servers: &Servers,
+        round: u32,
+        load: Load,
+    ) -> anyhow::Result<Run> {
+        let load = (self.load)(load);
+        if !self.counts_flushes || load.op == Operation::Get {
+            return session.measure_alone(servers, &self.name, round, load).await;
+        }
+        let puts = session.measure_with_counters(servers, &self.name, round, load);
+        let (run, cpu_us) = Box::pin(idle::cpu_until_idle(servers, idle::FLUSHED, puts)).await?;
+        let cpu = cpu_us as f64 / (run.warmup_operations + run.operations) as f64;
+        Ok(Run { cpu: Some(cpu), busiest_cpu: None, ..run })
     }
 }
 
@@ -144,8 +171,7 @@ pub(crate) async fn measure(
     for &load in loads {
         let mut runs = vec![Vec::new(); sides.len()];
         for (round, (index, side, servers)) in session.options.turns(&clusters) {
-            let run = session.measure_alone(servers, &side.name, round, (side.load)(load)).await?;
-            runs[*index].push(run);
+            runs[*index].push(side.measure(session, servers, round, load).await?);
         }
         tables.extend(runs.windows(2).map(|pair| table(&pair[0], &pair[1]) + "\n"));
     }
