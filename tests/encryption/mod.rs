@@ -1,3 +1,11 @@
 //! Nodes that encrypt their files.
 
+mod backups;
 mod commands;
+mod damage;
+mod erasure;
+mod kills;
+mod markers;
+mod mixed;
+mod stored;
+mod support;

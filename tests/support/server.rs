@@ -79,6 +79,12 @@ impl Server {
         region
     }
 
+    /// The key that it has created, or received when it joined.
+    pub async fn cluster_key(&self) -> String {
+        let command = tombolo("config cluster-key --data-dir").arg(&self.data_dir);
+        command.args(&self.arguments).await.succeeds().trim().to_owned()
+    }
+
     /// The first of its four ports.
     pub fn ports(&self) -> SocketAddr {
         self.ports
