@@ -1,5 +1,6 @@
 //! Faults between regions: isolation, bridges, and isolation that exceeds the change log.
 
+use super::schedule::LONG_ISOLATION_DURATION;
 use super::{Effect, FaultInjector};
 use anyhow::bail;
 use serde_json::json;
@@ -68,8 +69,10 @@ impl FaultInjector {
         kill: bool,
         effect: &mut Effect,
     ) -> anyhow::Result<String> {
-        let budget =
-            self.plan.change_log_bytes() * u64::from(self.cluster.shard_counts(region).await?.0);
+        let (shards, _) = self.cluster.shard_counts(region).await?;
+        let budget = self.plan.change_log_bytes() * u64::from(shards);
+        // Each split doubles the budget that the same writes must exceed.
+        let duration = duration.max(LONG_ISOLATION_DURATION * shards / u32::from(self.plan.shards));
         let pairs = self.pairs_of(region);
         let repairs_before = self.repair_count().await;
         let mut isolation = Effect::default();

@@ -17,7 +17,7 @@ const BRIDGE_DURATION: Duration = Duration::from_secs(18);
 /// Fraction of a run during which a region is isolated. In the rest, it must recover under load.
 const LONG_ISOLATION_FRACTION: f64 = 0.6;
 /// Minimum duration of a long isolation: every workload exceeds the change log in it.
-const LONG_ISOLATION_DURATION: Duration = Duration::from_secs(12);
+pub(super) const LONG_ISOLATION_DURATION: Duration = Duration::from_secs(12);
 /// The faults of [`Nemesis::Mixed`].
 const MIXED: [Nemesis; 4] =
     [Nemesis::Partition, Nemesis::RegionKill, Nemesis::Pause, Nemesis::LeaderKill];
