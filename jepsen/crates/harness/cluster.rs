@@ -1,9 +1,10 @@
 //! The nodes of a run: their processes, and queries of their state.
 //!
 //! Modules: `members` (nodes that start a region or join one), `commands` (the command line),
-//! `placement` (the hosts of shards), `splits`.
+//! `placement` (the hosts of shards), `splits`, `keys` (of encrypted nodes).
 
 mod commands;
+mod keys;
 mod members;
 mod placement;
 mod splits;
@@ -70,6 +71,7 @@ impl Cluster {
         if plan.past || plan.nemesis.needs_certificates() {
             layout.encrypt()?;
         }
+        layout.shape.encrypts_files = plan.past || plan.nemesis.needs_keys();
         layout.write_configs(&proxies)?;
         let (mut disks, mut clocks) = (BTreeMap::new(), BTreeMap::new());
         for node in &layout.nodes {

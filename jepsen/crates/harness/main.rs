@@ -162,7 +162,7 @@ struct Common {
     /// Make nodes purge their logs within seconds.
     #[arg(long)]
     short_log: bool,
-    /// First let the cluster grow, replace a node and restore a region, with TLS and tokens.
+    /// First let the cluster grow, replace a node and restore a region, with TLS, tokens and encrypted files.
     #[arg(long)]
     past: bool,
     /// Network type [default: namespaces if possible].

@@ -8,7 +8,8 @@
 //!
 //! Modules: `schedule` (which faults happen when), `intra_region` (faults within a region),
 //! `inter_region` (faults between regions), `disks`, `clocks`, `links` (delayed and lost packets),
-//! `certificates`, `members` (replaced and added nodes), `split`, and `zones` (moves and lost zones).
+//! `certificates`, `keys`, `members` (replaced and added nodes), `split`, and `zones` (moves and lost
+//! zones).
 //!
 //! Not here: waiting for convergence after the faults (`converge`).
 
@@ -17,6 +18,7 @@ mod clocks;
 mod disks;
 mod inter_region;
 mod intra_region;
+mod keys;
 mod links;
 mod members;
 mod schedule;
@@ -209,6 +211,8 @@ impl FaultInjector {
             Nemesis::ClockDrift => self.drift_clock(&region, round, duration, effect).await,
             Nemesis::SlowLinks => self.slow_links(&region, round, duration, effect).await,
             Nemesis::NewRoot => self.replace_root(effect).await,
+            Nemesis::NewMasterKey => self.change_master_keys(&region, effect).await,
+            Nemesis::Renewal => self.renew_data_keys(&region, effect).await,
             Nemesis::LostDisk => self.lose_disk(&region, round, effect).await,
             Nemesis::Resize => self.resize(&region, effect).await,
             Nemesis::Move => self.move_and_return(&region, round, effect).await,

@@ -3,7 +3,8 @@
 //! The cluster begins as one node with TLS and access control. It grows by `--join`, gets more
 //! regions, has a node replaced and its logs purged, and loses a region that is then restored from a
 //! backup. The seed decides the order. Last, the first region finishes its upgrade from release level 1,
-//! and the shards may split. Data is written between all these chapters.
+//! and the shards may split. Data is written between all these chapters. Most nodes encrypt their
+//! files ([`Plan::encrypts`]), and those of one region change their keys.
 //!
 //! Invariant: [`Past::check`] knows exactly what every node must have of that data, because a region
 //! is only lost after the others have its writes, or with writes that are meant to be lost.
@@ -125,6 +126,7 @@ impl Past {
             Chapter::RevokeToken => self.revoke_token().await,
             Chapter::RestoreRegion(region) => self.restore_region(region).await,
             Chapter::Replace(region, position) => self.replace(region, *position).await,
+            Chapter::ChangeKeys(region) => self.change_keys(region).await,
             Chapter::FinishUpgrade => self.finish_upgrade().await,
             Chapter::Purge => self.purge().await,
             Chapter::Split => self.split().await,
@@ -201,6 +203,20 @@ impl Past {
         cluster.wait_for_voters(contact, &cluster.ids_of(region)).await?;
         cluster.wait_ready(lost).await?;
         Ok(format!("replace the node on {lost} by node {}", cluster.node_id(lost)))
+    }
+
+    async fn change_keys(&self, region: &str) -> anyhow::Result<String> {
+        let (cluster, hosts) = (&self.cluster, self.cluster.encrypted_hosts(region));
+        let change = async |host: &String| {
+            cluster.add_master_key(host)?;
+            cluster.reload_master_key(host).await?;
+            cluster.finish_master_key(host).await?;
+            let old = cluster.keyring(host)?.active_key();
+            cluster.begin_renewal(host, old).await?;
+            cluster.finish_renewal(host, old).await
+        };
+        futures::future::try_join_all(hosts.iter().map(change)).await?;
+        Ok(format!("change all keys of {}", hosts.join(" and ")))
     }
 
     /// Raises the release level of the first region.

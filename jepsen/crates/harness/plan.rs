@@ -136,6 +136,10 @@ pub(crate) enum Nemesis {
     LossyLinks,
     /// All connections are encrypted. The root CA and all certificates are replaced.
     NewRoot,
+    /// The encrypted nodes of a region get new master keys, and lose power during and after that.
+    NewMasterKey,
+    /// The same while they renew their data keys.
+    Renewal,
     /// A node loses its data, and joins again as a new one while another is partitioned.
     LostDisk,
     /// A region grows to five nodes, and returns to three.
@@ -167,6 +171,8 @@ impl Nemesis {
                 | BitFlip
                 | MissingFile
                 | OldImage
+                | NewMasterKey
+                | Renewal
                 | Split
                 | All
         )
@@ -179,6 +185,11 @@ impl Nemesis {
     /// Whether connections are encrypted.
     pub(crate) fn needs_certificates(self) -> bool {
         matches!(self, Self::NewRoot)
+    }
+
+    /// Whether files are encrypted.
+    pub(crate) fn needs_keys(self) -> bool {
+        matches!(self, Self::NewMasterKey | Self::Renewal)
     }
 
     /// Whether every node needs its own clock.
@@ -278,6 +289,12 @@ impl Plan {
         let mut regions = self.region_names();
         regions.truncate(self.regions - usize::from(self.workload == Workload::Residency));
         regions
+    }
+
+    /// Whether the node with this id encrypts its files. In three of four pasts, one of the first three
+    /// nodes of each region does not, but its replacement does.
+    pub(crate) fn encrypts(&self, node_id: u64) -> bool {
+        if self.past { node_id != self.seed % 4 } else { self.nemesis.needs_keys() }
     }
 
     pub(crate) fn has_zones(&self) -> bool {

@@ -10,6 +10,8 @@ use memchr::memmem;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use tombolo_demo::search;
+use tombolo_encryption::Keyring;
 use tombolo_jepsen_check::{FindingKind, Verdict};
 use tombolo_jepsen_netsim::CapturedStream;
 
@@ -28,18 +30,18 @@ pub(crate) struct Sightings {
 }
 
 /// Searches a cluster whose disks are mounted.
-pub(crate) fn search(cluster: &Cluster) -> Sightings {
+pub(crate) fn search(cluster: &Cluster) -> anyhow::Result<Sightings> {
     let mut found = Sightings::default();
     let captured = cluster.net.captured().filter(|_| cluster.layout.certificates.is_none());
     for node in &cluster.layout.nodes {
-        found.files.entry(node.region.clone()).or_default().extend(files_with(&node.directory));
+        found.files.entry(node.region.clone()).or_default().extend(files_with(&node.directory)?);
         let Some(captured) = &captured else { continue };
         let received = captured.iter().filter(|it| IpAddr::V4(*it.to.ip()) == node.link.ip());
         let senders = received.filter(|it| has_marker(it)).map(|it| it.from.to_string());
         let streams = found.streams.get_or_insert_default();
         streams.entry(node.region.clone()).or_default().extend(senders);
     }
-    found
+    Ok(found)
 }
 
 impl Sightings {
@@ -63,19 +65,20 @@ impl Sightings {
     }
 }
 
-/// Skips disk images, whose files are mounted beside them.
-fn files_with(dir: &Path) -> Vec<PathBuf> {
+/// Decrypts the files of the host's node and of its guests. Skips disk images, whose files are mounted
+/// beside them.
+fn files_with(host: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for path in std::fs::read_dir(dir).into_iter().flatten().flatten().map(|it| it.path()) {
-        if path.is_dir() {
-            found.extend(files_with(&path));
-        } else if path.extension().is_none_or(|extension| extension != "img")
-            && std::fs::read(&path).is_ok_and(|bytes| contains_marker(&bytes))
-        {
+    for path in
+        search::files_below(host)?.into_iter().filter(|it| !it.with_extension("").ends_with("disk"))
+    {
+        let data_dir = path.ancestors().find(|dir| dir.join(Keyring::FILES[0]).exists());
+        let keyring = data_dir.map(search::keyring_of).transpose()?.flatten();
+        if contains_marker(&search::contents(&path, keyring.as_ref())?) {
             found.push(path);
         }
     }
-    found
+    Ok(found)
 }
 
 fn contains_marker(bytes: &[u8]) -> bool {

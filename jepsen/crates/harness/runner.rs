@@ -193,7 +193,8 @@ async fn run_workload(
     if let Some(sinks) = sinks {
         sinks.finish().await?;
     }
-    observed.sightings = (plan.workload == Workload::Residency).then(|| residency::search(cluster));
+    observed.sightings =
+        (plan.workload == Workload::Residency).then(|| residency::search(cluster)).transpose()?;
     if let Some(past) = past {
         past.check().await?;
     }

@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 type QuickRun = (Workload, Nemesis, usize, u16, u64);
 
 /// At most 20 minutes on two cores: every workload, every kind of nemesis, 2, 3 and 5 regions.
-const QUICK: [QuickRun; 32] = [
+const QUICK: [QuickRun; 33] = [
     (Workload::Register, Nemesis::Partition, 2, 3, 18),
     (Workload::Register, Nemesis::LeaderKill, 2, 3, 18),
     (Workload::Register, Nemesis::Pause, 2, 3, 20),
@@ -43,6 +43,7 @@ const QUICK: [QuickRun; 32] = [
     (Workload::Residency, Nemesis::Bridge, 3, 1, 18),
     (Workload::Register, Nemesis::Zones, 1, ZONED_NODES, ZONES_SECS),
     (Workload::Register, Nemesis::Split, 2, 3, SPLIT_SECS),
+    (Workload::Register, Nemesis::Renewal, 1, 3, 10),
 ];
 
 /// The last quick runs: workload, nemesis, seconds, and whether the clients are busy. The others of

@@ -78,7 +78,7 @@ impl Cluster {
         }
         fs::write(node.config_path(), config.to_string())?;
         if regions.len() == 1 {
-            let data = node.directory.join("data");
+            let data = node.data_dir();
             fs::create_dir_all(&data)?;
             fs::write(data.join("first-level"), "1")?;
         }
@@ -122,7 +122,7 @@ impl Cluster {
             self.fleet.kill(host).await?;
         }
         // The directory itself may be a mount point.
-        let data = self.node(host)?.directory.join("data");
+        let data = self.node(host)?.data_dir();
         fs::create_dir_all(&data)?;
         for entry in fs::read_dir(&data)? {
             let path = entry?.path();
@@ -153,9 +153,15 @@ impl Cluster {
         Ok(node)
     }
 
-    /// The configuration of a node that lists all nodes and regions.
+    /// The configuration of a node that lists all nodes and regions. Creates its key, if it needs one.
     fn config(&self, node: &NodePlan) -> anyhow::Result<Table> {
-        Ok(self.layout.config(node, &self.proxies)?.parse()?)
+        let mut config: Table = self.layout.config(node, &self.proxies)?.parse()?;
+        if self.plan.encrypts(node.node_id) {
+            node.key_file().create()?;
+        } else if let Some(Value::Table(storage)) = config.get_mut("storage") {
+            storage.remove("key_file");
+        }
+        Ok(config)
     }
 
     /// A configuration that does not say which node this is.

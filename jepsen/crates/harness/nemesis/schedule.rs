@@ -151,7 +151,9 @@ fn reach(nemesis: Nemesis) -> Reach {
         SlowLinks | LossyLinks => Reach::Packets,
         Partition | LeaderKill | RegionKill | Pause | Isolation | PowerLoss | RegionPowerLoss
         | DiskError | DiskFull | DiskSlow | DiskHang | BitFlip | MissingFile | OldImage
-        | ClockJump | ClockDrift | LostDisk | Resize | Move | ZoneKill => Reach::Region,
+        | ClockJump | ClockDrift | LostDisk | Resize | Move | ZoneKill | NewMasterKey | Renewal => {
+            Reach::Region
+        }
         None | Mixed | Zones | All | Bridge | LongIsolation | RepairKill | Storm | NewRoot
         | Split => Reach::Cluster,
     }
@@ -170,10 +172,10 @@ fn duration(nemesis: Nemesis, long_isolation: Duration) -> Duration {
     match nemesis {
         None | All | Mixed | Partition | LeaderKill | Pause | PowerLoss | DiskFull | DiskSlow
         | DiskHang | OldImage | ClockJump | ClockDrift | SlowLinks | LossyLinks => FAULT_DURATION,
-        // These last until the server has restarted or was replaced, all certificates are new, or the
-        // replicas have moved.
+        // These last until the server has restarted or was replaced, all certificates or keys are new,
+        // or the replicas have moved.
         RegionKill | RegionPowerLoss | DiskError | BitFlip | MissingFile | LostDisk | Resize
-        | NewRoot | Move | ZoneKill | Zones => Duration::ZERO,
+        | NewRoot | NewMasterKey | Renewal | Move | ZoneKill | Zones => Duration::ZERO,
         Isolation | Storm => ISOLATION_DURATION,
         Split => SPLIT_FAULT_DURATION,
         Bridge => BRIDGE_DURATION,

@@ -21,6 +21,8 @@ pub(super) enum Chapter {
     RestoreRegion(String),
     /// The node at this position in a region loses its disk.
     Replace(String, usize),
+    /// The encrypted nodes of a region get new master keys, and renew their data keys.
+    ChangeKeys(String),
     /// The first region leaves release level 1. The others have begun at the newest level.
     FinishUpgrade,
     Purge,
@@ -47,6 +49,7 @@ pub(super) fn chapters(plan: &Plan) -> Vec<Chapter> {
     let position = rng.random_range(0..usize::from(plan.nodes));
     open.extend(any(&regions, &mut rng).map(|region| Replace(region, position)));
     open.extend(rng.random::<bool>().then_some(Purge));
+    open.extend(any(&regions, &mut rng).map(ChangeKeys));
 
     loop {
         let possible: Vec<usize> =
@@ -79,8 +82,8 @@ fn is_possible(chapter: &Chapter, open: &[Chapter], done: &[Chapter]) -> bool {
         Grow(region) | BackUp(region) => exists(region),
         RevokeToken => has_backup,
         RestoreRegion(region) => exists(region) && done.contains(&RevokeToken),
-        // The replacement must remain a part of the region's past.
-        Replace(region, _) => {
+        // These must remain a part of the region's past.
+        Replace(region, _) | ChangeKeys(region) => {
             !open.contains(&Grow(region.clone())) && !open.contains(&RestoreRegion(region.clone()))
         }
     }
@@ -98,7 +101,9 @@ mod tests {
             let plan = Plan { seed, regions, ..Plan::example() };
             let past = chapters(&plan);
             let text = format!("{past:?}");
-            for name in ["AddRegion", "BackUp", "RevokeToken", "RestoreRegion", "Replace"] {
+            for name in
+                ["AddRegion", "BackUp", "RevokeToken", "RestoreRegion", "Replace", "ChangeKeys"]
+            {
                 assert!(text.contains(name), "{name} is missing in {text}");
             }
             for region in plan.region_names() {
