@@ -2,18 +2,83 @@
 //! directory as a crash would leave it.
 
 use std::{
+    collections::BTreeMap,
     fs,
+    ops::Range,
     path::{Path, PathBuf},
     sync::mpsc,
+    thread,
+    time::Duration,
 };
 
 use bytes::Bytes;
 use tempfile::TempDir;
-use tombolo_raftlog::{Callback, Config, Entry, EntryKind, Group, LogError, LogId, RaftLog};
+use tombolo_encryption::{HEADER_BYTES, KeyError, Keyring, MasterKeys, TRAILER_BYTES};
+use tombolo_raftlog::{
+    Callback, Config, Entry, EntryKind, Group, LogError, LogId, RaftLog, Recovery, decrypt_segment,
+};
 
 /// Offset of the first batch of a segment.
 pub(crate) const DATA_START: usize = 4096;
 pub(crate) const FRAME_HEADER: usize = 44;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    Plain,
+    Encrypted,
+}
+
+impl Mode {
+    /// A directory for a new log. If it has a keyring, the functions here use it.
+    pub(crate) fn dir(self) -> TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        if self == Self::Encrypted {
+            Keyring::create(dir.path(), &master_keys()).unwrap();
+        }
+        dir
+    }
+
+    /// The modes divide a sweep over bytes between them. Each gets every alignment.
+    pub(crate) fn share(self, offsets: Range<usize>) -> impl Iterator<Item = usize> {
+        offsets.filter(move |offset| offset.is_multiple_of(3) == (self == Self::Encrypted))
+    }
+
+    pub(crate) fn segment_header(self) -> usize {
+        52 + if self == Self::Encrypted { HEADER_BYTES } else { 0 }
+    }
+
+    pub(crate) fn entry_overhead(self) -> usize {
+        FRAME_HEADER + if self == Self::Encrypted { TRAILER_BYTES } else { 0 }
+    }
+}
+
+/// Makes two tests of each function that takes a [`Mode`].
+macro_rules! in_both_modes {
+    ($($test:ident,)*) => {
+        $(mod $test {
+            use $crate::common::Mode;
+
+            #[test]
+            fn plain() {
+                super::$test(Mode::Plain);
+            }
+
+            #[test]
+            fn encrypted() {
+                super::$test(Mode::Encrypted);
+            }
+        })*
+    };
+}
+pub(crate) use in_both_modes;
+
+fn master_keys() -> MasterKeys {
+    MasterKeys::parse("5a".repeat(32).as_bytes(), "the test").unwrap()
+}
+
+pub(crate) fn keyring_in(dir: &Path) -> Option<Keyring> {
+    dir.join(Keyring::FILES[0]).exists().then(|| Keyring::open(dir, &master_keys()).unwrap())
+}
 
 pub(crate) fn config() -> Config {
     Config { segment_bytes: 64 * 1024, cache_bytes: 1 << 20, spare_segments: 2 }
@@ -24,12 +89,16 @@ pub(crate) fn uncached() -> Config {
     Config { cache_bytes: 0, ..config() }
 }
 
+pub(crate) fn try_open(dir: &Path, config: Config) -> Result<(RaftLog, Recovery), LogError> {
+    RaftLog::open_with_keyring(dir, config, keyring_in(dir))
+}
+
 pub(crate) fn open(dir: &Path) -> RaftLog {
-    RaftLog::open(dir, config()).unwrap().0
+    try_open(dir, config()).unwrap().0
 }
 
 pub(crate) fn open_error(dir: &Path) -> LogError {
-    match RaftLog::open(dir, config()) {
+    match try_open(dir, config()) {
         Ok((_, recovery)) => panic!("opened: {recovery:?}"),
         Err(error) => error,
     }
@@ -46,7 +115,7 @@ pub(crate) fn entry(term: u64, index: u64, len: usize) -> Entry {
     Entry { id: id(term, index), kind, payload: Bytes::from(payload) }
 }
 
-pub(crate) fn entries(term: u64, range: std::ops::Range<u64>, len: usize) -> Vec<Entry> {
+pub(crate) fn entries(term: u64, range: Range<u64>, len: usize) -> Vec<Entry> {
     range.map(|index| entry(term, index, len)).collect()
 }
 
@@ -68,11 +137,39 @@ pub(crate) fn append(group: &Group, entries: Vec<Entry>) {
 
 /// Waits until everything submitted so far is durable.
 pub(crate) fn sync(log: &RaftLog) {
-    let (done, wait) = done();
-    let group = log.group(u64::MAX);
-    let vote = tombolo_raftlog::Vote { term: 1, node: 1, committed: false };
-    group.save_vote(vote, done).unwrap();
-    assert!(wait.recv().unwrap());
+    Pause::after_next_sync(log).wait();
+}
+
+/// Stops the writer thread, until this is dropped.
+pub(crate) struct Pause {
+    synced: mpsc::Receiver<bool>,
+    _resume: mpsc::Sender<()>,
+}
+
+impl Pause {
+    pub(crate) fn after_next_sync(log: &RaftLog) -> Self {
+        let ((done, synced), (resume, resumed)) = (done(), mpsc::channel());
+        let pause: Callback = Box::new(move |result| {
+            done(result);
+            resumed.recv().unwrap_or(());
+        });
+        let vote = tombolo_raftlog::Vote { term: 1, node: 1, committed: false };
+        log.group(u64::MAX).save_vote(vote, pause).unwrap();
+        Self { synced, _resume: resume }
+    }
+
+    /// Waits until the writer has stopped.
+    pub(crate) fn wait(&self) {
+        assert!(self.synced.recv().unwrap());
+    }
+}
+
+/// Takes a step, and removes the unused data keys. Returns whether only the active one is left.
+pub(crate) fn renewal_step(log: &RaftLog, keyring: &Keyring) -> bool {
+    let is_renewed = log.renew().unwrap();
+    let find_used = || Ok::<_, KeyError>(log.key_use().unwrap().into_keys().collect());
+    keyring.remove_unused(find_used).unwrap();
+    is_renewed && keyring.data_keys().len() == 1
 }
 
 pub(crate) fn all(group: &Group) -> Vec<Entry> {
@@ -106,6 +203,34 @@ pub(crate) fn segments(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
+/// The contents of the files, by name, except for those that vanish meanwhile.
+pub(crate) fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
+    let read = |file: fs::DirEntry| {
+        Some((file.file_name().into_string().unwrap(), fs::read(file.path()).ok()?))
+    };
+    fs::read_dir(dir).unwrap().map(Result::unwrap).filter_map(read).collect()
+}
+
+/// The names of the files that have the marker, after decrypting them if there is a keyring.
+pub(crate) fn files_with(dir: &Path, keyring: Option<&Keyring>, marker: &[u8]) -> Vec<String> {
+    let name_if_found = |(name, bytes): (String, Vec<u8>)| {
+        let bytes = keyring.and_then(|it| decrypt_segment(it, &bytes)).unwrap_or(bytes);
+        bytes.windows(marker.len()).any(|it| it == marker).then_some(name)
+    };
+    files(dir).into_iter().filter_map(name_if_found).collect()
+}
+
+#[track_caller]
+pub(crate) fn wait_until(mut condition: impl FnMut() -> bool) {
+    for _ in 0..12_000 {
+        if condition() {
+            return;
+        }
+        thread::sleep(Duration::from_millis(5));
+    }
+    panic!("the condition was not met within a minute");
+}
+
 /// The current watermark, for an image taken later: as if the file had not been updated since.
 pub(crate) fn watermark(dir: &Path) -> Vec<u8> {
     fs::read(dir.join("watermark")).unwrap()
@@ -124,6 +249,10 @@ pub(crate) fn image(dir: &Path, watermark: Option<&[u8]>) -> TempDir {
         let mark = watermark.unwrap_or(&before.1);
         fs::write(copy.path().join("watermark"), mark).unwrap();
         if copied && before == (segments(dir), self::watermark(dir)) {
+            let name = Keyring::FILES[0];
+            if dir.join(name).exists() {
+                fs::copy(dir.join(name), copy.path().join(name)).unwrap();
+            }
             return copy;
         }
     }

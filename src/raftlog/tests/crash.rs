@@ -7,11 +7,27 @@ use crate::common::*;
 use tempfile::TempDir;
 use tombolo_raftlog::{LogError, RaftLog, Vote};
 
+in_both_modes! {
+    a_torn_tail_is_truncated_to_the_last_complete_batch,
+    a_partially_written_batch_is_discarded_entirely,
+    a_flipped_bit_in_any_earlier_batch_is_reported_with_file_and_offset,
+    a_flipped_bit_in_the_header_is_an_error,
+    damage_in_a_sealed_segment_is_an_error,
+    acknowledged_entries_survive_a_crash_during_segment_rotation,
+    old_frames_in_a_recycled_segment_are_ignored,
+    a_missing_segment_is_detected_at_any_position,
+    a_log_shorter_than_its_watermark_is_an_error,
+    a_lost_vote_is_an_error,
+    a_log_with_a_lost_entry_fails_permanently,
+    a_truncated_log_can_be_reopened,
+    a_damaged_or_missing_watermark_is_an_error,
+}
+
 const VOTE: Vote = Vote { term: 3, node: 7, committed: true };
 
 /// Five synced batches in one segment, none of them covered by the watermark.
-fn five_batches() -> (TempDir, Vec<u8>) {
-    let dir = tempfile::tempdir().unwrap();
+fn five_batches(mode: Mode) -> (TempDir, Vec<u8>) {
+    let dir = mode.dir();
     let log = open(dir.path());
     let mark = watermark(dir.path());
     let (one, two) = (log.group(1), log.group(2));
@@ -30,7 +46,7 @@ fn five_batches() -> (TempDir, Vec<u8>) {
 fn with_segment(dir: &Path, bytes: &[u8]) -> (TempDir, Result<RaftLog, LogError>) {
     let copy = image(dir, None);
     fs::write(segment(copy.path(), 1), bytes).unwrap();
-    let opened = RaftLog::open(copy.path(), config()).map(|(log, _)| log);
+    let opened = try_open(copy.path(), config()).map(|(log, _)| log);
     (copy, opened)
 }
 
@@ -39,14 +55,13 @@ fn last_indexes(log: &RaftLog) -> (Option<u64>, Option<u64>) {
     (last(1), last(2))
 }
 
-#[test]
-fn a_torn_tail_is_truncated_to_the_last_complete_batch() {
-    let (dir, bytes) = five_batches();
+fn a_torn_tail_is_truncated_to_the_last_complete_batch(mode: Mode) {
+    let (dir, bytes) = five_batches(mode);
     let batches = batches(&bytes);
     let expected =
         [(None, None), (Some(2), None), (Some(2), Some(2)), (Some(3), Some(2)), (Some(5), Some(2))];
     for (whole, (offset, len)) in batches.iter().enumerate().skip(3) {
-        for cut in *offset..offset + len {
+        for cut in mode.share(*offset..offset + len) {
             // A batch is complete if only zero padding is missing.
             let padding_only = bytes[cut..offset + len].iter().all(|byte| *byte == 0);
             let expected = if padding_only { None } else { Some(expected[whole]) };
@@ -77,11 +92,10 @@ fn a_torn_tail_is_truncated_to_the_last_complete_batch() {
     }
 }
 
-#[test]
-fn a_partially_written_batch_is_discarded_entirely() {
-    let (dir, bytes) = five_batches();
+fn a_partially_written_batch_is_discarded_entirely(mode: Mode) {
+    let (dir, bytes) = five_batches(mode);
     let (offset, len) = batches(&bytes)[4];
-    for hole in offset..offset + len - 8 {
+    for hole in mode.share(offset..offset + len - 8) {
         let mut torn = bytes.clone();
         if torn[hole..hole + 8].iter().all(|byte| *byte == 0) {
             continue;
@@ -92,11 +106,10 @@ fn a_partially_written_batch_is_discarded_entirely() {
     }
 }
 
-#[test]
-fn a_flipped_bit_in_any_earlier_batch_is_reported_with_file_and_offset() {
-    let (dir, bytes) = five_batches();
+fn a_flipped_bit_in_any_earlier_batch_is_reported_with_file_and_offset(mode: Mode) {
+    let (dir, bytes) = five_batches(mode);
     let last = batches(&bytes)[4].0;
-    for at in DATA_START..last {
+    for at in mode.share(DATA_START..last) {
         let mut bad = bytes.clone();
         bad[at] ^= 1 << (at % 8);
         let (copy, opened) = with_segment(dir.path(), &bad);
@@ -112,10 +125,9 @@ fn a_flipped_bit_in_any_earlier_batch_is_reported_with_file_and_offset() {
     }
 }
 
-#[test]
-fn a_flipped_bit_in_the_header_is_an_error() {
-    let (dir, bytes) = five_batches();
-    for at in 0..52 {
+fn a_flipped_bit_in_the_header_is_an_error(mode: Mode) {
+    let (dir, bytes) = five_batches(mode);
+    for at in 0..mode.segment_header() {
         let mut bad = bytes.clone();
         bad[at] ^= 1;
         let (_copy, opened) = with_segment(dir.path(), &bad);
@@ -127,9 +139,8 @@ fn a_flipped_bit_in_the_header_is_an_error() {
     }
 }
 
-#[test]
-fn damage_in_a_sealed_segment_is_an_error() {
-    let dir = tempfile::tempdir().unwrap();
+fn damage_in_a_sealed_segment_is_an_error(mode: Mode) {
+    let dir = mode.dir();
     let log = open(dir.path());
     append(&log.group(1), entries(1, 0..150, 1000));
     let copy = image(dir.path(), None);
@@ -138,7 +149,7 @@ fn damage_in_a_sealed_segment_is_an_error() {
         let path = segment(copy.path(), seq);
         let good = fs::read(&path).unwrap();
         let end = batches(&good).last().map(|(offset, len)| offset + len).unwrap();
-        for at in (DATA_START..end - 8).step_by(997) {
+        for at in mode.share(DATA_START..end - 8).step_by(997) {
             let mut bad = good.clone();
             bad[at] ^= 4;
             fs::write(&path, &bad).unwrap();
@@ -152,9 +163,8 @@ fn damage_in_a_sealed_segment_is_an_error() {
     drop(open(copy.path()));
 }
 
-#[test]
-fn acknowledged_entries_survive_a_crash_during_segment_rotation() {
-    let dir = tempfile::tempdir().unwrap();
+fn acknowledged_entries_survive_a_crash_during_segment_rotation(mode: Mode) {
+    let dir = mode.dir();
     let log = open(dir.path());
     let group = log.group(1);
     for index in 0..120 {
@@ -170,9 +180,8 @@ fn acknowledged_entries_survive_a_crash_during_segment_rotation() {
     assert!(log.metrics().recycled_segments > 2);
 }
 
-#[test]
-fn old_frames_in_a_recycled_segment_are_ignored() {
-    let dir = tempfile::tempdir().unwrap();
+fn old_frames_in_a_recycled_segment_are_ignored(mode: Mode) {
+    let dir = mode.dir();
     let log = open(dir.path());
     let group = log.group(1);
     // A new segment may also be a file of zeros, depending on which spare is ready first.
@@ -190,14 +199,13 @@ fn old_frames_in_a_recycled_segment_are_ignored() {
     };
     let next = (0..10_000).find(begins_recycled_segment).expect("a segment is recycled");
     let copy = image(dir.path(), None);
-    let (reopened, recovery) = RaftLog::open(copy.path(), config()).unwrap();
+    let (reopened, recovery) = try_open(copy.path(), config()).unwrap();
     assert_eq!(all(&reopened.group(1)), entries(1, next..next + 1, 1000));
     assert_eq!(recovery.entries, 1);
 }
 
-#[test]
-fn a_missing_segment_is_detected_at_any_position() {
-    let dir = tempfile::tempdir().unwrap();
+fn a_missing_segment_is_detected_at_any_position(mode: Mode) {
+    let dir = mode.dir();
     let log = open(dir.path());
     append(&log.group(1), entries(1, 0..10, 100));
     append(&log.group(2), entries(1, 0..200, 1000));
@@ -226,16 +234,15 @@ fn a_missing_segment_is_detected_at_any_position() {
     assert!(matches!(open_error(copy.path()), LogError::MissingSegment { .. }));
 }
 
-#[test]
-fn a_log_shorter_than_its_watermark_is_an_error() {
-    let dir = tempfile::tempdir().unwrap();
+fn a_log_shorter_than_its_watermark_is_an_error(mode: Mode) {
+    let dir = mode.dir();
     let log = open(dir.path());
     append(&log.group(3), entries(1, 0..2, 10));
     append(&log.group(3), entries(1, 2..4, 10));
     log.close();
     let bytes = fs::read(segment(dir.path(), 1)).unwrap();
     let (offset, len) = *batches(&bytes).last().unwrap();
-    for at in offset..offset + len - 8 {
+    for at in mode.share(offset..offset + len - 8) {
         let mut bad = bytes.clone();
         bad[at] ^= 1;
         let (_copy, opened) = with_segment(dir.path(), &bad);
@@ -250,9 +257,8 @@ fn a_log_shorter_than_its_watermark_is_an_error() {
     }
 }
 
-#[test]
-fn a_lost_vote_is_an_error() {
-    let dir = tempfile::tempdir().unwrap();
+fn a_lost_vote_is_an_error(mode: Mode) {
+    let dir = mode.dir();
     let log = open(dir.path());
     let (done, wait) = done();
     log.group(3).save_vote(VOTE, done).unwrap();
@@ -272,9 +278,8 @@ fn a_lost_vote_is_an_error() {
     assert_eq!(log.group(3).state().vote, Some(VOTE));
 }
 
-#[test]
-fn a_log_with_a_lost_entry_fails_permanently() {
-    let dir = tempfile::tempdir().unwrap();
+fn a_log_with_a_lost_entry_fails_permanently(mode: Mode) {
+    let dir = mode.dir();
     let log = open(dir.path());
     append(&log.group(3), entries(1, 0..4, 10));
     let (failed, reason) = mpsc::channel();
@@ -292,10 +297,9 @@ fn a_log_with_a_lost_entry_fails_permanently() {
     }
 }
 
-#[test]
-fn a_truncated_log_can_be_reopened() {
+fn a_truncated_log_can_be_reopened(mode: Mode) {
     for crash in [false, true] {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = mode.dir();
         let log = open(dir.path());
         let group = log.group(1);
         append(&group, entries(1, 0..10, 10));
@@ -315,9 +319,8 @@ fn a_truncated_log_can_be_reopened() {
     }
 }
 
-#[test]
-fn a_damaged_or_missing_watermark_is_an_error() {
-    let dir = tempfile::tempdir().unwrap();
+fn a_damaged_or_missing_watermark_is_an_error(mode: Mode) {
+    let dir = mode.dir();
     let log = open(dir.path());
     append(&log.group(1), entries(1, 0..2, 10));
     log.close();

@@ -12,6 +12,14 @@ use std::{
 use crate::common::*;
 use tombolo_raftlog::{Config, Identity, LogError, RaftLog, Vote};
 
+in_both_modes! {
+    an_entry_may_be_larger_than_a_segment,
+    a_first_start_that_was_interrupted_is_repeated,
+    appended_entries_are_readable_immediately_and_after_eviction,
+    a_rarely_purged_group_does_not_retain_old_segments,
+    an_erasure_removes_purged_entries_from_all_files_and_keeps_the_others,
+}
+
 fn identity(node_id: u64, incarnation: u32) -> Identity {
     Identity {
         cluster_id: "demo".into(),
@@ -114,9 +122,8 @@ fn invalid_appends_are_rejected_without_any_change() {
 }
 
 /// The leader may have larger segments.
-#[test]
-fn an_entry_may_be_larger_than_a_segment() {
-    let dir = tempfile::tempdir().unwrap();
+fn an_entry_may_be_larger_than_a_segment(mode: Mode) {
+    let dir = mode.dir();
     let sizes = [200_000, 10, 60_000, 61_400, 65_536, 70_000, 10];
     let written: Vec<_> = (1..).zip(sizes).map(|(index, size)| entry(1, index, size)).collect();
     let log = open(dir.path());
@@ -125,10 +132,9 @@ fn an_entry_may_be_larger_than_a_segment() {
     assert_eq!(all(&open(dir.path()).group(1)), written);
 }
 
-#[test]
-fn a_first_start_that_was_interrupted_is_repeated() {
+fn a_first_start_that_was_interrupted_is_repeated(mode: Mode) {
     for name in ["watermark.tmp", "spare-00000000.tmp", "spare-00000000"] {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = mode.dir();
         fs::write(dir.path().join(name), b"incomplete").unwrap();
         append(&open(dir.path()).group(1), entries(1, 0..3, 10));
     }
@@ -174,10 +180,9 @@ fn callbacks_run_in_submission_order_across_all_groups() {
     assert!(log.metrics().syncs < 2000, "one sync covers many appends");
 }
 
-#[test]
-fn appended_entries_are_readable_immediately_and_after_eviction() {
-    let dir = tempfile::tempdir().unwrap();
-    let log = RaftLog::open(dir.path(), uncached()).unwrap().0;
+fn appended_entries_are_readable_immediately_and_after_eviction(mode: Mode) {
+    let dir = mode.dir();
+    let log = try_open(dir.path(), uncached()).unwrap().0;
     let group = log.group(1);
     for start in (0..600).step_by(20) {
         group.append(entries(1, start..start + 20, 300), ignore()).unwrap();
@@ -191,10 +196,9 @@ fn appended_entries_are_readable_immediately_and_after_eviction() {
     sync(&log);
     assert_eq!(log.metrics().cache_bytes, 0);
     assert_eq!(all(&group), entries(1, 0..600, 300));
-    let limited = group.read(10..600, 1000).unwrap();
+    let limited = group.read(10..600, 900).unwrap();
     assert_eq!(limited, entries(1, 10..13, 300));
-    let total: u64 = 600 * 344;
-    assert_eq!(group.bytes_after(0), total - 344);
+    assert_eq!(group.bytes_after(0), 599 * (300 + mode.entry_overhead() as u64));
     assert_eq!(group.bytes_after(599), 0);
 }
 
@@ -310,10 +314,9 @@ fn with_a_spare_more_than_a_purge_frees_no_segment_is_deleted() {
     }
 }
 
-#[test]
-fn a_rarely_purged_group_does_not_retain_old_segments() {
-    let dir = tempfile::tempdir().unwrap();
-    let log = RaftLog::open(dir.path(), uncached()).unwrap().0;
+fn a_rarely_purged_group_does_not_retain_old_segments(mode: Mode) {
+    let dir = mode.dir();
+    let log = try_open(dir.path(), uncached()).unwrap().0;
     let slow = log.group(1);
     let busy = log.group(2);
     append(&slow, entries(1, 0..10, 100));
@@ -421,23 +424,11 @@ fn the_disk_size_is_correct_after_the_segment_size_has_changed() {
     assert_eq!(log.metrics().disk_bytes, bytes);
 }
 
-#[test]
-fn an_erasure_removes_purged_entries_from_all_files_and_keeps_the_others() {
+fn an_erasure_removes_purged_entries_from_all_files_and_keeps_the_others(mode: Mode) {
     const SECRET: &[u8] = b"a value that must leave the disk";
-    let dir = tempfile::tempdir().unwrap();
-    let files_with_secret = || {
-        let files = fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().path());
-        let has_secret = |bytes: Vec<u8>| bytes.windows(SECRET.len()).any(|it| it == SECRET);
-        let files = files.filter(|path| fs::read(path).is_ok_and(has_secret));
-        files.map(|path| path.file_name().unwrap().to_str().unwrap().to_owned()).collect::<Vec<_>>()
-    };
-    let wait_until = |condition: &dyn Fn() -> bool| {
-        let waited = (0..6000).any(|_| {
-            thread::sleep(std::time::Duration::from_millis(10));
-            condition()
-        });
-        assert!(waited, "{:?}", files_with_secret());
-    };
+    let dir = mode.dir();
+    let keyring = keyring_in(dir.path());
+    let files_with_secret = || files_with(dir.path(), keyring.as_ref(), SECRET);
     let log = open(dir.path());
     let (erased, other) = (log.group(1), log.group(2));
     for index in 0..80 {
@@ -449,13 +440,13 @@ fn an_erasure_removes_purged_entries_from_all_files_and_keeps_the_others() {
     }
     erased.purge(id(1, 79)).unwrap();
     sync(&log);
-    wait_until(&|| files_with_secret().iter().any(|name| name.starts_with("spare")));
+    wait_until(|| files_with_secret().iter().any(|name| name.starts_with("spare")));
     assert!(files_with_secret().iter().any(|name| name.ends_with(".log")));
 
     // The second begins in a segment that has little or nothing.
     for _ in 0..2 {
         let erasure = erased.erase_purged().unwrap();
-        wait_until(&|| erasure.finish().unwrap());
+        wait_until(|| erasure.finish().unwrap());
         assert_eq!(files_with_secret(), Vec::<String>::new());
         assert_eq!(all(&other), entries(1, 0..40, 900));
     }

@@ -4,5 +4,7 @@
 
 mod common;
 mod crash;
+mod encryption;
 mod lifecycle;
 mod model;
+mod renewal;

@@ -15,6 +15,8 @@ enum Op {
     Purge { group: u64, share: u64 },
     Vote { group: u64, term: u64 },
     Commit { group: u64, share: u64 },
+    AddDataKey,
+    RenewalStep,
     Sync,
     Restart,
     Crash,
@@ -54,26 +56,39 @@ fn op() -> impl Strategy<Value = Op> {
         3 => (group.clone(), 0..120_u64).prop_map(|(group, share)| Op::Purge { group, share }),
         1 => (group.clone(), 0..50_u64).prop_map(|(group, term)| Op::Vote { group, term }),
         2 => (group, 0..100_u64).prop_map(|(group, share)| Op::Commit { group, share }),
+        1 => Just(Op::AddDataKey),
+        1 => Just(Op::RenewalStep),
         2 => Just(Op::Sync),
         1 => Just(Op::Restart),
         1 => Just(Op::Crash),
     ]
 }
 
-fn check(log: &RaftLog, models: &BTreeMap<u64, Model>) {
+fn check(log: &RaftLog, models: &BTreeMap<u64, Model>, mode: Mode) {
     for (number, model) in models {
         let group = log.group(*number);
         assert_eq!(group.state(), model.state(), "group {number}");
         assert_eq!(all(&group), model.entries, "group {number}");
-        let bytes: usize =
-            model.entries.iter().skip(1).map(|entry| entry.payload.len() + FRAME_HEADER).sum();
+        let bytes: usize = model
+            .entries
+            .iter()
+            .skip(1)
+            .map(|entry| entry.payload.len() + mode.entry_overhead())
+            .sum();
         assert_eq!(group.bytes_after(model.first), bytes as u64);
     }
 }
 
-fn run(ops: Vec<Op>, config: &Config) {
-    let mut dir: TempDir = tempfile::tempdir().unwrap();
-    let mut log = RaftLog::open(dir.path(), config.clone()).unwrap().0;
+fn run(ops: Vec<Op>, config: &Config, mode: Mode) {
+    let start = |dir: &TempDir| {
+        let keyring = keyring_in(dir.path());
+        (
+            RaftLog::open_with_keyring(dir.path(), config.clone(), keyring.clone()).unwrap().0,
+            keyring,
+        )
+    };
+    let mut dir = mode.dir();
+    let (mut log, mut keyring) = start(&dir);
     let mut models: BTreeMap<u64, Model> = BTreeMap::new();
     let mut term = 1;
     for op in ops {
@@ -112,38 +127,57 @@ fn run(ops: Vec<Op>, config: &Config) {
                 model.committed = model.entries.get(index).map(|entry| entry.id);
                 log.group(group).save_committed(model.committed);
             }
+            Op::AddDataKey => {
+                if let Some(keyring) = &keyring {
+                    keyring.add_data_key().unwrap();
+                }
+            }
+            Op::RenewalStep => {
+                if let Some(keyring) = &keyring {
+                    renewal_step(&log, keyring);
+                }
+            }
             Op::Sync => sync(&log),
             Op::Restart => {
                 log.close();
-                log = RaftLog::open(dir.path(), config.clone()).unwrap().0;
-                check(&log, &models);
+                (log, keyring) = start(&dir);
+                check(&log, &models, mode);
             }
             Op::Crash => {
-                sync(&log);
+                let pause = Pause::after_next_sync(&log);
+                pause.wait();
                 let copy = image(dir.path(), None);
+                drop(pause);
                 drop(log);
                 dir = copy;
-                log = RaftLog::open(dir.path(), config.clone()).unwrap().0;
-                check(&log, &models);
+                (log, keyring) = start(&dir);
+                check(&log, &models, mode);
             }
         }
     }
-    check(&log, &models);
+    check(&log, &models, mode);
     log.close();
-    log = RaftLog::open(dir.path(), config.clone()).unwrap().0;
-    check(&log, &models);
+    log = start(&dir).0;
+    check(&log, &models, mode);
+}
+
+fn ops() -> impl Strategy<Value = Vec<Op>> {
+    prop::collection::vec(op(), 1..250)
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 10, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 5, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_log_matches_the_model(ops in prop::collection::vec(op(), 1..250)) {
-        run(ops, &config());
+    fn the_log_matches_the_model(plain in ops(), encrypted in ops()) {
+        run(plain, &config(), Mode::Plain);
+        run(encrypted, &config(), Mode::Encrypted);
     }
 
     #[test]
-    fn the_log_matches_the_model_without_a_cache(ops in prop::collection::vec(op(), 1..250)) {
-        run(ops, &Config { spare_segments: 0, ..uncached() });
+    fn the_log_matches_the_model_without_a_cache(plain in ops(), encrypted in ops()) {
+        let config = Config { spare_segments: 0, ..uncached() };
+        run(plain, &config, Mode::Plain);
+        run(encrypted, &config, Mode::Encrypted);
     }
 }
