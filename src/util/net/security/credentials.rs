@@ -43,6 +43,14 @@ pub enum TlsError {
 }
 
 impl TlsError {
+    /// The parser's own errors quote the file, which may have a private key.
+    fn malformed(path: &Path) -> Self {
+        Self::invalid(
+            path,
+            "it is not valid PEM: a section is cut off, damaged or without line breaks",
+        )
+    }
+
     fn invalid(path: &Path, problem: impl ToString) -> Self {
         Self::Invalid { path: path.display().to_string(), problem: problem.to_string() }
     }
@@ -187,7 +195,7 @@ pub(crate) enum Role {
 fn parse_roots(path: &Path, pem: &[u8]) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem) {
-        let certificate = certificate.map_err(|error| TlsError::invalid(path, error))?;
+        let certificate = certificate.map_err(|_| TlsError::malformed(path))?;
         // Such a file is a chain for `cert`. With it, a node would trust only its own region.
         if roots.is_empty() && !can_issue(&certificate) {
             let problem = "it begins with the certificate of a node or user; expected that of an \
@@ -218,7 +226,7 @@ fn parse_identity(files: &TlsFiles, contents: &Contents) -> Result<Option<Identi
         return Ok(None);
     };
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(cert).collect();
-    let chain = chain.map_err(|error| TlsError::invalid(cert_path, error))?;
+    let chain = chain.map_err(|_| TlsError::malformed(cert_path))?;
     let missing =
         |path: &Path, expected| TlsError::Missing { path: path.display().to_string(), expected };
     if chain.is_empty() {
@@ -387,4 +395,23 @@ pub(super) fn explain(error: &rustls::Error) -> String {
 
 fn shorten(error: &rustls::Error) -> String {
     error.to_string().chars().take(REASON_CHARACTERS_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_does_not_quote_a_private_key_that_has_lost_its_line_breaks() {
+        let files =
+            TlsFiles { ca: "a.pem".into(), identity: Some(("a.pem".into(), "a.pem".into())) };
+        let errors = |key: &str| {
+            let pem = format!("-----BEGIN PRIVATE KEY----- {key} -----END PRIVATE KEY-----\n")
+                .into_bytes();
+            let contents = Contents { ca: pem.clone(), identity: Some((pem.clone(), pem)) };
+            [parse_roots(&files.ca, &contents.ca).err(), parse_identity(&files, &contents).err()]
+                .map(|error| error.unwrap().to_string())
+        };
+        assert_eq!(errors("AAAA"), errors("BBBB"));
+    }
 }
