@@ -2802,6 +2802,9 @@ pub struct ProbeResponse {
     /// The version of the node's roster, while it has lost the data from which it would get later ones.
     #[prost(uint64, optional, tag = "15")]
     pub needs_roster_after: ::core::option::Option<u64>,
+    /// The id of the node's data directory; empty unless that is encrypted.
+    #[prost(string, tag = "16")]
+    pub encrypted_directory: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeStatus {
@@ -2928,6 +2931,9 @@ pub struct JoinRequest {
     /// Empty if the caller has none.
     #[prost(string, tag = "6")]
     pub zone: ::prost::alloc::string::String,
+    /// Whether the caller's data directory is encrypted.
+    #[prost(bool, tag = "7")]
+    pub encrypted: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinResponse {
@@ -4506,6 +4512,9 @@ pub struct DescribeRequest {
     /// Only tests the link; the response is empty.
     #[prost(bool, tag = "2")]
     pub is_probe: bool,
+    /// Asks only for `unencrypted`.
+    #[prost(bool, tag = "3")]
+    pub asks_encryption: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DescribeResponse {
@@ -4520,6 +4529,18 @@ pub struct DescribeResponse {
     /// The other regions that did not answer a probe.
     #[prost(uint32, repeated, tag = "4")]
     pub unreachable: ::prost::alloc::vec::Vec<u32>,
+    /// Only with `asks_encryption`.
+    #[prost(message, optional, tag = "5")]
+    pub unencrypted: ::core::option::Option<UnencryptedNodes>,
+}
+/// Empty if all nodes of the region encrypt their files.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnencryptedNodes {
+    #[prost(uint64, repeated, tag = "1")]
+    pub plain: ::prost::alloc::vec::Vec<u64>,
+    /// Those that did not respond with the data directory that the roster has.
+    #[prost(uint64, repeated, tag = "2")]
+    pub unknown: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DescribedSize {
@@ -5766,6 +5787,9 @@ pub struct NamespaceFaults {
     pub lacks_schema: bool,
     #[prost(bool, tag = "10")]
     pub lacks_module: bool,
+    /// The policy requires encryption, and not all nodes are known to have it.
+    #[prost(bool, tag = "11")]
+    pub lacks_encryption: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FullQuota {

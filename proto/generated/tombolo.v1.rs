@@ -4517,6 +4517,9 @@ pub struct BackupPolicy {
     /// The shard does not have all data of the namespace. The cut has no frontier, and no records follow.
     #[prost(bool, tag = "5")]
     pub missing: bool,
+    /// Whether only regions that encrypt their files may hold the namespace.
+    #[prost(bool, tag = "6")]
+    pub require_encryption: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupItems {
@@ -7633,7 +7636,8 @@ pub struct Problem {
     ///   ZONES_UNEQUAL, FEW_SHARDS.
     /// * Of a link: LINK_PAUSED, LINK_STALLED, and LINK_DOWN between two other regions than the contacted one.
     /// * Of a namespace: HOME_UNAVAILABLE, HOME_MOVING, NAMESPACE_ISOLATED, NAMESPACE_SEEDING, NAMESPACE_NO_SOURCE,
-    ///   NAMESPACE_UNREACHABLE, NAMESPACE_NO_HOLDER, QUOTA_FULL, RIGHTS_STRANDED, ATTACHMENT_MISSING, POLICY_UNREADABLE.
+    ///   NAMESPACE_UNREACHABLE, NAMESPACE_NO_HOLDER, QUOTA_FULL, RIGHTS_STRANDED, ATTACHMENT_MISSING, POLICY_UNREADABLE,
+    ///   HOLDER_NOT_ENCRYPTED.
     #[prost(string, tag = "1")]
     pub code: ::prost::alloc::string::String,
     #[prost(enumeration = "Severity", tag = "2")]
@@ -8485,6 +8489,10 @@ pub struct NamespacePolicy {
     /// A WebAssembly module that merges the siblings of a key.
     #[prost(message, optional, tag = "12")]
     pub merge: ::core::option::Option<Attachment>,
+    /// Whether every node of every holder must encrypt its files. Needs release level 3, and names in `regions`.
+    /// An update of the whole policy that omits it keeps the present value. Responses have it only if it is true.
+    #[prost(bool, optional, tag = "13")]
+    pub require_encryption: ::core::option::Option<bool>,
 }
 /// What the namespace may store in each region; 0 for no limit. The limits are approximate.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -501,6 +501,28 @@ impl<T: Codec> Codec for Option<T> {
     }
 }
 
+/// A flag that was added to an encoding, directly before an `Option`. Unless it is set, it takes no byte.
+pub(crate) struct AddedFlag(pub(crate) bool);
+
+impl AddedFlag {
+    /// No `Option` begins with it, so a reader that does not know the flag fails.
+    const SET: u8 = 0xe5;
+}
+
+impl Codec for AddedFlag {
+    const BYTES_MIN: usize = 0;
+
+    fn encode(&self, writer: &mut Writer) {
+        if self.0 {
+            writer.u8(Self::SET);
+        }
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self(reader.skip_if(Self::SET)))
+    }
+}
+
 impl<T: Codec> Codec for Box<T> {
     const BYTES_MIN: usize = T::BYTES_MIN;
 

@@ -13,6 +13,7 @@
 //!
 //! Not here: who notices that a node is silent (`tombolo-service`).
 
+mod encryption;
 mod placement;
 mod split;
 
@@ -27,7 +28,7 @@ pub use self::placement::{
 pub use self::split::SplitDecision;
 use crate::{
     allocator::Blocker,
-    codec::{Codec, DecodeError, Reader, Writer, fields},
+    codec::{AddedFlag, Codec, DecodeError, Reader, Writer, fields},
     id::{NodeId, ShardId},
     level::{THIRD, outdated, understood},
 };
@@ -63,6 +64,8 @@ pub struct Roster {
     /// group.
     pub removed: BTreeMap<NodeId, RosterNode>,
     pub placement: Placement,
+    /// Whether all of `nodes` are known to encrypt their files. False below level 3.
+    pub is_encrypted: bool,
     /// `None` if the cluster has never split.
     pub split: Option<SplitDecision>,
 }
@@ -204,6 +207,17 @@ pub enum RosterError {
     UnsupportedLevel { needed: u32, supported: u32 },
     #[error("every node of this region has a zone: start this one with --zone")]
     NoZone,
+    #[error(
+        "this region holds namespace `{0}`, which requires encryption: start this node with an empty \
+         data directory, and storage.key_file or storage.key_command"
+    )]
+    NotEncrypted(String),
+    #[error(
+        "this region has not finished erasing namespace `{0}`, which requires encryption: wait for \
+         that, or start this node with an empty data directory, and storage.key_file or \
+         storage.key_command"
+    )]
+    NotErased(String),
     #[error("node {0} cannot take the place of another, because it is leaving")]
     LeavingReplacement(NodeId),
     #[error(
@@ -222,7 +236,7 @@ pub enum RosterError {
 }
 
 /// Lists nodes or shards, as in "nodes 2 and 3".
-fn list(kind: &str, ids: &BTreeSet<impl ToString>) -> String {
+pub fn list(kind: &str, ids: &BTreeSet<impl ToString>) -> String {
     let ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
     match ids.split_last() {
         Some((last, [])) => format!("{kind} {last}"),
@@ -615,6 +629,7 @@ impl Codec for Roster {
             self.shared_level.encode(writer);
             self.placement.encode(writer);
             self.skipped_ids.encode(writer);
+            AddedFlag(self.is_encrypted).encode(writer);
             self.split.encode(writer);
         }
     }
@@ -626,6 +641,7 @@ impl Codec for Roster {
         let (shared_level, placement) =
             if THIRD <= level { Codec::decode(reader)? } else { (0, Placement::default()) };
         let skipped_ids = if THIRD <= level { Codec::decode(reader)? } else { BTreeSet::new() };
+        let is_encrypted = THIRD <= level && AddedFlag::decode(reader)?.0;
         let split = if THIRD <= level { Codec::decode(reader)? } else { None };
         Ok(Self {
             version,
@@ -636,6 +652,7 @@ impl Codec for Roster {
             nodes,
             removed,
             placement,
+            is_encrypted,
             split,
         })
     }

@@ -246,6 +246,7 @@ fn join_request(config: &Config, directory: String) -> anyhow::Result<pb::JoinRe
         addresses: Some(pb::NodeAddresses { client, raft, link, http }),
         level: config.level(),
         is_member: false,
+        encrypted: config.storage.key_source().is_some(),
         zone: config.zone.clone().unwrap_or_default(),
     })
 }

@@ -20,7 +20,7 @@ impl Backend {
     pub fn new(gateway: Arc<Gateway>, links: LinkChannels) -> Self {
         let nodes = Arc::new(Nodes::new(Arc::clone(&gateway)));
         gateway.shards().connect(Arc::<Nodes>::downgrade(&nodes));
-        let regions = Arc::new(RegionCalls::new(Arc::clone(&gateway), links));
+        let regions = Arc::new(RegionCalls::new(Arc::clone(&nodes), links));
         let values = Arc::new(Values::new(Arc::clone(&regions)));
         Self { gateway, nodes, regions, values }
     }

@@ -32,11 +32,12 @@ use tombolo_core::{RegionId, ShardId};
 use tombolo_replication::LinkChannels;
 
 use self::rights::Waiting;
-use crate::edge::gateway::Gateway;
+use crate::{edge::gateway::Gateway, nodes::Nodes};
 
 /// This node's calls to other regions.
 pub struct RegionCalls {
     gateway: Arc<Gateway>,
+    nodes: Arc<Nodes>,
     links: LinkChannels,
     /// The link address that has last answered for each shard of a region, and when.
     answered: Mutex<BTreeMap<(RegionId, ShardId), (String, Instant)>>,
@@ -45,8 +46,9 @@ pub struct RegionCalls {
 }
 
 impl RegionCalls {
-    pub(crate) fn new(gateway: Arc<Gateway>, links: LinkChannels) -> Self {
-        Self { gateway, links, answered: Mutex::default(), waiting: Waiting::default() }
+    pub(crate) fn new(nodes: Arc<Nodes>, links: LinkChannels) -> Self {
+        let gateway = Arc::clone(nodes.gateway());
+        Self { gateway, nodes, links, answered: Mutex::default(), waiting: Waiting::default() }
     }
 
     pub(crate) const fn gateway(&self) -> &Arc<Gateway> {

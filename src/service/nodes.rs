@@ -4,6 +4,7 @@
 
 mod allocate;
 pub(crate) mod api;
+mod encryption;
 pub(crate) mod facts;
 mod keys;
 pub(crate) mod peer_monitor;

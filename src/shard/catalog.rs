@@ -8,6 +8,7 @@
 //! * [`ProtectedNode`]: the nodes that have access control, and the heads of their audit logs.
 //! * [`Homes`]: the home region of the catalog, according to other nodes and regions.
 //! * [`Policies`]: the policies of namespaces, and the regions' progress with them.
+//! * `encryption`: keeps namespaces that require encryption away from nodes without it.
 //! * `history`: reads the earlier versions and failovers of a policy.
 //! * [`Levels`]: the release levels of the regions.
 //! * [`reconcile_membership`]: copies decisions on regions from the catalog to the log of every
@@ -18,6 +19,7 @@
 
 mod access;
 mod deletions;
+mod encryption;
 mod format5;
 mod history;
 mod homes;
@@ -34,6 +36,7 @@ pub(crate) mod write;
 
 pub use access::AccessError;
 pub use deletions::DeletedNamespace;
+pub use encryption::{Encrypted, admit_unencrypted, has_required_encryption};
 pub use history::{HistoryCursor, HistoryEntry};
 pub use homes::{Homes, Reporter};
 pub use levels::{Levels, UnreadyRegions};

@@ -70,7 +70,7 @@ impl Shard {
         deadline: Instant,
     ) -> Option<Arc<Recorded>> {
         let policy = self.policy(namespace)?;
-        if policy.stage != Stage::Suspended {
+        if policy.stage != Stage::Suspended || self.topology().lacks_encryption_for(namespace) {
             return Some(policy);
         }
         let mut recorded = self.store().watch_policies();
@@ -157,6 +157,7 @@ impl Shard {
             return Err(ShardError::NotLeader { shard: self.id(), leader: self.leader() });
         }
         let verdict = match recorded.check_write(write.keys()) {
+            Ok(()) if self.topology().lacks_encryption_for(namespace) => Err(Refusal::Seeding),
             Ok(()) => self.check_confirmed(&recorded, deadline).await,
             refused => refused,
         };

@@ -203,9 +203,10 @@ impl Shard {
         let mut listed = view.namespaces.iter().filter(|(_, it)| it.is_authenticated);
         self.own_member().state == MemberState::Active
             && listed.any(|(&id, listed)| {
-                self.store().policy(id).is_some_and(|it| {
-                    it.stage == Stage::Holding && !it.stamp().covers(listed.policy.stamp())
-                })
+                !self.topology().lacks_encryption_for(id)
+                    && self.store().policy(id).is_some_and(|it| {
+                        it.stage == Stage::Holding && !it.stamp().covers(listed.policy.stamp())
+                    })
             })
     }
 }

@@ -549,6 +549,13 @@ impl ShardStore {
         self.inner.members.subscribe()
     }
 
+    /// Returns the roster, which is never older than data that was read before. Blocks while entries are
+    /// being applied.
+    pub fn settled_roster(&self) -> Arc<Roster> {
+        let _applying = self.inner.applying.lock();
+        Arc::clone(&self.inner.view.read().roster)
+    }
+
     /// Watches the nodes of this region. Only the shard of the catalog has them.
     pub fn watch_roster(&self) -> watch::Receiver<Arc<Roster>> {
         self.inner.roster.subscribe()

@@ -14,6 +14,8 @@ use crate::retry::Safety;
 
 /// The release level that has policies.
 const LEVEL: u32 = 2;
+/// The release level that has `require_encryption`.
+const ENCRYPTION_LEVEL: u32 = 3;
 
 impl Admin {
     /// Creates a namespace, with a comment or as a dry run, and returns the warnings about its policy.
@@ -27,6 +29,7 @@ impl Admin {
     ) -> Result<v1::CreateNamespaceResponse> {
         if request.namespace.as_ref().is_some_and(|it| it.policy.is_some()) {
             self.check_policy_support().await?;
+            self.check_encryption_support(request.namespace.as_ref()).await?;
         }
         request.request_id.get_or_insert_with(|| self.client.next_request_id());
         call_any!(self, Safety::Deduplicated, NamespaceServiceClient, create_namespace, request)
@@ -45,10 +48,24 @@ impl Admin {
             "namespace policies need release level {LEVEL} in all regions, but `{region}` does not \
              support them yet"
         );
-        let mut detail = Detail::new(Code::FailedPrecondition, text);
-        detail.reason = Some("UPGRADE_NEEDED".to_owned());
-        detail.metadata.insert("regions".to_owned(), region);
-        Err(Error::Precondition { detail })
+        Err(upgrade_needed(region, text))
+    }
+
+    /// An earlier server would write the policy without the requirement.
+    async fn check_encryption_support(&self, namespace: Option<&v1::Namespace>) -> Result<()> {
+        let policy = namespace.and_then(|it| it.policy.as_ref());
+        if !policy.is_some_and(v1::NamespacePolicy::require_encryption) {
+            return Ok(());
+        }
+        let v1::GetClusterResponse { region, level, .. } = self.cluster().await?;
+        if ENCRYPTION_LEVEL <= level {
+            return Ok(());
+        }
+        let text = format!(
+            "`require_encryption` needs release level {ENCRYPTION_LEVEL} in all regions, but \
+             `{region}` has level {level}"
+        );
+        Err(upgrade_needed(region, text))
     }
 
     /// Writes the next version of a namespace's policy. Adds a request id if there is none.
@@ -61,6 +78,7 @@ impl Admin {
         &self,
         mut request: v1::UpdateNamespaceRequest,
     ) -> Result<v1::UpdateNamespaceResponse> {
+        self.check_encryption_support(request.namespace.as_ref()).await?;
         request.request_id.get_or_insert_with(|| self.client.next_request_id());
         call_any!(self, Safety::Deduplicated, NamespaceServiceClient, update_namespace, request)
     }
@@ -221,4 +239,11 @@ impl Admin {
         let request = v1::RemoveRegionRequest { name: name.into(), abandon: true };
         Ok(call_any!(self, Safety::Idempotent, RegionServiceClient, remove_region, request)?.region)
     }
+}
+
+fn upgrade_needed(region: String, text: String) -> Error {
+    let mut detail = Detail::new(Code::FailedPrecondition, text);
+    detail.reason = Some("UPGRADE_NEEDED".to_owned());
+    detail.metadata.insert("regions".to_owned(), region);
+    Error::Precondition { detail }
 }

@@ -53,6 +53,14 @@ pub(super) async fn check_copy(
     rehome: bool,
 ) -> Result<(), Failure> {
     let policy = client.admin().get_namespace(new).await?.policy;
+    if summary.policies.get(name).is_some_and(|it| it.require_encryption && !it.missing)
+        && !policy.as_ref().is_some_and(v1::NamespacePolicy::require_encryption)
+    {
+        return Err(usage(&format!(
+            "namespace `{name}` required encryption, but `{new}` does not: run `tombolo ctl namespace \
+             update {new} --require-encryption --wait` first"
+        )));
+    }
     // `None` stands for all regions.
     let holders = policy.and_then(|it| it.regions).filter(|it| !it.all).map(|it| it.names);
     if let Some(holders) = &holders {

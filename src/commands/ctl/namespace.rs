@@ -217,9 +217,11 @@ pub(super) async fn policy(command: &PolicyCommand, io: &mut Io) -> Result<Exit,
         PolicyCommand::Rollback { name, to, consent, change } => {
             let versions = admin.list_policy_versions(name).await?;
             let found = versions.into_iter().find(|it| it.version == *to && it.policy.is_some());
-            let v1::PolicyVersion { policy, hold, .. } = found.ok_or_else(|| {
+            let v1::PolicyVersion { mut policy, hold, .. } = found.ok_or_else(|| {
                 Failure::Usage(format!("`{name}` has no version {to}; `history` lists them"))
             })?;
+            // Without a value, the present one would stay.
+            policy.get_or_insert_default().require_encryption.get_or_insert(false);
             let wanted = v1::Namespace { name: name.clone(), policy, hold, ..Default::default() };
             let mut change = change.clone();
             change.comment.get_or_insert_with(|| format!("rollback to version {to}"));

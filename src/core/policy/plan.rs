@@ -128,6 +128,7 @@ impl Planner<'_> {
         }
         if !will_hold.is_subset(&held) {
             at.settings.require.retain(|name, it| wanted.settings.require.get(name) == Some(it));
+            at.settings.require_encryption &= wanted.settings.require_encryption;
             at.settings.regions = wanted.settings.regions.as_ref().map(|_| &held | &will_hold);
             steps.push(at.clone());
         }

@@ -35,6 +35,11 @@ impl Progress {
         self.covering(tree).flatten().any(|it| it.stage == Stage::Absent && it.erasures > 0)
     }
 
+    /// Whether every listed node has removed the erased data from its files.
+    pub fn is_purged_everywhere(&self, tree: ShardTree) -> bool {
+        self.nodes.values().all(|it| it.as_ref().is_some_and(|it| self.is_purged(tree, it)))
+    }
+
     /// Sets [`nodes`](Self::nodes), after the shards were updated. `reports`: every node of the region,
     /// with its last report. `roster` must be read after them.
     pub fn set_erasures(
@@ -74,7 +79,7 @@ impl Progress {
         roster.is_placed()
             && later.map(tree).leaves().into_iter().all(is_covered)
             && !self.nodes.is_empty()
-            && self.nodes.values().all(|it| it.as_ref().is_some_and(|it| self.is_purged(tree, it)))
+            && self.is_purged_everywhere(tree)
     }
 
     /// What is published on a node after the proof was complete. Only what a node had at its start can

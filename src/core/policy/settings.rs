@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::AttachmentId;
 use crate::{
     catalog::Region,
-    codec::{fields, variants},
+    codec::{AddedFlag, Codec, DecodeError, Reader, Writer, fields, variants},
     id::RegionId,
     members::MemberState,
     record::Rule,
@@ -86,6 +86,8 @@ pub struct Settings {
     pub regions: Option<BTreeSet<RegionId>>,
     /// The labels that every holder must have.
     pub require: Labels,
+    /// Whether every node of every holder must encrypt its files. Needs release level 3.
+    pub require_encryption: bool,
     pub labels: Labels,
     pub elsewhere: Elsewhere,
     pub failover: FailoverMode,
@@ -106,6 +108,7 @@ impl Default for Settings {
         Self {
             regions: None,
             require: Labels::new(),
+            require_encryption: false,
             labels: Labels::new(),
             elsewhere: Elsewhere::default(),
             failover: FailoverMode::default(),
@@ -125,6 +128,11 @@ impl Settings {
     pub fn holders(&self, regions: &[Region]) -> BTreeSet<RegionId> {
         let present = regions.iter().filter(|it| it.member().state != MemberState::Removed);
         self.regions.clone().unwrap_or_else(|| present.map(|it| it.id).collect())
+    }
+
+    /// The regions whose nodes must encrypt their files.
+    pub fn encrypted_holders(&self) -> BTreeSet<RegionId> {
+        self.regions.clone().filter(|_| self.require_encryption).unwrap_or_default()
     }
 
     /// The schema and the module.
@@ -165,6 +173,9 @@ impl Settings {
         } else if self.regions.is_none() && !self.require.is_empty() {
             "`require` needs a list in `regions`: with \"all\", a new region would hold the \
              namespace without the labels"
+        } else if self.regions.is_none() && self.require_encryption {
+            "`require_encryption` needs a list in `regions`: with \"all\", a new region would be a \
+             holder even without encryption"
         } else if !(ISOLATION_AFTER_MIN_MS..=ISOLATION_AFTER_MAX_MS)
             .contains(&self.isolation_after_ms)
         {
@@ -214,17 +225,41 @@ variants!(OnIsolation { 0 = Continue, 1 = ReadOnly });
 variants!(Priority { 0 = Low, 1 = Normal, 2 = High });
 fields!(Schedule { priority, bytes_per_second, interval_ms });
 fields!(Retention { default_ttl_ms, max_ttl_ms, quota_bytes, quota_keys });
-fields!(Settings {
-    regions,
-    require,
-    labels,
-    elsewhere,
-    failover,
-    on_isolation,
-    isolation_after_ms,
-    schedule,
-    hold_ms,
-    retention,
-    schema,
-    merge,
-});
+
+impl Codec for Settings {
+    const BYTES_MIN: usize = 10 + Schedule::BYTES_MIN + Retention::BYTES_MIN;
+
+    fn encode(&self, writer: &mut Writer) {
+        AddedFlag(self.require_encryption).encode(writer);
+        self.regions.encode(writer);
+        self.require.encode(writer);
+        self.labels.encode(writer);
+        self.elsewhere.encode(writer);
+        self.failover.encode(writer);
+        self.on_isolation.encode(writer);
+        self.isolation_after_ms.encode(writer);
+        self.schedule.encode(writer);
+        self.hold_ms.encode(writer);
+        self.retention.encode(writer);
+        self.schema.encode(writer);
+        self.merge.encode(writer);
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self {
+            require_encryption: AddedFlag::decode(reader)?.0,
+            regions: Codec::decode(reader)?,
+            require: Codec::decode(reader)?,
+            labels: Codec::decode(reader)?,
+            elsewhere: Codec::decode(reader)?,
+            failover: Codec::decode(reader)?,
+            on_isolation: Codec::decode(reader)?,
+            isolation_after_ms: Codec::decode(reader)?,
+            schedule: Codec::decode(reader)?,
+            hold_ms: Codec::decode(reader)?,
+            retention: Codec::decode(reader)?,
+            schema: Codec::decode(reader)?,
+            merge: Codec::decode(reader)?,
+        })
+    }
+}

@@ -89,6 +89,11 @@ impl Version {
         self.settings.regions.as_ref().is_none_or(|regions| regions.contains(&region))
     }
 
+    /// Whether all nodes of a region must encrypt their files.
+    pub fn needs_encryption_in(&self, region: RegionId) -> bool {
+        self.settings.require_encryption && self.holds(region)
+    }
+
     /// The version since which a region is a holder; 0 if from the start.
     pub fn held_since(&self, region: RegionId) -> Option<u64> {
         self.holds(region).then(|| self.added.get(&region).copied().unwrap_or(0))

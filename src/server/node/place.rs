@@ -14,7 +14,7 @@ use tombolo_core::{
 use tombolo_net::Security;
 use tombolo_shard::{
     Role, Shard, Shards,
-    catalog::{Levels, Node as NodeEntry, Nodes, Policies, Region, Regions, Topology},
+    catalog::{Encrypted, Levels, Node as NodeEntry, Nodes, Policies, Region, Regions, Topology},
     deleted_shards,
 };
 use tombolo_storage::ShardStore;
@@ -75,6 +75,7 @@ pub(super) fn topology(config: &Config, key: TokenKey) -> anyhow::Result<Topolog
         nodes: nodes(&config.nodes),
         levels: Levels::default(),
         policies: Policies::default(),
+        encrypted: Encrypted::new(config.storage.key_source().is_some()),
         configured_home: region_id(&config.catalog.home)?,
     })
 }

@@ -7,6 +7,7 @@
 
 mod attachments;
 mod changes;
+mod encryption;
 mod erasure;
 mod history;
 mod plan;
@@ -24,7 +25,7 @@ use tombolo_core::{
     catalog::{DEFAULT_NAME, Namespace},
     key::is_namespace_name,
     members::DecisionError,
-    policy::{PolicyError, Wanted},
+    policy::{PolicyError, Settings, Wanted},
 };
 use tombolo_proto::v1::{
     self as pb,
@@ -206,6 +207,11 @@ impl NamespaceApi {
         let files =
             attachments::Files::of_request(&self.values, policy, &["policy"], call.deadline)
                 .await?;
+        // An existing name gets its own error, or the result of the first attempt.
+        if shards.catalog().current().named(&name).is_none() {
+            self.check_encrypted_holders(&Settings::default(), &wanted.settings, call.deadline)
+                .await?;
+        }
         let attachments = files.contents();
         let change = PolicyChange { name, etag: String::new(), author, validate_only, attachments };
         let created = shards.create_with_policy(requested.clone(), &wanted, &change, call.deadline);
@@ -262,6 +268,7 @@ impl NamespaceService for NamespaceApi {
             self.gateway.shards().await_own_level(call.deadline).await;
             self.gateway.topology().check_own_policy_level().map_err(|error| self.status(error))?;
         }
+        self.check_encryption_level(message.namespace.as_ref(), call.deadline).await?;
         if message.validate_only && !has_policy {
             self.gateway.refresh_catalog(call.deadline).await?;
             if self.gateway.shards().catalog().current().named(&requested.name).is_some() {

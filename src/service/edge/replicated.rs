@@ -344,6 +344,7 @@ mod tests {
             level: 1,
             addresses: Addresses::default(),
             zone: None,
+            encrypted: tombolo_shard::catalog::Encrypted::new(false),
             placement: tombolo_shard::PlacementConfig::default(),
             other_addresses: Vec::new(),
             splits: tombolo_shard::catalog::Splits::new(1),

@@ -1,5 +1,5 @@
-//! The size of a namespace in a region, and the state of the region's links, for dry runs. Contains no
-//! keys, so every region may ask.
+//! The size of a namespace in a region, and the state of the region's links and encryption, for changes of
+//! policies. Contains no keys, so every region may ask.
 
 use std::time::Duration;
 
@@ -29,6 +29,10 @@ pub(super) async fn serve(
     if message.is_probe {
         return Ok(internal::DescribeResponse::default());
     }
+    if message.asks_encryption {
+        let unencrypted = Some(regions.nodes.unencrypted(deadline).await?);
+        return Ok(internal::DescribeResponse { unencrypted, ..Default::default() });
+    }
     describe(regions, NamespaceId(message.namespace), deadline).await
 }
 
@@ -43,8 +47,22 @@ pub(crate) async fn ask(
     if region == regions.gateway.topology().region {
         return describe(regions, namespace, deadline).await.ok();
     }
-    let message = internal::DescribeRequest { namespace: namespace.0, is_probe: false };
+    let message = internal::DescribeRequest { namespace: namespace.0, ..Default::default() };
     call(regions, region, message, deadline).await
+}
+
+/// The nodes without encryption in a region, which may be this one; `None` if it does not answer in time.
+pub(crate) async fn ask_unencrypted(
+    regions: &RegionCalls,
+    region: RegionId,
+    deadline: Instant,
+) -> Option<internal::UnencryptedNodes> {
+    let deadline = halfway_to(deadline).min(Instant::now() + TIMEOUT);
+    if region == regions.gateway.topology().region {
+        return regions.nodes.unencrypted(deadline).await.ok();
+    }
+    let message = internal::DescribeRequest { asks_encryption: true, ..Default::default() };
+    call(regions, region, message, deadline).await?.unencrypted
 }
 
 async fn call(
@@ -70,7 +88,7 @@ async fn describe(
         (regions.gateway.topology(), regions.gateway.shards(), halfway_to(deadline));
     let peers = topology.peers();
     let probes = join_all(peers.iter().map(|peer| async move {
-        let probe = internal::DescribeRequest { namespace: 0, is_probe: true };
+        let probe = internal::DescribeRequest { is_probe: true, ..Default::default() };
         call(regions, peer.id, probe, deadline).await.is_none().then_some(u32::from(peer.id.0))
     }));
     let is_known = shards.catalog().current().with_id(namespace).is_some();
@@ -92,6 +110,7 @@ async fn describe(
         nodes: topology.nodes().len().try_into().unwrap_or(u32::MAX),
         applied,
         unreachable: unreachable.into_iter().flatten().collect(),
+        unencrypted: None,
     })
 }
 

@@ -18,7 +18,10 @@ use tombolo_proto::internal::v1::{
     self as pb,
     node_service_server::{NodeService, NodeServiceServer},
 };
-use tombolo_shard::{Consistency, FitNodes, Shards, catalog::Region};
+use tombolo_shard::{
+    Consistency, FitNodes, Shards,
+    catalog::{Region, admit_unencrypted},
+};
 use tonic::{Extensions, Request, Response, Status};
 
 use super::Nodes;
@@ -296,6 +299,7 @@ impl NodeService for NodeApi {
             heartbeat_interval_ms: self.heartbeat_interval.as_millis().try_into().unwrap_or(0),
             regions: regions.iter().map(encode_region).collect(),
             regions_id: self.regions_id,
+            encrypted_directory: self.nodes.encrypted_directory(),
         }))
     }
 
@@ -304,7 +308,7 @@ impl NodeService for NodeApi {
         request: Request<pb::JoinRequest>,
     ) -> Result<Response<pb::JoinResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (is_member, level) = (request.is_member, request.level);
+        let pb::JoinRequest { is_member, level, encrypted, .. } = request;
         let applicant = self.applicant(&extensions, request)?;
         let shards = self.gateway.shards();
         let shard = shards.catalog_shard();
@@ -330,7 +334,10 @@ impl NodeService for NodeApi {
             roster.admit(&applicant, |node| responding.contains_key(&node))
         };
         let deadline = Instant::now() + JOIN_TIMEOUT;
-        let admitted = shards.change_roster(deadline, admit).await;
+        let admitted = match encrypted {
+            true => shards.change_roster(deadline, admit).await,
+            false => admit_unencrypted(shards, deadline, admit).await,
+        };
         let node = admitted.map_err(|error| self.nodes.nodes_status(error))?;
         if !is_known {
             // Otherwise another node could still call the placement stable.

@@ -97,6 +97,7 @@ struct ProbeResult {
     heartbeat_interval: Duration,
     regions_id: u64,
     needs_roster_after: Option<u64>,
+    encrypted_directory: String,
 }
 
 impl PeerMonitor {
@@ -203,13 +204,16 @@ impl PeerMonitor {
         results.len() + 1 == self.gateway.topology().nodes().len()
     }
 
-    /// Creates the region's roster as soon as its level is known, and reports changed addresses of
-    /// this node.
+    /// Creates the region's roster as soon as its level is known, reports changed addresses of this
+    /// node, and records when all nodes are encrypted.
     async fn maintain_roster(&self, results: &[ProbeResult]) -> Result<(), Status> {
         let (shards, deadline) =
             (self.gateway.shards(), tokio::time::Instant::now() + ROSTER_TIMEOUT);
         if shards.roster().version > 0 {
             self.nodes.announce(deadline).await?;
+            let directories =
+                results.iter().map(|it| (it.node, it.encrypted_directory.clone())).collect();
+            self.nodes.record_encryption(directories, deadline).await?;
             return shards
                 .record_late_node(deadline)
                 .await
@@ -305,6 +309,7 @@ impl PeerMonitor {
             heartbeat_interval: Duration::from_millis(response.heartbeat_interval_ms),
             regions_id: response.regions_id,
             needs_roster_after: response.needs_roster_after,
+            encrypted_directory: response.encrypted_directory,
         })
     }
 

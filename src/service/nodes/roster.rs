@@ -20,7 +20,7 @@ use super::{Nodes, statuses};
 use crate::{edge::reason::Reason, nodes::api::encode_addresses};
 
 /// A node responds if it does so within this time.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest wait for a node to apply a change of the roster.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -40,6 +40,8 @@ impl Nodes {
                 }
                 RosterError::IdUsed { .. }
                 | RosterError::NoZone
+                | RosterError::NotEncrypted(_)
+                | RosterError::NotErased(_)
                 | RosterError::LeavingReplacement(_)
                 | RosterError::FewerReplicas(_)
                 | RosterError::CannotMove { .. }
@@ -105,7 +107,7 @@ impl Nodes {
     }
 
     /// The response of another node, once it uses this version of the roster. Records its statuses.
-    async fn probe(
+    pub(super) async fn probe(
         &self,
         node: &Node,
         await_roster_version: u64,
@@ -142,6 +144,7 @@ impl Nodes {
             addresses: Some(encode_addresses(&topology.addresses)),
             level: topology.level,
             is_member: true,
+            encrypted: topology.encrypted.node,
             zone: topology.zone.clone().unwrap_or_default(),
         };
         // The leader may not know this node's new address. Then this node does not know the leader.

@@ -25,6 +25,8 @@ const REMOVALS_MAX: usize = 4;
 pub struct DeletedNamespace {
     pub deletion: Deletion,
     pub progress: BTreeMap<RegionId, Progress>,
+    /// Whether its last policy required encryption, and this region has been a holder.
+    pub required_encryption: bool,
 }
 
 impl DeletedNamespace {
@@ -42,11 +44,7 @@ impl DeletedNamespace {
 
     /// Whether every node of every region that can still report has purged it.
     fn is_proven(&self, topology: &Topology) -> bool {
-        let is_purged = |it: &Progress| {
-            it.nodes
-                .values()
-                .all(|node| node.as_ref().is_some_and(|node| it.is_purged(topology.tree(), node)))
-        };
+        let is_purged = |it: &Progress| it.is_purged_everywhere(topology.tree());
         topology.regions().iter().all(|region| {
             region.member().state == MemberState::Removed
                 || self.erased_in(topology, region).is_some_and(is_purged)

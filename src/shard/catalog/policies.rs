@@ -130,7 +130,14 @@ impl Policies {
             // Another namespace may share the number, and then keeps the data.
             if namespaces.iter().all(|it| it.id != id) {
                 let progress = progress.remove(&id).unwrap_or_default();
-                view.deleted.insert(id, DeletedNamespace { deletion, progress });
+                let (last, own) =
+                    (versions.remove(&id).and_then(Result::ok), shard.topology().region);
+                let required_encryption = last.is_some_and(|(it, _)| {
+                    it.settings.require_encryption
+                        && (it.holds(own) || it.leavers.contains_key(&own))
+                });
+                view.deleted
+                    .insert(id, DeletedNamespace { deletion, progress, required_encryption });
             }
         }
         publish(&self.0, Arc::new(view));

@@ -56,6 +56,7 @@ impl Shards {
     pub fn with_roster(self, roster: Arc<Roster>) -> Self {
         self.remembered.send_replace(roster);
         self.topology().splits.follow(&self.roster());
+        self.topology().encrypted.follow(&self.roster());
         self.located.send_replace(self.roster());
         self
     }
@@ -187,6 +188,7 @@ impl Shards {
             let roster = Arc::new(moves.borrow_and_update().apply(&recorded));
             self.topology().nodes.follow(&roster);
             self.topology().splits.follow(&roster);
+            self.topology().encrypted.follow(&roster);
             self.topology().levels.raise(self.topology().region, roster.level);
             self.topology().levels.raise_shared(roster.shared_level);
             if roster.split.is_some() {

@@ -227,8 +227,8 @@ impl Regions {
     }
 }
 
-/// The regions of the cluster, and the nodes of this one. Only `splits`, `regions`, `nodes`, `levels`
-/// and `policies` change while the process runs.
+/// The regions of the cluster, and the nodes of this one. Only `splits`, `regions`, `nodes`, `levels`,
+/// `policies` and `encrypted` change while the process runs.
 #[derive(Clone, Debug)]
 pub struct Topology {
     pub cluster_id: String,
@@ -257,6 +257,7 @@ pub struct Topology {
     pub nodes: Nodes,
     pub levels: Levels,
     pub policies: Policies,
+    pub encrypted: super::Encrypted,
     /// The setting `catalog.home`; see [`catalog_home`](Self::catalog_home).
     pub configured_home: RegionId,
 }

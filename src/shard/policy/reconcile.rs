@@ -15,7 +15,7 @@ use tombolo_core::{
 };
 
 use crate::{
-    catalog::{PolicyView, propose_decisions},
+    catalog::{PolicyView, has_required_encryption, propose_decisions},
     error::ShardError,
     shard::Shard,
     shards::Shards,
@@ -144,6 +144,9 @@ impl<'a> Reconciler<'a> {
                 !it.is_deleted && (is_stuck(&it) || !it.stamp().covers(listed.policy.stamp()))
             })
         {
+            if !has_required_encryption(self.shards, shard, &listed.policy.version).await {
+                return Ok(());
+            }
             // The first stage depends on this region's membership, and the next steps on the others'.
             propose_decisions(shard).await?;
             shard.record_policy(listed.policy.clone(), false, deadline).await?;
@@ -182,7 +185,11 @@ impl<'a> Reconciler<'a> {
             Some(_) if policies.of(id).is_some_and(|it| !it.is_authenticated) => Ok(()),
             Some(namespace) => {
                 propose_decisions(shard).await?;
-                shard.record_policy(policies.in_force(namespace), true, deadline).await
+                let policy = policies.in_force(namespace);
+                if !has_required_encryption(shards, shard, &policy.version).await {
+                    return Ok(());
+                }
+                shard.record_policy(policy, true, deadline).await
             }
             None if shard.is_sealed() => Ok(()),
             // Garbage collection erases it.

@@ -592,7 +592,8 @@ mod tests {
         }
 
         let index = |holder: &str, missing| {
-            let residency = Residency { holders: vec![holder.into()], all_regions: false, missing };
+            let residency =
+                Residency { holders: vec![holder.into()], missing, ..Residency::default() };
             let policies = [("orders".to_owned(), residency)].into();
             ShardIndex { level: Some(2), policies, ..ShardIndex::default() }
         };

@@ -39,6 +39,8 @@ pub struct Residency {
     pub all_regions: bool,
     /// Whether the backup lacks its data, in at least one shard.
     pub missing: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub require_encryption: bool,
 }
 
 impl ShardIndex {
@@ -51,8 +53,9 @@ impl ShardIndex {
             Some(Body::Cut(cut)) => {
                 self.level = self.level.max((cut.level > 0).then_some(cut.level));
                 if let Some(policy) = &cut.policy {
-                    let BackupPolicy { holders, all_regions, missing, .. } = policy.clone();
-                    let residency = Residency { holders, all_regions, missing };
+                    let BackupPolicy { holders, all_regions, missing, require_encryption, .. } =
+                        policy.clone();
+                    let residency = Residency { holders, all_regions, missing, require_encryption };
                     self.policies.insert(cut.name.clone(), residency);
                     if missing {
                         return Ok(());

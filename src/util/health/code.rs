@@ -78,6 +78,7 @@ codes! {
     QuotaFull "QUOTA_FULL" Error "runbooks/namespace",
     RightsStranded "RIGHTS_STRANDED" Warning "runbooks/namespace",
     AttachmentMissing "ATTACHMENT_MISSING" Error "runbooks/namespace",
+    HolderNotEncrypted "HOLDER_NOT_ENCRYPTED" Error "runbooks/namespace",
     PolicyUnreadable "POLICY_UNREADABLE" Error "runbooks/namespace",
 }
 

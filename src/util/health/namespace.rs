@@ -85,6 +85,8 @@ impl<'a> NamespaceFacts<'a> {
             problems.push(self.no_holder());
         } else if !self.holders.contains(own) {
             problems.extend(self.out_of_reach(own));
+        } else if self.has(|it| it.lacks_encryption) {
+            problems.push(self.not_encrypted(own));
         } else {
             problems.extend(self.seeding(own));
             problems.extend(self.among(&self.homes).filter_map(|it| self.lost_home(it)));
@@ -126,6 +128,15 @@ impl<'a> NamespaceFacts<'a> {
             self.name
         );
         self.problem(Code::PolicyUnreadable, own, text)
+    }
+
+    fn not_encrypted(&self, own: &str) -> Problem {
+        let text = format!(
+            "namespace {} requires encryption, so region {own} neither receives nor writes it; replace \
+             the nodes that `tombolo ctl encryption status` does not show as encrypted",
+            self.name
+        );
+        self.problem(Code::HolderNotEncrypted, own, text)
     }
 
     fn no_holder(&self) -> Problem {

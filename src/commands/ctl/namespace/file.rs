@@ -22,6 +22,8 @@ struct File {
     #[serde(default)]
     require: BTreeMap<String, String>,
     #[serde(default)]
+    require_encryption: bool,
+    #[serde(default)]
     labels: BTreeMap<String, String>,
     writes: Option<Value>,
     on_isolation: Option<String>,
@@ -92,6 +94,7 @@ fn parse(text: &str, directory: &Path) -> Result<v1::Namespace, String> {
     let policy = v1::NamespacePolicy {
         regions: Some(holders(file.regions)?),
         require: file.require.into_iter().collect(),
+        require_encryption: Some(file.require_encryption),
         labels: file.labels.into_iter().collect(),
         writes: writes(file.writes)?,
         on_isolation: ON_ISOLATION.number(file.on_isolation.as_deref())?,
@@ -224,6 +227,7 @@ pub(super) fn render(
         ("hold", time(namespace.hold)),
         ("regions", Some(regions.map_or_else(|| "all".into(), |it| it.names.into()))),
         ("require", labels(policy.require.into_iter().collect::<BTreeMap<String, String>>())),
+        ("require_encryption", policy.require_encryption.map(Value::from)),
         ("labels", labels(policy.labels.into_iter().collect())),
         ("writes", Some(render_writes(&policy.writes.unwrap_or_default())?)),
         ("on_isolation", ON_ISOLATION.word(policy.on_isolation).map(Value::from)),

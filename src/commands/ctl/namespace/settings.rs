@@ -18,6 +18,12 @@ pub struct Settings {
     /// All labels that every holder must have; none if the list is empty
     #[arg(long, value_name = "NAME=VALUE", value_delimiter = ',', num_args = 0..=1, value_parser = parse_label)]
     pub require: Option<Vec<(String, String)>>,
+    /// Require that every node of every holder encrypts its files
+    #[arg(long)]
+    pub require_encryption: bool,
+    /// Allow nodes without encryption again
+    #[arg(long, conflicts_with = "require_encryption")]
+    pub no_require_encryption: bool,
     /// All labels of the namespace; none if the list is empty
     #[arg(long, value_name = "NAME=VALUE", value_delimiter = ',', num_args = 0..=1, value_parser = parse_label)]
     pub labels: Option<Vec<(String, String)>>,
@@ -69,6 +75,7 @@ impl Settings {
         let given = [
             ("policy.regions", self.regions.is_some()),
             ("policy.require", self.require.is_some()),
+            ("policy.require_encryption", self.require_encryption || self.no_require_encryption),
             ("policy.labels", self.labels.is_some()),
             ("policy.writes.homes", self.home.is_some() || self.no_home),
             ("policy.writes.elsewhere", self.elsewhere.is_some()),
@@ -103,6 +110,7 @@ impl Settings {
         Ok(v1::NamespacePolicy {
             regions: self.regions.as_ref().map(holders),
             require: self.require.iter().flatten().cloned().collect(),
+            require_encryption: self.require_encryption.then_some(true),
             labels: self.labels.iter().flatten().cloned().collect(),
             writes: Some(v1::Writes {
                 homes: self.home.iter().map(home).collect(),

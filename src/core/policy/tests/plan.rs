@@ -348,3 +348,17 @@ fn a_version_that_leaves_the_homes_alone_does_not_undo_a_failover() {
     cluster.apply(&homed(&[US, EU, AP], EU)).unwrap();
     assert_eq!(cluster.present.writers, writers);
 }
+
+#[test]
+fn no_step_requires_encryption_of_a_holder_that_may_lack_it() {
+    let encrypted = |wanted| with(wanted, |it| it.require_encryption = true);
+    let required = |from: Wanted, to: Wanted| {
+        let steps = Cluster::new(&from).planner().steps(&to, YES).unwrap();
+        Vec::from_iter(steps.iter().map(|it| it.settings.require_encryption))
+    };
+    assert_eq!(required(held(&[US]), encrypted(held(&[EU]))), [false, true]);
+    assert_eq!(required(encrypted(held(&[US])), held(&[EU])), [false, false]);
+    assert_eq!(required(encrypted(held(&[US])), encrypted(held(&[EU]))), [true, true]);
+    let everywhere = Cluster::new(&held(&[US])).apply(&encrypted(Wanted::default()));
+    assert_invalid(everywhere, "`require_encryption` needs a list");
+}

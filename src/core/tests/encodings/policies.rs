@@ -48,6 +48,7 @@ fn policy() -> NamespacePolicy {
     let settings = Settings {
         regions: Some([US.region, EU.region].into()),
         require: labels("law"),
+        require_encryption: false,
         labels: labels("class"),
         elsewhere: Elsewhere::Refuse,
         failover: FailoverMode::Auto,
@@ -200,4 +201,14 @@ pub(super) fn samples() -> Vec<Sample> {
     let head = LedgerHead::new(&entry(Cause::Epoch), 500);
     add("late write", head.to_bytes(), |bytes| Ok(LedgerHead::from_bytes(bytes)?.to_bytes()));
     samples
+}
+
+#[test]
+fn required_encryption_adds_one_byte_before_the_settings() {
+    use tombolo_core::codec::{Codec as _, Reader, Writer};
+    let plain = policy().version.settings;
+    let required = Settings { require_encryption: true, ..plain.clone() };
+    let [before, after] = [&plain, &required].map(|it| Writer::exact(|writer| it.encode(writer)));
+    assert_eq!(after, [&[0xe5], &before[..]].concat());
+    assert_eq!(Settings::decode(&mut Reader::new("settings", after)), Ok(required));
 }

@@ -3,20 +3,30 @@
 //! A region that is restored does not have the cluster's catalog yet, so the policy in the backup decides.
 //! Within a cluster, a region is known by its number. In a new cluster only its name means anything.
 
-use tokio::time::Instant;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
 use tombolo_core::{
     MemberState, NamespaceId, RegionId, Rule,
     codec::{Codec as _, Reader, Writer},
-    policy::{NamespacePolicy, Stage, Step},
+    policy::{NamespacePolicy, Stage, Step, Version},
 };
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{Shard, catalog::Topology};
+use tombolo_shard::{
+    Shard,
+    catalog::{Topology, has_required_encryption},
+};
 use tonic::Status;
 
 use super::{invalid, not_empty};
-use crate::edge::{gateway::Gateway, reason::Reason};
+use crate::edge::{
+    gateway::{Gateway, halfway_to},
+    reason::Reason,
+};
 
 const ENCODING_VERSION: u8 = 1;
+/// A new region records shortly after its start that it is encrypted.
+const ENCRYPTION_WAIT: Duration = Duration::from_secs(10);
 
 /// A policy as a backup stores it.
 pub(super) fn describe(
@@ -36,6 +46,7 @@ pub(super) fn describe(
         holders: policy.version.holders(present.map(|it| it.id)).into_iter().map(name).collect(),
         homes: policy.writers.homes.regions().into_iter().map(name).collect(),
         missing: !is_held,
+        require_encryption: policy.version.settings.require_encryption,
     }
 }
 
@@ -87,6 +98,7 @@ pub(super) async fn record(
     } else {
         return Err(not_holder(shard, cut, "is not a holder"));
     };
+    check_encryption(gateway, shard, (cut, &policy.version), deadline).await?;
     shard.record_imported_policy(policy, deadline).await.map_err(|error| gateway.status(error))
 }
 
@@ -102,7 +114,11 @@ pub(super) async fn admit(
         (_, Some(policy)) if policy.missing => Ok(false),
         (None, None) => Ok(true),
         (Some(recorded), _) if recorded.is_deleted && !is_joining => Ok(false),
-        (Some(recorded), _) if recorded.stage == Stage::Holding => Ok(true),
+        (Some(recorded), _) if recorded.stage == Stage::Holding => {
+            // A node may have joined before the catalog's shard had recorded the policy.
+            check_encryption(gateway, shard, (cut, recorded.version()), deadline).await?;
+            Ok(true)
+        }
         // The new region had a namespace with this number before the restore began.
         (Some(recorded), None) if recorded.stage == Stage::Suspended && is_joining => {
             let disowned = shard.take_step(&recorded, Step::Disown, deadline).await;
@@ -110,6 +126,33 @@ pub(super) async fn admit(
         }
         _ => Err(not_holder(shard, cut, "has not recorded a policy that makes it a holder")),
     }
+}
+
+async fn check_encryption(
+    gateway: &Gateway,
+    shard: &Shard,
+    (cut, version): (&pb::NamespaceCut, &Version),
+    deadline: Instant,
+) -> Result<(), Status> {
+    let (shards, topology) = (gateway.shards(), gateway.topology());
+    if !version.needs_encryption_in(topology.region) {
+        return Ok(());
+    }
+    if topology.encrypted.node {
+        let mut rosters = shards.watch_located_nodes();
+        let until = halfway_to(deadline).min(Instant::now() + ENCRYPTION_WAIT);
+        let _ = timeout_at(until, rosters.wait_for(|it| it.is_encrypted)).await;
+    }
+    gateway.refresh_catalog(deadline).await?;
+    if has_required_encryption(shards, shard, version).await {
+        return Ok(());
+    }
+    let text = format!(
+        "namespace `{}` requires encryption, but not all nodes of region `{}` are known to be \
+         encrypted: start them with empty data directories, and storage.key_file or storage.key_command",
+        cut.name, topology.region_name
+    );
+    Err(Reason::PolicyInvalid.status(text, &[]))
 }
 
 fn not_holder(shard: &Shard, cut: &pb::NamespaceCut, problem: &str) -> Status {

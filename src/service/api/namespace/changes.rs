@@ -88,6 +88,7 @@ impl NamespaceApi {
         let requested = &message.namespace.clone().unwrap_or_default();
         let is_dry = message.validate_only;
         let change = &policy_change((&requested.name, &requested.etag), author, is_dry)?;
+        self.check_encryption_level(Some(requested), call.deadline).await?;
         // A dry run shows what needs a confirmation.
         let consent =
             Consent { erase: message.erase || is_dry, move_home: message.move_home || is_dry };
@@ -98,11 +99,22 @@ impl NamespaceApi {
         };
         let local = || async {
             let (new, paths) = (requested.policy.as_ref(), policy::paths(mask));
+            self.gateway.refresh_catalog(call.deadline).await?;
+            let namespace = self.gateway.shards().catalog().current().named(&change.name).cloned();
             if has_ttl(new) {
-                self.gateway.refresh_catalog(call.deadline).await?;
-                let rule =
-                    self.gateway.shards().catalog().current().named(&change.name).map(|it| it.rule);
-                self.check_ttl_level(rule, call.deadline).await?;
+                self.check_ttl_level(namespace.as_ref().map(|it| it.rule), call.deadline).await?;
+            }
+            // `update_policy` reports a missing namespace and an invalid request.
+            if let Some(namespace) = &namespace
+                && let present = topology.policies.in_force(namespace)
+                && let Ok(goal) = wanted(namespace, &present)
+            {
+                self.check_encrypted_holders(
+                    &present.version.settings,
+                    &goal.settings,
+                    call.deadline,
+                )
+                .await?;
             }
             let files = Files::of_request(&self.values, new, &paths, call.deadline).await?;
             let change = &PolicyChange { attachments: files.contents(), ..change.clone() };

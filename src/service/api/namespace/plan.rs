@@ -129,8 +129,14 @@ fn describe_step(topology: &Topology, from: &Wanted, to: &Wanted) -> String {
     let is_placement = !phrases.is_empty();
     let (from, to) = (&from.settings, &to.settings);
     phrases.extend(describe_values(from, to));
+    let require_encryption = to.require_encryption;
+    if from.require_encryption != require_encryption {
+        let verb = if require_encryption { "require" } else { "stop requiring" };
+        phrases.push(format!("{verb} encryption"));
+    }
     let (schema, merge) = (to.schema.clone(), to.merge.clone());
-    let has_others = *to != Settings { retention: to.retention, schema, merge, ..from.clone() };
+    let has_others = *to
+        != Settings { retention: to.retention, schema, merge, require_encryption, ..from.clone() };
     if phrases.is_empty() {
         phrases.push("change the settings".to_owned());
     } else if has_others && !is_placement {

@@ -69,6 +69,7 @@ pub(super) fn encode(topology: &Topology, policy: &Wanted) -> pb::NamespacePolic
     pb::NamespacePolicy {
         regions: Some(pb::Holders { all: holders.is_none(), names: holders.unwrap_or_default() }),
         require: settings.require.clone().into_iter().collect(),
+        require_encryption: settings.require_encryption.then_some(true),
         labels: settings.labels.clone().into_iter().collect(),
         writes: Some(pb::Writes {
             homes: encode_homes(topology, homes),
@@ -121,6 +122,7 @@ pub(super) fn decode(
     let settings = Settings {
         regions: decode_holders(topology, &policy.regions.unwrap_or_default())?,
         require: policy.require.into_iter().collect(),
+        require_encryption: policy.require_encryption.unwrap_or(false),
         labels: policy.labels.into_iter().collect(),
         elsewhere,
         failover,
@@ -223,9 +225,14 @@ pub(super) fn updated(
         let schedule = policy.replication.get_or_insert_default();
         match path {
             "hold" => hold = requested.hold,
-            "policy" => policy = new.clone(),
+            "policy" => {
+                // Clients that do not know the requirement must not remove it.
+                let require_encryption = new.require_encryption.or(policy.require_encryption);
+                policy = pb::NamespacePolicy { require_encryption, ..new.clone() };
+            }
             "policy.regions" => policy.regions.clone_from(&new.regions),
             "policy.require" => policy.require.clone_from(&new.require),
+            "policy.require_encryption" => policy.require_encryption = new.require_encryption,
             "policy.labels" => policy.labels.clone_from(&new.labels),
             "policy.writes" => writes.clone_from(&new_writes),
             "policy.writes.homes" => writes.homes.clone_from(&new_writes.homes),

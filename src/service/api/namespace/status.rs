@@ -137,10 +137,14 @@ fn of_region(topology: &Topology, listed: &CatalogPolicy, region: &Region) -> pb
 
 fn awaited_report(policy: &NamespacePolicy, region: &Region) -> String {
     let (name, version) = (&region.name, policy.version.number);
+    let mut text = format!("`{name}` to report version {version}");
     if policy.version.writers.epoch < policy.writers.epoch {
-        return format!("`{name}` to report version {version} and the failover");
+        text.push_str(" and the failover");
     }
-    format!("`{name}` to report version {version}")
+    if policy.version.needs_encryption_in(region.id) {
+        text.push_str(", for which all of its nodes must be encrypted");
+    }
+    text
 }
 
 fn awaited_step(topology: &Topology, shards: &[&ShardProgress], stage: Option<Stage>) -> String {

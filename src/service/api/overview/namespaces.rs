@@ -49,6 +49,7 @@ impl Overview {
             let quotas = shards.quota_usage(namespace, version.settings.retention);
             let mut faults = NamespaceFaults {
                 full_quota: quotas.into_iter().find_map(full_quota),
+                lacks_encryption: topology.lacks_encryption_for(namespace.id),
                 lacks_schema: lacks(version.settings.schema.as_ref()),
                 lacks_module: lacks(version.settings.merge.as_ref()),
                 ..Default::default()

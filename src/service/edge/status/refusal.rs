@@ -41,6 +41,15 @@ impl Refused<'_> {
                 let text = format!("region `{region}` does not hold namespace `{name}`; {advice}");
                 (Reason::NotHolder, text)
             }
+            Refusal::NotHolder | Refusal::Seeding
+                if self.topology.lacks_encryption_for(self.namespace) =>
+            {
+                let text = format!(
+                    "namespace `{name}` requires encryption, and region `{region}` waits until all of \
+                     its nodes are encrypted; see `tombolo ctl encryption status`"
+                );
+                (Reason::RegionSeeding, text)
+            }
             Refusal::NotHolder | Refusal::Seeding => {
                 let waits = self.waits("the data");
                 let text = format!(

@@ -1,0 +1,59 @@
+//! Finds out whether all nodes of the region encrypt their files.
+
+use std::collections::BTreeMap;
+
+use futures::future::join_all;
+use tokio::time::Instant;
+use tombolo_core::{NodeId, roster::Roster};
+use tombolo_proto::internal::v1::UnencryptedNodes;
+use tombolo_shard::catalog::Node;
+use tonic::Status;
+
+use super::{Nodes, roster::RESPONSE_TIMEOUT};
+
+impl Nodes {
+    /// The id of this node's data directory; empty unless that is encrypted.
+    pub(super) fn encrypted_directory(&self) -> String {
+        let is_encrypted = self.gateway.topology().encrypted.node;
+        if is_encrypted { self.gateway.directory_id().to_owned() } else { String::new() }
+    }
+
+    /// Records in the roster that all nodes are encrypted, if the others' responses to probes show it.
+    pub(super) async fn record_encryption(
+        &self,
+        mut directories: BTreeMap<NodeId, String>,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let shards = self.gateway.shards();
+        directories.insert(shards.topology().node, self.encrypted_directory());
+        let next = |roster: &Roster| roster.record_encryption(&directories);
+        if !shards.catalog_shard().is_leader() || next(&shards.roster()).is_none() {
+            return Ok(());
+        }
+        let changed = shards.change_roster(deadline, |roster| Ok(((), next(roster)))).await;
+        changed.map_err(|error| self.nodes_status(error))
+    }
+
+    /// The nodes that keep this region from holding a namespace that requires encryption.
+    pub(crate) async fn unencrypted(&self, deadline: Instant) -> Result<UnencryptedNodes, Status> {
+        self.gateway.refresh_catalog(deadline).await?;
+        let (roster, topology) = (self.gateway.shards().roster(), self.gateway.topology());
+        if roster.is_encrypted {
+            return Ok(UnencryptedNodes::default());
+        }
+        let ask = async |node: &Node| {
+            Some((node.id, self.probe(node, 0, RESPONSE_TIMEOUT).await?.encrypted_directory))
+        };
+        let others = topology.other_nodes();
+        let answers = join_all(others.iter().map(ask)).await;
+        let mut directories = BTreeMap::from_iter(answers.into_iter().flatten());
+        directories.insert(topology.node, self.encrypted_directory());
+        let nodes = match roster.version {
+            0 => topology.nodes().iter().map(|it| it.id).collect(),
+            _ => roster.not_encrypted(&directories),
+        };
+        let is_plain = |id: &u64| directories.get(&NodeId(*id)).is_some_and(String::is_empty);
+        let (plain, unknown) = nodes.into_iter().map(|it| it.0).partition(is_plain);
+        Ok(UnencryptedNodes { plain, unknown })
+    }
+}
