@@ -7,5 +7,6 @@ mod erasure;
 mod kills;
 mod markers;
 mod mixed;
+mod policy;
 mod stored;
 mod support;

@@ -1,0 +1,203 @@
+//! Namespaces whose policy requires encrypted holders.
+
+use tempfile::TempDir;
+use tombolo::{assignment, config::Config};
+use tombolo_proto::v1 as pb;
+use tombolo_testing::{
+    Cluster, US_AND_EU, at_level, encrypted, free_address, in_time, wait_for_keys,
+    wait_for_membership, wait_until,
+    world::{SHARDS, World, held_by, marker, reason},
+};
+
+fn encrypted_in(regions: &[&str]) -> pb::NamespacePolicy {
+    pb::NamespacePolicy { require_encryption: Some(true), ..held_by(regions) }
+}
+
+fn plain(config: &mut Config) {
+    config.storage.key_file = None;
+}
+
+/// The refusal of a node without a key that asks the first node to join, at this Raft address.
+async fn refusal(cluster: &Cluster, raft: String) -> String {
+    let (mut config, dir) = (cluster.nodes[0].config.clone(), TempDir::new().expect("created"));
+    plain(&mut config);
+    config.data_dir = dir.path().join("data");
+    config.nodes[0].raft = raft;
+    let joined = in_time("an answer", assignment::join(&config, &config.listen.raft)).await;
+    joined.expect_err("refused").to_string()
+}
+
+/// Waits until eu reports that it cannot hold `orders`, and has had the chance to copy it.
+async fn wait_until_eu_is_blocked(world: &mut World) {
+    wait_until("eu reports the problem", async || {
+        let status = world.cluster.command("eu", "ctl status -o json").await;
+        status.out.contains("orders requires encryption, so region eu")
+    })
+    .await;
+    world.cluster.node("eu").wait_for_passes("policies", 2 * u64::from(SHARDS)).await;
+    let status = world.status("eu", "orders").await.expect("a status");
+    let eu = status.regions.iter().find(|it| it.region == "eu").expect("a row");
+    assert!(eu.waits_for.concat().contains("nodes must be encrypted"), "{status:?}");
+}
+
+/// The refusal of a write in eu.
+async fn refused_write(world: &World, text: &str) -> String {
+    let (namespace, key) = ("orders".to_owned(), text.to_owned().into());
+    let request = pb::PutRequest { namespace, key, ..Default::default() };
+    let mut service = pb::kv_service_client::KvServiceClient::new(world.channel("eu").await);
+    service.put(request).await.expect_err("refused").message().to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_encrypted_regions_become_holders_and_the_requirement_is_not_lost() {
+    let only_eu = |it: &mut Config| if it.region == "eu" { encrypted(it) } else { plain(it) };
+    let world = World::start_with(&US_AND_EU, only_eu).await;
+    let ctl = |line: &str| world.cluster.command("us", &format!("ctl namespace {line}"));
+    let is_required =
+        async || ctl("export orders").await.succeeds().contains("require_encryption = true");
+    world.create("orders", pb::Rule::Lww, held_by(&["eu"])).await;
+    let plan = ctl("update orders --require-encryption --dry-run").await.succeeds();
+    assert!(plan.contains("require encryption") && !is_required().await, "{plan}");
+    ctl("update orders --require-encryption --wait").await.succeeds();
+    let problem = "region `us` has unencrypted files on node 1";
+    ctl("update orders --regions eu,us --dry-run").await.refuses(problem);
+    ctl("update orders --regions all").await.refuses("needs a list");
+
+    let dir = TempDir::new().unwrap();
+    let (file, exported) = (dir.path().join("policy.toml"), ctl("export orders").await.succeeds());
+    std::fs::write(&file, exported.replace("orders", "other").replace("\"eu\"", "\"us\"")).unwrap();
+    ctl("apply").arg("-f").arg(&file).await.refuses(problem);
+
+    // As a client sends it that does not know the field. It needs no answer from the holder.
+    world.cut_off("eu");
+    let labels = [("require_encryption".to_owned(), "false".to_owned())].into();
+    world.update("orders", pb::NamespacePolicy { labels, ..held_by(&["eu"]) }).await.unwrap();
+    assert!(is_required().await);
+    assert!(ctl("rollback orders --to 1").await.succeeds().contains("stop requiring encryption"));
+    let silent = world.update("orders", encrypted_in(&["eu"])).await.unwrap_err();
+    assert_eq!(reason(&silent), "POLICY_BUSY", "{silent}");
+    assert!(!is_required().await);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_requirement_needs_release_level_3() {
+    let world = World::start_with(&[("us", 1)], |it| {
+        at_level(it, 2);
+        encrypted(it);
+    })
+    .await;
+    let refused = world.update("default", encrypted_in(&["us"])).await.unwrap_err();
+    assert_eq!(reason(&refused), "UPGRADE_NEEDED");
+    world.client("us").admin().finish_upgrade().await.unwrap();
+    world.apply("default", encrypted_in(&["us"])).await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_holder_admits_no_plain_node_until_it_has_erased_the_namespace() {
+    let mut world = World::start_with(&[("us", 3)], encrypted).await;
+    world.create("orders", pb::Rule::Lww, encrypted_in(&["us"])).await;
+    world.cluster.make_leader(0).await;
+    world.cluster.nodes[2].stop().await;
+    // A new node, and one that replaces a lost disk.
+    for raft in [free_address(), world.cluster.nodes[2].config.listen.raft.clone()] {
+        let refusal = refusal(&world.cluster, raft).await;
+        assert!(refusal.contains("holds namespace `orders`, which requires encr"), "{refusal}");
+    }
+    assert_eq!(world.cluster.roster("us").next_id, 4);
+
+    // The stopped node is known to be encrypted, but cannot prove an erasure.
+    world.create("more", pb::Rule::Lww, encrypted_in(&["us"])).await;
+    let drop_requirement = "ctl namespace update more --no-require-encryption --wait";
+    world.cluster.command("us", drop_requirement).await.succeeds();
+    world.client("us").admin().delete_namespace("orders", None).await.unwrap();
+    wait_until("only the erasure is left", async || {
+        refusal(&world.cluster, free_address()).await.contains("erasing namespace `orders`")
+    })
+    .await;
+    world.cluster.nodes[2].start().await;
+    world.wait_finished("orders").await;
+    let new = world.cluster.join_configured("us", "", plain).await;
+    let refused = world.update("more", encrypted_in(&["us"])).await.unwrap_err();
+    assert!(refused.message().contains("unencrypted files on node 4"), "{refused}");
+    world.cluster.nodes[new].stop().await;
+    let refused = world.update("more", encrypted_in(&["us"])).await.unwrap_err();
+    assert!(refused.message().contains("no answer from node 4"), "{refused}");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_plain_node_that_joins_before_the_policy_arrives_gets_no_later_write() {
+    let (mut world, secret) = (World::start_with(&US_AND_EU, encrypted).await, marker());
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    world.create("orders", pb::Rule::Lww, held_by(&["us", "eu"])).await;
+    world.cluster.command("eu", "ctl link pause us").await.succeeds();
+    world.update("orders", encrypted_in(&["us", "eu"])).await.unwrap();
+    let new = world.cluster.join_configured("eu", "", plain).await;
+    world.wait_for_progress(("us", "us"), "orders", |it| it.version == 2).await;
+    us.namespace("orders").put(secret.clone(), "new").await.unwrap();
+    world.cluster.command("eu", "ctl link resume us").await.succeeds();
+
+    wait_until_eu_is_blocked(&mut world).await;
+    assert!(refused_write(&world, &secret).await.contains("requires encryption"));
+    assert!(world.files_with("eu", &secret).is_empty());
+    eu.admin().remove_node(2, None).await.unwrap();
+    wait_for_keys(&eu, "orders", 1).await;
+    assert!(world.cluster.nodes[new].files_with(&[&secret]).is_empty());
+    assert!(!world.files_with("eu", &secret).is_empty());
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_holder_that_is_rebuilt_without_a_key_gets_only_other_namespaces() {
+    let (mut world, secret) = (World::start_with(&US_AND_EU, encrypted).await, marker());
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    world.create("orders", pb::Rule::Lww, encrypted_in(&["us", "eu"])).await;
+    us.namespace("orders").put(secret.clone(), "kept").await.unwrap();
+    us.namespace("default").put("public", "kept").await.unwrap();
+    let node = world.cluster.node("eu");
+    node.stop().await;
+    std::fs::remove_dir_all(&node.config.data_dir).unwrap();
+    node.config.join = true;
+    plain(&mut node.config);
+    world.cluster.start_region("eu").await;
+    us.admin().recover_region("eu").await.unwrap();
+    wait_for_membership(&us, "eu", pb::Membership::Active).await;
+    wait_for_keys(&eu, "default", 1).await;
+
+    wait_until_eu_is_blocked(&mut world).await;
+    assert!(refused_write(&world, &secret).await.contains("requires encryption"));
+    assert!(world.files_with("eu", &secret).is_empty());
+    let allowed = pb::NamespacePolicy { require_encryption: Some(false), ..held_by(&["us", "eu"]) };
+    world.apply("orders", allowed).await;
+    wait_for_keys(&eu, "orders", 1).await;
+    assert!(!world.files_with("eu", &secret).is_empty());
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_is_restored_only_with_encryption() {
+    let (source, secret) = (World::start_with(&[("us", 1)], encrypted).await, marker());
+    source.create("orders", pb::Rule::Lww, encrypted_in(&["us"])).await;
+    source.client("us").namespace("orders").put(secret.clone(), "kept").await.unwrap();
+    let place = TempDir::new().unwrap();
+    let run = |cluster: &Cluster, line: &str| cluster.command("us", line).arg(place.path());
+    run(&source.cluster, "backup create").await.succeeds();
+    let copy = run(&source.cluster, "backup restore -n orders --as default --rehome");
+    copy.await.refuses("`orders` required encryption, but `default` does not");
+    source.stop().await;
+
+    let target = Cluster::start(&[("us", 1)], SHARDS).await;
+    run(&target, "backup restore").await.refuses("`orders` requires encryption");
+    assert!(target.nodes[0].files_with(&[&secret]).is_empty());
+    target.stop().await;
+
+    let mut target = Cluster::start_configured(&[("us", 1)], SHARDS, encrypted).await;
+    run(&target, "backup restore").await.succeeds();
+    wait_for_keys(&target.client("us").await, "orders", 1).await;
+    assert!(refusal(&target, free_address()).await.contains("requires encryption"));
+    target.join_configured("us", "", encrypted).await;
+    assert!(target.roster("us").is_encrypted);
+    target.stop().await;
+}
