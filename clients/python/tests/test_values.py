@@ -157,6 +157,17 @@ def test_every_setting_is_set_and_reset(create):
         notes.policy.update(require={"planet": "mars"})
 
 
+def test_encryption_cannot_be_required_of_plain_holders(create):
+    with pytest.raises(tombolo.InvalidArgumentError, match="unencrypted files"):
+        create("lww", holders=["us"], require_encryption=True)
+    notes = create("lww", holders=["us"])
+    with pytest.raises(tombolo.InvalidArgumentError, match="unencrypted files"):
+        notes.policy.update(require_encryption=True)
+    with pytest.raises(tombolo.InvalidArgumentError, match="True or False"):
+        notes.policy.update(require_encryption="no")
+    assert notes.policy.get().require_encryption is False
+
+
 def test_holders_and_homes_change_only_with_consent(create):
     orders = create("lww", holders=["us", "eu"], home="eu", elsewhere="refuse", failover="manual")
     wanted = {"holders": ["us"], "home": {"": "us"}}

@@ -15,6 +15,7 @@ from .errors import InvalidArgumentError
 Rule: TypeAlias = Literal["lww", "siblings", "json", "counter", "bounded", "set", "map", "flag", "max", "min"]
 
 POLICY_LEVEL = 2
+ENCRYPTION_LEVEL = 3
 """The release level that has policies, and typed values that expire."""
 
 

@@ -37,6 +37,8 @@ class MoreSettings(TypedDict, total=False):
     """The settings that `create_namespace` does not name itself."""
 
     require: Mapping[str, str] | None
+    require_encryption: bool | None
+    """Every node of every holder must encrypt its files. Needs a list of `holders`."""
     labels: Mapping[str, str] | None
     failover: Failover | None
     on_isolation: OnIsolation | None
@@ -108,6 +110,7 @@ class Policy:
     quota_keys: int | None
     schema: Attachment | None
     merge: Attachment | None
+    require_encryption: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,6 +210,12 @@ def _choice(words: object, prefix: str) -> Callable[[str, str], str]:
     return convert
 
 
+def _flag(given: object, name: str) -> bool:
+    if not isinstance(given, bool):
+        raise InvalidArgumentError(f"`{name}` must be True or False, not {given!r}")
+    return given
+
+
 def _count(given: int, name: str) -> int:
     return encode.integer(given, name, bits=64)
 
@@ -229,6 +238,7 @@ _FIELDS: dict[str, tuple[str, Callable[[Any, str], object]]] = {
     "hold": ("hold", encode.duration),
     "holders": ("policy.regions", _holders),
     "require": ("policy.require", lambda labels, _: dict(labels)),
+    "require_encryption": ("policy.require_encryption", _flag),
     "labels": ("policy.labels", lambda labels, _: dict(labels)),
     "home": ("policy.writes.homes", _homes),
     "elsewhere": ("policy.writes.elsewhere", _choice(Elsewhere, "ELSEWHERE")),
@@ -274,6 +284,7 @@ def policy_of(source: namespace_pb2.Namespace | policy_pb2.PolicyVersion) -> Pol
         hold=source.hold.ToTimedelta() if source.HasField("hold") else None,
         holders=tuple(it.regions.names) if it.HasField("regions") and not it.regions.all else None,
         require=dict(it.require),
+        require_encryption=it.require_encryption,
         labels=dict(it.labels),
         homes={home.prefix: home.region for home in it.writes.homes},
         elsewhere="refuse" if it.writes.elsewhere == policy_pb2.ELSEWHERE_REFUSE else "forward",

@@ -20,7 +20,7 @@ const rule = (it) => word(it.rule, 'RULE').replace('lww', 'last write wins').rep
 
 /** The settings that concern values. @param {Policy} [policy] */
 const features = (policy) =>
-  [policy?.merge && 'merge function', policy?.schema && 'schema', (policy?.defaultTtl || policy?.maxTtl) && 'TTL'].map((it) => it && html`<${Badge}>${it}<//>`);
+  [policy?.merge && 'merge function', policy?.schema && 'schema', (policy?.defaultTtl || policy?.maxTtl) && 'TTL', policy?.requireEncryption && 'encryption required'].map((it) => it && html`<${Badge}>${it}<//>`);
 
 /** @param {Policy} [policy] */
 const holders = (policy) => list(policy?.regions?.names ?? []) || 'all regions';
@@ -182,6 +182,7 @@ function Details({ namespace }) {
     ['Quota in each region', list([Number(quota?.keys) && plural(quota?.keys, 'key'), Number(quota?.bytes) && bytes(quota?.bytes)].flatMap((it) => it || []))],
     ['Held by', holders(policy)],
     ['Holders need', labelText(policy?.require)],
+    ['Encryption at rest', policy?.requireEncryption && 'required of every holder'],
     ['Written by', writers(writes?.homes)],
     ['Writes elsewhere', homed && (word(writes.elsewhere, 'ELSEWHERE') || 'forward')],
     ['Failover', homed && (word(writes.failover, 'FAILOVER_MODE') || 'manual')],
