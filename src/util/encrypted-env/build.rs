@@ -1,0 +1,18 @@
+//! Compiles the shim with the headers and flags of librocksdb-sys, so that both agree on the layout of
+//! classes. Both leave RTTI and exceptions enabled.
+
+use std::env;
+
+fn main() {
+    println!("cargo::rerun-if-changed=shim.cc");
+    println!("cargo::rerun-if-env-changed=ROCKSDB_CXX_STD");
+    let sources = env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR").expect("librocksdb-sys sets it");
+    let standard = env::var("ROCKSDB_CXX_STD").unwrap_or_else(|_| "c++20".to_owned());
+    cc::Build::new()
+        .cpp(true)
+        .std(standard.trim_start_matches("-std="))
+        .define("NDEBUG", "1")
+        .flag(format!("-isystem{sources}/rocksdb/include"))
+        .file("shim.cc")
+        .compile("tombolo_shim");
+}
