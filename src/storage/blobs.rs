@@ -43,13 +43,14 @@ pub(crate) fn enable(db: &DB) -> Result<(), rocksdb::Error> {
 }
 
 /// Checks that no blob file is missing or truncated. RocksDB would notice only when it reads one.
-pub(crate) fn check_files(db: &DB) -> Result<(), StorageError> {
+pub(crate) fn check_files(db: &DB, header_bytes: u64) -> Result<(), StorageError> {
     for file in list(db)? {
         let name = file.name();
         let path = db.path().join(&name);
+        let expected = header_bytes + file.bytes + FRAME_BYTES;
         let detail = match fs::metadata(&path) {
-            Ok(found) if found.len() == file.bytes + FRAME_BYTES => continue,
-            Ok(found) => format!("it has {} bytes, not {}", found.len(), file.bytes + FRAME_BYTES),
+            Ok(found) if found.len() == expected => continue,
+            Ok(found) => format!("it has {} bytes, not {expected}", found.len()),
             Err(error) if error.kind() == ErrorKind::NotFound => "it is missing".to_owned(),
             Err(source) => return Err(StorageError::io(path, source)),
         };

@@ -249,7 +249,8 @@ impl Store {
         let errors = self.property(properties::BACKGROUND_ERRORS);
         self.engine.db.compact_range_opt(Some(first), Some(last), &options);
         if errors < self.property(properties::BACKGROUND_ERRORS) {
-            let detail = "the compaction failed; `data/db/LOG` has the cause".to_owned();
+            let log = self.engine.db.files.log_name();
+            let detail = format!("the compaction failed; {log} has the cause");
             return Err(StorageError::Engine { shard, detail });
         }
         Ok(())

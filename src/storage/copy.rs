@@ -24,11 +24,13 @@ use std::{
 use rocksdb::{DB, checkpoint::Checkpoint};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use tombolo_core::{Actor, ShardId, split::SHARD_IDS_MAX};
+use tombolo_encryption::Keyring;
 
 use crate::{
     ShardStore, StorageError, Store, StoreConfig,
     database::Database,
     engine::{Engine, check_format, db_options, open_error},
+    files::{CURRENT, Files},
     layout::{self, Keys, Meta},
 };
 
@@ -105,28 +107,31 @@ impl Engine {
     }
 
     fn make_copy(&self, dir: &Path) -> Result<(), StorageError> {
-        clean_leftovers(&self.dir)?;
+        let files = &self.db.files;
+        clean_leftovers(files, &self.dir)?;
         let unfinished = self.dir.join(UNFINISHED);
         // Without support for hard links, RocksDB would copy the files, which may take hours.
-        let linked = fs::create_dir(&unfinished).and_then(|()| {
-            fs::hard_link(self.dir.join("db").join("CURRENT"), unfinished.join("CURRENT"))
+        let linked = files.changing_names(|| {
+            fs::create_dir(&unfinished)?;
+            fs::hard_link(self.dir.join("db").join(CURRENT), unfinished.join(CURRENT))
         });
-        clean_leftovers(&self.dir)?;
+        clean_leftovers(files, &self.dir)?;
         linked.map_err(|source| StorageError::io(&unfinished, source))?;
         self.buffers.write_back()?;
         let made = Checkpoint::new(&self.db).and_then(|it| it.create_checkpoint(&unfinished));
         made.map_err(|error| StorageError::engine(None, &error))?;
-        fs::rename(&unfinished, dir)
+        files
+            .changing_names(|| fs::rename(&unfinished, dir))
             .and_then(|()| tombolo_files::sync_dir(&self.dir))
             .map_err(|source| StorageError::io(dir, source))
     }
 }
 
 /// Removes unfinished copies after a crash.
-pub(crate) fn clean_leftovers(dir: &Path) -> Result<(), StorageError> {
+pub(crate) fn clean_leftovers(files: &Files, dir: &Path) -> Result<(), StorageError> {
     for name in [UNFINISHED, UNFINISHED_PART] {
         let path = dir.join(name);
-        match fs::remove_dir_all(&path) {
+        match files.remove_dir_all(&path) {
             Err(source) if source.kind() != ErrorKind::NotFound => {
                 return Err(StorageError::io(path, source));
             }
@@ -168,10 +173,12 @@ impl Store {
             tracing::debug!(%error, "the flush before removing a copy failed");
         }
         let _copied = self.engine.copied.lock();
-        clean_leftovers(&self.engine.dir)?;
-        fs::rename(&copy.dir, self.engine.dir.join(UNFINISHED))
+        let files = &self.engine.db.files;
+        clean_leftovers(files, &self.engine.dir)?;
+        files
+            .changing_names(|| fs::rename(&copy.dir, self.engine.dir.join(UNFINISHED)))
             .map_err(|source| StorageError::io(&copy.dir, source))?;
-        clean_leftovers(&self.engine.dir)
+        clean_leftovers(files, &self.engine.dir)
     }
 
     /// Opens a store read-only: a copy, or the data directory of a stopped node. No node can start
@@ -181,15 +188,28 @@ impl Store {
     /// [`StorageError::NoStore`] if there is none, [`StorageError::Locked`] if a node is running on
     /// it; otherwise as [`open`](Self::open).
     pub fn open_read_only(dir: &Path) -> Result<ReadOnlyStore, StorageError> {
+        Self::open_read_only_with(dir, None)
+    }
+
+    /// Like [`open_read_only`](Self::open_read_only), with the keyring of an encrypted store.
+    ///
+    /// # Errors
+    /// Also if the store was created with another keyring, or with none.
+    pub fn open_read_only_with(
+        dir: &Path,
+        keyring: Option<Keyring>,
+    ) -> Result<ReadOnlyStore, StorageError> {
         let candidates = [dir.to_owned(), dir.join("db"), dir.join("data").join("db")];
-        let db_dir = candidates.into_iter().find(|path| path.join("CURRENT").exists());
+        let db_dir = candidates.into_iter().find(|path| path.join(CURRENT).exists());
         let db_dir = db_dir.ok_or_else(|| StorageError::NoStore { dir: dir.to_owned() })?;
         let lock = lock(&db_dir)?;
-        let options = db_options(StoreConfig::default());
+        let files = Files::new(&db_dir, keyring);
+        files.check_keyring(&db_dir)?;
+        let options = db_options(StoreConfig::default(), &files);
         let db = DB::open_for_read_only(&options, &db_dir, false)
             .map_err(|error| open_error(dir, &error))?;
         let version = check_format(&db, dir)?;
-        let db = Database::new(db, version);
+        let db = Database::new(db, files, version);
         Ok(ReadOnlyStore {
             store: Self { engine: Arc::new(Engine::read_only(db, dir, options)?) },
             _lock: lock,

@@ -22,6 +22,7 @@ use tombolo_core::{ShardId, roster::Roster};
 use crate::{
     Position, ReceivedSnapshot, StorageError, Store,
     engine::Engine,
+    files::Files,
     layout::{Keys, Meta},
     shard::decode_meta,
     snapshot_export::export,
@@ -32,14 +33,14 @@ const MARKER: &str = "DAMAGED";
 const DAMAGED_PREFIX: &str = "damaged-";
 
 /// Marks the database in `db` as damaged. An existing marker is kept.
-pub(crate) fn mark_damaged(db: &Path, reason: &str) {
-    let write = || {
+pub(crate) fn mark_damaged(files: &Files, db: &Path, reason: &str) {
+    let write = |content: &[u8]| {
         let mut file = File::create_new(db.join(MARKER))?;
-        file.write_all(reason.as_bytes())?;
+        file.write_all(content)?;
         file.sync_all()?;
         tombolo_files::sync_dir(db)
     };
-    if let Err(error) = write()
+    if let Err(error) = files.write_with(reason.as_bytes(), write)
         && error.kind() != io::ErrorKind::AlreadyExists
     {
         tracing::warn!(%error, "cannot mark the data store as damaged");
@@ -47,8 +48,14 @@ pub(crate) fn mark_damaged(db: &Path, reason: &str) {
 }
 
 /// Renames the database in `db` if it is marked as damaged.
-pub(crate) fn set_aside(dir: &Path, db: &Path) -> Result<(), StorageError> {
-    let Ok(reason) = fs::read_to_string(db.join(MARKER)) else { return Ok(()) };
+pub(crate) fn set_aside(files: &Files, dir: &Path, db: &Path) -> Result<(), StorageError> {
+    let marker = db.join(MARKER);
+    if !marker.is_file() {
+        return Ok(());
+    }
+    // The marker itself may be torn or damaged.
+    let reason = files.read(&marker).unwrap_or_default();
+    let reason = String::from_utf8_lossy(&reason);
     let number = all_damaged(dir)?.last().map_or(1, |(number, _)| number + 1);
     let target = dir.join(format!("{DAMAGED_PREFIX}{number}"));
     let moved = fs::rename(db, &target).and_then(|()| tombolo_files::sync_dir(dir));
@@ -102,7 +109,7 @@ impl Store {
     /// I/O.
     pub fn salvage_roster(&self, shard: ShardId) -> Option<Roster> {
         let read = |(_, dir): (u32, PathBuf)| {
-            let engine = Engine::open_damaged(&dir).ok()?;
+            let engine = Engine::open_damaged(&self.engine.db.files, &dir).ok()?;
             let value =
                 engine.buffers.of(shard).get(Keys::new(shard).meta(Meta::Roster)).ok()??;
             decode_meta(shard, "roster", value).ok()
@@ -116,7 +123,7 @@ impl Store {
         shard: ShardId,
         number: u32,
     ) -> Result<ReceivedSnapshot, StorageError> {
-        let damaged = Engine::open_damaged(dir)?;
+        let damaged = Engine::open_damaged(&self.engine.db.files, dir)?;
         let mut source = export(&damaged, damaged.buffers.of(shard))?;
         self.check_free_space(source.disk_bytes())?;
         let mut copy = self.begin_install(shard, &format!("{DAMAGED_PREFIX}{number}"))?;
@@ -140,7 +147,8 @@ impl Store {
     /// If they cannot be deleted.
     pub fn discard_damaged(&self) -> Result<(), StorageError> {
         for (_, dir) in all_damaged(&self.engine.dir)? {
-            fs::remove_dir_all(&dir).map_err(|source| StorageError::io(&dir, source))?;
+            let removed = self.engine.db.files.remove_dir_all(&dir);
+            removed.map_err(|source| StorageError::io(&dir, source))?;
             tracing::info!(dir = %dir.display(), "all data is restored; deleted the damaged files");
         }
         Ok(())

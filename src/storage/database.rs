@@ -10,11 +10,12 @@ use rocksdb::{DB, ReadOptions, ReadTier, WriteBatch, WriteOptions};
 use tokio::sync::watch;
 use tombolo_core::ShardId;
 
-use crate::{StorageError, damage, in_memory, inventory::Inventory};
+use crate::{StorageError, damage, files::Files, in_memory, inventory::Inventory};
 
 /// Its data is not complete: the data of shards is read through [`crate::pairs`].
 pub(crate) struct Database {
     db: DB,
+    pub(crate) files: Files,
     pub(crate) write_options: WriteOptions,
     blocking_options: ReadOptions,
     in_memory_options: ReadOptions,
@@ -39,13 +40,14 @@ impl Deref for Database {
 }
 
 impl Database {
-    pub(crate) fn new(db: DB, format: u32) -> Self {
+    pub(crate) fn new(db: DB, files: Files, format: u32) -> Self {
         let mut write_options = WriteOptions::new();
         write_options.disable_wal(true);
         let mut in_memory_options = ReadOptions::default();
         in_memory_options.set_read_tier(ReadTier::BlockCache);
         Self {
             db,
+            files,
             write_options,
             blocking_options: ReadOptions::default(),
             in_memory_options,
@@ -93,7 +95,7 @@ impl Database {
                 is_first
             });
             if is_first {
-                damage::mark_damaged(self.db.path(), &reason);
+                damage::mark_damaged(&self.files, self.db.path(), &reason);
             }
         }
         error

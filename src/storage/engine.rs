@@ -8,7 +8,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, fs,
     path::{Path, PathBuf},
-    sync::{Arc, OnceLock, Weak, atomic::Ordering},
+    sync::{Arc, Weak, atomic::Ordering},
 };
 
 use parking_lot::Mutex;
@@ -19,12 +19,15 @@ use rocksdb::{
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::watch;
 use tombolo_core::{ShardId, split::SHARD_IDS_MAX};
+use tombolo_encrypted_env::ListedFile;
+use tombolo_encryption::Keyring;
 use tombolo_sabotage::Bug;
 
 pub(crate) use crate::format::check_format;
 use crate::{
     StorageError, StoreConfig, blobs, copy, damage,
     database::Database,
+    files::Files,
     format,
     layout::{self, Keys, Meta, STORE_OWNER_KEY},
     pairs::Buffers,
@@ -66,6 +69,8 @@ pub(crate) struct Engine {
     reserve_bytes: u64,
     /// The latest incarnation for which a copy was attempted. Locked during the attempt.
     pub(crate) copied: Mutex<u32>,
+    /// The files that a renewal has listed, and not yet rewritten. Locked during a step.
+    pub(crate) to_renew: Mutex<Vec<ListedFile>>,
 }
 
 impl fmt::Debug for Store {
@@ -93,6 +98,7 @@ impl Engine {
             receiving: Mutex::default(),
             reserve_bytes: config.reserve_bytes,
             copied: Mutex::default(),
+            to_renew: Mutex::default(),
         })
     }
 
@@ -109,9 +115,9 @@ impl Engine {
     }
 
     /// Opens a damaged store that was set aside in `dir`, to salvage its data.
-    pub(crate) fn open_damaged(dir: &Path) -> Result<Arc<Self>, StorageError> {
+    pub(crate) fn open_damaged(files: &Files, dir: &Path) -> Result<Arc<Self>, StorageError> {
         let config = StoreConfig { block_cache_bytes: 1 << 20, ..StoreConfig::default() };
-        let mut options = db_options(config);
+        let mut options = db_options(config, files);
         // A missing file only affects the shards in it.
         options.set_paranoid_checks(false);
         let db = DB::open_for_read_only(&options, dir, false);
@@ -122,7 +128,7 @@ impl Engine {
             return Err(StorageError::Corrupt { shard: None, location, detail });
         }
         // Its version may be unreadable, and is not needed.
-        Self::read_only(Database::new(db, 0), dir, options).map(Arc::new)
+        Self::read_only(Database::new(db, files.clone(), 0), dir, options).map(Arc::new)
     }
 
     /// Returns the approximate size of a shard's table files and blobs.
@@ -160,32 +166,47 @@ impl Store {
     /// [`StorageError::Locked`] if it is open elsewhere, [`StorageError::NewerFormat`] if a newer
     /// version has written it, [`StorageError::Corrupt`] if it is damaged.
     pub fn open(dir: &Path, config: StoreConfig) -> Result<Self, StorageError> {
-        let db_dir = dir.join("db");
+        Self::open_with(dir, config, None)
+    }
+
+    /// Like [`open`](Self::open). With a keyring, all files are encrypted.
+    ///
+    /// # Errors
+    /// Also if the store was created with another keyring, or with none. Nothing has changed then.
+    pub fn open_with(
+        dir: &Path,
+        config: StoreConfig,
+        keyring: Option<Keyring>,
+    ) -> Result<Self, StorageError> {
+        let (files, db_dir) = (Files::new(dir, keyring), dir.join("db"));
+        files.check_keyring(&db_dir)?;
+        files.repair_current(&db_dir)?;
         fs::create_dir_all(&db_dir).map_err(|source| StorageError::io(&db_dir, source))?;
-        damage::set_aside(dir, &db_dir)?;
+        damage::set_aside(&files, dir, &db_dir)?;
         start_threads(dir)?;
-        let options = db_options(config);
+        let options = db_options(config, &files);
         let open = || {
             let db = DB::open(&options, &db_dir).map_err(|error| open_error(dir, &error))?;
             format::upgrade(&db, dir)?;
             let version = check_format(&db, dir)?;
-            blobs::check_files(&db)?;
+            blobs::check_files(&db, files.header_bytes())?;
             if format::PACKED <= version {
                 format::allow_blobs(&db);
             }
-            Ok::<_, StorageError>(Database::new(db, version))
+            Ok::<_, StorageError>(Database::new(db, files.clone(), version))
         };
         let db = open().or_else(|error| {
             // Other errors may be caused by a newer version's files, which must be left alone.
             if !error.is_damaged_file() {
                 return Err(error);
             }
-            damage::mark_damaged(&db_dir, &error.to_string());
-            damage::set_aside(dir, &db_dir)?;
+            damage::mark_damaged(&files, &db_dir, &error.to_string());
+            damage::set_aside(&files, dir, &db_dir)?;
             open()
         })?;
-        snapshot_install::clean_leftovers(dir)?;
-        copy::clean_leftovers(dir)?;
+        snapshot_install::clean_leftovers(&files, dir)?;
+        copy::clean_leftovers(&files, dir)?;
+        files.clean_leftovers(dir)?;
         db.load_inventory(dir)?;
         Ok(Self { engine: Arc::new(Engine::new(db, dir, options, &config)?) })
     }
@@ -323,14 +344,12 @@ impl Store {
 }
 
 /// Options of table files that are created outside of RocksDB, to be ingested.
-pub(crate) fn table_options() -> &'static Options {
-    static OPTIONS: OnceLock<Options> = OnceLock::new();
-    OPTIONS.get_or_init(|| {
-        let mut options = Options::default();
-        options.set_compression_type(DBCompressionType::Lz4);
-        options.set_block_based_table_factory(&block_options(None));
-        options
-    })
+pub(crate) fn table_options(files: &Files) -> Options {
+    let mut options = Options::default();
+    options.set_compression_type(DBCompressionType::Lz4);
+    options.set_block_based_table_factory(&block_options(None));
+    files.configure(&mut options);
+    options
 }
 
 fn block_options(cache: Option<&Cache>) -> BlockBasedOptions {
@@ -359,7 +378,7 @@ fn block_options(cache: Option<&Cache>) -> BlockBasedOptions {
     blocks
 }
 
-pub(crate) fn db_options(config: StoreConfig) -> Options {
+pub(crate) fn db_options(config: StoreConfig, files: &Files) -> Options {
     // The manifest has keys, so it must not take long until RocksDB replaces it (`purge`). The bindings
     // have no setter for its growth. With the default, a purge only takes longer.
     let growth = Options::default().get_options_from_string("max_manifest_space_amp_pct=25");
@@ -394,6 +413,7 @@ pub(crate) fn db_options(config: StoreConfig) -> Options {
     options.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
+    files.configure(&mut options);
     options
 }
 

@@ -28,6 +28,7 @@ use crate::{
     StorageError, StoreConfig, blobs,
     database::Database,
     engine::db_options,
+    files::Files,
     in_memory,
     layout::{Keys, Kind, Meta, PREFIX_BYTES, STORE_FORMAT_KEY},
     shard::{decode_meta, decode_whole, encode_meta},
@@ -75,7 +76,7 @@ pub fn has_format_5(dir: &Path) -> bool {
     let db_dir = dir.join("db");
     let config = StoreConfig { block_cache_bytes: 1 << 20, ..StoreConfig::default() };
     db_dir.join("CURRENT").exists()
-        && DB::open_for_read_only(&db_options(config), &db_dir, false)
+        && DB::open_for_read_only(&db_options(config, &Files::default()), &db_dir, false)
             .is_ok_and(|db| is_format_5(&db, dir))
 }
 

@@ -1,4 +1,4 @@
-//! The data store: all shards of a node in one RocksDB. The only crate that uses RocksDB.
+//! The data store: all shards of a node in one RocksDB. The only crate that opens RocksDB.
 //!
 //! A [`Store`] is one database with one column family, written without a write-ahead log, because
 //! the Raft log can be replayed. All data of a shard is in one contiguous key range, so that a
@@ -15,6 +15,8 @@
 //! * A reader that sees a frontier also sees all data that it covers.
 //! * Damaged data is an error that names the shard and, except for a damaged blob, the file. It is
 //!   never skipped, and never causes a panic.
+//! * The files of an open store are read, written, renamed and deleted through `files`, because they
+//!   may be encrypted.
 //!
 //! All calls block on disk I/O, so asynchronous callers run them on blocking threads. Exceptions
 //! are [`ShardStore::try_apply`] and reads under [`in_memory()`], which return instead of
@@ -41,6 +43,7 @@ mod damage;
 mod database;
 mod engine;
 mod error;
+mod files;
 mod format;
 pub mod history;
 mod in_memory;
@@ -53,6 +56,7 @@ mod pairs;
 mod policies;
 mod purge;
 mod read;
+mod renewal;
 mod requests;
 mod seal;
 mod search;
@@ -83,6 +87,7 @@ pub use namespace_snapshot::NamespaceSnapshot;
 pub use policies::PolicyState;
 pub use purge::{Purge, PurgeWait, PurgedNamespace, PurgedShard};
 pub use read::{PinnedRecords, ScanPage, ScanRange};
+pub use renewal::Renewal;
 pub use search::{Found, Quota, SKIPPED_MAX, Search};
 pub use shard::{Position, ShardStore};
 pub use sizes::NamespaceSize;

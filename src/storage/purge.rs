@@ -5,7 +5,8 @@
 //! * blob files, until their other blobs are moved;
 //! * the manifest, which has the first and the last key of every table file that it has seen;
 //! * replaced files, until the last iterator over them has ended;
-//! * partly received Raft snapshots.
+//! * partly received Raft snapshots;
+//! * the temporary file of a renewal.
 //!
 //! Not here: when to purge, and the Raft log (`tombolo-shard`); copies of the whole store (`copy`,
 //! `damage`).
@@ -25,6 +26,7 @@ pub use self::notes::{PurgedNamespace, PurgedShard};
 use crate::{
     BlobCompaction, StorageError, Store,
     compaction::{STEP_BYTES, check_step_space, split},
+    files::CURRENT,
     layout::{self, Keys, Kind, STORE_FILLER_PREFIX},
 };
 
@@ -175,6 +177,7 @@ impl Purge {
                 }
                 let dir = store.engine.db.path();
                 tombolo_files::sync_dir(dir).map_err(|source| StorageError::io(dir, source))?;
+                store.engine.db.files.clean_leftovers(store.dir())?;
                 self.phase = Phase::Done;
             }
             Phase::Done => {}
@@ -238,9 +241,10 @@ impl Store {
     }
 
     fn manifest_name(&self) -> Result<String, StorageError> {
-        let path = self.engine.db.path().join("CURRENT");
-        let name = fs::read_to_string(&path).map_err(|source| StorageError::io(&path, source))?;
-        Ok(name.trim_end().to_owned())
+        let path = self.engine.db.path().join(CURRENT);
+        let name = self.engine.db.files.read(&path);
+        let name = name.map_err(|source| StorageError::io(&path, source))?;
+        Ok(String::from_utf8_lossy(&name).trim_end().to_owned())
     }
 
     /// Adds a table file with a long last key. RocksDB replaces its manifest only when that has grown

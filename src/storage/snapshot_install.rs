@@ -19,12 +19,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use rocksdb::{IngestExternalFileOptions, SstFileWriter, WriteBatch};
+use rocksdb::{IngestExternalFileOptions, WriteBatch};
 use tombolo_core::{ShardId, level, roster::Roster, split::SHARD_IDS_MAX};
+use tombolo_encrypted_env::TableWriter;
 
 use crate::{
     Position, ShardStore, SnapshotTotals, StorageError, Store,
     engine::{Engine, table_options},
+    files::Files,
     format,
     layout::{self, Kind, Meta, PREFIX_BYTES},
     seal::StoredSeal,
@@ -48,7 +50,7 @@ pub struct SnapshotInstall {
     done: Progress,
     /// The progress including the open file.
     current: Progress,
-    open: Option<SstFileWriter<'static>>,
+    open: Option<TableWriter>,
 }
 
 /// A complete received snapshot, ready to be installed.
@@ -69,6 +71,10 @@ struct Claim {
 }
 
 impl Claim {
+    fn files(&self) -> &Files {
+        &self.engine.db.files
+    }
+
     /// Keeps the metadata that the installation needs, and gives the store the format for it.
     fn note_meta(
         &self,
@@ -130,12 +136,12 @@ impl Store {
             self.engine.note_stored(shard);
         }
 
-        let shard_dir = shard_dir(&self.engine.dir, shard);
+        let (files, shard_dir) = (claim.files(), shard_dir(&self.engine.dir, shard));
         let dir = shard_dir.join(snapshot_id);
         fs::create_dir_all(&dir).map_err(|source| StorageError::io(&dir, source))?;
-        remove_all_but(&shard_dir, |path| path == dir)?;
-        let done = Progress::load(&dir).unwrap_or_default();
-        remove_incomplete(&dir, done.files.len())?;
+        remove_all_but(files, &shard_dir, |path| path == dir)?;
+        let done = Progress::load(files, &dir).unwrap_or_default();
+        remove_incomplete(files, &dir, done.files.len())?;
         Ok(SnapshotInstall {
             claim,
             id: snapshot_id.to_owned(),
@@ -149,7 +155,7 @@ impl Store {
     /// Returns the id of the snapshot of which a shard has received a part. Blocks on disk I/O.
     pub fn partial_snapshot_id(&self, shard: ShardId) -> Option<String> {
         let dirs = list(&shard_dir(&self.engine.dir, shard)).ok()?;
-        let dir = dirs.iter().find(|dir| Progress::load(dir).is_some())?;
+        let dir = dirs.iter().find(|dir| Progress::load(&self.engine.db.files, dir).is_some())?;
         Some(dir.file_name()?.to_str()?.to_owned())
     }
 
@@ -163,8 +169,8 @@ impl Store {
         if !self.engine.receiving.lock().insert(shard) {
             return Ok(false);
         }
-        let _claim = Claim { engine: Arc::clone(&self.engine), shard };
-        remove(&dir).map(|()| true)
+        let claim = Claim { engine: Arc::clone(&self.engine), shard };
+        remove(claim.files(), &dir).map(|()| true)
     }
 }
 
@@ -286,9 +292,9 @@ impl SnapshotInstall {
     fn open_file(&mut self) -> Result<(), StorageError> {
         if self.open.is_none() {
             let path = Progress::file_path(&self.dir, self.done.files.len());
-            let file = SstFileWriter::create(table_options());
-            let opened = file.open(&path);
-            opened.map_err(|error| StorageError::engine(Some(self.claim.shard), &error))?;
+            let file = TableWriter::create(table_options(self.claim.files()), &path);
+            let file =
+                file.map_err(|error| StorageError::engine(Some(self.claim.shard), &error))?;
             self.open = Some(file);
         }
         Ok(())
@@ -315,7 +321,7 @@ impl SnapshotInstall {
         let size = fs::metadata(&path).map_err(|source| StorageError::io(&path, source))?.len();
         self.current.files.push(size);
         self.current.part_start = Bytes::from(end);
-        self.current.store(&self.dir)?;
+        self.current.store(self.claim.files(), &self.dir)?;
         self.done = self.current.clone();
         Ok(())
     }
@@ -323,7 +329,7 @@ impl SnapshotInstall {
     fn discard(&mut self) -> Result<(), StorageError> {
         self.done = Progress::default();
         self.current = Progress::default();
-        fs::remove_dir_all(&self.dir).map_err(|source| StorageError::io(&self.dir, source))
+        remove(self.claim.files(), &self.dir)
     }
 }
 
@@ -342,7 +348,7 @@ impl Drop for ReceivedSnapshot {
     /// If it was installed, its files have been moved into the store. Otherwise, they are no longer
     /// needed.
     fn drop(&mut self) {
-        if let Err(error) = fs::remove_dir_all(&self.dir) {
+        if let Err(error) = self.claim.files().remove_dir_all(&self.dir) {
             let shard = self.claim.shard;
             tracing::warn!(%shard, %error, "cannot delete the directory of a received snapshot");
         }
@@ -442,7 +448,7 @@ pub(crate) fn partly_received(dir: &Path) -> Result<BTreeSet<ShardId>, StorageEr
 }
 
 /// Removes partial snapshots that cannot be resumed: those without progress, and old ones.
-pub(crate) fn clean_leftovers(dir: &Path) -> Result<(), StorageError> {
+pub(crate) fn clean_leftovers(files: &Files, dir: &Path) -> Result<(), StorageError> {
     let all = dir.join("snapshot-in");
     if !all.exists() {
         return Ok(());
@@ -451,31 +457,37 @@ pub(crate) fn clean_leftovers(dir: &Path) -> Result<(), StorageError> {
         let changed = fs::metadata(path).and_then(|dir| dir.modified());
         let age = changed.map(|changed| SystemTime::now().duration_since(changed));
         let is_expired = age.is_ok_and(|age| age.is_ok_and(|age| LEFTOVER_AGE < age));
-        !is_expired && Progress::load(path).is_some()
+        !is_expired && Progress::load(files, path).is_some()
     };
     for shard in list(&all)? {
         if shard.is_dir() {
-            remove_all_but(&shard, is_usable)?;
+            remove_all_but(files, &shard, is_usable)?;
         }
     }
     Ok(())
 }
 
-fn remove_all_but(dir: &Path, keep: impl Fn(&Path) -> bool) -> Result<(), StorageError> {
+fn remove_all_but(
+    files: &Files,
+    dir: &Path,
+    keep: impl Fn(&Path) -> bool,
+) -> Result<(), StorageError> {
     for path in list(dir)? {
         if !keep(&path) {
-            remove(&path)?;
+            remove(files, &path)?;
         }
     }
     Ok(())
 }
 
 /// Removes table files that are not complete.
-fn remove_incomplete(dir: &Path, complete: usize) -> Result<(), StorageError> {
+fn remove_incomplete(files: &Files, dir: &Path, complete: usize) -> Result<(), StorageError> {
     let complete_files: Vec<PathBuf> =
         (0..complete).map(|number| Progress::file_path(dir, number)).collect();
     let is_progress = |path: &Path| complete > 0 && path.ends_with("progress");
-    remove_all_but(dir, |path| is_progress(path) || complete_files.iter().any(|file| file == path))
+    remove_all_but(files, dir, |path| {
+        is_progress(path) || complete_files.iter().any(|file| file == path)
+    })
 }
 
 fn list(dir: &Path) -> Result<Vec<PathBuf>, StorageError> {
@@ -485,9 +497,9 @@ fn list(dir: &Path) -> Result<Vec<PathBuf>, StorageError> {
     read().map_err(|source| StorageError::io(dir, source))
 }
 
-fn remove(path: &Path) -> Result<(), StorageError> {
-    let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-    removed.map_err(|source| StorageError::io(path, source))
+fn remove(files: &Files, path: &Path) -> Result<(), StorageError> {
+    let remove = || if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    files.changing_names(remove).map_err(|source| StorageError::io(path, source))
 }
 
 #[cfg(test)]

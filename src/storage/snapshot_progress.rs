@@ -13,9 +13,8 @@ use tombolo_core::{
     DecodeError,
     codec::{Reader, Writer},
 };
-use tombolo_files::Access;
 
-use crate::{SnapshotTotals, StorageError};
+use crate::{SnapshotTotals, StorageError, files::Files};
 
 const PROGRESS_VERSION: u8 = 1;
 const NAME: &str = "progress";
@@ -45,8 +44,8 @@ impl Progress {
     }
 
     /// Loads the progress in `dir`, if the transfer can continue from it.
-    pub(crate) fn load(dir: &Path) -> Option<Self> {
-        let bytes = fs::read(dir.join(NAME)).ok()?;
+    pub(crate) fn load(files: &Files, dir: &Path) -> Option<Self> {
+        let bytes = files.read(&dir.join(NAME)).ok()?;
         let progress = Self::from_bytes(Bytes::from(bytes)).ok()?;
         let is_complete = progress.files.iter().enumerate().all(|(number, &size)| {
             fs::metadata(Self::file_path(dir, number)).is_ok_and(|file| file.len() == size)
@@ -55,10 +54,8 @@ impl Progress {
     }
 
     /// Replaces the progress file.
-    pub(crate) fn store(&self, dir: &Path) -> Result<(), StorageError> {
-        let path = dir.join(NAME);
-        tombolo_files::replace_own(&path, &self.to_bytes(), Access::Default)
-            .map_err(|source| StorageError::io(&path, source))
+    pub(crate) fn store(&self, files: &Files, dir: &Path) -> Result<(), StorageError> {
+        files.replace(&dir.join(NAME), &self.to_bytes())
     }
 
     fn to_bytes(&self) -> Bytes {
@@ -117,7 +114,7 @@ mod tests {
 
     #[test]
     fn progress_round_trips_and_is_ignored_if_damaged() {
-        let dir = tempfile::tempdir().unwrap();
+        let (dir, files) = (tempfile::tempdir().unwrap(), Files::default());
         let progress = Progress {
             totals: SnapshotTotals { chunks: 3, pairs: 9, bytes: 400, crc: 7 },
             files: vec![],
@@ -127,16 +124,16 @@ mod tests {
             membership: None,
             seal: Some(Bytes::from_static(b"s")),
         };
-        progress.store(dir.path()).unwrap();
-        assert_eq!(Progress::load(dir.path()), Some(progress.clone()));
+        progress.store(&files, dir.path()).unwrap();
+        assert_eq!(Progress::load(&files, dir.path()), Some(progress.clone()));
 
         let mut bytes = progress.to_bytes().to_vec();
         bytes[3] ^= 1;
         fs::write(dir.path().join(NAME), bytes).unwrap();
-        assert_eq!(Progress::load(dir.path()), None);
+        assert_eq!(Progress::load(&files, dir.path()), None);
 
         let missing = Progress { files: vec![10], ..progress };
-        missing.store(dir.path()).unwrap();
-        assert_eq!(Progress::load(dir.path()), None);
+        missing.store(&files, dir.path()).unwrap();
+        assert_eq!(Progress::load(&files, dir.path()), None);
     }
 }

@@ -50,18 +50,22 @@ pub(crate) const SIBLINGS: NamespaceId = NamespaceId(17);
 pub(crate) const SHARD: ShardId = ShardId(3);
 const BRANCH: u32 = 5;
 
+pub(crate) fn small_config() -> StoreConfig {
+    StoreConfig {
+        record_cache_bytes: 1 << 20,
+        block_cache_bytes: 1 << 20,
+        memtable_bytes: 2 << 20,
+        reserve_bytes: 0,
+        ..StoreConfig::default()
+    }
+}
+
 pub(crate) fn open(dir: &Path) -> (Store, ShardStore) {
     open_with_cache(dir, 1 << 20)
 }
 
 pub(crate) fn open_with_cache(dir: &Path, record_cache_bytes: usize) -> (Store, ShardStore) {
-    let small = StoreConfig {
-        record_cache_bytes,
-        block_cache_bytes: 1 << 20,
-        memtable_bytes: 2 << 20,
-        reserve_bytes: 0,
-        ..StoreConfig::default()
-    };
+    let small = StoreConfig { record_cache_bytes, ..small_config() };
     let store = Store::open(dir, small).unwrap();
     let shard = store.shard(SHARD).unwrap();
     (store, shard)
@@ -92,7 +96,7 @@ pub(crate) fn crashed(store: &Store) -> TempDir {
 }
 
 /// Returns the sizes of all files, except for RocksDB's text log.
-fn listing(dir: &Path) -> BTreeMap<PathBuf, u64> {
+pub(crate) fn listing(dir: &Path) -> BTreeMap<PathBuf, u64> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();

@@ -115,7 +115,8 @@ impl BlobCompaction {
         // An option is set even if the call fails because the disk is full.
         compacted.and(store.set_age_cutoff(0.0))?;
         if store.tables()?.contains_key(number) {
-            let detail = format!("{} was not compacted; `data/db/LOG` has the cause", table.name);
+            let log = store.engine.db.files.log_name();
+            let detail = format!("{} was not compacted; {log} has the cause", table.name);
             return Err(StorageError::Engine { shard: None, detail });
         }
         Ok(())

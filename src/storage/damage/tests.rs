@@ -124,7 +124,7 @@ fn several_damaged_stores_are_kept() {
     drop((store, shard));
     let (store, shard) = open(dir.path());
     drop((store, shard));
-    mark_damaged(&dir.path().join("db"), "again");
+    mark_damaged(&Files::default(), &dir.path().join("db"), "again");
 
     let (store, _shard) = open(dir.path());
 

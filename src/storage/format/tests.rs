@@ -121,7 +121,7 @@ fn an_upgrade_drops_partly_received_snapshots() {
 #[test]
 fn nothing_is_salvaged_from_a_damaged_store_of_format_5() {
     let dir = store_of_format_5();
-    damage::mark_damaged(&dir.path().join("db"), "a test");
+    damage::mark_damaged(&Files::default(), &dir.path().join("db"), "a test");
     let (store, shard) = open(dir.path());
     assert!(store.salvage(shard.id(), 0).unwrap().is_none());
     assert!(dir.path().join("damaged-1/CURRENT").exists());
