@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use tokio::{runtime::Runtime, signal::unix::SignalKind};
 use tombolo::{
-    InvalidKeyFile, assignment,
+    InvalidKeyFile, KeyProblem, assignment,
     config::{self, Config, FlagValue, LoadedConfig},
     node, stored,
     telemetry::{self, LogQueue},
@@ -108,6 +108,8 @@ enum ConfigCommand {
         #[arg(long)]
         origin: bool,
     },
+    /// Print the secret cluster key of a node, which a new region needs.
+    ClusterKey(ServerArgs),
     /// Print an example with all keys and comments.
     Example,
 }
@@ -264,7 +266,7 @@ fn print(text: &str) -> ExitCode {
 fn run_config_command(command: ConfigCommand) -> ExitCode {
     let (args, origin) = match &command {
         ConfigCommand::Example => return print(&Config::example()),
-        ConfigCommand::Check(args) => (args, None),
+        ConfigCommand::Check(args) | ConfigCommand::ClusterKey(args) => (args, None),
         ConfigCommand::Show { server, origin } => (server, Some(*origin)),
     };
     let loaded = match args.load() {
@@ -273,6 +275,9 @@ fn run_config_command(command: ConfigCommand) -> ExitCode {
     };
     if let Some(origin) = origin {
         return print(&loaded.show(origin));
+    }
+    if matches!(command, ConfigCommand::ClusterKey(_)) {
+        return print_cluster_key(&loaded);
     }
     match check(&loaded) {
         Ok(warnings) => {
@@ -284,6 +289,15 @@ fn run_config_command(command: ConfigCommand) -> ExitCode {
         }
         Err(problems) => fail(&problems, ExitCode::from(USAGE)),
     }
+}
+
+fn print_cluster_key(loaded: &LoadedConfig) -> ExitCode {
+    if loaded.is_unassigned {
+        let dir = loaded.config.data_dir.display();
+        return refuse(&anyhow::anyhow!("the data directory {dir} belongs to no cluster yet"));
+    }
+    node::cluster_key(&loaded.config)
+        .map_or_else(|error| refuse(&error), |key| print(&(key + "\n")))
 }
 
 /// Checks what loading a configuration does not. Returns the warnings, or one line for each problem.
@@ -339,7 +353,8 @@ fn run_server(args: &ServerArgs) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!(target: "tombolo::cli", error = format!("{error:#}"), "the node stopped");
-            let is_invalid = error.is::<InvalidKeyFile>() || error.is::<TlsError>();
+            let is_invalid =
+                error.is::<InvalidKeyFile>() || error.is::<KeyProblem>() || error.is::<TlsError>();
             fail(&one_line(&error), if is_invalid { USAGE.into() } else { ExitCode::FAILURE })
         }
     }

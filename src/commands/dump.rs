@@ -13,6 +13,7 @@ use crate::connection::{Connection, DEFAULT_NAMESPACE};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::lines::{FileType, LineFormat, Record, is_stream};
+use crate::master_key::MasterKeyArgs;
 use crate::progress::Progress;
 use crate::read_level::{ReadLevel, parse_consistency};
 use crate::stored::StoredRecord;
@@ -75,6 +76,8 @@ pub struct Dump {
     #[arg(long, value_name = "NUMBERS", value_delimiter = ',', requires = "data_dir", conflicts_with_all = ["endpoint", "context", "consistency"])]
     pub shards: Vec<u16>,
     #[command(flatten)]
+    pub key: MasterKeyArgs,
+    #[command(flatten)]
     pub connection: Connection,
 }
 
@@ -89,6 +92,10 @@ pub(crate) async fn dump(args: &Dump, io: &mut Io) -> Result<Exit, Failure> {
     }
     if args.resume && (is_stream(&args.file) || compression.is_some()) {
         return Err(Failure::Usage("--resume requires a FILE that is not compressed".into()));
+    }
+    if args.data_dir.is_none() && args.key.source().is_some() {
+        let text = "--key-file and --key-command require --data-dir; they do not encrypt the dump";
+        return Err(Failure::Usage(text.into()));
     }
     let written = if args.resume { args.read_written(format, &prefix)? } else { None };
     let after = written.as_ref().and_then(|it| it.last.as_ref()).map(Record::position);
@@ -199,9 +206,10 @@ impl Dump {
             Failure::Usage("this program cannot read data directories; use `tombolo`".into())
         })?;
         let name = self.connection.namespace.clone().unwrap_or_else(|| DEFAULT_NAMESPACE.into());
-        let (dir, wanted) = (dir.clone(), name.clone());
+        let (dir, wanted, key) = (dir.clone(), name.clone(), self.key.clone());
         let shards = Vec::from_iter(self.shards.iter().copied().map(ShardId));
-        let opened = tokio::task::spawn_blocking(move || open(&dir, &wanted, &shards)).await;
+        let open = move || open(&dir, key.keyring(&dir)?, &wanted, &shards).map_err(Failure::from);
+        let opened = tokio::task::spawn_blocking(open).await;
         let namespace = opened.map_err(|error| Failure::Other(error.to_string()))??;
         for shard in namespace.incomplete_shards() {
             writeln!(io.err, "warning: shard {shard} may lack writes: the node was not its host")?;

@@ -31,6 +31,7 @@ mod key;
 mod lines;
 mod load;
 mod lock;
+mod master_key;
 mod meta;
 mod mutate;
 mod output;

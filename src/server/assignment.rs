@@ -17,6 +17,7 @@ use std::{fs, io, path::Path, time::Duration};
 
 use anyhow::{Context, bail};
 use tombolo_core::{level, roster::REPLICAS_MIN};
+use tombolo_encryption::{SmallFile, SmallFiles};
 use tombolo_files::{Access, sync_dir};
 use tombolo_net::{CertifiedNode, ChannelConfig, Security, host_of};
 use tombolo_proto::internal::v1::{self as pb, node_service_client::NodeServiceClient};
@@ -24,7 +25,10 @@ use tombolo_text::SMALL_FILE_BYTES_MAX;
 use toml::{Table, Value};
 use tonic::{Code, Status};
 
-use crate::config::{self, BAD_CERTIFICATES, Config};
+use crate::{
+    config::{self, BAD_CERTIFICATES, Config},
+    encryption::CheckedKey,
+};
 
 /// The file in the data directory.
 pub(crate) const FILE: &str = "cluster.toml";
@@ -35,7 +39,7 @@ const JOINED_FILE: &str = "joined";
 /// Exists until a new region is confirmed.
 const NEW_REGION_FILE: &str = "new-region";
 /// The newest release level of the version that created the directory. Versions of level 1 wrote none.
-const FIRST_LEVEL_FILE: &str = "first-level";
+pub(crate) const FIRST_LEVEL_FILE: &str = "first-level";
 const HEADER: &str =
     "# Which node of which cluster this directory belongs to. Written by `tombolo server`.\n";
 /// Time between two requests to join.
@@ -132,9 +136,15 @@ impl Assignment {
         format!("{HEADER}{table}")
     }
 
-    /// Writes the file. It contains a secret.
-    fn store(&self, data_dir: &Path) -> anyhow::Result<()> {
-        write_durably(data_dir, FILE, self.to_toml())
+    /// Writes the file. It contains the cluster key, unless the directory is encrypted.
+    fn store(&self, data_dir: &Path, files: &SmallFiles) -> anyhow::Result<()> {
+        let mut readable = self.clone();
+        if files.keyring().is_some() {
+            let key = std::mem::take(&mut readable.cluster_key);
+            let written = files.write(SmallFile::ClusterKey, key.as_bytes());
+            written.with_context(|| format!("cannot write to {}", data_dir.display()))?;
+        }
+        write_durably(data_dir, FILE, readable.to_toml())
     }
 }
 
@@ -164,8 +174,12 @@ pub fn found(config: &Config) -> anyhow::Result<()> {
         regions: vec![config::Region { name, number: 1, link }],
         tls_domain: config.tls.domain.clone(),
     };
+    let locked = CheckedKey::read_blocking(config)?.lock()?;
+    if config.data_dir.join(FILE).exists() {
+        bail!("another process has just started with the same data directory");
+    }
     write_durably(&config.data_dir, NEW_REGION_FILE, "")?;
-    assignment.store(&config.data_dir)?;
+    assignment.store(&config.data_dir, &locked.files)?;
     tracing::info!(
         cluster = assignment.cluster_id,
         region = assignment.region,
@@ -187,6 +201,7 @@ pub async fn join(config: &Config, address: &str) -> anyhow::Result<()> {
         Security::of_node(&config.tls, &config.cluster_id, &config.region, config.node_id)
             .context(BAD_CERTIFICATES)?
             .to_region(&config.region);
+    let locked = CheckedKey::read(config).await?.lock()?;
     let request = join_request(config, directory_id(&config.data_dir)?)?;
     let mut reported = String::new();
     let admitted = loop {
@@ -208,7 +223,7 @@ pub async fn join(config: &Config, address: &str) -> anyhow::Result<()> {
         }
     };
     let assignment = Assignment { tls_domain: config.tls.domain.clone(), ..decode(admitted)? };
-    assignment.store(&config.data_dir)?;
+    assignment.store(&config.data_dir, &locked.files)?;
     tracing::info!(
         cluster = assignment.cluster_id,
         region = assignment.region,

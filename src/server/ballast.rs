@@ -9,7 +9,7 @@ use std::{fmt::Display, fs, io, path::Path};
 use rustix::fs::{FallocateFlags, fallocate};
 use tombolo_storage::disk_free_bytes;
 
-const FILE: &str = "ballast";
+pub(crate) const FILE: &str = "ballast";
 /// The file is created only if the disk has this many times its size free.
 const FREE_SPACE_FACTOR: u64 = 8;
 

@@ -11,16 +11,19 @@
 //! Not here: the tokens (`tombolo_core::token`), and the settings (`config`).
 
 mod file;
+mod stored;
 
 use std::{
-    fs,
+    io::ErrorKind,
     path::{Path, PathBuf},
 };
 
 use anyhow::{Context, bail};
 use tombolo_core::token::TokenKey;
+use tombolo_encryption::{SmallFile, SmallFiles};
 
 use self::file::{KeyFile, MARK, is_comment, keys_in};
+pub(crate) use self::stored::has_encrypted_key;
 use crate::{
     assignment,
     config::{ClusterKeyMode, Config},
@@ -28,7 +31,7 @@ use crate::{
 };
 
 /// The file in the data directory with the fingerprints of the first keys, one per line.
-const FIRST_KEYS_FILE: &str = "first-keys";
+const FIRST_KEYS_FILE: SmallFile = SmallFile::FirstKeys;
 
 /// The context of every error of the key file.
 #[derive(Debug, thiserror::Error)]
@@ -49,12 +52,18 @@ impl ClusterKeys {
     ///
     /// # Errors
     /// If the key file cannot be read, contains no valid key, or is accessible to all users.
-    pub(crate) fn load(config: &Config) -> anyhow::Result<Self> {
+    pub(crate) fn load(config: &Config, files: &SmallFiles) -> anyhow::Result<Self> {
         let (secrets, spare) = match &config.cluster_key_file {
-            Some(path) => read(config, path).with_context(|| InvalidKeyFile(path.clone()))?,
+            Some(path) => {
+                read(config, path, files).with_context(|| InvalidKeyFile(path.clone()))?
+            }
             None => {
-                let secrets = config.cluster_key.iter().chain(&config.accepted_cluster_key);
-                (secrets.map(|secret| secret.expose().to_owned()).collect(), None)
+                let current = match &config.cluster_key {
+                    Some(key) => Some(key.expose().to_owned()),
+                    None => stored::read_encrypted(&config.data_dir, files)?,
+                };
+                let accepted = config.accepted_cluster_key.iter().map(|it| it.expose().to_owned());
+                (current.into_iter().chain(accepted).collect(), None)
             }
         };
         let key = |secret: &str| TokenKey::new(&config.cluster_id, secret.as_bytes());
@@ -86,13 +95,15 @@ impl ClusterKeys {
     ///
     /// # Errors
     /// If a new directory cannot be written. In an existing one, the next start tries again.
-    pub(crate) fn record_first(&self, config: &Config) -> anyhow::Result<()> {
-        let dir = &config.data_dir;
-        if dir.join(FIRST_KEYS_FILE).exists() {
+    pub(crate) fn record_first(&self, config: &Config, files: &SmallFiles) -> anyhow::Result<()> {
+        let (dir, path) = (&config.data_dir, files.path(FIRST_KEYS_FILE));
+        if path.exists() {
             return Ok(());
         }
         let lines: String = self.secrets.iter().map(|it| fingerprint(config, it) + "\n").collect();
-        match assignment::write_durably(dir, FIRST_KEYS_FILE, lines) {
+        directory::create(dir)?;
+        let written = files.write(FIRST_KEYS_FILE, lines.as_bytes());
+        match written.with_context(|| format!("cannot write {}", path.display())) {
             // The node has to start also on a full disk.
             Err(error) if directory::shard_count(dir).is_some() => {
                 tracing::warn!("{error:#}");
@@ -110,7 +121,11 @@ fn fingerprint(config: &Config, secret: &str) -> String {
 
 /// Returns the keys in the file, and a spare one: the key with which nodes that read the same file
 /// differently authenticate tokens.
-fn read(config: &Config, path: &Path) -> anyhow::Result<(Vec<String>, Option<String>)> {
+fn read(
+    config: &Config,
+    path: &Path,
+    files: &SmallFiles,
+) -> anyhow::Result<(Vec<String>, Option<String>)> {
     let file = KeyFile::open(path)?;
     let dir = &config.data_dir;
     let mut literal = file.literal_keys();
@@ -118,7 +133,11 @@ fn read(config: &Config, path: &Path) -> anyhow::Result<(Vec<String>, Option<Str
     if literal.len() > 1 && !allows_two {
         literal.clear();
     }
-    let recorded = fs::read_to_string(dir.join(FIRST_KEYS_FILE)).ok();
+    let recorded = match files.read(FIRST_KEYS_FILE) {
+        // No earlier version has written an encrypted directory.
+        Err(error) if error.kind() == ErrorKind::InvalidData => Some(String::new()),
+        read => read.ok().and_then(|bytes| String::from_utf8(bytes).ok()),
+    };
     let is_upgraded = recorded.is_none()
         && directory::shard_count(dir).is_some()
         // The version of that format had no keys.
@@ -126,7 +145,8 @@ fn read(config: &Config, path: &Path) -> anyhow::Result<(Vec<String>, Option<Str
     // The cluster of a node that joins has a key, so it must be one of these lines.
     let joins = config.join || config.join_at.is_some();
     let is_literal = is_upgraded || (joins && literal.iter().all(|line| is_comment(line)));
-    let of_region = assignment::stored_text(dir, "cluster_key");
+    let of_region = assignment::stored_text(dir, "cluster_key")
+        .or_else(|| stored::read_encrypted(dir, files).ok()?);
     let is_in_use = |line: &str| {
         (is_literal && literal.contains(&line))
             || of_region.as_deref() == Some(line)

@@ -17,6 +17,7 @@ mod check;
 mod keys;
 mod load;
 mod memory;
+mod storage;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -29,12 +30,12 @@ use tombolo_replication::ReplicationConfig;
 use tombolo_service::{AccessConfig, Limits, WatchConfig};
 use tombolo_settings::{Setting, TIB, Value, Values, duration, settings};
 use tombolo_shard::{ClockConfig, LedgerConfig, PlacementConfig};
-use tombolo_storage::StoreConfig;
 
 pub use crate::traces::TracingConfig;
 pub use check::Problem;
 pub use keys::{KEYS, documented_keys, render_markdown};
 pub use load::{ConfigError, FlagValue, LoadedConfig, Origin, process_env};
+pub use storage::{KeySettings, Storage};
 pub use tombolo_settings::{Key, Kind, Preset};
 
 pub(crate) const BAD_CERTIFICATES: &str = "cannot use the certificates in [tls]";
@@ -99,7 +100,7 @@ settings! {
         pub placement: PlacementConfig,
         pub raft: RaftConfig,
         pub raft_log: RaftLogConfig,
-        pub storage: StoreConfig,
+        pub storage: Storage,
         pub replication: ReplicationConfig,
         pub ledger: LedgerConfig,
         pub watch: WatchConfig,

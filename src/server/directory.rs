@@ -11,6 +11,7 @@ use std::{fs, path::Path, sync::Arc, time::Duration};
 use anyhow::{Context, bail};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{ShardId, roster::Roster};
+use tombolo_encryption::Keyring;
 use tombolo_raftlog::{Identity, RaftLog};
 use tombolo_shard::{Headroom, Role, catalog::Topology};
 use tombolo_storage::{ShardStore, StorageError, Store};
@@ -37,19 +38,14 @@ pub(crate) struct Directory {
 
 impl Directory {
     /// Opens the directory, or creates it. On a full disk it first deletes the ballast file.
-    pub(crate) fn open(config: &Config) -> anyhow::Result<Self> {
+    pub(crate) fn open(config: &Config, keyring: Option<&Keyring>) -> anyhow::Result<Self> {
         let dir = &config.data_dir;
-        let is_new = !dir.exists();
-        fs::create_dir_all(dir)
-            .with_context(|| format!("cannot create the data directory {}", dir.display()))?;
-        if let (true, Some(parent)) = (is_new, dir.parent()) {
-            sync_directory(parent)?;
-        }
+        create(dir)?;
         ballast::prepare(dir, config.storage.ballast_bytes);
-        let log = open_log(config, &dir.join("raft"))?;
+        let log = open_log(config, &dir.join("raft"), keyring)?;
         let (id, is_new) = claim(config, &log)?;
         plaintext::keep_permission(config)?;
-        let (store, shards) = open_store(config, &dir.join("data"))?;
+        let (store, shards) = open_store(config, &dir.join("data"), keyring)?;
         store.claim(&id).context("the data store and the Raft log do not belong together")?;
         plaintext::end_permission(config)?;
         sync_directory(dir)?;
@@ -81,18 +77,29 @@ impl Directory {
     }
 }
 
+/// Creates a data directory durably, unless it exists.
+pub(crate) fn create(dir: &Path) -> anyhow::Result<()> {
+    let is_new = !dir.exists();
+    fs::create_dir_all(dir)
+        .with_context(|| format!("cannot create the data directory {}", dir.display()))?;
+    if let (true, Some(parent)) = (is_new, dir.parent()) {
+        sync_directory(parent)?;
+    }
+    Ok(())
+}
+
 /// The number of shards that a data directory was created with; `None` if it is new or unreadable.
 pub(crate) fn shard_count(data_dir: &Path) -> Option<u32> {
     Some(RaftLog::identity_in(&data_dir.join("raft"))?.shard_count)
 }
 
-fn open_log(config: &Config, dir: &Path) -> anyhow::Result<RaftLog> {
+fn open_log(config: &Config, dir: &Path, keyring: Option<&Keyring>) -> anyhow::Result<RaftLog> {
     let settings = tombolo_raftlog::Config {
         segment_bytes: config.raft_log.segment_bytes,
         cache_bytes: config.raft_log.cache_bytes,
         spare_segments: config.raft_log.spare_segments(config.storage.flush_log_bytes),
     };
-    let (log, recovery) = RaftLog::open(dir, settings)
+    let (log, recovery) = RaftLog::open_with_keyring(dir, settings, keyring.cloned())
         .with_context(|| format!("cannot open the Raft log in {}", dir.display()))?;
     tracing::info!(
         entries = recovery.entries,
@@ -106,9 +113,13 @@ fn open_log(config: &Config, dir: &Path) -> anyhow::Result<RaftLog> {
 
 /// Opens the data store and loads all shards. A damaged store is replaced by an empty one, which
 /// the Raft groups fill again.
-fn open_store(config: &Config, dir: &Path) -> anyhow::Result<(Store, Vec<ShardStore>)> {
+fn open_store(
+    config: &Config,
+    dir: &Path,
+    keyring: Option<&Keyring>,
+) -> anyhow::Result<(Store, Vec<ShardStore>)> {
     let open = || {
-        Store::open(dir, config.storage)
+        Store::open_with(dir, config.storage.store, keyring.cloned())
             .with_context(|| format!("cannot open the data store in {}", dir.display()))
     };
     let load = |store: &Store| -> Result<Vec<ShardStore>, StorageError> {

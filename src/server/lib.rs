@@ -14,6 +14,7 @@ mod cluster_key;
 pub mod config;
 mod copies;
 mod directory;
+mod encryption;
 pub mod node;
 mod plaintext;
 mod readiness;
@@ -25,3 +26,4 @@ pub mod telemetry;
 mod traces;
 
 pub use cluster_key::InvalidKeyFile;
+pub use encryption::KeyProblem;

@@ -20,7 +20,7 @@ use tombolo_audit::AuditLog;
 use tombolo_consensus::Consensus;
 use tombolo_net::{ConnectionLimit, Security};
 use tombolo_raftlog::RaftLog;
-use tombolo_service::{Access, Admission, Auditor, http};
+use tombolo_service::{Access, Admission, Auditor, Encryption, http};
 use tombolo_shard::{Clock, Shards, Supervisor};
 use tombolo_storage::Store;
 use tombolo_tasks::Tasks;
@@ -30,6 +30,7 @@ use crate::{
     clock_offset::{self, OffsetFile},
     cluster_key::ClusterKeys,
     config::{BAD_CERTIFICATES, Config},
+    encryption::{CheckedKey, DirectoryKeys},
     telemetry::Telemetry,
     traces::Traces,
 };
@@ -67,7 +68,12 @@ pub async fn run(config: Config, telemetry: Telemetry) -> anyhow::Result<()> {
         "node started"
     );
     notify_systemd(sd_notify::NotifyState::Ready);
-    let reload = reload_on_hangup(hangups, node.security.clone(), node.stop_ports.clone());
+    let reload = reload_on_hangup(
+        hangups,
+        node.security.clone(),
+        node.encryption(),
+        node.stop_ports.clone(),
+    );
     node.tasks.spawn("SIGHUP", reload);
     let failure = tokio::select! {
         () = signals.next() => None,
@@ -111,12 +117,31 @@ pub fn check_files(config: &Config) -> Result<Vec<String>, Vec<anyhow::Error>> {
     let Config { tls, cluster_id, region, node_id, .. } = config;
     let certificates = Security::check_node(tls, cluster_id, region, *node_id);
     let receiver = crate::traces::check_files(&config.tracing);
-    match (ClusterKeys::load(config), certificates.context(BAD_CERTIFICATES), receiver) {
+    match (read_keys(config), certificates.context(BAD_CERTIFICATES), receiver) {
         (Ok(keys), Ok(()), Ok(())) => Ok(keys.warnings),
         (keys, own, receiver) => {
             Err([keys.err(), own.err(), receiver.err()].into_iter().flatten().collect())
         }
     }
+}
+
+/// The cluster key with which a node would start.
+///
+/// # Errors
+/// If it has none, or it cannot be read.
+pub fn cluster_key(config: &Config) -> anyhow::Result<String> {
+    Some(read_keys(config)?.secret()).filter(|it| !it.is_empty()).context("the cluster has no key")
+}
+
+fn read_keys(config: &Config) -> anyhow::Result<ClusterKeys> {
+    load_cluster_keys(config, &CheckedKey::read_blocking(config)?)
+}
+
+/// The result also has the warning about the master key.
+fn load_cluster_keys(config: &Config, master_key: &CheckedKey) -> anyhow::Result<ClusterKeys> {
+    let mut keys = ClusterKeys::load(config, &master_key.files)?;
+    keys.warnings.extend(master_key.warning());
+    Ok(keys)
 }
 
 /// Checks what a start needs from its machine, and writes nothing.
@@ -164,10 +189,19 @@ impl Signals {
     }
 }
 
-/// Loads changed certificates at each SIGHUP.
-async fn reload_on_hangup(mut hangups: Signal, security: Security, stop: CancellationToken) {
+/// Loads changed certificates and master keys at each SIGHUP.
+async fn reload_on_hangup(
+    mut hangups: Signal,
+    security: Security,
+    encryption: Option<Arc<dyn Encryption>>,
+    stop: CancellationToken,
+) {
     while let Some(Some(())) = stop.run_until_cancelled(hangups.recv()).await {
         security.reload();
+        if let Some(encryption) = &encryption {
+            // The log and the status have the error.
+            let _ = stop.run_until_cancelled(encryption.reload_master_key()).await;
+        }
     }
 }
 
@@ -179,6 +213,7 @@ pub struct Node {
     consensus: Consensus,
     log: RaftLog,
     store: Store,
+    directory_keys: DirectoryKeys,
     shards: Shards,
     supervisor: Supervisor,
     clock: Arc<Clock>,
@@ -239,6 +274,11 @@ impl Node {
         &self.log
     }
 
+    /// The keys of the data directory, if it is encrypted.
+    pub fn encryption(&self) -> Option<Arc<dyn Encryption>> {
+        Some(Arc::new(self.directory_keys.keys.clone()?))
+    }
+
     /// This node's clock.
     pub fn clock(&self) -> &Clock {
         &self.clock
@@ -267,7 +307,7 @@ impl Node {
     }
 
     /// The completed passes of a periodic task: `cleanup`, `request cleanup`, `membership`,
-    /// `policies`, `drops` or `disk`. Once the number has risen by two, a whole pass over all shards has begun
+    /// `policies`, `drops`, `renewal` or `disk`. Once the number has risen by two, a whole pass over all shards has begun
     /// and ended after this call. It is 0 until the task has started, and for any other name.
     pub fn passes(&self, task: &str) -> u64 {
         self.tasks.passes(task).unwrap_or(0)

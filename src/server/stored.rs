@@ -23,6 +23,7 @@ use tombolo_core::{
     split::{Position, owns},
     typed::{Assembly, Value},
 };
+use tombolo_encryption::Keyring;
 use tombolo_shard::{catalog::Namespaces, end_of_prefix};
 use tombolo_storage::{ReadOnlyStore, ScanRange, ShardStore, StorageError, Store};
 use tombolo_stored::{Entries, Entry, ReadError, StoredNamespace};
@@ -36,10 +37,12 @@ const PAGE_BYTES: usize = 256 << 10;
 /// Opens a namespace in the `wanted` shards; in all if there are none.
 pub fn open(
     dir: &Path,
+    keyring: Option<Keyring>,
     name: &str,
     wanted: &[ShardId],
 ) -> Result<Box<dyn StoredNamespace>, ReadError> {
-    let store = Store::open_read_only(dir).map_err(|error| storage_failure(&error))?;
+    let store =
+        Store::open_read_only_with(dir, keyring).map_err(|error| storage_failure(&error))?;
     let shards = store.shards().map_err(|error| storage_failure(&error))?;
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now_ms = u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX);

@@ -1,4 +1,4 @@
-use std::os::unix::fs::PermissionsExt as _;
+use std::{fs, os::unix::fs::PermissionsExt as _};
 
 use tempfile::TempDir;
 
@@ -31,15 +31,19 @@ impl Node {
     /// A node whose data directory has no record of its keys.
     fn of_earlier_version() -> Self {
         let node = Self::new();
-        Directory::open(&node.config).unwrap().log.close();
+        Directory::open(&node.config, None).unwrap().log.close();
         node
+    }
+
+    fn files(&self) -> SmallFiles {
+        SmallFiles::new(&self.config.data_dir, None)
     }
 
     fn load(&self, content: impl AsRef<[u8]>, mode: u32) -> anyhow::Result<ClusterKeys> {
         let path = self.dir.path().join("key");
         fs::write(&path, content).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
-        ClusterKeys::load(&self.config)
+        ClusterKeys::load(&self.config, &self.files())
     }
 
     /// Starts with this file, and compares the keys for new and for accepted tokens. Returns the
@@ -47,7 +51,7 @@ impl Node {
     #[track_caller]
     fn starts(&self, content: impl AsRef<[u8]>, expected: &[&str]) -> String {
         let keys = self.load(content, 0o640).unwrap();
-        keys.record_first(&self.config).unwrap();
+        keys.record_first(&self.config, &self.files()).unwrap();
         let found = keys.token_key.fingerprints().into_iter().map(|it| format!("{it:016x}"));
         let wanted: Vec<_> = expected.iter().map(|key| fingerprint(&self.config, key)).collect();
         assert_eq!(found.collect::<Vec<_>>(), wanted, "{:?}", keys.secrets);

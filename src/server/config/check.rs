@@ -6,7 +6,7 @@
 
 use super::load::Origin;
 use super::{ClusterKeyMode, Config, Kind};
-use crate::{plaintext, telemetry};
+use crate::{cluster_key, plaintext, telemetry};
 use std::collections::BTreeMap;
 use std::fmt;
 use tombolo_core::is_address;
@@ -107,10 +107,11 @@ pub(super) fn relations(config: &Config, origin: &dyn Fn(&str) -> Option<Origin>
     check_home_region(config, &mut report);
     check_cluster_keys(config, &mut report);
     let mut add = |key: &str, problem: String, action: &str| report.add(key, problem, action);
-    let has_key = config.cluster_key.is_some() || config.cluster_key_file.is_some();
+    let has_key = has_key_value(config) || config.cluster_key_file.is_some();
     config.access.check(has_key, config.tls.is_required(), &mut add);
     config.raft.check(&mut add);
     config.raft_log.check(&mut add);
+    config.storage.check(&config.data_dir, &mut add);
     config.replication.check(&mut add);
     config.limits.check(&mut add);
     config.tls.check(&mut add);
@@ -249,6 +250,12 @@ fn check_home_region(config: &Config, report: &mut Report<'_>) {
     }
 }
 
+/// Whether `cluster_key` is set, or the data directory has its value.
+fn has_key_value(config: &Config) -> bool {
+    config.cluster_key.is_some()
+        || (config.cluster_key_file.is_none() && cluster_key::has_encrypted_key(&config.data_dir))
+}
+
 /// Checks that the cluster key has only one source, and that a cluster without one gets it safely.
 fn check_cluster_keys(config: &Config, report: &mut Report<'_>) {
     if config.cluster_key_file.is_some() && config.cluster_key.is_some() {
@@ -258,7 +265,7 @@ fn check_cluster_keys(config: &Config, report: &mut Report<'_>) {
             "keep only one of them, preferably the file",
         );
     }
-    if config.accepted_cluster_key.is_some() && config.cluster_key.is_none() {
+    if config.accepted_cluster_key.is_some() && !has_key_value(config) {
         report.add(
             "accepted_cluster_key",
             "cluster_key is not set",
@@ -269,7 +276,7 @@ fn check_cluster_keys(config: &Config, report: &mut Report<'_>) {
         return;
     }
     let mut add = |problem, action| report.add("cluster_key_mode", problem, action);
-    if config.cluster_key_file.is_none() && config.cluster_key.is_none() {
+    if config.cluster_key_file.is_none() && !has_key_value(config) {
         add("the cluster has no key yet", "set cluster_key_file, too");
     }
     if config.accepted_cluster_key.is_some() {

@@ -8,7 +8,7 @@ use tombolo_shard::{
 };
 
 use super::{Node, start::Data};
-use crate::{config::Config, copies::CopyRetention, directory, roster_file};
+use crate::{config::Config, copies::CopyRetention, directory, encryption::Renewal, roster_file};
 
 impl Node {
     /// Starts the tasks that remove, check and measure data.
@@ -33,6 +33,17 @@ impl Node {
             CopyRetention::new(store.clone(), shards.clone(), config.storage.reserve_bytes);
         let passes = tasks.pass_counter("disk");
         tasks.spawn("disk", directory::watch_disk(store, headroom, copies, passes, stop()));
+    }
+
+    /// Starts the tasks that change the keys of an encrypted directory.
+    pub(super) fn start_key_changes(&self) {
+        let Some(keys) = self.directory_keys.keys.clone() else { return };
+        let (tasks, stop) = (&self.tasks, || self.stop_streams.clone());
+        let follow = stop().run_until_cancelled_owned(keys.clone().follow_source());
+        tasks.spawn("master key", async { follow.await.unwrap_or_default() });
+        let files = self.directory_keys.files.clone();
+        let renewal = Renewal { keys, files, log: self.log.clone(), store: self.store.clone() };
+        tasks.spawn("renewal", renewal.run(tasks.pass_counter("renewal"), stop()));
     }
 
     /// Starts the tasks that act on the catalog and the roster.

@@ -203,6 +203,6 @@ pub(super) fn consensus_config(
         state_dir: roster_file::peers_dir(config),
         raft: config.raft.clone(),
         raft_log: config.raft_log.clone(),
-        storage: config.storage,
+        storage: config.storage.store,
     }
 }

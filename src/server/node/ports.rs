@@ -64,20 +64,20 @@ impl Node {
     /// Starts the overview, which has a service on the Raft, link and client ports.
     pub(super) fn start_overview(
         &self,
-        config: &Config,
         backend: &Backend,
         links: &Links,
         metrics: &Arc<Metrics>,
     ) -> OverviewApi {
         let cluster =
-            ClusterApi::new(backend.nodes(), Arc::clone(&self.checks), self.security.clone());
+            ClusterApi::new(backend.nodes(), Arc::clone(&self.checks), self.security.clone())
+                .with_encryption(self.encryption());
         let stop = self.stop_streams.clone();
         OverviewApi::start(
             backend.nodes(),
             cluster,
             links,
             Arc::clone(metrics),
-            &config.data_dir,
+            self.directory_keys.files.clone(),
             stop,
         )
     }
@@ -108,7 +108,7 @@ impl Node {
             overview: overview.clone(),
             links: links.statuses(),
             machine: Machine { memory_limit_bytes: config.memory_bytes, disk },
-            data_dir: config.data_dir.clone(),
+            files: self.directory_keys.files.clone(),
         };
         ActivityApi::start(backend.gateway(), sources, &self.stop_streams)
     }
@@ -221,7 +221,8 @@ impl Node {
     ) -> impl ClientService + use<> {
         let regions = RegionApi::new(backend.nodes(), links.statuses(), links.comparer());
         let checks = Arc::clone(&self.checks);
-        let cluster = ClusterApi::new(backend.nodes(), checks, self.security.clone());
+        let cluster = ClusterApi::new(backend.nodes(), checks, self.security.clone())
+            .with_encryption(self.encryption());
         let (health, health_service) = tonic_health::server::health_reporter();
         let (checks, stop) = (Arc::clone(&self.checks), self.stop_ports.clone());
         self.tasks.spawn("health service", readiness::report_health(health, checks, stop));

@@ -1,7 +1,7 @@
 //! Starts a node.
 //!
-//! Order: ports (so that a port in use is found before any data is touched), Raft log and data store,
-//! Raft groups, shards, services, background tasks.
+//! Order: keys and ports (so that their problems are found before any data is touched), Raft log and data
+//! store, Raft groups, shards, services, background tasks.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,20 +10,21 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 use tombolo_audit::{AuditLog, Event};
 use tombolo_consensus::Consensus;
+use tombolo_encryption::Keyring;
 use tombolo_metrics::Registry;
 use tombolo_net::{ConnectionLimit, Security};
 use tombolo_raftlog::RaftLog;
 use tombolo_replication::{LinkMetrics, Links};
 use tombolo_service::{
-    Access, Admission, Auditor, Backend, Gateway, MemoryMetrics, MergeMetrics, NamespaceApi,
-    NodeChannels, TlsMetrics, UserLimits, http, metrics::Metrics,
+    Access, Admission, Auditor, Backend, EncryptionMetrics, Gateway, MemoryMetrics, MergeMetrics,
+    NamespaceApi, NodeChannels, TlsMetrics, UserLimits, http, metrics::Metrics,
 };
 use tombolo_shard::{Clock, Headroom, Shard, Shards, Supervisor};
 use tombolo_storage::Store;
 use tombolo_tasks::Tasks;
 
 use super::{
-    LOG_TARGET, Node, SetLogFilter, open_clock_offset,
+    LOG_TARGET, Node, SetLogFilter, load_cluster_keys, open_clock_offset,
     place::{consensus_config, find_nodes, has_own_writes, settle_join, topology},
     ports::Ports,
 };
@@ -32,6 +33,7 @@ use crate::{
     cluster_key::ClusterKeys,
     config::{BAD_CERTIFICATES, Config},
     directory::{self, Directory},
+    encryption::{CheckedKey, DirectoryKeys},
     readiness,
     traces::Traces,
 };
@@ -47,7 +49,8 @@ impl Node {
         set_log_filter: SetLogFilter,
         is_server: bool,
     ) -> anyhow::Result<Self> {
-        let keys = ClusterKeys::load(config)?;
+        let master_key = CheckedKey::read(config).await?;
+        let keys = load_cluster_keys(config, &master_key)?;
         for warning in &keys.warnings {
             tracing::warn!(target: LOG_TARGET, "{warning}");
         }
@@ -60,7 +63,8 @@ impl Node {
         let traces = Traces::start(config, &all_tasks)?;
         let ports = Ports::bind(config).await?;
         directory::check_owner(config)?;
-        keys.record_first(config)?;
+        let directory_keys = master_key.lock()?;
+        keys.record_first(config, &directory_keys.files)?;
         assignment::record_first_level(config)?;
         if is_server {
             assignment::note_new_region(config)?;
@@ -68,9 +72,11 @@ impl Node {
         }
         // The data store sizes its cache of open files by it.
         raise_file_limit();
-        let data = Data::open(config, &keys, &security, &all_tasks).await?;
+        let keyring = directory_keys.files.keyring();
+        let data = Data::open(config, &keys, keyring, &security, &all_tasks).await?;
         let metrics = Arc::new(Metrics::default());
-        let node = Self::assemble(config, &data, &metrics, security, traces, all_tasks)?;
+        let node =
+            Self::assemble(config, &data, directory_keys, &metrics, security, traces, all_tasks)?;
         if let Some((file, offset_ms)) = clock_offset {
             node.clock.set_offset_ms(offset_ms);
             let stop = node.stop_ports.clone();
@@ -84,6 +90,7 @@ impl Node {
     fn assemble(
         config: &Config,
         data: &Data,
+        directory_keys: DirectoryKeys,
         metrics: &Arc<Metrics>,
         security: Security,
         traces: Traces,
@@ -99,6 +106,7 @@ impl Node {
             consensus: data.consensus.clone(),
             log: data.log.clone(),
             store: data.store.clone(),
+            directory_keys,
             shards: data.shards.clone(),
             supervisor: Supervisor::new(
                 data.shards.clone(),
@@ -149,7 +157,7 @@ impl Node {
         );
         let backend = Backend::new(gateway, links.channels());
 
-        let overview = self.start_overview(config, &backend, &links, &metrics);
+        let overview = self.start_overview(&backend, &links, &metrics);
         let watch = self.start_watches(config, &backend, &metrics);
 
         // Raft first: elections need it.
@@ -182,6 +190,7 @@ impl Node {
             self.tasks.spawn("join", settle_join(consensus, shards.clone(), stop));
         }
         self.start_maintenance(config, data, &backend);
+        self.start_key_changes();
         self.start_reconcilers(config, shards);
         Ok(())
     }
@@ -211,6 +220,7 @@ impl Node {
         registry.register_collector(Box::new(self.store.clone()));
         registry.register_collector(Box::new(MergeMetrics::of(&backend.values())));
         registry.register_collector(Box::new(TlsMetrics(self.security.clone())));
+        registry.register_collector(Box::new(EncryptionMetrics(self.encryption())));
         registry.register_collector(Box::new(self.traces.metrics()));
         if let Some(log) = &self.audit_log {
             registry.register_collector(Box::new(log.clone()));
@@ -236,10 +246,11 @@ impl Data {
     async fn open(
         config: &Config,
         keys: &ClusterKeys,
+        keyring: Option<&Keyring>,
         security: &Security,
         tasks: &Tasks,
     ) -> anyhow::Result<Self> {
-        let directory = Directory::open(config)?;
+        let directory = Directory::open(config, keyring)?;
         directory.store.report_panics_to(tasks);
         let mut topology = topology(config, keys.token_key.clone())?;
         let roster = find_nodes(config, &directory, security, &mut topology).await?;

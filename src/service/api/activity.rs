@@ -10,7 +10,6 @@ mod resources;
 mod slow;
 
 use std::{
-    path::PathBuf,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -18,6 +17,7 @@ use std::{
 use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::access::Verb;
+use tombolo_encryption::SmallFiles;
 use tombolo_proto::v1::{
     self as pb,
     activity_service_server::{ActivityService, ActivityServiceServer},
@@ -55,7 +55,7 @@ pub struct ActivitySources {
     pub links: Arc<LinkStatuses>,
     pub machine: Machine,
     /// Where the events are kept.
-    pub data_dir: PathBuf,
+    pub files: SmallFiles,
 }
 
 /// Implements `ActivityService`.
@@ -73,12 +73,12 @@ impl ActivityApi {
         sources: ActivitySources,
         shutdown: &CancellationToken,
     ) -> Self {
-        let ActivitySources { metrics, tracer, overview, links, machine, data_dir } = sources;
+        let ActivitySources { metrics, tracer, overview, links, machine, files } = sources;
         let tasks = gateway.shards().tasks();
         let load = Arc::new(Recorder::new(Arc::clone(&gateway), metrics));
         let sampling = Arc::clone(&load).run(machine);
         tasks.spawn("load samples", shutdown.clone().run_until_cancelled_owned(sampling));
-        let journal = Arc::new(Journal::open(&data_dir, gateway.topology().node));
+        let journal = Arc::new(Journal::open(files, gateway.topology().node));
         tasks.spawn("event journal", Arc::clone(&journal).keep_stored(shutdown.clone()));
         let shards = gateway.shards().clone();
         let observer = Observer { journal: Arc::clone(&journal), shards, overview, links };

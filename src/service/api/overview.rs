@@ -31,7 +31,6 @@ mod summary;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::Path,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -40,6 +39,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{RegionId, catalog::Namespace, policy::AttachmentId};
+use tombolo_encryption::SmallFiles;
 use tombolo_proto::{
     internal::v1::{
         self as internal, node_summary_service_server::NodeSummaryServiceServer,
@@ -100,14 +100,14 @@ struct Overview {
 }
 
 impl OverviewApi {
-    /// Starts to record the history, and to keep the last reports in `data_dir`.
+    /// Starts to record the history, and to keep the last reports in `files`.
     /// The work runs until `shutdown` fires.
     pub fn start(
         nodes: Arc<Nodes>,
         cluster: ClusterApi,
         links: &Links,
         metrics: Arc<Metrics>,
-        data_dir: &Path,
+        files: SmallFiles,
         shutdown: CancellationToken,
     ) -> Self {
         let tasks = nodes.gateway().shards().tasks().clone();
@@ -127,9 +127,8 @@ impl OverviewApi {
             peers: Mutex::default(),
             found_files: Mutex::default(),
         });
-        let file = data_dir.join(last_reports::FILE);
-        overview.load_last_reports(&file);
-        let reports = Arc::clone(&overview).keep_last_reports(file);
+        overview.load_last_reports(&files);
+        let reports = Arc::clone(&overview).keep_last_reports(files);
         tasks.spawn("last reports", shutdown.clone().run_until_cancelled_owned(reports));
         let history = Arc::clone(&overview).record_history();
         tasks.spawn("overview history", shutdown.run_until_cancelled_owned(history));

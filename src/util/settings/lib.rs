@@ -52,7 +52,7 @@ pub struct Key {
 pub enum Kind {
     /// Any string that is not empty.
     Text,
-    /// A string that is long enough to be unguessable, and never shown.
+    /// A string that is never shown. A key must be long enough to be unguessable.
     Secret {
         min_bytes: usize,
     },
@@ -124,7 +124,7 @@ impl Kind {
     /// Describes the accepted values, as in "expected …".
     pub fn describe(&self) -> String {
         match self {
-            Self::Text => "a non-empty string".into(),
+            Self::Text | Self::Secret { min_bytes: 1 } => "a non-empty string".into(),
             Self::Secret { min_bytes } => format!("a string of at least {min_bytes} bytes"),
             Self::Name { max } => format!("1 to {max} characters of a-z, 0-9 and -"),
             Self::Choice(words) => format!("one of {}", words.join(", ")),

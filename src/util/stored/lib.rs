@@ -7,11 +7,13 @@ use std::{path::Path, time::SystemTime};
 
 use bytes::Bytes;
 use tombolo_core::{ShardId, element::Kind};
+use tombolo_encryption::Keyring;
 
 /// Opens a namespace in a data directory that no running node uses. `shards`: those to read; all if
 /// it is empty. Blocking.
 pub type OpenStored = fn(
     dir: &Path,
+    keyring: Option<Keyring>,
     namespace: &str,
     shards: &[ShardId],
 ) -> Result<Box<dyn StoredNamespace>, ReadError>;

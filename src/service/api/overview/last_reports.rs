@@ -6,7 +6,6 @@
 use std::{
     collections::BTreeMap,
     io,
-    path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -14,20 +13,19 @@ use std::{
 use prost::Message as _;
 use tokio::time::Instant;
 use tombolo_core::RegionId;
-use tombolo_files::Access;
+use tombolo_encryption::{SmallFile, SmallFiles};
 use tombolo_proto::internal::v1 as internal;
 
 use super::{Overview, RESPONSE_TIME, assemble::REPORT_LIFETIME, exchange::Contact, to_millis};
 
-/// The name in the data directory.
-pub(super) const FILE: &str = "last-reports";
+const FILE: SmallFile = SmallFile::LastReports;
 /// The time between two fetches doubles from the first value to the second.
 const INTERVALS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(10)];
 /// The file is also written whenever a region begins or ceases to answer.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Overview {
-    pub(super) async fn keep_last_reports(self: Arc<Self>, file: PathBuf) {
+    pub(super) async fn keep_last_reports(self: Arc<Self>, files: SmallFiles) {
         let (mut interval, mut saved) = (INTERVALS[0], (BTreeMap::new(), Instant::now()));
         loop {
             tokio::time::sleep(interval).await;
@@ -42,8 +40,8 @@ impl Overview {
             }
             saved = (contacts, Instant::now());
             let stored = internal::LastReports { saved_ms: to_millis(SystemTime::now()), reports };
-            let (file, content) = (file.clone(), stored.encode_to_vec());
-            let write = move || tombolo_files::replace_own(&file, &content, Access::Default);
+            let (files, content) = (files.clone(), stored.encode_to_vec());
+            let write = move || files.write(FILE, &content);
             if let Ok(Err(error)) = tombolo_tasks::try_blocking(write).await {
                 tracing::warn!(%error, "cannot store the last reports of the other regions");
             }
@@ -51,9 +49,9 @@ impl Overview {
     }
 
     /// Reads the file. Nothing depends on it, so a damaged one is ignored.
-    pub(super) fn load_last_reports(&self, file: &Path) {
+    pub(super) fn load_last_reports(&self, files: &SmallFiles) {
         let decode = |it: Vec<u8>| internal::LastReports::decode(&*it).map_err(io::Error::other);
-        match std::fs::read(file).and_then(decode) {
+        match files.read(FILE).and_then(decode) {
             Ok(stored) => {
                 let age_ms = to_millis(SystemTime::now()).saturating_sub(stored.saved_ms);
                 // Even if the clock has gone back, they are not current.
@@ -61,7 +59,7 @@ impl Overview {
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
-                tracing::warn!(%error, file = %file.display(), "ignoring the last reports")
+                tracing::warn!(%error, file = %files.path(FILE).display(), "ignoring the last reports")
             }
         }
     }

@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     io,
-    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -15,19 +14,18 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::NodeId;
-use tombolo_files::Access;
+use tombolo_encryption::{SmallFile, SmallFiles};
 use tombolo_proto::v1::{ClusterEvent, ListEventsResponse};
 
 use super::event;
 
-/// The name in the data directory.
-const FILE: &str = "events";
+const FILE: SmallFile = SmallFile::Events;
 /// For each kind, so that a storm of elections does not displace its cause.
 const EVENTS_MAX: usize = 200;
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct Journal {
-    file: PathBuf,
+    files: SmallFiles,
     node: NodeId,
     /// By kind, oldest first.
     events: Mutex<BTreeMap<String, VecDeque<ClusterEvent>>>,
@@ -36,19 +34,15 @@ pub(crate) struct Journal {
 
 impl Journal {
     /// Reads the file, and records the node's start. Nothing depends on the file, so a damaged one is ignored.
-    pub(crate) fn open(data_dir: &Path, node: NodeId) -> Self {
-        let journal = Self {
-            file: data_dir.join(FILE),
-            node,
-            events: Mutex::default(),
-            is_unsaved: AtomicBool::new(false),
-        };
+    pub(crate) fn open(files: SmallFiles, node: NodeId) -> Self {
+        let journal =
+            Self { files, node, events: Mutex::default(), is_unsaved: AtomicBool::new(false) };
         let decode = |it: Vec<u8>| ListEventsResponse::decode(&*it).map_err(io::Error::other);
-        match std::fs::read(&journal.file).and_then(decode) {
+        match journal.files.read(FILE).and_then(decode) {
             Ok(stored) => stored.events.into_iter().for_each(|it| journal.record(it)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
-                tracing::warn!(%error, file = %journal.file.display(), "ignoring the stored events")
+                tracing::warn!(%error, file = %journal.files.path(FILE).display(), "ignoring the stored events")
             }
         }
         journal.record_own(concat!("started with version ", env!("CARGO_PKG_VERSION")));
@@ -98,9 +92,8 @@ impl Journal {
             return;
         }
         let stored = ListEventsResponse { events: self.events(&[]), ..Default::default() };
-        let file = self.file.clone();
-        let write =
-            move || tombolo_files::replace_own(&file, &stored.encode_to_vec(), Access::Default);
+        let files = self.files.clone();
+        let write = move || files.write(FILE, &stored.encode_to_vec());
         if let Ok(Err(error)) = tombolo_tasks::try_blocking(write).await {
             tracing::warn!(%error, "cannot store the events");
         }
@@ -114,8 +107,8 @@ mod tests {
     #[test]
     fn a_damaged_file_is_ignored_and_one_kind_displaces_no_other() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join(FILE), "damaged").unwrap();
-        let journal = Journal::open(dir.path(), NodeId(1));
+        std::fs::write(dir.path().join(FILE.name()), "damaged").unwrap();
+        let journal = Journal::open(SmallFiles::new(dir.path(), None), NodeId(1));
         (0..1000).for_each(|term| journal.record(event("election", term, "", String::new())));
         assert_eq!(journal.events(&[]).len(), EVENTS_MAX + 1);
         assert_eq!(journal.events(&["node".to_owned()]).len(), 1);

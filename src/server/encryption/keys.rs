@@ -1,0 +1,156 @@
+//! The keys of a running node: their status, and changes of the master key.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+    time::{Duration, SystemTime},
+};
+
+use parking_lot::Mutex;
+use tokio::{sync::Notify, time::sleep};
+use tombolo_encryption::{
+    DataKeyId, DataKeyInfo, KeyError, KeySource, KeyUse, Keyring, MasterKeys,
+};
+use tombolo_proto::v1 as pb;
+use tombolo_service::Encryption;
+use tombolo_tasks::blocking;
+
+use super::start::Lock;
+
+/// Time between two reads of the key file, and between two runs of the key command.
+const FILE_INTERVAL: Duration = Duration::from_secs(2);
+const COMMAND_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Clones share everything.
+#[derive(Clone, Debug)]
+pub(crate) struct NodeKeys {
+    pub(super) keyring: Keyring,
+    pub(super) status: Arc<Mutex<Status>>,
+    pub(super) key_added: Arc<Notify>,
+    source: KeySource,
+    lock: Weak<Lock>,
+    /// Keeps an earlier read of the source from overtaking a later one.
+    reloading: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// What the keyring itself does not know. Texts are empty if there is nothing to report.
+#[derive(Debug, Default)]
+pub(super) struct Status {
+    pub(super) key_use: BTreeMap<DataKeyId, KeyUse>,
+    pub(super) renewal_waits_for: &'static str,
+    pub(super) renewal_problem: String,
+    key_problem: String,
+}
+
+impl NodeKeys {
+    /// Gives the keyring the current master key. Blocks.
+    pub(super) fn new(
+        keyring: Keyring,
+        source: KeySource,
+        masters: MasterKeys,
+        lock: Weak<Lock>,
+    ) -> Self {
+        let (status, key_added, reloading) = Default::default();
+        let keys = Self { keyring, status, key_added, source, lock, reloading };
+        // The status has the error. A node has to start also on a full disk.
+        let _ = keys.apply(Ok(masters));
+        keys
+    }
+
+    /// Reads the source periodically, and so also notices a key that the next start would lack. Never
+    /// returns. Cancellation safe.
+    pub(crate) async fn follow_source(self) {
+        let is_file = matches!(self.source, KeySource::File(_));
+        loop {
+            sleep(if is_file { FILE_INTERVAL } else { COMMAND_INTERVAL }).await;
+            // The status has the error.
+            let _ = self.reload_master_key().await;
+        }
+    }
+
+    pub(super) fn is_renewing(&self) -> bool {
+        1 < self.keyring.data_keys().len()
+    }
+
+    /// Keeps the directory locked during a change. A key command may outlast its node.
+    pub(super) fn hold_lock(&self) -> Result<Arc<Lock>, String> {
+        self.lock.upgrade().ok_or_else(|| "the node has stopped".to_owned())
+    }
+
+    fn reload(&self) -> Result<(), String> {
+        let masters = self.source.read();
+        let is_same = masters.as_ref().is_ok_and(|it| it.ids()[0] == self.keyring.master_key());
+        if is_same && self.status.lock().key_problem.is_empty() {
+            return Ok(());
+        }
+        let _lock = self.hold_lock()?;
+        self.apply(masters)
+    }
+
+    /// Records and logs the result.
+    fn apply(&self, masters: Result<MasterKeys, KeyError>) -> Result<(), String> {
+        let result = masters.and_then(|it| self.keyring.use_master_keys(&it));
+        let result = result.map_err(|error| match error {
+            KeyError::Wrong { .. } => format!("{error}; keep the old key below the new one"),
+            _ => error.to_string(),
+        });
+        let problem = result.clone().err().unwrap_or_default();
+        let earlier = std::mem::replace(&mut self.status.lock().key_problem, problem);
+        let id = self.keyring.master_key();
+        match &result {
+            Ok(true) => tracing::info!(%id, "changed the master key"),
+            Ok(false) if !earlier.is_empty() => {
+                tracing::info!(%id, "the master key is usable again")
+            }
+            Err(error) if *error != earlier => {
+                tracing::warn!(%id, %error, "cannot reload the master key; keeping the present one");
+            }
+            Ok(false) | Err(_) => {}
+        }
+        result.map(drop)
+    }
+}
+
+#[tonic::async_trait]
+impl Encryption for NodeKeys {
+    fn status(&self) -> pb::NodeEncryption {
+        let status = self.status.lock();
+        let data_key = |DataKeyInfo { id, created_seconds }| {
+            let KeyUse { files, bytes } = status.key_use.get(&id).copied().unwrap_or_default();
+            let created = SystemTime::UNIX_EPOCH + Duration::from_secs(created_seconds);
+            pb::DataKey { id, create_time: Some(created.into()), files, bytes }
+        };
+        let data_keys = Vec::from_iter(self.keyring.data_keys().into_iter().map(data_key));
+        let waits_for = if 1 < data_keys.len() { status.renewal_waits_for } else { "" };
+        pb::NodeEncryption {
+            encrypted: true,
+            master_key_id: self.keyring.master_key().to_string(),
+            data_keys,
+            renewal_waits_for: waits_for.to_owned(),
+            renewal_problem: status.renewal_problem.clone(),
+            key_problem: status.key_problem.clone(),
+        }
+    }
+
+    async fn reload_master_key(&self) -> Result<(), String> {
+        let (keys, reloading) = (self.clone(), Arc::clone(&self.reloading).lock_owned().await);
+        // In one piece, so that the status gets the result even if the caller has stopped waiting.
+        blocking(move || {
+            let _reloading = reloading;
+            keys.reload()
+        })
+        .await
+    }
+
+    async fn renew_data_keys(&self) -> Result<(), String> {
+        let keys = self.clone();
+        blocking(move || {
+            let _lock = keys.hold_lock()?;
+            let id = keys.keyring.add_data_key().map_err(|error| error.to_string())?;
+            tracing::info!(id, "rewriting all files with a new data key");
+            keys.key_added.notify_one();
+            Ok(())
+        })
+        .await
+    }
+}
