@@ -8,5 +8,6 @@ mod kills;
 mod markers;
 mod mixed;
 mod policy;
+mod start;
 mod stored;
 mod support;

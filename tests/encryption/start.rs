@@ -1,0 +1,198 @@
+//! A node checks its master key before it touches its data directory, and offline tools take the key.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+
+use rustix::process::Signal;
+use tempfile::TempDir;
+use tombolo_encryption::{KeySource, Keyring};
+use tombolo_testing::{
+    Invocation, KeyFile, SMALL_FILES, Server, key_argument, server_ports, tombolo, wait_until,
+};
+
+/// Every file and directory, with the time of its last change.
+fn state(path: &Path) -> BTreeMap<PathBuf, SystemTime> {
+    let own = fs::metadata(path).map(|it| (path.to_owned(), it.modified().unwrap()));
+    let entries = fs::read_dir(path).into_iter().flatten();
+    entries.flat_map(|it| state(&it.unwrap().path())).chain(own).collect()
+}
+
+fn on(dir: &Path, line: &str) -> Invocation {
+    tombolo(line).arg("--data-dir").arg(dir)
+}
+
+#[track_caller]
+fn refuses(dir: &Path, arguments: &[&str], problem: &str) {
+    let (before, ports) = (state(dir), server_ports());
+    for line in ["config check", "server", &format!("server --join={ports}")] {
+        on(dir, line).arg(format!("--listen={ports}")).args(arguments).run().fails(2, problem);
+    }
+    assert_eq!(state(dir), before);
+}
+
+fn create_keyring(dir: &Path, key: &KeyFile) {
+    Keyring::create(dir, &KeySource::File(key.0.clone()).read().unwrap()).unwrap();
+}
+
+#[test]
+fn a_first_start_with_an_unusable_key_creates_nothing() {
+    let home = TempDir::new().unwrap();
+    let dir = &home.path().join("node");
+    let (key, top) = (key_argument(dir), home.path().display());
+    let file = |name| format!("--set=storage.key_file={top}/{name}");
+
+    refuses(dir, &[&file("missing")], "missing: No such file");
+    refuses(dir, &[&file("")], "not a regular file");
+    refuses(dir, &[&file("node/key")], "inside data_dir");
+    refuses(dir, &[&key, "--set=storage.key_command=true"], "keep only one");
+    refuses(dir, &["--set=storage.key_command=exit 3"], "command failed: exit status: 3");
+    refuses(dir, &["--set=storage.key_command=printf %064d $$"], "differs each time");
+
+    fs::create_dir_all(dir.join("raft")).unwrap();
+    on(dir, "config check").arg(&key).run().succeeds();
+    fs::write(dir.join("raft/lock"), "").unwrap();
+    refuses(dir, &[&key], "only an empty data directory can become encrypted");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_its_own_key_and_keyring_open_a_directory() {
+    let home = TempDir::new().unwrap();
+    let (dir, other) = (&home.path().join("node"), &home.path().join("other"));
+    let mut server = Server::start_encrypted(dir.clone(), None);
+    server.process.wait_for_output("node started").await;
+    server.command("put colour green").run().succeeds();
+    server.process.end_with(Signal::TERM).await.succeeds();
+    let (key, file) = (key_argument(dir), server.key_file());
+
+    refuses(dir, &[], &format!("needs the master key {}: set", file.current_id().unwrap()));
+    refuses(dir, &[&key_argument(other)], "does not belong to this data directory");
+    check_dumps(dir, &file.0, &KeyFile::beside(other).0);
+
+    fs::rename(dir.join("keyring.copy"), other).unwrap();
+    fs::remove_file(dir.join("keyring")).unwrap();
+    refuses(dir, &[], "both copies of the keyring");
+    refuses(dir, &[&key], "both copies of the keyring");
+    create_keyring(dir, &file);
+    refuses(dir, &[&key], "that of another directory");
+
+    fs::rename(other, dir.join("keyring")).unwrap();
+    server.start_again(&[]);
+    server.process.wait_for_output("node started").await;
+    server.command("get colour").run().shows("green");
+}
+
+fn check_dumps(dir: &Path, key: &Path, wrong: &Path) {
+    let store = dir.join("data/db");
+    for part in ["data/db", "data/damaged-1", "data/before-incarnation-2"].map(|it| dir.join(it)) {
+        fs::rename(&store, &part).unwrap();
+        on(&part, "dump").run().fails(2, "add --key-file or --key-command");
+        on(&part, "dump").arg("--key-file").arg(wrong).run().fails(2, "does not belong");
+        on(&part, "dump").arg("--key-file").arg(key).run().shows("green");
+        fs::rename(&part, &store).unwrap();
+    }
+    on(dir, "dump").arg(format!("--key-command=cat {}", key.display())).run().shows("green");
+    tombolo("dump --key-file").arg(key).run().fails(2, "require --data-dir");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_first_start_continues_and_hides_the_cluster_key() {
+    let home = TempDir::new().unwrap();
+    let mut servers = Vec::new();
+    for (name, has_one_copy) in [("founder", false), ("joiner", true)] {
+        let dir = home.path().join(name);
+        fs::create_dir_all(dir.join("lost+found")).unwrap();
+        fs::write(dir.join(".tmpAbCdEf"), "TOMBK").unwrap();
+        key_argument(&dir);
+        if has_one_copy {
+            create_keyring(&dir, &KeyFile::beside(&dir));
+            fs::rename(dir.join("keyring.copy"), dir.join("keyring.copy.new")).unwrap();
+        }
+        let server = Server::start_encrypted(dir, servers.first());
+        server.process.wait_for_output("node started").await;
+        servers.push(server);
+    }
+
+    let key_of = |dir: &Path| on(dir, "config cluster-key").arg(key_argument(dir)).run().succeeds();
+    let cluster_key = key_of(&servers[0].data_dir);
+    assert_eq!(cluster_key.trim().len(), 64);
+    for Server { data_dir: dir, .. } in &servers {
+        assert_eq!(key_of(dir), cluster_key);
+        for name in ["cluster.toml", "cluster-key", "keyring.copy"] {
+            let content = fs::read(dir.join(name)).unwrap();
+            assert!(!String::from_utf8_lossy(&content).contains(cluster_key.trim()), "{name}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_command_runs_on_request_and_only_its_node_changes_the_keyring() {
+    let home = TempDir::new().unwrap();
+    let (dir, ports) = (home.path().join("node"), server_ports());
+    let (key, file) = (key_argument(&dir), KeyFile::beside(&dir));
+    let command = format!("--set=storage.key_command=echo t0ken >&2; cat {}", file.0.display());
+    let mut arguments = Server::arguments(ports, None);
+    arguments.extend(SMALL_FILES.into_iter().chain([&*command]).map(str::to_owned));
+    let mut server = Server::start_with(dir.clone(), ports, &arguments);
+    server.process.wait_for_output("node started").await;
+    let needed = || Keyring::needed_master_key(&dir).unwrap().unwrap().to_string();
+    let first = needed();
+
+    file.add_key().unwrap();
+    let second = on(&dir, "server").arg(key).arg(format!("--listen={}", server_ports()));
+    second.run().fails(1, "another process uses the data directory");
+    assert_eq!(needed(), first);
+    server.process.signal(Signal::HUP);
+    wait_until("the key has changed", async || needed() == file.current_id().unwrap()).await;
+
+    fs::remove_file(&file.0).unwrap();
+    server.command("ctl encryption reload").run().error();
+    let nodes = server.client().await.admin().list_nodes().await.unwrap();
+    let status = format!("{nodes:?}");
+    assert!(status.contains("the key command failed"), "{status}");
+    let shown = on(&dir, "config show --origin").arg(command).run().succeeds();
+    for text in [status, shown, server.log()] {
+        assert!(!text.contains("t0ken"), "{text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_file_is_followed_unless_it_lacks_the_present_key() {
+    let home = TempDir::new().unwrap();
+    let server = Server::start_encrypted(home.path().join("node"), None);
+    server.process.wait_for_output("node started").await;
+    let (file, admin) = (server.key_file(), server.client().await.admin());
+    let status = async || format!("{:?}", admin.list_nodes().await.unwrap());
+    let (old, new) = (fs::read_to_string(&file.0).unwrap(), "7".repeat(64));
+
+    fs::write(&file.0, &new).unwrap();
+    wait_until("it is refused", async || status().await.contains("keep the old key")).await;
+    fs::write(&file.0, format!("{new}\n{old}")).unwrap();
+    wait_until("it is taken", async || status().await.contains("key_problem: \"\"")).await;
+
+    assert_eq!(server.stored_keyring().master_key().to_string(), file.current_id().unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_renewal_reports_its_failure_and_continues_after_a_kill() {
+    let home = TempDir::new().unwrap();
+    let mut server = Server::start_encrypted(home.path().join("node"), None);
+    server.process.wait_for_output("node started").await;
+    let (admin, obstacle) =
+        (server.client().await.admin(), server.data_dir.join("cluster-key.new"));
+    fs::create_dir(&obstacle).unwrap();
+
+    admin.renew_data_keys(None).await.unwrap();
+    let status = async || format!("{:?}", admin.list_nodes().await.unwrap());
+    wait_until("it fails", async || status().await.contains("cannot rewrite")).await;
+    server.kill().await;
+    assert_eq!(server.stored_keyring().data_keys().len(), 2);
+    fs::remove_dir(obstacle).unwrap();
+    server.start_again(&[]);
+
+    wait_until("it has ended", async || server.stored_keyring().data_keys().len() == 1).await;
+    on(&server.data_dir, "config cluster-key").arg(key_argument(&server.data_dir)).run().succeeds();
+}
