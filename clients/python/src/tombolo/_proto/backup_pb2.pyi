@@ -52,18 +52,20 @@ class NamespaceCut(_message.Message):
     def __init__(self, namespace_id: _Optional[int] = ..., name: _Optional[str] = ..., rule: _Optional[int] = ..., frontier: _Optional[bytes] = ..., branches: _Optional[bytes] = ..., tree: _Optional[bytes] = ..., policy: _Optional[_Union[BackupPolicy, _Mapping]] = ..., level: _Optional[int] = ...) -> None: ...
 
 class BackupPolicy(_message.Message):
-    __slots__ = ("encoded", "all_regions", "holders", "homes", "missing")
+    __slots__ = ("encoded", "all_regions", "holders", "homes", "missing", "require_encryption")
     ENCODED_FIELD_NUMBER: _ClassVar[int]
     ALL_REGIONS_FIELD_NUMBER: _ClassVar[int]
     HOLDERS_FIELD_NUMBER: _ClassVar[int]
     HOMES_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
+    REQUIRE_ENCRYPTION_FIELD_NUMBER: _ClassVar[int]
     encoded: bytes
     all_regions: bool
     holders: _containers.RepeatedScalarFieldContainer[str]
     homes: _containers.RepeatedScalarFieldContainer[str]
     missing: bool
-    def __init__(self, encoded: _Optional[bytes] = ..., all_regions: _Optional[bool] = ..., holders: _Optional[_Iterable[str]] = ..., homes: _Optional[_Iterable[str]] = ..., missing: _Optional[bool] = ...) -> None: ...
+    require_encryption: bool
+    def __init__(self, encoded: _Optional[bytes] = ..., all_regions: _Optional[bool] = ..., holders: _Optional[_Iterable[str]] = ..., homes: _Optional[_Iterable[str]] = ..., missing: _Optional[bool] = ..., require_encryption: _Optional[bool] = ...) -> None: ...
 
 class BackupItems(_message.Message):
     __slots__ = ("records", "ledger", "marks")

@@ -88,7 +88,7 @@ class ShardHosts(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., node_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Node(_message.Message):
-    __slots__ = ("node_id", "client_address", "http_address", "state", "last_seen_seconds", "version", "clock_offset_seconds", "clock_uncertainty_seconds", "clock", "drained", "raft_address", "certificate_expire_time", "level", "low_disk_free_bytes", "other_cluster_key", "access_control", "certificate_problem", "zone", "leaving")
+    __slots__ = ("node_id", "client_address", "http_address", "state", "last_seen_seconds", "version", "clock_offset_seconds", "clock_uncertainty_seconds", "clock", "drained", "raft_address", "certificate_expire_time", "level", "low_disk_free_bytes", "other_cluster_key", "access_control", "certificate_problem", "zone", "leaving", "encryption")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     CLIENT_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     HTTP_ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -108,6 +108,7 @@ class Node(_message.Message):
     CERTIFICATE_PROBLEM_FIELD_NUMBER: _ClassVar[int]
     ZONE_FIELD_NUMBER: _ClassVar[int]
     LEAVING_FIELD_NUMBER: _ClassVar[int]
+    ENCRYPTION_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     client_address: str
     http_address: str
@@ -127,7 +128,36 @@ class Node(_message.Message):
     certificate_problem: str
     zone: str
     leaving: bool
-    def __init__(self, node_id: _Optional[int] = ..., client_address: _Optional[str] = ..., http_address: _Optional[str] = ..., state: _Optional[_Union[NodeState, str]] = ..., last_seen_seconds: _Optional[float] = ..., version: _Optional[str] = ..., clock_offset_seconds: _Optional[float] = ..., clock_uncertainty_seconds: _Optional[float] = ..., clock: _Optional[_Union[ClockState, str]] = ..., drained: _Optional[bool] = ..., raft_address: _Optional[str] = ..., certificate_expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., level: _Optional[int] = ..., low_disk_free_bytes: _Optional[int] = ..., other_cluster_key: _Optional[bool] = ..., access_control: _Optional[bool] = ..., certificate_problem: _Optional[str] = ..., zone: _Optional[str] = ..., leaving: _Optional[bool] = ...) -> None: ...
+    encryption: NodeEncryption
+    def __init__(self, node_id: _Optional[int] = ..., client_address: _Optional[str] = ..., http_address: _Optional[str] = ..., state: _Optional[_Union[NodeState, str]] = ..., last_seen_seconds: _Optional[float] = ..., version: _Optional[str] = ..., clock_offset_seconds: _Optional[float] = ..., clock_uncertainty_seconds: _Optional[float] = ..., clock: _Optional[_Union[ClockState, str]] = ..., drained: _Optional[bool] = ..., raft_address: _Optional[str] = ..., certificate_expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., level: _Optional[int] = ..., low_disk_free_bytes: _Optional[int] = ..., other_cluster_key: _Optional[bool] = ..., access_control: _Optional[bool] = ..., certificate_problem: _Optional[str] = ..., zone: _Optional[str] = ..., leaving: _Optional[bool] = ..., encryption: _Optional[_Union[NodeEncryption, _Mapping]] = ...) -> None: ...
+
+class NodeEncryption(_message.Message):
+    __slots__ = ("encrypted", "master_key_id", "data_keys", "renewal_waits_for", "renewal_problem", "key_problem")
+    ENCRYPTED_FIELD_NUMBER: _ClassVar[int]
+    MASTER_KEY_ID_FIELD_NUMBER: _ClassVar[int]
+    DATA_KEYS_FIELD_NUMBER: _ClassVar[int]
+    RENEWAL_WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
+    RENEWAL_PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    KEY_PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    encrypted: bool
+    master_key_id: str
+    data_keys: _containers.RepeatedCompositeFieldContainer[DataKey]
+    renewal_waits_for: str
+    renewal_problem: str
+    key_problem: str
+    def __init__(self, encrypted: _Optional[bool] = ..., master_key_id: _Optional[str] = ..., data_keys: _Optional[_Iterable[_Union[DataKey, _Mapping]]] = ..., renewal_waits_for: _Optional[str] = ..., renewal_problem: _Optional[str] = ..., key_problem: _Optional[str] = ...) -> None: ...
+
+class DataKey(_message.Message):
+    __slots__ = ("id", "create_time", "files", "bytes")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    CREATE_TIME_FIELD_NUMBER: _ClassVar[int]
+    FILES_FIELD_NUMBER: _ClassVar[int]
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    create_time: _timestamp_pb2.Timestamp
+    files: int
+    bytes: int
+    def __init__(self, id: _Optional[int] = ..., create_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., files: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class ShardLeader(_message.Message):
     __slots__ = ("shard", "leader_node_id", "term")
@@ -398,3 +428,37 @@ class SplitShardsResponse(_message.Message):
     PREVIOUS_COUNT_FIELD_NUMBER: _ClassVar[int]
     previous_count: int
     def __init__(self, previous_count: _Optional[int] = ...) -> None: ...
+
+class ReloadMasterKeyRequest(_message.Message):
+    __slots__ = ("node_id",)
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    def __init__(self, node_id: _Optional[int] = ...) -> None: ...
+
+class ReloadMasterKeyResponse(_message.Message):
+    __slots__ = ("nodes",)
+    NODES_FIELD_NUMBER: _ClassVar[int]
+    nodes: _containers.RepeatedCompositeFieldContainer[NodeKeyChange]
+    def __init__(self, nodes: _Optional[_Iterable[_Union[NodeKeyChange, _Mapping]]] = ...) -> None: ...
+
+class RenewDataKeysRequest(_message.Message):
+    __slots__ = ("node_id",)
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    def __init__(self, node_id: _Optional[int] = ...) -> None: ...
+
+class RenewDataKeysResponse(_message.Message):
+    __slots__ = ("nodes",)
+    NODES_FIELD_NUMBER: _ClassVar[int]
+    nodes: _containers.RepeatedCompositeFieldContainer[NodeKeyChange]
+    def __init__(self, nodes: _Optional[_Iterable[_Union[NodeKeyChange, _Mapping]]] = ...) -> None: ...
+
+class NodeKeyChange(_message.Message):
+    __slots__ = ("node_id", "encryption", "error")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    ENCRYPTION_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    encryption: NodeEncryption
+    error: str
+    def __init__(self, node_id: _Optional[int] = ..., encryption: _Optional[_Union[NodeEncryption, _Mapping]] = ..., error: _Optional[str] = ...) -> None: ...

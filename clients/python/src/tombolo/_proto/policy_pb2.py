@@ -17,7 +17,7 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1btombolo/_proto/policy.proto\x12\x0etombolo._proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xb8\x05\n\x0fNamespacePolicy\x12(\n\x07regions\x18\x01 \x01(\x0b\x32\x17.tombolo._proto.Holders\x12=\n\x07require\x18\x02 \x03(\x0b\x32,.tombolo._proto.NamespacePolicy.RequireEntry\x12;\n\x06labels\x18\x03 \x03(\x0b\x32+.tombolo._proto.NamespacePolicy.LabelsEntry\x12&\n\x06writes\x18\x04 \x01(\x0b\x32\x16.tombolo._proto.Writes\x12\x31\n\x0con_isolation\x18\x05 \x01(\x0e\x32\x1b.tombolo._proto.OnIsolation\x12\x32\n\x0fisolation_after\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x38\n\x0breplication\x18\x07 \x01(\x0b\x32#.tombolo._proto.ReplicationSchedule\x12.\n\x0b\x64\x65\x66\x61ult_ttl\x18\x08 \x01(\x0b\x32\x19.google.protobuf.Duration\x12*\n\x07max_ttl\x18\t \x01(\x0b\x32\x19.google.protobuf.Duration\x12$\n\x05quota\x18\n \x01(\x0b\x32\x15.tombolo._proto.Quota\x12*\n\x06schema\x18\x0b \x01(\x0b\x32\x1a.tombolo._proto.Attachment\x12)\n\x05merge\x18\x0c \x01(\x0b\x32\x1a.tombolo._proto.Attachment\x1a.\n\x0cRequireEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"$\n\x05Quota\x12\r\n\x05\x62ytes\x18\x01 \x01(\x04\x12\x0c\n\x04keys\x18\x02 \x01(\x04\"+\n\nAttachment\x12\x0f\n\x07\x63ontent\x18\x01 \x01(\x0c\x12\x0c\n\x04hash\x18\x02 \x01(\t\"%\n\x07Holders\x12\x0b\n\x03\x61ll\x18\x01 \x01(\x08\x12\r\n\x05names\x18\x02 \x03(\t\"\x8b\x01\n\x06Writes\x12#\n\x05homes\x18\x01 \x03(\x0b\x32\x14.tombolo._proto.Home\x12,\n\telsewhere\x18\x02 \x01(\x0e\x32\x19.tombolo._proto.Elsewhere\x12.\n\x08\x66\x61ilover\x18\x03 \x01(\x0e\x32\x1c.tombolo._proto.FailoverMode\"&\n\x04Home\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x0e\n\x06region\x18\x02 \x01(\t\"\x88\x01\n\x13ReplicationSchedule\x12*\n\x08priority\x18\x01 \x01(\x0e\x32\x18.tombolo._proto.Priority\x12\x18\n\x10\x62ytes_per_second\x18\x02 \x01(\x04\x12+\n\x08interval\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\"\xdf\x01\n\x0eRegionProgress\x12\x0e\n\x06region\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12-\n\x05stage\x18\x03 \x01(\x0e\x32\x1e.tombolo._proto.NamespaceStage\x12\x0c\n\x04home\x18\x04 \x01(\x08\x12\x0c\n\x04open\x18\x05 \x01(\x08\x12\x10\n\x08\x66inished\x18\x06 \x01(\x08\x12\x11\n\twaits_for\x18\x07 \x03(\t\x12\x10\n\x08\x65xcluded\x18\x08 \x01(\x08\x12*\n\x05nodes\x18\t \x03(\x0b\x32\x1b.tombolo._proto.NodeErasure\"\x85\x01\n\x0bNodeErasure\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x0e\n\x06\x65rased\x18\x02 \x01(\x08\x12.\n\nerase_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0b\x66reed_bytes\x18\x04 \x01(\x04\x12\x10\n\x08\x62lockers\x18\x05 \x03(\t\"\xb1\x01\n\nPolicyPlan\x12\r\n\x05steps\x18\x01 \x03(\t\x12-\n\x07regions\x18\x02 \x03(\x0b\x32\x1c.tombolo._proto.RegionChange\x12\x10\n\x08warnings\x18\x03 \x03(\t\x12\x13\n\x0bneeds_erase\x18\x04 \x01(\x08\x12\x17\n\x0fneeds_move_home\x18\x05 \x01(\x08\x12%\n\x06trials\x18\x06 \x03(\x0b\x32\x15.tombolo._proto.Trial\"j\n\x05Trial\x12\x0f\n\x07setting\x18\x01 \x01(\t\x12\x0e\n\x06region\x18\x02 \x01(\t\x12\r\n\x05tried\x18\x03 \x01(\x04\x12\x0e\n\x06\x66\x61iled\x18\x04 \x01(\x04\x12\x10\n\x08\x63omplete\x18\x05 \x01(\x08\x12\x0f\n\x07summary\x18\x06 \x01(\t\"\xe9\x01\n\x0cRegionChange\x12\x0e\n\x06region\x18\x01 \x01(\t\x12,\n\x06\x65\x66\x66\x65\x63t\x18\x02 \x01(\x0e\x32\x1c.tombolo._proto.RegionEffect\x12\x11\n\x04keys\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x12\n\x05\x62ytes\x18\x04 \x01(\x04H\x01\x88\x01\x01\x12\x11\n\testimated\x18\x05 \x01(\x08\x12\x12\n\x05nodes\x18\x06 \x01(\rH\x02\x88\x01\x01\x12\x1c\n\x0fhandover_writes\x18\x07 \x01(\x04H\x03\x88\x01\x01\x42\x07\n\x05_keysB\x08\n\x06_bytesB\x08\n\x06_nodesB\x12\n\x10_handover_writes\"\x95\x02\n\rPolicyVersion\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12/\n\x06policy\x18\x02 \x01(\x0b\x32\x1f.tombolo._proto.NamespacePolicy\x12\'\n\x04hold\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12*\n\x08\x66\x61ilover\x18\x04 \x01(\x0b\x32\x18.tombolo._proto.Failover\x12\r\n\x05\x65poch\x18\x05 \x01(\x04\x12\x0c\n\x04user\x18\x06 \x01(\t\x12\x0e\n\x06region\x18\x07 \x01(\t\x12/\n\x0b\x63reate_time\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07\x63omment\x18\t \x01(\t\"W\n\x08\x46\x61ilover\x12\x13\n\x0b\x66rom_region\x18\x01 \x01(\t\x12\x11\n\tautomatic\x18\x02 \x01(\x08\x12#\n\x05homes\x18\x03 \x03(\x0b\x32\x14.tombolo._proto.Home*S\n\tElsewhere\x12\x19\n\x15\x45LSEWHERE_UNSPECIFIED\x10\x00\x12\x15\n\x11\x45LSEWHERE_FORWARD\x10\x01\x12\x14\n\x10\x45LSEWHERE_REFUSE\x10\x02*_\n\x0c\x46\x61iloverMode\x12\x1d\n\x19\x46\x41ILOVER_MODE_UNSPECIFIED\x10\x00\x12\x18\n\x14\x46\x41ILOVER_MODE_MANUAL\x10\x01\x12\x16\n\x12\x46\x41ILOVER_MODE_AUTO\x10\x02*b\n\x0bOnIsolation\x12\x1c\n\x18ON_ISOLATION_UNSPECIFIED\x10\x00\x12\x19\n\x15ON_ISOLATION_CONTINUE\x10\x01\x12\x1a\n\x16ON_ISOLATION_READ_ONLY\x10\x02*^\n\x08Priority\x12\x18\n\x14PRIORITY_UNSPECIFIED\x10\x00\x12\x10\n\x0cPRIORITY_LOW\x10\x01\x12\x13\n\x0fPRIORITY_NORMAL\x10\x02\x12\x11\n\rPRIORITY_HIGH\x10\x03*\xc3\x01\n\x0eNamespaceStage\x12\x1f\n\x1bNAMESPACE_STAGE_UNSPECIFIED\x10\x00\x12\x1a\n\x16NAMESPACE_STAGE_ABSENT\x10\x01\x12\x1b\n\x17NAMESPACE_STAGE_SEEDING\x10\x02\x12\x1b\n\x17NAMESPACE_STAGE_HOLDING\x10\x03\x12\x1b\n\x17NAMESPACE_STAGE_LEAVING\x10\x04\x12\x1d\n\x19NAMESPACE_STAGE_RETURNING\x10\x05*^\n\x0cRegionEffect\x12\x1d\n\x19REGION_EFFECT_UNSPECIFIED\x10\x00\x12\x16\n\x12REGION_EFFECT_COPY\x10\x01\x12\x17\n\x13REGION_EFFECT_ERASE\x10\x02\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1btombolo/_proto/policy.proto\x12\x0etombolo._proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xf0\x05\n\x0fNamespacePolicy\x12(\n\x07regions\x18\x01 \x01(\x0b\x32\x17.tombolo._proto.Holders\x12=\n\x07require\x18\x02 \x03(\x0b\x32,.tombolo._proto.NamespacePolicy.RequireEntry\x12;\n\x06labels\x18\x03 \x03(\x0b\x32+.tombolo._proto.NamespacePolicy.LabelsEntry\x12&\n\x06writes\x18\x04 \x01(\x0b\x32\x16.tombolo._proto.Writes\x12\x31\n\x0con_isolation\x18\x05 \x01(\x0e\x32\x1b.tombolo._proto.OnIsolation\x12\x32\n\x0fisolation_after\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x38\n\x0breplication\x18\x07 \x01(\x0b\x32#.tombolo._proto.ReplicationSchedule\x12.\n\x0b\x64\x65\x66\x61ult_ttl\x18\x08 \x01(\x0b\x32\x19.google.protobuf.Duration\x12*\n\x07max_ttl\x18\t \x01(\x0b\x32\x19.google.protobuf.Duration\x12$\n\x05quota\x18\n \x01(\x0b\x32\x15.tombolo._proto.Quota\x12*\n\x06schema\x18\x0b \x01(\x0b\x32\x1a.tombolo._proto.Attachment\x12)\n\x05merge\x18\x0c \x01(\x0b\x32\x1a.tombolo._proto.Attachment\x12\x1f\n\x12require_encryption\x18\r \x01(\x08H\x00\x88\x01\x01\x1a.\n\x0cRequireEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x15\n\x13_require_encryption\"$\n\x05Quota\x12\r\n\x05\x62ytes\x18\x01 \x01(\x04\x12\x0c\n\x04keys\x18\x02 \x01(\x04\"+\n\nAttachment\x12\x0f\n\x07\x63ontent\x18\x01 \x01(\x0c\x12\x0c\n\x04hash\x18\x02 \x01(\t\"%\n\x07Holders\x12\x0b\n\x03\x61ll\x18\x01 \x01(\x08\x12\r\n\x05names\x18\x02 \x03(\t\"\x8b\x01\n\x06Writes\x12#\n\x05homes\x18\x01 \x03(\x0b\x32\x14.tombolo._proto.Home\x12,\n\telsewhere\x18\x02 \x01(\x0e\x32\x19.tombolo._proto.Elsewhere\x12.\n\x08\x66\x61ilover\x18\x03 \x01(\x0e\x32\x1c.tombolo._proto.FailoverMode\"&\n\x04Home\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x0e\n\x06region\x18\x02 \x01(\t\"\x88\x01\n\x13ReplicationSchedule\x12*\n\x08priority\x18\x01 \x01(\x0e\x32\x18.tombolo._proto.Priority\x12\x18\n\x10\x62ytes_per_second\x18\x02 \x01(\x04\x12+\n\x08interval\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\"\xdf\x01\n\x0eRegionProgress\x12\x0e\n\x06region\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12-\n\x05stage\x18\x03 \x01(\x0e\x32\x1e.tombolo._proto.NamespaceStage\x12\x0c\n\x04home\x18\x04 \x01(\x08\x12\x0c\n\x04open\x18\x05 \x01(\x08\x12\x10\n\x08\x66inished\x18\x06 \x01(\x08\x12\x11\n\twaits_for\x18\x07 \x03(\t\x12\x10\n\x08\x65xcluded\x18\x08 \x01(\x08\x12*\n\x05nodes\x18\t \x03(\x0b\x32\x1b.tombolo._proto.NodeErasure\"\x85\x01\n\x0bNodeErasure\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x0e\n\x06\x65rased\x18\x02 \x01(\x08\x12.\n\nerase_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0b\x66reed_bytes\x18\x04 \x01(\x04\x12\x10\n\x08\x62lockers\x18\x05 \x03(\t\"\xb1\x01\n\nPolicyPlan\x12\r\n\x05steps\x18\x01 \x03(\t\x12-\n\x07regions\x18\x02 \x03(\x0b\x32\x1c.tombolo._proto.RegionChange\x12\x10\n\x08warnings\x18\x03 \x03(\t\x12\x13\n\x0bneeds_erase\x18\x04 \x01(\x08\x12\x17\n\x0fneeds_move_home\x18\x05 \x01(\x08\x12%\n\x06trials\x18\x06 \x03(\x0b\x32\x15.tombolo._proto.Trial\"j\n\x05Trial\x12\x0f\n\x07setting\x18\x01 \x01(\t\x12\x0e\n\x06region\x18\x02 \x01(\t\x12\r\n\x05tried\x18\x03 \x01(\x04\x12\x0e\n\x06\x66\x61iled\x18\x04 \x01(\x04\x12\x10\n\x08\x63omplete\x18\x05 \x01(\x08\x12\x0f\n\x07summary\x18\x06 \x01(\t\"\xe9\x01\n\x0cRegionChange\x12\x0e\n\x06region\x18\x01 \x01(\t\x12,\n\x06\x65\x66\x66\x65\x63t\x18\x02 \x01(\x0e\x32\x1c.tombolo._proto.RegionEffect\x12\x11\n\x04keys\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x12\n\x05\x62ytes\x18\x04 \x01(\x04H\x01\x88\x01\x01\x12\x11\n\testimated\x18\x05 \x01(\x08\x12\x12\n\x05nodes\x18\x06 \x01(\rH\x02\x88\x01\x01\x12\x1c\n\x0fhandover_writes\x18\x07 \x01(\x04H\x03\x88\x01\x01\x42\x07\n\x05_keysB\x08\n\x06_bytesB\x08\n\x06_nodesB\x12\n\x10_handover_writes\"\x95\x02\n\rPolicyVersion\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12/\n\x06policy\x18\x02 \x01(\x0b\x32\x1f.tombolo._proto.NamespacePolicy\x12\'\n\x04hold\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12*\n\x08\x66\x61ilover\x18\x04 \x01(\x0b\x32\x18.tombolo._proto.Failover\x12\r\n\x05\x65poch\x18\x05 \x01(\x04\x12\x0c\n\x04user\x18\x06 \x01(\t\x12\x0e\n\x06region\x18\x07 \x01(\t\x12/\n\x0b\x63reate_time\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07\x63omment\x18\t \x01(\t\"W\n\x08\x46\x61ilover\x12\x13\n\x0b\x66rom_region\x18\x01 \x01(\t\x12\x11\n\tautomatic\x18\x02 \x01(\x08\x12#\n\x05homes\x18\x03 \x03(\x0b\x32\x14.tombolo._proto.Home*S\n\tElsewhere\x12\x19\n\x15\x45LSEWHERE_UNSPECIFIED\x10\x00\x12\x15\n\x11\x45LSEWHERE_FORWARD\x10\x01\x12\x14\n\x10\x45LSEWHERE_REFUSE\x10\x02*_\n\x0c\x46\x61iloverMode\x12\x1d\n\x19\x46\x41ILOVER_MODE_UNSPECIFIED\x10\x00\x12\x18\n\x14\x46\x41ILOVER_MODE_MANUAL\x10\x01\x12\x16\n\x12\x46\x41ILOVER_MODE_AUTO\x10\x02*b\n\x0bOnIsolation\x12\x1c\n\x18ON_ISOLATION_UNSPECIFIED\x10\x00\x12\x19\n\x15ON_ISOLATION_CONTINUE\x10\x01\x12\x1a\n\x16ON_ISOLATION_READ_ONLY\x10\x02*^\n\x08Priority\x12\x18\n\x14PRIORITY_UNSPECIFIED\x10\x00\x12\x10\n\x0cPRIORITY_LOW\x10\x01\x12\x13\n\x0fPRIORITY_NORMAL\x10\x02\x12\x11\n\rPRIORITY_HIGH\x10\x03*\xc3\x01\n\x0eNamespaceStage\x12\x1f\n\x1bNAMESPACE_STAGE_UNSPECIFIED\x10\x00\x12\x1a\n\x16NAMESPACE_STAGE_ABSENT\x10\x01\x12\x1b\n\x17NAMESPACE_STAGE_SEEDING\x10\x02\x12\x1b\n\x17NAMESPACE_STAGE_HOLDING\x10\x03\x12\x1b\n\x17NAMESPACE_STAGE_LEAVING\x10\x04\x12\x1d\n\x19NAMESPACE_STAGE_RETURNING\x10\x05*^\n\x0cRegionEffect\x12\x1d\n\x19REGION_EFFECT_UNSPECIFIED\x10\x00\x12\x16\n\x12REGION_EFFECT_COPY\x10\x01\x12\x17\n\x13REGION_EFFECT_ERASE\x10\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -28,48 +28,48 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_NAMESPACEPOLICY_REQUIREENTRY']._serialized_options = b'8\001'
   _globals['_NAMESPACEPOLICY_LABELSENTRY']._loaded_options = None
   _globals['_NAMESPACEPOLICY_LABELSENTRY']._serialized_options = b'8\001'
-  _globals['_ELSEWHERE']._serialized_start=2509
-  _globals['_ELSEWHERE']._serialized_end=2592
-  _globals['_FAILOVERMODE']._serialized_start=2594
-  _globals['_FAILOVERMODE']._serialized_end=2689
-  _globals['_ONISOLATION']._serialized_start=2691
-  _globals['_ONISOLATION']._serialized_end=2789
-  _globals['_PRIORITY']._serialized_start=2791
-  _globals['_PRIORITY']._serialized_end=2885
-  _globals['_NAMESPACESTAGE']._serialized_start=2888
-  _globals['_NAMESPACESTAGE']._serialized_end=3083
-  _globals['_REGIONEFFECT']._serialized_start=3085
-  _globals['_REGIONEFFECT']._serialized_end=3179
+  _globals['_ELSEWHERE']._serialized_start=2565
+  _globals['_ELSEWHERE']._serialized_end=2648
+  _globals['_FAILOVERMODE']._serialized_start=2650
+  _globals['_FAILOVERMODE']._serialized_end=2745
+  _globals['_ONISOLATION']._serialized_start=2747
+  _globals['_ONISOLATION']._serialized_end=2845
+  _globals['_PRIORITY']._serialized_start=2847
+  _globals['_PRIORITY']._serialized_end=2941
+  _globals['_NAMESPACESTAGE']._serialized_start=2944
+  _globals['_NAMESPACESTAGE']._serialized_end=3139
+  _globals['_REGIONEFFECT']._serialized_start=3141
+  _globals['_REGIONEFFECT']._serialized_end=3235
   _globals['_NAMESPACEPOLICY']._serialized_start=113
-  _globals['_NAMESPACEPOLICY']._serialized_end=809
-  _globals['_NAMESPACEPOLICY_REQUIREENTRY']._serialized_start=716
-  _globals['_NAMESPACEPOLICY_REQUIREENTRY']._serialized_end=762
-  _globals['_NAMESPACEPOLICY_LABELSENTRY']._serialized_start=764
-  _globals['_NAMESPACEPOLICY_LABELSENTRY']._serialized_end=809
-  _globals['_QUOTA']._serialized_start=811
-  _globals['_QUOTA']._serialized_end=847
-  _globals['_ATTACHMENT']._serialized_start=849
-  _globals['_ATTACHMENT']._serialized_end=892
-  _globals['_HOLDERS']._serialized_start=894
-  _globals['_HOLDERS']._serialized_end=931
-  _globals['_WRITES']._serialized_start=934
-  _globals['_WRITES']._serialized_end=1073
-  _globals['_HOME']._serialized_start=1075
-  _globals['_HOME']._serialized_end=1113
-  _globals['_REPLICATIONSCHEDULE']._serialized_start=1116
-  _globals['_REPLICATIONSCHEDULE']._serialized_end=1252
-  _globals['_REGIONPROGRESS']._serialized_start=1255
-  _globals['_REGIONPROGRESS']._serialized_end=1478
-  _globals['_NODEERASURE']._serialized_start=1481
-  _globals['_NODEERASURE']._serialized_end=1614
-  _globals['_POLICYPLAN']._serialized_start=1617
-  _globals['_POLICYPLAN']._serialized_end=1794
-  _globals['_TRIAL']._serialized_start=1796
-  _globals['_TRIAL']._serialized_end=1902
-  _globals['_REGIONCHANGE']._serialized_start=1905
-  _globals['_REGIONCHANGE']._serialized_end=2138
-  _globals['_POLICYVERSION']._serialized_start=2141
-  _globals['_POLICYVERSION']._serialized_end=2418
-  _globals['_FAILOVER']._serialized_start=2420
-  _globals['_FAILOVER']._serialized_end=2507
+  _globals['_NAMESPACEPOLICY']._serialized_end=865
+  _globals['_NAMESPACEPOLICY_REQUIREENTRY']._serialized_start=749
+  _globals['_NAMESPACEPOLICY_REQUIREENTRY']._serialized_end=795
+  _globals['_NAMESPACEPOLICY_LABELSENTRY']._serialized_start=797
+  _globals['_NAMESPACEPOLICY_LABELSENTRY']._serialized_end=842
+  _globals['_QUOTA']._serialized_start=867
+  _globals['_QUOTA']._serialized_end=903
+  _globals['_ATTACHMENT']._serialized_start=905
+  _globals['_ATTACHMENT']._serialized_end=948
+  _globals['_HOLDERS']._serialized_start=950
+  _globals['_HOLDERS']._serialized_end=987
+  _globals['_WRITES']._serialized_start=990
+  _globals['_WRITES']._serialized_end=1129
+  _globals['_HOME']._serialized_start=1131
+  _globals['_HOME']._serialized_end=1169
+  _globals['_REPLICATIONSCHEDULE']._serialized_start=1172
+  _globals['_REPLICATIONSCHEDULE']._serialized_end=1308
+  _globals['_REGIONPROGRESS']._serialized_start=1311
+  _globals['_REGIONPROGRESS']._serialized_end=1534
+  _globals['_NODEERASURE']._serialized_start=1537
+  _globals['_NODEERASURE']._serialized_end=1670
+  _globals['_POLICYPLAN']._serialized_start=1673
+  _globals['_POLICYPLAN']._serialized_end=1850
+  _globals['_TRIAL']._serialized_start=1852
+  _globals['_TRIAL']._serialized_end=1958
+  _globals['_REGIONCHANGE']._serialized_start=1961
+  _globals['_REGIONCHANGE']._serialized_end=2194
+  _globals['_POLICYVERSION']._serialized_start=2197
+  _globals['_POLICYVERSION']._serialized_end=2474
+  _globals['_FAILOVER']._serialized_start=2476
+  _globals['_FAILOVER']._serialized_end=2563
 # @@protoc_insertion_point(module_scope)

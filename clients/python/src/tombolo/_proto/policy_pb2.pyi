@@ -74,7 +74,7 @@ REGION_EFFECT_COPY: RegionEffect
 REGION_EFFECT_ERASE: RegionEffect
 
 class NamespacePolicy(_message.Message):
-    __slots__ = ("regions", "require", "labels", "writes", "on_isolation", "isolation_after", "replication", "default_ttl", "max_ttl", "quota", "schema", "merge")
+    __slots__ = ("regions", "require", "labels", "writes", "on_isolation", "isolation_after", "replication", "default_ttl", "max_ttl", "quota", "schema", "merge", "require_encryption")
     class RequireEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -101,6 +101,7 @@ class NamespacePolicy(_message.Message):
     QUOTA_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_FIELD_NUMBER: _ClassVar[int]
     MERGE_FIELD_NUMBER: _ClassVar[int]
+    REQUIRE_ENCRYPTION_FIELD_NUMBER: _ClassVar[int]
     regions: Holders
     require: _containers.ScalarMap[str, str]
     labels: _containers.ScalarMap[str, str]
@@ -113,7 +114,8 @@ class NamespacePolicy(_message.Message):
     quota: Quota
     schema: Attachment
     merge: Attachment
-    def __init__(self, regions: _Optional[_Union[Holders, _Mapping]] = ..., require: _Optional[_Mapping[str, str]] = ..., labels: _Optional[_Mapping[str, str]] = ..., writes: _Optional[_Union[Writes, _Mapping]] = ..., on_isolation: _Optional[_Union[OnIsolation, str]] = ..., isolation_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., replication: _Optional[_Union[ReplicationSchedule, _Mapping]] = ..., default_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., quota: _Optional[_Union[Quota, _Mapping]] = ..., schema: _Optional[_Union[Attachment, _Mapping]] = ..., merge: _Optional[_Union[Attachment, _Mapping]] = ...) -> None: ...
+    require_encryption: bool
+    def __init__(self, regions: _Optional[_Union[Holders, _Mapping]] = ..., require: _Optional[_Mapping[str, str]] = ..., labels: _Optional[_Mapping[str, str]] = ..., writes: _Optional[_Union[Writes, _Mapping]] = ..., on_isolation: _Optional[_Union[OnIsolation, str]] = ..., isolation_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., replication: _Optional[_Union[ReplicationSchedule, _Mapping]] = ..., default_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., quota: _Optional[_Union[Quota, _Mapping]] = ..., schema: _Optional[_Union[Attachment, _Mapping]] = ..., merge: _Optional[_Union[Attachment, _Mapping]] = ..., require_encryption: _Optional[bool] = ...) -> None: ...
 
 class Quota(_message.Message):
     __slots__ = ("bytes", "keys")

@@ -13,7 +13,7 @@ from typing_extensions import Unpack
 from .. import _admin as admin
 from .. import _encode as encode
 from .. import _methods as methods
-from .._admin import POLICY_LEVEL, ClusterInfo, NamespaceInfo, Rule, SplitStatus
+from .._admin import ENCRYPTION_LEVEL, POLICY_LEVEL, ClusterInfo, NamespaceInfo, Rule, SplitStatus
 from .._batch import Batch
 from .._config import TLS, Config, Endpoints, File, log
 from .._ledger import History
@@ -319,7 +319,7 @@ class Client(Namespace):
         basics = {"hold": hold, "holders": holders, "home": home, "elsewhere": refuses}
         definition = admin.definition(name, rule, {**basics, **settings})
         if definition.HasField("policy"):
-            self._check_policy_support(region)
+            self._check_policy_support(region, encryption=definition.policy.require_encryption)
         request = namespace_pb2.CreateNamespaceRequest(
             namespace=definition, ack_regions=encode.integer(ack_regions, "ack_regions")
         )
@@ -343,10 +343,11 @@ class Client(Namespace):
                 raise
         return self.namespace(name)
 
-    def _check_policy_support(self, region: str | None) -> None:
+    def _check_policy_support(self, region: str | None, *, encryption: bool) -> None:
         """An earlier server would ignore a policy, and create the namespace in every region."""
         cluster = call(self._admin(region), methods.GET_CLUSTER, cluster_pb2.GetClusterRequest())
-        if cluster.level >= POLICY_LEVEL:
+        level = ENCRYPTION_LEVEL if encryption else POLICY_LEVEL
+        if cluster.level >= level:
             try:
                 request = namespace_pb2.GetNamespaceStatusRequest(name="default")
                 call(self._admin(region), methods.GET_NAMESPACE_STATUS, request)
@@ -354,7 +355,8 @@ class Client(Namespace):
             except InvalidArgumentError as error:
                 if error.code != "UNIMPLEMENTED":
                     raise
-        message = f"policies need release level {POLICY_LEVEL} in all regions, but `{cluster.region}` is older"
+        subject = "`require_encryption` needs" if encryption else "policies need"
+        message = f"{subject} release level {level} in all regions, but `{cluster.region}` is older"
         raise PreconditionError(message, reason="UPGRADE_NEEDED", metadata={"regions": cluster.region})
 
     def delete_namespace(self, name: str, *, etag: str | None = None, region: str | None = None) -> None:

@@ -57,6 +57,8 @@ class NamespacePolicy:
         hold = found[0].hold if found[0].HasField("hold") else None
         options["comment"] = options.get("comment") or f"rollback to version {number}"
         wanted = namespace_pb2.Namespace(name=name, policy=found[0].policy, hold=hold)
+        # Without a value, the present one would stay.
+        wanted.policy.require_encryption = found[0].policy.require_encryption
         return self._change(wanted, ["policy", "hold"], **options)
 
     def _change(
