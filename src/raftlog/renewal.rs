@@ -22,6 +22,8 @@ use crate::{
     segment::{self, SegmentHeader},
 };
 
+/// The room that a renewal needs: for the copy of one segment, which may span two, and for a spare.
+const EXTRA_SEGMENTS: u64 = 3;
 /// How often the directory is listed if files keep being renamed or deleted.
 const LIST_ATTEMPTS: usize = 100;
 
@@ -29,8 +31,9 @@ impl RaftLog {
     /// Takes one step towards a log whose files all have the active data key, and returns whether they
     /// do. Blocks while it creates one segment or deletes the spares; the log's threads do the rest.
     ///
+    /// Copying begins only if `check_space` allows the bytes that it needs: a full disk fails the log.
     /// Can be repeated after an error, such as a full disk or a damaged entry that is not purged yet.
-    pub fn renew(&self) -> Result<bool, LogError> {
+    pub fn renew(&self, check_space: impl FnOnce(u64) -> io::Result<()>) -> Result<bool, LogError> {
         let shared = &self.inner.shared;
         let Some(keyring) = &shared.keyring else { return Ok(true) };
         let mut renewal = self.inner.renewal.lock();
@@ -45,6 +48,8 @@ impl RaftLog {
         if survey(&shared.dir)?.iter().all(|content| content.has_only(keyring.active_key())) {
             return Ok(true);
         }
+        check_space(EXTRA_SEGMENTS * shared.config.segment_bytes)
+            .map_err(LogError::io("copy the segments in", &shared.dir))?;
         *renewal = Some(LogErasure::begin(shared)?);
         Ok(false)
     }

@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
+    fs, io,
     ops::Range,
     path::{Path, PathBuf},
     sync::mpsc,
@@ -164,9 +164,13 @@ impl Pause {
     }
 }
 
+pub(crate) fn has_room(_bytes: u64) -> io::Result<()> {
+    Ok(())
+}
+
 /// Takes a step, and removes the unused data keys. Returns whether only the active one is left.
 pub(crate) fn renewal_step(log: &RaftLog, keyring: &Keyring) -> bool {
-    let is_renewed = log.renew().unwrap();
+    let is_renewed = log.renew(has_room).unwrap();
     let find_used = || Ok::<_, KeyError>(log.key_use().unwrap().into_keys().collect());
     keyring.remove_unused(find_used).unwrap();
     is_renewed && keyring.data_keys().len() == 1

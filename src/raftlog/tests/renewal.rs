@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeSet,
     fs::{self, File},
+    io::ErrorKind,
     os::unix::fs::{FileExt as _, MetadataExt as _},
     path::Path,
 };
@@ -75,7 +76,7 @@ fn an_idle_log_replaces_its_segments_and_spares_once() {
 
     assert!(are_deleted(&old));
     assert_eq!(log.metrics().moved_entries, 40);
-    assert!(open(dir.path()).renew().unwrap());
+    assert!(open(dir.path()).renew(has_room).unwrap());
 }
 
 #[test]
@@ -87,7 +88,17 @@ fn an_empty_log_is_renewed_and_a_plain_one_needs_nothing() {
 
     let dir = Mode::Plain.dir();
     let log = open(dir.path());
-    assert!(log.renew().unwrap() && log.key_use().unwrap().is_empty());
+    assert!(log.renew(has_room).unwrap() && log.key_use().unwrap().is_empty());
+}
+
+#[test]
+fn a_renewal_needs_disk_space_only_to_begin() {
+    let (dir, log, _) = outdated();
+    let (before, is_full) = (files(dir.path()), |_| Err(ErrorKind::StorageFull.into()));
+    assert!(matches!(log.renew(is_full), Err(LogError::Io { .. })));
+    assert!(files(dir.path()) == before);
+    assert!(!log.renew(has_room).unwrap());
+    wait_until(|| log.renew(is_full).unwrap());
 }
 
 #[test]
@@ -103,7 +114,7 @@ fn a_busy_log_recycles_no_file_of_an_older_key() {
 #[test]
 fn a_key_that_is_added_during_a_renewal_replaces_both_older_ones() {
     let (dir, log, keyring) = outdated();
-    assert!(!log.renew().unwrap());
+    assert!(!log.renew(has_room).unwrap());
     sync(&log);
     assert_eq!(keyring.add_data_key().unwrap(), 3);
     assert_eq!(finish(dir.path(), &log, &keyring), live());
@@ -141,7 +152,7 @@ fn a_kill_while_the_first_new_segment_is_started_loses_nothing() {
 fn a_kill_before_the_old_spares_are_deleted_does_not_leave_them() {
     let (dir, log, _) = outdated();
     let (old, last) = (used_files(dir.path()), segments(dir.path()).pop().unwrap());
-    assert!(!log.renew().unwrap());
+    assert!(!log.renew(has_room).unwrap());
     wait_until(|| !last.exists());
     log.close();
     assert!(!are_deleted(&old));
@@ -164,12 +175,12 @@ fn a_damaged_entry_is_reported_until_it_is_purged() {
     let (dir, log, keyring) = outdated();
     flip_bit(&segments(dir.path())[1], DATA_START + 1000);
     for _ in 0..2 {
-        wait_until(|| matches!(log.renew(), Err(LogError::Corrupt { .. })));
+        wait_until(|| matches!(log.renew(has_room), Err(LogError::Corrupt { .. })));
     }
     assert!(log.key_use().unwrap().contains_key(&1));
 
     log.group(1).purge(id(1, 95)).unwrap();
 
-    wait_until(|| matches!(log.renew(), Ok(true)));
+    wait_until(|| matches!(log.renew(has_room), Ok(true)));
     assert_eq!(finish(dir.path(), &log, &keyring), entries(1, 96..100, 4000));
 }

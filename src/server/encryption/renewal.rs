@@ -5,6 +5,7 @@
 
 use std::{
     collections::BTreeSet,
+    io,
     time::{Duration, Instant},
 };
 
@@ -76,7 +77,9 @@ impl Renewal {
 
     /// Takes one step in each part, even if another one fails.
     fn rewrite(&self) -> anyhow::Result<Progress> {
-        let (files, log, store) = (self.files.renew(), self.log.renew(), self.store.renew());
+        let check_space = |bytes| self.store.check_free_space(bytes).map_err(io::Error::other);
+        let (files, log, store) =
+            (self.files.renew(), self.log.renew(check_space), self.store.renew());
         files.context("cannot rewrite a file of the data directory")?;
         let is_log_done = log.context("cannot rewrite the Raft log")?;
         Ok(match store.context("cannot rewrite the data store")? {
