@@ -125,7 +125,7 @@ fn read(file: &Path) -> Result<(String, Vec<MasterKeyId>), Failure> {
     if content.len() == RAW_KEY_BYTES {
         return Ok((hex::encode(content) + "\n", ids));
     }
-    Ok((tombolo_text::decode(&content).map_err(unreadable)?, ids))
+    Ok((MasterKeys::text_of(&content).map_err(unreadable)?, ids))
 }
 
 fn parse(content: &[u8], origin: &str) -> Result<Vec<MasterKeyId>, Failure> {

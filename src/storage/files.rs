@@ -90,7 +90,7 @@ impl Files {
         let current = start_of(&db.join(CURRENT));
         let has_header = FileKey::data_key_in(&current).is_some();
         let problem = match &self.0 {
-            None if has_header => "the data store is encrypted, but no key was given",
+            None if has_header => "the data store is encrypted, but its `keyring` is missing",
             Some(_) if current.starts_with(MANIFEST_PREFIX.as_bytes()) => {
                 "the data store is not encrypted, but its data directory is"
             }

@@ -105,7 +105,7 @@ async fn an_interrupted_first_start_continues_and_hides_the_cluster_key() {
     for (name, has_one_copy) in [("founder", false), ("joiner", true)] {
         let dir = home.path().join(name);
         fs::create_dir_all(dir.join("lost+found")).unwrap();
-        fs::write(dir.join(".tmpAbCdEf"), "TOMBK").unwrap();
+        fs::write(dir.join("keyring.new"), "TOMBK").unwrap();
         key_argument(&dir);
         if has_one_copy {
             create_keyring(&dir, &KeyFile::beside(&dir));
@@ -120,6 +120,7 @@ async fn an_interrupted_first_start_continues_and_hides_the_cluster_key() {
     let cluster_key = key_of(&servers[0].data_dir);
     assert_eq!(cluster_key.trim().len(), 64);
     for Server { data_dir: dir, .. } in &servers {
+        assert!(!dir.join("keyring.new").exists());
         assert_eq!(key_of(dir), cluster_key);
         for name in ["cluster.toml", "cluster-key", "keyring.copy"] {
             let content = fs::read(dir.join(name)).unwrap();

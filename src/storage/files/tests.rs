@@ -108,7 +108,7 @@ fn a_wrong_missing_or_needless_keyring_changes_nothing_and_is_not_damage() {
     drop((plain.filled(), encrypted.filled()));
     for (dir, keys, problem) in [
         (&encrypted, &other, "another keyring"),
-        (&encrypted, &plain, "no key"),
+        (&encrypted, &plain, "`keyring` is missing"),
         (&plain, &other, "not encrypted"),
     ] {
         let before = listing(&dir.data);

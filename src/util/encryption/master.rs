@@ -4,6 +4,7 @@ use std::fmt;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
+use tombolo_text::ReadError;
 use zeroize::Zeroizing;
 
 use crate::{
@@ -81,6 +82,15 @@ impl MasterKeys {
         }
     }
 
+    /// Decodes a key file. Keys are ASCII, so comments may be in any legacy encoding.
+    ///
+    /// # Errors
+    /// If it is not text.
+    pub fn text_of(content: &[u8]) -> Result<String, ReadError> {
+        let lossy = |_| tombolo_text::decode(String::from_utf8_lossy(content).as_bytes());
+        tombolo_text::decode(content).or_else(lossy)
+    }
+
     /// The current key is the first.
     pub fn ids(&self) -> Vec<MasterKeyId> {
         self.keys.iter().map(MasterKey::id).collect()
@@ -102,7 +112,7 @@ fn parse_keys(content: &[u8]) -> Result<Vec<MasterKey>, String> {
     if let Some(key) = MasterKey::from_bytes(content).filter(|_| !is_text) {
         return Ok(vec![key]);
     }
-    let text = text.map_err(|error| error.to_string())?;
+    let text = Zeroizing::new(MasterKeys::text_of(content).map_err(|error| error.to_string())?);
     let mut keys = Vec::new();
     for (line, number) in text.lines().zip(1..) {
         let line = line.split_once('#').map_or(line, |(before, _)| before);

@@ -57,12 +57,14 @@ fn any_damage_of_a_small_file_is_detected() {
 fn keys_are_read_as_people_save_them() {
     let (hex, base64) = ("fb".repeat(32), "+/v7".repeat(10) + "+/s=");
     let utf16 = format!("\u{feff}{hex}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let latin1 = [b"# M\xe4rz\r\n".as_slice(), hex.as_bytes()].concat();
     let texts = [
         format!("\u{feff}# new\r\n\r\n  {}\u{a0}# March\r\n", hex.to_uppercase()),
         format!("\"{base64}\"\n"),
         "-_v7".repeat(10) + "-_s",
     ];
-    for content in texts.map(String::into_bytes).into_iter().chain([utf16, vec![0xfb; 32]]) {
+    for content in texts.map(String::into_bytes).into_iter().chain([utf16, latin1, vec![0xfb; 32]])
+    {
         assert_eq!(MasterKeys::parse(&content, "keys").unwrap().ids(), masters(&[0xfb]).ids());
     }
 }

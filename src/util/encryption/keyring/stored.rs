@@ -9,7 +9,7 @@
 
 use std::{fs, io, path::Path, sync::Arc};
 
-use tombolo_files::{Access, PreparedFile};
+use tombolo_files::Access;
 use zeroize::Zeroizing;
 
 use super::{DataKey, DataKeyInfo, Keyring, Keys};
@@ -71,13 +71,10 @@ pub(super) fn read(dir: &Path) -> Result<Vec<StoredKeys>, KeyError> {
 }
 
 pub(super) fn create(dir: &Path, keys: &Keys) -> Result<(), KeyError> {
-    let path = dir.join(Keyring::FILES[0]);
-    let created = if read(dir)?.is_empty() {
-        PreparedFile::new(&path, &encode(keys), Access::Owner).and_then(PreparedFile::create)
-    } else {
-        Err(io::ErrorKind::AlreadyExists.into())
-    };
-    created.map_err(|error| KeyError::Io { path, error })?;
+    if Keyring::exists_in(dir) {
+        let path = dir.join(Keyring::FILES[0]);
+        return Err(KeyError::Io { path, error: io::ErrorKind::AlreadyExists.into() });
+    }
     update(dir, keys)
 }
 
