@@ -383,7 +383,7 @@ groups:
         for: 10m
         labels: { severity: critical }
         annotations:
-          summary: Node {{ $labels.node }} in {{ $labels.region }} cannot get its master key, and could not restart.
+          summary: Node {{ $labels.node }} in {{ $labels.region }} cannot get its master key, and would not start again.
           runbook: docs/operate/runbooks/encryption.md
 
       - alert: TomboloKeyRenewalSlow

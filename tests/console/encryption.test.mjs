@@ -13,7 +13,7 @@ const NODES = [
   [{ encryption: encrypted }, /^us-1 encrypted 0123456789abcdef Key 1: 2 files, 2\.9 KiB/],
   [{ encryption: { ...renewing, renewalWaitsFor: 'a backup reads old files' } }, /^us-2 renewing .*Key 1: .*Key 2: .*Waiting: a backup reads old files/],
   [{ encryption: { ...renewing, renewalProblem: 'the disk is full' } }, /^us-3 renewal failing .*the disk is full/],
-  [{ encryption: { ...encrypted, keyProblem: '<b>no file</b>' } }, /^us-4 key unavailable .*could not restart: <b>no file<\/b>/],
+  [{ encryption: { ...encrypted, keyProblem: '<b>no file</b>' } }, /^us-4 key unavailable .*would not start again: <b>no file<\/b>/],
   [{}, /^us-5 not encrypted – –$/],
   [{ encryption: undefined }, /^us-6 not encrypted .*Its release cannot encrypt/],
   [{ encryption: undefined, state: 'NODE_STATE_UNREACHABLE' }, /^us-7 unknown/],

@@ -89,7 +89,7 @@ async fn one_command_reaches_all_nodes_and_names_those_that_it_cannot_change() {
     fs::write(&file, MasterKeys::generate_line()).unwrap();
     ctl("encryption reload").await.fails(1, "node 2: the key in");
     let status = ctl("status -o json").await.json();
-    assert!(status["problems"].to_string().contains("node 2 could not restart"), "{status}");
+    assert!(status["problems"].to_string().contains("node 2 would not start again"), "{status}");
     assert_eq!(status["nodes"][1]["encryption"]["masterKeyId"], *new);
     let alarm = "\ntombolo_encryption_master_key_unavailable 1";
     assert!(metrics(&cluster.nodes[1]).await.contains(alarm));

@@ -13,7 +13,7 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::it::access::protect;
+use crate::it::access::{connect, protect};
 
 const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
 /// RPCs that are not in our protocol files.
@@ -118,6 +118,10 @@ async fn each_grant_opens_these_rpcs_and_no_others() {
         "RegionService/StartRepair",
     ]);
     assert_eq!(open_to(&channel, Some(&operator)).await, expected);
+    for (secret, sees_keys) in [(&user, false), (&observer, true)] {
+        let reply = connect(&cluster, "us", secret).await.admin().cluster().await.unwrap();
+        assert_eq!(reply.nodes[0].encryption.is_some(), sees_keys);
+    }
     cluster.stop().await;
 }
 

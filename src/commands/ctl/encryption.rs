@@ -4,7 +4,8 @@ mod show;
 
 use std::time::Duration;
 
-use tombolo_client::{Admin, proto as v1};
+use tombolo_client::{Admin, Code, Error, proto as v1};
+use tombolo_core::level;
 
 pub(super) use self::show::{NodeKeys, print_table};
 use super::waiting::Waiting;
@@ -14,6 +15,8 @@ use crate::io::Io;
 
 /// Default of `--timeout` with `--wait`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const OLD_CONTACT: &str =
+    "the contacted node runs a release without encryption: choose an upgraded one with -e";
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum EncryptionCommand {
@@ -75,13 +78,11 @@ pub(crate) async fn encryption(command: &EncryptionCommand, io: &mut Io) -> Resu
     let ChosenNodes { node, connection } = command.nodes();
     let (client, _) = connection.connect(io, None).await?;
     let admin = client.admin();
-    let changed =
-        |results: Vec<v1::NodeKeyChange>| Vec::from_iter(results.into_iter().map(NodeKeys::from));
     let (mut nodes, wait) = match *command {
         EncryptionCommand::Status { wait, .. } => (read(&admin, *node).await?, wait),
-        EncryptionCommand::Reload(_) => (changed(admin.reload_master_key(*node).await?), false),
+        EncryptionCommand::Reload(_) => (changed(admin.reload_master_key(*node).await)?, false),
         EncryptionCommand::Renew { wait, .. } => {
-            (changed(admin.renew_data_keys(*node).await?), wait)
+            (changed(admin.renew_data_keys(*node).await)?, wait)
         }
     };
     let timeout = connection.timeout.unwrap_or(DEFAULT_TIMEOUT);
@@ -93,6 +94,20 @@ pub(crate) async fn encryption(command: &EncryptionCommand, io: &mut Io) -> Resu
     Ok(if is_in_time { Exit::Ok } else { Exit::Unavailable })
 }
 
+fn changed(reply: Result<Vec<v1::NodeKeyChange>, Error>) -> Result<Vec<NodeKeys>, Failure> {
+    match reply {
+        Err(error) if error.code() == Code::Unimplemented => {
+            Err(Failure::Other(OLD_CONTACT.into()))
+        }
+        reply => Ok(reply?.into_iter().map(NodeKeys::from).collect()),
+    }
+}
+
+/// Whether a node reports its keys, but an older one has dropped them from the list.
+const fn is_omitted(node: &v1::Node) -> bool {
+    node.encryption.is_none() && node.level >= level::of_node(level::THIRD)
+}
+
 async fn read(admin: &Admin, only: Option<u64>) -> Result<Vec<NodeKeys>, Failure> {
     let mut nodes = admin.list_nodes().await?;
     if let Some(id) = only {
@@ -100,6 +115,9 @@ async fn read(admin: &Admin, only: Option<u64>) -> Result<Vec<NodeKeys>, Failure
         if nodes.is_empty() {
             return Err(Failure::Other(format!("this region has no node {id}")));
         }
+    }
+    if nodes.iter().any(is_omitted) {
+        return Err(Failure::Other(OLD_CONTACT.into()));
     }
     Ok(nodes.iter().map(NodeKeys::from).collect())
 }

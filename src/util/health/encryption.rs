@@ -10,7 +10,7 @@ pub(crate) fn faults(node: &v1::Node, nodes: &[v1::Node]) -> Vec<(Code, String)>
     let Some(own) = &node.encryption else { return faults };
     if !own.key_problem.is_empty() {
         let text = format!(
-            "node {id} could not restart, because it cannot get its master key {}: {}",
+            "node {id} would not start again, because it cannot get its master key {}: {}",
             own.master_key_id, own.key_problem
         );
         faults.push((Code::MasterKeyUnavailable, text));

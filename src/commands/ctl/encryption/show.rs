@@ -8,6 +8,7 @@ use tombolo_client::proto as v1;
 use tombolo_health::show::show_age;
 use tombolo_text::printable;
 
+use super::is_omitted;
 use crate::output::{Format, MessageJson, json_list, table_with_optional};
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
@@ -43,7 +44,7 @@ struct NodeJson {
 
 impl From<&v1::Node> for NodeKeys {
     fn from(node: &v1::Node) -> Self {
-        let responds = node.state() != v1::NodeState::Unreachable;
+        let responds = node.state() != v1::NodeState::Unreachable && !is_omitted(node);
         Self::new(node.node_id, node.encryption.clone(), responds)
     }
 }
@@ -101,7 +102,12 @@ impl NodeKeys {
             State::Unknown => "unknown (no response)",
         };
         let key = |it: &v1::DataKey| {
-            format!("{} ({}, created {})", it.id, DecimalBytes(it.bytes), show_age(it.create_time))
+            format!(
+                "key {} ({}, created {})",
+                it.id,
+                DecimalBytes(it.bytes),
+                show_age(it.create_time)
+            )
         };
         [
             self.id.to_string(),
@@ -132,7 +138,7 @@ pub(super) fn print(nodes: &[NodeKeys], format: Format, out: &mut dyn Write) -> 
     // The command's error repeats the problem that a reload has found.
     let is_news = |it: &&NodeKeys| !["", &*it.error].contains(&&*it.keys.key_problem);
     nodes.iter().filter(is_news).try_for_each(|it| {
-        writeln!(out, "! node {} could not restart: {}", it.id, printable(&it.keys.key_problem))
+        writeln!(out, "! node {} would not start again: {}", it.id, printable(&it.keys.key_problem))
     })
 }
 
@@ -162,5 +168,8 @@ mod tests {
         let [old, silent] = [true, false].map(|responds| NodeKeys::new(1, None, responds));
         assert_eq!((&*old.row()[1], old.is_awaited()), ("no (older release)", false));
         assert_eq!((&*silent.row()[1], silent.is_awaited()), ("unknown (no response)", true));
+        let through_old =
+            v1::Node { state: v1::NodeState::Up.into(), level: 3, ..Default::default() };
+        assert!(NodeKeys::from(&through_old).is_awaited());
     }
 }

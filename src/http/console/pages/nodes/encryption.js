@@ -12,7 +12,7 @@ function state(node) {
   const it = node.encryption;
   if (!it) return isSilent(node) ? ['idle', 'unknown'] : ['warn', 'not encrypted', 'Its release cannot encrypt.'];
   if (!it.encrypted) return ['warn', 'not encrypted'];
-  if (it.keyProblem) return ['bad', 'key unavailable', `It could not restart: ${it.keyProblem}`];
+  if (it.keyProblem) return ['bad', 'key unavailable', `It would not start again: ${it.keyProblem}`];
   if (it.renewalProblem) return ['warn', 'renewal failing', it.renewalProblem];
   return it.dataKeys.length > 1 ? ['info', 'renewing', it.renewalWaitsFor && `Waiting: ${it.renewalWaitsFor}`] : ['ok', 'encrypted'];
 }
@@ -22,7 +22,8 @@ const dataKey = (it) => html`<div class="nowrap">Key ${it.id}: ${plural(it.files
 
 /** @param {{ region: string, nodes: Node[] }} props */
 export function Encryption({ region, nodes }) {
-  if (!nodes.length) return null;
+  // In the report of an older release, no node has the field.
+  if (!nodes.some((it) => it.encryption)) return null;
   if (!nodes.some((it) => it.encryption?.encrypted)) {
     const title = nodes.some(isSilent) ? 'No responding node encrypts its files' : 'No node encrypts its files';
     return html`<${Card} title="Encryption at rest"><${Empty} title=${title}>A new node does so with <code>storage.key_file</code>.<//><//>`;
