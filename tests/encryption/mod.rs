@@ -4,6 +4,7 @@ mod backups;
 mod commands;
 mod damage;
 mod erasure;
+mod full_disk;
 mod kills;
 mod markers;
 mod mixed;
