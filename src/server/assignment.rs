@@ -33,7 +33,7 @@ use crate::{
 /// The file in the data directory.
 pub(crate) const FILE: &str = "cluster.toml";
 /// The id of the data directory, until the Raft log has it.
-const ID_FILE: &str = "directory-id";
+pub(crate) const ID_FILE: &str = "directory-id";
 /// The name of the same file afterwards. If the log is lost, the directory needs a new id.
 const JOINED_FILE: &str = "joined";
 /// Exists until a new region is confirmed.

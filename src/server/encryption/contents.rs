@@ -16,8 +16,8 @@ use crate::{assignment, ballast};
 const STORE_FILE: &str = "data/db/CURRENT";
 const PLAIN_STORE: &[u8] = b"MANIFEST-";
 /// What a directory may have and still count as empty, apart from hidden files.
-const WITHOUT_DATA: [&str; 4] =
-    ["lost+found", "keyring.new", assignment::FIRST_LEVEL_FILE, ballast::FILE];
+const WITHOUT_DATA: [&str; 5] =
+    ["lost+found", "keyring.new", assignment::FIRST_LEVEL_FILE, assignment::ID_FILE, ballast::FILE];
 
 /// For a directory without a keyring.
 pub(super) fn check_not_encrypted(dir: &Path) -> Result<(), KeyError> {
