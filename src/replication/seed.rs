@@ -103,9 +103,21 @@ impl Puller {
             // A region that this one waits for may have been fenced, or have begun to join.
             if DECISIONS_INTERVAL <= asked_at.elapsed() {
                 self.follow_decisions(address).await?;
+                if self.catalog_awaits_encryption() {
+                    // An operator may have changed the policy, and only a copy brings that here.
+                    self.seed_namespace(address, source, Arc::new(Namespace::catalog())).await?;
+                }
                 asked_at = Instant::now();
             }
         }
+    }
+
+    /// Whether this is the catalog's shard, and a policy requires encryption that the region lacks.
+    fn catalog_awaits_encryption(&self) -> bool {
+        let topology = self.shard.topology();
+        let policies = topology.policies.current();
+        self.shard.id() == topology.catalog_shard()
+            && policies.namespaces.keys().any(|&id| topology.lacks_encryption_for(id))
     }
 
     /// Returns false if the peer withholds the namespace because of a policy.

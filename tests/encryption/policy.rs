@@ -4,8 +4,8 @@ use tempfile::TempDir;
 use tombolo::{assignment, config::Config};
 use tombolo_proto::v1 as pb;
 use tombolo_testing::{
-    Cluster, US_AND_EU, at_level, encrypted, free_address, in_time, wait_for_keys,
-    wait_for_membership, wait_until,
+    Cluster, US_AND_EU, at_level, encrypted, free_address, in_time, put_request, wait_for_keys,
+    wait_for_membership, wait_until, wait_until_paused,
     world::{SHARDS, World, held_by, marker, reason},
 };
 
@@ -35,15 +35,15 @@ async fn wait_until_eu_is_blocked(world: &mut World) {
     })
     .await;
     world.cluster.node("eu").wait_for_passes("policies", 2 * u64::from(SHARDS)).await;
-    let status = world.status("eu", "orders").await.expect("a status");
+    let status = world.status("us", "orders").await.expect("a status");
     let eu = status.regions.iter().find(|it| it.region == "eu").expect("a row");
     assert!(eu.waits_for.concat().contains("nodes must be encrypted"), "{status:?}");
 }
 
 /// The refusal of a write in eu.
 async fn refused_write(world: &World, text: &str) -> String {
-    let (namespace, key) = ("orders".to_owned(), text.to_owned().into());
-    let request = pb::PutRequest { namespace, key, ..Default::default() };
+    let request =
+        pb::PutRequest { namespace: "orders".into(), ..put_request(text.to_owned(), "new") };
     let mut service = pb::kv_service_client::KvServiceClient::new(world.channel("eu").await);
     service.put(request).await.expect_err("refused").message().to_owned()
 }
@@ -133,6 +133,7 @@ async fn a_plain_node_that_joins_before_the_policy_arrives_gets_no_later_write()
     let (us, eu) = (world.client("us"), world.client("eu"));
     world.create("orders", pb::Rule::Lww, held_by(&["us", "eu"])).await;
     world.cluster.command("eu", "ctl link pause us").await.succeeds();
+    wait_until_paused(&eu).await;
     world.update("orders", encrypted_in(&["us", "eu"])).await.unwrap();
     let new = world.cluster.join_configured("eu", "", plain).await;
     world.wait_for_progress(("us", "us"), "orders", |it| it.version == 2).await;
@@ -150,12 +151,11 @@ async fn a_plain_node_that_joins_before_the_policy_arrives_gets_no_later_write()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_holder_that_is_rebuilt_without_a_key_gets_only_other_namespaces() {
+async fn a_holder_that_is_rebuilt_without_a_key_waits_for_another_policy() {
     let (mut world, secret) = (World::start_with(&US_AND_EU, encrypted).await, marker());
     let (us, eu) = (world.client("us"), world.client("eu"));
     world.create("orders", pb::Rule::Lww, encrypted_in(&["us", "eu"])).await;
     us.namespace("orders").put(secret.clone(), "kept").await.unwrap();
-    us.namespace("default").put("public", "kept").await.unwrap();
     let node = world.cluster.node("eu");
     node.stop().await;
     std::fs::remove_dir_all(&node.config.data_dir).unwrap();
@@ -163,14 +163,12 @@ async fn a_holder_that_is_rebuilt_without_a_key_gets_only_other_namespaces() {
     plain(&mut node.config);
     world.cluster.start_region("eu").await;
     us.admin().recover_region("eu").await.unwrap();
-    wait_for_membership(&us, "eu", pb::Membership::Active).await;
-    wait_for_keys(&eu, "default", 1).await;
 
     wait_until_eu_is_blocked(&mut world).await;
-    assert!(refused_write(&world, &secret).await.contains("requires encryption"));
     assert!(world.files_with("eu", &secret).is_empty());
     let allowed = pb::NamespacePolicy { require_encryption: Some(false), ..held_by(&["us", "eu"]) };
     world.apply("orders", allowed).await;
+    wait_for_membership(&us, "eu", pb::Membership::Active).await;
     wait_for_keys(&eu, "orders", 1).await;
     assert!(!world.files_with("eu", &secret).is_empty());
     world.stop().await;
@@ -197,7 +195,12 @@ async fn a_backup_is_restored_only_with_encryption() {
     run(&target, "backup restore").await.succeeds();
     wait_for_keys(&target.client("us").await, "orders", 1).await;
     assert!(refusal(&target, free_address()).await.contains("requires encryption"));
-    target.join_configured("us", "", encrypted).await;
+    let after_a_refusal = |config: &mut Config| {
+        std::fs::create_dir_all(&config.data_dir).unwrap();
+        std::fs::write(config.data_dir.join("directory-id"), "refused-before").unwrap();
+        encrypted(config);
+    };
+    target.join_configured("us", "", after_a_refusal).await;
     assert!(target.roster("us").is_encrypted);
     target.stop().await;
 }

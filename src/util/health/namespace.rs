@@ -77,7 +77,10 @@ impl<'a> NamespaceFacts<'a> {
         let Some(local) = self.regions.iter().find(|it| it.local) else { return Vec::new() };
         let own = local.name.as_str();
         let mut problems = Vec::new();
-        if local.membership() != Membership::Active {
+        if self.has(|it| it.lacks_encryption) && !is_excluded(local) {
+            // It also keeps a region from becoming active.
+            problems.push(self.not_encrypted(own));
+        } else if local.membership() != Membership::Active {
             // Its policies may be outdated, and its membership is the problem.
         } else if !self.is_authenticated {
             problems.push(self.unauthenticated(own));
@@ -85,8 +88,6 @@ impl<'a> NamespaceFacts<'a> {
             problems.push(self.no_holder());
         } else if !self.holders.contains(own) {
             problems.extend(self.out_of_reach(own));
-        } else if self.has(|it| it.lacks_encryption) {
-            problems.push(self.not_encrypted(own));
         } else {
             problems.extend(self.seeding(own));
             problems.extend(self.among(&self.homes).filter_map(|it| self.lost_home(it)));
