@@ -39,6 +39,20 @@ struct Row {
     generation: u64,
     all_values: BTreeSet<u64>,
     seqs: BTreeSet<u64>,
+    /// The values that came as changes, by shard and generation.
+    streamed: BTreeMap<(u64, u64), BTreeSet<u64>>,
+}
+
+impl Row {
+    /// For each generation, the time between its first and its last streamed write. It has no gap there.
+    fn streamed_periods(&self, ops: &[Op]) -> Vec<(u64, u64)> {
+        let period = |values: &BTreeSet<u64>| {
+            let writes =
+                || ops.iter().filter(|op| written(op).is_some_and(|it| values.contains(&it)));
+            writes().filter_map(|op| op.ret).min().zip(writes().map(|op| op.call).max())
+        };
+        self.streamed.values().filter_map(period).collect()
+    }
 }
 
 #[derive(Default)]
@@ -94,6 +108,7 @@ impl Receiver {
         let row = self.rows.entry(key.clone()).or_default();
         (row.value, row.shard, row.generation) = (value, shard, generation);
         row.all_values.extend(value);
+        row.streamed.entry((shard, generation)).or_default().extend(seq.and(value));
         // A sink that starts again repeats events.
         if let Some(seq) = seq
             && row.seqs.insert(seq)
@@ -110,10 +125,13 @@ impl Receiver {
         let empty = Row::default();
         let row = self.rows.get(key).unwrap_or(&empty);
         let (mut unexplained, mut due) = (row.all_values.clone(), 0);
+        let periods = row.streamed_periods(ops);
         for (op, value) in ops.iter().filter_map(|op| Some((op, written(op)?))) {
             let is_delivered = unexplained.remove(&value);
             let snapshot = op.details.rev.and_then(|rev| self.snapshots.get(&u64::from(rev.shard)));
-            let is_due = op.outcome == Outcome::Ok && snapshot.is_none_or(|time| *time < op.call);
+            let needs_event = snapshot.is_none_or(|time| *time < op.call)
+                || periods.iter().any(|&(start, end)| start < op.call && op.ret < Some(end));
+            let is_due = op.outcome == Outcome::Ok && needs_event;
             due += u64::from(is_due);
             if is_due && !is_delivered {
                 report.add_finding(
@@ -199,6 +217,12 @@ mod tests {
     fn a_copy_that_keeps_an_old_value_is_found() {
         assert_eq!(findings(&[1, 2]), [FindingKind::Diverged]);
         assert_eq!(findings(&[1, 2, DELETION, 2]), [FindingKind::Diverged]);
+    }
+
+    #[test]
+    fn a_snapshot_does_not_excuse_a_gap_in_an_earlier_stream() {
+        assert_eq!(findings(&[1, 2, 3, SNAPSHOT]), []);
+        assert_eq!(findings(&[1, 3, SNAPSHOT]), [FindingKind::Misdelivered]);
     }
 
     #[test]
