@@ -19,7 +19,6 @@ use tombolo_files::sync_dir;
 
 use crate::{
     LogError,
-    encryption::SegmentKey,
     log::Shared,
     metrics::add,
     segment::{self, SegmentFile},
@@ -266,7 +265,7 @@ fn retire(shared: &Shared, file: &Arc<SegmentFile>) -> Result<(), LogError> {
     shared.faults.before_retire().map_err(LogError::io("recycle", path))?;
     let same_size = file.capacity == shared.config.segment_bytes;
     let active_key = shared.keyring.as_ref().map(Keyring::active_key);
-    let same_key = file.key.as_ref().map(SegmentKey::data_key) == active_key;
+    let same_key = file.data_key() == active_key;
     // The segment list no longer contains the file, so no new reader can open it.
     let unused = Arc::strong_count(file) == 1;
     let wanted = {

@@ -45,7 +45,10 @@ impl RaftLog {
             return Err(error);
         }
         *renewal = None;
-        if survey(&shared.dir)?.iter().all(|content| content.has_only(keyring.active_key())) {
+        let active = keyring.active_key();
+        // A segment whose header has become zeros looks like a new spare, but keeps its data key.
+        let oldest = shared.segments.read().values().next().and_then(|it| it.data_key());
+        if oldest == Some(active) && survey(&shared.dir)?.iter().all(|it| it.has_only(active)) {
             return Ok(true);
         }
         check_space(EXTRA_SEGMENTS * shared.config.segment_bytes)

@@ -27,7 +27,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tombolo_encryption::{Keyring, RecordCipher};
+use tombolo_encryption::{DataKeyId, Keyring, RecordCipher};
 use tombolo_files::sync_dir;
 
 use crate::{
@@ -72,6 +72,10 @@ pub(crate) struct SegmentFile {
 impl SegmentFile {
     pub(crate) fn cipher(&self) -> Option<&RecordCipher> {
         self.key.as_ref().map(|key| &key.cipher)
+    }
+
+    pub(crate) fn data_key(&self) -> Option<DataKeyId> {
+        self.key.as_ref().map(SegmentKey::data_key)
     }
 }
 

@@ -171,6 +171,19 @@ fn a_segment_whose_header_is_damaged_while_it_is_open_keeps_its_key_until_it_is_
 }
 
 #[test]
+fn a_segment_whose_header_becomes_zeros_while_it_is_open_is_replaced() {
+    let dir = Mode::Encrypted.dir();
+    let (log, keyring) = start(dir.path());
+    append(&log.group(1), entries(1, 0..3, 100));
+    let file = File::options().write(true).open(segment(dir.path(), 1)).unwrap();
+    file.write_all_at(&[0; DATA_START], 0).unwrap();
+    keyring.add_data_key().unwrap();
+
+    assert!(!log.renew(has_room).unwrap());
+    assert_eq!(finish(dir.path(), &log, &keyring), entries(1, 0..3, 100));
+}
+
+#[test]
 fn a_damaged_entry_is_reported_until_it_is_purged() {
     let (dir, log, keyring) = outdated();
     flip_bit(&segments(dir.path())[1], DATA_START + 1000);
