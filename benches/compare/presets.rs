@@ -86,7 +86,11 @@ async fn encryption(session: &mut Session, [grpc, library]: [Load; 2]) -> anyhow
 
 /// The baseline comes first, if there is one.
 fn with_and_without_key(session: &Session, common: &Side) -> Vec<Side> {
-    let side = |name: &str| Side { name: format!("{}, {name}", common.name), ..common.clone() };
+    let side = |name: &str| Side {
+        name: format!("{}, {name}", common.name),
+        is_concurrent: true,
+        ..common.clone()
+    };
     let (mut baseline, mut encrypted) = (side("baseline"), side("encrypted"));
     baseline.changes.push("baseline".to_owned());
     encrypted.cluster.encrypts_files = true;

@@ -93,13 +93,28 @@ impl Session {
         round: u32,
         load: Load,
     ) -> anyhow::Result<Run> {
+        let run = self.measure_unrecorded(servers, part, round, load).await?;
+        self.runs.push(run.clone());
+        Ok(run)
+    }
+
+    /// As [`Self::measure_with_counters`], for runs at the same time. The caller records them.
+    ///
+    /// # Errors
+    /// If no operation succeeds.
+    pub(crate) async fn measure_unrecorded(
+        &self,
+        servers: &Servers,
+        part: &str,
+        round: u32,
+        load: Load,
+    ) -> anyhow::Result<Run> {
         self.show_progress(part, round, load);
         let before = Totals::read(servers).await;
         let mut run = run::measure(&self.environment.data, servers, part, round, load).await?;
         let totals = Totals::read(servers).await.zip(before);
         let operations = run.warmup_operations + run.operations;
         run.counters = totals.map(|(after, before)| after.since(&before, operations));
-        self.runs.push(run.clone());
         Ok(run)
     }
 

@@ -1,9 +1,10 @@
-//! Compares servers, or settings of one, under the same load in alternating rounds.
+//! Compares servers, or settings of one, under the same load: in turns, or at the same time.
 //!
 //! Not here: the comparisons that have a name (`presets`).
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use futures::future::try_join_all;
 use tombolo_bench::TargetKind;
 
 use crate::quantity::{self, Quantity};
@@ -94,6 +95,9 @@ pub(crate) struct Side {
     pub(crate) has_schema: bool,
     /// Whether the CPU time of puts includes the flushes and compactions after them.
     pub(crate) counts_flushes: bool,
+    /// Whether it runs at the same time as its neighbours that also do. Changes of the machine's speed then
+    /// affect them alike, but only their CPU times are meaningful.
+    pub(crate) is_concurrent: bool,
     /// Makes its load from the common one.
     pub(crate) load: fn(Load) -> Load,
 }
@@ -108,6 +112,7 @@ impl Side {
             cluster,
             has_schema: false,
             counts_flushes: false,
+            is_concurrent: false,
             load: |load| load,
         }
     }
@@ -129,17 +134,18 @@ impl Side {
 
     async fn measure(
         &self,
-        session: &mut Session,
+        session: &Session,
         servers: &Servers,
         round: u32,
         load: Load,
     ) -> anyhow::Result<Run> {
         let load = (self.load)(load);
+        let run = Box::pin(session.measure_unrecorded(servers, &self.name, round, load));
         if !self.counts_flushes || load.op == Operation::Get {
-            return session.measure_alone(servers, &self.name, round, load).await;
+            let run = run.await?;
+            return idle::wait(servers, idle::MOMENT).await.map(|()| run);
         }
-        let puts = session.measure_with_counters(servers, &self.name, round, load);
-        let (run, cpu_us) = Box::pin(idle::cpu_until_idle(servers, idle::FLUSHED, puts)).await?;
+        let (run, cpu_us) = Box::pin(idle::cpu_until_idle(servers, idle::FLUSHED, run)).await?;
         let cpu = cpu_us as f64 / (run.warmup_operations + run.operations) as f64;
         Ok(Run { cpu: Some(cpu), busiest_cpu: None, ..run })
     }
@@ -167,11 +173,20 @@ pub(crate) async fn measure(
         }
         clusters.push((index, side, servers));
     }
+    let groups = Vec::from_iter(
+        clusters.chunk_by(|(_, a, _), (_, b, _)| a.is_concurrent && b.is_concurrent),
+    );
     let mut tables = String::new();
     for &load in loads {
         let mut runs = vec![Vec::new(); sides.len()];
-        for (round, (index, side, servers)) in session.options.turns(&clusters) {
-            runs[*index].push(side.measure(session, servers, round, load).await?);
+        for (round, group) in session.options.turns(&groups) {
+            let each =
+                group.iter().map(|(_, side, servers)| side.measure(session, servers, round, load));
+            let measured = try_join_all(each).await?;
+            for ((index, ..), run) in group.iter().zip(measured) {
+                session.runs.push(run.clone());
+                runs[*index].push(run);
+            }
         }
         tables.extend(runs.windows(2).map(|pair| table(&pair[0], &pair[1]) + "\n"));
     }
