@@ -42,6 +42,12 @@ def query(java: JavaGateway, sql: str, events: list[Event], file: Path) -> list[
     return list(rows.elements())
 
 
+def in_former_shard(event: Event) -> Event:
+    """The event under an id that no later snapshot names, as after a restore from before a split."""
+    shard = event["source"]["shard"]
+    return event if shard is None else {**event, "source": {**event["source"], "shard": shard + 2}}
+
+
 def check(java: JavaGateway, work: Path) -> None:
     table, view = re.findall(r"^```sql\n(.*?)^```", PAGE.read_text(), re.DOTALL | re.MULTILINE)
     defaults = re.sub(r"SET .*\n|,\s+PRIMARY KEY.*", "", table)
@@ -49,6 +55,8 @@ def check(java: JavaGateway, work: Path) -> None:
     filtered = table.replace("FROM items", "FROM items WHERE `value`.n > 5")
     counter = table.replace("`value` ROW<n BIGINT>", "counter BIGINT").replace("`value`.n", "counter")
     stages, file = record(work), work / "events.json"
+    earlier = stages["restarted"]
+    stages["restored"] = [*map(in_former_shard, earlier), *stages["recreated"][len(earlier) :]]
     for name, sql, stage, expected in [
         ("Flink's defaults", defaults, "updated", (13, 2)),
         ("the table", table, "deleted", (13, 2)),
@@ -57,6 +65,7 @@ def check(java: JavaGateway, work: Path) -> None:
         ("the table", counter, "counters", (13, 2)),
         ("the view", view, "restarted", (13, 2)),
         ("the view", view, "recreated", (13, 3)),
+        ("the view", view, "restored", (13, 3)),
     ]:
         rows = query(java, sql, stages[stage], file)
         assert rows == [expected], f"{name}, {stage}: {rows}\n{file.read_text()}"
