@@ -510,7 +510,7 @@ fn an_invalid_value_is_reported_with_the_expected_one() {
         ("log.format=xml", "invalid value \"xml\"; expected one of auto, text, json"),
         (
             "raft_log.segment_bytes=4096",
-            "invalid value 4096; expected a size from 1MiB to 4GiB, in bytes or with a unit, such \
+            "invalid value 4096; expected a size from 1MiB to 1GiB, in bytes or with a unit, such \
              as \"64MiB\"",
         ),
         (

@@ -55,7 +55,7 @@ settings! {
     /// Section `[raft_log]`. A follower that needs more than what is kept gets a snapshot.
     pub struct RaftLogConfig {
         /// Size of one log file.
-        pub segment_bytes: u64 = integer(64 * MIB, MIB..=4 * GIB),
+        pub segment_bytes: u64 = integer(64 * MIB, MIB..=GIB),
         /// Log entries kept in memory, per node.
         pub cache_bytes: u64 = share(16, Some(64 * MIB), MIB..=64 * GIB),
         /// Log retained on disk for slow followers, per node; at least one segment. More is
