@@ -16,7 +16,7 @@ use tombolo_raftlog::{Identity, RaftLog};
 use tombolo_shard::{Headroom, Role, catalog::Topology};
 use tombolo_storage::{ShardStore, StorageError, Store};
 
-use crate::{assignment, ballast, config::Config, copies::CopyRetention, plaintext};
+use crate::{assignment, config::Config, copies::CopyRetention, plaintext};
 
 /// Time between two measurements of the free disk space.
 const DISK_INTERVAL: Duration = Duration::from_secs(2);
@@ -37,11 +37,10 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Opens the directory, or creates it. On a full disk it first deletes the ballast file.
+    /// Opens the directory, or creates it.
     pub(crate) fn open(config: &Config, keyring: Option<&Keyring>) -> anyhow::Result<Self> {
         let dir = &config.data_dir;
         create(dir)?;
-        ballast::prepare(dir, config.storage.ballast_bytes);
         let log = open_log(config, &dir.join("raft"), keyring)?;
         let (id, is_new) = claim(config, &log)?;
         plaintext::keep_permission(config)?;

@@ -1,10 +1,30 @@
-//! An encrypted store treats a full disk as a plain one does.
+//! An encrypted node treats a full disk as a plain one does.
 
 use std::fs;
 
 use tombolo_encryption::{Keyring, MasterKeys};
 use tombolo_storage::{Renewal, StorageError, Store, StoreConfig};
 use tombolo_testing::{SmallDisk, random_bytes, wait_until};
+
+use super::support::start;
+
+#[tokio::test]
+async fn a_start_on_a_full_small_disk_uses_the_ballast_to_change_the_master_key() {
+    let Some(disk) = SmallDisk::mount(32 << 20) else { return };
+    let mut node = start(disk.path.join("node"), true, None);
+    node.process.wait_for_output("node started").await;
+    node.kill().await;
+    let keys = node.key_file();
+    keys.add_key().unwrap();
+    fs::write(node.data_dir.join("ballast"), vec![1_u8; 16 << 20]).unwrap();
+    disk.fill();
+
+    node.start_again(&[]);
+    node.process.wait_for_output("node started").await;
+
+    assert!(!node.log().contains("cannot reload the master key"), "{}", node.log());
+    assert_eq!(node.stored_keyring().master_key().to_string(), keys.current_id().unwrap());
+}
 
 #[tokio::test]
 async fn flushes_and_a_renewal_continue_once_a_full_small_disk_has_space() {

@@ -29,7 +29,7 @@ use super::{
     ports::Ports,
 };
 use crate::{
-    assignment,
+    assignment, ballast,
     cluster_key::ClusterKeys,
     config::{BAD_CERTIFICATES, Config},
     directory::{self, Directory},
@@ -63,6 +63,8 @@ impl Node {
         let traces = Traces::start(config, &all_tasks)?;
         let ports = Ports::bind(config).await?;
         directory::check_owner(config)?;
+        directory::create(&config.data_dir)?;
+        ballast::prepare(&config.data_dir, config.storage.ballast_bytes);
         let directory_keys = master_key.lock()?;
         keys.record_first(config, &directory_keys.files)?;
         assignment::record_first_level(config)?;
