@@ -69,6 +69,8 @@ async fn only_its_own_key_and_keyring_open_a_directory() {
     let (key, file) = (key_argument(dir), server.key_file());
 
     refuses(dir, &[], &format!("needs the master key {}: set", file.current_id().unwrap()));
+    let absent = format!("--set=storage.key_file={}", home.path().join("absent").display());
+    refuses(dir, &[&absent], &format!("needs the master key {}", file.current_id().unwrap()));
     refuses(dir, &[&key_argument(other)], "does not belong to this data directory");
     check_dumps(dir, &file.0, &KeyFile::beside(other).0);
 

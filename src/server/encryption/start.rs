@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use tombolo_encryption::{KeyError, KeySource, Keyring, MasterKeys, SmallFiles};
 
 use super::{NodeKeys, contents};
@@ -56,7 +56,7 @@ impl CheckedKey {
             // A pipe could not be read again.
             bail!("storage.key_file: {} is not a regular file", path.display());
         }
-        let masters = source.read()?;
+        let masters = source.read().map_err(|error| with_needed_key(error, &dir))?;
         let keyring = open_keyring(&dir, &masters)?;
         if keyring.is_none() && !source.read()?.ids().contains(&masters.ids()[0]) {
             bail!(
@@ -90,6 +90,16 @@ impl CheckedKey {
         let files = SmallFiles::new(&dir, Some(keyring.clone()));
         let keys = Some(NodeKeys::new(keyring, source, masters, Arc::downgrade(&lock)));
         Ok(DirectoryKeys { files, keys, _lock: Some(lock) })
+    }
+}
+
+/// Adds the id of the key that the operator has to find.
+fn with_needed_key(error: KeyError, dir: &Path) -> anyhow::Error {
+    match Keyring::needed_master_key(dir) {
+        Ok(Some(needed)) => {
+            anyhow!("{error}; {}", KeyError::Missing { dir: dir.to_owned(), needed })
+        }
+        Ok(None) | Err(_) => error.into(),
     }
 }
 
