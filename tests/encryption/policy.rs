@@ -6,7 +6,7 @@ use tombolo_proto::v1 as pb;
 use tombolo_testing::{
     Cluster, US_AND_EU, at_level, encrypted, free_address, in_time, put_request, wait_for_keys,
     wait_for_membership, wait_until, wait_until_paused,
-    world::{SHARDS, World, held_by, marker, reason},
+    world::{SHARDS, World, held_by, marker, reason, with_home},
 };
 
 fn encrypted_in(regions: &[&str]) -> pb::NamespacePolicy {
@@ -147,6 +147,47 @@ async fn a_plain_node_that_joins_before_the_policy_arrives_gets_no_later_write()
     wait_for_keys(&eu, "orders", 1).await;
     assert!(world.cluster.nodes[new].files_with(&[&secret]).is_empty());
     assert!(!world.files_with("eu", &secret).is_empty());
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_holder_with_a_plain_node_does_not_take_over_as_the_home() {
+    let mut world = World::start_with(&US_AND_EU, encrypted).await;
+    world.create("orders", pb::Rule::Lww, with_home(held_by(&["us", "eu"]), "us")).await;
+    world.cluster.command("eu", "ctl link pause us").await.succeeds();
+    wait_until_paused(&world.client("eu")).await;
+    world.update("orders", with_home(encrypted_in(&["us", "eu"]), "us")).await.unwrap();
+    world.cluster.join_configured("eu", "", plain).await;
+    world.cluster.command("eu", "ctl link resume us").await.succeeds();
+    wait_until_eu_is_blocked(&mut world).await;
+
+    let request = pb::FailOverRequest { name: "orders".to_owned(), ..Default::default() };
+    let refused = world.namespaces("eu").await.fail_over(request).await.unwrap_err();
+    assert!(refused.message().contains("requires encryption"), "{refused}");
+    world.client("us").namespace("orders").put(marker(), "new").await.unwrap();
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_requirement_outlasts_a_split_and_ends_in_a_removed_holder() {
+    let mut world = World::start_with(&US_AND_EU, encrypted).await;
+    world.create("orders", pb::Rule::Lww, encrypted_in(&["us", "eu"])).await;
+    world.cluster.split(2 * SHARDS).await;
+    world.client("us").namespace("orders").put(marker(), "new").await.unwrap();
+    wait_for_keys(&world.client("eu"), "orders", 1).await;
+    assert!(refusal(&world.cluster, free_address()).await.contains("holds namespace `orders`"));
+
+    // us cannot hand over its data, so it keeps them.
+    world.wait_finished("orders").await;
+    world.cut_off("eu");
+    world.update("orders", encrypted_in(&["eu"])).await.unwrap();
+    wait_until("only the erasure is left", async || {
+        refusal(&world.cluster, free_address()).await.contains("erasing namespace `orders`")
+    })
+    .await;
+    world.heal();
+    world.wait_finished("orders").await;
+    world.cluster.join_configured("us", "", plain).await;
     world.stop().await;
 }
 

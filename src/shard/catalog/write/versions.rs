@@ -364,6 +364,11 @@ impl Shards {
             );
             PolicyError::Busy { text, regions: [topology.region].into() }
         };
+        // Its shards may hold an earlier version, but would not record the failover.
+        if topology.lacks_encryption_for(namespace) {
+            let problem = "the namespace requires encryption on every node there";
+            return Err(busy(problem.to_owned()).into());
+        }
         let all = self.all_facts(deadline).await.map_err(|it| busy(it.to_string()))?;
         let map = ShardMap::with_shards(topology.tree(), all.keys().copied());
         for (shard, facts) in all.into_iter().filter(|(id, _)| map.is_leaf(*id)) {

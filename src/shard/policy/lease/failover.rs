@@ -129,7 +129,8 @@ impl Shards {
         };
         let is_allowed = listed.is_authenticated
             && listed.policy.writers.epoch == epoch
-            && planner.is_holding(topology.region);
+            && planner.is_holding(topology.region)
+            && !topology.lacks_encryption_for(namespace);
         if !is_allowed {
             return None;
         }
