@@ -81,7 +81,8 @@ impl Renewal {
         let (files, log, store) =
             (self.files.renew(), self.log.renew(check_space), self.store.renew());
         files.context("cannot rewrite a file of the data directory")?;
-        let is_log_done = log.context("cannot rewrite the Raft log")?;
+        // Its text already includes the cause.
+        let is_log_done = log.map_err(anyhow::Error::msg).context("cannot rewrite the Raft log")?;
         Ok(match store.context("cannot rewrite the data store")? {
             Progress::Done if !is_log_done => Progress::Waits("the Raft log is being copied"),
             progress => progress,
