@@ -8,7 +8,7 @@ use tombolo_backoff::Backoff;
 use tombolo_core::{MemberState, NamespaceId, members::Mismatch};
 use tombolo_shard::Consistency;
 
-use super::{PullError, Puller};
+use super::{PullError, Puller, broken};
 use crate::config::{CONNECT_TIMEOUT, INGEST_TIMEOUT};
 
 impl Puller {
@@ -53,7 +53,17 @@ impl Puller {
         let (latest, deadline) = (Consistency::Linearizable, Instant::now() + CONNECT_TIMEOUT);
         self.shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await?;
         let own = self.shard.own_member();
-        let (_, opened) = self.request_checked_stream(address, own).await?;
+        let requested = self.request_stream(address, own).await;
+        let mut descendants = Ok(());
+        // Also after the first contact, which may have been an unanswered attempt.
+        if self.has_descendants_in(&requested, own) {
+            let is_complete = Box::pin(self.check_descendants(own)).await?;
+            descendants = is_complete.then_some(()).ok_or_else(|| broken("a child is silent"));
+            if self.shard.id() != self.shard.topology().catalog_shard() {
+                return descendants;
+            }
+        }
+        let (_, opened) = requested?;
         let contact = self.read_contact(own, opened)?;
         let steps = [contact.handshake.next_step(), contact.handshake_on_held().next_step()];
         if let Some(lost) = steps.into_iter().filter_map(Result::err).find(Mismatch::is_regression)
@@ -65,6 +75,6 @@ impl Puller {
         {
             self.shard.record_members(others, Instant::now() + INGEST_TIMEOUT).await?;
         }
-        Ok(())
+        descendants
     }
 }

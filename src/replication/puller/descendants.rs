@@ -23,7 +23,7 @@ impl Puller {
         own: Member,
     ) -> Result<(Halves, pb::OpenResponse), PullError> {
         let requested = self.request_stream(address, own).await;
-        if matches!(requested, Ok(_) | Err(PullError::Splitting(_)))
+        if self.has_descendants_in(&requested, own)
             && !self.shard.has_contact(self.peer.id)
             && Box::pin(self.check_descendants(own)).await?
             && self.shard.id() != self.shard.topology().catalog_shard()
@@ -31,6 +31,17 @@ impl Puller {
             self.shard.record_contact(self.peer.id, Vec::new());
         }
         requested
+    }
+
+    /// Whether the peer has answered a request for a stream, and has descendants to check.
+    pub(super) fn has_descendants_in<T>(&self, reply: &Result<T, PullError>, own: Member) -> bool {
+        matches!(reply, Ok(_) | Err(PullError::Splitting(_))) && self.is_behind_peer(own)
+    }
+
+    fn is_behind_peer(&self, own: Member) -> bool {
+        own.state == MemberState::Active
+            && !self.shard.is_sealed()
+            && self.shard.peers().splits.of(self.peer.id) == PeerSplit::Sealed
     }
 
     /// Repeats the check until this region seals the shard. A descendant may have had no leader at the first
@@ -48,12 +59,9 @@ impl Puller {
     }
 
     /// Fails if the peer's descendants of the shard prove a regression. Returns whether all were compared.
-    async fn check_descendants(&self, own: Member) -> Result<bool, PullError> {
+    pub(super) async fn check_descendants(&self, own: Member) -> Result<bool, PullError> {
         let (shard, tree) = (&self.shard, self.shard.topology().tree());
-        if own.state != MemberState::Active
-            || shard.is_sealed()
-            || shard.peers().splits.of(self.peer.id) != PeerSplit::Sealed
-        {
+        if !self.is_behind_peer(own) {
             return Ok(false);
         }
         let (mut sealed, mut is_complete) = (vec![shard.id()], true);

@@ -234,6 +234,36 @@ async fn an_old_disk_image_with_a_paused_link_accepts_no_write_while_its_peer_ha
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_disk_image_is_detected_by_a_fenced_peer_that_has_split_and_answers_late() {
+    // ap decides, so that eu loses no write to the catalog.
+    let mut cluster = Cluster::start(&[("ap", 1), ("us", 1), ("eu", 1)], 1).await;
+    cluster.wait_for_newest_level().await;
+    let (ap, eu) = (cluster.client("ap").await, cluster.client("eu").await);
+    ap.admin().fence_region("us").await.unwrap();
+    wait_for_membership(&eu, "us", Membership::Fenced).await;
+    cluster.node("eu").wait_for_passes("membership", 1).await;
+    let image = cluster.node("eu").stop_and_back_up().await;
+    let eu = cluster.start_region("eu").await;
+    ap.admin().add_region("us", 0, vec![]).await.unwrap();
+    wait_for_membership(&eu, "us", Membership::Active).await;
+    eu.namespace("default").put("lost", "v").ack_regions(2).await.unwrap();
+    cluster.split(2).await;
+    for region in ["ap", "us"] {
+        cluster.node(region).stop().await;
+    }
+    cluster.node("eu").stop_and_restore(&image).await;
+    cluster.node("eu").config.placement.split_delay = Duration::from_secs(600);
+    let eu = cluster.start_region("eu").await;
+    let shards = cluster.node("eu").running().shards();
+    let us = shards.topology().others().into_iter().find(|it| it.name == "us").unwrap().id;
+    wait_until("eu has tried us once", async || shards.catalog_shard().has_contact(us)).await;
+
+    cluster.start_region("us").await;
+    wait_for_membership(&eu, "eu", Membership::Regressed).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_that_restarts_while_only_its_peer_has_split_keeps_writing() {
     let (mut cluster, us, eu) = Cluster::start_pair(SHARDS).await;
     put_keys(&cluster, &eu, "kept-", 1).await;
