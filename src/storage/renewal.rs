@@ -63,6 +63,14 @@ impl Store {
         Ok(state)
     }
 
+    /// Waits until a renewal has no copy of any file that was deleted before the call.
+    ///
+    /// # Errors
+    /// If such a copy cannot be removed.
+    pub fn finish_rewrite(&self) -> Result<(), StorageError> {
+        self.engine.db.files.clean_leftovers(self.dir())
+    }
+
     /// Counts the files below the store's directory by data key, as `Keyring::remove_unused` requires. A
     /// file with several hard links counts once. Blocks on disk I/O, and opens every file.
     ///

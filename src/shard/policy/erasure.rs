@@ -145,6 +145,10 @@ impl Shards {
             }
         }
         let copies = self.with_store(|store| copies_in(&store)).await?;
+        if copies.is_empty() && notes.values().any(|note| note.has_copies) {
+            // A renewal of the data keys may still be rewriting a file of the last one.
+            self.with_store(|store| store.finish_rewrite()).await?;
+        }
         let mut changed = Notes::new();
         for (&namespace, note) in &*notes {
             let mut shards = valid.remove(&namespace).unwrap_or_default();
