@@ -3553,7 +3553,7 @@ pub mod cluster_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Lets encrypted nodes read their key file or run their key command now, and change to its first key. A node refuses
-        /// if its present master key is not among the keys. Needs no quorum. Safe to repeat.
+        /// if they include no master key that it has had since its start. Needs no quorum. Safe to repeat.
         pub async fn reload_master_key(
             &mut self,
             request: impl tonic::IntoRequest<super::ReloadMasterKeyRequest>,
@@ -3714,7 +3714,7 @@ pub mod cluster_service_server {
             tonic::Status,
         >;
         /// Lets encrypted nodes read their key file or run their key command now, and change to its first key. A node refuses
-        /// if its present master key is not among the keys. Needs no quorum. Safe to repeat.
+        /// if they include no master key that it has had since its start. Needs no quorum. Safe to repeat.
         async fn reload_master_key(
             &self,
             request: tonic::Request<super::ReloadMasterKeyRequest>,

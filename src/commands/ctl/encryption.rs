@@ -35,7 +35,8 @@ Examples:
     /// Lets the nodes read their master keys now, and change to the first one
     ///
     /// The key file, or the output of the key command, must also have a node's present key. Keep
-    /// that until this command shows the new one for all nodes. No data is rewritten.
+    /// that until this command shows the new one for all nodes. To undo a change, a key that a
+    /// node has had since its start is enough. No data is rewritten.
     #[command(after_long_help = "\
 Example:
   tombolo ctl encryption reload")]

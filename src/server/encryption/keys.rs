@@ -9,7 +9,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::sleep};
 use tombolo_encryption::{
-    DataKeyId, DataKeyInfo, KeyError, KeySource, KeyUse, Keyring, MasterKeys,
+    DataKeyId, DataKeyInfo, KeyError, KeySource, KeyUse, Keyring, MasterKeyId, MasterKeys,
 };
 use tombolo_proto::v1 as pb;
 use tombolo_service::Encryption;
@@ -40,6 +40,16 @@ pub(super) struct Status {
     pub(super) renewal_waits_for: &'static str,
     pub(super) renewal_problem: String,
     key_problem: String,
+    /// The master keys that this process has replaced.
+    former_keys: Vec<MasterKeyId>,
+}
+
+/// Why the source is read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reload {
+    Routine,
+    /// The node then also goes back to a former key. An outdated file alone must not undo a change.
+    Requested,
 }
 
 impl NodeKeys {
@@ -53,7 +63,7 @@ impl NodeKeys {
         let (status, key_added, reloading) = Default::default();
         let keys = Self { keyring, status, key_added, source, lock, reloading };
         // The status has the error. A node has to start also on a full disk.
-        let _ = keys.apply(Ok(masters));
+        let _ = keys.apply(Ok(masters), Reload::Routine);
         keys
     }
 
@@ -64,7 +74,7 @@ impl NodeKeys {
         loop {
             sleep(if is_file { FILE_INTERVAL } else { COMMAND_INTERVAL }).await;
             // The status has the error.
-            let _ = self.reload_master_key().await;
+            let _ = self.reload(Reload::Routine).await;
         }
     }
 
@@ -77,23 +87,51 @@ impl NodeKeys {
         self.lock.upgrade().ok_or_else(|| "the node has stopped".to_owned())
     }
 
-    fn reload(&self) -> Result<(), String> {
+    async fn reload(&self, cause: Reload) -> Result<(), String> {
+        let (keys, reloading) = (self.clone(), Arc::clone(&self.reloading).lock_owned().await);
+        // In one piece, so that the status gets the result even if the caller has stopped waiting.
+        blocking(move || {
+            let _reloading = reloading;
+            keys.reload_blocking(cause)
+        })
+        .await
+    }
+
+    fn reload_blocking(&self, cause: Reload) -> Result<(), String> {
         let masters = self.source.read();
         let is_same = masters.as_ref().is_ok_and(|it| it.ids()[0] == self.keyring.master_key());
         if is_same && self.status.lock().key_problem.is_empty() {
             return Ok(());
         }
         let _lock = self.hold_lock()?;
-        self.apply(masters)
+        self.apply(masters, cause)
+    }
+
+    /// Returns whether the master key has changed.
+    fn change_to(&self, masters: &MasterKeys, cause: Reload) -> Result<bool, String> {
+        let (present, ids) = (self.keyring.master_key(), masters.ids());
+        let has_former = self.status.lock().former_keys.iter().any(|it| ids.contains(it));
+        let changed = if has_former && cause == Reload::Requested {
+            self.keyring.replace_master_key(masters)
+        } else {
+            self.keyring.use_master_keys(masters)
+        };
+        let has_changed = changed.map_err(|error| match error {
+            KeyError::Wrong { .. } if has_former => format!(
+                "{error}; put that key back, or run `tombolo ctl encryption reload` to go back to \
+                 the earlier keys"
+            ),
+            KeyError::Wrong { .. } => format!("{error}; keep the old key below the new one"),
+            _ => error.to_string(),
+        })?;
+        self.status.lock().former_keys.extend(has_changed.then_some(present));
+        Ok(has_changed)
     }
 
     /// Records and logs the result.
-    fn apply(&self, masters: Result<MasterKeys, KeyError>) -> Result<(), String> {
-        let result = masters.and_then(|it| self.keyring.use_master_keys(&it));
-        let result = result.map_err(|error| match error {
-            KeyError::Wrong { .. } => format!("{error}; keep the old key below the new one"),
-            _ => error.to_string(),
-        });
+    fn apply(&self, masters: Result<MasterKeys, KeyError>, cause: Reload) -> Result<(), String> {
+        let masters = masters.map_err(|error| error.to_string());
+        let result = masters.and_then(|it| self.change_to(&it, cause));
         let problem = result.clone().err().unwrap_or_default();
         let earlier = std::mem::replace(&mut self.status.lock().key_problem, problem);
         let id = self.keyring.master_key();
@@ -133,13 +171,7 @@ impl Encryption for NodeKeys {
     }
 
     async fn reload_master_key(&self) -> Result<(), String> {
-        let (keys, reloading) = (self.clone(), Arc::clone(&self.reloading).lock_owned().await);
-        // In one piece, so that the status gets the result even if the caller has stopped waiting.
-        blocking(move || {
-            let _reloading = reloading;
-            keys.reload()
-        })
-        .await
+        self.reload(Reload::Requested).await
     }
 
     async fn renew_data_keys(&self) -> Result<(), String> {

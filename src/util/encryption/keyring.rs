@@ -78,6 +78,12 @@ impl Keys {
     fn all(&self) -> impl Iterator<Item = &Arc<DataKey>> {
         self.older.iter().chain([&self.active])
     }
+
+    /// Returns whether it is another key.
+    fn set_master(&mut self, masters: &MasterKeys) -> bool {
+        let former = std::mem::replace(&mut self.master, masters.current().clone());
+        former.id() != self.master.id()
+    }
 }
 
 /// The data keys of a directory. Clones share them. Only the process that has locked the directory may
@@ -184,9 +190,16 @@ impl Keyring {
         self.change(|keys| {
             let present = keys.master.id();
             masters.get(present).ok_or_else(|| wrong_key(&self.0.dir, masters, present))?;
-            keys.master = masters.current().clone();
-            Ok(keys.master.id() != present)
+            Ok(keys.set_master(masters))
         })
+    }
+
+    /// Like [`Self::use_master_keys`], although the present master key may be missing.
+    ///
+    /// # Errors
+    /// If the files cannot be written.
+    pub fn replace_master_key(&self, masters: &MasterKeys) -> Result<bool, KeyError> {
+        self.change(|keys| Ok(keys.set_master(masters)))
     }
 
     /// Creates a data key for all new files.
