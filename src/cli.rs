@@ -279,7 +279,7 @@ fn run_config_command(command: ConfigCommand) -> ExitCode {
     if matches!(command, ConfigCommand::ClusterKey(_)) {
         return print_cluster_key(&loaded);
     }
-    match check(&loaded) {
+    match check(&loaded, true) {
         Ok(warnings) => {
             for warning in warnings {
                 // There is no other place to report that standard error is closed.
@@ -301,9 +301,9 @@ fn print_cluster_key(loaded: &LoadedConfig) -> ExitCode {
 }
 
 /// Checks what loading a configuration does not. Returns the warnings, or one line for each problem.
-fn check(loaded: &LoadedConfig) -> Result<Vec<String>, String> {
+fn check(loaded: &LoadedConfig, is_tool: bool) -> Result<Vec<String>, String> {
     let lines = |errors: Vec<_>| errors.iter().map(one_line).collect::<Vec<_>>().join("\n");
-    let warnings = node::check_files(&loaded.config).map_err(lines)?;
+    let warnings = node::check_files(&loaded.config, is_tool).map_err(lines)?;
     if loaded.is_unassigned {
         assignment::own_node(&loaded.config).map_err(|error| one_line(&error))?;
     }
@@ -328,7 +328,7 @@ fn run_server(args: &ServerArgs) -> ExitCode {
     };
     // The assignment writes to the data directory before the node reads its keys and certificates.
     if loaded.is_unassigned
-        && let Err(problems) = check(&loaded)
+        && let Err(problems) = check(&loaded, false)
     {
         return fail(&problems, ExitCode::from(USAGE));
     }

@@ -19,7 +19,7 @@ pub struct MasterKeyArgs {
 
 impl MasterKeyArgs {
     pub(crate) fn source(&self) -> Option<KeySource> {
-        let command = self.key_command.clone().map(KeySource::Command);
+        let command = self.key_command.clone().map(KeySource::command).map(KeySource::interactive);
         self.master_key_file.clone().map(KeySource::File).or(command)
     }
 

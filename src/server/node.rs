@@ -109,15 +109,15 @@ pub async fn run(config: Config, telemetry: Telemetry) -> anyhow::Result<()> {
 }
 
 /// Reads the keys and certificates that the configuration names, like the start of a node. Returns
-/// the warnings about them.
+/// the warnings about them. Only a tool shows the messages of a key command.
 ///
 /// # Errors
 /// All problems.
-pub fn check_files(config: &Config) -> Result<Vec<String>, Vec<anyhow::Error>> {
+pub fn check_files(config: &Config, is_tool: bool) -> Result<Vec<String>, Vec<anyhow::Error>> {
     let Config { tls, cluster_id, region, node_id, .. } = config;
     let certificates = Security::check_node(tls, cluster_id, region, *node_id);
     let receiver = crate::traces::check_files(&config.tracing);
-    match (read_keys(config), certificates.context(BAD_CERTIFICATES), receiver) {
+    match (read_keys(config, is_tool), certificates.context(BAD_CERTIFICATES), receiver) {
         (Ok(keys), Ok(()), Ok(())) => Ok(keys.warnings),
         (keys, own, receiver) => {
             Err([keys.err(), own.err(), receiver.err()].into_iter().flatten().collect())
@@ -130,11 +130,14 @@ pub fn check_files(config: &Config) -> Result<Vec<String>, Vec<anyhow::Error>> {
 /// # Errors
 /// If it has none, or it cannot be read.
 pub fn cluster_key(config: &Config) -> anyhow::Result<String> {
-    Some(read_keys(config)?.secret()).filter(|it| !it.is_empty()).context("the cluster has no key")
+    Some(read_keys(config, true)?.secret())
+        .filter(|it| !it.is_empty())
+        .context("the cluster has no key")
 }
 
-fn read_keys(config: &Config) -> anyhow::Result<ClusterKeys> {
-    load_cluster_keys(config, &CheckedKey::read_blocking(config)?)
+fn read_keys(config: &Config, is_tool: bool) -> anyhow::Result<ClusterKeys> {
+    let read = if is_tool { CheckedKey::read_interactively } else { CheckedKey::read_blocking };
+    load_cluster_keys(config, &read(config)?)
 }
 
 /// The result also has the warning about the master key.

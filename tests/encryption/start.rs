@@ -14,6 +14,8 @@ use tombolo_testing::{
     Invocation, KeyFile, SMALL_FILES, Server, key_argument, server_ports, tombolo, wait_until,
 };
 
+use crate::processes::everyday::terminal_session;
+
 /// Every file and directory, with the time of its last change.
 fn state(path: &Path) -> BTreeMap<PathBuf, SystemTime> {
     let own = fs::metadata(path).map(|it| (path.to_owned(), it.modified().unwrap()));
@@ -177,6 +179,45 @@ async fn a_key_file_is_followed_unless_it_lacks_the_present_key() {
     wait_until("it is taken", async || status().await.contains("key_problem: \"\"")).await;
 
     assert_eq!(server.stored_keyring().master_key().to_string(), file.current_id().unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_returns_to_a_former_key_on_request_if_the_new_one_is_lost() {
+    let home = TempDir::new().unwrap();
+    let mut server = Server::start_encrypted(home.path().join("node"), None);
+    server.process.wait_for_output("node started").await;
+    let (file, admin) = (server.key_file(), server.client().await.admin());
+    let status = async || format!("{:?}", admin.list_nodes().await.unwrap());
+    let needed = || Keyring::needed_master_key(&server.data_dir).unwrap().unwrap().to_string();
+    let old = fs::read_to_string(&file.0).unwrap();
+    file.add_key().unwrap();
+    let new_id = file.current_id().unwrap();
+    wait_until("the key has changed", async || needed() == new_id).await;
+
+    fs::write(&file.0, "7".repeat(64)).unwrap();
+    server.command("ctl encryption reload").run().error();
+    fs::write(&file.0, old).unwrap();
+    wait_until("it offers to go back", async || status().await.contains("to go back")).await;
+    assert_eq!(needed(), new_id);
+    server.command("ctl encryption reload").run().succeeds();
+
+    assert_eq!(needed(), file.current_id().unwrap());
+    server.kill().await;
+    on(&server.data_dir, "config cluster-key").arg(key_argument(&server.data_dir)).run().succeeds();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_hides_the_messages_of_its_key_command_also_on_a_terminal() {
+    let home = TempDir::new().unwrap();
+    let dir = home.path().join("node");
+    let variables = [("TOMBOLO__STORAGE__KEY_COMMAND", "echo t0ken >&2; exit 3")];
+
+    for (command, shows_messages) in [("server", false), ("config check", true)] {
+        let line = format!("{command} --data-dir {} --listen {}", dir.display(), server_ports());
+        let (code, screen) = terminal_session(&variables, &line, "").await;
+        assert!(code == 2 && screen.contains("exit status: 3"), "{code}: {screen}");
+        assert_eq!(screen.contains("t0ken"), shows_messages, "{screen}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

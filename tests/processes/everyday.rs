@@ -169,10 +169,21 @@ async fn deleting_a_namespace_asks_only_on_a_terminal() {
 
 /// Runs a command on a new terminal, and types an answer. Returns the exit code and the screen.
 pub(crate) async fn run_on_terminal(address: &str, line: &str, answer: &str) -> (i32, String) {
-    let line = format!("\"$PROGRAM\" {line} --timeout 60s");
+    let line = format!("{line} --timeout 60s");
+    terminal_session(&[("TOMBOLO_ENDPOINTS", address)], &line, answer).await
+}
+
+/// The same for any command, with these variables.
+pub(crate) async fn terminal_session(
+    variables: &[(&str, &str)],
+    line: &str,
+    answer: &str,
+) -> (i32, String) {
+    let line = format!("\"$PROGRAM\" {line}");
     let mut script = Invocation::of("script")
         .args(["--quiet", "--return", "--command", &line, "/dev/null"])
-        .envs(&[("SHELL", "/bin/sh"), ("TOMBOLO_ENDPOINTS", address)])
+        .env("SHELL", "/bin/sh")
+        .envs(variables)
         .env("PROGRAM", program())
         .in_own_group()
         .into_command();

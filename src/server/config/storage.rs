@@ -35,7 +35,7 @@ impl Storage {
     /// `None` if files are not encrypted.
     pub(crate) fn key_source(&self) -> Option<KeySource> {
         let command = self.key_command.as_ref().map(|it| it.expose().to_owned());
-        self.key_file.clone().map(KeySource::File).or(command.map(KeySource::Command))
+        self.key_file.clone().map(KeySource::File).or(command.map(KeySource::command))
     }
 
     pub(super) fn check(&self, data_dir: &Path, report: &mut Reporter<'_>) {

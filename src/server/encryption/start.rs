@@ -40,6 +40,12 @@ impl CheckedKey {
         Self::check(config.data_dir.clone(), config.storage.key_source()).map_err(KeyProblem)
     }
 
+    /// The same for a tool, which shows the messages of the key command on a terminal.
+    pub(crate) fn read_interactively(config: &Config) -> Result<Self, KeyProblem> {
+        let source = config.storage.key_source().map(KeySource::interactive);
+        Self::check(config.data_dir.clone(), source).map_err(KeyProblem)
+    }
+
     pub(crate) async fn read(config: &Config) -> Result<Self, KeyProblem> {
         let (dir, source) = (config.data_dir.clone(), config.storage.key_source());
         tombolo_tasks::blocking(move || Self::check(dir, source)).await.map_err(KeyProblem)

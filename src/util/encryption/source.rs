@@ -23,11 +23,30 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Clone)]
 pub enum KeySource {
     File(PathBuf),
-    /// A line for `/bin/sh`. It may contain a secret, so it is never shown.
-    Command(String),
+    Command {
+        /// For `/bin/sh`. It may contain a secret, so it is never shown.
+        line: String,
+        /// Whether its standard error is that of this process.
+        shows_messages: bool,
+    },
 }
 
 impl KeySource {
+    /// A command whose messages are discarded. They may quote a key or a token, so they must not get into a
+    /// log, which a server's terminal can be.
+    pub const fn command(line: String) -> Self {
+        Self::Command { line, shows_messages: false }
+    }
+
+    /// Lets a command show its messages if this process runs on a terminal.
+    #[must_use]
+    pub fn interactive(mut self) -> Self {
+        if let Self::Command { shows_messages, .. } = &mut self {
+            *shows_messages = io::stderr().is_terminal();
+        }
+        self
+    }
+
     /// Reads the file, or runs the command. Blocks.
     ///
     /// # Errors
@@ -41,8 +60,9 @@ impl KeySource {
                     Err(error) => Err(KeyError::Invalid { origin, detail: error.to_string() }),
                 }
             }
-            Self::Command(line) => {
-                let output = run(line, COMMAND_TIMEOUT).map_err(KeyError::Command)?;
+            Self::Command { line, shows_messages } => {
+                let output =
+                    run(line, *shows_messages, COMMAND_TIMEOUT).map_err(KeyError::Command)?;
                 MasterKeys::parse(&output, "the output of the key command")
             }
         }
@@ -53,15 +73,17 @@ impl fmt::Debug for KeySource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(path) => f.debug_tuple("File").field(path).finish(),
-            Self::Command(_) => f.write_str("Command(hidden)"),
+            Self::Command { .. } => f.write_str("Command(hidden)"),
         }
     }
 }
 
 /// Returns the standard output of a command that succeeds in time.
-pub(crate) fn run(line: &str, timeout: Duration) -> io::Result<Zeroizing<Vec<u8>>> {
-    // Its messages may quote a key or a token, so they must not get into a log.
-    let shows_messages = io::stderr().is_terminal();
+pub(crate) fn run(
+    line: &str,
+    shows_messages: bool,
+    timeout: Duration,
+) -> io::Result<Zeroizing<Vec<u8>>> {
     let (program, arguments) = program_of(line);
     let mut child = Command::new(program)
         .args(arguments)

@@ -189,7 +189,7 @@ fn a_failed_key_command_is_explained_without_its_text_or_output() {
         ("true secret", "it has no key"),
         ("yes secret", "more than 65536 bytes"),
     ] {
-        let source = KeySource::Command(line.to_owned());
+        let source = KeySource::command(line.to_owned());
         let text = format!("{source:?} {}", source.read().unwrap_err());
         assert!(text.contains(problem) && !text.contains("secret"), "{text}");
     }
@@ -197,10 +197,11 @@ fn a_failed_key_command_is_explained_without_its_text_or_output() {
 
 #[test]
 fn a_key_command_has_a_time_limit_and_may_leave_an_agent() {
-    let error = source::run("sleep 600 | cat", Duration::from_millis(20)).unwrap_err();
+    let error = source::run("sleep 600 | cat", false, Duration::from_millis(20)).unwrap_err();
     assert_eq!(error.to_string(), "it did not end within 20ms");
 
     // The agent ends when the pipe is closed.
-    let output = source::run("echo key; while echo; do sleep 1; done &", Duration::from_secs(60));
+    let output =
+        source::run("echo key; while echo; do sleep 1; done &", false, Duration::from_secs(60));
     assert!(output.unwrap().starts_with(b"key\n"));
 }

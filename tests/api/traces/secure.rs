@@ -71,7 +71,7 @@ async fn only_nodes_decide_on_sampling_and_refusals_show_no_keys() {
     assert!(receiver.trace(ignored).0.is_empty() && !receiver.has_seen(&secret));
 
     config.tracing.ca = Some(other.path("missing.crt"));
-    assert_eq!(tombolo::node::check_files(&config).unwrap_err().len(), 1);
+    assert_eq!(tombolo::node::check_files(&config, true).unwrap_err().len(), 1);
     let error = Node::start(&config, Box::new(|_| Ok(()))).await.err().unwrap();
     let text = format!("{error:#}");
     assert!(text.contains("[tracing]") && text.contains("missing.crt"), "{text}");
