@@ -11,7 +11,7 @@ use std::{
     sync::{Arc, Weak, atomic::Ordering},
 };
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, Env, FlushOptions,
     LogLevel, Options, Range, ReadOptions, ReadTier, statistics::StatsLevel,
@@ -32,7 +32,7 @@ use crate::{
     layout::{self, Keys, Meta, STORE_OWNER_KEY},
     pairs::Buffers,
     shard::{Position, Shard, ShardStore},
-    snapshot_install,
+    snapshot_install, split,
 };
 
 /// Enough for about 500 GB. A read from any other file must open it, and read its index again.
@@ -48,6 +48,13 @@ const LAST_LZ4_LEVEL: i32 = -1;
 /// RocksDB's default; LZ4 ignores it.
 const WINDOW_BITS: i32 = -14;
 const MEMTABLE_BYTES_MIN: usize = 1 << 20;
+const OPTIONS_WITHOUT_SETTER: &str = concat!(
+    // The manifest has keys, so it must not take long until RocksDB replaces it (`purge`).
+    "max_manifest_space_amp_pct=25;",
+    // Compactions end a file where a shard ends. Files for a child could not enter a level in which another
+    // file spans their keys (`split`).
+    "sst_partitioner_factory={id=SstPartitionerFixedPrefixFactory;length=2}",
+);
 
 /// A node's data store. Clones share it. It closes when the last one is dropped.
 #[derive(Clone)]
@@ -66,6 +73,8 @@ pub(crate) struct Engine {
     pub(crate) is_read_only: bool,
     /// Shards that are receiving a snapshot.
     pub(crate) receiving: Mutex<BTreeSet<ShardId>>,
+    /// Shared by the copies for splits while they have a portion.
+    pub(crate) portions: RwLock<()>,
     reserve_bytes: u64,
     /// The latest incarnation for which a copy was attempted. Locked during the attempt.
     pub(crate) copied: Mutex<u32>,
@@ -96,6 +105,7 @@ impl Engine {
             shards: Mutex::default(),
             is_read_only: false,
             receiving: Mutex::default(),
+            portions: RwLock::default(),
             reserve_bytes: config.reserve_bytes,
             copied: Mutex::default(),
             to_renew: Mutex::default(),
@@ -206,6 +216,7 @@ impl Store {
         })?;
         snapshot_install::clean_leftovers(&files, dir)?;
         copy::clean_leftovers(&files, dir)?;
+        split::clean_leftovers(&db)?;
         files.clean_leftovers(dir)?;
         db.load_inventory(dir)?;
         Ok(Self { engine: Arc::new(Engine::new(db, dir, options, &config)?) })
@@ -379,10 +390,9 @@ fn block_options(cache: Option<&Cache>) -> BlockBasedOptions {
 }
 
 pub(crate) fn db_options(config: StoreConfig, files: &Files) -> Options {
-    // The manifest has keys, so it must not take long until RocksDB replaces it (`purge`). The bindings
-    // have no setter for its growth. With the default, a purge only takes longer.
-    let growth = Options::default().get_options_from_string("max_manifest_space_amp_pct=25");
-    let mut options = growth.unwrap_or_default();
+    // With the defaults, purges and splits only take longer.
+    let mut options =
+        Options::default().get_options_from_string(OPTIONS_WITHOUT_SETTER).unwrap_or_default();
     options.set_max_manifest_file_size(MANIFEST_BYTES_MIN);
     options.create_if_missing(true);
     let cache = Cache::new_lru_cache(config.block_cache_bytes);

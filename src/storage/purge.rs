@@ -6,7 +6,7 @@
 //! * the manifest, which has the first and the last key of every table file that it has seen;
 //! * replaced files, until the last iterator over them has ended;
 //! * partly received Raft snapshots;
-//! * the temporary file of a renewal.
+//! * the temporary files of a renewal and of a split.
 //!
 //! Not here: when to purge, and the Raft log (`tombolo-shard`); copies of the whole store (`copy`,
 //! `damage`).
@@ -98,6 +98,7 @@ impl Store {
             }
         }
         self.engine.buffers.write_back()?;
+        self.engine.finish_portions()?;
         let erased_at = self.engine.db.latest_sequence_number();
         self.flush()?;
         let shards = erased.iter().map(|&(_, shard)| shard).collect();
@@ -177,7 +178,7 @@ impl Purge {
                 }
                 let dir = store.engine.db.path();
                 tombolo_files::sync_dir(dir).map_err(|source| StorageError::io(dir, source))?;
-                store.engine.db.files.clean_leftovers(store.dir())?;
+                store.finish_rewrite()?;
                 self.phase = Phase::Done;
             }
             Phase::Done => {}

@@ -1,16 +1,18 @@
 //! Creates the children of a shard.
 //!
 //! A *copy* passes once over the parent's keys in RocksDB (`portion`), and writes each pair to the children
-//! that inherit it (`route`). Later writes of keys that it has passed are mirrored (`mirror`). Both keep
-//! the children's trees and counts in memory (`census`). So after the seal, only metadata is missing
-//! (`children`). A replica without a copy takes the same steps after the seal.
+//! that inherit it (`route`), mostly as whole files (`tables`). Later writes of keys that it has passed are
+//! mirrored (`mirror`). Both keep the children's trees and counts in memory (`census`). So after the seal,
+//! only metadata is missing (`children`). A replica without a copy takes the same steps after the seal.
 //!
 //! Invariants:
 //! * An unfinished child has no applied position, is not open, and has a pending mark (`crate::inventory`).
+//!   The mark is durable before the child gets a table file.
 //! * RocksDB gets a child's applied position after its data and its parent's seal. A crash loses only the
 //!   newest batches, so a child that survives it is complete, and its parent is sealed.
 //!
-//! Locks, in order: `Shard::copying`, `Engine::shards`, `Shard::applying`, the mirror, the inventory.
+//! Locks, in order: `Shard::copying`, `Engine::portions`, `Engine::shards`, `Shard::applying`, the mirror, the
+//! inventory.
 //!
 //! Not here: when to copy, and how fast (`tombolo-shard`).
 
@@ -19,14 +21,19 @@ mod children;
 mod mirror;
 mod portion;
 mod route;
+mod tables;
 
-use std::{collections::BTreeMap, time::Instant};
+use std::{
+    collections::BTreeMap,
+    thread,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use rocksdb::properties;
 use tombolo_core::{NamespaceId, Rule, ShardId, level, split::ShardTree};
 
-pub(crate) use self::{children::Inherited, mirror::Mirror};
+pub(crate) use self::{children::Inherited, mirror::Mirror, tables::clean_leftovers};
 use self::{portion::Portion, route::Router};
 use crate::{
     Position, ShardStore, StorageError, Store,
@@ -40,6 +47,11 @@ use crate::{
 const LEVEL_0_FILES_MAX: u64 = 8;
 /// The same for a prepared shard's flushes. The copy often ends at its own limit.
 const FLUSH_LEVEL_0_FILES_MAX: u64 = 16;
+/// From this many on, RocksDB compacts level 0, across all keys. New table files cannot pass that compaction.
+const COMPACTING_LEVEL_0_FILES: u64 = 4;
+/// How long finished table files wait for its end.
+const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The copy's limit on the size of the compactions that are due, where RocksDB's limit is 64 GiB.
 const COMPACTION_BYTES_MAX: u64 = 16 << 30;
 /// A prepared shard keeps the memtables below this, because writes wait for their flush after the seal,
@@ -87,6 +99,7 @@ impl ShardStore {
 
     /// Copies the next pairs for the children, and begins a copy if there is none. A sealed shard uses the
     /// rules of its seal. The calling thread takes locks that writes need, so it must have normal priority.
+    /// It reads about `bytes_max` at most, or 512 KiB if that is more, and can take several seconds.
     ///
     /// Keep calling it until the seal: a write in a namespace whose rule the copy has not been given
     /// abandons it, and a prepared shard flushes ahead.
@@ -98,6 +111,7 @@ impl ShardStore {
         &self,
         tree: ShardTree,
         rules: &Rules,
+        bytes_max: u64,
     ) -> Result<PrepareStep, StorageError> {
         let _copying = self.inner.copying.lock();
         let children = tree.children(self.id());
@@ -107,7 +121,7 @@ impl ShardStore {
         if self.preparation().is_some_and(|it| !it.is_complete) && store.is_behind() {
             return Ok(PrepareStep::Busy);
         }
-        let step = self.copy_portion()?;
+        let step = self.copy_portion(bytes_max)?;
         if step == PrepareStep::Prepared {
             let expects_seal = |it: &mut Mirror| it.expects_seal(Instant::now());
             if sealed.is_none() && self.inner.pairs.lock_mirror().as_mut().is_some_and(expects_seal)
@@ -169,7 +183,7 @@ impl ShardStore {
         Mirror::abandon(&mut self.inner.pairs.lock_mirror(), |it| !children.contains(&it))?;
         // A child that the present copy lacks gets another one.
         while self.ensure_copy(seal.tree, &seal.rules, children)? {
-            match self.copy_portion()? {
+            match self.copy_portion(u64::MAX)? {
                 PrepareStep::Prepared => children::complete(&self.inner, &stored)?,
                 PrepareStep::UnknownRule(namespace) => {
                     let detail = format!("the seal lacks the rule of namespace {namespace}");
@@ -239,17 +253,52 @@ impl ShardStore {
         }
     }
 
-    /// Reads a portion without a lock, and writes it with one.
-    fn copy_portion(&self) -> Result<PrepareStep, StorageError> {
+    /// Returns the next portion, unless the copy is complete or abandoned.
+    fn read_portion(&self, bytes_max: u64) -> Result<Option<Portion>, StorageError> {
+        let shard = &*self.inner;
+        let plan = shard.pairs.lock_mirror().as_mut().and_then(|it| it.begin_portion(bytes_max));
+        let Some(plan) = plan else { return Ok(None) };
+        self.check_room(0)?;
+        if plan.needs_flush {
+            self.store().flush()?;
+        }
+        let portion = if self.sealed().is_some() {
+            Portion::read(shard, plan, || false)
+        } else {
+            let read = || Portion::read(shard, plan, || !self.copies_in_background());
+            shard.engine.at_lowest_priority(read)
+        };
+        portion.map(Some)
+    }
+
+    /// False once clients wait for the copy, or it is abandoned.
+    fn copies_in_background(&self) -> bool {
+        self.sealed().is_none() && self.preparation().is_some()
+    }
+
+    /// Table files that came during a compaction of level 0 would have to pass through all levels.
+    fn wait_for_level_0(&self) {
+        let (store, deadline) = (self.store(), Instant::now() + COMPACTION_WAIT_MAX);
+        while COMPACTING_LEVEL_0_FILES <= store.level_0_files()
+            && self.copies_in_background()
+            && Instant::now() < deadline
+        {
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Reads a portion without the mirror's lock, and writes it with that.
+    fn copy_portion(&self, bytes_max: u64) -> Result<PrepareStep, StorageError> {
         let (shard, engine) = (&*self.inner, &self.inner.engine);
-        let next = shard.pairs.lock_mirror().as_mut().and_then(Mirror::begin_portion);
-        let Some((router, start)) = next else { return Ok(PrepareStep::Prepared) };
-        let read = || Portion::read(&shard.pairs, &router, start);
-        let read = self.check_room(0).and_then(|()| match self.sealed() {
-            Some(_) => read(),
-            None => engine.at_low_priority(read),
-        });
+        // Even if a purge waits for another shard's portion: clients may be waiting for this one.
+        let _portion = engine.portions.read_recursive();
+        let Some(read) = self.read_portion(bytes_max).transpose() else {
+            return Ok(PrepareStep::Prepared);
+        };
         let copied = read.and_then(|mut portion| {
+            if portion.tables.is_some() {
+                self.wait_for_level_0();
+            }
             let mut mirror = shard.pairs.lock_mirror();
             let Some(mirror) = mirror.as_mut() else { return Ok(None) };
             mirror.add_portion(&shard.pairs, &mut portion).map(|()| Some(portion))
@@ -300,12 +349,27 @@ impl Engine {
         Mirror::abandon(&mut self.buffers.of(parent).lock_mirror(), |it| it == child)
     }
 
-    fn at_low_priority<T: Send>(
+    /// Waits for the steps that have begun. They may have read data that was erased since then.
+    pub(crate) fn finish_portions(&self) -> Result<(), StorageError> {
+        let _no_portion = self.portions.write();
+        clean_leftovers(&self.db)
+    }
+
+    /// The work gets only the CPU time that clients, flushes and compactions leave.
+    fn at_lowest_priority<T: Send>(
         &self,
         work: impl FnOnce() -> Result<T, StorageError> + Send,
     ) -> Result<T, StorageError> {
         let mut result = Err(StorageError::WouldBlock);
-        tombolo_tasks::start_maintenance_threads(|| result = work())
+        let run = || {
+            // Elsewhere, it would affect the whole process.
+            if cfg!(target_os = "linux") {
+                tombolo_tasks::lower_priority();
+            }
+            result = work();
+        };
+        let builder = thread::Builder::new().name("split".to_owned());
+        thread::scope(|scope| builder.spawn_scoped(scope, run).map(drop))
             .map_err(|source| StorageError::io(&self.dir, source))?;
         result
     }

@@ -14,8 +14,8 @@ use crate::{shard::Shard, shards::Shards};
 const BUSY_PAUSE: Duration = Duration::from_millis(50);
 /// Shorter waits for the data store are a normal part of a copy.
 const BUSY_TIME_MAX: Duration = Duration::from_secs(5);
-/// While clients write, the copy rests for this multiple of the time that it works.
-const REST_FACTOR: u32 = 2;
+/// A step may copy what the rate limit allows in this time.
+const STEP_SECONDS: u64 = 4;
 const WRITES_AGE_MAX: Duration = Duration::from_secs(1);
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -50,7 +50,9 @@ impl Copier {
         }
         let (store, rules) = (shard.store().clone(), Arc::clone(&self.rules));
         let (tree, begun) = (shards.topology().tree(), Instant::now());
-        let step = blocking(move || store.prepare_step(tree, &rules)).await?;
+        let rate = shards.topology().placement.split_bytes_per_second;
+        let bytes_max = if is_urgent { u64::MAX } else { rate.saturating_mul(STEP_SECONDS) };
+        let step = blocking(move || store.prepare_step(tree, &rules, bytes_max)).await?;
         // The roster would not wait for the children of a sealed replica that reports a reason.
         if self.stays_busy(step, begun) && !is_urgent {
             return Err(Wait::BusyStore);
@@ -77,8 +79,8 @@ impl Copier {
         let sum = applied.map(|it| it.index).fold(0, u64::wrapping_add);
         self.applied.take_if(|(known, _)| *known != sum);
         let quiet = self.applied.get_or_insert_with(|| (sum, Instant::now())).1.elapsed();
-        let rest =
-            if quiet < WRITES_AGE_MAX && bytes > 0 { work * REST_FACTOR } else { Duration::ZERO };
+        // While clients write, the copy rests for as long as it has worked, or waited for a processor.
+        let rest = if quiet < WRITES_AGE_MAX && bytes > 0 { work } else { Duration::ZERO };
         let rate = shards.topology().placement.split_bytes_per_second.max(1);
         let time = Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate);
         time.saturating_sub(work).max(rest)

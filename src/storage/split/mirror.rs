@@ -3,6 +3,9 @@
 //! The mirror is behind the write-back buffer, so the children get the same chunks as the parent. It is
 //! protected by the lock under which the parent writes to RocksDB. Its failures abandon the copy, and do not
 //! affect the parent.
+//!
+//! Invariant: a copy writes neither a key nor a deleted range ahead of itself. Otherwise RocksDB could not add
+//! table files to its last level, and might stop all writes for a flush.
 
 use std::{
     collections::BTreeSet,
@@ -17,7 +20,7 @@ use tombolo_core::ShardId;
 use super::{
     PrepareStep, Rules,
     census::Census,
-    portion::Portion,
+    portion::{Plan, Portion, TABLE_BYTES_MAX, TABLE_BYTES_MIN},
     route::{self, RouteError, Router, Writes},
 };
 use crate::{
@@ -42,6 +45,10 @@ pub(crate) struct Mirror {
     /// The bytes that the parent has written ahead of the copy, in the kind of keys that this is passing.
     /// As many are copied without throttling, or the copy might never reach the end of a growing log.
     backlog_bytes: u64,
+    /// Whether the last portion had hardly any blobs. The first is in batches, which suits a small shard.
+    suits_tables: bool,
+    /// Whether a portion in table files has been planned.
+    has_tables: bool,
     /// Set while a portion is being read.
     missed: Option<Missed>,
     /// Whether the parent has written its seal. The children inherit nothing that it writes later.
@@ -74,6 +81,8 @@ impl Mirror {
             targets,
             census: Census::default(),
             backlog_bytes: 0,
+            suits_tables: false,
+            has_tables: false,
             missed: None,
             is_sealed,
             is_broken: false,
@@ -147,11 +156,17 @@ impl Mirror {
         !self.is_broken
     }
 
-    /// Returns the router and the first key of the next portion, unless the copy is complete.
-    pub(super) fn begin_portion(&mut self) -> Option<(Arc<Router>, Vec<u8>)> {
+    /// Plans the next portion, unless the copy is complete. Only one in batches may exceed `bytes_max`.
+    pub(super) fn begin_portion(&mut self, bytes_max: u64) -> Option<Plan> {
         (!self.is_complete()).then(|| {
             self.missed = Some(Missed::default());
-            (Arc::clone(&self.router), self.next.clone())
+            let has_tables = self.suits_tables && TABLE_BYTES_MIN <= bytes_max;
+            Plan {
+                router: Arc::clone(&self.router),
+                start: self.next.clone(),
+                table_bytes: has_tables.then_some(bytes_max.min(TABLE_BYTES_MAX)),
+                needs_flush: has_tables && !std::mem::replace(&mut self.has_tables, true),
+            }
         })
     }
 
@@ -162,13 +177,13 @@ impl Mirror {
         parent: &Pairs,
         portion: &mut Portion,
     ) -> Result<(), StorageError> {
-        let Portion { keys, routes, writes, outcome } = portion;
+        let Portion { keys, routes, tables, writes, suits_tables, outcome } = portion;
         let missed = self.missed.take().unwrap_or_default();
         let is_inside = |key: &Key| key[..] < keys.end[..];
         let changed: BTreeSet<Key> = missed.keys.into_iter().filter(is_inside).collect();
         routes.retain(|(key, _)| !changed.contains(key));
         let trims = missed.trims.into_iter().filter(|it| it.start < keys.end);
-        trims.for_each(|range| writes.delete_range(range));
+        trims.for_each(|it| writes.delete_range(it.start..it.end.min(keys.end.clone())));
         for key in changed {
             let value = parent.get_written_back(&key)?;
             match self.router.route(&key, value.as_deref()) {
@@ -184,7 +199,9 @@ impl Mirror {
                 Err(RouteError::Storage(error)) => return Err(error),
             }
         }
+        tables.as_ref().map_or(Ok(()), |it| it.ingest(self.targets))?;
         self.write(writes)?;
+        self.suits_tables = *suits_tables;
         routes.iter().for_each(|&(_, route)| self.census.add(route));
         if self.next.get(..PREFIX_BYTES) != keys.end.get(..PREFIX_BYTES) {
             self.backlog_bytes = 0;
@@ -206,7 +223,7 @@ impl Mirror {
         let (mut writes, mut keys) = (Writes::new(&self.router), Keys::new(parent.shard));
         for range in ranges.iter().filter(|it| route::is_trim(it)) {
             if range.start < self.next {
-                writes.delete_range(range.clone());
+                writes.delete_range(range.start.clone()..range.end.clone().min(self.next.clone()));
             }
             if let Some(missed) = self.missed.as_mut().filter(|_| self.next < range.end) {
                 missed.trims.push(range.start.clone().max(self.next.clone())..range.end.clone());

@@ -33,6 +33,16 @@ pub(super) enum Route {
     },
 }
 
+impl Route {
+    pub(super) const fn sides(self) -> Range<usize> {
+        match self {
+            Self::Nowhere => 0..0,
+            Self::Both => 0..2,
+            Self::One { side, .. } => side..side + 1,
+        }
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RouteError {
     #[error("the rule of namespace {0} is not known")]
@@ -212,13 +222,8 @@ impl Writes {
 
     /// Writes or deletes a key of the parent.
     pub(super) fn set(&mut self, route: Route, key: &[u8], value: Option<&[u8]>) {
-        let sides = match route {
-            Route::Nowhere => return,
-            Route::Both => 0..2,
-            Route::One { side, .. } => side..side + 1,
-        };
         key.clone_into(&mut self.key);
-        for side in sides {
+        for side in route.sides() {
             layout::set_shard(&mut self.key, self.children[side]);
             match value {
                 Some(value) => self.batches[side].put(&self.key, value),

@@ -1,6 +1,7 @@
 //! Children equal their sealed parent, restricted to their keys, however they were copied.
 
 mod interruptions;
+mod tables;
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -84,8 +85,8 @@ fn seal(shard: &ShardStore) -> MemoryState {
 /// Takes a step, once RocksDB has time for it.
 fn step(shard: &ShardStore, rules: &Rules) -> PrepareStep {
     for _ in 0..60_000 {
-        match shard.prepare_step(tree(), rules).unwrap() {
-            PrepareStep::Busy => std::thread::sleep(std::time::Duration::from_millis(1)),
+        match shard.prepare_step(tree(), rules, u64::MAX).unwrap() {
+            PrepareStep::Busy => thread::sleep(Duration::from_millis(1)),
             step => return step,
         }
     }
@@ -124,8 +125,8 @@ fn build(parent: &ShardStore, sealed: &MemoryState) -> [ShardStore; 2] {
 enum Between {
     WriteBack,
     Steps(usize),
-    /// Reads a portion, which is written only before the next step.
-    Read,
+    /// Reads a portion, which is written only before the next step. Only a large one can have table files.
+    Read(u64),
     Insert(u8, u8),
     Annex(u8, u64),
 }
@@ -134,7 +135,7 @@ fn between() -> impl Strategy<Value = Vec<Vec<Between>>> {
     let one = prop_oneof![
         4 => Just(Between::WriteBack),
         1 => (1..4_usize).prop_map(Between::Steps),
-        3 => Just(Between::Read),
+        3 => prop_oneof![Just(0), Just(u64::MAX)].prop_map(Between::Read),
         1 => (0..4_u8, any::<u8>()).prop_map(|(key, member)| Between::Insert(key, member)),
         2 => (0..6_u8, 1..6_u64).prop_map(|(kind, seq)| Between::Annex(kind, seq)),
     ];
@@ -162,7 +163,7 @@ fn change_annex(parent: &ShardStore, kind: u8, seq: u64) {
 
 fn act(parent: &ShardStore, action: &Between, portion: &mut Option<Portion>) {
     let pairs = &parent.inner.pairs;
-    if matches!(action, Between::Steps(_) | Between::Read)
+    if matches!(action, Between::Steps(_) | Between::Read(_))
         && let (Some(mut portion), Some(mirror)) = (portion.take(), pairs.lock_mirror().as_mut())
     {
         mirror.add_portion(pairs, &mut portion).unwrap();
@@ -170,10 +171,7 @@ fn act(parent: &ShardStore, action: &Between, portion: &mut Option<Portion>) {
     match *action {
         Between::WriteBack => pairs.write_back().unwrap(),
         Between::Steps(count) => (0..count).for_each(|_| _ = step(parent, &rules())),
-        Between::Read => {
-            let next = pairs.lock_mirror().as_mut().and_then(Mirror::begin_portion);
-            *portion = next.map(|(router, start)| Portion::read(pairs, &router, start).unwrap());
-        }
+        Between::Read(bytes_max) => *portion = parent.read_portion(bytes_max).unwrap(),
         Between::Insert(key, member) => {
             let actor = parent.members().actor(LOCAL.region);
             run_write(parent, Write { actor, ..insert(key, member) });
@@ -300,10 +298,11 @@ fn a_seal_in_the_middle_of_a_run_keeps_its_own_position_and_ends_reads_and_write
 #[test]
 fn writes_and_trims_between_reading_and_writing_a_portion_reach_the_children() {
     // Portions of records, changes, the hash index and tombstones.
-    for last in [0, 1, 3, 4, 6, 9] {
+    let in_batches = [0, 1, 3, 4, 6, 9].map(|last| (last, 0));
+    for (last, bytes_max) in in_batches.into_iter().chain([6, 7, 8].map(|last| (last, u64::MAX))) {
         let ((_dir, store, parent), mut portion) = (filled(), None);
         step(&parent, &rules());
-        (0..=last).for_each(|_| act(&parent, &Between::Read, &mut portion));
+        (0..=last).for_each(|_| act(&parent, &Between::Read(bytes_max), &mut portion));
         let change = |number| match number % 3 {
             0 => delete(&format!("key-{number}")),
             1 => put(&format!("key-{number}"), "new"),
@@ -313,7 +312,7 @@ fn writes_and_trims_between_reading_and_writing_a_portion_reach_the_children() {
 
         run(&parent, &[trim, Command::Write(write(2, (0..12).map(change).collect()))]);
 
-        assert!(portion.is_some());
+        assert_eq!(portion.as_ref().unwrap().tables.is_some(), 0 < bytes_max, "{last}");
         act(&parent, &Between::Steps(0), &mut portion);
         build(&parent, &seal(&parent));
         assert_eq!(store.dropped_shards(), [].into());

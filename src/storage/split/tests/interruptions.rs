@@ -52,7 +52,7 @@ fn a_split_continues_after_a_crash_at_any_step() {
         assert_eq!(offline.len(), if 4 <= flushed { 3 } else { 1 });
         assert_eq!((store.stored_shards(), parent.sealed().is_some()), (offline, 3 <= flushed));
         match flushed {
-            0 | 4 => assert_eq!(store.dropped_shards(), [].into()),
+            4 => assert_eq!(store.dropped_shards(), [].into()),
             5 => assert_eq!(store.dropped_shards(), [PARENT].into()),
             _ => assert_abandoned(&parent),
         }
@@ -187,7 +187,7 @@ fn only_a_sealed_shard_copies_into_the_reserve() {
     let config = StoreConfig { reserve_bytes: u64::MAX, ..StoreConfig::default() };
     let parent = Store::open(dir.path(), config).unwrap().shard(PARENT).unwrap();
 
-    let refused = parent.prepare_step(tree(), &rules());
+    let refused = parent.prepare_step(tree(), &rules(), u64::MAX);
 
     assert!(matches!(refused, Err(StorageError::InsufficientSpace { .. })), "{refused:?}");
     build(&parent, &seal(&parent));
@@ -215,7 +215,7 @@ fn a_prepared_shard_does_not_expect_its_seal_forever() {
     prepare(&parent, &rules());
 
     let expected = [0, 3600].map(|seconds| {
-        let now = Instant::now() + std::time::Duration::from_secs(seconds);
+        let now = Instant::now() + Duration::from_secs(seconds);
         parent.inner.pairs.lock_mirror().as_mut().unwrap().expects_seal(now)
     });
 
@@ -233,7 +233,7 @@ fn a_copy_needs_room_for_two_change_logs() {
     }
     parent.store().flush().unwrap();
 
-    let refused = parent.prepare_step(tree(), &rules());
+    let refused = parent.prepare_step(tree(), &rules(), u64::MAX);
 
     let Err(StorageError::InsufficientSpace { needed_bytes, .. }) = refused else {
         panic!("{refused:?}");
