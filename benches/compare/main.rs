@@ -326,7 +326,7 @@ async fn measure(command: Command, environment: Environment) -> anyhow::Result<(
         }
         Command::Split { rate, size, args } => {
             ensure!(!args.save, "the results of `split` are not stored");
-            split::measure(&Session::new(environment, args.options(4, 15)), size, rate).await?
+            split::measure(&Session::new(environment, args.options(12, 15)), size, rate).await?
         }
         Command::Timeline { rate, keys, args } => {
             ensure!(!args.save, "the results of `timeline` are not stored");

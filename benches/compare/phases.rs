@@ -28,6 +28,8 @@ struct Window {
     phase: &'static str,
     latencies: Vec<Duration>,
     peak_bytes: u64,
+    /// How many processors all servers have kept busy.
+    cores: f64,
     stored: Vec<f64>,
 }
 
@@ -131,16 +133,19 @@ impl Observer<'_> {
 
     async fn observe(&self, phase: &'static str) -> anyhow::Result<Window> {
         self.servers.pids().into_iter().try_for_each(usage::reset_peak_memory)?;
+        let cpu_us = || usage::of_processes(&self.servers.pids()).map(|it| it.cpu_us);
+        let earlier_us = cpu_us()?;
         sleep(self.length).await;
+        let cores = cpu_us()?.saturating_sub(earlier_us) as f64 / self.length.as_micros() as f64;
         let peaks = self.servers.pids().into_iter().filter_map(usage::peak_memory);
         let (peak_bytes, latencies) = (peaks.max().unwrap_or(0), self.latencies.take());
         // A new node may not listen yet.
         let stored = of_each_node(self.servers, &STORED).await.unwrap_or_default();
-        let window = Window { phase, latencies, peak_bytes, stored };
+        let window = Window { phase, latencies, peak_bytes, cores, stored };
         let ([_, p99, slowest], bytes) =
             (percentiles([&window]), window.stored.iter().sum::<f64>());
         progress::show(&format!(
-            "{phase}: p99 {p99:.1} ms, slowest {slowest:.0} ms, {:.0} MB stored",
+            "{phase}: p99 {p99:.1} ms, slowest {slowest:.0} ms, {cores:.2} cores, {:.0} MB stored",
             bytes / 1e6
         ));
         Ok(window)
@@ -167,6 +172,7 @@ fn by_phase(windows: &[Window]) -> String {
             format!("{p99:.1} ({:.2} ×)", p99 / base),
             format!("{worst:.1}"),
             format!("{slowest:.0}"),
+            format!("{:.2}", phase.iter().map(|it| it.cores).sum::<f64>() / phase.len() as f64),
             format!("{:.0} ({:.2} ×)", bytes / 1e6, bytes / base_bytes),
         ]
     };
@@ -176,6 +182,7 @@ fn by_phase(windows: &[Window]) -> String {
         "p99, ms",
         "p99 of the worst window, ms",
         "slowest, ms",
+        "busy cores",
         "stored at the end, MB",
     ];
     report::table(header, windows.chunk_by(|one, next| one.phase == next.phase).map(row))
@@ -190,6 +197,7 @@ fn timeline(windows: &[Window]) -> String {
             p50,
             p99,
             slowest,
+            format!("{:.2}", window.cores),
             (window.peak_bytes >> 20).to_string(),
             stored.join(" "),
         ]
@@ -199,6 +207,7 @@ fn timeline(windows: &[Window]) -> String {
         "p50, ms",
         "p99, ms",
         "slowest, ms",
+        "busy cores",
         "peak memory, MiB",
         "stored by each node, MB",
     ];

@@ -8,6 +8,9 @@ use crate::session::Session;
 use crate::size::SizeArgs;
 use crate::{calls, idle, phases, progress};
 
+/// The first load leaves the store's upper levels empty, and puts are cheaper until they have filled them.
+const HIGHEST_RATE_WINDOWS: u32 = 8;
+
 /// Returns the latencies of each phase, and the timeline. `rate` is by default half of the highest.
 ///
 /// # Errors
@@ -39,8 +42,7 @@ async fn half_of_highest_rate(
     load: Load,
 ) -> anyhow::Result<u32> {
     progress::show("finding the highest rate");
-    // Long enough for flushes and compactions.
-    let load = Load { seconds: 2 * load.seconds, ..load };
+    let load = Load { seconds: HIGHEST_RATE_WINDOWS * load.seconds, ..load };
     let run = run::measure(&session.environment.data, servers, "", 1, load).await?;
     idle::wait(servers, idle::SETTLED).await?;
     load.at_rate(run.throughput / 2.0).rate.context("no rate")
