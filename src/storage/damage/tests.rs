@@ -84,13 +84,12 @@ fn a_damaged_block_affects_only_its_shard() {
 fn a_store_with_a_missing_file_is_replaced_when_it_opens() {
     let (dir, _) = two_shards();
     let (store, shard) = open(dir.path());
-    let value = incompressible(4, 100);
-    run_write(&shard, write(2, vec![put("c", value.clone())]));
+    // Otherwise the flush could start a compaction, whose last file has none of the shard's keys.
+    store.compact(None, &[0], &[0xff; 4]).unwrap();
+    run_write(&shard, write(2, vec![put("c", "alone in its file")]));
     store.flush().unwrap();
     drop((store, shard));
-    // A compaction may have given each shard a file.
-    let has_value = |file: &PathBuf| fs::read(file).unwrap().windows(100).any(|it| it == value);
-    fs::remove_file(tables(&dir.path().join("db")).into_iter().find(has_value).unwrap()).unwrap();
+    fs::remove_file(tables(&dir.path().join("db")).pop().unwrap()).unwrap();
 
     let (store, shard) = open(dir.path());
 
