@@ -2,9 +2,9 @@
 //!
 //! Writes pass through a memtable and every level, and so are written about five times. These files are
 //! written once: RocksDB adds them to its last level, because the children have no keys in their range yet.
-//! After an abandoned copy, they stay above the deletion of that one until it is compacted.
+//! After an abandoned copy, they stay above its range tombstone until RocksDB has compacted that.
 //!
-//! Until then, they are temporary files in the database's directory, which RocksDB ignores.
+//! Before the ingestion, they are temporary files in the database's directory, which RocksDB ignores.
 
 use std::{
     fs,
@@ -91,7 +91,7 @@ impl Tables {
         }
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
-        // An error is no damage of the store, because the files are not a part of it yet.
+        // The store does not record an error as damage, because it does not own the files yet.
         let ingested = self.db.ingest_external_file_opts(&options, paths);
         ingested.map_err(|error| StorageError::engine(None, &error))
     }
