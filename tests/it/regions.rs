@@ -7,8 +7,8 @@ use tombolo_core::ShardId;
 use tombolo_demo::network::Partition;
 use tombolo_proto::v1::namespace_service_client::NamespaceServiceClient;
 use tombolo_testing::{
-    Cluster, US_AND_EU, channel, failed_with, free_address, frequent_cleanup, values,
-    wait_for_keys, wait_for_namespace, wait_until, wait_until_no_tombstones, world::key_in,
+    Cluster, US_AND_EU, all_summaries, channel, failed_with, free_address, frequent_cleanup,
+    values, wait_for_keys, wait_for_namespace, wait_until, wait_until_no_tombstones, world::key_in,
 };
 use tonic_types::StatusExt;
 
@@ -313,7 +313,7 @@ async fn tombstones_are_collected_once_every_region_has_them() {
     wait_until_no_tombstones(&[&us, &eu]).await;
     for client in [&us, &eu] {
         assert!(client.namespace("default").scan().collect().await.unwrap().is_empty());
-        let shards = client.admin().summarize_namespace("default").await.unwrap().shards;
+        let shards = all_summaries(client, "default").await;
         assert_eq!(shards.iter().map(|row| row.root).collect::<Vec<_>>(), [0, 0]);
     }
     // A collected key can be written again.
@@ -340,7 +340,7 @@ async fn expired_values_are_hidden_and_removed_in_every_region() {
     let count = async |client: &Client| values(client, "default").await.len();
     wait_until("eu has all keys", async || count(&eu).await == 22).await;
     let roots = async |client: &Client| {
-        let shards = client.admin().summarize_namespace("default").await.unwrap().shards;
+        let shards = all_summaries(client, "default").await;
         shards.into_iter().map(|row| (row.frontier, row.root)).collect::<Vec<_>>()
     };
     let before = roots(&us).await;

@@ -147,6 +147,18 @@ pub async fn wait_until_no_tombstones(clients: &[&Client]) {
     }
 }
 
+/// The summary of each shard. A response lacks those of a node that takes more than a second.
+pub async fn all_summaries(client: &Client, namespace: &str) -> Vec<proto::ShardSummary> {
+    let mut shards = Vec::new();
+    wait_until("all leaders have answered", async || {
+        let response = client.admin().summarize_namespace(namespace).await.expect("summaries");
+        shards = response.shards;
+        response.unreachable.is_empty()
+    })
+    .await;
+    shards
+}
+
 /// Keys in their order, each with its values.
 pub type Values = Vec<(Vec<u8>, Vec<Vec<u8>>)>;
 

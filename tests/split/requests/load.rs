@@ -5,7 +5,7 @@ use std::{cell::Cell, process::Stdio};
 use futures::future::{join_all, join3};
 use tombolo_client::{Client, Keyspace, Operations, proto::Rule};
 use tombolo_core::{ShardId, split::ShardTree};
-use tombolo_testing::{Cluster, RULES, frequent_cleanup, random_bytes};
+use tombolo_testing::{Cluster, RULES, all_summaries, frequent_cleanup, random_bytes};
 
 use crate::split::{
     python::released_python,
@@ -60,7 +60,7 @@ async fn write_every_rule(client: &Client, is_done: &Cell<bool>) {
 /// For each founding shard, the XOR of the Merkle roots of its leaves.
 async fn roots(client: &Client, namespace: &str) -> [u64; 3] {
     let mut roots = [0; 3];
-    for it in client.admin().summarize_namespace(namespace).await.unwrap().shards {
+    for it in all_summaries(client, namespace).await {
         let founder = ShardTree::new(3).lineage(ShardId(it.shard.try_into().unwrap())).last();
         roots[usize::from(founder.unwrap().0)] ^= it.root;
     }
