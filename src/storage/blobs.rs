@@ -13,7 +13,7 @@ use std::{fs, io::ErrorKind};
 use rocksdb::{Cache, DB, DBCompressionType, Options, properties};
 
 pub use self::compaction::BlobCompaction;
-use crate::{StorageError, Store, engine::Engine};
+use crate::{StorageError, Store, database::Database, engine::Engine};
 
 /// The size from which a value is a blob, before compression.
 pub(crate) const VALUE_BYTES_MIN: usize = 4000;
@@ -81,27 +81,29 @@ impl BlobUsage {
 impl Store {
     /// Returns the number and the size of the blob files.
     pub fn blob_usage(&self) -> BlobUsage {
-        self.engine.blob_usage()
+        self.engine.db.blob_usage()
     }
 }
 
-impl Engine {
+impl Database {
     pub(crate) fn blob_usage(&self) -> BlobUsage {
-        let number = |name: &str| self.db.property_int_value(name).ok().flatten().unwrap_or(0);
+        let number = |name: &str| self.property_int_value(name).ok().flatten().unwrap_or(0);
         BlobUsage {
             files: number("rocksdb.num-blob-files"),
             bytes: number("rocksdb.live-blob-file-size"),
             garbage_bytes: number("rocksdb.live-blob-file-garbage-size"),
         }
     }
+}
 
+impl Engine {
     /// Adds a proportional share of the live blobs to the size of a part of the table files.
     /// RocksDB does not know the blobs of a key range. The estimate suits shards, over which keys
     /// are spread evenly, but not namespaces.
     pub(crate) fn with_blobs(&self, table_bytes: u64) -> u64 {
         let all = self.db.property_int_value(properties::LIVE_SST_FILES_SIZE).ok().flatten();
         let all = all.unwrap_or(0).max(table_bytes).max(1);
-        let share = u128::from(self.blob_usage().live_bytes()) * u128::from(table_bytes);
+        let share = u128::from(self.db.blob_usage().live_bytes()) * u128::from(table_bytes);
         table_bytes.saturating_add(u64::try_from(share / u128::from(all)).unwrap_or(u64::MAX))
     }
 

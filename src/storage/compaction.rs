@@ -107,7 +107,7 @@ impl ShardStore {
         for (&namespace, trimmed) in &self.inner.view.read().trimmed {
             areas.extend(trimmed.iter().map(|(actor, _)| (Area::Trimmed(namespace, actor), None)));
         }
-        let blob_bytes = self.inner.engine.blob_usage().live_bytes();
+        let blob_bytes = self.inner.engine.db.blob_usage().live_bytes();
         let usage = |(area, removed_bytes): (Area, Option<u64>)| {
             let range = self.range_of(area);
             let disk_bytes = self.bytes_in(&range);
@@ -164,7 +164,7 @@ impl ShardStore {
                 let all = tally.removed.get(&area).copied().unwrap_or(0);
                 removed_bytes * (blobs * 100).div_ceil(all.max(1)) / 100
             }
-            Area::Other | Area::Shard => self.inner.engine.blob_usage().live_bytes(),
+            Area::Other | Area::Shard => self.inner.engine.db.blob_usage().live_bytes(),
         };
         let removed_bytes = removed_bytes.saturating_sub(blob_bytes);
         let removed_percent = removed_bytes.saturating_mul(100) / self.bytes_in(&range).max(1);
@@ -247,6 +247,7 @@ impl Store {
         options.set_bottommost_level_compaction(last_level);
         // The call reports no errors.
         let errors = self.property(properties::BACKGROUND_ERRORS);
+        let _compacting = self.engine.db.compacting.read();
         self.engine.db.compact_range_opt(Some(first), Some(last), &options);
         if errors < self.property(properties::BACKGROUND_ERRORS) {
             let log = self.engine.db.files.log_name();

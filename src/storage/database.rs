@@ -1,12 +1,13 @@
 //! The open RocksDB, with what all of its readers and writers share.
 
 use std::{
+    fs::File,
     ops::Deref,
     sync::atomic::{AtomicU32, AtomicU64},
 };
 
-use parking_lot::Mutex;
-use rocksdb::{DB, ReadOptions, ReadTier, WriteBatch, WriteOptions};
+use parking_lot::{Mutex, RwLock};
+use rocksdb::{DB, ReadOptions, ReadTier, WriteBatch, WriteOptions, properties};
 use tokio::sync::watch;
 use tombolo_core::ShardId;
 
@@ -27,6 +28,10 @@ pub(crate) struct Database {
     pub(crate) inventory: Mutex<Inventory>,
     /// Locked while a drop mark is written or removed.
     pub(crate) marking: Mutex<()>,
+    /// Shared by the steps of manual compactions.
+    pub(crate) compacting: RwLock<()>,
+    /// The removed table files that still take space. Never locked during I/O.
+    pub(crate) held: Mutex<Vec<File>>,
     /// The first damage that this process has found. Dropped after `db`.
     pub(crate) damage: watch::Sender<Option<String>>,
 }
@@ -55,6 +60,8 @@ impl Database {
             written_keys: AtomicU64::default(),
             inventory: Mutex::default(),
             marking: Mutex::default(),
+            compacting: RwLock::default(),
+            held: Mutex::default(),
             damage: watch::Sender::default(),
         }
     }
@@ -82,6 +89,14 @@ impl Database {
         self.db
             .write_opt(batch, &self.write_options)
             .map_err(|error| self.error(Some(shard), &error))
+    }
+
+    /// Whether a snapshot is older than this sequence number.
+    pub(crate) fn has_snapshot_before(&self, sequence: u64) -> bool {
+        // In this order, because the oldest is 0 without a snapshot. New ones do not matter.
+        let oldest = self.db.property_int_value("rocksdb.oldest-snapshot-sequence");
+        oldest.ok().flatten().unwrap_or(0) < sequence
+            && self.db.property_int_value(properties::NUM_SNAPSHOTS) != Ok(Some(0))
     }
 
     /// Converts an error of RocksDB, and records damage. `shard`: the affected shard, if known.

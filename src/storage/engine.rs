@@ -19,7 +19,7 @@ use rocksdb::{
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::watch;
 use tombolo_core::{ShardId, split::SHARD_IDS_MAX};
-use tombolo_encrypted_env::ListedFile;
+use tombolo_encrypted_env::{ListedFile, cached_env};
 use tombolo_encryption::Keyring;
 use tombolo_sabotage::Bug;
 
@@ -359,6 +359,8 @@ pub(crate) fn table_options(files: &Files) -> Options {
     let mut options = Options::default();
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_block_based_table_factory(&block_options(None));
+    // Like the output of a compaction, because clients will soon read them. Encryption sets its own.
+    options.set_env(&cached_env());
     files.configure(&mut options);
     options
 }
@@ -439,7 +441,7 @@ fn start_threads(dir: &Path) -> Result<(), StorageError> {
 }
 
 /// A quarter of the process's limit.
-fn open_files_max() -> u16 {
+pub(crate) fn open_files_max() -> u16 {
     let limit = getrlimit(Resource::Nofile).current.and_then(|it| u16::try_from(it / 4).ok());
     limit.unwrap_or(u16::MAX).min(OPEN_FILES_MAX)
 }

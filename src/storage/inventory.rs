@@ -1,7 +1,8 @@
 //! Which shards a store has, and dropping one.
 //!
-//! A drop only hides the shard behind a range tombstone. The same batch writes a *drop mark*, which
-//! stays until the data has left all files (`purge`). The shard may return before that.
+//! A drop hides the shard behind a range tombstone, and removes most of its table files (`tables`). The
+//! tombstone's batch also writes a *drop mark*, which stays until the data has left all files (`purge`). The
+//! shard may return before that.
 //!
 //! A *pending mark* becomes a drop mark when the store opens, and the shard is then deleted unless it has an
 //! applied position. Unfinished children have one (`split`).
@@ -15,6 +16,8 @@
 
 #![expect(clippy::disallowed_methods, reason = "it reads only before any shard is open")]
 
+mod tables;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
@@ -23,6 +26,7 @@ use std::{
 use rocksdb::WriteBatch;
 use tombolo_core::{ShardId, split::SHARD_IDS_MAX};
 
+pub(crate) use self::tables::OldReaders;
 use crate::{
     StorageError, Store,
     database::Database,
@@ -37,6 +41,8 @@ use crate::{
 pub struct DropMark {
     pub shard: ShardId,
     number: u64,
+    /// Whether this drop or an earlier unpurged one may have removed table files.
+    removes_tables: bool,
 }
 
 #[derive(Debug, Default)]
@@ -62,6 +68,11 @@ impl Inventory {
         self.copies.get(&child).copied()
     }
 
+    /// Whether blob files may have garbage of these dropped shards that RocksDB has not counted.
+    pub(crate) fn hides_garbage(&self, dropped: &BTreeSet<ShardId>) -> bool {
+        self.marks.values().any(|it| it.removes_tables && dropped.contains(&it.shard))
+    }
+
     pub(crate) fn take_inherited(&mut self, child: ShardId) -> Option<Inherited> {
         self.inherited.remove(&child)
     }
@@ -75,13 +86,16 @@ impl Database {
         for shard in (0..SHARD_IDS_MAX).map(ShardId) {
             let has_applied = has(Keys::new(shard).meta(Meta::Applied));
             stored.extend(has_applied.then_some(shard));
+            let mark = self.get_pinned(mark_key(shard)).transpose();
+            if let Some(removes_tables) = mark.map(|it| !it.is_ok_and(|it| it.is_empty())) {
+                let mark = DropMark { shard, number: 0, removes_tables };
+                self.inventory.lock().marks.insert(shard, mark);
+            }
             if has(&pending_key(shard)) {
                 self.write_marked(
                     shard,
                     if has_applied { WriteBatch::default() } else { deletion(shard) },
                 )?;
-            } else if has(&mark_key(shard)) {
-                self.inventory.lock().marks.insert(shard, DropMark { shard, number: 0 });
             }
         }
         self.inventory.lock().stored = stored;
@@ -92,15 +106,26 @@ impl Database {
     pub(crate) fn write_marked(
         &self,
         shard: ShardId,
-        mut batch: WriteBatch,
+        batch: WriteBatch,
     ) -> Result<(), StorageError> {
-        batch.put(mark_key(shard), b"");
-        batch.delete(pending_key(shard));
+        self.write_mark(shard, batch, false)
+    }
+
+    fn write_mark(
+        &self,
+        shard: ShardId,
+        mut batch: WriteBatch,
+        removes_tables: bool,
+    ) -> Result<(), StorageError> {
         let _marking = self.marking.lock();
+        let earlier = self.inventory.lock().marks.get(&shard).copied();
+        let removes_tables = removes_tables || earlier.is_some_and(|it| it.removes_tables);
+        batch.put(mark_key(shard), if removes_tables { &[1][..] } else { &[] });
+        batch.delete(pending_key(shard));
         self.write_batch(shard, batch)?;
         let inventory = &mut *self.inventory.lock();
         inventory.drops += 1;
-        inventory.marks.insert(shard, DropMark { shard, number: inventory.drops });
+        inventory.marks.insert(shard, DropMark { shard, number: inventory.drops, removes_tables });
         Ok(())
     }
 
@@ -174,7 +199,8 @@ impl Engine {
         let open = shards.remove(&shard).and_then(|it| it.upgrade());
         let _applying = open.as_ref().map(|it| it.applying.lock());
         self.buffers.discard(shard);
-        self.db.write_marked(shard, deletion(shard))?;
+        let keys = [layout::shard_range(shard)];
+        self.db.write_drop(shard, deletion(shard), &keys, OldReaders::Fail)?;
         let mut inventory = self.db.inventory.lock();
         inventory.stored.remove(&shard);
         inventory.inherited.remove(&shard);
@@ -192,6 +218,8 @@ impl Store {
         if SHARD_IDS_MAX <= shard.0 {
             return Err(StorageError::UnknownShard { shard });
         }
+        // The drop must not become durable before the roster that has caused it.
+        self.engine.buffers.write_back()?;
         self.engine.delete_and_mark(shard)?;
         // If a transfer is still ending, the purge removes its files.
         self.discard_received(shard)?;

@@ -44,7 +44,9 @@ pub(crate) use self::{
     batch::Batch, cursor::Cursor, join::each_joined, key::Key, write_back::Buffers,
 };
 use self::{cache::RecordCache, layers::Layers};
-use crate::{StorageError, database::Database, in_memory, layout, split::Mirror};
+use crate::{
+    StorageError, database::Database, in_memory, inventory::OldReaders, layout, split::Mirror,
+};
 
 /// A batch with this many pairs gains nothing from the buffer, and merging it would delay readers.
 const LARGE_BATCH_PAIRS: usize = 1024;
@@ -240,9 +242,12 @@ impl Pairs {
             None => batch.delete(key),
         });
         let count = batch.len() as u64;
-        let write = if has_drop_mark { Database::write_marked } else { Database::write_batch };
-        write(&self.db, self.shard, batch)
-            .inspect_err(|_| mirror.iter_mut().for_each(Mirror::invalidate))?;
+        let written = if has_drop_mark {
+            self.db.write_drop(self.shard, batch, ranges, OldReaders::Continue)
+        } else {
+            self.db.write_batch(self.shard, batch)
+        };
+        written.inspect_err(|_| mirror.iter_mut().for_each(Mirror::invalidate))?;
         self.db.written_keys.fetch_add(count, Ordering::Relaxed);
         Ok(())
     }
@@ -268,12 +273,12 @@ impl Pinned<'_> {
 
     /// Like [`Pairs::get`].
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        // The state was pinned before this check.
-        self.pairs.check_not_dropped()?;
         if let Some(buffered) = self.layers.get(key) {
-            return Ok(buffered.clone());
+            return self.pairs.check_not_dropped().map(|()| buffered.clone());
         }
         let found = self.snapshot.get_pinned_opt(key, Database::new_read_options());
+        // A drop also takes the data from snapshots.
+        self.pairs.check_not_dropped()?;
         let found = found.map_err(|error| self.pairs.error(&error))?;
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }

@@ -4,7 +4,7 @@
 //! * table files, until they are compacted while no older snapshot exists;
 //! * blob files, until their other blobs are moved;
 //! * the manifest, which has the first and the last key of every table file that it has seen;
-//! * replaced files, until the last iterator over them has ended;
+//! * replaced files, until the last iterator over them has ended, and those that a drop holds;
 //! * partly received Raft snapshots;
 //! * the temporary files of a renewal and of a split.
 //!
@@ -19,7 +19,7 @@ use std::{
     ops::Range,
 };
 
-use rocksdb::{BottommostLevelCompaction, properties};
+use rocksdb::BottommostLevelCompaction;
 use tombolo_core::{NamespaceId, ShardId};
 
 pub use self::notes::{PurgedNamespace, PurgedShard};
@@ -97,6 +97,7 @@ impl Store {
                 ranges.push(range);
             }
         }
+        self.release_files();
         self.engine.buffers.write_back()?;
         self.engine.finish_portions()?;
         let erased_at = self.engine.db.latest_sequence_number();
@@ -140,7 +141,7 @@ impl Purge {
                         return Ok(Some(PurgeWait::Transfer(shard)));
                     }
                 }
-                if store.has_snapshot_before(self.erased_at) {
+                if store.engine.db.has_snapshot_before(self.erased_at) {
                     return Ok(Some(PurgeWait::Reader));
                 }
                 let mut ranges = self.ranges.clone();
@@ -159,6 +160,9 @@ impl Purge {
                     let gone = gone.into_iter().map(layout::shard_range);
                     store.rewrite(step, &Vec::from_iter(gone.chain(self.ranges.clone())))?;
                     steps.pop_front();
+                }
+                None if store.engine.db.inventory.lock().hides_garbage(&self.dropped) => {
+                    self.phase = Phase::Blobs(store.blob_merge()?);
                 }
                 // Every file with garbage: RocksDB does not know whose it is.
                 None => self.phase = Phase::Blobs(store.blob_compaction(u64::MAX)?),
@@ -194,13 +198,6 @@ fn filler_key() -> Vec<u8> {
 }
 
 impl Store {
-    fn has_snapshot_before(&self, sequence: u64) -> bool {
-        // In this order, because the oldest is 0 without a snapshot. New ones do not matter.
-        let oldest = self.engine.db.property_int_value("rocksdb.oldest-snapshot-sequence");
-        oldest.ok().flatten().unwrap_or(0) < sequence
-            && self.property(properties::NUM_SNAPSHOTS) != Some(0)
-    }
-
     /// Returns the steps that compact sorted ranges. Ranges with little between them are joined, so that
     /// the files that they share are not rewritten for each.
     fn steps_over(

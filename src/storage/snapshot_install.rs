@@ -283,10 +283,7 @@ impl SnapshotInstall {
         if let Some((last, _)) = pairs.last() {
             self.current.last_key = Bytes::copy_from_slice(last);
         }
-        // In steps, so that the syncs of the Raft log do not wait for that of a whole file.
-        let path = Progress::file_path(&self.dir, self.done.files.len());
-        let synced = fs::File::open(&path).and_then(|file| file.sync_data());
-        synced.map_err(|source| StorageError::io(&path, source))
+        file.sync_step().map_err(|source| StorageError::io(file.path(), source))
     }
 
     fn open_file(&mut self) -> Result<(), StorageError> {
@@ -392,7 +389,7 @@ impl ShardStore {
         options.set_allow_global_seqno(true);
         options.set_allow_blocking_flush(true);
         let files = received.files.clone();
-        if shard.engine.blob_usage().files > 0 {
+        if shard.engine.db.blob_usage().files > 0 {
             // Only a compaction of the replaced tables reveals that their blobs are garbage.
             self.assume_removed(100);
         }

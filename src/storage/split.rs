@@ -124,9 +124,8 @@ impl ShardStore {
         let step = self.copy_portion(bytes_max)?;
         if step == PrepareStep::Prepared {
             let expects_seal = |it: &mut Mirror| it.expects_seal(Instant::now());
-            if sealed.is_none() && self.inner.pairs.lock_mirror().as_mut().is_some_and(expects_seal)
-            {
-                store.flush_ahead()?;
+            if self.inner.pairs.lock_mirror().as_mut().is_some_and(expects_seal) {
+                self.flush_ahead()?;
             }
             self.inner.preparation.lock().is_complete = true;
         }
@@ -266,9 +265,25 @@ impl ShardStore {
             Portion::read(shard, plan, || false)
         } else {
             let read = || Portion::read(shard, plan, || !self.copies_in_background());
-            shard.engine.at_lowest_priority(read)
+            let portion = tombolo_tasks::run_at_lowest_priority("split", read);
+            portion.map_err(|source| StorageError::io(&shard.engine.dir, source))?
         };
         portion.map(Some)
+    }
+
+    fn flush_ahead(&self) -> Result<(), StorageError> {
+        let store = self.store();
+        // The memtable grows during a long flush.
+        for _ in 0..2 {
+            let unflushed = store.property(properties::CUR_SIZE_ALL_MEM_TABLES);
+            if Some(UNFLUSHED_BYTES_MAX) <= unflushed
+                && store.level_0_files() < FLUSH_LEVEL_0_FILES_MAX
+                && self.sealed().is_none()
+            {
+                store.flush()?;
+            }
+        }
+        Ok(())
     }
 
     /// False once clients wait for the copy, or it is abandoned.
@@ -327,19 +342,6 @@ impl Store {
             || Some(COMPACTION_BYTES_MAX)
                 <= self.property(properties::ESTIMATE_PENDING_COMPACTION_BYTES)
     }
-
-    fn flush_ahead(&self) -> Result<(), StorageError> {
-        // The memtable grows during a long flush.
-        for _ in 0..2 {
-            let unflushed = self.property(properties::CUR_SIZE_ALL_MEM_TABLES);
-            if Some(UNFLUSHED_BYTES_MAX) <= unflushed
-                && self.level_0_files() < FLUSH_LEVEL_0_FILES_MAX
-            {
-                self.flush()?;
-            }
-        }
-        Ok(())
-    }
 }
 
 impl Engine {
@@ -353,25 +355,6 @@ impl Engine {
     pub(crate) fn finish_portions(&self) -> Result<(), StorageError> {
         let _no_portion = self.portions.write();
         clean_leftovers(&self.db)
-    }
-
-    /// The work gets only the CPU time that clients, flushes and compactions leave.
-    fn at_lowest_priority<T: Send>(
-        &self,
-        work: impl FnOnce() -> Result<T, StorageError> + Send,
-    ) -> Result<T, StorageError> {
-        let mut result = Err(StorageError::WouldBlock);
-        let run = || {
-            // Elsewhere, it would affect the whole process.
-            if cfg!(target_os = "linux") {
-                tombolo_tasks::lower_priority();
-            }
-            result = work();
-        };
-        let builder = thread::Builder::new().name("split".to_owned());
-        thread::scope(|scope| builder.spawn_scoped(scope, run).map(drop))
-            .map_err(|source| StorageError::io(&self.dir, source))?;
-        result
     }
 }
 

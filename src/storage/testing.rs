@@ -35,7 +35,7 @@ use tombolo_core::{
 
 use crate::{
     ApplyEntry, ApplyPayload, LedgerSize, Position, Purge, PurgeWait, ReceivedSnapshot, ScanRange,
-    ShardStore, Store, StoreConfig,
+    ShardStore, SnapshotExport, Store, StoreConfig,
     layout::{self, Kind, Meta},
     pairs::Batch,
     seal::StoredSeal,
@@ -189,14 +189,33 @@ pub(crate) fn run_write_at(shard: &ShardStore, level: u32, write: Write) {
     shard.apply(&[entry_at(level, index, &[Command::Write(write)])]).unwrap();
 }
 
+/// Empties the change log of [`LWW`], in which a large run is a blob.
+pub(crate) fn trim_all(shard: &ShardStore) {
+    run(shard, &[Command::Trim(Trim { namespace: LWW, upto: shard.frontier(LWW) })]);
+}
+
 /// Sends a snapshot of a shard to a store.
 pub(crate) fn copy_of(source: &ShardStore, target: &Store) -> ReceivedSnapshot {
-    let mut export = source.export().unwrap();
-    let mut copy = target.begin_install(source.id(), "copy").unwrap();
+    receive(source.export().unwrap(), source.id(), target)
+}
+
+pub(crate) fn receive(
+    mut export: SnapshotExport,
+    shard: ShardId,
+    target: &Store,
+) -> ReceivedSnapshot {
+    let mut copy = target.begin_install(shard, "copy").unwrap();
     while let Some(chunk) = export.chunk(copy.next_chunk()).unwrap() {
         copy.write(chunk.number, &chunk.data, chunk.crc).unwrap();
     }
     copy.finish(export.totals().unwrap()).unwrap()
+}
+
+/// The names of the table files below level 0 that have only keys in this range.
+pub(crate) fn lower_files_in(store: &Store, keys: &std::ops::Range<Vec<u8>>) -> BTreeSet<String> {
+    let has = |key: &Option<Vec<u8>>| key.as_ref().is_some_and(|it| keys.contains(it));
+    let files = store.engine.db.live_files().unwrap().into_iter().filter(|it| 0 < it.level);
+    files.filter(|it| has(&it.start_key) && has(&it.end_key)).map(|it| it.name).collect()
 }
 
 /// Takes steps until the purge waits or is done.

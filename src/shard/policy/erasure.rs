@@ -7,7 +7,7 @@
 //!
 //! A sealed shard erases nothing. Its children do, and the proof waits until it is dropped and purged.
 //!
-//! * `drops`: when dropped replicas are due.
+//! * `drops`: when dropped replicas are due, and how fast their files are freed.
 //! * `files`: the steps of a purge.
 //! * `reports`: what the nodes tell each other about their purges.
 //! * `results`: the results of requests, which are removed first.
@@ -19,6 +19,7 @@ mod results;
 
 use std::{collections::BTreeMap, time::Duration};
 
+use futures::future::join;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{NamespaceId, ShardId, policy::Stage};
 use tombolo_storage::{DropMark, PurgedNamespace, PurgedShard, StorageError, Store};
@@ -56,7 +57,7 @@ impl Shards {
             }
         };
         // Cancellation safe: a purge is noted only when it is complete.
-        shutdown.run_until_cancelled(work).await;
+        shutdown.run_until_cancelled(join(work, self.release_files())).await;
     }
 
     /// `notes`: those in the store, once they are read.

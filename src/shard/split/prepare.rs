@@ -61,7 +61,7 @@ impl Copier {
             PrepareStep::Copied { .. } if is_urgent => Ok(Some(Duration::ZERO)),
             PrepareStep::Copied { bytes } => {
                 self.is_advancing = true;
-                Ok(Some(self.pause(shards, bytes, begun.elapsed())))
+                Ok(Some(self.pause(shards, (bytes, rate), begun.elapsed())))
             }
             PrepareStep::Busy => Ok(Some(BUSY_PAUSE)),
             PrepareStep::UnknownRule(namespace) => Err(Wait::UnknownRule(namespace)),
@@ -74,15 +74,14 @@ impl Copier {
         self.busy_since.is_some_and(|since| BUSY_TIME_MAX <= now - since)
     }
 
-    fn pause(&mut self, shards: &Shards, bytes: u64, work: Duration) -> Duration {
+    fn pause(&mut self, shards: &Shards, (bytes, rate): (u64, u64), work: Duration) -> Duration {
         let applied = shards.local_replicas().filter_map(|it| it.store().applied());
         let sum = applied.map(|it| it.index).fold(0, u64::wrapping_add);
         self.applied.take_if(|(known, _)| *known != sum);
         let quiet = self.applied.get_or_insert_with(|| (sum, Instant::now())).1.elapsed();
         // While clients write, the copy rests for as long as it has worked, or waited for a processor.
         let rest = if quiet < WRITES_AGE_MAX && bytes > 0 { work } else { Duration::ZERO };
-        let rate = shards.topology().placement.split_bytes_per_second.max(1);
-        let time = Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate);
+        let time = Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate.max(1));
         time.saturating_sub(work).max(rest)
     }
 

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use tombolo_core::Rule;
 
 use super::*;
-use crate::{ScanRange, testing::*};
+use crate::{ScanRange, ShardStore, testing::*};
 
 #[track_caller]
 fn assert_dropped<T>(result: Result<T, StorageError>) {
@@ -94,4 +94,114 @@ fn a_partly_received_snapshot_counts_as_stored_until_it_is_dropped() {
         assert_eq!(store.stored_shards().len(), stored);
         store.drop_shard(SHARD).unwrap();
     }
+}
+
+/// Puts a shard's values into several files, in two levels.
+fn fill_levels(store: &Store, shard: &ShardStore) {
+    store.engine.db.set_options(&[("target_file_size_base", "20000")]).unwrap();
+    for (wall, step) in [(1, 1), (2, 7)] {
+        let numbers = (0..200).step_by(step);
+        let puts = numbers.map(|it| put(&format!("key-{it:03}"), incompressible(it, 1000)));
+        run_write(shard, write(wall, puts.collect()));
+        trim_all(shard);
+        store.flush().unwrap();
+        if wall == 1 {
+            store.compact(None, &[0], &[0xff; 4]).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_drop_removes_its_table_files_and_returns_their_space_one_by_one() {
+    let (_dir, store, shard) = fresh();
+    let ids = [ShardId(SHARD.0 - 1), ShardId(SHARD.0 + 1)];
+    let neighbors = ids.map(|id| store.shard(id).unwrap());
+    neighbors.iter().chain([&shard]).for_each(|it| fill_levels(&store, it));
+    store.compact(None, &[0], &[0xff; 4]).unwrap();
+    let (files, kept) =
+        (lower_files_in(&store, &layout::shard_range(SHARD)), neighbors.each_ref().map(dump));
+    let pinned = (shard.inner.pairs.pin(), neighbors[0].pin_records(LWW).unwrap());
+    assert!(5 < files.len() && !store.holds_files(), "{files:?}");
+
+    store.drop_shard(SHARD).unwrap();
+
+    assert!(files.is_disjoint(&lower_files_in(&store, &layout::shard_range(SHARD))));
+    assert_dropped(pinned.0.get(Keys::new(SHARD).meta(Meta::Applied)));
+    let all = ScanRange { start: "".into(), end: None, reverse: false };
+    assert_eq!(pinned.1.scan(&all, 999, usize::MAX).unwrap().records.len(), 200);
+    let copy = crashed(&store);
+    for store in [&store, &open(copy.path()).0] {
+        assert_eq!(store.dropped_shards(), [SHARD].into());
+        assert_eq!(dump(&store.shard(SHARD).unwrap()), empty());
+        assert_eq!(ids.map(|id| dump(&store.shard(id).unwrap())), kept);
+    }
+    assert_eq!((0..999).take_while(|_| store.release_file()).count(), files.len());
+    assert!(!store.holds_files());
+}
+
+#[test]
+fn compactions_continue_after_a_drop_and_bring_nothing_back() {
+    let (_dir, store, shard) = fresh();
+    fill_levels(&store, &shard);
+    let other = store.shard(ShardId(SHARD.0 + 1)).unwrap();
+
+    store.drop_shard(SHARD).unwrap();
+
+    assert!(store.holds_files());
+    let level_0 =
+        || store.engine.db.live_files().unwrap().iter().filter(|it| it.level == 0).count();
+    for wall in 1..6 {
+        run_write(&other, write(wall, vec![put("key", "v")]));
+        store.flush().unwrap();
+    }
+    let is_compacted = |_| {
+        std::thread::sleep(std::time::Duration::from_millis(1));
+        level_0() < 4
+    };
+    assert!((0..60_000).any(is_compacted));
+    assert_eq!(dump(&store.shard(SHARD).unwrap()), empty());
+}
+
+#[test]
+fn a_drop_removes_no_file_while_a_compaction_could_move_its_tombstone() {
+    let (_dir, store, shard) = fresh();
+    fill_levels(&store, &shard);
+    let _step = store.engine.db.compacting.read();
+
+    store.drop_shard(SHARD).unwrap();
+
+    assert!(!store.holds_files());
+    assert_eq!(dump(&store.shard(SHARD).unwrap()), empty());
+}
+
+#[test]
+fn level_0_keeps_its_files_during_a_standstill() {
+    let (_dir, store, shard) = fresh();
+    let _standstill = tables::Standstill::begin(&store.engine.db, std::time::Duration::ZERO);
+    // Otherwise, a flush would wait for a compaction at 20 files.
+    for wall in 1..=25 {
+        run_write(&shard, write(wall, vec![put("key", "v")]));
+        store.flush().unwrap();
+    }
+    let files = store.engine.db.live_files().unwrap();
+    assert!(25 <= files.len() && files.iter().all(|it| it.level == 0));
+}
+
+#[test]
+fn a_mark_remembers_removed_files_across_later_drops_and_restarts() {
+    let (_dir, store, shard) = fresh();
+    let hides_garbage =
+        |store: &Store| store.engine.db.inventory.lock().hides_garbage(&[SHARD].into());
+    fill_levels(&store, &shard);
+    store.drop_shard(SHARD).unwrap();
+    store.engine.db.write_marked(SHARD, WriteBatch::default()).unwrap();
+    store.engine.db.mark_pending(&[SHARD]).unwrap();
+    store.flush().unwrap();
+
+    assert!(hides_garbage(&store) && hides_garbage(&open(crashed(&store).path()).0));
+
+    finish_purge(&mut store.purge(&[], [SHARD].into()).unwrap());
+    store.clear_drop_marks(&store.drop_marks()).unwrap();
+    store.drop_shard(SHARD).unwrap();
+    assert!(!hides_garbage(&store) && !hides_garbage(&open(crashed(&store).path()).0));
 }

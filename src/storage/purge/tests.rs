@@ -141,3 +141,31 @@ fn notes_survive_a_crash() {
     let copy = crashed(&store);
     assert_eq!(open(copy.path()).0.purged().unwrap(), [(SIBLINGS, note)].into());
 }
+
+#[test]
+fn the_blobs_of_removed_table_files_leave_the_file_that_they_share() {
+    let (_dir, store, shard) = fresh();
+    let other = store.shard(ShardId(SHARD.0 + 1)).unwrap();
+    run_write(&other, write(1, vec![put("large", incompressible(3, 5000))]));
+    let blob = [incompressible(1, 5000), BLOB.into()].concat();
+    let small = (0..100).map(|it| put(&it.to_string(), incompressible(it, 1000)));
+    run_write(&shard, write(1, small.chain([put(KEY, VALUE), put("large", blob)]).collect()));
+    trim_all(&shard);
+    store.flush().unwrap();
+    store.compact(None, &[0], &[0xff; 4]).unwrap();
+    store.blob_merge().map(finish_blobs).unwrap();
+    let kept = dump(&other);
+
+    store.drop_shard(SHARD).unwrap();
+
+    assert!(store.holds_files() && leftovers(&store).contains("blob"));
+    assert_eq!(store.blob_usage().garbage_bytes, 0);
+    finish_purge(&mut store.purge(&[], [SHARD].into()).unwrap());
+    assert_eq!((leftovers(&store), store.holds_files()), (BTreeSet::new(), false));
+    assert_eq!(dump(&other), kept);
+}
+
+fn finish_blobs(mut compaction: BlobCompaction) {
+    (0..100).for_each(|_| compaction.step().unwrap());
+    assert!(compaction.is_done());
+}

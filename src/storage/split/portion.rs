@@ -22,7 +22,7 @@ pub(super) const TABLE_BYTES_MAX: u64 = 32 << 20;
 const TABLE_PAIRS_MAX: usize = if cfg!(test) { 7 } else { 128 << 10 };
 const TABLE_TIME_MAX: Duration = Duration::from_secs(10);
 /// After so many pairs, a portion in table files checks whether it must end early.
-const CHECK_PAIRS: usize = 64;
+const CHECK_PAIRS: usize = if cfg!(test) { 3 } else { 64 };
 /// Smaller portions would leave too many files.
 pub(super) const TABLE_BYTES_MIN: u64 = 4 << 20;
 /// If this fraction (1/n) of a portion belongs into blob files, the next one is written in batches.

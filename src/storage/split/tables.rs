@@ -7,8 +7,7 @@
 //! Before the ingestion, they are temporary files in the database's directory, which RocksDB ignores.
 
 use std::{
-    fs,
-    io::{self, ErrorKind},
+    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -16,25 +15,19 @@ use std::{
 use rocksdb::IngestExternalFileOptions;
 use tombolo_core::ShardId;
 use tombolo_encrypted_env::TableWriter;
+use tombolo_files::if_found;
 
 use super::route::{Route, Router};
 use crate::{StorageError, database::Database, engine::table_options, files::Files, layout};
 
 const NAME_PREFIX: &str = "child-";
-/// A file is synced in steps, so that the syncs of the Raft log do not wait for that of a whole file.
-const SYNC_BYTES: u64 = 2 << 20;
 
 /// One file for each child that gets a pair. Dropping them deletes what RocksDB has not taken.
 pub(super) struct Tables {
     db: Arc<Database>,
     children: [ShardId; 2],
-    files: [Option<Table>; 2],
+    files: [Option<TableWriter>; 2],
     key: Vec<u8>,
-}
-
-struct Table {
-    writer: TableWriter,
-    synced_bytes: u64,
 }
 
 impl Tables {
@@ -58,17 +51,12 @@ impl Tables {
                 absent @ None => {
                     let options = table_options(&self.db.files);
                     let writer = TableWriter::create(options, &path_of(&self.db, child));
-                    absent.insert(Table { writer: writer.map_err(failed)?, synced_bytes: 0 })
+                    absent.insert(writer.map_err(failed)?)
                 }
             };
             layout::set_shard(&mut self.key, child);
-            table.writer.put(&self.key, value).map_err(failed)?;
-            if table.synced_bytes + SYNC_BYTES <= table.writer.file_size() {
-                table.synced_bytes = table.writer.file_size();
-                let path = path_of(&self.db, child);
-                let synced = fs::File::open(&path).and_then(|file| file.sync_data());
-                synced.map_err(|source| StorageError::io(&path, source))?;
-            }
+            table.put(&self.key, value).map_err(failed)?;
+            table.sync_step().map_err(|source| StorageError::io(table.path(), source))?;
         }
         Ok(())
     }
@@ -76,7 +64,7 @@ impl Tables {
     /// Completes and syncs the files.
     pub(super) fn finish(&mut self) -> Result<(), StorageError> {
         for (table, child) in self.files.iter_mut().zip(self.children) {
-            let finished = table.as_mut().map_or(Ok(()), |it| it.writer.finish());
+            let finished = table.as_mut().map_or(Ok(()), TableWriter::finish);
             finished.map_err(|error| StorageError::engine(Some(child), &error))?;
         }
         Ok(())
@@ -113,10 +101,7 @@ fn path_of(db: &Database, child: ShardId) -> PathBuf {
 }
 
 fn remove(files: &Files, path: &Path) -> io::Result<()> {
-    match files.changing_names(|| fs::remove_file(path)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
+    if_found(files.changing_names(|| fs::remove_file(path))).map(drop)
 }
 
 /// Deletes the files that a crash or a failure has left. No copy may take a step meanwhile.

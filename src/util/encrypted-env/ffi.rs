@@ -63,6 +63,14 @@ static CALLS: Calls = Calls {
 
 unsafe extern "C" {
     fn tombolo_encrypted_env(calls: *const c_void, files: *const c_void) -> *mut rocksdb_env_t;
+    fn tombolo_cached_env() -> *mut rocksdb_env_t;
+}
+
+/// Returns an `Env` for plain files that leaves what it writes in the page cache. With the default one, a
+/// [`TableWriter`](crate::TableWriter) evicts its file, and the bindings cannot turn that off.
+pub fn cached_env() -> Env {
+    // SAFETY: the shim returns a new object, which it has allocated as `rocksdb_env_destroy` expects.
+    unsafe { Env::from_raw(tombolo_cached_env()) }
 }
 
 impl EncryptedFiles {

@@ -11,6 +11,7 @@ use std::{
 
 use parking_lot::{Mutex, RwLock};
 use tombolo_encryption::{FileKey, HEADER_BYTES, Keyring};
+use tombolo_files::if_found;
 
 use crate::open_file::{OpenFile, fill, name_starts_with};
 
@@ -127,11 +128,4 @@ impl EncryptedFiles {
 
 pub(crate) fn inode(file: &Metadata) -> Inode {
     (file.dev(), file.ino())
-}
-
-pub(crate) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }

@@ -22,7 +22,9 @@ mod open_file;
 mod rewrite;
 mod table_writer;
 
-pub use crate::{files::EncryptedFiles, listing::ListedFile, table_writer::TableWriter};
+pub use crate::{
+    ffi::cached_env, files::EncryptedFiles, listing::ListedFile, table_writer::TableWriter,
+};
 
 #[cfg(test)]
 mod tests;

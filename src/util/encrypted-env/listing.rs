@@ -8,10 +8,11 @@ use std::{
 };
 
 use tombolo_encryption::{DataKeyId, HEADER_BYTES};
+use tombolo_files::if_found;
 
 use crate::{
     EncryptedFiles,
-    files::{Inode, if_found, inode},
+    files::{Inode, inode},
 };
 
 /// A file that needs a data key.

@@ -12,12 +12,9 @@ use std::{
     os::unix::fs::MetadataExt as _,
     sync::Arc,
 };
+use tombolo_files::if_found;
 
-use crate::{
-    EncryptedFiles, ListedFile,
-    files::{if_found, inode},
-    open_file::OpenFile,
-};
+use crate::{EncryptedFiles, ListedFile, files::inode, open_file::OpenFile};
 
 const TEMPORARY: &str = "rewritten.tmp";
 /// A hard link to it, which is about to be renamed.

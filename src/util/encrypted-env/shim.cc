@@ -1,5 +1,5 @@
 // A file system for RocksDB that passes all access to the content and the names of files to ffi.rs.
-// It knows no key, and its offsets do not count the header.
+// It knows no key, and its offsets do not count the header. A second, small one is for table_writer.rs.
 //
 // After an upgrade of RocksDB, compare `rocksdb_env_t` with db/c.cc, and look for new methods of
 // `FileSystemWrapper` that open, size, rename or delete files: they would bypass the encryption.
@@ -238,7 +238,32 @@ class Files final : public FileSystemWrapper {
   unique_ptr<const void, void (*)(const void*)> files_;
 };
 
+// The default file system, except that written data stays in the page cache, as it does with `Files`.
+class CachedFiles final : public FileSystemWrapper {
+ public:
+  CachedFiles() : FileSystemWrapper(FileSystem::Default()) {}
+
+  const char* Name() const override { return "TomboloCachedFiles"; }
+
+  IOStatus NewWritableFile(const string& path, const FileOptions& options,
+                           unique_ptr<FSWritableFile>* result, IODebugContext* debug) override {
+    IOStatus status = target()->NewWritableFile(path, options, result, debug);
+    if (status.ok()) *result = std::make_unique<Writer>(std::move(*result));
+    return status;
+  }
+
+ private:
+  struct Writer final : FSWritableFileOwnerWrapper {
+    using FSWritableFileOwnerWrapper::FSWritableFileOwnerWrapper;
+    IOStatus InvalidateCache(size_t, size_t) override { return IOStatus::OK(); }
+  };
+};
+
 }  // namespace
+
+extern "C" rocksdb_env_t* tombolo_cached_env() noexcept {
+  return new rocksdb_env_t{NewCompositeEnv(std::make_shared<CachedFiles>()).release(), false};
+}
 
 // Takes over `files`. The Env uses the threads of the default Env, and its destructor leaves them
 // running. Only an allocation can throw, which ends the process, as it does in Rust.

@@ -41,5 +41,7 @@ mod thread_safe;
 
 pub use panics::{Panic, blocking, try_blocking};
 pub use passes::{Pass, PassCounter};
-pub use priority::{Pace, lower_priority, spawn_low_priority, start_maintenance_threads};
+pub use priority::{
+    Pace, lower_priority, run_at_lowest_priority, spawn_low_priority, start_maintenance_threads,
+};
 pub use tasks::Tasks;

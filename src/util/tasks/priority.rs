@@ -1,6 +1,6 @@
 //! Work that reads much data, for which clients should not have to wait.
 
-use std::{io, thread, time::Duration};
+use std::{io, panic::resume_unwind, thread, time::Duration};
 
 use tokio::{runtime::Handle, sync::oneshot};
 
@@ -26,14 +26,35 @@ pub fn lower_priority() {
 /// # Errors
 /// If the system cannot start a thread.
 pub fn start_maintenance_threads(start: impl FnOnce() + Send) -> io::Result<()> {
-    let start = || {
+    run_with(thread::Builder::new(), MAINTENANCE_NICENESS, start)
+}
+
+/// Calls `work` on a thread with this name and the lowest CPU priority, and waits for it.
+///
+/// # Errors
+/// If the system cannot start a thread.
+pub fn run_at_lowest_priority<T: Send>(
+    name: &str,
+    work: impl FnOnce() -> T + Send,
+) -> io::Result<T> {
+    run_with(thread::Builder::new().name(name.to_owned()), NICENESS, work)
+}
+
+fn run_with<T: Send>(
+    builder: thread::Builder,
+    niceness: i32,
+    work: impl FnOnce() -> T + Send,
+) -> io::Result<T> {
+    let run = || {
         // Elsewhere, it would affect the whole process.
         if cfg!(target_os = "linux") {
-            nice(MAINTENANCE_NICENESS);
+            nice(niceness);
         }
-        start();
+        work()
     };
-    thread::scope(|scope| thread::Builder::new().spawn_scoped(scope, start).map(drop))
+    thread::scope(|scope| {
+        Ok(builder.spawn_scoped(scope, run)?.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })
 }
 
 fn nice(niceness: i32) {

@@ -1,14 +1,16 @@
 //! When dropped replicas are purged, and which shards may have data in this node's files.
 //!
-//! Blob files mix shards, so a purge may rewrite all of them. It therefore waits for further drops.
+//! Blob files mix shards, so a purge may rewrite all of them. It therefore waits for further drops. Most table
+//! files need no purge, and return their space before it.
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tombolo_core::{ShardId, roster::Roster};
 use tombolo_storage::DropMark;
+use tombolo_tasks::blocking;
 
-use super::Notes;
+use super::{INTERVAL, Notes};
 use crate::shards::Shards;
 
 /// Long enough for the allocator to begin its next move.
@@ -16,6 +18,11 @@ const QUIET_TIME: Duration = Duration::from_secs(3);
 /// A purge does not wait with less room than this many times a shard that must split. Its copy takes up to
 /// twice its size, and compactions need some, too.
 const SPLIT_ROOM_FACTOR: u64 = 3;
+
+/// The syncs of the Raft log wait while the disk frees a file. So the next one follows after this many times
+/// as long.
+const RELEASE_REST_FACTOR: u32 = 20;
+const RELEASE_REST_MAX: Duration = Duration::from_secs(1);
 
 /// Delays the purge of dropped replicas. Has the start of the delay, and the last time at which a further
 /// drop was in sight.
@@ -44,6 +51,21 @@ impl Shards {
         marks
     }
 
+    /// Frees the space of the table files that drops remove. Never returns.
+    pub(super) async fn release_files(&self) {
+        loop {
+            let (store, begun) = (self.catalog_shard().store().store(), Instant::now());
+            if !store.holds_files() {
+                sleep(INTERVAL).await;
+                continue;
+            }
+            blocking(move || store.release_file()).await;
+            if !self.needs_room(&self.roster()) {
+                sleep((RELEASE_REST_FACTOR * begun.elapsed()).min(RELEASE_REST_MAX)).await;
+            }
+        }
+    }
+
     pub(super) fn are_drops_due(&self, timer: &mut DropTimer, notes: &Notes) -> bool {
         if self.finished_drops().is_empty() {
             *timer = DropTimer::default();
@@ -59,15 +81,17 @@ impl Shards {
         let (delay, now) = (topology.placement.purge_delay, self.clock().now().physical_ms());
         let ages = notes.values().map(|note| now.saturating_sub(note.time.physical_ms()));
         let may_wait = ages.map(Duration::from_millis).all(|age| delay <= age);
-        timer.has_expired(Instant::now(), expects_more && may_wait, delay)
-            || self.headroom().is_low()
-            || self.split_needs_room(&roster)
+        // A purge would free all held files at once.
+        let waits_for_files = may_wait && self.catalog_shard().store().store().holds_files();
+        (timer.has_expired(Instant::now(), expects_more && may_wait, delay) && !waits_for_files)
+            || self.needs_room(&roster)
     }
 
-    fn split_needs_room(&self, roster: &Roster) -> bool {
+    fn needs_room(&self, roster: &Roster) -> bool {
         let room = self.headroom().free_bytes().saturating_sub(self.headroom().reserve_bytes());
         let mut parents = roster.to_split().filter_map(|id| self.replica(id).ok());
-        parents.any(|it| room / SPLIT_ROOM_FACTOR < it.store().disk_bytes())
+        self.headroom().is_low()
+            || parents.any(|it| room / SPLIT_ROOM_FACTOR < it.store().disk_bytes())
     }
 
     /// The shards of which this node has user data in a file, or can get some without a newer roster.

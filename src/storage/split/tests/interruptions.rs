@@ -240,3 +240,39 @@ fn a_copy_needs_room_for_two_change_logs() {
     };
     assert!(parent.inner.engine.disk_bytes(PARENT) < needed_bytes);
 }
+
+#[test]
+fn the_catalogs_shard_removes_the_files_of_its_user_data_unless_a_snapshot_reads_them() {
+    for is_read in [false, true] {
+        let ((_dir, store, parent), (_other_dir, other_store, other)) =
+            (new_parent(), new_parent());
+        store.engine.db.set_options(&[("target_file_size_base", "20000")]).unwrap();
+        let puts = (0..200).map(|it| put(&format!("key-{it:03}"), incompressible(it, 1000)));
+        run_write(&parent, write(1, puts.collect()));
+        trim_all(&parent);
+        run_write(&parent, in_catalog("kept"));
+        let sealed = seal(&parent);
+        store.flush().unwrap();
+        store.compact(None, &[0], &[0xff; 4]).unwrap();
+        let export = is_read.then(|| parent.export().unwrap());
+        let records = Keys::new(PARENT).range(Kind::Record, LWW, b"", None);
+        let files = lower_files_in(&store, &records);
+
+        replace(&parent);
+
+        assert!(
+            5 < files.len() && (is_read || files.is_disjoint(&lower_files_in(&store, &records)))
+        );
+        assert_eq!(store.holds_files(), !is_read);
+        let mut expected = sealed.clone();
+        expected.drop_user_data();
+        let copy = crashed(&store);
+        for parent in [&parent, &open_parent(copy.path()).1] {
+            assert_eq!(MemoryState { roster: Roster::default(), ..dump(parent) }, expected);
+        }
+        if let Some(export) = export {
+            other.install(receive(export, PARENT, &other_store)).unwrap();
+            assert_eq!(dump(&other), sealed);
+        }
+    }
+}

@@ -54,6 +54,25 @@ fn tables_enter_the_last_level_also_between_compactions_and_trims() {
 }
 
 #[test]
+fn a_portion_that_ends_early_leaves_the_rest_to_the_next_one() {
+    let (_dir, _store, parent) = with_small_values();
+    (0..3).for_each(|_| _ = step(&parent, &rules()));
+    let pairs = &parent.inner.pairs;
+    let read = |is_interrupted| {
+        let plan = pairs.lock_mirror().as_mut().unwrap().begin_portion(u64::MAX).unwrap();
+        Portion::read(&parent.inner, plan, || is_interrupted).unwrap()
+    };
+    let whole = read(false).routes.len();
+
+    let mut portion = read(true);
+
+    assert!(portion.tables.is_some() && (1..whole).contains(&portion.routes.len()));
+    pairs.lock_mirror().as_mut().unwrap().add_portion(pairs, &mut portion).unwrap();
+    drop(portion);
+    build(&parent, &seal(&parent));
+}
+
+#[test]
 fn large_values_of_the_children_are_blobs() {
     let (_dir, store, parent) = new_parent();
     let puts = (0..30).map(|it| put(&format!("key-{it:02}"), incompressible(it, 20_000)));
