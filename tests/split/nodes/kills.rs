@@ -2,12 +2,15 @@
 
 use std::{path::Path, time::Duration};
 
-use futures::future::join_all;
+use futures::{StreamExt as _, future::join_all, stream};
 use tombolo_client::Consistency;
-use tombolo_testing::{SMALL_FILES, Server, connect, in_time, server_ports, wait_until};
+use tombolo_testing::{
+    SMALL_FILES, Server, connect, in_time, key_argument, random_bytes, server_ports, wait_until,
+};
 
 /// The lines with which the steps end. A kill follows within milliseconds.
-const LOG_LINES: [&str; 5] = [
+const LOG_LINES: [&str; 6] = [
+    "preparing a split",
     "prepared a split",
     "sealed a shard",
     "built the children of a shard",
@@ -16,15 +19,19 @@ const LOG_LINES: [&str; 5] = [
 ];
 const SHARDS: u32 = 8;
 const KEYS_PER_STEP: usize = 8;
+/// More than the first portion of a copy takes, and no blobs. So the children get table files.
+const BULK_KEYS: u64 = 400;
+const BULK_BYTES: usize = 3000;
 
-async fn start_region(dir: &Path) -> Vec<Server> {
+async fn start_region(dir: &Path, is_encrypted: bool) -> Vec<Server> {
     let mut servers: Vec<Server> = Vec::new();
     for number in 0..3 {
-        let ports = server_ports();
+        let (ports, data_dir) = (server_ports(), dir.join(number.to_string()));
         let mut arguments = Server::arguments(ports, servers.first());
         arguments.extend(SMALL_FILES.map(str::to_owned));
         arguments.extend(["--set=shards=2", "--set=placement.split_delay=0s"].map(str::to_owned));
-        servers.push(Server::start_with(dir.join(number.to_string()), ports, &arguments));
+        arguments.extend(is_encrypted.then(|| key_argument(&data_dir)));
+        servers.push(Server::start_with(data_dir, ports, &arguments));
         servers[number].client().await;
     }
     let admin = servers[0].client().await.admin();
@@ -37,8 +44,17 @@ async fn start_region(dir: &Path) -> Vec<Server> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_split_ends_and_loses_nothing_if_all_nodes_are_killed_after_each_step() {
+    Box::pin(kill_after_each_step(false)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_split_of_encrypted_nodes_survives_these_kills_too() {
+    Box::pin(kill_after_each_step(true)).await;
+}
+
+async fn kill_after_each_step(is_encrypted: bool) {
     let dir = tempfile::tempdir().unwrap();
-    let mut servers = start_region(dir.path()).await;
+    let mut servers = start_region(dir.path(), is_encrypted).await;
     let client = connect(servers.iter().map(Server::address).collect()).await;
     let (keys, admin) = (client.namespace("default"), client.admin());
     let is_finished = async || admin.split_status().await.is_ok_and(|it| it.finished);
@@ -48,6 +64,12 @@ async fn a_split_ends_and_loses_nothing_if_all_nodes_are_killed_after_each_step(
                 .await;
         }
     };
+    let bulk = |number| (format!("bulk {number:03}"), random_bytes(number, BULK_BYTES));
+    let put_bulk = async |(key, value): (String, Vec<u8>)| {
+        let is_written = async || keys.put(key.clone(), value.clone()).await.is_ok();
+        wait_until("a key is written", is_written).await;
+    };
+    stream::iter((0..BULK_KEYS).map(bulk)).for_each_concurrent(16, put_bulk).await;
     write("first").await;
     admin.split_shards(SHARDS).await.unwrap();
     for line in LOG_LINES {
@@ -70,8 +92,14 @@ async fn a_split_ends_and_loses_nothing_if_all_nodes_are_killed_after_each_step(
         let keys = server.client().await.namespace("default");
         wait_until("a node has all keys", async || {
             let found = keys.scan().consistency(Consistency::Local).collect().await;
-            found.is_ok_and(|it| it.len() == (LOG_LINES.len() + 1) * KEYS_PER_STEP)
+            found.is_ok_and(|it| {
+                it.len() == (LOG_LINES.len() + 1) * KEYS_PER_STEP + BULK_KEYS as usize
+            })
         })
         .await;
+        let found = keys.scan().consistency(Consistency::Local).collect().await.unwrap();
+        let found = found.iter().filter(|it| it.key.starts_with(b"bulk"));
+        let expected = (0..BULK_KEYS).map(|number| bulk(number).1);
+        assert!(found.map(|it| it.versions[0].value.to_vec()).eq(expected));
     }
 }
