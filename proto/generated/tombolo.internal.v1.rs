@@ -2843,6 +2843,9 @@ pub struct SplitReport {
     pub total_bytes: u64,
     #[prost(string, optional, tag = "6")]
     pub waits_for: ::core::option::Option<::prost::alloc::string::String>,
+    /// It is prepared, and has little to flush after the seal.
+    #[prost(bool, tag = "7")]
+    pub is_flushed: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ShardStatus {

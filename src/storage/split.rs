@@ -54,9 +54,10 @@ const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The copy's limit on the size of the compactions that are due, where RocksDB's limit is 64 GiB.
 const COMPACTION_BYTES_MAX: u64 = 16 << 30;
-/// A prepared shard keeps the memtables below this, because writes wait for their flush after the seal,
-/// which has a low priority like any other.
-const UNFLUSHED_BYTES_MAX: u64 = 8 << 20;
+/// Before a seal, the memtables are flushed at this size...
+const UNFLUSHED_BYTES_MAX: u64 = 2 << 20;
+/// ...or at this one, once level 0 has [`LEVEL_0_FILES_MAX`] files.
+const BUSY_UNFLUSHED_BYTES_MAX: u64 = 8 << 20;
 
 type Rules = BTreeMap<NamespaceId, Rule>;
 
@@ -102,7 +103,7 @@ impl ShardStore {
     /// It reads about `bytes_max` at most, or 512 KiB if that is more, and can take several seconds.
     ///
     /// Keep calling it until the seal: a write in a namespace whose rule the copy has not been given
-    /// abandons it, and a prepared shard flushes ahead.
+    /// abandons it.
     ///
     /// # Errors
     /// [`StorageError::InsufficientSpace`] without room for the copy, [`StorageError::Sealed`] if the user
@@ -123,13 +124,31 @@ impl ShardStore {
         }
         let step = self.copy_portion(bytes_max)?;
         if step == PrepareStep::Prepared {
-            let expects_seal = |it: &mut Mirror| it.expects_seal(Instant::now());
-            if self.inner.pairs.lock_mirror().as_mut().is_some_and(expects_seal) {
-                self.flush_ahead()?;
-            }
             self.inner.preparation.lock().is_complete = true;
         }
         Ok(step)
+    }
+
+    /// Keeps the memtables small while the seal of a prepared shard is near, because writes wait for their
+    /// flush after it. Returns whether the seal would gain nothing by waiting for another call.
+    ///
+    /// # Errors
+    /// If the store cannot be flushed.
+    pub fn flush_ahead(&self, is_seal_near: bool) -> Result<bool, StorageError> {
+        let store = self.store();
+        if !is_seal_near {
+            return Ok(!store.is_worth_flushing());
+        }
+        let expects_seal = |it: &mut Mirror| it.expects_seal(Instant::now());
+        if self.inner.pairs.lock_mirror().as_mut().is_some_and(expects_seal) {
+            // The memtable grows during a long flush.
+            for _ in 0..2 {
+                if self.sealed().is_none() && store.is_worth_flushing() {
+                    store.flush()?;
+                }
+            }
+        }
+        Ok(true)
     }
 
     /// Deletes the unfinished children, with drop marks.
@@ -271,21 +290,6 @@ impl ShardStore {
         portion.map(Some)
     }
 
-    fn flush_ahead(&self) -> Result<(), StorageError> {
-        let store = self.store();
-        // The memtable grows during a long flush.
-        for _ in 0..2 {
-            let unflushed = store.property(properties::CUR_SIZE_ALL_MEM_TABLES);
-            if Some(UNFLUSHED_BYTES_MAX) <= unflushed
-                && store.level_0_files() < FLUSH_LEVEL_0_FILES_MAX
-                && self.sealed().is_none()
-            {
-                store.flush()?;
-            }
-        }
-        Ok(())
-    }
-
     /// False once clients wait for the copy, or it is abandoned.
     fn copies_in_background(&self) -> bool {
         self.sealed().is_none() && self.preparation().is_some()
@@ -333,6 +337,15 @@ impl Store {
     fn level_0_files(&self) -> u64 {
         let level_0 = self.engine.db.property_value(properties::num_files_at_level(0));
         level_0.ok().flatten().and_then(|it| it.parse().ok()).unwrap_or(0)
+    }
+
+    fn is_worth_flushing(&self) -> bool {
+        let bytes_max = match self.level_0_files() {
+            ..LEVEL_0_FILES_MAX => UNFLUSHED_BYTES_MAX,
+            LEVEL_0_FILES_MAX..FLUSH_LEVEL_0_FILES_MAX => BUSY_UNFLUSHED_BYTES_MAX,
+            FLUSH_LEVEL_0_FILES_MAX.. => return false,
+        };
+        Some(bytes_max) <= self.property(properties::CUR_SIZE_ALL_MEM_TABLES)
     }
 
     /// Whether more data or files could make RocksDB stall writes.

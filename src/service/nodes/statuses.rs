@@ -55,16 +55,24 @@ fn encode_split((id, split): (ShardId, ShardSplit)) -> pb::SplitReport {
         copied_bytes: split.copied_bytes,
         total_bytes: split.total_bytes,
         waits_for: split.waits_for,
+        is_flushed: split.is_flushed,
     }
 }
 
 fn decode_split(report: pb::SplitReport) -> Option<(ShardId, ShardSplit)> {
-    let pb::SplitReport { shard, is_prepared, is_sealed, copied_bytes, total_bytes, waits_for } =
-        report;
+    let pb::SplitReport {
+        shard,
+        is_prepared,
+        is_sealed,
+        copied_bytes,
+        total_bytes,
+        waits_for,
+        is_flushed,
+    } = report;
     let phase = SplitPhase::of_replica(is_prepared, is_sealed);
     Some((
         ShardId(shard.try_into().ok()?),
-        ShardSplit { phase, copied_bytes, total_bytes, waits_for },
+        ShardSplit { phase, copied_bytes, total_bytes, waits_for, is_flushed },
     ))
 }
 

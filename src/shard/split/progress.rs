@@ -37,6 +37,8 @@ pub struct ShardSplit {
     pub total_bytes: u64,
     /// `None` while it advances, or only waits for its turn.
     pub waits_for: Option<String>,
+    /// Whether it is prepared, and has little to flush after the seal.
+    pub is_flushed: bool,
 }
 
 /// The split of a region.

@@ -10,12 +10,14 @@ use crate::{catalog::NodesError, shards::Shards};
 
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The nodes whose next report may let this one seal or replace a shard.
+/// The nodes whose next report may let this one flush for a seal, or seal or replace a shard.
 pub fn awaited_nodes(shards: &Shards) -> BTreeSet<NodeId> {
     let (roster, mut own) = (shards.roster(), shards.own_splits());
     own.retain(|&id, split| {
         let leads = shards.replica(id).is_ok_and(|it| it.is_leader());
-        leads && split.phase == SplitPhase::Prepared && split.waits_for.is_none()
+        (leads || !split.is_flushed)
+            && split.phase == SplitPhase::Prepared
+            && split.waits_for.is_none()
     });
     let awaited = own.into_keys().chain(to_replace(shards, &roster));
     awaited.flat_map(|id| roster.hosts(id)).filter(|&node| shards.responds(node)).collect()

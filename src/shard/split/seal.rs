@@ -10,7 +10,7 @@ use tombolo_core::{
     split::{Seal, SealRefusal},
 };
 
-use super::{SplitPhase, SplitStep, prepare::Rules, wait::Wait};
+use super::{ShardSplit, SplitPhase, SplitStep, prepare::Rules, wait::Wait};
 use crate::{shard::Shard, shards::Shards};
 
 /// One late probe must not cost a node its copy.
@@ -20,6 +20,21 @@ const SEAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Whether splits no longer wait for a node.
 pub(super) fn is_absent(shards: &Shards, node: NodeId) -> bool {
     shards.topology().node(node).is_none() || Some(SILENCE_MAX) <= shards.silence_of(node)
+}
+
+fn present_voters(shards: &Shards, shard: &Shard) -> Vec<NodeId> {
+    let group = shard.group().metrics();
+    group.voters.iter().map(|&it| NodeId(it)).filter(|&it| !is_absent(shards, it)).collect()
+}
+
+/// Whether the reports of all other voters that respond meet a condition.
+pub(super) fn other_voters_report(
+    shards: &Shards,
+    shard: &Shard,
+    condition: impl Fn(ShardSplit) -> bool,
+) -> bool {
+    let meets = |node| shards.split_state.report(node, shard.id()).is_some_and(&condition);
+    present_voters(shards, shard).into_iter().all(|it| it == shards.topology().node || meets(it))
 }
 
 /// Seals a shard that this node leads and has prepared.
@@ -51,14 +66,10 @@ fn check_region(shards: &Shards, shard: &Shard) -> Result<(), Wait> {
     if shard.is_restoring() {
         return Err(Wait::Restore);
     }
-    let mut present =
-        group.voters.iter().map(|&it| NodeId(it)).filter(|&it| !is_absent(shards, it));
-    if 2 * present.clone().count() <= group.voters.len() {
+    if 2 * present_voters(shards, shard).len() <= group.voters.len() {
         return Err(Wait::NoMajority);
     }
-    let is_prepared =
-        |node| state.report(node, id).is_some_and(|it| SplitPhase::Prepared <= it.phase);
-    if !present.all(|node| node == shards.topology().node || is_prepared(node)) {
+    if !other_voters_report(shards, shard, |it| it.is_flushed || it.phase == SplitPhase::Sealed) {
         return Err(Wait::Voters);
     }
     if state.age_of_decision(shards.wanted_count()) < shards.topology().placement.split_delay {

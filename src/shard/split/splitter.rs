@@ -5,12 +5,13 @@ use std::{future::pending, sync::atomic::Ordering, time::Duration};
 use tokio::time::{Instant, sleep};
 use tombolo_consensus::Consensus;
 use tombolo_core::ShardId;
+use tombolo_tasks::blocking;
 
 use super::{
     ShardSplit, SplitPhase, SplitStep,
     children::Children,
     prepare::{Copier, abandon},
-    seal::seal,
+    seal::{other_voters_report, seal},
     wait::Wait,
 };
 use crate::{shard::Shard, shards::Shards};
@@ -36,6 +37,7 @@ pub(crate) struct Splitter<'a> {
     children: Children<'a>,
     copier: Copier,
     phase: SplitPhase,
+    is_flushed: bool,
     /// The present reason to wait, and since when, until it is logged.
     wait: Option<(String, Option<Instant>)>,
 }
@@ -54,6 +56,7 @@ impl<'a> Splitter<'a> {
             children,
             copier: Copier::default(),
             phase: SplitPhase::Queued,
+            is_flushed: false,
             wait: None,
         }
     }
@@ -121,6 +124,10 @@ impl<'a> Splitter<'a> {
         if let Some(pause) = self.copier.step(self.shards, shard).await? {
             return Ok(Next::After(pause));
         }
+        let is_seal_near =
+            other_voters_report(self.shards, shard, |it| SplitPhase::Prepared <= it.phase);
+        let store = shard.store().clone();
+        self.is_flushed = blocking(move || store.flush_ahead(is_seal_near)).await?;
         if shard.is_leader() {
             seal(self.shards, shard, &self.copier.rules).await?;
         }
@@ -156,7 +163,8 @@ impl<'a> Splitter<'a> {
             let (copied_bytes, total_bytes) = copy.unwrap_or_default();
             let waits_for = next.as_ref().err().and_then(|it| it.describe(node, self.id));
             let phase = SplitPhase::of_replica(is_copied(shard), shard.is_sealed());
-            ShardSplit { phase, copied_bytes, total_bytes, waits_for }
+            let is_flushed = self.is_flushed && phase == SplitPhase::Prepared;
+            ShardSplit { phase, copied_bytes, total_bytes, waits_for, is_flushed }
         });
         self.log(report.clone().unwrap_or_default());
         self.shards.split_state.set_report(node, self.id, report);

@@ -138,8 +138,8 @@ impl Mirror {
         !self.is_broken && self.next == layout::shard_end(self.router.parent)
     }
 
-    /// Whether the seal may only be waiting for slower replicas. A lost region can hold it up for days.
-    /// Called regularly once the copy is complete.
+    /// Whether the seal may only be waiting for slower regions. A lost region can hold it up for days.
+    /// Called regularly once the copies of all voters are complete.
     pub(super) fn expects_seal(&mut self, now: Instant) -> bool {
         let completed_at = *self.completed_at.get_or_insert(now);
         now - completed_at < SEAL_WAIT + (completed_at - self.begun_at)

@@ -210,6 +210,25 @@ fn scrubbing_finds_a_record_that_the_parent_had_lost_in_its_children() {
 }
 
 #[test]
+fn a_prepared_shard_flushes_only_when_its_seal_is_near() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), StoreConfig { memtable_bytes: 64 << 20, ..small_config() })
+        .unwrap();
+    let parent = store.shard(PARENT).unwrap();
+    prepare(&parent, &rules());
+    assert!(parent.flush_ahead(false).unwrap(), "little is unflushed");
+    run_write(&parent, write(1, vec![put("key", vec![0; 1 << 20])]));
+    parent.inner.pairs.write_back().unwrap();
+
+    let states = [false, true, false].map(|is_near| {
+        let is_ready = parent.flush_ahead(is_near).unwrap();
+        (is_ready, store.durable_position(PARENT).unwrap() == parent.applied())
+    });
+
+    assert_eq!(states, [(false, false), (true, true), (true, true)]);
+}
+
+#[test]
 fn a_prepared_shard_does_not_expect_its_seal_forever() {
     let (_dir, _store, parent) = filled();
     prepare(&parent, &rules());
