@@ -5,7 +5,7 @@ use std::{cell::Cell, process::Stdio};
 use futures::future::{join_all, join3};
 use tombolo_client::{Client, Keyspace, Operations, proto::Rule};
 use tombolo_core::{ShardId, split::ShardTree};
-use tombolo_testing::{Cluster, RULES, all_summaries, frequent_cleanup, random_bytes};
+use tombolo_testing::{Cluster, RULES, TIMEOUT, all_summaries, frequent_cleanup, random_bytes};
 
 use crate::split::{
     python::released_python,
@@ -70,6 +70,8 @@ async fn roots(client: &Client, namespace: &str) -> [u64; 3] {
 async fn start() -> Cluster {
     Cluster::start_configured(&[("us", 3)], 3, |config| {
         frequent_cleanup(config);
+        // For scans, which have no deadline of their own. The default is below an election timeout of tests.
+        config.limits.default_deadline = TIMEOUT;
         (config.replication.change_log_bytes, config.watch.history_bytes) = (16 << 10, 16 << 10);
     })
     .await
