@@ -20,7 +20,7 @@ const LOG_LINES: [&str; 6] = [
 const SHARDS: u32 = 8;
 const KEYS_PER_STEP: usize = 8;
 /// More than the first portion of a copy takes, and no blobs. So the children get table files.
-const BULK_KEYS: u64 = 400;
+const BULK_KEYS: u16 = 400;
 const BULK_BYTES: usize = 3000;
 
 async fn start_region(dir: &Path, is_encrypted: bool) -> Vec<Server> {
@@ -64,7 +64,7 @@ async fn kill_after_each_step(is_encrypted: bool) {
                 .await;
         }
     };
-    let bulk = |number| (format!("bulk {number:03}"), random_bytes(number, BULK_BYTES));
+    let bulk = |number: u16| (format!("bulk {number:03}"), random_bytes(number.into(), BULK_BYTES));
     let put_bulk = async |(key, value): (String, Vec<u8>)| {
         let is_written = async || keys.put(key.clone(), value.clone()).await.is_ok();
         wait_until("a key is written", is_written).await;
@@ -93,7 +93,7 @@ async fn kill_after_each_step(is_encrypted: bool) {
         wait_until("a node has all keys", async || {
             let found = keys.scan().consistency(Consistency::Local).collect().await;
             found.is_ok_and(|it| {
-                it.len() == (LOG_LINES.len() + 1) * KEYS_PER_STEP + BULK_KEYS as usize
+                it.len() == (LOG_LINES.len() + 1) * KEYS_PER_STEP + usize::from(BULK_KEYS)
             })
         })
         .await;
