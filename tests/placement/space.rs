@@ -109,7 +109,8 @@ async fn a_proof_of_erasure_waits_for_the_purge_of_a_dropped_replica_and_outlast
     let (keys, [key, small, large]) =
         (world.client("ap").namespace(NAME), [(); 3].map(|()| marker()));
     keys.put(&cluster.keys_in(shard, &key, 1)[0], small.clone()).await.unwrap();
-    let blob = [random_bytes(1, 6000), large.clone().into_bytes()].concat();
+    // Larger than all table files, so that the drop leaves the files to the purge.
+    let blob = [random_bytes(1, 300_000), large.clone().into_bytes()].concat();
     keys.put(&cluster.keys_in(shard, "blob", 1)[0], blob).await.unwrap();
     cluster.command("ap", "ctl compact --node 3").await.succeeds();
     let files = || world.files_with_any("ap", &[&key[6..], &small, &large]);
