@@ -3,7 +3,7 @@
 //! A range tombstone alone makes RocksDB read all that it hides, in its only thread for compactions, and then
 //! delete hundreds of files at once. Both delay clients.
 //!
-//! RocksDB can remove the files within a range instead, with three traps:
+//! RocksDB can remove the files within a range instead, which has three side effects:
 //! * If one of them had the tombstone, older data in the remaining files would return. So no compaction
 //!   begins until then: the tombstone stays in level 0, from which nothing is removed.
 //! * Snapshots lose the data.
@@ -52,8 +52,8 @@ impl Drop for Standstill<'_> {
 }
 
 impl Database {
-    /// Writes a batch that deletes these ranges of a shard, together with a drop mark. Nobody may write to them
-    /// meanwhile. Can block for seconds.
+    /// Writes a batch that deletes these ranges of a shard, together with a drop mark. The caller must keep
+    /// other writes out of them meanwhile. Can block for seconds.
     pub(crate) fn write_drop(
         &self,
         shard: ShardId,

@@ -19,8 +19,8 @@ const QUIET_TIME: Duration = Duration::from_secs(3);
 /// twice its size, and compactions need some, too.
 const SPLIT_ROOM_FACTOR: u64 = 3;
 
-/// The syncs of the Raft log wait while the disk frees a file. So the next one follows after this many times
-/// as long.
+/// The syncs of the Raft log wait while the disk frees a file. So the node then pauses for this multiple of
+/// the time that it took.
 const RELEASE_REST_FACTOR: u32 = 20;
 const RELEASE_REST_MAX: Duration = Duration::from_secs(1);
 
