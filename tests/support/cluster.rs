@@ -56,6 +56,7 @@ pub struct TestNode {
 
 impl TestNode {
     pub async fn start(&mut self) {
+        crate::log::start_if_wanted();
         let node = Node::start(&self.config, Box::new(|_| Ok(()))).await;
         self.node = Some(node.expect("the node starts"));
     }

@@ -10,6 +10,7 @@ pub mod demo;
 mod encryption;
 pub mod fake;
 mod home;
+mod log;
 mod placement;
 mod ports;
 mod program;
