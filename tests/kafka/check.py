@@ -129,7 +129,8 @@ def check_the_largest_values() -> None:
     whole = [{"key": "large", "value_base64": base64.b64encode(it).decode()} for it in values]
     placeholder = base64.b64encode(b"__debezium_unavailable_value").decode()
     short = {"key": "large", "value_base64": placeholder, "omitted": True}
-    assert [it["before"] for it in events] == [None, short, whole[1], short]
+    outline = [(it["id"], str(it["before"])[:80], str(it["after"])[:80]) for it in events]
+    assert [it["before"] for it in events] == [None, short, whole[1], short], f"{outline}\n{LOG.read_text()}"
     assert [it["after"] for it in events] == [whole[0], whole[1], short, None]
     assert tombstone is None
     assert status("large")["shortened"] == 2
