@@ -227,6 +227,7 @@ impl Consensus {
         let timeouts = Timeouts {
             connect: config.raft.election_timeout_min,
             append: (config.raft.election_timeout_max * 2).max(Duration::from_secs(2)),
+            heartbeat: config.raft.election_timeout_max,
             chunk: CHUNK_TIMEOUT,
             install: INSTALL_TIMEOUT,
         };
@@ -576,6 +577,12 @@ impl Consensus {
     #[cfg(feature = "testing")]
     pub fn delay_answers(&self, peer: NodeId) {
         self.inner.faults.delay_answers(peer.0);
+    }
+
+    /// Delays each answer to a heartbeat or to a question for votes. For tests.
+    #[cfg(feature = "testing")]
+    pub fn delay_confirmations(&self, delay: Duration) {
+        self.inner.faults.delay_confirmations(delay);
     }
 
     /// Delivers the oldest delayed answer to a peer. For tests.

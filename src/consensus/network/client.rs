@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt, stream};
+use futures::{FutureExt, Stream, StreamExt, stream};
 use openraft::errors::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
 };
@@ -42,6 +42,7 @@ use crate::network::appends::{
     AppendProtocol, AppendStream, Session, append_result, append_to_wire,
 };
 use crate::network::faults::Faults;
+use crate::network::heartbeats::Unanswered;
 use crate::network::identity::{Identities, was_removed};
 use crate::network::rate::RateLimit;
 use crate::network::snapshot::TRANSFERS_MAX;
@@ -64,6 +65,8 @@ pub(crate) struct Timeouts {
     pub(crate) connect: Duration,
     /// For the next response on an append stream with requests in flight.
     pub(crate) append: Duration,
+    /// For a late answer to a heartbeat.
+    pub(crate) heartbeat: Duration,
     /// For the receiver of a snapshot to accept one chunk.
     pub(crate) chunk: Duration,
     /// For the receiver of a snapshot to install it.
@@ -334,6 +337,7 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
             is_awaited: AtomicBool::new(false),
             target,
             heartbeats: false,
+            unanswered: Unanswered::new(self.transport.timeouts.heartbeat).into(),
             acknowledged: Mutex::default(),
             transport: self.transport.clone(),
         }
@@ -354,6 +358,8 @@ pub(crate) struct Connection {
     pub(super) is_awaited: AtomicBool,
     pub(crate) target: u64,
     heartbeats: bool,
+    /// Each with the vote of its heartbeat.
+    unanswered: tokio::sync::Mutex<Unanswered<(Vote, Result<pb::AppendResponse, Status>)>>,
     /// The last entry that the peer has acknowledged on an append stream.
     acknowledged: Mutex<Option<LogId>>,
     pub(crate) transport: Arc<Transport>,
@@ -394,17 +400,16 @@ impl Connection {
     ) -> RpcResult<StreamAppendResult<TypeConfig>> {
         let limit = option.soft_ttl();
         let (vote, sent_at) = (request.vote, Instant::now());
-        let answer = tokio::time::timeout(limit, async {
-            let peer = self.transport.peer(self.target)?;
-            self.transport.ensure_contact(self.target, &peer).await?;
-            let answer = peer.heartbeats.send(self.append_request(request));
-            answer.await.map_err(|status| rpc_error(&status))
-        });
-        let timeout = |_| self.timeout(RPCTypes::AppendEntries, limit);
-        let answer = answer.await.map_err(timeout)??;
+        let timeout = || self.timeout(RPCTypes::AppendEntries, limit);
+        let peer = self.transport.peer(self.target)?;
+        let contact = self.transport.ensure_contact(self.target, &peer);
+        tokio::time::timeout(limit, contact).await.map_err(|_| timeout())??;
+        let answer = peer.heartbeats.send(self.append_request(request)).map(move |it| (vote, it));
+        let answer = self.unanswered.lock().await.wait(sent_at, answer.boxed(), limit).await;
+        let (sent_at, (vote, answer)) = answer.ok_or_else(timeout)?;
         // In a real partition, the response would be lost, too.
         self.transport.peer(self.target)?;
-        self.accepted(&vote, sent_at, answer)
+        self.accepted(&vote, sent_at, answer.map_err(|status| rpc_error(&status))?)
     }
 
     /// Encodes an append. Followers serve reads of what it commits, so reads of this leader must

@@ -21,6 +21,8 @@ pub(crate) struct Faults {
     partitioned: RwLock<BTreeSet<u64>>,
     /// The answers to appends that may be delivered, for each peer whose answers are delayed.
     delayed: RwLock<BTreeMap<u64, Arc<Semaphore>>>,
+    /// The delay of each answer to a heartbeat or to a question for votes, in milliseconds.
+    confirmation_millis: AtomicU64,
     /// Number of chunks until a transfer breaks; 0 for never.
     chunks_left: AtomicU64,
     chunks_sent: AtomicU64,
@@ -68,6 +70,22 @@ impl Faults {
     /// Returns the permits to answer a peer whose answers are delayed.
     pub(crate) fn delay_of(&self, peer: u64) -> Option<Arc<Semaphore>> {
         self.delayed.read().get(&peer).cloned()
+    }
+
+    /// Delays each answer to a heartbeat or to a question for votes.
+    #[cfg(feature = "testing")]
+    pub(crate) fn delay_confirmations(&self, delay: Duration) {
+        self.confirmation_millis.store(crate::config::millis(delay), Ordering::Relaxed);
+    }
+
+    /// Waits for that delay.
+    pub(crate) fn wait_to_confirm(&self) -> impl Future<Output = ()> + use<> {
+        let millis = self.confirmation_millis.load(Ordering::Relaxed);
+        async move {
+            if 0 < millis {
+                tokio::time::sleep(Duration::from_millis(millis)).await;
+            }
+        }
     }
 
     /// Breaks a snapshot transfer, once, after this many chunks.

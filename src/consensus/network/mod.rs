@@ -14,6 +14,7 @@
 mod appends;
 pub(crate) mod client;
 pub(crate) mod faults;
+mod heartbeats;
 pub(crate) mod identity;
 mod rate;
 pub(crate) mod server;

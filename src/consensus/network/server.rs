@@ -157,6 +157,9 @@ impl Server {
                 let delay = faults.delay_of(from).filter(|_| !are_heartbeats);
                 let answer = append(replica, request, are_heartbeats);
                 let answer = tokio::time::timeout(APPEND_TIMEOUT, answer).await;
+                if are_heartbeats {
+                    faults.wait_to_confirm().await;
+                }
                 match delay {
                     // It is on its way, so a partition that began later does not affect it.
                     Some(released) => released.acquire().await.map_or((), SemaphorePermit::forget),
@@ -290,7 +293,9 @@ impl RaftService for Server {
             let is_reachable = faults.check(from).is_ok();
             groups.with_number(group).filter(|_| is_reachable).map(|it| it.replica().newest_vote())
         };
-        let answers = votes::respond(first, requests, vote_of);
+        let faults = self.faults.clone();
+        let delay = move |answer| faults.wait_to_confirm().map(|()| answer);
+        let answers = votes::respond(first, requests, vote_of).then(delay);
         Ok(Response::new(answers.take_until(self.stop.clone().cancelled_owned()).boxed()))
     }
 

@@ -388,6 +388,23 @@ async fn a_leader_without_a_quorum_confirms_no_read() {
     assert_eq!(cluster.node(old).value("key").unwrap(), "2");
 }
 
+#[tokio::test]
+async fn an_idle_leader_accepts_writes_although_every_heartbeat_is_answered_after_the_next() {
+    let cluster = Cluster::start(steady).await;
+    cluster.make_permanent_leader(1).await;
+    cluster.wait_until_applied(cluster.put("key", b"0").await.log_id.index).await;
+    let raft = cluster.config(1).raft;
+    cluster
+        .running()
+        .for_each(|it| it.consensus().delay_confirmations(2 * raft.heartbeat_interval));
+    // Until the earlier answers no longer count.
+    tokio::time::sleep(raft.election_timeout_max + Duration::from_secs(1)).await;
+
+    let write = async || cluster.node(1).group().propose(cluster.write("key", b"1")).await.is_ok();
+
+    wait_until("the leader accepts a write", write).await;
+}
+
 /// The answers to a write reach the old leader after the others have elected a new one. The first
 /// answer commits the write, which the old leader reports to its followers. The second answer must
 /// not count as one to that report, or else it would confirm a read that began between the two.
