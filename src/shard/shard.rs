@@ -391,6 +391,18 @@ impl Shard {
         tokio::time::sleep(LAST_RESPONSES).await;
     }
 
+    /// Waits for some time, and then for as long as this replica hears from `leader`.
+    ///
+    /// Cancellation safe: it only waits.
+    pub async fn wait_silent(&self, leader: NodeId) {
+        loop {
+            tokio::time::sleep(SILENCE_MAX).await;
+            if self.leader() != Some(leader) || !self.group().had_leader_within(SILENCE_MAX) {
+                return;
+            }
+        }
+    }
+
     /// Waits until the leader is known.
     ///
     /// # Errors
@@ -411,3 +423,5 @@ impl Shard {
 const TOMBSTONES_CONSIDERED: usize = 1000;
 /// How long a leader that was replaced may take to respond to its last requests.
 const LAST_RESPONSES: Duration = Duration::from_secs(1);
+/// A leader that has sent nothing for this long may have failed.
+const SILENCE_MAX: Duration = Duration::from_secs(1);

@@ -50,6 +50,25 @@ async fn put(node: &TestNode, number: u64, deadline: Duration) -> Result<(), Sta
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_serves_reads_although_its_leader_needs_more_than_a_second_to_confirm_them() {
+    let cluster = Cluster::start(&[("us", 3)], 1).await;
+    put(&cluster.nodes[0], 1, TIMEOUT).await.expect("written");
+    let nodes = || cluster.nodes.iter().map(TestNode::running);
+    nodes().for_each(|it| it.consensus().delay_confirmations(Duration::from_millis(1100)));
+    let follower = nodes().position(|it| !it.shards().catalog_shard().is_leader()).expect("one");
+
+    let namespace = "default".to_owned();
+    let get = proto::GetRequest { namespace, key: "k".into(), ..Default::default() };
+    let mut request = tonic::Request::new(get);
+    request.set_timeout(TIMEOUT);
+    let read = KvServiceClient::new(channel(&cluster.nodes[follower]).await).get(request).await;
+
+    assert_eq!(read.expect("read").into_inner().versions.len(), 1);
+    nodes().for_each(|it| it.consensus().delay_confirmations(Duration::ZERO));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_fail_over_from_an_isolated_leader() {
     let cluster = Cluster::start_configured(&[("us", 3)], 1, quick_elections).await;
     put(&cluster.nodes[0], 1, TIMEOUT).await.expect("written");

@@ -418,12 +418,15 @@ impl Gateway {
         let identity = Some(self.identity_to(leader));
         let request = internal::ReadIndexRequest { identity, group: u64::from(shard.id().0) };
         let request = with_metadata(request, metadata);
-        // One attempt must not use up the deadline, because the leader may have failed.
-        let timeout = deadline.min(Instant::now() + Duration::from_secs(1));
-        let response = tokio::time::timeout_at(timeout, client.read_index(request)).await;
-        let response = response
-            .map_err(|_| Reason::Deadline.status("the leader did not respond in time", &[]))??
-            .into_inner();
+        // Cancellation safe: the call only reads. A slow leader is awaited, because the next attempt
+        // would take as long.
+        let response = tokio::select! {
+            biased;
+            response = client.read_index(request) => response?.into_inner(),
+            _ = tokio::time::timeout_at(deadline, shard.wait_silent(leader)) => {
+                return Err(Reason::Deadline.status("the leader did not respond in time", &[]));
+            }
+        };
         Ok(Revision { shard: shard.id(), term: response.term, index: response.index })
     }
 
