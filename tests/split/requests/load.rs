@@ -1,6 +1,6 @@
 //! Three shards become twelve under load.
 
-use std::{cell::Cell, process::Stdio};
+use std::{cell::Cell, process::Stdio, time::Duration};
 
 use futures::future::{join_all, join3};
 use tombolo_client::{Client, Keyspace, Operations, proto::Rule};
@@ -70,6 +70,8 @@ async fn roots(client: &Client, namespace: &str) -> [u64; 3] {
 async fn start() -> Cluster {
     Cluster::start_configured(&[("us", 3)], 3, |config| {
         frequent_cleanup(config);
+        // 39 replicas in one process keep a slow machine busy with heartbeats.
+        config.raft.heartbeat_interval = Duration::from_millis(500);
         // For scans, which have no deadline of their own. The default is below an election timeout of tests.
         config.limits.default_deadline = TIMEOUT;
         (config.replication.change_log_bytes, config.watch.history_bytes) = (16 << 10, 16 << 10);
