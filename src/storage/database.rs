@@ -7,7 +7,7 @@ use std::{
 };
 
 use parking_lot::{Mutex, RwLock};
-use rocksdb::{DB, ReadOptions, ReadTier, WriteBatch, WriteOptions, properties};
+use rocksdb::{DB, LiveFile, ReadOptions, ReadTier, WriteBatch, WriteOptions, properties};
 use tokio::sync::watch;
 use tombolo_core::ShardId;
 
@@ -115,4 +115,9 @@ impl Database {
         }
         error
     }
+}
+
+/// The name of a table file in its directory. RocksDB reports it with a slash.
+pub(crate) fn name_of(table: &LiveFile) -> &str {
+    table.name.trim_start_matches('/')
 }

@@ -92,10 +92,8 @@ impl Database {
                 self.inventory.lock().marks.insert(shard, mark);
             }
             if has(&pending_key(shard)) {
-                self.write_marked(
-                    shard,
-                    if has_applied { WriteBatch::default() } else { deletion(shard) },
-                )?;
+                let batch = if has_applied { WriteBatch::default() } else { deletion(shard) };
+                self.write_marked(shard, batch, false)?;
             }
         }
         self.inventory.lock().stored = stored;
@@ -104,14 +102,6 @@ impl Database {
 
     /// Writes a batch together with a drop mark, which replaces a pending one.
     pub(crate) fn write_marked(
-        &self,
-        shard: ShardId,
-        batch: WriteBatch,
-    ) -> Result<(), StorageError> {
-        self.write_mark(shard, batch, false)
-    }
-
-    fn write_mark(
         &self,
         shard: ShardId,
         mut batch: WriteBatch,
@@ -147,7 +137,7 @@ impl Database {
     }
 
     pub(crate) fn delete_copy(&self, child: ShardId) -> Result<(), StorageError> {
-        self.write_marked(child, deletion(child))?;
+        self.write_marked(child, deletion(child), false)?;
         self.inventory.lock().copies.remove(&child);
         Ok(())
     }

@@ -26,6 +26,7 @@ pub use self::notes::{PurgedNamespace, PurgedShard};
 use crate::{
     BlobCompaction, StorageError, Store,
     compaction::{STEP_BYTES, check_step_space, split},
+    database::name_of,
     files::CURRENT,
     layout::{self, Keys, Kind, STORE_FILLER_PREFIX},
 };
@@ -269,7 +270,7 @@ impl Store {
         let tables =
             self.engine.db.live_files().map_err(|error| self.engine.error(None, &error))?;
         for table in tables {
-            files.remove(table.name.trim_start_matches('/'));
+            files.remove(name_of(&table));
         }
         for name in self.engine.blob_file_names()?.into_iter().chain([self.manifest_name()?]) {
             files.remove(&name);

@@ -408,7 +408,7 @@ impl ShardStore {
             ingested.map_err(|error| StorageError::engine(Some(shard.id), &error))
         })?;
         if deletes_user_data {
-            shard.engine.db.write_marked(shard.id, WriteBatch::default())?;
+            shard.engine.db.write_marked(shard.id, WriteBatch::default(), false)?;
         }
 
         let (view, loaded) = shard.load_state()?;

@@ -57,7 +57,7 @@ impl Shards {
             }
         };
         // Cancellation safe: a purge is noted only when it is complete.
-        shutdown.run_until_cancelled(join(work, self.release_files())).await;
+        shutdown.run_until_cancelled(join(work, self.release_files_gradually())).await;
     }
 
     /// `notes`: those in the store, once they are read.

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rocksdb::LiveFile;
 
 use super::{BlobFile, list};
-use crate::{StorageError, Store, compaction::check_step_space};
+use crate::{StorageError, Store, compaction::check_step_space, database::name_of};
 
 /// A round moves at most this many bytes of blobs...
 const ROUND_BYTES: u64 = 128 << 20;
@@ -59,7 +59,7 @@ impl Store {
     fn tables(&self) -> Result<Tables, StorageError> {
         let files = self.engine.db.live_files().map_err(|error| self.engine.error(None, &error))?;
         let numbered = |file: LiveFile| {
-            let number = file.name.trim_start_matches('/').strip_suffix(".sst")?.parse().ok()?;
+            let number = name_of(&file).strip_suffix(".sst")?.parse().ok()?;
             Some((number, file))
         };
         Ok(files.into_iter().filter_map(numbered).collect())

@@ -18,7 +18,11 @@ use parking_lot::RwLockWriteGuard;
 use rocksdb::{LiveFile, WriteBatch, properties};
 use tombolo_core::ShardId;
 
-use crate::{StorageError, Store, database::Database, engine::open_files_max};
+use crate::{
+    StorageError, Store,
+    database::{Database, name_of},
+    engine::open_files_max,
+};
 
 /// How long a drop waits for a step of a manual compaction, before it leaves its files to RocksDB.
 const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -67,7 +71,7 @@ impl Database {
             && self.tables_in(ranges).iter().any(|it| !it.is_empty());
         let wait = if readers == OldReaders::Fail { COMPACTION_WAIT_MAX } else { Duration::ZERO };
         let standstill = is_worthwhile.then(|| Standstill::begin(self, wait)).flatten();
-        self.write_mark(shard, batch, standstill.is_some())?;
+        self.write_marked(shard, batch, standstill.is_some())?;
         if standstill.is_some()
             && let Err(error) = self.remove_tables(ranges, readers)
         {
@@ -113,7 +117,7 @@ impl Database {
     /// A file that cannot be held returns its space at once.
     fn hold(&self, tables: &[LiveFile]) {
         let room = usize::from(open_files_max()).saturating_sub(self.held.lock().len());
-        let paths = tables.iter().map(|it| self.path().join(it.name.trim_start_matches('/')));
+        let paths = tables.iter().map(|it| self.path().join(name_of(it)));
         let files = Vec::from_iter(paths.take(room).filter_map(|it| File::open(it).ok()));
         self.held.lock().extend(files);
     }

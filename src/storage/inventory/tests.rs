@@ -194,7 +194,7 @@ fn a_mark_remembers_removed_files_across_later_drops_and_restarts() {
         |store: &Store| store.engine.db.inventory.lock().hides_garbage(&[SHARD].into());
     fill_levels(&store, &shard);
     store.drop_shard(SHARD).unwrap();
-    store.engine.db.write_marked(SHARD, WriteBatch::default()).unwrap();
+    store.engine.db.write_marked(SHARD, WriteBatch::default(), false).unwrap();
     store.engine.db.mark_pending(&[SHARD]).unwrap();
     store.flush().unwrap();
 

@@ -52,7 +52,7 @@ impl Shards {
     }
 
     /// Frees the space of the table files that drops remove. Never returns.
-    pub(super) async fn release_files(&self) {
+    pub(super) async fn release_files_gradually(&self) {
         loop {
             let (store, begun) = (self.catalog_shard().store().store(), Instant::now());
             if !store.holds_files() {
