@@ -2843,9 +2843,12 @@ pub struct SplitReport {
     pub total_bytes: u64,
     #[prost(string, optional, tag = "6")]
     pub waits_for: ::core::option::Option<::prost::alloc::string::String>,
-    /// It is prepared, and has little to flush after the seal.
+    /// It is prepared, and the seal need not wait for its flush.
     #[prost(bool, tag = "7")]
     pub is_flushed: bool,
+    /// It leads the shard, and seals it as soon as the voters have flushed.
+    #[prost(bool, tag = "8")]
+    pub awaits_flushes: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ShardStatus {

@@ -129,24 +129,22 @@ impl ShardStore {
         Ok(step)
     }
 
-    /// Keeps the memtables small while the seal of a prepared shard is near, because writes wait for their
-    /// flush after it. Returns whether the seal would gain nothing by waiting for another call.
+    /// Makes the memtables small before a seal, because writes wait for their flush after it. Returns false
+    /// if that must wait for a compaction.
     ///
     /// # Errors
     /// If the store cannot be flushed.
-    pub fn flush_ahead(&self, is_seal_near: bool) -> Result<bool, StorageError> {
+    pub fn flush_ahead(&self) -> Result<bool, StorageError> {
         let store = self.store();
-        if !is_seal_near {
-            return Ok(!store.is_worth_flushing());
-        }
-        let expects_seal = |it: &mut Mirror| it.expects_seal(Instant::now());
-        if self.inner.pairs.lock_mirror().as_mut().is_some_and(expects_seal) {
-            // The memtable grows during a long flush.
-            for _ in 0..2 {
-                if self.sealed().is_none() && store.is_worth_flushing() {
-                    store.flush()?;
-                }
+        // The memtable grows during a long flush.
+        for _ in 0..2 {
+            if self.sealed().is_some() || store.has_little_to_flush() {
+                break;
             }
+            if FLUSH_LEVEL_0_FILES_MAX <= store.level_0_files() {
+                return Ok(false);
+            }
+            store.flush()?;
         }
         Ok(true)
     }
@@ -339,13 +337,11 @@ impl Store {
         level_0.ok().flatten().and_then(|it| it.parse().ok()).unwrap_or(0)
     }
 
-    fn is_worth_flushing(&self) -> bool {
-        let bytes_max = match self.level_0_files() {
-            ..LEVEL_0_FILES_MAX => UNFLUSHED_BYTES_MAX,
-            LEVEL_0_FILES_MAX..FLUSH_LEVEL_0_FILES_MAX => BUSY_UNFLUSHED_BYTES_MAX,
-            FLUSH_LEVEL_0_FILES_MAX.. => return false,
-        };
-        Some(bytes_max) <= self.property(properties::CUR_SIZE_ALL_MEM_TABLES)
+    /// Whether a seal would gain nothing from [`ShardStore::flush_ahead`].
+    pub fn has_little_to_flush(&self) -> bool {
+        let is_busy = LEVEL_0_FILES_MAX <= self.level_0_files();
+        let bytes_max = if is_busy { BUSY_UNFLUSHED_BYTES_MAX } else { UNFLUSHED_BYTES_MAX };
+        self.property(properties::CUR_SIZE_ALL_MEM_TABLES) < Some(bytes_max)
     }
 
     /// Whether more data or files could make RocksDB stall writes.

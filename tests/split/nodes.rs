@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tombolo_core::{NamespaceId, ShardId};
-use tombolo_shard::{Consistency, ShardError};
-use tombolo_testing::{Cluster, SplitStep, TIMEOUT, TestNode, Writing};
+use tombolo_shard::{Consistency, ShardError, Shards};
+use tombolo_testing::{Cluster, SplitStep, TIMEOUT, TestNode, Writing, random_bytes};
 
 const US: &str = "us";
 const KEYS: usize = 40;
@@ -114,6 +114,34 @@ async fn children_need_no_election_timeout_and_their_parent_serves_no_read() {
             }
         }
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_makes_the_voters_flush_and_says_for_which_its_seal_waits() {
+    let cluster = Cluster::start_in_zones(&[""; 3], 1, |it| it.raft.balance = false).await;
+    let nodes = Vec::from_iter(cluster.nodes.iter().map(|it| it.running().shards()));
+    cluster.suspend_splits_before(US, Some(SplitStep::Seal));
+    cluster.begin_split(2).await;
+    cluster.wait_until_suspended(US).await;
+    let leader = nodes.iter().position(|it| it.catalog_shard().is_leader()).unwrap();
+    let [leader, late, other] = [0, 1, 2].map(|it| nodes[(leader + it) % 3]);
+    late.suspend_splits_before(Some(SplitStep::Flush));
+    let keys = cluster.client(US).await.namespace("default");
+    keys.put("large", random_bytes(0, 1 << 20)).await.unwrap();
+    let is_flushed = |node: &Shards| node.own_splits()[&ShardId(0)].is_flushed;
+    let all_have_data = async || !nodes.iter().any(|it| is_flushed(it));
+    cluster.wait_in(US, "all voters have something to flush", all_have_data).await;
+
+    leader.suspend_splits_before(None);
+
+    let reason = format!("node {} flushes before the seal of shard 0", late.topology().node);
+    let waits = async || leader.own_splits()[&ShardId(0)].waits_for.as_ref() == Some(&reason);
+    cluster.wait_in(US, "the leader waits", waits).await;
+    cluster.wait_in(US, "the other voter has flushed", async || is_flushed(other)).await;
+    assert!(is_flushed(leader) && !leader.catalog_shard().is_sealed());
+    late.suspend_splits_before(None);
+    cluster.wait_for_split(US, 2).await;
     cluster.stop().await;
 }
 

@@ -56,6 +56,7 @@ fn encode_split((id, split): (ShardId, ShardSplit)) -> pb::SplitReport {
         total_bytes: split.total_bytes,
         waits_for: split.waits_for,
         is_flushed: split.is_flushed,
+        awaits_flushes: split.awaits_flushes,
     }
 }
 
@@ -68,11 +69,12 @@ fn decode_split(report: pb::SplitReport) -> Option<(ShardId, ShardSplit)> {
         total_bytes,
         waits_for,
         is_flushed,
+        awaits_flushes,
     } = report;
     let phase = SplitPhase::of_replica(is_prepared, is_sealed);
     Some((
         ShardId(shard.try_into().ok()?),
-        ShardSplit { phase, copied_bytes, total_bytes, waits_for, is_flushed },
+        ShardSplit { phase, copied_bytes, total_bytes, waits_for, is_flushed, awaits_flushes },
     ))
 }
 

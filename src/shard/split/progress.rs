@@ -37,8 +37,10 @@ pub struct ShardSplit {
     pub total_bytes: u64,
     /// `None` while it advances, or only waits for its turn.
     pub waits_for: Option<String>,
-    /// Whether it is prepared, and has little to flush after the seal.
+    /// Whether it is prepared, and the seal need not wait for its flush.
     pub is_flushed: bool,
+    /// Whether it leads the shard, and seals it as soon as the voters have flushed.
+    pub awaits_flushes: bool,
 }
 
 /// The split of a region.

@@ -17,7 +17,7 @@ pub fn awaited_nodes(shards: &Shards) -> BTreeSet<NodeId> {
         let leads = shards.replica(id).is_ok_and(|it| it.is_leader());
         (leads || !split.is_flushed)
             && split.phase == SplitPhase::Prepared
-            && split.waits_for.is_none()
+            && (split.waits_for.is_none() || split.awaits_flushes)
     });
     let awaited = own.into_keys().chain(to_replace(shards, &roster));
     awaited.flat_map(|id| roster.hosts(id)).filter(|&node| shards.responds(node)).collect()

@@ -1,6 +1,6 @@
 //! The leader's decision to seal a shard.
 //!
-//! The waits for voters, clients and regions only keep the pause short. A seal is safe without them.
+//! The waits for voters, clients, regions and flushes only keep the pause short. A seal is safe without them.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -27,18 +27,37 @@ fn present_voters(shards: &Shards, shard: &Shard) -> Vec<NodeId> {
     group.voters.iter().map(|&it| NodeId(it)).filter(|&it| !is_absent(shards, it)).collect()
 }
 
-/// Whether the reports of all other voters that respond meet a condition.
-pub(super) fn other_voters_report(
+/// Another voter that responds, and whose report does not meet a condition.
+fn late_voter(
     shards: &Shards,
     shard: &Shard,
     condition: impl Fn(ShardSplit) -> bool,
-) -> bool {
+) -> Option<NodeId> {
     let meets = |node| shards.split_state.report(node, shard.id()).is_some_and(&condition);
-    present_voters(shards, shard).into_iter().all(|it| it == shards.topology().node || meets(it))
+    present_voters(shards, shard).into_iter().find(|&it| it != shards.topology().node && !meets(it))
 }
 
-/// Seals a shard that this node leads and has prepared.
-pub(super) async fn seal(shards: &Shards, shard: &Shard, rules: &Rules) -> Result<(), Wait> {
+/// Whether the leader of a shard waits only for flushes.
+pub(super) fn is_seal_near(shards: &Shards, shard: &Shard) -> bool {
+    let report = shard.leader().and_then(|leader| shards.split_state.report(leader, shard.id()));
+    report.is_some_and(|it| it.awaits_flushes)
+}
+
+/// A voter that would have much to flush after the seal. `is_flushed` is the state of this node.
+pub(super) fn unflushed_voter(shards: &Shards, shard: &Shard, is_flushed: bool) -> Option<NodeId> {
+    if !is_flushed {
+        return Some(shards.topology().node);
+    }
+    late_voter(shards, shard, |it| it.is_flushed || it.phase == SplitPhase::Sealed)
+}
+
+/// Seals a shard that this node leads and has prepared, unless the flush of a voter is `awaited`.
+pub(super) async fn seal(
+    shards: &Shards,
+    shard: &Shard,
+    rules: &Rules,
+    awaited: Option<NodeId>,
+) -> Result<(), Wait> {
     let (id, topology) = (shard.id(), shards.topology());
     // No restore begins between the check and the seal.
     let _imports = shard.lock_imports().await;
@@ -48,6 +67,9 @@ pub(super) async fn seal(shards: &Shards, shard: &Shard, rules: &Rules) -> Resul
     shards.split_state.begin(SplitStep::Seal)?;
     if let Some(&region) = shard.unprepared_regions().first() {
         return Err(Wait::Region(topology.region_name(region)));
+    }
+    if let Some(voter) = awaited {
+        return Err(Wait::Flush(voter));
     }
     let seal = Seal { tree: topology.tree(), shard: id, rules: rules.clone() };
     let (outcome, revision) = shard.execute(seal, Instant::now() + SEAL_TIMEOUT).await?;
@@ -69,7 +91,7 @@ fn check_region(shards: &Shards, shard: &Shard) -> Result<(), Wait> {
     if 2 * present_voters(shards, shard).len() <= group.voters.len() {
         return Err(Wait::NoMajority);
     }
-    if !other_voters_report(shards, shard, |it| it.is_flushed || it.phase == SplitPhase::Sealed) {
+    if late_voter(shards, shard, |it| SplitPhase::Prepared <= it.phase).is_some() {
         return Err(Wait::Voters);
     }
     if state.age_of_decision(shards.wanted_count()) < shards.topology().placement.split_delay {

@@ -11,7 +11,7 @@ use super::{
     ShardSplit, SplitPhase, SplitStep,
     children::Children,
     prepare::{Copier, abandon},
-    seal::{other_voters_report, seal},
+    seal::{is_seal_near, seal, unflushed_voter},
     wait::Wait,
 };
 use crate::{shard::Shard, shards::Shards};
@@ -20,6 +20,8 @@ use crate::{shard::Shard, shards::Shards};
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The same after a refusal or a failure, which may cost a log entry each time.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
+/// How long a seal waits for flushes. A voter's disk may hang, or its compactions may never catch up.
+const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Shorter waits are not logged.
 const LOGGED_WAIT_MIN: Duration = Duration::from_secs(2);
 
@@ -38,6 +40,8 @@ pub(crate) struct Splitter<'a> {
     copier: Copier,
     phase: SplitPhase,
     is_flushed: bool,
+    /// Since when this leader waits only for flushes.
+    flushes_awaited_since: Option<Instant>,
     /// The present reason to wait, and since when, until it is logged.
     wait: Option<(String, Option<Instant>)>,
 }
@@ -57,6 +61,7 @@ impl<'a> Splitter<'a> {
             copier: Copier::default(),
             phase: SplitPhase::Queued,
             is_flushed: false,
+            flushes_awaited_since: None,
             wait: None,
         }
     }
@@ -90,6 +95,7 @@ impl<'a> Splitter<'a> {
     }
 
     async fn step(&mut self, shard: Option<&Shard>) -> Result<Next, Wait> {
+        self.is_flushed = false;
         let is_replaced = self.shards.roster().has_replaced(self.id);
         let rest = if is_replaced { Next::Never } else { Next::Idle };
         let Some(shard) = shard else { return Ok(rest) };
@@ -124,14 +130,25 @@ impl<'a> Splitter<'a> {
         if let Some(pause) = self.copier.step(self.shards, shard).await? {
             return Ok(Next::After(pause));
         }
-        let is_seal_near =
-            other_voters_report(self.shards, shard, |it| SplitPhase::Prepared <= it.phase);
-        let store = shard.store().clone();
-        self.is_flushed = blocking(move || store.flush_ahead(is_seal_near)).await?;
+        self.flush_if_near(shard).await?;
         if shard.is_leader() {
-            seal(self.shards, shard, &self.copier.rules).await?;
+            let is_patient =
+                self.flushes_awaited_since.is_none_or(|it| it.elapsed() < FLUSH_WAIT_MAX);
+            let awaited = unflushed_voter(self.shards, shard, self.is_flushed);
+            seal(self.shards, shard, &self.copier.rules, awaited.filter(|_| is_patient)).await?;
         }
         Ok(Next::After(RETRY_PAUSE))
+    }
+
+    async fn flush_if_near(&mut self, shard: &Shard) -> Result<(), Wait> {
+        self.shards.split_state.begin(SplitStep::Flush)?;
+        let (store, is_near) = (shard.store().clone(), is_seal_near(self.shards, shard));
+        let flush = move || match is_near {
+            true => store.flush_ahead(),
+            false => Ok(store.store().has_little_to_flush()),
+        };
+        self.is_flushed = blocking(flush).await?;
+        Ok(())
     }
 
     async fn finish(&mut self, shard: &Shard) -> Result<Next, Wait> {
@@ -158,13 +175,16 @@ impl<'a> Splitter<'a> {
         if let Some(shard) = shard.filter(|it| !it.is_leader() || !is_copied(it)) {
             shard.inner.is_prepared.store(false, Ordering::Relaxed);
         }
+        let awaits_flushes = matches!(next, Err(Wait::Flush(_)));
+        let since = self.flushes_awaited_since.unwrap_or_else(Instant::now);
+        self.flushes_awaited_since = awaits_flushes.then_some(since);
         let report = shard.filter(|_| !is_idle).map(|shard| {
             let copy = shard.store().preparation().map(|it| (it.copied_bytes, it.total_bytes));
             let (copied_bytes, total_bytes) = copy.unwrap_or_default();
             let waits_for = next.as_ref().err().and_then(|it| it.describe(node, self.id));
             let phase = SplitPhase::of_replica(is_copied(shard), shard.is_sealed());
             let is_flushed = self.is_flushed && phase == SplitPhase::Prepared;
-            ShardSplit { phase, copied_bytes, total_bytes, waits_for, is_flushed }
+            ShardSplit { phase, copied_bytes, total_bytes, waits_for, is_flushed, awaits_flushes }
         });
         self.log(report.clone().unwrap_or_default());
         self.shards.split_state.set_report(node, self.id, report);

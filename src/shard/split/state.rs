@@ -12,6 +12,7 @@ use super::{ShardSplit, wait::Wait};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SplitStep {
     Prepare,
+    Flush,
     Seal,
     BuildChildren,
     StartChildren,

@@ -18,6 +18,8 @@ pub(crate) enum Wait {
     Restore,
     Clients,
     Region(String),
+    /// The last condition of a seal.
+    Flush(NodeId),
     Refused(SealRefusal),
     Failed(String),
     Suspended,
@@ -40,6 +42,7 @@ impl Wait {
             Self::Restore => format!("a backup is being restored into shard {shard}"),
             Self::Clients => "clients are learning the new number of shards".to_owned(),
             Self::Region(region) => format!("region {region} has not prepared shard {shard}"),
+            Self::Flush(voter) => format!("node {voter} flushes before the seal of shard {shard}"),
             Self::Refused(refusal) => format!("shard {shard} cannot be sealed yet: {refusal}"),
             Self::Failed(problem) => format!("node {node} cannot split shard {shard}: {problem}"),
             Self::Suspended => format!("a test has suspended the split of shard {shard}"),

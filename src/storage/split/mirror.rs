@@ -7,12 +7,7 @@
 //! Invariant: a copy writes neither a key nor a deleted range ahead of itself. Otherwise RocksDB could not add
 //! table files to its last level, and might stop all writes for a flush.
 
-use std::{
-    collections::BTreeSet,
-    ops::Range,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use tombolo_core::ShardId;
@@ -29,9 +24,6 @@ use crate::{
     layout::{self, Keys, Meta, PREFIX_BYTES},
     pairs::{Key, Pairs, each_joined},
 };
-
-/// A seal is expected for this long after a copy, plus the time that the copy has taken.
-const SEAL_WAIT: Duration = Duration::from_secs(300);
 
 /// The state of a copy.
 pub(crate) struct Mirror {
@@ -55,8 +47,6 @@ pub(crate) struct Mirror {
     is_sealed: bool,
     /// Whether the children may differ from the parent, so that the copy can only be abandoned.
     is_broken: bool,
-    begun_at: Instant,
-    completed_at: Option<Instant>,
 }
 
 /// What the parent has changed ahead of the copy.
@@ -86,8 +76,6 @@ impl Mirror {
             missed: None,
             is_sealed,
             is_broken: false,
-            begun_at: Instant::now(),
-            completed_at: None,
         })
     }
 
@@ -136,13 +124,6 @@ impl Mirror {
 
     pub(super) fn is_complete(&self) -> bool {
         !self.is_broken && self.next == layout::shard_end(self.router.parent)
-    }
-
-    /// Whether the seal may only be waiting for slower regions. A lost region can hold it up for days.
-    /// Called regularly once the copies of all voters are complete.
-    pub(super) fn expects_seal(&mut self, now: Instant) -> bool {
-        let completed_at = *self.completed_at.get_or_insert(now);
-        now - completed_at < SEAL_WAIT + (completed_at - self.begun_at)
     }
 
     /// Adds rules. Returns false if the copy must begin again.

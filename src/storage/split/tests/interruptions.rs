@@ -210,35 +210,31 @@ fn scrubbing_finds_a_record_that_the_parent_had_lost_in_its_children() {
 }
 
 #[test]
-fn a_prepared_shard_flushes_only_when_its_seal_is_near() {
+fn a_flush_before_the_seal_waits_while_level_0_is_full() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), StoreConfig { memtable_bytes: 64 << 20, ..small_config() })
         .unwrap();
-    let parent = store.shard(PARENT).unwrap();
-    prepare(&parent, &rules());
-    assert!(parent.flush_ahead(false).unwrap(), "little is unflushed");
-    run_write(&parent, write(1, vec![put("key", vec![0; 1 << 20])]));
-    parent.inner.pairs.write_back().unwrap();
+    let (parent, db) = (store.shard(PARENT).unwrap(), &store.engine.db);
+    db.set_options(&[("disable_auto_compactions", "true")]).unwrap();
+    let is_durable = || store.durable_position(PARENT).unwrap() == parent.applied();
+    let write_mebibytes = |count| {
+        (0..count)
+            .for_each(|_| drop(run_write(&parent, write(1, vec![put("key", vec![0; 1 << 20])]))));
+        parent.inner.pairs.write_back().unwrap();
+    };
+    run_write(&parent, write(1, vec![put("key", "small")]));
+    assert!(store.has_little_to_flush() && parent.flush_ahead().unwrap() && !is_durable());
 
-    let states = [false, true, false].map(|is_near| {
-        let is_ready = parent.flush_ahead(is_near).unwrap();
-        (is_ready, store.durable_position(PARENT).unwrap() == parent.applied())
-    });
+    write_mebibytes(1);
+    assert!(!store.has_little_to_flush());
+    assert!(parent.flush_ahead().unwrap() && is_durable() && store.has_little_to_flush());
 
-    assert_eq!(states, [(false, false), (true, true), (true, true)]);
-}
-
-#[test]
-fn a_prepared_shard_does_not_expect_its_seal_forever() {
-    let (_dir, _store, parent) = filled();
-    prepare(&parent, &rules());
-
-    let expected = [0, 3600].map(|seconds| {
-        let now = Instant::now() + Duration::from_secs(seconds);
-        parent.inner.pairs.lock_mirror().as_mut().unwrap().expects_seal(now)
-    });
-
-    assert_eq!(expected, [true, false]);
+    for _ in 0..FLUSH_LEVEL_0_FILES_MAX {
+        run_write(&parent, write(1, vec![put("key", "small")]));
+        store.flush().unwrap();
+    }
+    write_mebibytes(9);
+    assert!(!parent.flush_ahead().unwrap() && !is_durable());
 }
 
 #[test]
