@@ -121,26 +121,33 @@ async fn children_need_no_election_timeout_and_their_parent_serves_no_read() {
 async fn a_leader_makes_the_voters_flush_and_says_for_which_its_seal_waits() {
     let cluster = Cluster::start_in_zones(&[""; 3], 1, |it| it.raft.balance = false).await;
     let nodes = Vec::from_iter(cluster.nodes.iter().map(|it| it.running().shards()));
-    cluster.suspend_splits_before(US, Some(SplitStep::Seal));
-    cluster.begin_split(2).await;
-    cluster.wait_until_suspended(US).await;
     let leader = nodes.iter().position(|it| it.catalog_shard().is_leader()).unwrap();
-    let [leader, late, other] = [0, 1, 2].map(|it| nodes[(leader + it) % 3]);
-    late.suspend_splits_before(Some(SplitStep::Flush));
+    let [leader, first, second] = [0, 1, 2].map(|it| nodes[(leader + it) % 3]);
+    cluster.suspend_splits_before(US, Some(SplitStep::Flush));
+    leader.suspend_splits_before(Some(SplitStep::Seal));
+    cluster.begin_split(2).await;
+    let are_prepared = async || nodes.iter().all(|it| it.has_suspended_split());
+    cluster.wait_in(US, "all voters are prepared", are_prepared).await;
     let keys = cluster.client(US).await.namespace("default");
-    keys.put("large", random_bytes(0, 1 << 20)).await.unwrap();
-    let is_flushed = |node: &Shards| node.own_splits()[&ShardId(0)].is_flushed;
-    let all_have_data = async || !nodes.iter().any(|it| is_flushed(it));
-    cluster.wait_in(US, "all voters have something to flush", all_have_data).await;
+    let report = |node: &Shards| node.own_splits().remove(&ShardId(0)).unwrap_or_default();
+    let has_much = |node: &&Shards| !node.catalog_shard().store().store().has_little_to_flush();
+    let write = async || {
+        keys.put("large", random_bytes(0, 256 << 10)).await.unwrap();
+        nodes.iter().all(has_much)
+    };
+    cluster.wait_in(US, "all have much to flush", write).await;
 
     leader.suspend_splits_before(None);
 
-    let reason = format!("node {} flushes before the seal of shard 0", late.topology().node);
-    let waits = async || leader.own_splits()[&ShardId(0)].waits_for.as_ref() == Some(&reason);
-    cluster.wait_in(US, "the leader waits", waits).await;
-    cluster.wait_in(US, "the other voter has flushed", async || is_flushed(other)).await;
-    assert!(is_flushed(leader) && !leader.catalog_shard().is_sealed());
-    late.suspend_splits_before(None);
+    let waits_for = |node: &Shards| {
+        let reason = format!("node {} flushes before the seal of shard 0", node.topology().node);
+        report(leader).waits_for == Some(reason)
+    };
+    cluster.wait_in(US, "the leader waits", async || waits_for(first) || waits_for(second)).await;
+    first.suspend_splits_before(None);
+    cluster.wait_in(US, "a follower has flushed", async || !has_much(&first)).await;
+    cluster.wait_in(US, "the leader has flushed", async || !has_much(&leader)).await;
+    second.suspend_splits_before(None);
     cluster.wait_for_split(US, 2).await;
     cluster.stop().await;
 }

@@ -2,7 +2,7 @@
 //!
 //! openraft waits for an answer only until the next heartbeat is due, whatever the election timeout. If all
 //! answers took longer, the leader of an idle group would lose openraft's lease, and refuse the writes whose
-//! answers could renew it. Its followers still get heartbeats, and so would hardly ever replace it.
+//! answers could renew it. So would each of its successors.
 //!
 //! openraft then takes the follower's contact for more recent than it is, by less than an election timeout.
 //! No read relies on that: [`crate::lease`] counts each answer from the time of its own request.

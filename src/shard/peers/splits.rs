@@ -41,6 +41,11 @@ impl PeerSplits {
         states.iter().filter(|(_, it)| **it != PeerSplit::Unprepared).map(|(&id, _)| id).collect()
     }
 
+    /// Whether a region has sealed the shard.
+    pub(crate) fn has_seal(&self) -> bool {
+        self.states.lock().values().any(|it| *it == PeerSplit::Sealed)
+    }
+
     /// Those of `regions` for which a seal waits. None if one has sealed, because its link is down until then.
     pub(crate) fn unprepared(&self, mut regions: Vec<RegionId>) -> Vec<RegionId> {
         let has_sealed = regions.iter().any(|&it| self.of(it) == PeerSplit::Sealed);

@@ -22,6 +22,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 /// How long a seal waits for flushes. A voter's disk may hang, or its compactions may never catch up.
 const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The same once another region has sealed the shard, because their link is down meanwhile.
+const LATE_FLUSH_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Shorter waits are not logged.
 const LOGGED_WAIT_MIN: Duration = Duration::from_secs(2);
 
@@ -40,7 +42,7 @@ pub(crate) struct Splitter<'a> {
     copier: Copier,
     phase: SplitPhase,
     is_flushed: bool,
-    /// Since when this leader waits only for flushes.
+    /// When this leader first waited only for flushes.
     flushes_awaited_since: Option<Instant>,
     /// The present reason to wait, and since when, until it is logged.
     wait: Option<(String, Option<Instant>)>,
@@ -132,8 +134,9 @@ impl<'a> Splitter<'a> {
         }
         self.flush_if_near(shard).await?;
         if shard.is_leader() {
-            let is_patient =
-                self.flushes_awaited_since.is_none_or(|it| it.elapsed() < FLUSH_WAIT_MAX);
+            let is_late = shard.peers().splits.has_seal();
+            let limit = if is_late { LATE_FLUSH_WAIT_MAX } else { FLUSH_WAIT_MAX };
+            let is_patient = self.flushes_awaited_since.is_none_or(|it| it.elapsed() < limit);
             let awaited = unflushed_voter(self.shards, shard, self.is_flushed);
             seal(self.shards, shard, &self.copier.rules, awaited.filter(|_| is_patient)).await?;
         }
@@ -174,10 +177,12 @@ impl<'a> Splitter<'a> {
             (self.shards.topology().node, matches!(next, Ok(Next::Idle | Next::Never)));
         if let Some(shard) = shard.filter(|it| !it.is_leader() || !is_copied(it)) {
             shard.inner.is_prepared.store(false, Ordering::Relaxed);
+            self.flushes_awaited_since = None;
         }
         let awaits_flushes = matches!(next, Err(Wait::Flush(_)));
-        let since = self.flushes_awaited_since.unwrap_or_else(Instant::now);
-        self.flushes_awaited_since = awaits_flushes.then_some(since);
+        if awaits_flushes {
+            self.flushes_awaited_since.get_or_insert_with(Instant::now);
+        }
         let report = shard.filter(|_| !is_idle).map(|shard| {
             let copy = shard.store().preparation().map(|it| (it.copied_bytes, it.total_bytes));
             let (copied_bytes, total_bytes) = copy.unwrap_or_default();
