@@ -28,6 +28,11 @@ def store(key: str, value: bytes, namespace: str = "default") -> models.PutRespo
     return reply
 
 
+def without_positions(reply: str) -> str:
+    """Removes what changes with each log entry, including those of the server's own cleanup."""
+    return re.sub(r'"revision":\{[^}]*\}|"session_?[tT]oken":"[^"]*"', "", reply)
+
+
 class Python(unittest.TestCase):
     def test_raw_values(self) -> None:
         for value in [b"text", b"\xff\x00", b'{"versions": []}', b""]:
@@ -57,9 +62,11 @@ class Python(unittest.TestCase):
         assert request.to_dict() == body
         lines = multiplex.sync(client=client, body=request)
         assert models.MultiplexResponse.from_dict(json.loads(lines)).replies[0].get.versions[0].value.data == "v"
-        assert multiplex.sync(client=client, body=request, sse=True) == f"data: {lines}\n"
+        events = multiplex.sync(client=client, body=request, sse=True)
+        assert without_positions(events) == without_positions(f"data: {lines}\n"), events
         former = json.loads(json.dumps(body).replace("value_of", "valueOf"))
-        assert requests.post(f"{URL}/v1/kv:multiplex", json=former).text == lines
+        reply = requests.post(f"{URL}/v1/kv:multiplex", json=former).text
+        assert without_positions(reply) == without_positions(lines), reply
 
     def test_every_operation_is_generated_and_reads_are_decoded(self) -> None:
         modules = [it.name for it in pkgutil.walk_packages(api.__path__, "tombolo_api.api.") if not it.ispkg]

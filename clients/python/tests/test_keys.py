@@ -151,9 +151,11 @@ def test_a_large_value_is_read_completely(db, key):
 
 
 def test_watch(db, key):
-    db.put(key + "old", "before")
     with db.watch(key, previous=True) as watch:
         assert watch.poll() is None
+        # A watch may begin on a follower that is behind, and so could also see an earlier put.
+        db.put(key + "old", "before")
+        assert watch.poll(PATIENCE).value == b"before"
         start, written = watch.token, db.put(key + "old", "after")
         db.delete(key + "old")
         put, delete = watch.poll(PATIENCE), watch.poll(PATIENCE)

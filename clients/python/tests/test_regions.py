@@ -148,5 +148,10 @@ def patiently(call):
             return [call()]
         except (tombolo.UnavailableError, tombolo.OutcomeUnknownError):
             return None
+        except tombolo.PreconditionError as error:
+            # The time ended before a second region was tried.
+            if error.reason != "SESSION_NOT_CAUGHT_UP":
+                raise
+            return None
 
     return eventually(attempt)[0]

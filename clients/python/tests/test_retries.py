@@ -34,12 +34,12 @@ def eu():
 
 @pytest.fixture
 def db(us, connect, mode):
-    return connect(mode, us.addresses[0])
+    return connect(mode, us.addresses[0], attempt_timeout=PATIENCE)
 
 
 @pytest.fixture
 def world(us, eu, connect, mode):
-    return connect(mode, regions={"us": us.addresses, "eu": eu.addresses})
+    return connect(mode, regions={"us": us.addresses, "eu": eu.addresses}, attempt_timeout=PATIENCE)
 
 
 def request_ids(*regions, method="Put"):
