@@ -17,7 +17,7 @@ use rocksdb::{
     LogLevel, Options, Range, ReadOptions, ReadTier, statistics::StatsLevel,
 };
 use rustix::process::{Resource, getrlimit};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tombolo_core::{ShardId, split::SHARD_IDS_MAX};
 use tombolo_encrypted_env::{ListedFile, cached_env};
 use tombolo_encryption::Keyring;
@@ -25,12 +25,13 @@ use tombolo_sabotage::Bug;
 
 pub(crate) use crate::format::check_format;
 use crate::{
-    StorageError, StoreConfig, blobs, copy, damage,
+    StorageError, StoreConfig, apply, blobs, copy, damage,
     database::Database,
     files::Files,
     format,
     layout::{self, Keys, Meta, STORE_OWNER_KEY},
     pairs::Buffers,
+    pause::CompactionPause,
     shard::{Position, Shard, ShardStore},
     snapshot_install, split,
 };
@@ -39,7 +40,7 @@ use crate::{
 const OPEN_FILES_MAX: u16 = 16_384;
 /// RocksDB does not replace a smaller manifest.
 const MANIFEST_BYTES_MIN: usize = 256 << 10;
-const BLOCK_BYTES: usize = 8 << 10;
+pub(crate) const BLOCK_BYTES: usize = 8 << 10;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 /// LZ4 takes larger steps at negative levels. Files above the last level are a tenth of the data, and
 /// are soon rewritten.
@@ -75,6 +76,9 @@ pub(crate) struct Engine {
     pub(crate) receiving: Mutex<BTreeSet<ShardId>>,
     /// Shared by the copies for splits while they have a portion.
     pub(crate) portions: RwLock<()>,
+    pub(crate) pause: CompactionPause,
+    /// A permit for each thread that may read ahead for a run.
+    pub(crate) readers: Semaphore,
     reserve_bytes: u64,
     /// The latest incarnation for which a copy was attempted. Locked during the attempt.
     pub(crate) copied: Mutex<u32>,
@@ -106,6 +110,8 @@ impl Engine {
             is_read_only: false,
             receiving: Mutex::default(),
             portions: RwLock::default(),
+            pause: CompactionPause::default(),
+            readers: Semaphore::new(apply::READERS_MAX),
             reserve_bytes: config.reserve_bytes,
             copied: Mutex::default(),
             to_renew: Mutex::default(),
@@ -194,7 +200,8 @@ impl Store {
         fs::create_dir_all(&db_dir).map_err(|source| StorageError::io(&db_dir, source))?;
         damage::set_aside(&files, dir, &db_dir)?;
         start_threads(dir)?;
-        let options = db_options(config, &files);
+        let mut options = db_options(config, &files);
+        let pause = CompactionPause::of(&mut options);
         let open = || {
             let db = DB::open(&options, &db_dir).map_err(|error| open_error(dir, &error))?;
             format::upgrade(&db, dir)?;
@@ -219,7 +226,7 @@ impl Store {
         split::clean_leftovers(&db)?;
         files.clean_leftovers(dir)?;
         db.load_inventory(dir)?;
-        Ok(Self { engine: Arc::new(Engine::new(db, dir, options, &config)?) })
+        Ok(Self { engine: Arc::new(Engine { pause, ..Engine::new(db, dir, options, &config)? }) })
     }
 
     /// Returns the version of the store's format.

@@ -53,6 +53,7 @@ mod ledger;
 mod metrics;
 mod namespace_snapshot;
 mod pairs;
+mod pause;
 mod policies;
 mod purge;
 mod read;

@@ -47,6 +47,14 @@ use crate::{
 const LEVEL_0_FILES_MAX: u64 = 8;
 /// The same for a prepared shard's flushes. The copy often ends at its own limit.
 const FLUSH_LEVEL_0_FILES_MAX: u64 = 16;
+/// From this many on, compactions do not pause for a seal.
+const PAUSE_LEVEL_0_FILES_MAX: u64 = 12;
+/// Nor do they for a smaller shard, because they are short.
+const PAUSE_BYTES_MIN: u64 = 4 << 20;
+/// Long enough for the start of the children, and the writes that have waited for them.
+const SEAL_PAUSE: Duration = Duration::from_secs(2);
+/// While a seal is delayed, compactions run for this long between two pauses.
+const PAUSE_DISTANCE: Duration = Duration::from_secs(4);
 /// From this many on, RocksDB compacts level 0, across all keys. New table files cannot pass that compaction.
 const COMPACTING_LEVEL_0_FILES: u64 = 4;
 /// How long finished table files wait for its end.
@@ -136,6 +144,9 @@ impl ShardStore {
     /// If the store cannot be flushed.
     pub fn flush_ahead(&self) -> Result<bool, StorageError> {
         let store = self.store();
+        if store.engine.pause.end().is_none_or(|it| PAUSE_DISTANCE <= it.elapsed()) {
+            self.pause_compactions();
+        }
         // The memtable grows during a long flush.
         for _ in 0..2 {
             if self.sealed().is_some() || store.has_little_to_flush() {
@@ -147,6 +158,16 @@ impl ShardStore {
             store.flush()?;
         }
         Ok(true)
+    }
+
+    /// Leaves the disk to the reads and syncs of a seal, for each of which clients wait.
+    fn pause_compactions(&self) {
+        let is_large = |it: Preparation| it.is_complete && PAUSE_BYTES_MIN <= it.total_bytes;
+        if self.preparation().is_some_and(is_large)
+            && self.store().level_0_files() < PAUSE_LEVEL_0_FILES_MAX
+        {
+            self.inner.engine.pause.begin(SEAL_PAUSE);
+        }
     }
 
     /// Deletes the unfinished children, with drop marks.
@@ -172,6 +193,7 @@ impl ShardStore {
         membership: Option<(Position, Bytes)>,
     ) -> Result<Vec<ShardId>, StorageError> {
         let _copying = self.inner.copying.lock();
+        self.pause_compactions();
         match self.complete_children(children, membership) {
             Ok(()) | Err(StorageError::Sealed { .. }) => {}
             Err(error) => return Err(error),

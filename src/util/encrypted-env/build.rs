@@ -4,7 +4,10 @@
 use std::env;
 
 fn main() {
-    println!("cargo::rerun-if-changed=shim.cc");
+    let files = ["shim.cc", "pacing.cc"];
+    for file in files {
+        println!("cargo::rerun-if-changed={file}");
+    }
     println!("cargo::rerun-if-env-changed=ROCKSDB_CXX_STD");
     let sources = env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR").expect("librocksdb-sys sets it");
     let standard = env::var("ROCKSDB_CXX_STD").unwrap_or_else(|_| "c++20".to_owned());
@@ -20,6 +23,6 @@ fn main() {
         .std(standard.trim_start_matches("-std="))
         .define("NDEBUG", "1")
         .flag(format!("-isystem{sources}/rocksdb/include"))
-        .file("shim.cc")
+        .files(files)
         .compile("tombolo_shim");
 }

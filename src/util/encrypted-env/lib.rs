@@ -2,7 +2,8 @@
 //! the content in AES-256-CTR. RocksDB's checksums are part of the content, and detect damage.
 //!
 //! The C interface of RocksDB cannot define a file system, so `shim.cc` does, and passes the calls through
-//! `ffi` to safe code. Only `ffi`, `hints` and `table_writer` are unsafe; each says why.
+//! `ffi` to safe code. Only `ffi`, `hints`, `pacing` and `table_writer` are unsafe; each says why. The last two
+//! serve plain files too, and are here because they depend on the internals of the bindings.
 //!
 //! RocksDB's own `EncryptedEnv` is not used. It computes huge sizes for files that are shorter than the
 //! header, lets offsets be written twice, writes `LOG` in plain text, and turns the zeros of a torn write
@@ -19,11 +20,13 @@ mod hints;
 mod listing;
 mod manifest;
 mod open_file;
+mod pacing;
 mod rewrite;
 mod table_writer;
 
 pub use crate::{
-    ffi::cached_env, files::EncryptedFiles, listing::ListedFile, table_writer::TableWriter,
+    ffi::cached_env, files::EncryptedFiles, listing::ListedFile, pacing::before_compaction_writes,
+    table_writer::TableWriter,
 };
 
 #[cfg(test)]

@@ -238,6 +238,32 @@ fn a_flush_before_the_seal_waits_while_level_0_is_full() {
 }
 
 #[test]
+fn compactions_pause_for_the_seal_of_a_large_shard_unless_they_are_behind() {
+    let large = usize::try_from(PAUSE_BYTES_MIN).unwrap() + (1 << 20);
+    for (bytes, files) in [(large, 0), (1, 0), (large, PAUSE_LEVEL_0_FILES_MAX)] {
+        let (_dir, store, parent) = new_parent();
+        run_write(&parent, write(1, vec![put("large", incompressible(1, bytes))]));
+        store.flush().unwrap();
+        prepare(&parent, &rules());
+        store.engine.db.set_options(&[("disable_auto_compactions", "true")]).unwrap();
+        store.compact(None, &[0], &[0xff; 4]).unwrap();
+        for _ in 0..files {
+            run_write(&parent, write(1, vec![put("key", "small")]));
+            store.flush().unwrap();
+        }
+        assert_eq!(store.engine.pause.end(), None);
+
+        parent.flush_ahead().unwrap();
+        let before_seal = store.engine.pause.end();
+        build(&parent, &seal(&parent));
+
+        let pauses = (bytes, files) == (large, 0);
+        assert_eq!(before_seal.is_some(), pauses, "{bytes} bytes, {files} files");
+        assert_eq!(before_seal < store.engine.pause.end(), pauses, "{bytes} bytes, {files} files");
+    }
+}
+
+#[test]
 fn a_copy_needs_room_for_two_change_logs() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig { reserve_bytes: u64::MAX, ..StoreConfig::default() };

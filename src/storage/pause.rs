@@ -1,0 +1,72 @@
+//! Pauses compactions for a moment in which clients wait for the disk.
+//!
+//! A pause ends by itself, so no failure of its caller can leave compactions stopped.
+
+use std::{
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use rocksdb::Options;
+use tombolo_encrypted_env::before_compaction_writes;
+
+/// The end of a store's latest pause. Clones share it.
+#[derive(Clone, Default)]
+pub(crate) struct CompactionPause(Arc<Mutex<Option<Instant>>>);
+
+impl CompactionPause {
+    /// Returns the pause of the database that will be opened with these options.
+    pub(crate) fn of(options: &mut Options) -> Self {
+        let pause = Self::default();
+        let shared = pause.clone();
+        before_compaction_writes(options, move || thread::sleep(shared.remaining()));
+        pause
+    }
+
+    /// Begins or renews the pause. A compaction that is already waiting continues for one write.
+    pub(crate) fn begin(&self, length: Duration) {
+        *self.0.lock() = Some(Instant::now() + length);
+    }
+
+    pub(crate) fn end(&self) -> Option<Instant> {
+        *self.0.lock()
+    }
+
+    fn remaining(&self) -> Duration {
+        self.end().map_or(Duration::ZERO, |end| end.saturating_duration_since(Instant::now()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::*;
+
+    #[test]
+    fn a_compaction_ends_after_the_pause() {
+        let (_dir, store, shard) = fresh();
+        for wall in 1..3 {
+            run_write(&shard, write(wall, vec![put("key", "value")]));
+            store.flush().unwrap();
+        }
+
+        store.engine.pause.begin(Duration::from_millis(500));
+        store.engine.db.compact_range(None::<&[u8]>, None::<&[u8]>);
+
+        assert_eq!(store.engine.pause.remaining(), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_flush_does_not_wait() {
+        let (_dir, store, shard) = fresh();
+        run_write(&shard, write(1, vec![put("key", "value")]));
+
+        store.engine.db.set_options(&[("disable_auto_compactions", "true")]).unwrap();
+        store.engine.pause.begin(Duration::from_secs(3600));
+        store.flush().unwrap();
+
+        assert_eq!(store.durable_position(SHARD).unwrap(), shard.applied());
+    }
+}
