@@ -28,9 +28,9 @@ def store(key: str, value: bytes, namespace: str = "default") -> models.PutRespo
     return reply
 
 
-def without_positions(reply: str) -> str:
-    """Removes what changes with each log entry, including those of the server's own cleanup."""
-    return re.sub(r'"revision":\{[^}]*\}|"session_?[tT]oken":"[^"]*"', "", reply)
+def without_revisions(reply: str) -> str:
+    """A revision changes with each log entry, also with those of the server's own cleanup."""
+    return re.sub(r'"revision":\{[^}]*\}', "", reply)
 
 
 class Python(unittest.TestCase):
@@ -63,10 +63,10 @@ class Python(unittest.TestCase):
         lines = multiplex.sync(client=client, body=request)
         assert models.MultiplexResponse.from_dict(json.loads(lines)).replies[0].get.versions[0].value.data == "v"
         events = multiplex.sync(client=client, body=request, sse=True)
-        assert without_positions(events) == without_positions(f"data: {lines}\n"), events
+        assert without_revisions(events) == without_revisions(f"data: {lines}\n"), events
         former = json.loads(json.dumps(body).replace("value_of", "valueOf"))
         reply = requests.post(f"{URL}/v1/kv:multiplex", json=former).text
-        assert without_positions(reply) == without_positions(lines), reply
+        assert without_revisions(reply) == without_revisions(lines), reply
 
     def test_every_operation_is_generated_and_reads_are_decoded(self) -> None:
         modules = [it.name for it in pkgutil.walk_packages(api.__path__, "tombolo_api.api.") if not it.ispkg]
