@@ -11,7 +11,6 @@
 
 mod erase;
 mod format5;
-mod read_ahead;
 mod run;
 mod seal;
 mod tally;
@@ -38,8 +37,8 @@ use tombolo_core::{
 };
 
 pub use self::tally::Activity;
-pub(crate) use self::{read_ahead::READERS_MAX, tally::Tally};
-use self::{read_ahead::Trigger, write_batch::RecordState};
+pub(crate) use self::tally::Tally;
+use self::write_batch::RecordState;
 use crate::{
     Position, ShardStore, StorageError,
     changes::Logged,
@@ -151,7 +150,6 @@ struct Run<'a> {
     batch: Batch,
     keys: Keys,
     read_keys: RefCell<Keys>,
-    trigger: Trigger,
     /// Whether the shard writes chunks and blocks.
     is_packed: bool,
     /// The branch on which the current entry's commands write.

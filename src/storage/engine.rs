@@ -17,7 +17,7 @@ use rocksdb::{
     LogLevel, Options, Range, ReadOptions, ReadTier, statistics::StatsLevel,
 };
 use rustix::process::{Resource, getrlimit};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tombolo_core::{ShardId, split::SHARD_IDS_MAX};
 use tombolo_encrypted_env::{ListedFile, cached_env};
 use tombolo_encryption::Keyring;
@@ -25,7 +25,7 @@ use tombolo_sabotage::Bug;
 
 pub(crate) use crate::format::check_format;
 use crate::{
-    StorageError, StoreConfig, apply, blobs, copy, damage,
+    StorageError, StoreConfig, blobs, copy, damage,
     database::Database,
     files::Files,
     format,
@@ -40,7 +40,7 @@ use crate::{
 const OPEN_FILES_MAX: u16 = 16_384;
 /// RocksDB does not replace a smaller manifest.
 const MANIFEST_BYTES_MIN: usize = 256 << 10;
-pub(crate) const BLOCK_BYTES: usize = 8 << 10;
+const BLOCK_BYTES: usize = 8 << 10;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 /// LZ4 takes larger steps at negative levels. Files above the last level are a tenth of the data, and
 /// are soon rewritten.
@@ -77,8 +77,6 @@ pub(crate) struct Engine {
     /// Shared by the copies for splits while they have a portion.
     pub(crate) portions: RwLock<()>,
     pub(crate) pause: CompactionPause,
-    /// A permit for each thread that may read ahead for a run.
-    pub(crate) readers: Semaphore,
     reserve_bytes: u64,
     /// The latest incarnation for which a copy was attempted. Locked during the attempt.
     pub(crate) copied: Mutex<u32>,
@@ -111,7 +109,6 @@ impl Engine {
             receiving: Mutex::default(),
             portions: RwLock::default(),
             pause: CompactionPause::default(),
-            readers: Semaphore::new(apply::READERS_MAX),
             reserve_bytes: config.reserve_bytes,
             copied: Mutex::default(),
             to_renew: Mutex::default(),

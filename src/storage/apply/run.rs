@@ -29,7 +29,7 @@ use tombolo_sabotage::Bug;
 
 use super::{
     ApplyEntry, ApplyPayload, ChangedRecord, Overlay, Run, StagedChanges, Tally,
-    read_ahead::Trigger, write_batch::RecordState,
+    write_batch::RecordState,
 };
 use crate::{
     StorageError,
@@ -81,7 +81,6 @@ impl<'a> Run<'a> {
             batch: Batch::default(),
             keys: Keys::new(shard.id),
             read_keys: RefCell::new(Keys::new(shard.id)),
-            trigger: Trigger::new(),
             is_packed,
             branch: 0,
             is_format_5: false,
@@ -297,7 +296,7 @@ impl ShardState for Run<'_> {
             return Ok(None);
         }
         let mut keys = self.read_keys.borrow_mut();
-        let record = self.reading_ahead(|| self.shard.read_record(&mut keys, namespace, key))?;
+        let record = self.shard.read_record(&mut keys, namespace, key)?;
         let state = RecordState::new(key, record.as_ref());
         self.overlay.read.borrow_mut().insert(Key::from_slice(keys.record(namespace, key)), state);
         Ok(record)
@@ -320,12 +319,10 @@ impl ShardState for Run<'_> {
             // The run may have removed as many of them as it has changed.
             let limit = limit.saturating_add(changed.len());
             let range = self.read_keys.borrow_mut().range(Kind::Record, namespace, from, to);
-            self.reading_ahead(|| {
-                self.shard.each_pair(range, limit, |key, value| {
-                    let key = Bytes::copy_from_slice(self.shard.user_key(key)?);
-                    found.insert(key, self.shard.decode_record(value)?);
-                    Ok(())
-                })
+            self.shard.each_pair(range, limit, |key, value| {
+                let key = Bytes::copy_from_slice(self.shard.user_key(key)?);
+                found.insert(key, self.shard.decode_record(value)?);
+                Ok(())
             })?;
         }
         for (key, changed) in changed {
