@@ -85,12 +85,23 @@ impl Way {
         })
     }
 
+    async fn ask(&self, case: &Case, request: &str) -> Value {
+        in_time(&case.rpc, self.admin.call(&case.rpc, request)).await
+    }
+
     /// Returns the administrator's reply, if it is as expected and the other user is refused.
     async fn run(&mut self, case: &Case) -> Result<Value, String> {
         let request = self.expand(&case.request);
         let expected: Value = serde_json::from_str(&self.expand(&case.expected)).unwrap();
         let other = in_time(&case.rpc, self.stranger.call(&case.rpc, &request)).await;
-        let mut reply = in_time(&case.rpc, self.admin.call(&case.rpc, &request)).await;
+        let (start, mut reply) = (Instant::now(), self.ask(case, &request).await);
+        // A reply omits, and names, the nodes and shards that take more than a second.
+        let is_partial = |it: &Value| it["unreachable"].as_array().is_some_and(|it| !it.is_empty());
+        let must_be_whole = case.mode == "same" || expected["unreachable"] == 0;
+        while must_be_whole && is_partial(&reply) && start.elapsed() < TIMEOUT {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            reply = self.ask(case, &request).await;
+        }
         if reply["reason"] != expected["reason"] || !self.matches(&reply, &expected) {
             return Err(format!("the reply is {reply}"));
         }

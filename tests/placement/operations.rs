@@ -25,7 +25,11 @@ async fn an_operator_moves_a_replica_adds_more_and_removes_a_node() {
     let (node, shard) = (&cluster.nodes[1], cluster.data_shards()[0]);
     let stable = async || ctl(node, "placement status --wait -o json").await.json();
     assert_eq!(column(&stable().await, "replicas"), json!([3, 3, 3, 1]));
-    ctl(node, "status -o table").await.shows("warning: placement is paused");
+    // An overview may be a few seconds old.
+    wait_until("the status warns of the pause", async || {
+        ctl(node, "status -o table").await.succeeds().contains("warning: placement is paused")
+    })
+    .await;
 
     for (line, problem) in [
         (format!("move {shard} --from 2 --to 4"), "zone"),

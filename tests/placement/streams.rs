@@ -19,7 +19,7 @@ use tombolo_testing::{
     world::reason,
 };
 use tonic::{
-    Request, Status, Streaming,
+    Code, Request, Status, Streaming,
     transport::{Channel, Endpoint},
 };
 
@@ -314,11 +314,18 @@ async fn a_node_without_a_shard_stays_ready_and_names_it_when_its_majority_is_lo
 
     let (node, end) = (&cluster.nodes[other], first_error(&mut watcher.stream).await);
     assert_eq!(reason(&end), "NO_LEADER", "{end:?}");
-    let mut request = Request::new(scan_request());
-    request.set_timeout(Duration::from_secs(3));
-    for status in [end, scan(node, request).await.unwrap_err()] {
-        assert!(status.message().contains(&format!("shard {shard}")), "{status:?}");
-    }
+    let names_shard = |status: &Status| status.message().contains(&format!("shard {shard}"));
+    assert!(names_shard(&end), "{end:?}");
+    wait_until("a scan names the shard", async || {
+        let mut request = Request::new(scan_request());
+        request.set_timeout(Duration::from_secs(3));
+        let status = scan(node, request).await.unwrap_err();
+        // The refusal comes shortly before the deadline, so a stall makes it miss that.
+        let is_late = matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded);
+        assert!(is_late || names_shard(&status), "{status:?}");
+        names_shard(&status)
+    })
+    .await;
     let level = Some(pb::read_consistency::Level::Local(Default::default()));
     let local =
         pb::ScanRequest { consistency: Some(pb::ReadConsistency { level }), ..scan_request() };

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tombolo_core::split::ShardTree;
 use tombolo_proto::v1::{self as pb, kv_service_client::KvServiceClient, read_consistency::Level};
 use tombolo_testing::{
-    SplitStep, US_AND_EU, put_request, random_bytes, values, wait_for_keys, wait_until,
+    SplitStep, TIMEOUT, US_AND_EU, put_request, random_bytes, values, wait_for_keys, wait_until,
     with_links_paused,
     world::{SHARDS, World, held_by, held_by_all, marker, reason, with_home},
 };
@@ -42,10 +42,13 @@ fn brief<T>(message: T) -> Request<T> {
     request
 }
 
+fn put_of(region: &str, key: &str) -> pb::PutRequest {
+    pb::PutRequest { namespace: NAME.into(), ..put_request(key.to_owned(), region.to_owned()) }
+}
+
 async fn put(world: &World, region: &str, key: &str) -> Result<(), Status> {
-    let put =
-        pb::PutRequest { namespace: NAME.into(), ..put_request(key.to_owned(), region.to_owned()) };
-    KvServiceClient::new(world.channel(region).await).put(brief(put)).await.map(drop)
+    let request = brief(put_of(region, key));
+    KvServiceClient::new(world.channel(region).await).put(request).await.map(drop)
 }
 
 async fn read_globally(world: &World, region: &str, key: &str) -> Result<(), Status> {
@@ -60,6 +63,18 @@ async fn write_all(world: &World, region: &str, prefix: &str) {
     for key in keys(world, prefix) {
         let is_written = async || put(world, region, &key).await.is_ok();
         wait_until(&format!("{region} accepts `{key}`"), is_written).await;
+    }
+}
+
+/// As [`write_all`], for tests that count writes. A put that misses its deadline may still be executed.
+async fn write_all_once(world: &World, region: &str, prefix: &str) {
+    for key in keys(world, prefix) {
+        wait_until(&format!("{region} accepts `{key}`"), async || {
+            let mut request = Request::new(put_of(region, &key));
+            request.set_timeout(TIMEOUT);
+            KvServiceClient::new(world.channel(region).await).put(request).await.is_ok()
+        })
+        .await;
     }
 }
 
@@ -202,12 +217,12 @@ async fn a_holder_that_has_split_alone_erases_only_after_its_children_have_hande
     let (us, eu) = (world.client("us"), world.client("eu"));
     wait_for_keys(&us, NAME, 8).await;
     with_links_paused(&us, &eu, async || {
-        write_all(&world, "eu", "unsent").await;
+        write_all_once(&world, "eu", "unsent").await;
         split_alone(&world, "eu").await;
     })
     .await;
     assert_eq!(sealing_key(&world, "eu").await, key);
-    write_all(&world, "eu", "unsent").await;
+    write_all_once(&world, "eu", "unsent").await;
     assert_eq!(writes_to_hand_over(&world).await, 8);
 
     world.update(NAME, held_by(&["us"])).await.unwrap();
@@ -271,7 +286,7 @@ async fn late_writes_of_a_parent_are_listed_once_by_its_children() {
     let world = World::start_with(&US_AND_EU, |_| {}).await;
     world.create(NAME, pb::Rule::Lww, with_home(held_by_all(), "us")).await;
     split_alone(&world, "eu").await;
-    write_all(&world, "us", "late").await;
+    write_all_once(&world, "us", "late").await;
     world.fail_over("eu", NAME).await;
     write_all(&world, "eu", "new").await;
     finish_split(&world).await;

@@ -134,7 +134,12 @@ async fn only_the_catalog_replicates_and_nothing_is_compared_until_both_regions_
         let named = found.unreachable.iter().filter(|it| it.contains("region `eu` must split"));
         assert_eq!((found.shards.len(), named.count()), (0, shards), "{found:?}");
     }
-    verify(&cluster).words("--timeout 2s").await.fails(6, "region `eu` must split it first");
+    // The timeout is also the deadline of each of its calls, which a stall may exceed.
+    wait_until("the comparison names the region that must split", async || {
+        let outcome = verify(&cluster).words("--timeout 2s").await;
+        outcome.error().contains("region `eu` must split it first") && outcome.code == Some(6)
+    })
+    .await;
     // Released commands count the rows that they have compared.
     let request =
         pb::SummarizeNamespaceRequest { namespace: "default".into(), ..Default::default() };

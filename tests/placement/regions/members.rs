@@ -1,5 +1,6 @@
 //! A placed region is seeded, fenced, added again, restored and compared.
 
+use tombolo_client::Client;
 use tombolo_proto::v1::{Membership, region_service_client::RegionServiceClient};
 use tombolo_testing::{
     US_AND_EU, random_bytes, tombolo, values, wait_for_membership,
@@ -7,6 +8,17 @@ use tombolo_testing::{
 };
 
 use super::*;
+
+/// A response lacks the reviews of a node that takes more than a second.
+async fn all_reviews(client: &Client, namespace: Option<&str>) -> pb::ListReviewsResponse {
+    let mut listed = pb::ListReviewsResponse::default();
+    wait_until("all leaders have answered", async || {
+        listed = client.admin().list_reviews(namespace, 100).await.unwrap();
+        listed.unreachable.is_empty()
+    })
+    .await;
+    listed
+}
 
 /// The region us is given only the node of eu that lacks the shard.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -65,8 +77,8 @@ async fn a_fenced_region_starts_over_and_its_writes_for_review_move_with_their_s
 
     cluster.move_replica(data_shard(), cluster.hosts("eu", data_shard())[0], leader).await;
     cluster.make_leader_of(data_shard(), leader).await;
-    let listed = eu.admin().list_reviews(Some(NAME), 10).await.unwrap();
-    assert_eq!((listed.reviews.len(), listed.unreachable.len()), (2, 0), "{listed:?}");
+    let listed = all_reviews(&eu, Some(NAME)).await;
+    assert_eq!(listed.reviews.len(), 2, "{listed:?}");
     eu.namespace(NAME).put(key_in(data_shard(), "new-"), "v").ack_regions(1).await.unwrap();
     world.stop().await;
 }
@@ -246,7 +258,7 @@ async fn a_returning_region_sets_aside_a_namespace_that_only_it_knew() {
 
     world.heal();
     wait_for_membership(&us, "eu", Membership::Active).await;
-    let listed = eu.admin().list_reviews(None, 100).await.unwrap();
+    let listed = all_reviews(&eu, None).await;
     assert!(listed.reviews.iter().any(|it| it.key == key), "{listed:?}");
     let refusal = eu.admin().get_namespace(NAME).await.unwrap_err();
     assert_eq!(refusal.reason(), Some("NAMESPACE_NOT_FOUND"), "{refusal}");
