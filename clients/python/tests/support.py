@@ -3,6 +3,7 @@
 import asyncio
 import atexit
 import contextlib
+import http.client
 import inspect
 import json
 import os
@@ -108,6 +109,14 @@ def free_ports(count: int) -> int:
         _unused_ports = _LOCKS.enter_context(_locked_ports())
     first, _unused_ports = _unused_ports[0], _unused_ports[count:]
     return first
+
+
+def http_get(port, path):
+    """Asks the node with this client port."""
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port + 3, timeout=PATIENCE)) as connection:
+        connection.request("GET", path)
+        response = connection.getresponse()
+        return response.status, response.read().decode()
 
 
 def command(*arguments, check=True):

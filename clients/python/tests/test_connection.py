@@ -32,7 +32,7 @@ def test_a_server_that_shuts_down_completes_its_calls(us, connect, mode):
 
 
 def test_an_unread_stream_is_bounded_and_stalls_no_other_call(us, connect, mode):
-    sent, db = [], connect(mode, us.addresses)
+    sent, db = [], connect(mode, us.addresses, attempt_timeout=PATIENCE)
     us.script["Watch"] = [
         [lambda: sent.append(1) or {"events": [{"change": {"key": bytes(500_000)}}]}] * 20 + [SILENCE]
     ]

@@ -1,12 +1,11 @@
 """A region whose nodes have different shards."""
 
 import contextlib
-import http.client
 import re
 
 import pytest
 
-from support import PATIENCE, command, eventually, free_ports, running
+from support import PATIENCE, command, eventually, free_ports, http_get, running
 from tombolo._topology import shard_of
 
 SETTINGS = [
@@ -34,13 +33,6 @@ def ports(tmp_path_factory):
         for port in ports:
             command("ctl", "placement", "status", "--wait", "-e", f"127.0.0.1:{port}")
         yield ports
-
-
-def http_get(port, path):
-    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port + 3, timeout=PATIENCE)) as connection:
-        connection.request("GET", path)
-        response = connection.getresponse()
-        return response.status, response.read().decode()
 
 
 def is_ready(port):

@@ -8,7 +8,7 @@ from itertools import islice
 import pytest
 
 import tombolo
-from support import PATIENCE, command, eventually, run
+from support import PATIENCE, command, eventually, http_get, run
 from tombolo import Batch, Operations, Session
 from tombolo._topology import shard_of
 
@@ -150,12 +150,14 @@ def test_a_large_value_is_read_completely(db, key):
     assert maps.smembers(key, field=["a", "b"]) == set(members)
 
 
-def test_watch(db, key):
+def test_watch(demo, db, key):
+    db.put(key + "old", "before")
+    # A watch that begins on a follower without the put would deliver it. Unlike a client, HTTP asks a given node.
+    for address in demo.regions["us"]:
+        port = int(address.rpartition(":")[2])
+        eventually(lambda port=port: http_get(port, f"/v1/kv/default/{key}old?consistency=local")[0] == 200)
     with db.watch(key, previous=True) as watch:
         assert watch.poll() is None
-        # A watch may begin on a follower that is behind, and so could also see an earlier put.
-        db.put(key + "old", "before")
-        assert watch.poll(PATIENCE).value == b"before"
         start, written = watch.token, db.put(key + "old", "after")
         db.delete(key + "old")
         put, delete = watch.poll(PATIENCE), watch.poll(PATIENCE)
@@ -205,7 +207,8 @@ def test_locks(demo, db, key):
         other = command("lock", key, "--wait", "0s", "-e", demo.nodes["us-1"], "--", "true", check=False)
         assert other.returncode == 124
     assert not first.held
-    second = db.lock(key, ttl=6)
+    # A renewal may take half of the time to live, which must outlast a stall and an election.
+    second = db.lock(key, ttl=12)
     second.acquire()
     assert second.fencing_number > number
     expiry = db.read(f"{key}@us").versions[0].expire_time

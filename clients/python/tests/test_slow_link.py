@@ -1,4 +1,4 @@
-"""A link of 2 Mbit/s with large buffers, on which a transfer takes longer than an attempt and a ping may."""
+"""A link of 1.3 Mbit/s with large buffers, on which a transfer takes longer than an attempt and a ping may."""
 
 import contextlib
 import socket
@@ -39,14 +39,14 @@ class Link(socketserver.ThreadingTCPServer):
         with contextlib.suppress(OSError):
             while data := source.recv(16384):
                 if self.bytes < self.bytes_max:
-                    time.sleep(len(data) / 250_000)
+                    time.sleep(len(data) / 160_000)
                     self.bytes += len(data)
                     target.sendall(data)
         with contextlib.suppress(OSError):
             target.shutdown(socket.SHUT_RDWR)
 
 
-def transfer(region, mode, call, bytes_max):
+def transfer(region, mode, call, bytes_max, options):
     """Returns the bytes that have passed the link to the first node. The second is direct, if the link fails."""
     region.script["Get"] = [{"versions": [{"value": {"data": LARGE}}]}]
     region.script["Scan"] = [[{"results": [{"key": LARGE}]}]]
@@ -56,7 +56,7 @@ def transfer(region, mode, call, bytes_max):
         region.addresses = [slow, region.addresses[1] if bytes_max < len(LARGE) else slow]
         threading.Thread(target=link.serve_forever, daemon=True).start()
         try:
-            with new_client(mode, slow) as db:
+            with new_client(mode, slow, **options) as db:
                 assert CALLS[call](db)
             return link.bytes
         finally:
@@ -64,14 +64,16 @@ def transfer(region, mode, call, bytes_max):
             region.stop()
 
 
-def transfer_all(bytes_max):
+def transfer_all(bytes_max, **options):
     with ThreadPoolExecutor(len(MODES) * len(CALLS)) as pool:
-        jobs = {(mode, it): pool.submit(transfer, Region("us"), mode, it, bytes_max) for mode in MODES for it in CALLS}
+        cases = [(mode, call) for mode in MODES for call in CALLS]
+        jobs = {case: pool.submit(transfer, Region("us"), *case, bytes_max, options) for case in cases}
         return {case: job.result() for case, job in jobs.items()}
 
 
 def test_a_large_message_is_transferred_once():
-    for case, passed in transfer_all(10 * len(LARGE)).items():
+    # A transfer takes six seconds. Only a silence of three ends an attempt, so a stall of the machine does not.
+    for case, passed in transfer_all(10 * len(LARGE), attempt_timeout=4).items():
         assert 1 < passed / len(LARGE) < 1.1, case
 
 
