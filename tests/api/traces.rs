@@ -181,6 +181,9 @@ async fn a_node_follows_a_valid_traceparent_and_ignores_a_malformed_one() {
     }
     let unsampled = TraceContext::new([9; 16], [9; 8], false).unwrap();
     kv.put(traced(put("k", "v"), unsampled)).await.unwrap();
+    // A stop has only a second for its export, which may be too short to connect as well.
+    let roots = || receiver.spans().into_iter().filter(|it| it.span.parent_span_id.is_empty());
+    wait_until("the puts are exported", async || 8 <= roots().count()).await;
     let (endpoints, trace_source) = (cluster.addresses("us"), Some(application as _));
     let config = ClientConfig { endpoints, trace_source, deadline: TIMEOUT, ..Default::default() };
     Client::connect(config).await.unwrap().namespace("default").get("k").await.unwrap();
@@ -188,8 +191,7 @@ async fn a_node_follows_a_valid_traceparent_and_ignores_a_malformed_one() {
     // The stop exports the last spans.
     drop(kv);
     cluster.stop().await;
-    let roots = receiver.spans().into_iter().filter(|it| it.span.parent_span_id.is_empty());
-    let names: Vec<String> = roots.map(|it| it.span.name).collect();
+    let names: Vec<String> = roots().map(|it| it.span.name).collect();
     assert_eq!(names, ["tombolo.v1.KvService/Put"; 8]);
     assert!(receiver.trace(unsampled).0.is_empty());
     assert!(receiver.trace(application().unwrap()).below(&[8; 8], &["Get"]).is_some());

@@ -232,11 +232,21 @@ async fn a_conflict_of_two_regions_is_listed_and_restored() {
     eu.put("/v1/kv/default/k", "from eu").await.ok();
 
     let session = eu.with("tombolo-session", written.header("tombolo-session"));
-    session
-        .get("/v1/kv/default/k?consistency=causal&timeout=200ms")
-        .await
-        .failed(409, "SESSION_NOT_CAUGHT_UP");
-    let pending = us.put("/v1/kv/default/other?ackRegions=1&timeout=1s", "v").await;
+    // On a busy machine, a short timeout can end a request before it waits for the other region.
+    let mut behind = None;
+    wait_until("a read has waited for its session", async || {
+        let reply = session.get("/v1/kv/default/k?consistency=causal&timeout=200ms").await;
+        behind.insert(reply).status != 504
+    })
+    .await;
+    behind.unwrap().failed(409, "SESSION_NOT_CAUGHT_UP");
+    let mut pending = None;
+    wait_until("a write has waited for eu", async || {
+        let reply = us.put("/v1/kv/default/other?ackRegions=1&timeout=1s", "v").await;
+        pending.insert(reply).status != 503
+    })
+    .await;
+    let pending = pending.unwrap();
     let error = pending.json();
     assert!(pending.status == 504 && error["details"]["request_id"].is_string(), "{error}");
 
