@@ -9,8 +9,8 @@ use tombolo_client::{
     proto::{DataSize, Rule, Verb},
 };
 use tombolo_testing::{
-    Certificates, Cluster, US_AND_EU, create_user, frequent_cleanup, grant, metric, metrics,
-    wait_until,
+    Certificates, Cluster, US_AND_EU, connect_with, create_user, frequent_cleanup, grant, metric,
+    metrics, wait_until,
 };
 
 async fn wait_for_size(client: &Client, name: &str, keys: u64, bytes: u64) {
@@ -117,6 +117,14 @@ async fn only_callers_who_may_read_all_keys_of_a_namespace_get_its_size() {
         grant(Verb::Write, "writable", ""),
     ];
     create_user(&client, "app", grants).await;
+    // Each node checks callers against its own replica, which may be behind.
+    let security = certificates.security_of("us", "app");
+    for address in cluster.addresses("us") {
+        wait_until("the node knows the user", async || {
+            connect_with(vec![address.clone()], &security, None).await.is_ok()
+        })
+        .await;
+    }
     let app = certificates.client_of(&cluster, "us", "app").await;
 
     wait_for_size(&app, "readable", 1, 2).await;
