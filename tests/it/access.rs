@@ -738,7 +738,17 @@ async fn access_control_is_turned_on_node_by_node() {
     };
     assert_eq!(put("app", None).await, Code::Ok);
     assert_eq!(put("stranger", Some(&token)).await, Code::Ok);
-    assert_eq!(put("stranger", None).await, Code::Unauthenticated);
+    // After an election, the second node may lead again, and then decides by itself.
+    wait_until("the first node refuses a stranger", async || {
+        let code = Box::pin(put("stranger", None)).await;
+        if code != Code::Unauthenticated {
+            let groups = second.running().consensus().groups();
+            assert!(groups.iter().any(|it| it.metrics().is_leader), "{code:?}");
+            Box::pin(lead(first, second)).await;
+        }
+        code == Code::Unauthenticated
+    })
+    .await;
 
     let admin = certificates.client_of(&cluster, "us", "admin").await.admin();
     wait_until("the status shows who has no access control", async || {
