@@ -1,10 +1,18 @@
 //! The audit log of running nodes.
 
 use tombolo_audit::{Event, Line};
-use tombolo_client::proto::{Rule, Verb};
-use tombolo_testing::{Cluster, create_user, grant, tombolo, wait_until};
+use tombolo_client::{
+    Client,
+    proto::{Rule, Verb},
+};
+use tombolo_testing::{Cluster, TIMEOUT, create_user, grant, tombolo, wait_until};
 
 use crate::it::access::{connect, protect};
+
+/// A client that does not repeat slow calls. The log has every attempt.
+pub(crate) async fn without_repeats(client: Client) -> Client {
+    client.reconnect(|it| it.attempt_timeout = TIMEOUT).await.expect("the region responds")
+}
 
 /// The lines of a stopped node's log, which must be intact.
 fn lines(data_dir: &std::path::Path) -> Vec<Line> {
@@ -21,7 +29,7 @@ async fn the_audit_log_has_operator_commands_and_the_data_calls_of_selected_name
         config.audit.data_namespaces = vec!["carts".to_owned()];
     })
     .await;
-    let client = cluster.client("us").await;
+    let client = without_repeats(cluster.client("us").await).await;
     client.admin().create_namespace("carts", Rule::Lww).await.expect("created");
     client.admin().create_namespace("carts", Rule::Lww).await.expect_err("it exists");
     for namespace in ["carts", "default"] {
@@ -60,7 +68,7 @@ async fn the_audit_log_has_operator_commands_and_the_data_calls_of_selected_name
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_lines_of_a_command_name_its_target_and_no_secret() {
     let mut cluster = Cluster::start(&[("us", 1)], 1).await;
-    let client = cluster.client("us").await;
+    let client = without_repeats(cluster.client("us").await).await;
     let admin = client.admin();
     admin.create_namespace("carts", Rule::Lww).await.expect("created");
     let (id, secret) = create_user(&client, "app", vec![grant(Verb::Read, "carts", "")]).await;

@@ -168,7 +168,14 @@ async fn fencing_numbers_grow_when_the_namespace_is_created_again_after_the_cloc
 async fn a_waiter_outlasts_an_outage_unless_it_has_a_limit() {
     let mut cluster = Cluster::start(&[("us", 1)], 1).await;
     let client = cluster.client("us").await;
-    let hasty = client.reconnect(|it| it.deadline = Duration::from_secs(2)).await.unwrap();
+    let mut hasty = None;
+    // The deadline also limits connecting.
+    wait_until("the client has connected", async || {
+        hasty = client.reconnect(|it| it.deadline = Duration::from_secs(2)).await.ok();
+        hasty.is_some()
+    })
+    .await;
+    let hasty = hasty.unwrap();
     let take = || hasty.namespace("default").lock("job").ttl(LONG);
     let first = client.namespace("default").lock("job").ttl(LONG).await.unwrap();
     let waiter = tokio::spawn(take().into_future());

@@ -748,7 +748,8 @@ async fn a_watch_that_cannot_be_served_ends_with_the_reason() {
         config.watch.max_watchers = 3;
     })
     .await;
-    let us = cluster.client("us").await;
+    // `retry_limit` leaves no time to repeat a slow attempt.
+    let us = cluster.client("us").await.reconnect(|it| it.attempt_timeout = TIMEOUT).await.unwrap();
     us.admin().create_namespace("orders", proto::Rule::Lww).await.unwrap();
     let token = open(watch(&us, "orders")).await.token().clone();
     let retry_limit = Duration::from_millis(100);
