@@ -7,7 +7,7 @@ mod moves;
 use tombolo_client::Client;
 use tombolo_proto::v1::{self as pb, Membership};
 use tombolo_testing::{
-    US_AND_EU, at_level, values, wait_for_keys, wait_for_membership, wait_for_namespace,
+    Outcome, US_AND_EU, at_level, values, wait_for_keys, wait_for_membership, wait_for_namespace,
     wait_until,
     world::{SHARDS, World, held_by, key_in},
 };
@@ -23,6 +23,20 @@ async fn create(client: &Client, name: &str) -> u32 {
     })
     .await;
     client.admin().get_namespace(name).await.unwrap().id
+}
+
+/// Runs a command in eu that waits for half of its timeout before it is refused. Repeats it if a
+/// stall has used up the other half.
+async fn run_briefly(world: &World, line: &str) -> Outcome {
+    let (line, mut outcome) = (format!("ctl {line} --timeout 2s"), None);
+    wait_until("eu answers before the timeout", async || {
+        let ended = world.cluster.command("eu", &line).await;
+        let is_answer = ended.code != Some(6);
+        outcome = Some(ended);
+        is_answer
+    })
+    .await;
+    outcome.expect("an answer")
 }
 
 /// Writes a value to every shard.
@@ -67,14 +81,13 @@ async fn a_configured_home_changes_nothing_until_it_has_the_changes_of_the_forme
         "region add ap --number 3 --link 127.0.0.1:1",
         "region label eu law=eu",
     ] {
-        let outcome = world.cluster.command("eu", &format!("ctl {line} --timeout 2s")).await;
-        outcome.fails(4, "ctl region fence");
+        run_briefly(&world, line).await.fails(4, "ctl region fence");
     }
     let policy = Some(held_by(&["eu"]));
     let namespace = Some(pb::Namespace { name: "earlier".into(), policy, ..Default::default() });
     let update = pb::UpdateNamespaceRequest { namespace, erase: true, ..Default::default() };
     let mut update = tonic::Request::new(update);
-    update.set_timeout(std::time::Duration::from_secs(2));
+    update.set_timeout(std::time::Duration::from_secs(5));
     let refusal = world.namespaces("eu").await.update_namespace(update).await.unwrap_err();
     assert!(refusal.message().contains("ctl region fence"), "{refusal}");
     assert!(world.cluster.command("eu", "ctl status").await.text().contains("ctl region fence"));

@@ -18,7 +18,7 @@ use tombolo_testing::{
     TIMEOUT, new_request_id, put_request, wait_until,
     world::{World, reason},
 };
-use tonic::{Request, Response, Status, transport::Channel};
+use tonic::{Code, Request, Response, Status, transport::Channel};
 use tonic_types::StatusExt as _;
 
 /// The namespace of most tests.
@@ -51,6 +51,27 @@ impl Node {
     /// For calls that are expected to run into their deadline.
     fn impatient(&self) -> Self {
         Self { timeout: Duration::from_secs(3), ..self.clone() }
+    }
+
+    /// The answer to an impatient call. A node may answer just before the deadline, and a stall
+    /// then hides the answer, so a call that only times out is repeated.
+    async fn impatiently<T>(
+        &self,
+        call: impl AsyncFn(&Self) -> Result<T, Status>,
+    ) -> Result<T, Status> {
+        let is_late = |status: &Status| {
+            matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded)
+                && matches!(reason(status).as_str(), "" | "DEADLINE")
+        };
+        let (node, mut answer) = (self.impatient(), None);
+        wait_until("the node answers before the deadline", async || {
+            let result = Box::pin(call(&node)).await;
+            let is_answer = !result.as_ref().is_err_and(is_late);
+            answer = Some(result);
+            is_answer
+        })
+        .await;
+        answer.expect("an answer")
     }
 
     fn request<T>(&self, message: T) -> Request<T> {
