@@ -119,8 +119,14 @@ async fn a_holder_admits_no_plain_node_until_it_has_erased_the_namespace() {
     world.cluster.nodes[2].start().await;
     world.wait_finished("orders").await;
     let new = world.cluster.join_configured("us", "", plain).await;
-    let refused = world.update("more", encrypted_in(&["us"])).await.unwrap_err();
-    assert!(refused.message().contains("unencrypted files on node 4"), "{refused}");
+    // It has only a second to answer each time.
+    wait_until("node 4 answers", async || {
+        let refused = world.update("more", encrypted_in(&["us"])).await.unwrap_err();
+        let is_named = refused.message().contains("unencrypted files on node 4");
+        assert!(is_named || reason(&refused) == "POLICY_BUSY", "{refused}");
+        is_named
+    })
+    .await;
     world.cluster.nodes[new].stop().await;
     let refused = world.update("more", encrypted_in(&["us"])).await.unwrap_err();
     assert!(refused.message().contains("no answer from node 4"), "{refused}");
