@@ -96,6 +96,7 @@ impl Engine {
         dir: &Path,
         options: Options,
         config: &StoreConfig,
+        pause: CompactionPause,
     ) -> Result<Self, StorageError> {
         let db = Arc::new(db);
         let buffers = Buffers::start(Arc::clone(&db), config);
@@ -108,7 +109,7 @@ impl Engine {
             is_read_only: false,
             receiving: Mutex::default(),
             portions: RwLock::default(),
-            pause: CompactionPause::default(),
+            pause,
             reserve_bytes: config.reserve_bytes,
             copied: Mutex::default(),
             to_renew: Mutex::default(),
@@ -124,7 +125,10 @@ impl Engine {
         db.damage.send_replace(Some("the store is read-only".to_owned()));
         let config =
             StoreConfig { reserve_bytes: 0, record_cache_bytes: 0, ..StoreConfig::default() };
-        Ok(Self { is_read_only: true, ..Self::new(db, dir, options, &config)? })
+        Ok(Self {
+            is_read_only: true,
+            ..Self::new(db, dir, options, &config, CompactionPause::default())?
+        })
     }
 
     /// Opens a damaged store that was set aside in `dir`, to salvage its data.
@@ -223,7 +227,7 @@ impl Store {
         split::clean_leftovers(&db)?;
         files.clean_leftovers(dir)?;
         db.load_inventory(dir)?;
-        Ok(Self { engine: Arc::new(Engine { pause, ..Engine::new(db, dir, options, &config)? }) })
+        Ok(Self { engine: Arc::new(Engine::new(db, dir, options, &config, pause)?) })
     }
 
     /// Returns the version of the store's format.
