@@ -23,7 +23,8 @@ use crate::group::Group;
 use crate::network::client::Transport;
 use crate::reads::has_majority;
 use crate::types::{
-    Membership, bad_data, decode_membership, encode_membership, log_id_from_position, log_id_to_log,
+    Membership, bad_data, decode_membership, encode_membership, log_id_from_position,
+    log_id_to_log, run_blocking,
 };
 
 /// The pause before a voter whose group is not open is asked again.
@@ -59,11 +60,27 @@ impl FirstMembers {
     }
 }
 
+fn is_new(log: &tombolo_raftlog::Group, data: &ShardStore) -> bool {
+    data.position().is_some() && log.state().vote.is_none()
+}
+
+/// Repeats the flush of a new child if that has failed. Once it has a vote, a crash would not let it be built again.
+pub(crate) async fn make_durable(
+    log: &tombolo_raftlog::Group,
+    data: &ShardStore,
+) -> io::Result<()> {
+    if !is_new(log, data) {
+        return Ok(());
+    }
+    let (store, id) = (data.store(), data.id());
+    run_blocking(move || store.durable_position(id)?.map_or_else(|| store.flush(), |_| Ok(())))
+        .await
+}
+
 /// Gives a child that starts for the first time the seal's term, so that its leaders have later ones.
 /// Returns whether it is such a child.
 pub(crate) fn inherit_term(log: &tombolo_raftlog::Group, data: &ShardStore) -> io::Result<bool> {
-    let is_new = data.position().is_some() && log.state().vote.is_none();
-    let Some(seal) = data.applied().filter(|_| is_new) else { return Ok(false) };
+    let Some(seal) = data.applied().filter(|_| is_new(log, data)) else { return Ok(false) };
     // Not committed, because the parent's leader does not lead this group.
     let vote = Vote { term: seal.term, node: seal.node, committed: false };
     log.save_vote(vote, Box::new(drop)).map_err(io::Error::other)?;

@@ -310,6 +310,7 @@ impl Group {
         let (log, source) = (node_log.group(u64::from(shard.0)), store.clone());
         let raft_config = Arc::new(config.raft(shard.0).map_err(io::Error::other)?);
         let data = run_blocking(move || source.shard(shard)).await?;
+        children::make_durable(&log, &data).await?;
         let is_new_child = children::inherit_term(&log, &data)?;
         continue_from_data(&log, &data)?;
         let node = config.node_id;
