@@ -45,7 +45,12 @@ pub(crate) use self::{
 };
 use self::{cache::RecordCache, layers::Layers};
 use crate::{
-    StorageError, database::Database, in_memory, inventory::OldReaders, layout, split::Mirror,
+    StorageError,
+    database::Database,
+    in_memory,
+    inventory::OldReaders,
+    layout,
+    split::{Mirror, NamedRules},
 };
 
 /// A batch with this many pairs gains nothing from the buffer, and merging it would delay readers.
@@ -59,6 +64,7 @@ pub(crate) struct Pairs {
     layers: RwLock<Layers>,
     /// Locked while the shard's keys in RocksDB are being changed. Has the copy for its children.
     writing: Mutex<Option<Mirror>>,
+    pub(crate) named_rules: NamedRules,
     /// The size at which the buffer is written back. At twice this size, runs wait for that.
     full_bytes: AtomicUsize,
     /// Wakes the thread that writes back.

@@ -34,6 +34,11 @@ impl CompactionPause {
         *self.0.lock()
     }
 
+    #[cfg(test)]
+    pub(crate) fn end_at(&self, end: Instant) {
+        *self.0.lock() = Some(end);
+    }
+
     fn remaining(&self) -> Duration {
         self.end().map_or(Duration::ZERO, |end| end.saturating_duration_since(Instant::now()))
     }
@@ -42,20 +47,22 @@ impl CompactionPause {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::*;
+    use crate::{files::tests::Directory, testing::*};
 
     #[test]
     fn a_compaction_ends_after_the_pause() {
-        let (_dir, store, shard) = fresh();
-        for wall in 1..3 {
-            run_write(&shard, write(wall, vec![put("key", "value")]));
+        for is_encrypted in [false, true] {
+            let directory = Directory::new(is_encrypted);
+            drop(directory.filled());
+            let (store, shard) = directory.open();
+            run_write(&shard, write(2, vec![put("small", "value")]));
             store.flush().unwrap();
+
+            store.engine.pause.begin(Duration::from_millis(500));
+            store.engine.db.compact_range(None::<&[u8]>, None::<&[u8]>);
+
+            assert_eq!(store.engine.pause.remaining(), Duration::ZERO, "encrypted: {is_encrypted}");
         }
-
-        store.engine.pause.begin(Duration::from_millis(500));
-        store.engine.db.compact_range(None::<&[u8]>, None::<&[u8]>);
-
-        assert_eq!(store.engine.pause.remaining(), Duration::ZERO);
     }
 
     #[test]

@@ -175,6 +175,8 @@ pub(crate) struct Shard {
     pub(crate) members_at_arrival: Option<Members>,
     /// See [`ShardStore::disk_bytes`].
     pub(crate) disk_bytes: AtomicU64,
+    /// The part of them that a split copies twice.
+    pub(crate) doubled_bytes: AtomicU64,
 }
 
 /// The state that readers see. Updated only after the data is visible.
@@ -241,6 +243,7 @@ impl Shard {
             id,
             pairs: engine.buffers.of(id),
             disk_bytes: AtomicU64::new(engine.disk_bytes(id)),
+            doubled_bytes: AtomicU64::new(engine.doubled_bytes(id)),
             engine,
             view: RwLock::default(),
             applying: Mutex::default(),

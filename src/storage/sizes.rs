@@ -143,13 +143,20 @@ impl ShardStore {
         self.inner.disk_bytes.load(Ordering::Relaxed)
     }
 
-    /// Updates [`disk_bytes`](Self::disk_bytes).
+    /// Like [`disk_bytes`](Self::disk_bytes), for the copy of a split.
+    pub fn split_bytes(&self) -> u64 {
+        self.disk_bytes() + self.inner.doubled_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Updates [`disk_bytes`](Self::disk_bytes) and [`split_bytes`](Self::split_bytes).
     pub fn measure_disk_bytes(&self) {
         // A small shard may have no files yet.
         let memtables = self.store().property(properties::CUR_SIZE_ALL_MEM_TABLES).unwrap_or(0);
         let unflushed = self.inner.view.read().sizes.known_bytes().min(memtables);
         let bytes = self.inner.engine.disk_bytes(self.id()).max(unflushed);
         self.inner.disk_bytes.store(bytes, Ordering::Relaxed);
+        let doubled = self.inner.engine.doubled_bytes(self.id());
+        self.inner.doubled_bytes.store(doubled, Ordering::Relaxed);
     }
 
     /// Returns the size of a namespace, from memory. `None` if the shard was loaded with data of it,

@@ -19,6 +19,7 @@
 mod census;
 mod children;
 mod mirror;
+mod named_rules;
 mod portion;
 mod route;
 mod tables;
@@ -33,7 +34,9 @@ use bytes::Bytes;
 use rocksdb::properties;
 use tombolo_core::{NamespaceId, Rule, ShardId, level, split::ShardTree};
 
-pub(crate) use self::{children::Inherited, mirror::Mirror, tables::clean_leftovers};
+pub(crate) use self::{
+    children::Inherited, mirror::Mirror, named_rules::NamedRules, tables::clean_leftovers,
+};
 use self::{portion::Portion, route::Router};
 use crate::{
     Position, ShardStore, StorageError, Store,
@@ -110,8 +113,7 @@ impl ShardStore {
     /// rules of its seal. The calling thread takes locks that writes need, so it must have normal priority.
     /// It reads about `bytes_max` at most, or 512 KiB if that is more, and can take several seconds.
     ///
-    /// Keep calling it until the seal: a write in a namespace whose rule the copy has not been given
-    /// abandons it.
+    /// Keep calling it until the seal, because an erasure abandons the copy.
     ///
     /// # Errors
     /// [`StorageError::InsufficientSpace`] without room for the copy, [`StorageError::Sealed`] if the user
@@ -246,10 +248,10 @@ impl ShardStore {
         }
         self.abandon_preparation()?;
         let (engine, total_bytes) = (&shard.engine, shard.engine.disk_bytes(shard.id));
-        let (router, has_room) = (
-            Router::new(tree, shard.id, rules)?,
-            self.check_room(total_bytes + self.doubled_bytes()),
-        );
+        // It includes trimmed changes, so it must not stop a sealed shard.
+        let doubled = if self.sealed().is_some() { 0 } else { engine.doubled_bytes(shard.id) };
+        let (router, has_room) =
+            (Router::new(tree, shard.id, rules)?, self.check_room(total_bytes + doubled));
         format::allow_level(&engine.db, level::THIRD)?;
         let (open, stored) = (engine.shards.lock(), self.store().stored_shards());
         let is_free = |id: &ShardId| {
@@ -271,16 +273,6 @@ impl ShardStore {
         let (is_sealed, mut mirror) = (self.sealed().is_some(), shard.pairs.lock_mirror());
         *mirror = Some(Mirror::begin(&engine.db, router, targets, is_sealed)?);
         Ok(true)
-    }
-
-    /// The size of what both children get. It includes trimmed changes, so it must not stop a sealed shard.
-    fn doubled_bytes(&self) -> u64 {
-        if self.sealed().is_some() {
-            return 0;
-        }
-        let (engine, mut keys) = (&self.inner.engine, Keys::new(self.id()));
-        let ranges = [Kind::Change, Kind::Dedup, Kind::DedupBlock].map(|it| keys.kind_range(it));
-        engine.with_blobs(ranges.iter().map(|it| engine.table_bytes_in(it)).sum())
     }
 
     /// A sealed shard may use the reserve, because its keys are unavailable until it has children.
@@ -376,6 +368,13 @@ impl Store {
 }
 
 impl Engine {
+    /// The size of what both children of a shard get.
+    pub(crate) fn doubled_bytes(&self, shard: ShardId) -> u64 {
+        let mut keys = Keys::new(shard);
+        let ranges = [Kind::Change, Kind::Dedup, Kind::DedupBlock].map(|it| keys.kind_range(it));
+        self.with_blobs(ranges.iter().map(|it| self.table_bytes_in(it)).sum())
+    }
+
     /// Deletes a shard if it is an unfinished child. The caller has locked `shards`, so no copy begins.
     pub(crate) fn abandon_copy(&self, child: ShardId) -> Result<(), StorageError> {
         let Some(parent) = self.db.inventory.lock().source_of(child) else { return Ok(()) };

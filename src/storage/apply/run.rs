@@ -148,6 +148,7 @@ impl<'a> Run<'a> {
                 (self.level, self.branch) = (level, branch);
                 let mut outcomes = Vec::with_capacity(commands.len());
                 for command in &commands {
+                    self.shard.pairs.named_rules.note(command);
                     outcomes.push(execute(self, command)?);
                     self.tally.count_command(command, std::mem::take(&mut self.changed_records));
                     if let Some(failure) = self.failure.take() {

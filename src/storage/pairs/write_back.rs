@@ -17,7 +17,7 @@ use tombolo_core::ShardId;
 use tombolo_tasks::Tasks;
 
 use super::{Pairs, cache::RecordCache};
-use crate::{StorageError, StoreConfig, database::Database};
+use crate::{StorageError, StoreConfig, database::Database, split::NamedRules};
 
 /// The size at which a buffer is written back, if the node has memory for it. Larger batches are no
 /// faster.
@@ -69,6 +69,7 @@ impl Buffers {
                 cache: Arc::clone(&self.cache),
                 layers: RwLock::default(),
                 writing: Mutex::default(),
+                named_rules: NamedRules::default(),
                 full_bytes: AtomicUsize::default(),
                 wake: self.wake.clone(),
             })

@@ -201,6 +201,7 @@ impl Mirror {
         ranges: &[Range<Vec<u8>>],
         pairs: impl Iterator<Item = (&'a Key, &'a Option<Bytes>)>,
     ) -> Result<(), RouteError> {
+        parent.named_rules.complete(&mut self.router);
         let (mut writes, mut keys) = (Writes::new(&self.router), Keys::new(parent.shard));
         for range in ranges.iter().filter(|it| route::is_trim(it)) {
             if range.start < self.next {

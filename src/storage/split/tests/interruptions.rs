@@ -83,13 +83,24 @@ fn an_erasure_a_snapshot_and_a_drop_abandon_the_copy() {
 }
 
 #[test]
+fn a_copy_follows_the_writes_in_a_namespace_that_is_new_to_it() {
+    let (_dir, store, parent) = filled();
+    prepare(&parent, &Rules::from([(LWW, Rule::Lww)]));
+
+    (0..16).for_each(|member| _ = run_write(&parent, insert(member % 4, member)));
+    store.flush().unwrap();
+
+    assert!(parent.preparation().is_some_and(|it| it.is_complete));
+    build(&parent, &seal(&parent));
+    assert_eq!(store.dropped_shards(), [].into());
+}
+
+#[test]
 fn a_copy_waits_for_an_unknown_rule_and_begins_again_after_a_wrong_one() {
     let (_dir, store, parent) = filled();
     let mut known = Rules::from([(LWW, Rule::Lww)]);
-    prepare(&parent, &known);
     (0..16).for_each(|member| _ = run_write(&parent, insert(0, member)));
     store.flush().unwrap();
-    assert_abandoned(&parent);
     assert_eq!(prepare(&parent, &known), PrepareStep::UnknownRule(SETS));
 
     known.insert(SETS, Rule::Lww);
@@ -264,6 +275,25 @@ fn compactions_pause_for_the_seal_of_a_large_shard_unless_they_are_behind() {
 }
 
 #[test]
+fn compactions_run_between_the_pauses_for_a_delayed_seal() {
+    let (_dir, store, parent) = new_parent();
+    let large = usize::try_from(PAUSE_BYTES_MIN).unwrap() + (1 << 20);
+    run_write(&parent, write(1, vec![put("large", incompressible(1, large))]));
+    store.flush().unwrap();
+    prepare(&parent, &rules());
+    store.compact(None, &[0], &[0xff; 4]).unwrap();
+    let is_renewed = |end| {
+        store.engine.pause.end_at(end);
+        parent.flush_ahead().unwrap();
+        store.engine.pause.end() != Some(end)
+    };
+
+    let ended = Instant::now();
+    assert!(!is_renewed(ended) || PAUSE_DISTANCE <= ended.elapsed());
+    assert!(is_renewed(ended.checked_sub(PAUSE_DISTANCE).unwrap()));
+}
+
+#[test]
 fn a_copy_needs_room_for_two_change_logs() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig { reserve_bytes: u64::MAX, ..StoreConfig::default() };
@@ -280,6 +310,8 @@ fn a_copy_needs_room_for_two_change_logs() {
         panic!("{refused:?}");
     };
     assert!(parent.inner.engine.disk_bytes(PARENT) < needed_bytes);
+    parent.measure_disk_bytes();
+    assert!(parent.disk_bytes() * 3 / 2 < parent.split_bytes());
 }
 
 #[test]
