@@ -2883,6 +2883,9 @@ pub struct ShardStatus {
     /// Why the members cannot be changed yet.
     #[prost(string, tag = "12")]
     pub waits_for: ::prost::alloc::string::String,
+    /// The room that a split of the leader's replica needs.
+    #[prost(uint64, tag = "13")]
+    pub split_bytes: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CopiedBytes {

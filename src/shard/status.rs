@@ -29,6 +29,8 @@ pub struct ShardStatus {
     pub group: GroupReport,
     /// Why the members cannot be changed yet; empty if nothing waits.
     pub waits_for: String,
+    /// The room that a split of the leader's replica needs.
+    pub split_bytes: u64,
 }
 
 /// What other nodes have reported.
@@ -116,6 +118,7 @@ impl Shards {
                     .collect(),
             },
             waits_for: metrics.waits_for.unwrap_or_default(),
+            split_bytes: shard.store().split_bytes(),
         })
     }
 
@@ -176,11 +179,19 @@ mod tests {
             (9, 1, 4, None),
             (10, 2, 5, Some(2)),
         ] {
-            let (member, quota_sizes, group, waits_for) = Default::default();
+            let (member, quota_sizes, group, waits_for, split_bytes) = Default::default();
             let now = start + Duration::from_secs(seconds);
             statuses.record(
                 shard,
-                ShardStatus { leader: NodeId(leader), term, member, quota_sizes, group, waits_for },
+                ShardStatus {
+                    leader: NodeId(leader),
+                    term,
+                    member,
+                    quota_sizes,
+                    group,
+                    waits_for,
+                    split_bytes,
+                },
                 now,
             );
             assert_eq!(statuses.read(shard, now, |it| it.leader.0), expected, "after {seconds} s");

@@ -101,6 +101,7 @@ fn encode(id: ShardId, status: ShardStatus) -> pb::ShardStatus {
         bytes,
         copies: copied_bytes.into_iter().map(copy).collect(),
         waits_for: status.waits_for,
+        split_bytes: status.split_bytes,
     }
 }
 
@@ -123,6 +124,7 @@ fn decode(leader: NodeId, status: pb::ShardStatus) -> Option<(ShardId, ShardStat
             copied_bytes: status.copies.iter().map(|it| (NodeId(it.node_id), it.bytes)).collect(),
         },
         waits_for: status.waits_for,
+        split_bytes: status.split_bytes,
     };
     Some((ShardId(status.shard.try_into().ok()?), decoded))
 }

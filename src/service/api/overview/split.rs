@@ -14,7 +14,11 @@ impl Overview {
         let shards = self.gateway.shards();
         let (progress, survey) = (shards.split_progress(), shards.survey_region());
         let map = shards.topology().splits.map();
-        let size = |id: &ShardId| if map.is_leaf(*id) { survey.bytes(*id) } else { 0 };
+        let size = |&id: &ShardId| {
+            // A leader of an earlier release reports only the size of its replica.
+            let status = shards.status_of(id).filter(|_| map.is_leaf(id));
+            status.map_or(0, |it| it.split_bytes.max(it.group.bytes))
+        };
         let lacks_room = |(_, node): &(&NodeId, &NodeStatus)| {
             let free = node.disk_free_bytes.saturating_sub(node.reserve_bytes);
             node.disk_bytes > 0 && node.replicas.iter().any(|id| free < size(id))
