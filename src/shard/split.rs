@@ -18,6 +18,7 @@ mod replace;
 mod seal;
 mod splitter;
 mod state;
+mod stopwatch;
 mod wait;
 
 use std::{collections::BTreeMap, sync::atomic::Ordering};

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, timeout};
 use tombolo_core::{MemberState, NamespaceId, Rule};
-use tombolo_storage::PrepareStep;
+use tombolo_storage::{Preparation, PrepareStep};
 use tombolo_tasks::blocking;
 
 use super::wait::Wait;
@@ -24,6 +24,7 @@ pub(super) type Rules = BTreeMap<NamespaceId, Rule>;
 /// Drives the copy of one shard.
 #[derive(Default)]
 pub(super) struct Copier {
+    /// A namespace that is deleted keeps its rule, so that the copy stays valid.
     pub(super) rules: Arc<Rules>,
     /// Whether the last step has copied something, and so had the rules that it needed.
     is_advancing: bool,
@@ -31,9 +32,25 @@ pub(super) struct Copier {
     applied: Option<(u64, Instant)>,
     /// Since when every step has found the data store busy.
     busy_since: Option<Instant>,
+    /// How far the latest copy has come.
+    copied_bytes: u64,
+    /// The same for the longest abandoned one.
+    abandoned_bytes: u64,
 }
 
 impl Copier {
+    /// Whether the copy only makes up for an abandoned one. Frequent erasures can keep it there for ever.
+    pub(super) const fn is_repeating(&self) -> bool {
+        self.copied_bytes < self.abandoned_bytes
+    }
+
+    fn observe(&mut self, copy: Option<Preparation>) {
+        if copy.is_none() {
+            self.abandoned_bytes = self.abandoned_bytes.max(self.copied_bytes);
+        }
+        self.copied_bytes = copy.map_or(0, |it| it.copied_bytes);
+    }
+
     /// Takes one step. Returns the pause before the next one, or `None` if the copy is complete.
     pub(super) async fn step(
         &mut self,
@@ -44,6 +61,8 @@ impl Copier {
         let is_urgent = shard.is_sealed();
         if !is_urgent {
             check_room(shards, shard).await?;
+            let listed = shards.catalog().current();
+            Arc::make_mut(&mut self.rules).extend(listed.iter().map(|it| (it.id, it.rule)));
             if !std::mem::take(&mut self.is_advancing) {
                 self.update_rules(shards, shard).await?;
             }
@@ -52,7 +71,9 @@ impl Copier {
         let (tree, begun) = (shards.topology().tree(), Instant::now());
         let rate = shards.topology().placement.split_bytes_per_second;
         let bytes_max = if is_urgent { u64::MAX } else { rate.saturating_mul(STEP_SECONDS) };
+        self.observe(store.preparation());
         let step = blocking(move || store.prepare_step(tree, &rules, bytes_max)).await?;
+        self.observe(shard.store().preparation());
         // The roster would not wait for the children of a sealed replica that reports a reason.
         if self.stays_busy(step, begun) && !is_urgent {
             return Err(Wait::BusyStore);
@@ -85,11 +106,10 @@ impl Copier {
         time.saturating_sub(work).max(rest)
     }
 
-    /// A namespace that is deleted keeps its rule, so that the copy stays valid.
+    /// Finds rules for the stored namespaces that the catalog does not list.
     async fn update_rules(&mut self, shards: &Shards, shard: &Shard) -> Result<(), Wait> {
         let (rules, store) = (Arc::make_mut(&mut self.rules), shard.store().clone());
         let mut unknown = blocking(move || store.namespaces()).await?;
-        rules.extend(shards.catalog().current().iter().map(|it| (it.id, it.rule)));
         unknown.retain(|id| !id.is_system() && !rules.contains_key(id));
         let catalog = shards.catalog_shard();
         if unknown.is_empty() || !catalog.has_caught_up() {
@@ -144,5 +164,16 @@ mod tests {
         let steps = [(0, busy), (1, busy), (2, copied), (3, busy), (4, busy)];
         let reported = steps.map(|(time, it)| copier.stays_busy(it, start + time * BUSY_TIME_MAX));
         assert_eq!(reported, [false, true, false, false, true]);
+    }
+
+    #[test]
+    fn a_copy_is_a_repetition_until_it_has_passed_all_abandoned_ones() {
+        let mut copier = Copier::default();
+        let copies = [None, Some(6), Some(5), None, Some(2), None, Some(4), Some(7)];
+        let repeating = copies.map(|bytes| {
+            copier.observe(bytes.map(|it| Preparation { copied_bytes: it, ..Default::default() }));
+            copier.is_repeating()
+        });
+        assert_eq!(repeating, [false, false, false, true, true, true, true, false]);
     }
 }

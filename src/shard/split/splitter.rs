@@ -12,6 +12,7 @@ use super::{
     children::Children,
     prepare::{Copier, abandon},
     seal::{is_seal_near, seal, unflushed_voter},
+    stopwatch::Stopwatch,
     wait::Wait,
 };
 use crate::{shard::Shard, shards::Shards};
@@ -42,8 +43,8 @@ pub(crate) struct Splitter<'a> {
     copier: Copier,
     phase: SplitPhase,
     is_flushed: bool,
-    /// When this leader first waited only for flushes.
-    flushes_awaited_since: Option<Instant>,
+    /// How long this leader has waited only for flushes.
+    flush_wait: Stopwatch,
     /// The present reason to wait, and since when, until it is logged.
     wait: Option<(String, Option<Instant>)>,
 }
@@ -63,7 +64,7 @@ impl<'a> Splitter<'a> {
             copier: Copier::default(),
             phase: SplitPhase::Queued,
             is_flushed: false,
-            flushes_awaited_since: None,
+            flush_wait: Stopwatch::default(),
             wait: None,
         }
     }
@@ -136,7 +137,7 @@ impl<'a> Splitter<'a> {
         if shard.is_leader() {
             let is_late = shard.peers().splits.has_seal();
             let limit = if is_late { LATE_FLUSH_WAIT_MAX } else { FLUSH_WAIT_MAX };
-            let is_patient = self.flushes_awaited_since.is_none_or(|it| it.elapsed() < limit);
+            let is_patient = self.flush_wait.total < limit;
             let awaited = unflushed_voter(self.shards, shard, self.is_flushed);
             seal(self.shards, shard, &self.copier.rules, awaited.filter(|_| is_patient)).await?;
         }
@@ -177,17 +178,17 @@ impl<'a> Splitter<'a> {
             (self.shards.topology().node, matches!(next, Ok(Next::Idle | Next::Never)));
         if let Some(shard) = shard.filter(|it| !it.is_leader() || !is_copied(it)) {
             shard.inner.is_prepared.store(false, Ordering::Relaxed);
-            self.flushes_awaited_since = None;
+            self.flush_wait = Stopwatch::default();
         }
         let awaits_flushes = matches!(next, Err(Wait::Flush(_)));
-        if awaits_flushes {
-            self.flushes_awaited_since.get_or_insert_with(Instant::now);
-        }
+        self.flush_wait.set(awaits_flushes, Instant::now());
         let report = shard.filter(|_| !is_idle).map(|shard| {
             let copy = shard.store().preparation().map(|it| (it.copied_bytes, it.total_bytes));
             let (copied_bytes, total_bytes) = copy.unwrap_or_default();
-            let waits_for = next.as_ref().err().and_then(|it| it.describe(node, self.id));
             let phase = SplitPhase::of_replica(is_copied(shard), shard.is_sealed());
+            let is_repeating = phase == SplitPhase::Preparing && self.copier.is_repeating();
+            let wait = next.as_ref().err().or(is_repeating.then_some(&Wait::Repetition));
+            let waits_for = wait.and_then(|it| it.describe(node, self.id));
             let is_flushed = self.is_flushed && phase == SplitPhase::Prepared;
             ShardSplit { phase, copied_bytes, total_bytes, waits_for, is_flushed, awaits_flushes }
         });

@@ -14,6 +14,8 @@ pub(crate) enum Wait {
     NoData,
     NoRoom,
     BusyStore,
+    /// The copy has not reached the point at which an earlier one was abandoned.
+    Repetition,
     UnknownRule(NamespaceId),
     Restore,
     Clients,
@@ -36,6 +38,7 @@ impl Wait {
             Self::BusyStore => {
                 format!("node {node} must flush and compact before it copies more of shard {shard}")
             }
+            Self::Repetition => format!("node {node} repeats its copy of shard {shard}"),
             Self::UnknownRule(id) => {
                 format!("shard {shard} has namespace {id}, which the catalog of node {node} lacks")
             }
