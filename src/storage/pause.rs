@@ -55,8 +55,11 @@ mod tests {
             let directory = Directory::new(is_encrypted);
             drop(directory.filled());
             let (store, shard) = directory.open();
-            run_write(&shard, write(2, vec![put("small", "value")]));
-            store.flush().unwrap();
+            store.engine.db.set_options(&[("disable_auto_compactions", "true")]).unwrap();
+            for wall in 2..4 {
+                run_write(&shard, write(wall, vec![put("key", "value")]));
+                store.flush().unwrap();
+            }
 
             store.engine.pause.begin(Duration::from_millis(500));
             store.engine.db.compact_range(None::<&[u8]>, None::<&[u8]>);
