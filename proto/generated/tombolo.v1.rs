@@ -7916,10 +7916,10 @@ pub struct SplitProgress {
     /// For how long the split has made no progress; 0 if it is finished.
     #[prost(double, tag = "5")]
     pub idle_seconds: f64,
-    /// The free disk space that a node needs for a split: the estimated size of the largest shard.
+    /// The free disk space that a node needs for a split: the estimated size of the largest copy.
     #[prost(uint64, tag = "6")]
     pub room_bytes: u64,
-    /// The nodes with less free space than the largest shard that they host.
+    /// The nodes with less free space than the largest copy that they must make.
     #[prost(uint64, repeated, tag = "7")]
     pub nodes_without_room: ::prost::alloc::vec::Vec<u64>,
 }
