@@ -10,13 +10,13 @@
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use tombolo_core::ShardId;
+use tombolo_core::{NamespaceId, ShardId};
 
 use super::{
     PrepareStep, Rules,
     census::Census,
     portion::{Plan, Portion, TABLE_BYTES_MAX, TABLE_BYTES_MIN},
-    route::{self, RouteError, Router, Writes},
+    route::{self, Route, RouteError, Router, Writes},
 };
 use crate::{
     StorageError,
@@ -32,6 +32,8 @@ pub(crate) struct Mirror {
     /// The children that are written.
     pub(super) targets: [Option<ShardId>; 2],
     pub(super) census: Census,
+    /// The namespaces whose rule has decided where a pair goes.
+    routed: BTreeSet<NamespaceId>,
     /// The first key of the parent that the copy has not passed.
     next: Vec<u8>,
     /// The bytes that the parent has written ahead of the copy, in the kind of keys that this is passing.
@@ -70,6 +72,7 @@ impl Mirror {
             router: Arc::new(router),
             targets,
             census: Census::default(),
+            routed: BTreeSet::new(),
             backlog_bytes: 0,
             suits_tables: false,
             has_tables: false,
@@ -126,15 +129,23 @@ impl Mirror {
         !self.is_broken && self.next == layout::shard_end(self.router.parent)
     }
 
-    /// Adds rules. Returns false if the copy must begin again.
+    /// Adds or replaces rules, because nodes differ on those of deleted namespaces. Returns false if the copy must
+    /// begin again.
     pub(super) fn continue_with(&mut self, rules: &Rules) -> bool {
         for (&namespace, &rule) in rules {
-            match self.router.rules.get(&namespace) {
-                Some(used) => self.is_broken |= used.is_typed() != rule.is_typed(),
-                None => Arc::make_mut(&mut self.router).rules.extend([(namespace, rule)]),
+            if self.router.rules.get(&namespace).is_none_or(|it| it.is_typed() != rule.is_typed()) {
+                self.is_broken |= self.routed.contains(&namespace);
+                Arc::make_mut(&mut self.router).rules.insert(namespace, rule);
             }
         }
         !self.is_broken
+    }
+
+    fn count(&mut self, route: Route) {
+        self.census.add(route);
+        if let Route::One { namespace, .. } = route {
+            self.routed.insert(namespace);
+        }
     }
 
     /// Plans the next portion, unless the copy is complete. Only one in batches may exceed `bytes_max`.
@@ -183,7 +194,7 @@ impl Mirror {
         tables.as_ref().map_or(Ok(()), |it| it.ingest(self.targets))?;
         self.write(writes)?;
         self.suits_tables = *suits_tables;
-        routes.iter().for_each(|&(_, route)| self.census.add(route));
+        routes.iter().for_each(|&(_, route)| self.count(route));
         if self.next.get(..PREFIX_BYTES) != keys.end.get(..PREFIX_BYTES) {
             self.backlog_bytes = 0;
         } else if let PrepareStep::Copied { bytes } = outcome
@@ -241,7 +252,7 @@ impl Mirror {
             self.census.remove(self.router.route(key, Some(&old))?);
         }
         let route = self.router.route(key, value)?;
-        self.census.add(route);
+        self.count(route);
         writes.set(route, key, value);
         Ok(())
     }

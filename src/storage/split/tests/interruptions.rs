@@ -96,6 +96,16 @@ fn a_copy_follows_the_writes_in_a_namespace_that_is_new_to_it() {
 }
 
 #[test]
+fn a_copy_outlasts_a_seal_with_another_rule_for_a_namespace_without_keys() {
+    let (_dir, store, parent) = filled();
+    prepare(&parent, &Rules::from([(LWW, Rule::Lww), (SETS, Rule::Lww)]));
+
+    build(&parent, &seal(&parent));
+
+    assert_eq!(store.dropped_shards(), [].into());
+}
+
+#[test]
 fn a_copy_waits_for_an_unknown_rule_and_begins_again_after_a_wrong_one() {
     let (_dir, store, parent) = filled();
     let mut known = Rules::from([(LWW, Rule::Lww)]);
