@@ -36,16 +36,18 @@ pub(super) struct Copier {
     copied_bytes: u64,
     /// The same for the longest abandoned one.
     abandoned_bytes: u64,
+    abandoned_copies: u32,
 }
 
 impl Copier {
-    /// Whether the copy only makes up for an abandoned one. Frequent erasures can keep it there for ever.
+    /// Whether the copy only makes up for several abandoned ones. Frequent erasures can keep it there for ever.
     pub(super) const fn is_repeating(&self) -> bool {
-        self.copied_bytes < self.abandoned_bytes
+        1 < self.abandoned_copies && self.copied_bytes < self.abandoned_bytes
     }
 
     fn observe(&mut self, copy: Option<Preparation>) {
-        if copy.is_none() {
+        if copy.is_none() && self.copied_bytes > 0 {
+            self.abandoned_copies = self.abandoned_copies.saturating_add(1);
             self.abandoned_bytes = self.abandoned_bytes.max(self.copied_bytes);
         }
         self.copied_bytes = copy.map_or(0, |it| it.copied_bytes);
@@ -167,13 +169,13 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_a_repetition_until_it_has_passed_all_abandoned_ones() {
+    fn a_third_copy_is_a_repetition_until_it_has_passed_the_abandoned_ones() {
         let mut copier = Copier::default();
-        let copies = [None, Some(6), Some(5), None, Some(2), None, Some(4), Some(7)];
+        let copies = [None, Some(6), None, None, Some(2), None, Some(4), Some(7)];
         let repeating = copies.map(|bytes| {
             copier.observe(bytes.map(|it| Preparation { copied_bytes: it, ..Default::default() }));
             copier.is_repeating()
         });
-        assert_eq!(repeating, [false, false, false, true, true, true, true, false]);
+        assert_eq!(repeating, [false, false, false, false, false, true, true, false]);
     }
 }

@@ -14,7 +14,7 @@ pub(crate) enum Wait {
     NoData,
     NoRoom,
     BusyStore,
-    /// The copy has not reached the point at which an earlier one was abandoned.
+    /// The copy has not reached the point at which earlier ones were abandoned.
     Repetition,
     UnknownRule(NamespaceId),
     Restore,
