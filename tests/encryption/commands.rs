@@ -19,8 +19,8 @@ fn data_keys(node: &Value) -> Vec<u64> {
     keys.iter().map(|it| it["id"].as_u64().unwrap()).collect()
 }
 
-/// Runs `ctl` until its output shows that the running nodes have answered. A command goes on
-/// without a node that takes more than half a second.
+/// Runs `ctl` until its output shows that the running nodes have answered. `ctl` skips a node
+/// that takes more than half a second.
 async fn ctl_until(address: &str, line: &str, is_complete: impl Fn(&str) -> bool) -> Outcome {
     let mut outcome = None;
     wait_until(&format!("the nodes answer `ctl {line}`"), async || {
