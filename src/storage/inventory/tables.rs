@@ -129,16 +129,16 @@ impl Store {
         !self.engine.db.held.lock().is_empty()
     }
 
-    /// Frees the space of one of those files. Returns false if there was none. Blocks on disk I/O.
-    pub fn release_file(&self) -> bool {
-        let file = self.engine.db.held.lock().pop();
-        file.is_some()
+    /// Frees the space of one of those files. Returns its size, if there was one. Blocks on disk I/O.
+    pub fn release_file(&self) -> Option<u64> {
+        let file = self.engine.db.held.lock().pop()?;
+        Some(file.metadata().map_or(0, |it| it.len()))
     }
 
     /// Frees the files of all drops that have a mark.
     pub(crate) fn release_files(&self) {
         // A drop has this lock from before its mark until it holds its files.
         drop(self.engine.db.compacting.read());
-        while self.release_file() {}
+        while self.release_file().is_some() {}
     }
 }

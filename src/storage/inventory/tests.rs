@@ -135,7 +135,8 @@ fn a_drop_removes_its_table_files_and_returns_their_space_one_by_one() {
         assert_eq!(dump(&store.shard(SHARD).unwrap()), empty());
         assert_eq!(ids.map(|id| dump(&store.shard(id).unwrap())), kept);
     }
-    assert_eq!((0..999).take_while(|_| store.release_file()).count(), files.len());
+    let sizes = Vec::from_iter((0..999).map_while(|_| store.release_file()));
+    assert!(sizes.len() == files.len() && !sizes.contains(&0), "{sizes:?}");
     assert!(!store.holds_files());
 }
 

@@ -19,10 +19,16 @@ const QUIET_TIME: Duration = Duration::from_secs(3);
 /// twice its size, and compactions need some, too.
 const SPLIT_ROOM_FACTOR: u64 = 3;
 
-/// The syncs of the Raft log wait while the disk frees a file. So the node then pauses for this multiple of
-/// the time that it took.
 const RELEASE_REST_FACTOR: u32 = 20;
+const RELEASE_BYTES_PER_SECOND: u64 = 32 << 20;
 const RELEASE_REST_MAX: Duration = Duration::from_secs(1);
+
+/// The pause after freeing a file, because reads and syncs wait while the disk discards its blocks. The time
+/// of the call is not enough to go by: ext4 returns at once, and discards them seconds later.
+fn release_rest(bytes: u64, work: Duration) -> Duration {
+    let by_size = Duration::from_millis(bytes.saturating_mul(1000) / RELEASE_BYTES_PER_SECOND);
+    by_size.max(RELEASE_REST_FACTOR * work).min(RELEASE_REST_MAX)
+}
 
 /// Delays the purge of dropped replicas. Has the start of the delay, and the last time at which a further
 /// drop was in sight.
@@ -59,9 +65,9 @@ impl Shards {
                 sleep(INTERVAL).await;
                 continue;
             }
-            blocking(move || store.release_file()).await;
+            let bytes = blocking(move || store.release_file()).await.unwrap_or(0);
             if !self.needs_room(&self.roster()) {
-                sleep((RELEASE_REST_FACTOR * begun.elapsed()).min(RELEASE_REST_MAX)).await;
+                sleep(release_rest(bytes, begun.elapsed())).await;
             }
         }
     }
@@ -118,6 +124,14 @@ impl Shards {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn files_are_freed_slowly_even_if_closing_them_takes_no_time() {
+        let cases = [(16 << 20, 0, 500), (16 << 20, 40, 800), (1 << 30, 0, 1000), (1000, 0, 0)];
+        for (bytes, work_ms, rest_ms) in cases {
+            assert_eq!(release_rest(bytes, Duration::from_millis(work_ms)).as_millis(), rest_ms);
+        }
+    }
 
     #[test]
     fn a_purge_waits_for_the_end_of_the_moves_but_not_forever() {
