@@ -134,7 +134,11 @@ impl Mirror {
     pub(super) fn continue_with(&mut self, rules: &Rules) -> bool {
         for (&namespace, &rule) in rules {
             if self.router.rules.get(&namespace).is_none_or(|it| it.is_typed() != rule.is_typed()) {
-                self.is_broken |= self.routed.contains(&namespace);
+                if self.routed.contains(&namespace) {
+                    let (shard, reason) = (self.router.parent, "a namespace has another rule");
+                    tracing::info!(%shard, reason, "abandoned the copy for a split");
+                    self.is_broken = true;
+                }
                 Arc::make_mut(&mut self.router).rules.insert(namespace, rule);
             }
         }
