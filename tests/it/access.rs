@@ -21,7 +21,7 @@ use tombolo_proto::v1::{
 use tombolo_service::reason::Reason;
 use tombolo_testing::{
     Certificates, Cluster, TIMEOUT, TestNode, channel, connect_with, create_user, first_error,
-    grant, http_get, put_request, quick_elections, wait_for_namespace, wait_until,
+    grant, http_get, put_all, put_request, quick_elections, wait_for_namespace, wait_until,
     with_links_paused, with_token,
 };
 use tonic::{Code, Request, Response};
@@ -246,8 +246,7 @@ async fn metadata_and_tokens_of_others_widen_nothing() {
     let mut cluster = Cluster::start(&[("us", 1)], 1).await;
     let client = cluster.client("us").await;
     let keys = client.namespace("default");
-    let puts = (0..600).map(|number| keys.put(format!("k{number:04}"), "v").into_future());
-    futures::future::try_join_all(puts).await.unwrap();
+    put_all(&keys, (0..600).map(|number| (format!("k{number:04}"), "v"))).await;
     let (_, all) = create_user(&client, "all", vec![grant(Verb::Read, "*", "")]).await;
     let (_, app) = create_user(&client, "app", vec![grant(Verb::Read, "default", "k00")]).await;
     let (_, middle) =

@@ -8,8 +8,8 @@ use tempfile::TempDir;
 use tombolo::config::Config;
 use tombolo_client::{Client, Keyspace, proto::Rule};
 use tombolo_testing::{
-    Cluster, Invocation, SmallDisk, TestNode, US_AND_EU, frequent_cleanup, metric, metrics,
-    random_bytes, tombolo, values, wait_for_keys, wait_for_namespace, wait_until,
+    Cluster, Invocation, SmallDisk, TestNode, US_AND_EU, delete_all, frequent_cleanup, metric,
+    metrics, random_bytes, tombolo, values, wait_for_keys, wait_for_namespace, wait_until,
     wait_until_no_tombstones, wait_until_paused,
 };
 
@@ -41,14 +41,6 @@ async fn fill(keys: &Keyspace, bytes: usize) -> Vec<String> {
         keys.put(name.clone(), Bytes::from(value)).await.expect("written");
     }
     names
-}
-
-async fn delete_all(keys: &Keyspace, names: Vec<String>) {
-    let mut writer = keys.bulk_writer();
-    for name in names {
-        writer.delete(name).await.expect("deleted");
-    }
-    writer.flush().await.expect("deleted");
 }
 
 async fn stored_mib(node: &TestNode) -> f64 {

@@ -6,8 +6,8 @@ use tombolo::config::Config;
 use tombolo_client::proto::{self, Membership};
 use tombolo_core::{catalog::NEXT_ID_KEY, key_hash::shard_of_key};
 use tombolo_testing::{
-    Cluster, TestNode, US_AND_EU, metric, tombolo, values, wait_for_keys, wait_for_membership,
-    wait_for_namespace, wait_until, with_links_paused,
+    Cluster, TestNode, US_AND_EU, metric, put_all, tombolo, values, wait_for_keys,
+    wait_for_membership, wait_for_namespace, wait_until, with_links_paused,
 };
 
 const NAMESPACES: [&str; 2] = ["default", "carts"];
@@ -40,9 +40,8 @@ async fn start_over(cluster: &mut Cluster) -> Vec<String> {
     us.namespace("hits").add("k", 3).ack_regions(1).await.expect("added");
     wait_for_namespace(&eu, "carts").await;
     for namespace in NAMESPACES {
-        let keys = us.namespace(namespace);
-        let put = |number| keys.put(format!("k{number}"), format!("{number}\n")).into_future();
-        futures::future::try_join_all((0..KEYS).map(put)).await.expect("put");
+        let pairs = (0..KEYS).map(|number| (format!("k{number}"), format!("{number}\n")));
+        put_all(&us.namespace(namespace), pairs).await;
     }
     us.namespace("default").delete("k7").ack_regions(1).await.expect("deleted");
     with_links_paused(&us, &eu, async || {

@@ -8,7 +8,9 @@ use tombolo_client::{
     Client, ClientConfig, ConflictFilter, Consistency, Error,
     proto::{self, kv_service_client::KvServiceClient},
 };
-use tombolo_testing::{Cluster, TIMEOUT, TestNode, channel, quick_elections, wait_until};
+use tombolo_testing::{
+    Cluster, TIMEOUT, TestNode, channel, delete_all, put_all, quick_elections, wait_until,
+};
 
 /// Waits until the first shard has a leader, and returns its node id.
 pub(crate) async fn first_leader(client: &Client) -> u64 {
@@ -124,19 +126,10 @@ async fn a_write_with_the_context_of_an_absent_key_overwrites_no_later_write() {
 async fn scans_return_the_live_keys_of_all_shards_in_both_orders() {
     let cluster = Cluster::start(&[("us", 1)], 5).await;
     let keys = cluster.client("us").await.namespace("default");
-    let (mut expected, mut puts, mut deletions) = (BTreeMap::new(), Vec::new(), Vec::new());
-    for number in 0..600 {
-        let key = format!("k{number:04}");
-        puts.push(keys.put(key.clone(), number.to_string()).into_future());
-        expected.insert(key.into_bytes(), number.to_string().into_bytes());
-    }
-    futures::future::try_join_all(puts).await.unwrap();
-    for number in (0..600).step_by(3) {
-        let key = format!("k{number:04}");
-        deletions.push(keys.delete(key.clone()).into_future());
-        expected.remove(key.as_bytes());
-    }
-    futures::future::try_join_all(deletions).await.unwrap();
+    let pair = |number| (format!("k{number:04}").into_bytes(), format!("{number}").into_bytes());
+    put_all(&keys, (0..600).map(pair)).await;
+    delete_all(&keys, (0..600).step_by(3).map(|number| pair(number).0)).await;
+    let expected: BTreeMap<_, _> = (0..600).filter(|number| number % 3 != 0).map(pair).collect();
     let listed = |entries: Vec<tombolo_client::Entry>| -> Vec<(Vec<u8>, Vec<u8>)> {
         entries
             .into_iter()
@@ -246,19 +239,12 @@ async fn a_scan_reads_a_snapshot_of_each_shard() {
     let keys = us.namespace("default");
     // Far more than the server buffers.
     let names: Vec<String> = (0..12_000).map(|number| format!("key-{number:06}")).collect();
-    let put_all = async |value: &'static str| {
-        for part in names.chunks(500) {
-            let puts = part.iter().map(|name| keys.put(name, value).into_future());
-            futures::future::try_join_all(puts).await.expect("written");
-        }
-    };
-    put_all("before").await;
+    put_all(&keys, names.iter().map(|name| (name, "before"))).await;
 
     let mut entries = keys.scan().stream();
     let first = entries.try_next().await.expect("scanned").expect("an entry");
-    put_all("after").await;
-    let deletions = names.iter().step_by(10).map(|name| keys.delete(name).into_future());
-    futures::future::try_join_all(deletions).await.expect("deleted");
+    put_all(&keys, names.iter().map(|name| (name, "after"))).await;
+    delete_all(&keys, names.iter().step_by(10)).await;
     let mut scanned: Vec<_> = entries.try_collect().await.expect("scanned");
     scanned.push(first);
 
@@ -288,10 +274,7 @@ async fn a_page_token_remains_valid_after_leader_changes_and_restarts() {
     let keys = client.namespace("default");
     // More than three pages.
     let names: Vec<String> = (0..2000).map(|number| format!("key-{number:04}")).collect();
-    for part in names.chunks(500) {
-        let puts = part.iter().map(|name| keys.put(name, "1").into_future());
-        futures::future::try_join_all(puts).await.expect("written");
-    }
+    put_all(&keys, names.iter().map(|name| (name, "1"))).await;
     let (mut scanned, token) = scan_page(&cluster.nodes[0], Bytes::new()).await;
 
     let leader = first_leader(&client).await;

@@ -14,7 +14,7 @@ use tombolo_client::{
     proto::{ImportShardRequest, NodeState, Rule, export_shard_response::Body},
 };
 use tombolo_testing::{
-    Cluster, Invocation, RULES, Server, TIMEOUT, Writing, connect, copy_dir, metric_at,
+    Cluster, Invocation, RULES, Server, TIMEOUT, Writing, connect, copy_dir, metric_at, put_all,
     quick_elections, server_ports, tombolo, wait_for_voters, wait_until, wait_until_no_tombstones,
 };
 
@@ -45,8 +45,7 @@ pub(crate) async fn fill(client: &Client) {
     admin.create_namespace("carts", Rule::Siblings).await.expect("created");
     client.namespace("likes").add("post", 5).await.expect("written");
     let carts = client.namespace("carts");
-    let put = |number| carts.put(format!("cart-{number}"), "apples").into_future();
-    futures::future::try_join_all((0..100).map(put)).await.expect("written");
+    put_all(&carts, (0..100).map(|number| (format!("cart-{number}"), "apples"))).await;
     carts.delete("cart-7").await.expect("deleted");
 }
 

@@ -3,7 +3,7 @@
 use futures::{StreamExt, stream};
 use tokio::time::Instant;
 use tombolo_client::proto::{self, watch_event::Body, watch_service_client::WatchServiceClient};
-use tombolo_testing::{TIMEOUT, connect, demo::start, metric_at, sized};
+use tombolo_testing::{TIMEOUT, connect, demo::start, metric_at, put_all, sized};
 use tonic::{
     Streaming,
     transport::{Channel, Endpoint},
@@ -48,11 +48,8 @@ async fn idle_watchers_use_little_memory_and_receive_the_next_write() {
     let node = demo.layout().nodes_of("us").next().expect("a node").clone();
     let (address, http) = (node.client.to_string(), node.http.to_string());
     let client = connect(vec![address.clone()]).await;
-    let mut writer = client.namespace("default").bulk_writer();
-    for number in 0..1000 {
-        writer.put(format!("k{number}"), vec![1; 100]).await.unwrap();
-    }
-    writer.flush().await.unwrap();
+    let pairs = (0..1000).map(|number| (format!("k{number}"), vec![1; 100]));
+    put_all(&client.namespace("default"), pairs).await;
 
     let memory = "process_resident_memory_bytes";
     let before = metric_at(&http, memory).await;

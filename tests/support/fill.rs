@@ -1,0 +1,25 @@
+//! Writes many keys, for a test of something else.
+//!
+//! On a busy machine, hundreds of concurrent puts queue for longer than the timeouts of elections and of the client's
+//! attempts, and then none may complete. A bulk writer needs a few requests.
+
+use tombolo_client::{IntoBytes, Keyspace};
+
+pub async fn put_all(
+    keys: &Keyspace,
+    pairs: impl IntoIterator<Item = (impl IntoBytes, impl IntoBytes)>,
+) {
+    let mut writer = keys.bulk_writer();
+    for (key, value) in pairs {
+        writer.put(key, value).await.expect("written");
+    }
+    writer.flush().await.expect("written");
+}
+
+pub async fn delete_all(keys: &Keyspace, names: impl IntoIterator<Item = impl IntoBytes>) {
+    let mut writer = keys.bulk_writer();
+    for name in names {
+        writer.delete(name).await.expect("deleted");
+    }
+    writer.flush().await.expect("deleted");
+}
