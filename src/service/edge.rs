@@ -7,6 +7,7 @@ pub(crate) mod access;
 pub(crate) mod admission;
 pub(crate) mod ask;
 pub(crate) mod audit;
+pub(crate) mod backoff;
 pub(crate) mod convert;
 pub(crate) mod forward;
 pub(crate) mod gateway;

@@ -74,7 +74,7 @@ pub use shards::{NotHere, Shards};
 pub use split::{ShardSplit, SplitPhase, SplitProgress, SplitStep, awaited_nodes, replace_parents};
 pub use status::ShardStatus;
 pub use supervisor::{DropStep, Supervisor, deleted_shards};
-pub use tombolo_consensus::{Balancer, FitNodes};
+pub use tombolo_consensus::{Balancer, FitNodes, Leadership};
 pub use tombolo_core::command::WriteOutcome;
 pub use trust::StartCheck;
 pub use write::{WriteReply, WriteTraces};

@@ -531,7 +531,7 @@ impl Shard {
     }
 
     /// Waits before a retry, but not past the deadline.
-    pub async fn pause(&self, deadline: Instant) {
+    pub(crate) async fn pause(&self, deadline: Instant) {
         let _stage = tombolo_trace::enter(tombolo_trace::Stage::Retry);
         tokio::time::sleep_until(deadline.min(Instant::now() + RETRY_PAUSE)).await;
     }

@@ -1,6 +1,9 @@
 //! Requests for shards that the called node lacks, while their hosts change or fail.
 
-use std::cell::Cell;
+use std::{
+    cell::Cell,
+    time::{Duration, Instant},
+};
 
 use futures::future::{join, join_all};
 use tombolo_core::ShardId;
@@ -8,8 +11,8 @@ use tombolo_proto::v1::{
     self as pb, conflict_service_client::ConflictServiceClient, kv_service_client::KvServiceClient,
 };
 use tombolo_testing::{
-    Cluster, TIMEOUT, US_AND_EU, channel, metric, put_request, random_bytes, wait_until,
-    wait_until_paused, world::reason,
+    Cluster, TIMEOUT, US_AND_EU, channel, metric, new_request_id, put_request, random_bytes,
+    wait_until, wait_until_paused, wait_within, world::reason,
 };
 use tonic::{Request, transport::Channel};
 use tonic_types::StatusExt as _;
@@ -214,5 +217,35 @@ async fn a_write_keeps_waiting_for_another_region_after_its_shard_has_moved() {
         eu.admin().resume_link("us").await.unwrap();
     };
     join(put, meanwhile).await.0.unwrap();
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_is_too_busy_for_probes_gets_more_time_for_further_attempts() {
+    let mut cluster =
+        Cluster::start_configured(&US_AND_EU, 2, |it| it.limits.default_deadline = 5 * TIMEOUT)
+            .await;
+    let (caller, shard) = (cluster.join_without_replicas("us").await, cluster.data_shards()[0]);
+    let (host, caller, eu) =
+        (&cluster.nodes[0], &cluster.nodes[caller], cluster.client("eu").await);
+    // The put waits in the host until the link resumes.
+    eu.admin().pause_link("us").await.unwrap();
+    wait_until_paused(&eu).await;
+    let request_id = Some(new_request_id());
+    let put =
+        pb::PutRequest { ack_regions: 1, request_id, ..put_request(key_in(&cluster, shard), "v") };
+    let (mut kv, begun) = (Kv::new(channel(caller).await), Instant::now());
+    let meanwhile = async {
+        wait_within(4 * TIMEOUT, "six attempts were given up", async || {
+            caller.running().shards().record_silence(host.id());
+            6.0 <= metric(host, "tombolo_rpc_requests_total{method=\"Put\",code=\"CANCELLED\"")
+                .await
+        })
+        .await;
+        // At a fixed interval, they would take about 3 s. A slow machine only adds to the time.
+        assert!(Duration::from_secs(5) <= begun.elapsed(), "{:?}", begun.elapsed());
+        eu.admin().resume_link("us").await.unwrap();
+    };
+    join(kv.put(put), meanwhile).await.0.unwrap();
     cluster.stop().await;
 }

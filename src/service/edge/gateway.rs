@@ -32,6 +32,7 @@ use crate::{
     config::Limits,
     edge::{
         access::{Access, Caller},
+        backoff::Backoff,
         forward::{BY_NODE, NO_FORWARD, NodeChannels},
         hosts::Route,
         key_samples::KeySamples,
@@ -327,6 +328,7 @@ impl Gateway {
         consistency: &Consistency,
         deadline: Instant,
     ) -> Result<Revision, Status> {
+        let mut backoff = Backoff::default();
         loop {
             let leader = match shard.prepare_read(namespace, consistency, deadline).await {
                 Err(ShardError::NotLeader { leader, .. }) => leader,
@@ -348,7 +350,7 @@ impl Gateway {
                         return Err(self.split_status(shard.id()));
                     }
                 }
-                shard.pause(deadline).await;
+                backoff.pause(shard, deadline).await;
                 continue;
             };
             shard.group().expect_entries();
@@ -368,7 +370,7 @@ impl Gateway {
                 // The leader has changed or does not respond.
                 Err(status) => {
                     tracing::debug!(shard = %shard.id(), %leader, %status, "no read index yet");
-                    shard.pause(deadline).await;
+                    backoff.pause(shard, deadline).await;
                 }
             }
         }
@@ -507,7 +509,8 @@ impl Gateway {
         L: Future<Output = Result<T, Status>>,
         R: Future<Output = Result<T, Status>>,
     {
-        let may_retry = call.retry_safety != RetrySafety::Unsafe;
+        let (may_retry, mut backoff) =
+            (call.retry_safety != RetrySafety::Unsafe, Backoff::default());
         loop {
             let status = match local().await {
                 Err(status) => status,
@@ -548,7 +551,7 @@ impl Gateway {
                     result => return result,
                 }
             }
-            shard.pause(call.deadline).await;
+            backoff.pause(shard, call.deadline).await;
         }
     }
 }

@@ -17,21 +17,19 @@ mod one;
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 use tombolo_core::{NodeId, ShardId};
 use tombolo_shard::{Role, Shard};
-use tombolo_trace::Stage;
 use tonic::Status;
 use tonic_types::StatusExt as _;
 
 pub(crate) use self::many::Answers;
 use crate::edge::{
+    backoff::patience_after,
     gateway::{CallOptions, Gateway},
     reason::Reason,
 };
 
-/// The pause after all hosts of a shard have been tried.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// A call has this long before it can be given up for another host, and is then checked as often.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -95,10 +93,12 @@ impl Gateway {
     }
 
     /// Resolves when another node has stopped answering probes, so that a call to it may never end.
-    async fn wait_silent(&self, node: NodeId) -> Status {
+    /// `waited` is that of the request's [`Search`].
+    async fn wait_silent(&self, node: NodeId, waited: Duration) -> Status {
+        let patient_until = Instant::now() + patience_after(waited);
         loop {
             sleep(CHECK_INTERVAL).await;
-            if !self.shards().responds(node) {
+            if patient_until <= Instant::now() && !self.shards().responds(node) {
                 return Status::unavailable(format!("node {node} does not respond"));
             }
         }
@@ -121,27 +121,30 @@ fn unanswered(shards: &[ShardId]) -> Status {
     Reason::NoLeader.status(text, first.as_slice())
 }
 
-async fn pause(deadline: Instant) {
-    let _stage = tombolo_trace::enter(Stage::Retry);
-    sleep_until(deadline.min(Instant::now() + RETRY_PAUSE)).await;
-}
-
 /// The attempts to reach one shard. Each round tries a node at most once.
 #[derive(Default)]
 struct Search {
     tried: Vec<NodeId>,
     hint: Option<NodeId>,
+    first_round_end: Option<Instant>,
 }
 
 impl Search {
     /// The next node to try; `None` at the end of a round.
     fn next(&mut self, hosts: Vec<NodeId>) -> Option<NodeId> {
         let next = self.hint.take().into_iter().chain(hosts).find(|it| !self.tried.contains(it));
-        match next {
-            Some(node) => self.tried.push(node),
-            None => self.tried.clear(),
+        if let Some(node) = next {
+            self.tried.push(node);
+        } else {
+            self.tried.clear();
+            self.first_round_end.get_or_insert_with(Instant::now);
         }
         next
+    }
+
+    /// The time since every host has been tried once. Until then it is zero, so that each gets its turn soon.
+    fn waited(&self) -> Duration {
+        self.first_round_end.map_or(Duration::ZERO, |it| it.elapsed())
     }
 
     /// Continues with the leader that a refusal names, if any.

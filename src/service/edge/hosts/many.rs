@@ -8,8 +8,8 @@ use tombolo_core::{NodeId, ShardId};
 use tombolo_shard::catalog::Node;
 use tonic::Status;
 
-use super::{Route, Search, is_for_another_host, pause, unanswered};
-use crate::edge::{gateway::Gateway, reason::Reason};
+use super::{Route, Search, is_for_another_host, unanswered};
+use crate::edge::{backoff::pause_for_hosts, gateway::Gateway, reason::Reason};
 
 /// How long new rounds begin for a shard whose hosts all fail. It covers a roster that lags, and leaves a
 /// list the time to show the other shards. An election, or the start of a child, is awaited until the deadline.
@@ -89,7 +89,8 @@ impl Gateway {
                 }
             }
             for (node, ids) in by_node {
-                running.push(self.call_host(node, ids, deadline, &call));
+                let waited = ids.iter().map(|id| searches[id].waited()).min().unwrap_or_default();
+                running.push(self.call_host(node, ids, waited, deadline, &call));
             }
             let Some(outcomes) = running.next().await else { return ended.into() };
             for (id, outcome) in outcomes {
@@ -109,6 +110,7 @@ impl Gateway {
         &self,
         node: Option<NodeId>,
         shards: Vec<ShardId>,
+        waited: Duration,
         deadline: Instant,
         call: &impl Fn(Node, Vec<ShardId>) -> F,
     ) -> Outcomes<T>
@@ -121,13 +123,13 @@ impl Gateway {
                 tokio::select! {
                     biased;
                     response = call(node, shards.clone()) => response,
-                    status = self.wait_silent(id) => Err(status),
+                    status = self.wait_silent(id, waited) => Err(status),
                     // This node's own error at the deadline says more.
                     () = sleep_until(deadline), if id != self.topology().node => Ok(Vec::new()),
                 }
             }
             None => {
-                pause(deadline).await;
+                pause_for_hosts(waited, deadline).await;
                 Ok(Vec::new())
             }
         };

@@ -7,8 +7,9 @@ use tombolo_core::{NodeId, ShardId};
 use tombolo_trace::Stage;
 use tonic::{Status, metadata::MetadataMap};
 
-use super::{CHECK_INTERVAL, Route, Search, is_for_another_host, pause};
+use super::{CHECK_INTERVAL, Route, Search, is_for_another_host};
 use crate::edge::{
+    backoff::pause_for_hosts,
     forward::send_counted,
     gateway::{
         CallOptions, Gateway, RetrySafety, final_status, forwarded_metadata, is_not_executed,
@@ -95,7 +96,7 @@ impl Gateway {
             }
             let next = search.next(self.hosts(shard, route));
             let Some(node) = next.and_then(|id| self.topology().node(id)) else {
-                pause(call.deadline).await;
+                pause_for_hosts(search.waited(), call.deadline).await;
                 continue;
             };
             let (id, stage) = (node.id, tombolo_trace::enter(Stage::Forward));
@@ -103,7 +104,7 @@ impl Gateway {
                 biased;
                 result = remote(node.client, forwarded_metadata(call, &stage)) => result,
                 // A request that must not be retried can only wait for this node's response.
-                status = self.wait_silent(id), if may_retry => Err(status),
+                status = self.wait_silent(id, search.waited()), if may_retry => Err(status),
                 status = self.wait_replaced((shard, route), id), if may_retry => Err(status),
             };
             let Err(status) = result else { return result };

@@ -20,6 +20,7 @@ use tonic::{Request, Status, metadata::MetadataMap};
 use super::{Accepted, Attempts, decode_frontier, encode_call, is_temporary};
 use crate::{
     edge::{
+        backoff::Backoff,
         gateway::{Gateway, RetrySafety, halfway_to},
         reason::Reason,
     },
@@ -206,6 +207,7 @@ impl RegionCalls {
         let namespace = recorded.version().namespace;
         let mut metadata = MetadataMap::new();
         metadata.insert(CONFIRM, namespace.0.into());
+        let mut backoff = Backoff::default();
         while Instant::now() < deadline {
             require_unsealed(&self.gateway, shard)?;
             if shard.is_leader() {
@@ -221,7 +223,7 @@ impl RegionCalls {
                     result => return result.map(drop),
                 }
             }
-            shard.pause(deadline).await;
+            backoff.pause(shard, deadline).await;
         }
         Err(self.gateway.no_leader(shard))
     }
