@@ -16,13 +16,12 @@ pub(crate) struct RateLimit {
 
 impl RateLimit {
     pub(crate) fn new(bytes_per_second: u64) -> Self {
-        Self { bytes_per_second: bytes_per_second.max(1), used_until: Mutex::new(Instant::now()) }
+        Self { bytes_per_second, used_until: Mutex::new(Instant::now()) }
     }
 
     /// Waits for as long as `bytes` take, after those of earlier callers.
     pub(crate) async fn wait(&self, bytes: u64) {
-        let time =
-            Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / self.bytes_per_second);
+        let time = tombolo_tasks::time_at_rate(bytes, self.bytes_per_second);
         let mut used_until = self.used_until.lock().await;
         let end = *used_until + used_until.elapsed().saturating_sub(BURST) + time;
         tokio::time::sleep_until(end).await;

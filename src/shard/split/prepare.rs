@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
 use tombolo_core::{MemberState, NamespaceId, Rule};
 use tombolo_storage::{Preparation, PrepareStep};
-use tombolo_tasks::blocking;
+use tombolo_tasks::{blocking, time_at_rate};
 
 use super::wait::Wait;
 use crate::{shard::Shard, shards::Shards};
@@ -104,8 +104,7 @@ impl Copier {
         let quiet = self.applied.get_or_insert_with(|| (sum, Instant::now())).1.elapsed();
         // While clients write, the copy rests for as long as it has worked, or waited for a processor.
         let rest = if quiet < WRITES_AGE_MAX && bytes > 0 { work } else { Duration::ZERO };
-        let time = Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate.max(1));
-        time.saturating_sub(work).max(rest)
+        time_at_rate(bytes, rate).saturating_sub(work).max(rest)
     }
 
     /// Finds rules for the stored namespaces that the catalog does not list.

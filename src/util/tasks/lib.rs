@@ -36,6 +36,7 @@
 mod panics;
 mod passes;
 mod priority;
+mod rate;
 mod tasks;
 mod thread_safe;
 
@@ -44,4 +45,5 @@ pub use passes::{Pass, PassCounter};
 pub use priority::{
     Pace, lower_priority, run_at_lowest_priority, spawn_low_priority, start_maintenance_threads,
 };
+pub use rate::time_at_rate;
 pub use tasks::Tasks;

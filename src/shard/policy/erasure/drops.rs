@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep};
 use tombolo_core::{ShardId, roster::Roster};
 use tombolo_storage::DropMark;
-use tombolo_tasks::blocking;
+use tombolo_tasks::{blocking, time_at_rate};
 
 use super::{INTERVAL, Notes};
 use crate::shards::Shards;
@@ -26,7 +26,7 @@ const RELEASE_REST_MAX: Duration = Duration::from_secs(1);
 /// The pause after freeing a file, because reads and syncs wait while the disk discards its blocks. The time
 /// of the call is not enough to go by: ext4 returns at once, and discards them seconds later.
 fn release_rest(bytes: u64, work: Duration) -> Duration {
-    let by_size = Duration::from_millis(bytes.saturating_mul(1000) / RELEASE_BYTES_PER_SECOND);
+    let by_size = time_at_rate(bytes, RELEASE_BYTES_PER_SECOND);
     by_size.max(RELEASE_REST_FACTOR * work).min(RELEASE_REST_MAX)
 }
 
