@@ -47,8 +47,8 @@ pub(crate) struct Mirror {
     missed: Option<Missed>,
     /// Whether the parent has written its seal. The children inherit nothing that it writes later.
     is_sealed: bool,
-    /// Whether the children may differ from the parent, so that the copy can only be abandoned.
-    is_broken: bool,
+    /// Why the children may differ from the parent, so that the copy can only be abandoned.
+    fault: Option<String>,
 }
 
 /// What the parent has changed ahead of the copy.
@@ -78,7 +78,7 @@ impl Mirror {
             has_tables: false,
             missed: None,
             is_sealed,
-            is_broken: false,
+            fault: None,
         })
     }
 
@@ -88,13 +88,17 @@ impl Mirror {
         chosen: impl Fn(ShardId) -> bool,
     ) -> Result<(), StorageError> {
         let Some(mirror) = slot else { return Ok(()) };
-        for target in &mut mirror.targets {
-            if let Some(child) = target.filter(|&it| chosen(it)) {
-                mirror.db.delete_copy(child).inspect_err(|_| mirror.is_broken = true)?;
-                *target = None;
+        for side in 0..mirror.targets.len() {
+            if let Some(child) = mirror.targets[side].filter(|&it| chosen(it)) {
+                mirror.db.delete_copy(child).inspect_err(|_| mirror.invalidate())?;
+                mirror.targets[side] = None;
             }
         }
-        slot.take_if(|it| it.targets == [None; 2]);
+        if let Some(Self { router, fault: Some(reason), .. }) =
+            slot.take_if(|it| it.targets == [None; 2])
+        {
+            tracing::info!(shard = %router.parent, reason, "abandoned the copy for a split");
+        }
         Ok(())
     }
 
@@ -105,28 +109,28 @@ impl Mirror {
         ranges: &[Range<Vec<u8>>],
         pairs: impl Iterator<Item = (&'a Key, &'a Option<Bytes>)>,
     ) -> Result<(), StorageError> {
-        let reason = match slot {
-            None => return Ok(()),
-            Some(mirror) if mirror.is_broken => "a write has failed".to_owned(),
-            Some(mirror) if mirror.is_sealed && mirror.is_complete() => return Ok(()),
-            Some(_) if ranges.iter().any(route::is_erasure) => "the shard erases data".to_owned(),
-            Some(mirror) if mirror.is_sealed => return Ok(()),
-            Some(mirror) => match mirror.add_batch(parent, ranges, pairs) {
-                Ok(()) => return Ok(()),
-                Err(error) => error.to_string(),
-            },
-        };
-        tracing::info!(shard = %parent.shard, reason, "abandoned the copy for a split");
+        let Some(mirror) = slot else { return Ok(()) };
+        if mirror.fault.is_none() && !(mirror.is_sealed && mirror.is_complete()) {
+            if ranges.iter().any(route::is_erasure) {
+                mirror.fault = Some("the shard erases data".to_owned());
+            } else if !mirror.is_sealed {
+                mirror.fault =
+                    mirror.add_batch(parent, ranges, pairs).err().map(|it| it.to_string());
+            }
+        }
+        if mirror.fault.is_none() {
+            return Ok(());
+        }
         Self::abandon(slot, |_| true)
     }
 
-    /// Notes that RocksDB has refused the batch that was mirrored last.
+    /// Notes that RocksDB has refused a write, such as the batch that was mirrored last.
     pub(crate) fn invalidate(&mut self) {
-        self.is_broken = true;
+        self.fault.get_or_insert_with(|| "a write has failed".to_owned());
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        !self.is_broken && self.next == layout::shard_end(self.router.parent)
+        self.fault.is_none() && self.next == layout::shard_end(self.router.parent)
     }
 
     /// Adds or replaces rules, because nodes differ on those of deleted namespaces. Returns false if the copy must
@@ -135,14 +139,12 @@ impl Mirror {
         for (&namespace, &rule) in rules {
             if self.router.rules.get(&namespace).is_none_or(|it| it.is_typed() != rule.is_typed()) {
                 if self.routed.contains(&namespace) {
-                    let (shard, reason) = (self.router.parent, "a namespace has another rule");
-                    tracing::info!(%shard, reason, "abandoned the copy for a split");
-                    self.is_broken = true;
+                    self.fault.get_or_insert_with(|| "a namespace has another rule".to_owned());
                 }
                 Arc::make_mut(&mut self.router).rules.insert(namespace, rule);
             }
         }
-        !self.is_broken
+        self.fault.is_none()
     }
 
     fn count(&mut self, route: Route) {
