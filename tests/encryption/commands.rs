@@ -7,7 +7,9 @@ use std::{
 
 use serde_json::Value;
 use tombolo_encryption::{Keyring, MasterKeys};
-use tombolo_testing::{Cluster, Home, Outcome, TestNode, encrypted, metrics, tombolo, wait_until};
+use tombolo_testing::{
+    Cluster, Home, Outcome, TestNode, encrypted, metrics, repeat_until, tombolo,
+};
 
 /// The ids that a `key` command has printed.
 fn ids(output: &str) -> Vec<String> {
@@ -22,15 +24,8 @@ fn data_keys(node: &Value) -> Vec<u64> {
 /// Runs `ctl` until its output shows that the running nodes have answered. `ctl` skips a node
 /// that takes more than half a second.
 async fn ctl_until(address: &str, line: &str, is_complete: impl Fn(&str) -> bool) -> Outcome {
-    let mut outcome = None;
-    wait_until(&format!("the nodes answer `ctl {line}`"), async || {
-        let ended = tombolo(&format!("ctl {line}")).at(address).await;
-        let is_done = is_complete(&ended.text());
-        outcome = Some(ended);
-        is_done
-    })
-    .await;
-    outcome.expect("it has run")
+    let run = async || tombolo(&format!("ctl {line}")).at(address).await;
+    repeat_until(&format!("the nodes answer `ctl {line}`"), run, |it| is_complete(&it.text())).await
 }
 
 #[test]

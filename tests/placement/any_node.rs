@@ -13,7 +13,8 @@ use tombolo_core::ShardId;
 use tombolo_net::ChannelConfig;
 use tombolo_testing::{
     Certificates, Cluster, SplitStep, TIMEOUT, TestNode, create_user, free_address, grant, in_time,
-    values, wait_for_namespace, wait_until, wait_until_equal, with_cluster_key, with_links_paused,
+    repeat_until, values, wait_for_namespace, wait_until, wait_until_equal, with_cluster_key,
+    with_links_paused,
 };
 
 use self::call::{Transport, route_of, routes};
@@ -94,14 +95,12 @@ impl Way {
         let request = self.expand(&case.request);
         let expected: Value = serde_json::from_str(&self.expand(&case.expected)).unwrap();
         let other = in_time(&case.rpc, self.stranger.call(&case.rpc, &request)).await;
-        let (start, mut reply) = (Instant::now(), self.ask(case, &request).await);
         // A reply omits, and names, the nodes and shards that take more than a second.
         let is_partial = |it: &Value| it["unreachable"].as_array().is_some_and(|it| !it.is_empty());
         let must_be_whole = case.mode == "same" || expected["unreachable"] == 0;
-        while must_be_whole && is_partial(&reply) && start.elapsed() < TIMEOUT {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            reply = self.ask(case, &request).await;
-        }
+        let (whole, ask) =
+            (format!("{} is whole", case.rpc), async || self.ask(case, &request).await);
+        let mut reply = repeat_until(&whole, ask, |it| !must_be_whole || !is_partial(it)).await;
         if reply["reason"] != expected["reason"] || !self.matches(&reply, &expected) {
             return Err(format!("the reply is {reply}"));
         }

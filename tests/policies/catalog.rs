@@ -7,8 +7,8 @@ mod moves;
 use tombolo_client::Client;
 use tombolo_proto::v1::{self as pb, Membership};
 use tombolo_testing::{
-    Outcome, US_AND_EU, at_level, values, wait_for_keys, wait_for_membership, wait_for_namespace,
-    wait_until,
+    Outcome, US_AND_EU, at_level, repeat_until, values, wait_for_keys, wait_for_membership,
+    wait_for_namespace, wait_until,
     world::{SHARDS, World, held_by, key_in},
 };
 
@@ -28,15 +28,8 @@ async fn create(client: &Client, name: &str) -> u32 {
 /// Runs a command in eu that waits for half of its timeout before it is refused. Repeats it if a
 /// stall has used up the other half.
 async fn run_briefly(world: &World, line: &str) -> Outcome {
-    let (line, mut outcome) = (format!("ctl {line} --timeout 2s"), None);
-    wait_until("eu answers before the timeout", async || {
-        let ended = world.cluster.command("eu", &line).await;
-        let is_answer = ended.code != Some(6);
-        outcome = Some(ended);
-        is_answer
-    })
-    .await;
-    outcome.expect("an answer")
+    let run = async || world.cluster.command("eu", &format!("ctl {line} --timeout 2s")).await;
+    repeat_until("eu answers before the timeout", run, |it| it.code != Some(6)).await
 }
 
 /// Writes a value to every shard.

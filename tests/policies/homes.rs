@@ -15,7 +15,7 @@ use tombolo_proto::v1::{
     read_consistency::Level,
 };
 use tombolo_testing::{
-    TIMEOUT, new_request_id, put_request, wait_until,
+    TIMEOUT, new_request_id, put_request, repeat_until, wait_until,
     world::{World, reason},
 };
 use tonic::{Code, Request, Response, Status, transport::Channel};
@@ -63,15 +63,10 @@ impl Node {
             matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded)
                 && matches!(reason(status).as_str(), "" | "DEADLINE")
         };
-        let (node, mut answer) = (self.impatient(), None);
-        wait_until("the node answers before the deadline", async || {
-            let result = Box::pin(call(&node)).await;
-            let is_answer = !result.as_ref().is_err_and(is_late);
-            answer = Some(result);
-            is_answer
-        })
-        .await;
-        answer.expect("an answer")
+        let node = self.impatient();
+        let attempt = async || Box::pin(call(&node)).await;
+        repeat_until("the node answers in time", attempt, |it| !it.as_ref().is_err_and(is_late))
+            .await
     }
 
     fn request<T>(&self, message: T) -> Request<T> {

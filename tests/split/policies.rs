@@ -35,46 +35,47 @@ fn keys(world: &World, prefix: &str) -> Vec<String> {
         .collect()
 }
 
-/// A refusal comes after half of this request's time.
-fn brief<T>(message: T) -> Request<T> {
+/// A refusal comes after half of a request's time.
+const BRIEF: Duration = Duration::from_secs(2);
+
+fn within<T>(deadline: Duration, message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(Duration::from_secs(2));
+    request.set_timeout(deadline);
     request
 }
 
-fn put_of(region: &str, key: &str) -> pb::PutRequest {
-    pb::PutRequest { namespace: NAME.into(), ..put_request(key.to_owned(), region.to_owned()) }
+async fn put(world: &World, region: &str, key: &str) -> Result<(), Status> {
+    put_within(BRIEF, world, region, key).await
 }
 
-async fn put(world: &World, region: &str, key: &str) -> Result<(), Status> {
-    let request = brief(put_of(region, key));
-    KvServiceClient::new(world.channel(region).await).put(request).await.map(drop)
+async fn put_within(
+    deadline: Duration,
+    world: &World,
+    region: &str,
+    key: &str,
+) -> Result<(), Status> {
+    let put =
+        pb::PutRequest { namespace: NAME.into(), ..put_request(key.to_owned(), region.to_owned()) };
+    KvServiceClient::new(world.channel(region).await).put(within(deadline, put)).await.map(drop)
 }
 
 async fn read_globally(world: &World, region: &str, key: &str) -> Result<(), Status> {
     let consistency = Some(pb::ReadConsistency { level: Some(Level::Global(pb::Global {})) });
     let (namespace, key) = (NAME.into(), key.to_owned().into());
     let get = pb::GetRequest { namespace, key, consistency, ..Default::default() };
-    KvServiceClient::new(world.channel(region).await).get(brief(get)).await.map(drop)
+    KvServiceClient::new(world.channel(region).await).get(within(BRIEF, get)).await.map(drop)
 }
 
 /// Writes a key of each child, as soon as the region accepts it.
 async fn write_all(world: &World, region: &str, prefix: &str) {
-    for key in keys(world, prefix) {
-        let is_written = async || put(world, region, &key).await.is_ok();
-        wait_until(&format!("{region} accepts `{key}`"), is_written).await;
-    }
+    write_all_within(BRIEF, world, region, prefix).await;
 }
 
-/// As [`write_all`], for tests that count writes. A put that misses its deadline may still be executed.
-async fn write_all_once(world: &World, region: &str, prefix: &str) {
+/// Tests that count writes need a long deadline, because a put that misses it may still be executed.
+async fn write_all_within(deadline: Duration, world: &World, region: &str, prefix: &str) {
     for key in keys(world, prefix) {
-        wait_until(&format!("{region} accepts `{key}`"), async || {
-            let mut request = Request::new(put_of(region, &key));
-            request.set_timeout(TIMEOUT);
-            KvServiceClient::new(world.channel(region).await).put(request).await.is_ok()
-        })
-        .await;
+        let is_written = async || put_within(deadline, world, region, &key).await.is_ok();
+        wait_until(&format!("{region} accepts `{key}`"), is_written).await;
     }
 }
 
@@ -217,12 +218,12 @@ async fn a_holder_that_has_split_alone_erases_only_after_its_children_have_hande
     let (us, eu) = (world.client("us"), world.client("eu"));
     wait_for_keys(&us, NAME, 8).await;
     with_links_paused(&us, &eu, async || {
-        write_all_once(&world, "eu", "unsent").await;
+        write_all_within(TIMEOUT, &world, "eu", "unsent").await;
         split_alone(&world, "eu").await;
     })
     .await;
     assert_eq!(sealing_key(&world, "eu").await, key);
-    write_all_once(&world, "eu", "unsent").await;
+    write_all_within(TIMEOUT, &world, "eu", "unsent").await;
     assert_eq!(writes_to_hand_over(&world).await, 8);
 
     world.update(NAME, held_by(&["us"])).await.unwrap();
@@ -271,8 +272,9 @@ async fn after_a_split_a_silent_home_is_replaced_and_an_operator_needs_a_majorit
 
     world.cut_off("ap");
     let request = pb::FailOverRequest { name: NAME.into(), ..Default::default() };
-    let order =
-        async || world.namespaces("ap").await.fail_over(brief(request.clone())).await.map(drop);
+    let order = async || {
+        world.namespaces("ap").await.fail_over(within(BRIEF, request.clone())).await.map(drop)
+    };
     assert!(refusal("POLICY_BUSY", order).await.contains("needs a majority"));
     world.heal();
     wait_until("a majority answers ap", async || order().await.is_ok()).await;
@@ -286,7 +288,7 @@ async fn late_writes_of_a_parent_are_listed_once_by_its_children() {
     let world = World::start_with(&US_AND_EU, |_| {}).await;
     world.create(NAME, pb::Rule::Lww, with_home(held_by_all(), "us")).await;
     split_alone(&world, "eu").await;
-    write_all_once(&world, "us", "late").await;
+    write_all_within(TIMEOUT, &world, "us", "late").await;
     world.fail_over("eu", NAME).await;
     write_all(&world, "eu", "new").await;
     finish_split(&world).await;

@@ -8,8 +8,8 @@ use tombolo_client::{Client, Consistency, Session, proto as pb};
 use tombolo_core::{NamespaceId, ShardId};
 use tombolo_proto::v1::region_service_client::RegionServiceClient;
 use tombolo_testing::{
-    Certificates, Cluster, Invocation, SplitStep, US_AND_EU, failed_with, random_bytes, tombolo,
-    values, wait_for_keys, wait_for_namespace, wait_until, wait_until_equal,
+    Certificates, Cluster, Invocation, SplitStep, US_AND_EU, failed_with, random_bytes,
+    repeat_until, tombolo, values, wait_for_keys, wait_for_namespace, wait_until, wait_until_equal,
     wait_until_no_tombstones, with_links_paused,
     world::{SHARDS, World},
 };
@@ -135,11 +135,13 @@ async fn only_the_catalog_replicates_and_nothing_is_compared_until_both_regions_
         assert_eq!((found.shards.len(), named.count()), (0, shards), "{found:?}");
     }
     // The timeout is also the deadline of each of its calls, which a stall may exceed.
-    wait_until("the comparison names the region that must split", async || {
-        let outcome = verify(&cluster).words("--timeout 2s").await;
-        outcome.error().contains("region `eu` must split it first") && outcome.code == Some(6)
+    let compare = async || verify(&cluster).words("--timeout 2s").await;
+    let outcome = repeat_until("the comparison names the region that must split", compare, |it| {
+        let is_named = it.error().contains("region `eu` must split it first");
+        it.is_success() || (is_named && it.code == Some(6))
     })
     .await;
+    assert!(!outcome.is_success(), "{}", outcome.text());
     // Released commands count the rows that they have compared.
     let request =
         pb::SummarizeNamespaceRequest { namespace: "default".into(), ..Default::default() };

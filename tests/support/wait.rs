@@ -15,6 +15,17 @@ pub fn wait_until(
     wait_within(TIMEOUT, description, condition)
 }
 
+/// As [`wait_until`], and returns the first result that is `accepted`.
+pub async fn repeat_until<T>(
+    description: &str,
+    mut attempt: impl AsyncFnMut() -> T,
+    accepted: impl Fn(&T) -> bool,
+) -> T {
+    let mut result = None;
+    wait_until(description, async || accepted(result.insert(attempt().await))).await;
+    result.expect("an attempt was accepted")
+}
+
 /// As [`wait_until`], with another timeout. It also ends a condition that never returns.
 pub async fn wait_within(
     timeout: Duration,

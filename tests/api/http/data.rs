@@ -1,7 +1,7 @@
 //! Keys, values, contexts, sessions and request ids over HTTP.
 
 use serde_json::{Value, json};
-use tombolo_testing::{US_AND_EU, quick_elections, wait_until};
+use tombolo_testing::{US_AND_EU, quick_elections, repeat_until, wait_until};
 
 use super::{Http, encoded, items, start, text};
 
@@ -233,20 +233,12 @@ async fn a_conflict_of_two_regions_is_listed_and_restored() {
 
     let session = eu.with("tombolo-session", written.header("tombolo-session"));
     // On a busy machine, a short timeout can end a request before it waits for the other region.
-    let mut behind = None;
-    wait_until("a read has waited for its session", async || {
-        let reply = session.get("/v1/kv/default/k?consistency=causal&timeout=200ms").await;
-        behind.insert(reply).status != 504
-    })
-    .await;
-    behind.unwrap().failed(409, "SESSION_NOT_CAUGHT_UP");
-    let mut pending = None;
-    wait_until("a write has waited for eu", async || {
-        let reply = us.put("/v1/kv/default/other?ackRegions=1&timeout=1s", "v").await;
-        pending.insert(reply).status != 503
-    })
-    .await;
-    let pending = pending.unwrap();
+    let read = async || session.get("/v1/kv/default/k?consistency=causal&timeout=200ms").await;
+    let behind =
+        repeat_until("a read has waited for its session", read, |it| it.status != 504).await;
+    behind.failed(409, "SESSION_NOT_CAUGHT_UP");
+    let write = async || us.put("/v1/kv/default/other?ackRegions=1&timeout=1s", "v").await;
+    let pending = repeat_until("a write has waited for eu", write, |it| it.status != 503).await;
     let error = pending.json();
     assert!(pending.status == 504 && error["details"]["request_id"].is_string(), "{error}");
 
