@@ -212,6 +212,16 @@ impl ShardStore {
         Ok(built)
     }
 
+    /// Leaves children as [`build_children`](Self::build_children) does if its flush fails. For tests.
+    ///
+    /// # Errors
+    /// As there.
+    #[cfg(feature = "testing")]
+    pub fn build_unflushed_children(&self, children: &[ShardId]) -> Result<(), StorageError> {
+        let _copying = self.inner.copying.lock();
+        self.complete_children(children, None)
+    }
+
     fn complete_children(
         &self,
         children: &[ShardId],

@@ -5,13 +5,14 @@ use std::fs;
 
 use bytes::Bytes;
 use tombolo_consensus::ConsensusConfig;
-use tombolo_core::NodeId;
+use tombolo_core::split::{Seal, ShardTree};
+use tombolo_core::{Command, NamespaceId, NodeId, Rule};
 use tombolo_raftlog::{Entry, EntryKind, LogId, RaftLog};
 use tombolo_testing::{copy_dir, wait_until};
 
 use crate::membership::wait_for_voters;
 use crate::short_log;
-use crate::support::{Cluster, Node};
+use crate::support::{Cluster, Node, SHARD};
 
 /// Starts a region that has grown from node 1, whose configuration still lists no other.
 async fn grown_region() -> Cluster {
@@ -167,4 +168,23 @@ async fn a_node_starts_with_new_data_and_a_log_that_conflicts_with_it() {
     cluster.restart(other).await;
 
     check_catches_up(&mut cluster, old).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_child_whose_flush_has_failed_is_durable_before_it_has_a_vote() {
+    let cluster = Cluster::start_with(1, crate::unchanged).await;
+    cluster.put("key", b"1").await;
+    let (node, tree) = (cluster.node(1), ShardTree::new(2));
+    let seal = Seal { tree, shard: SHARD, rules: [(NamespaceId::DEFAULT, Rule::Lww)].into() };
+    node.group().propose(Command::from(seal).to_bytes()).await.unwrap();
+    let [child, _] = tree.children(SHARD).unwrap();
+    node.group().store().build_unflushed_children(&[child]).unwrap();
+    let sealed_at = node.store().shard(child).unwrap().applied().expect("a child");
+    assert_eq!(node.store().durable_position(child).unwrap(), None);
+
+    node.open_group(child).await;
+    assert!(node.consensus().has_state(child));
+    assert!(
+        node.store().durable_position(child).unwrap().is_some_and(|it| sealed_at.index <= it.index)
+    );
 }

@@ -337,10 +337,14 @@ impl Node {
 
     /// Opens shard 0 again.
     pub(crate) async fn open(&mut self) {
-        let running = self.running.as_mut().unwrap();
+        let group = self.open_group(SHARD).await;
+        self.running.as_mut().unwrap().group = Some(group);
+    }
+
+    pub(crate) async fn open_group(&self, shard: ShardId) -> Group {
+        let running = self.running.as_ref().unwrap();
         let consensus = running.consensus.clone();
-        let opened = running.runtime.spawn(async move { consensus.open(SHARD).await });
-        running.group = Some(opened.await.unwrap().unwrap());
+        running.runtime.spawn(async move { consensus.open(shard).await }).await.unwrap().unwrap()
     }
 
     /// Reads the value of a key from this node.
