@@ -3,9 +3,10 @@
 use std::{path::Path, time::Duration};
 
 use futures::{StreamExt as _, future::join_all, stream};
-use tombolo_client::Consistency;
+use tombolo_client::{Consistency, Keyspace};
 use tombolo_testing::{
-    SMALL_FILES, Server, connect, in_time, key_argument, random_bytes, server_ports, wait_until,
+    SMALL_FILES, Server, connect, in_time, key_argument, random_bytes, repeat_until, server_ports,
+    wait_until,
 };
 
 /// The lines with which the steps end. A kill follows within milliseconds.
@@ -22,6 +23,8 @@ const KEYS_PER_STEP: usize = 8;
 /// More than the first portion of a copy takes, and no blobs. So the children get table files.
 const BULK_KEYS: u16 = 400;
 const BULK_BYTES: usize = 3000;
+/// The prefix of keys whose commit a follower may not have learned.
+const LATER: &str = "later";
 
 async fn start_region(dir: &Path, is_encrypted: bool) -> Vec<Server> {
     let mut servers: Vec<Server> = Vec::new();
@@ -44,15 +47,21 @@ async fn start_region(dir: &Path, is_encrypted: bool) -> Vec<Server> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_split_ends_and_loses_nothing_if_all_nodes_are_killed_after_each_step() {
-    Box::pin(kill_after_each_step(false)).await;
+    Box::pin(kill_after_each_step(false, None)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_split_of_encrypted_nodes_survives_these_kills_too() {
-    Box::pin(kill_after_each_step(true)).await;
+    Box::pin(kill_after_each_step(true, None)).await;
 }
 
-async fn kill_after_each_step(is_encrypted: bool) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_killed_at_the_seal_and_returns_after_the_split_gets_all_keys() {
+    Box::pin(kill_after_each_step(false, Some("sealed a shard"))).await;
+}
+
+/// The node that logs the line `absence` stays down until the split is finished.
+async fn kill_after_each_step(is_encrypted: bool, absence: Option<&str>) {
     let dir = tempfile::tempdir().unwrap();
     let mut servers = start_region(dir.path(), is_encrypted).await;
     let client = connect(servers.iter().map(Server::address).collect()).await;
@@ -64,7 +73,6 @@ async fn kill_after_each_step(is_encrypted: bool) {
                 .await;
         }
     };
-    let bulk = |number: u16| (format!("bulk {number:03}"), random_bytes(number.into(), BULK_BYTES));
     let put_bulk = async |(key, value): (String, Vec<u8>)| {
         let is_written = async || keys.put(key.clone(), value.clone()).await.is_ok();
         wait_until("a key is written", is_written).await;
@@ -72,6 +80,7 @@ async fn kill_after_each_step(is_encrypted: bool) {
     stream::iter((0..BULK_KEYS).map(bulk)).for_each_concurrent(16, put_bulk).await;
     write("first").await;
     admin.split_shards(SHARDS).await.unwrap();
+    let mut absent = None;
     for line in LOG_LINES {
         let logged = async {
             while !servers.iter().any(|it| it.log().contains(line)) {
@@ -84,22 +93,45 @@ async fn kill_after_each_step(is_encrypted: bool) {
             () = wait_until("the split is finished", is_finished) => {}
         }
         join_all(servers.iter_mut().map(Server::kill)).await;
+        if absence == Some(line) {
+            let sealer = servers.iter().position(|it| it.log().contains(line));
+            absent = Some(servers.remove(sealer.unwrap_or(0)));
+        }
         servers.iter_mut().for_each(|it| it.start_again(&[]));
         write(line).await;
     }
     wait_until("the split is finished", is_finished).await;
-    for server in &servers {
-        let keys = server.client().await.namespace("default");
-        wait_until("a node has all keys", async || {
-            let found = keys.scan().consistency(Consistency::Local).collect().await;
-            found.is_ok_and(|it| {
-                it.len() == (LOG_LINES.len() + 1) * KEYS_PER_STEP + usize::from(BULK_KEYS)
-            })
-        })
+    let Some(mut returned) = absent else {
+        for server in &servers {
+            assert_has_all_keys(&server.client().await.namespace("default")).await;
+        }
+        return;
+    };
+    returned.start_again(&[]);
+    let alone = returned.client().await.namespace("default");
+    // These writes to every shard need its replicas. After them, no other node can answer for it.
+    servers[0].kill().await;
+    stream::iter((0..100).map(|number| (format!("{LATER} {number}"), Vec::new())))
+        .for_each_concurrent(16, put_bulk)
         .await;
-        let found = keys.scan().consistency(Consistency::Local).collect().await.unwrap();
-        let found = found.iter().filter(|it| it.key.starts_with(b"bulk"));
-        let expected = (0..BULK_KEYS).map(|number| bulk(number).1);
-        assert!(found.map(|it| it.versions[0].value.to_vec()).eq(expected));
-    }
+    servers[1].kill().await;
+    assert_has_all_keys(&alone).await;
+}
+
+fn bulk(number: u16) -> (String, Vec<u8>) {
+    (format!("bulk {number:03}"), random_bytes(number.into(), BULK_BYTES))
+}
+
+async fn assert_has_all_keys(keys: &Keyspace) {
+    let scan = async || {
+        let mut found =
+            keys.scan().consistency(Consistency::Local).collect().await.unwrap_or_default();
+        found.retain(|it| !it.key.starts_with(LATER.as_bytes()));
+        found
+    };
+    let count = (LOG_LINES.len() + 1) * KEYS_PER_STEP + usize::from(BULK_KEYS);
+    let found = repeat_until("a node has all keys", scan, |it| it.len() == count).await;
+    let found = found.iter().filter(|it| it.key.starts_with(b"bulk"));
+    let expected = (0..BULK_KEYS).map(|number| bulk(number).1);
+    assert!(found.map(|it| it.versions[0].value.to_vec()).eq(expected));
 }
