@@ -23,36 +23,52 @@ pub(super) const BLOB_BYTES: usize = 5000;
 /// A client of registers.
 pub(super) enum Caller {
     Library(Keyspace),
-    /// A program, and the address of a node.
-    Program(OsString, String),
-    Python(Box<Child>),
+    Released(Released),
 }
 
 impl Caller {
     /// Writes a number, or else reads. Returns what it has read.
     async fn call(&mut self, key: &str, number: Option<u64>) -> Option<u64> {
-        let value = number.map(|it| format!("{it:0BLOB_BYTES$}"));
-        let line = value.as_ref().map_or(format!("get {key}"), |it| format!("put {key} {it}"));
-        let text = match (self, value) {
+        let text = match (self, number.map(|it| format!("{it:0BLOB_BYTES$}"))) {
             (Self::Library(keys), Some(value)) => {
                 keys.put(key, value).await.map(|_| String::new()).unwrap()
             }
             (Self::Library(keys), None) => {
                 String::from_utf8(keys.get(key).await.unwrap().value()?.to_vec()).unwrap()
             }
-            (Self::Program(program, address), _) => {
-                let outcome =
-                    Invocation::of(&*program).words(&line).words("-o raw").at(address).await;
-                let is_absent = outcome.code == Some(3);
-                (!is_absent).then(|| outcome.succeeds())?
+            (Self::Released(client), Some(value)) => {
+                client.run("default", &format!("put {key} {value}")).await
             }
-            (Self::Python(child), _) => {
-                child.stdin.as_mut().unwrap().write_all((line + "\n").as_bytes()).await.unwrap();
+            (Self::Released(client), None) => client.run("default", &format!("get {key}")).await,
+        };
+        text.trim().parse().ok()
+    }
+}
+
+/// A client of an earlier release.
+pub(super) enum Released {
+    /// A program, and the address of a node.
+    Program(OsString, String),
+    Python(Box<Child>),
+}
+
+impl Released {
+    /// Executes a command of the program. Returns its output, which is empty for an absent key.
+    pub(super) async fn run(&mut self, namespace: &str, line: &str) -> String {
+        match self {
+            Self::Program(program, address) => {
+                let command = Invocation::of(&*program).words(line).args(["-n", namespace]);
+                let outcome = command.words("-o raw").at(address).await;
+                let is_absent = outcome.code == Some(3) && line.starts_with("get ");
+                if is_absent { String::new() } else { outcome.succeeds() }
+            }
+            Self::Python(child) => {
+                let line = format!("{namespace} {line}\n");
+                child.stdin.as_mut().unwrap().write_all(line.as_bytes()).await.unwrap();
                 let mut lines = BufReader::new(child.stdout.as_mut().unwrap()).lines();
                 in_time("Python replies", lines.next_line()).await.unwrap().expect("no exception")
             }
-        };
-        text.trim().parse().ok()
+        }
     }
 }
 
