@@ -2,6 +2,9 @@
 //!
 //! Thousands of requests may wait for one shard. At a fixed interval, their attempts would take the processor time
 //! that its election needs. So a pause grows with the time that the request has waited.
+//!
+//! The pauses of `tombolo-backoff` double. They would reach their limit before an election ends, and delay every
+//! failover.
 
 use std::time::Duration;
 
@@ -23,8 +26,8 @@ fn pause_after(waited: Duration, least: Duration) -> Duration {
     (waited / 8).clamp(least, PAUSE_MAX)
 }
 
-/// How long a call goes on although its host misses probes. The host may only be busy, and repeated calls would
-/// add to its load.
+/// How long this node waits for a reply from a host that misses probes. The host may only be busy, and retries
+/// would add to its load.
 pub(crate) fn patience_after(waited: Duration) -> Duration {
     PATIENCE_MAX.min(waited / 2)
 }
@@ -37,7 +40,7 @@ pub(crate) async fn pause_for_hosts(waited: Duration, deadline: Instant) {
 
 /// The pauses of one request on a node with a replica.
 #[derive(Debug, Default)]
-pub(crate) struct Backoff(Option<Wait>);
+pub(crate) struct ReplicaBackoff(Option<Wait>);
 
 #[derive(Clone, Copy, Debug)]
 struct Wait {
@@ -46,7 +49,7 @@ struct Wait {
     known: Leadership,
 }
 
-impl Backoff {
+impl ReplicaBackoff {
     /// Waits before the next attempt, but not past the deadline. An election ends the pause, and makes the
     /// following ones short again.
     pub(crate) async fn pause(&mut self, shard: &Shard, deadline: Instant) {
@@ -98,7 +101,7 @@ mod tests {
     async fn pauses_on_a_replica_grow_until_it_knows_a_new_leader() {
         let (leadership, watched) = watch::channel(Leadership::default());
         let (mut backoff, deadline) =
-            (Backoff::default(), Instant::now() + Duration::from_secs(60));
+            (ReplicaBackoff::default(), Instant::now() + Duration::from_secs(60));
         let mut pause = async || {
             let begun = Instant::now();
             backoff.pause_watching(watched.clone(), deadline).await;

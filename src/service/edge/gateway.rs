@@ -32,7 +32,7 @@ use crate::{
     config::Limits,
     edge::{
         access::{Access, Caller},
-        backoff::Backoff,
+        backoff::ReplicaBackoff,
         forward::{BY_NODE, NO_FORWARD, NodeChannels},
         hosts::Route,
         key_samples::KeySamples,
@@ -328,7 +328,7 @@ impl Gateway {
         consistency: &Consistency,
         deadline: Instant,
     ) -> Result<Revision, Status> {
-        let mut backoff = Backoff::default();
+        let mut backoff = ReplicaBackoff::default();
         loop {
             let leader = match shard.prepare_read(namespace, consistency, deadline).await {
                 Err(ShardError::NotLeader { leader, .. }) => leader,
@@ -510,7 +510,7 @@ impl Gateway {
         R: Future<Output = Result<T, Status>>,
     {
         let (may_retry, mut backoff) =
-            (call.retry_safety != RetrySafety::Unsafe, Backoff::default());
+            (call.retry_safety != RetrySafety::Unsafe, ReplicaBackoff::default());
         loop {
             let status = match local().await {
                 Err(status) => status,

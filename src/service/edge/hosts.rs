@@ -93,7 +93,7 @@ impl Gateway {
     }
 
     /// Resolves when another node has stopped answering probes, so that a call to it may never end.
-    /// `waited` is that of the request's [`Search`].
+    /// The longer the request has `waited` ([`Search::waited`]), the later it resolves.
     async fn wait_silent(&self, node: NodeId, waited: Duration) -> Status {
         let patient_until = Instant::now() + patience_after(waited);
         loop {

@@ -20,7 +20,7 @@ use tonic::{Request, Status, metadata::MetadataMap};
 use super::{Accepted, Attempts, decode_frontier, encode_call, is_temporary};
 use crate::{
     edge::{
-        backoff::Backoff,
+        backoff::ReplicaBackoff,
         gateway::{Gateway, RetrySafety, halfway_to},
         reason::Reason,
     },
@@ -207,7 +207,7 @@ impl RegionCalls {
         let namespace = recorded.version().namespace;
         let mut metadata = MetadataMap::new();
         metadata.insert(CONFIRM, namespace.0.into());
-        let mut backoff = Backoff::default();
+        let mut backoff = ReplicaBackoff::default();
         while Instant::now() < deadline {
             require_unsealed(&self.gateway, shard)?;
             if shard.is_leader() {
