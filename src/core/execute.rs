@@ -27,6 +27,7 @@ pub mod seen;
 mod settle;
 mod state;
 mod typed;
+mod unseen;
 mod write;
 
 pub use self::{

@@ -17,7 +17,7 @@ mod tally;
 mod write_batch;
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,
 };
@@ -150,6 +150,8 @@ struct Run<'a> {
     batch: Batch,
     keys: Keys,
     read_keys: RefCell<Keys>,
+    /// How many changes the run has looked up in the stored log.
+    log_reads: Cell<usize>,
     /// Whether the shard writes chunks and blocks.
     is_packed: bool,
     /// The branch on which the current entry's commands write.

@@ -12,7 +12,7 @@ use tombolo_client::{
 };
 use tombolo_proto::v1::{self as pb, watch_service_client::WatchServiceClient};
 use tombolo_testing::{
-    TIMEOUT, metrics, wait_until,
+    TIMEOUT, metrics, wait_until, wait_until_no_tombstones,
     world::{World, held_by_all, with_home},
 };
 
@@ -157,6 +157,29 @@ async fn a_document_is_a_plain_value_and_bad_ones_change_nothing() {
 
     assert_eq!(keys.delete_prefix("a").await.unwrap().deleted, 2);
     assert_eq!(keys.scan().keys_only().collect().await.unwrap().len(), 2);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_outdated_write_brings_back_nothing_whose_tombstone_was_collected() {
+    let world = start(&[("us", 1), ("eu", 1)], held_by_all()).await;
+    world.cluster.wait_for_newest_level().await;
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    let keys = us.namespace(NAME);
+    keys.put("k", r#"{"theme":"light","user":"ada"}"#).ack_regions(1).await.unwrap();
+    let read = keys.get("k").await.unwrap().context;
+
+    eu.namespace(NAME).patch("k", r#"{"user":null}"#).ack_regions(1).await.unwrap();
+    wait_until_no_tombstones(&[&us]).await;
+    let put = async || keys.put("k", r#"{"theme":"dark","user":"ada"}"#).context(&read).await;
+    assert_refused(put().await, "CONFLICT_MOVED", "read the document again");
+    keys.patch("k", r#"{"language":"en"}"#).context(&read).await.unwrap();
+    assert_eq!(get(&keys, "k").await, r#"{"language":"en","theme":"light"}"#);
+
+    keys.delete("k").await.unwrap();
+    wait_until_no_tombstones(&[&us]).await;
+    assert_refused(put().await, "CONFLICT_MOVED", "read the document again");
+    assert_eq!(get(&keys, "k").await, "");
     world.stop().await;
 }
 

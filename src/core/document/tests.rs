@@ -1,5 +1,6 @@
 //! The text of documents, their writes, and their merges.
 
+mod collected;
 mod whole;
 
 use proptest::prelude::*;
@@ -77,7 +78,6 @@ impl Region {
         actions: Vec<Action>,
         Options { context, request, check, expire }: Options,
     ) -> WriteOutcome {
-        self.wall += 1;
         let mutation = |action| Mutation {
             key: KEY,
             path: Vec::new(),
@@ -85,6 +85,16 @@ impl Region {
             context: context.clone(),
             expire,
         };
+        self.run_mutations(actions.into_iter().map(mutation).collect(), request, check)
+    }
+
+    fn run_mutations(
+        &mut self,
+        mutations: Vec<Mutation>,
+        request: Option<u64>,
+        check: Option<Condition>,
+    ) -> WriteOutcome {
+        self.wall += 1;
         let write = Write {
             namespace: NS,
             rule: Rule::Json,
@@ -93,7 +103,7 @@ impl Region {
             request: request.map(|number| RequestId { client: 1, number }),
             checks: check.into_iter().map(|condition| Check { key: KEY, condition }).collect(),
             operations: Vec::new(),
-            mutations: actions.into_iter().map(mutation).collect(),
+            mutations,
             extent: Default::default(),
         };
         let command = Command::from_bytes(Command::Write(write).to_bytes()).unwrap();

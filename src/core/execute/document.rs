@@ -11,6 +11,7 @@ use bytes::Bytes;
 use super::{
     ShardState,
     plan::{Plan, Replacement},
+    unseen::Unseen,
 };
 use crate::{
     command::{Check, Condition, Extent, WriteOutcome, WriteResult},
@@ -22,6 +23,7 @@ use crate::{
     hlc::HybridTime,
     id::NamespaceId,
     ledger::Cause,
+    level,
     record::{Content, Eviction, Record},
     typed::{Mutation, MutationError},
     vector::VersionVector,
@@ -54,16 +56,32 @@ pub(super) fn mutate<S: ShardState>(
         return refused(Refusal::Exceeds(limit));
     }
     // No context has seen the earlier mutations of the same write.
-    let had_expired = has_expired(plan.replaced_record(&root_key)?.as_ref().unwrap_or(&root), now);
-    let is_moved = |plan: &Plan<'_, S>, path: &[Bytes], key: &[u8], record: &Record| {
-        Ok::<_, S::Error>(match context {
-            Some(_) if before.node(path) == after.node(path) => false,
-            Some(context) if had_expired => !context.is_empty(),
-            Some(context) => {
-                !has_seen(context, plan.replaced_record(key)?.as_ref().unwrap_or(record))
-            }
-            None => false,
-        })
+    let replaced_root = plan.replaced_record(&root_key)?;
+    let had_expired = has_expired(replaced_root.as_ref().unwrap_or(&root), now);
+    let last_writes = replaced_root.as_ref().unwrap_or(&root).context().clone();
+    let mut unseen: Option<Unseen> = None;
+    let mut is_moved = |plan: &mut Plan<'_, S>, path: &[Bytes], node: &[u8], record: &Record| {
+        let Some(context) = context.as_ref().filter(|_| before.node(path) != after.node(path))
+        else {
+            return Ok::<_, S::Error>(false);
+        };
+        if had_expired {
+            return Ok(!context.is_empty());
+        }
+        let replaced = plan.replaced_record(node)?;
+        let record = replaced.as_ref().unwrap_or(record);
+        if !record.context().is_empty() {
+            return Ok(!has_seen(context, record));
+        }
+        // An empty context has seen the node absent, as it is now.
+        if context.is_empty() || plan.level() < level::THIRD {
+            return Ok(false);
+        }
+        let found = match unseen.take() {
+            Some(found) => found,
+            None => Unseen::find(plan, key, &last_writes, context)?,
+        };
+        Ok(unseen.insert(found).includes(node))
     };
     if is_moved(plan, &[], &root_key, &root)? {
         return refused(Refusal::Moved);
@@ -138,11 +156,11 @@ fn is_current(root: &Record, context: &VersionVector, now: HybridTime) -> bool {
     if has_expired(root, now) { context.is_empty() } else { is_unchanged(root, context) }
 }
 
-/// Whether a context has seen the changes of a node. A node that never existed has no record.
+/// Whether a context has seen the changes of a node that has a record.
 fn has_seen(context: &VersionVector, record: &Record) -> bool {
     let siblings = || record.siblings().iter();
     if !siblings().any(|held| held.content.is_restated()) {
-        return record.context().is_empty() || is_unchanged(record, context);
+        return is_unchanged(record, context);
     }
     let seen = record.superseded_by(Some(context));
     siblings().all(|held| seen.contains(&held.dot) || context.covers(assignment_of(held).1))

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{ShardState, format5::writes_ahead, typed::visible_elements};
+use super::{ShardState, format5::writes_ahead, typed::visible_elements, unseen::SearchBudget};
 use crate::{
     bounded::Shortfall,
     branch::Branch,
@@ -53,6 +53,7 @@ pub(super) struct Plan<'a, S: ShardState> {
     ledger: Vec<LedgerEntry>,
     /// The rights that the writes lack. With any, the plan must not be executed.
     shortfall: Option<Shortfall>,
+    pub(super) search_budget: SearchBudget,
 }
 
 /// The siblings that a write removes.
@@ -87,6 +88,7 @@ impl<'a, S: ShardState> Plan<'a, S> {
             records: SmallMap::default(),
             ledger: Vec::new(),
             shortfall: None,
+            search_budget: SearchBudget::FULL,
         }
     }
 
@@ -121,6 +123,16 @@ impl<'a, S: ShardState> Plan<'a, S> {
     /// The frontier before the writes.
     pub(super) fn frontier(&self) -> &VersionVector {
         &self.frontier
+    }
+
+    /// See [`ShardState::level`].
+    pub(super) fn level(&self) -> u32 {
+        self.state.level()
+    }
+
+    /// See [`ShardState::logged`].
+    pub(super) fn logged(&self, actor: Actor, first_seq: u64) -> Result<Option<Bytes>, S::Error> {
+        self.state.logged(self.scope.namespace, actor, first_seq)
     }
 
     pub(super) fn members(&self) -> Members {

@@ -1,7 +1,7 @@
 //! Executes the commands of a run. Reads see the stored data through the run's overlay.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
     ops::Bound,
     sync::Arc,
@@ -34,10 +34,14 @@ use super::{
 use crate::{
     StorageError,
     changes::Logged,
+    in_memory,
     layout::{Keys, Kind},
     pairs::{Batch, Key},
     shard::{ApplyState, Shard, View},
 };
+
+/// More lookups in the change log would take too long on a thread that must not block.
+const LOG_READS_IN_MEMORY_MAX: usize = 64;
 
 impl<'a> Run<'a> {
     pub(super) fn new(
@@ -81,6 +85,7 @@ impl<'a> Run<'a> {
             batch: Batch::default(),
             keys: Keys::new(shard.id),
             read_keys: RefCell::new(Keys::new(shard.id)),
+            log_reads: Cell::new(0),
             is_packed,
             branch: 0,
             is_format_5: false,
@@ -583,7 +588,13 @@ impl ShardState for Run<'_> {
         match appended.and_then(|all| all.changes.iter().find(|it| it.first_seq == first_seq)) {
             Some(appended) => Ok(Some(appended.encoded.clone())),
             None if self.has_erased(namespace) => Ok(None),
-            None => self.shard.logged(namespace, actor, first_seq),
+            None if in_memory::is_active() && LOG_READS_IN_MEMORY_MAX <= self.log_reads.get() => {
+                Err(StorageError::WouldBlock)
+            }
+            None => {
+                self.log_reads.update(|count| count + 1);
+                self.shard.logged(namespace, actor, first_seq)
+            }
         }
     }
 

@@ -5,7 +5,8 @@ use std::fs;
 use proptest::prelude::*;
 use tombolo_core::{
     Command, RequestId, Rule,
-    command::{Check, Condition, StartOver, TakeStep, Write, WriteOutcome},
+    command::{Check, Condition, StartOver, TakeStep, Trim, Write, WriteOutcome},
+    document::{Document, Edit},
     execute, level,
     policy::Step,
     testing::{MemoryRepair, MemoryState},
@@ -451,4 +452,34 @@ fn requests_are_deduplicated_after_marks_of_forgotten_clients_are_removed() {
 
     assert_eq!(shard.frontier(LWW).get(LOCAL), 7);
     assert!(shard.inner.applying.lock().marks.len() < 7);
+}
+
+#[test]
+fn a_search_of_the_change_log_has_one_result_however_it_is_run_and_a_long_one_needs_a_thread() {
+    let patch = |text: &str, context| {
+        let (key, path) = (Bytes::from_static(b"k"), Vec::new());
+        let edit = Edit::patch(Document::parse(&key, text.as_bytes()).unwrap());
+        let action = Action::Document(Box::new(edit));
+        let mutations = vec![Mutation { key, path, action, context, expire: None }];
+        Command::Write(Write { rule: Rule::Json, mutations, ..write(1, Vec::new()) })
+    };
+    for (is_trimmed, is_one_run) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (_dir, _store, shard) = fresh();
+        shard.apply(&[entry_at(level::THIRD, 1, &[patch("{}", None)])]).unwrap();
+        let read = shard.frontier(LWW);
+        let mut commands: Vec<_> = (0..100).map(|_| patch(r#"{"a":1}"#, None)).collect();
+        let mut upto = read.clone();
+        upto.advance(LOCAL, 10);
+        commands.extend(is_trimmed.then_some(Command::Trim(Trim { namespace: LWW, upto })));
+        let addition = patch(r#"{"b":1}"#, Some(read));
+        let entries =
+            [entry_at(level::THIRD, 2, &commands), entry_at(level::THIRD, 3, &[addition])];
+        if !is_one_run {
+            shard.apply(&entries[..1]).unwrap();
+            assert!(is_trimmed || shard.try_apply(&entries).unwrap().is_none());
+        }
+        let outcome = shard.apply(&entries).unwrap().remove(1).remove(0);
+        let is_written = matches!(outcome, Outcome::Write(Ok(WriteOutcome::Written(_))));
+        assert_eq!(is_written, !is_trimmed, "{outcome:?}");
+    }
 }
