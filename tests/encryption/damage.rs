@@ -68,15 +68,16 @@ async fn torn_writes_are_dropped_and_a_flipped_bit_in_the_log_is_named() {
     written.add(&client).await;
     node.kill().await;
     copy_dir(&dir, &image);
+    let segment = files_named(&dir.join("raft"), ".log").pop().unwrap();
+    let end = fs::read(&segment).unwrap().iter().rposition(|byte| *byte != 0).unwrap();
 
     // The power fails in the middle of a batch, a record of the manifest, and the header of a table.
     node.start_again(&[]);
     client.namespace("default").put("torn", random_bytes(0, 60_000)).await.unwrap();
     node.kill().await;
-    let segment = files_named(&dir.join("raft"), ".log").pop().unwrap();
     let mut torn = fs::read(&segment).unwrap();
-    let end = torn.iter().rposition(|byte| *byte != 0).unwrap();
-    torn[end - 30_000..].fill(0);
+    // In the put's first entry. If the client has repeated it, there are more.
+    torn[end + 30_000..].fill(0);
     fs::remove_dir_all(&dir).unwrap();
     fs::rename(&image, &dir).unwrap();
     fs::write(&segment, torn).unwrap();
@@ -97,7 +98,7 @@ async fn torn_writes_are_dropped_and_a_flipped_bit_in_the_log_is_named() {
     }
 
     // In the last acknowledged values before the torn one.
-    edit(&segment, |file| file[end - 64_000] ^= 1);
+    edit(&segment, |file| file[end - 4000] ^= 1);
     node.start_again(&[]);
     let log = node.failure().await;
     assert!(log.contains(segment.to_str().unwrap()) && log.contains("offset"), "{log}");
