@@ -177,6 +177,8 @@ async fn start(certificates: &Certificates, layout: Layout) -> Cluster {
         certificates.protect(config);
         with_cluster_key(config);
         (config.limits.default_deadline, config.raft.balance) = (TIMEOUT / 2, false);
+        // On a busy machine, heartbeats over TLS would leave no time for requests.
+        config.raft.heartbeat_interval = Duration::from_millis(500);
         config.audit.data_namespaces = vec!["default".to_owned()];
     })
     .await;
@@ -291,7 +293,9 @@ pub(crate) async fn run_all_cases(layout: Layout) {
     let mut problems = Vec::new();
     for case in cases() {
         let (start, mut outcome) = (Instant::now(), run(&mut ways, &case).await);
-        while outcome.is_err() && case.mode == "soon" && start.elapsed() < TIMEOUT {
+        // After a problem, waiting for each further case would outlast the test, which then reports none.
+        let may_wait = case.mode == "soon" && problems.is_empty();
+        while outcome.is_err() && may_wait && start.elapsed() < TIMEOUT {
             tokio::time::sleep(Duration::from_millis(100)).await;
             outcome = run(&mut ways, &case).await;
         }
