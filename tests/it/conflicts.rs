@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use futures::StreamExt;
 use tombolo_client::{Client, ConflictFilter, Dot, Resolution, WatchEvent, proto};
 use tombolo_testing::{
-    Cluster, TIMEOUT, US_AND_EU, frequent_cleanup, in_time, metric, quick_elections,
+    Cluster, TIMEOUT, US_AND_EU, frequent_cleanup, in_time, metric, no_cleanup, quick_elections,
     wait_for_namespace, wait_until, with_links_paused,
 };
 
@@ -501,7 +501,9 @@ async fn any_node_lists_and_restores_conflicts_and_names_unreachable_shards() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_invalid_conflict_request_is_refused_with_its_own_reason() {
-    let (cluster, us, eu) = Cluster::start_pair(1).await;
+    // The ledger of a deleted namespace stays until the cleanup erases it.
+    let cluster = Cluster::start_configured(&US_AND_EU, 1, no_cleanup).await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     us.admin().create_namespace("orders", proto::Rule::Lww).await.unwrap();
     wait_for_namespace(&eu, "orders").await;
     write_conflicting(&us, &eu, "orders", &["k", "l"]).await;
@@ -576,7 +578,13 @@ async fn each_invalid_conflict_request_is_refused_with_its_own_reason() {
     us.admin().delete_namespace("orders", None).await.unwrap();
     let deleted = orders.list(&ConflictFilter::default(), 9).await.unwrap_err();
     assert_eq!(reason(deleted), "NAMESPACE_NOT_FOUND");
-    let stats = orders.stats_of_all().await.unwrap().stats;
-    assert!(stats.iter().any(|row| row.namespace == format!("#{number}") && row.count >= 2));
+    let count_of_deleted = async || {
+        let stats = orders.stats_of_all().await.unwrap().stats;
+        let rows = stats.iter().filter(|row| row.namespace == format!("#{number}"));
+        rows.map(|row| row.count).sum::<u64>()
+    };
+    assert_eq!(count_of_deleted().await, 3);
+    us.admin().compact(None, TIMEOUT).await.unwrap();
+    wait_until("the ledger is erased", async || count_of_deleted().await == 0).await;
     cluster.stop().await;
 }

@@ -14,8 +14,8 @@ use tombolo_client::{
     proto,
 };
 use tombolo_testing::{
-    Cluster, TIMEOUT, US_AND_EU, frequent_cleanup, in_time, metric, quick_elections, values,
-    wait_for_namespace, wait_until, wait_until_equal, wait_until_paused, with_links_paused,
+    Cluster, TIMEOUT, US_AND_EU, frequent_cleanup, in_time, metric, no_cleanup, quick_elections,
+    values, wait_for_namespace, wait_until, wait_until_equal, wait_until_paused, with_links_paused,
     world::reason,
 };
 use tonic::{Code, Status, Streaming, transport::Endpoint};
@@ -175,7 +175,9 @@ async fn refusal(watch: Watch) -> Error {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_reports_each_write_of_every_region_once_with_the_replaced_values() {
-    let (cluster, us, eu) = Cluster::start_pair(3).await;
+    // The last put must find the tombstone.
+    let cluster = Cluster::start_configured(&US_AND_EU, 3, no_cleanup).await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     us.namespace("default").put("early", "not reported").ack_regions(1).await.unwrap();
     let mut in_us = open(watch(&us, "default").previous()).await;
     let mut in_eu = open(watch(&eu, "default").previous()).await;

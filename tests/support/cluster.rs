@@ -22,6 +22,11 @@ pub fn frequent_cleanup(config: &mut Config) {
     config.storage.cleanup_interval = Duration::from_millis(250);
 }
 
+/// For tests that look at what the cleanup would remove, such as tombstones or a deleted namespace.
+pub fn no_cleanup(config: &mut Config) {
+    config.storage.cleanup_interval = Duration::from_secs(3600);
+}
+
 /// The election timeouts of production, for tests that lose a leader without a handover. Other tests
 /// have long ones, so that a busy machine does not change their leaders.
 pub fn quick_elections(config: &mut Config) {

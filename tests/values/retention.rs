@@ -8,8 +8,8 @@ use tombolo_client::{
 };
 use tombolo_proto::v1 as pb;
 use tombolo_testing::{
-    Cluster, Invocation, TIMEOUT, TestNode, at_level_1, free_address, metric, wait_for_namespace,
-    wait_until,
+    Cluster, Invocation, TIMEOUT, TestNode, at_level_1, free_address, metric, no_cleanup,
+    wait_for_namespace, wait_until,
     world::{World, held_by, held_by_all, with_home},
 };
 
@@ -294,7 +294,7 @@ async fn every_write_of_a_client_gets_a_deadline_within_the_limit() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_elements_are_hidden_at_once_and_dumps_keep_deadlines() {
-    let world = World::start_with(&[("us", 1)], |it| it.storage.cleanup_interval = HOUR).await;
+    let world = World::start_with(&[("us", 1)], no_cleanup).await;
     let client = world.client("us");
     world.create("copy", pb::Rule::Map, held_by_all()).await;
     client.admin().create_namespace("maps", pb::Rule::Map).await.unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tombolo_client::{ConflictFilter, Operations};
 use tombolo_proto::v1 as pb;
 use tombolo_testing::{
-    US_AND_EU, wait_until,
+    US_AND_EU, no_cleanup, wait_until,
     world::{World, held_by_all},
 };
 
@@ -13,7 +13,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_expiry_is_a_change_before_the_value_is_deleted() {
-    let world = World::start_with(&[("us", 1)], |it| it.storage.cleanup_interval = HOUR).await;
+    let world = World::start_with(&[("us", 1)], no_cleanup).await;
     let us = world.client("us");
     world.cluster.wait_for_newest_level().await;
     for (name, rule) in [("a", pb::Rule::Json), ("b", pb::Rule::Lww), ("c", pb::Rule::Siblings)] {

@@ -89,6 +89,9 @@ def test_a_touch_loses_to_a_concurrent_deletion_in_another_region(demo, connect,
         eu.delete(key)
         assert us.touch(key, 3600)
     eventually(lambda: not us.exists(key))
+    # The manual's example would restore it, which fails if the tombstone is collected just then.
+    for conflict in us.conflicts.list(key):
+        us.conflicts.keep(conflict.id)
 
 
 def test_an_administrator_takes_over_the_home_and_the_rights_of_a_lost_region(own_secure, connect):

@@ -1,5 +1,7 @@
 //! Regions and links while the network between regions fails.
 
+use std::time::Duration;
+
 use tombolo_demo::network::Partition;
 use tombolo_proto::v1::{self as pb, LinkState};
 use tombolo_testing::{
@@ -22,7 +24,11 @@ fn is_down(overview: &Overview, a: &str, b: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cut_pairs_are_reported_and_a_third_region_passes_reports_on() {
-    let world = World::start().await;
+    // Otherwise ap would soon relay the write of eu, and its acknowledgement.
+    let world = World::start_with(&[("us", 1), ("eu", 1), ("ap", 1)], |config| {
+        config.replication.relay_after = Duration::from_secs(3600);
+    })
+    .await;
     let us = world.client("us");
     let healthy = wait_healthy(&us).await;
     assert_eq!(healthy.summary, "All 3 regions and 3 nodes are healthy.");

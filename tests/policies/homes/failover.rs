@@ -1,7 +1,10 @@
 //! Forced failovers, and the late writes of the former home.
 
 use pb::LateWriteEffect::{Applied, Dropped, Sibling};
-use tombolo_testing::world::{held_by_all, with_home};
+use tombolo_testing::{
+    no_cleanup,
+    world::{held_by_all, with_home},
+};
 
 use super::*;
 
@@ -40,10 +43,7 @@ async fn wait_for_late_writes(node: &Node, expected: &[(&str, &str, pb::LateWrit
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_writes_lose_against_the_new_home_and_are_listed() {
     // The late deletion must stay until it is listed.
-    let mut world = World::start_with(&[("us", 1), ("eu", 1), ("ap", 1)], |config| {
-        config.storage.cleanup_interval = Duration::from_secs(3600);
-    })
-    .await;
+    let mut world = World::start_with(&[("us", 1), ("eu", 1), ("ap", 1)], no_cleanup).await;
     world.create(NAME, pb::Rule::Lww, with_home(held_by_all(), "us")).await;
     let [us, eu, ap] = Node::all(&world).await;
     let early = pb::PutRequest { ack_regions: 2, request_id: new_id(), ..put("gone", "1") };

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use tombolo_client::{Keyspace, Operations, TouchOutcome};
 use tombolo_testing::{
-    Cluster, TestNode, at_level, tombolo, wait_for_namespace, wait_until,
+    Cluster, TestNode, at_level, no_cleanup, tombolo, wait_for_namespace, wait_until,
     world::{SHARDS, World, held_by_all},
 };
 
@@ -26,7 +26,7 @@ fn with_default_ttl() -> pb::NamespacePolicy {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deadlines_are_set_by_every_command_and_survive_dumps_and_backups() {
     // Expired documents stay in the store.
-    let mut world = World::start_with(&[("us", 1)], |it| it.storage.cleanup_interval = HOUR).await;
+    let mut world = World::start_with(&[("us", 1)], no_cleanup).await;
     let run = async |line: &str| world.cluster.command("us", line).await.succeeds();
     for name in [NAME, "loaded", "restored"] {
         run(&format!("ctl namespace create {name} --rule json")).await;
