@@ -208,6 +208,8 @@ async fn start(late: Option<usize>) -> (Cluster, Network) {
             node.starts_later = late == Some(index);
             node.config.replication.retry_max = Duration::from_millis(100);
             node.config.raft.balance = late.is_none();
+            // For scans, which have no deadline of their own. A link may take longer than the default to reopen.
+            node.config.limits.default_deadline = TIMEOUT;
         }
     })
     .await

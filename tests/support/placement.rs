@@ -17,7 +17,8 @@ use tombolo_core::{
 use tombolo_proto::v1::{self as pb, cluster_service_client::ClusterServiceClient};
 
 use crate::{
-    Cluster, TIMEOUT, TestNode, channel, connect, free_address, in_time, wait::holds_within,
+    Cluster, TIMEOUT, TestNode, channel, connect, free_address, in_time, repeat_until,
+    wait::holds_within,
 };
 
 /// Whether `TOMBOLO_TEST_REMOTE=1` makes all nodes serve clients as if they had only the catalog.
@@ -183,9 +184,17 @@ impl Cluster {
         )
         .await;
         let (shard, from_node_id, to_node_id) = (shard.0.into(), from.id().0, to.id().0);
-        let mut service = ClusterServiceClient::new(channel(self.first_running(region)).await);
+        let service = ClusterServiceClient::new(channel(self.first_running(region)).await);
         let request = pb::MoveReplicaRequest { shard, from_node_id, to_node_id };
-        service.move_replica(request).await.expect("the move begins");
+        let attempt = || {
+            let mut service = service.clone();
+            async move { service.move_replica(request).await.err() }
+        };
+        let is_final = |refusal: &Option<tonic::Status>| {
+            refusal.as_ref().is_none_or(|it| !it.message().ends_with("it has no leader"))
+        };
+        let refusal = repeat_until("the shard has a leader", attempt, is_final).await;
+        assert!(refusal.is_none(), "the move does not begin: {refusal:?}");
     }
 
     /// Moves a replica, and waits until `to` serves it, and `from`, if it runs, has dropped it.
