@@ -4,7 +4,7 @@
 //! log continues from there. All nodes derive the same members from the parent's log, so nobody creates
 //! the group, and no change of the parent's members can race with the seal.
 //!
-//! Not here: which children a node builds, and when (`tombolo-shard`).
+//! Not here: which children a node builds, and when (`tombolo-control`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -12,7 +12,7 @@
 //! * Neither the vote nor the end of the log is lower after a drop.
 //! * The replica can be opened after a crash at any step.
 //!
-//! Not here: the decision to drop, and the data (`tombolo-shard`); the files that still have the
+//! Not here: the decision to drop, and the data (`tombolo-control`); the files that still have the
 //! entries ([`crate::Group::erase_purged`]).
 
 use std::io;

@@ -5,7 +5,7 @@
 //!   below are part of the contract with clients.
 //! * Keys with the same non-empty hash tag share a shard, so that a batch can hold both.
 //!
-//! Not here: which nodes hold a shard (`tombolo-shard`).
+//! Not here: which nodes hold a shard (`tombolo-control`).
 
 use xxhash_rust::xxh3::xxh3_64;
 

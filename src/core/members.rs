@@ -18,7 +18,7 @@
 //! * A region ends its incarnation only on an operator's decision that is authenticated with the
 //!   cluster's key, never on another region's claim.
 //!
-//! Not here: when a shard proposes membership updates (`tombolo-shard`), and which regions must
+//! Not here: when a shard proposes membership updates (`tombolo-control`), and which regions must
 //! report before data is dropped ([`crate::reports`]).
 
 mod catalog;

@@ -16,7 +16,7 @@
 //! * Without a failover, at most one region accepts writes of a key that has a home, and it has all
 //!   writes of the earlier homes.
 //!
-//! Not here: the catalog's keys ([`crate::catalog`]), and when a step is proposed (`tombolo-shard`).
+//! Not here: the catalog's keys ([`crate::catalog`]), and when a step is proposed (`tombolo-control`).
 
 mod attachment;
 mod epoch;

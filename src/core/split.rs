@@ -5,7 +5,7 @@
 //! * A child equals its sealed parent, restricted to its keys.
 //! * An id means the same keys in every region, and is never used again.
 //!
-//! Not here: when a shard splits (`tombolo-shard`), and copying its data (`tombolo-storage`).
+//! Not here: when a shard splits (`tombolo-control`), and copying its data (`tombolo-storage`).
 
 mod inherited;
 mod map;

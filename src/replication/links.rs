@@ -5,9 +5,10 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
+use tombolo_control::Control;
 use tombolo_core::{MemberState, RegionId};
 use tombolo_net::Security;
-use tombolo_shard::{Shard, Shards, catalog::Region};
+use tombolo_shard::{Shard, catalog::Region};
 use tombolo_trace::Tracer;
 
 use crate::{
@@ -26,7 +27,7 @@ use crate::{
 /// All links of a node.
 #[derive(Clone)]
 pub struct Links {
-    shards: Shards,
+    control: Control,
     config: ReplicationConfig,
     channels: LinkChannels,
     statuses: Arc<LinkStatuses>,
@@ -39,9 +40,9 @@ pub struct Links {
 type RateLimiters = Arc<Mutex<BTreeMap<RegionId, Arc<RateLimiter>>>>;
 
 impl Links {
-    pub fn new(shards: Shards, config: ReplicationConfig, security: Security) -> Self {
+    pub fn new(control: Control, config: ReplicationConfig, security: Security) -> Self {
         Self {
-            shards,
+            control,
             config,
             channels: LinkChannels::new(security),
             statuses: Arc::default(),
@@ -76,10 +77,14 @@ impl Links {
     /// Pulls for every shard that this node leads, until `shutdown` fires.
     pub fn start(&self, shutdown: &CancellationToken) {
         let (links, stopping) = (self.clone(), shutdown.clone());
-        self.shards.spawn_in_each_replica("links", shutdown, move |shard| {
+        self.control.shards.spawn_in_each_replica("links", shutdown, move |shard| {
             // In a task of its own, which still removes the statuses after the replica has closed.
             let stop = stopping.child_token();
-            links.shards.tasks().spawn("links", links.run_shard(shard.clone(), stop.clone()));
+            links
+                .control
+                .shards
+                .tasks()
+                .spawn("links", links.run_shard(shard.clone(), stop.clone()));
             let stop_at_close = stop.clone().drop_guard();
             async move {
                 stop.run_until_cancelled(shard.retired()).await;
@@ -94,7 +99,7 @@ impl Links {
         shard: Shard,
         shutdown: CancellationToken,
     ) -> impl Future<Output = ()> + Send + use<> {
-        let shards = self.shards.clone();
+        let control = self.control.clone();
         let (channels, statuses) = (self.channels.clone(), Arc::clone(&self.statuses));
         let (config, repair_slots) = (self.config.clone(), self.repair_slots.clone());
         let (limiters, tracer) = (Arc::clone(&self.rate_limiters), self.tracer.clone());
@@ -107,7 +112,7 @@ impl Links {
                 let current_regions = regions.borrow_and_update().clone();
                 let current_members = members.borrow_and_update().clone();
                 let stop = shutdown.child_token();
-                let pullers = shards.tasks().group();
+                let pullers = control.shards.tasks().group();
                 // Read only once: the loop below notices any later change.
                 let was_leader = shard.is_leader();
                 if was_leader {
@@ -115,7 +120,7 @@ impl Links {
                     let stalls = stall::run(shard.clone(), Arc::clone(&statuses), stop.clone());
                     pullers.spawn("stall detection", stalls);
                     if shard.id() == shard.topology().catalog_shard() {
-                        let adopt = split::adopt_decisions(shards.clone(), Arc::clone(&statuses));
+                        let adopt = split::adopt_decisions(control.clone(), Arc::clone(&statuses));
                         pullers.spawn(
                             "split decisions",
                             stop.clone().run_until_cancelled_owned(adopt),
@@ -136,7 +141,7 @@ impl Links {
                         let rate_limiter = Arc::clone(limiters.lock().entry(peer.id).or_default());
                         let puller = Puller {
                             shard: shard.clone(),
-                            shards: shards.clone(),
+                            control: control.clone(),
                             peer,
                             seed_sources: seed_sources.clone(),
                             copies: copies.clone(),

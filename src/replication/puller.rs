@@ -28,10 +28,11 @@ use std::{
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_backoff::Backoff;
+use tombolo_control::Control;
 use tombolo_core::{
     Actor, NamespaceId, catalog::Namespace, command::LinkSetting, policy::Schedule,
 };
-use tombolo_shard::{Consistency, Shard, ShardError, Shards, catalog::Region};
+use tombolo_shard::{Consistency, Shard, ShardError, catalog::Region};
 use tombolo_trace::Tracer;
 use tonic::Status;
 
@@ -60,8 +61,8 @@ const PAUSED_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct Puller {
     pub(crate) shard: Shard,
     pub(crate) peer: Region,
-    /// All shards of the node. The catalog's shard stores the settings of links.
-    pub(crate) shards: Shards,
+    /// Has all shards of the node. The catalog's shard stores the settings of links.
+    pub(crate) control: Control,
     /// Shared by all pullers of the shard.
     pub(crate) seed_sources: SeedSources,
     /// Shared by all pullers of the shard.
@@ -240,12 +241,12 @@ impl Puller {
 
     /// The operator's settings of the link.
     pub(crate) fn setting(&self) -> LinkSetting {
-        self.shards.catalog_shard().store().link(self.peer.id)
+        self.control.shards.catalog_shard().store().link(self.peer.id)
     }
 
     /// The namespaces of the shard: all until its seal, and those of the system in the catalog's shard.
     pub(crate) fn namespaces(&self) -> BTreeMap<NamespaceId, Arc<Namespace>> {
-        let catalog = self.shards.catalog().current();
+        let catalog = self.control.shards.catalog().current();
         let mut namespaces: BTreeMap<_, _> = catalog
             .iter()
             .filter(|namespace| catalog.shared_number(namespace).is_none())
@@ -328,7 +329,7 @@ impl Puller {
             namespace,
             channels: self.channels.clone(),
             statuses: Arc::clone(&self.statuses),
-            link_settings: self.shards.catalog_shard().store().clone(),
+            link_settings: self.control.shards.catalog_shard().store().clone(),
             rate_limiter: Arc::clone(&self.rate_limiter),
             config: self.config.clone(),
         }

@@ -195,7 +195,7 @@ impl Puller {
         let members = self.shard.store().members();
         let active = Member { state: MemberState::Active, ..own };
         let is_catalog = self.shard.id() == topology.catalog_shard();
-        if !is_catalog && self.shards.catalog_shard().own_member() != active {
+        if !is_catalog && self.control.shards.catalog_shard().own_member() != active {
             return Ok(());
         }
         let is_complete = |others: &[RegionId]| {
@@ -207,7 +207,7 @@ impl Puller {
             return Ok(());
         }
         // The catalog, which lists the regions, has just been copied.
-        self.shards.reload_catalog()?;
+        self.control.shards.reload_catalog()?;
         let others: Vec<RegionId> = topology.peers().iter().map(|region| region.id).collect();
         let decided = topology.decided().iter().filter(|(id, _)| *id != topology.region).collect();
         // This shard may not have recorded all earlier decisions yet.

@@ -4,11 +4,12 @@
 //! * Data passes only between shards with the same id, and users' data only while neither is sealed.
 //! * A region adopts only a decision that an active peer has signed with the cluster's key.
 //!
-//! Not here: preparing and sealing (`tombolo-shard`), and when a link asks (`puller/splitting`).
+//! Not here: preparing and sealing (`tombolo-control`), and when a link asks (`puller/splitting`).
 
 use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
+use tombolo_control::Control;
 use tombolo_core::{
     MemberState, NamespaceId, RegionId, ShardId,
     level::THIRD,
@@ -137,12 +138,13 @@ pub(crate) fn offer_decision(
 /// exist whatever has split.
 ///
 /// Cancellation safe: the proposal can be repeated.
-pub(crate) async fn adopt_decisions(shards: Shards, statuses: Arc<LinkStatuses>) {
+pub(crate) async fn adopt_decisions(control: Control, statuses: Arc<LinkStatuses>) {
+    let Control { shards, splits, .. } = control;
     let (topology, mut offered) = (shards.topology(), statuses.offered_count.subscribe());
     while let Ok(count) = offered.wait_for(|&it| shards.wanted_count() < it).await.map(|it| *it) {
         if THIRD <= shards.roster().level {
             let decision = SplitDecision { tree: topology.tree(), count };
-            match shards.decide_split(decision, Instant::now() + INGEST_TIMEOUT).await {
+            match splits.decide(decision, Instant::now() + INGEST_TIMEOUT).await {
                 Ok(_) => {
                     tracing::info!(count, "adopted another region's decision to split the shards")
                 }

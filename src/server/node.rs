@@ -18,10 +18,11 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tombolo_audit::AuditLog;
 use tombolo_consensus::Consensus;
+use tombolo_control::{Control, Supervisor};
 use tombolo_net::{ConnectionLimit, Security};
 use tombolo_raftlog::RaftLog;
 use tombolo_service::{Access, Admission, Auditor, Encryption, http};
-use tombolo_shard::{Clock, Shards, Supervisor};
+use tombolo_shard::{Clock, Shards};
 use tombolo_storage::Store;
 use tombolo_tasks::Tasks;
 
@@ -35,7 +36,7 @@ use crate::{
     traces::Traces,
 };
 
-pub use tombolo_shard::{DropStep, SplitStep};
+pub use tombolo_control::{DropStep, SplitStep};
 
 /// Also of the modules below this one, because operators name it in queries.
 const LOG_TARGET: &str = module_path!();
@@ -217,7 +218,7 @@ pub struct Node {
     log: RaftLog,
     store: Store,
     directory_keys: DirectoryKeys,
-    shards: Shards,
+    control: Control,
     supervisor: Supervisor,
     clock: Arc<Clock>,
     checks: Arc<http::Checks>,
@@ -259,7 +260,12 @@ impl Node {
 
     /// The replicas.
     pub fn shards(&self) -> &Shards {
-        &self.shards
+        &self.control.shards
+    }
+
+    /// The control plane.
+    pub fn control(&self) -> &Control {
+        &self.control
     }
 
     /// What opens and drops the replicas.

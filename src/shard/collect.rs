@@ -8,7 +8,6 @@
 //! Not here: getting back the disk space (`compact`).
 
 mod deleted;
-mod erasures;
 mod kept;
 mod late;
 mod pace;
@@ -37,7 +36,7 @@ use tombolo_core::{
 };
 use tombolo_storage::StorageError;
 
-pub(crate) use self::{erasures::NamespaceErasure, state::Cleanup};
+pub(crate) use self::state::Cleanup;
 use self::{kept::Blocked, late::LateLimit, state::Progress};
 use crate::{config::LedgerConfig, error::ShardError, shard::Shard, shards::Shards};
 
@@ -550,7 +549,7 @@ pub(crate) fn settles(shard: &Shard, namespace: NamespaceId) -> bool {
 
 /// Whether this region has the lowest number of those that are not excluded. It does the work that
 /// only one region needs to do.
-pub(crate) fn is_first(shard: &Shard) -> bool {
+pub fn is_first(shard: &Shard) -> bool {
     let (topology, members) = (shard.topology(), shard.store().members());
     let regions = topology.regions();
     let mut regions = regions.iter().map(|region| region.id);

@@ -394,6 +394,11 @@ impl Shards {
         Ok(compacted.ok_or(ShardError::Stopped { shard: self.catalog_shard().id() })??)
     }
 
+    /// Waits for the running compaction, and prevents others until the result is dropped.
+    pub async fn pause_compactions(&self) -> impl Send + '_ {
+        self.cleanup.compactor.shards.lock().await
+    }
+
     async fn compact_all(&self) -> Result<Compacted, StorageError> {
         let (compactor, store) = (&self.cleanup.compactor, self.catalog_shard().store().store());
         let mut all = compactor.shards.lock().await;
@@ -421,11 +426,6 @@ impl Shards {
 }
 
 impl Compactor {
-    /// Waits for the running compaction, and prevents others until the result is dropped.
-    pub(crate) async fn exclusive(&self) -> impl Send + '_ {
-        self.shards.lock().await
-    }
-
     fn publish(&self, all: &BTreeMap<ShardId, Areas>) {
         let bytes: u64 = all.values().map(Areas::total_removed_bytes).sum();
         self.removed_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));

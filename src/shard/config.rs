@@ -61,7 +61,7 @@ impl Default for PlacementConfig {
 }
 
 impl PlacementConfig {
-    pub(crate) const fn limits(&self) -> Limits {
+    pub const fn limits(&self) -> Limits {
         let Self { down_after, drained_down_after, max_disk_percent, .. } = *self;
         Limits { down_after, drained_down_after, max_disk_percent }
     }

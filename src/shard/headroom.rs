@@ -87,7 +87,7 @@ impl Headroom {
         self.disk_bytes.load(Ordering::Relaxed)
     }
 
-    pub(crate) const fn reserve_bytes(&self) -> u64 {
+    pub const fn reserve_bytes(&self) -> u64 {
         self.reserve_bytes
     }
 

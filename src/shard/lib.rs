@@ -10,7 +10,8 @@
 //! * Dropping the future of a write does not cancel it once it is proposed.
 //! * Only a leader assigns timestamps, and only if its clock agrees with most clocks of the region.
 //!
-//! Not here: gRPC (`tombolo-service`), links (`tombolo-replication`), Raft (`tombolo-consensus`).
+//! Not here: gRPC (`tombolo-service`), links (`tombolo-replication`), Raft (`tombolo-consensus`), and changes of
+//! the catalog, placement and splits (`tombolo-control`).
 
 mod annex;
 pub mod catalog;
@@ -21,7 +22,6 @@ mod compact;
 mod config;
 mod duplicates;
 mod error;
-mod facts;
 mod feed;
 mod headroom;
 mod hub;
@@ -46,24 +46,21 @@ mod shards;
 mod sizes;
 mod split;
 mod status;
-mod supervisor;
-mod survey;
 mod trust;
 mod write;
 
 pub use clock::{Clock, ClockError, NodeClock, RegionClock, RegionClockChange};
-pub use collect::{CollectConfig, Collector, blocking};
+pub use collect::{CollectConfig, Collector, blocking, is_first};
 pub use compact::Compacted;
 pub use config::{ClockConfig, LedgerConfig, PlacementConfig};
 pub use error::ShardError;
-pub use facts::{OtherNodes, ShardFacts, Unanswered};
 pub use feed::{Event, FeedBatch, FeedHead, FeedRequest, Previous};
 pub use headroom::Headroom;
 pub use hub::WatchHub;
 pub use merge::Settlement;
 pub use metrics::Timings;
 pub use peers::{Coverage, PeerFrontiers, PeerSplit, PeerSplits};
-pub use policy::{Urgent, lease, reconcile_policies};
+pub use policy::{Urgent, lease};
 pub use quota::{Quota, QuotaKind, QuotaObstacle};
 pub use read::{Consistency, end_of_prefix};
 pub use risk::{AtRisk, RiskSize};
@@ -71,9 +68,7 @@ pub use role::Role;
 pub use scrub::Scrubber;
 pub use shard::{Revision, Shard};
 pub use shards::{NotHere, Shards};
-pub use split::{ShardSplit, SplitPhase, SplitProgress, SplitStep, awaited_nodes, replace_parents};
 pub use status::ShardStatus;
-pub use supervisor::{DropStep, Supervisor, deleted_shards};
 pub use tombolo_consensus::{Balancer, FitNodes, Leadership};
 pub use tombolo_core::command::WriteOutcome;
 pub use trust::StartCheck;

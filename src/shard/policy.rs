@@ -2,21 +2,13 @@
 //! schedule.
 //!
 //! * `holders`: the regions that count for a namespace.
-//! * `reconcile`: records the catalog's policies, and takes the steps that follow from them.
-//! * `reports`: brings each shard's progress to the catalog's leader.
-//! * `publish`: writes this region's progress to the catalog.
 //! * `lease`: the confirmations that a region needs under `read_only`.
-//! * `erasure`: removes erased data from this node's files.
 //! * `waits`: the regions that requests wait for.
 //!
-//! Not here: the rules ([`tombolo_core::policy`]).
+//! Not here: the rules ([`tombolo_core::policy`]), and their rollout (`tombolo-control`).
 
-mod erasure;
 mod holders;
 pub mod lease;
-mod publish;
-mod reconcile;
-pub(crate) mod reports;
 pub(crate) mod waits;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -28,7 +20,6 @@ use tombolo_core::{
     policy::{NamespacePolicy, Recorded, Refusal, Stage, Stamp, Step},
 };
 
-pub use self::reconcile::reconcile_policies;
 use crate::{error::ShardError, shard::Shard};
 
 /// How long a request waits for a shard to record a namespace's first policy.

@@ -1,13 +1,13 @@
 //! The replicas of a node, and the state that they share.
 //!
-//! Every node has a replica of the catalog's shard; the others come and go (`supervisor.rs`). A request
+//! Every node has a replica of the catalog's shard; the others come and go (`tombolo-control`). A request
 //! gets at a shard through [`Shards::serving`]. Work on whatever this node stores loops over
 //! [`Shards::local_replicas`], or runs in [`Shards::in_each_replica`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::{Arc, OnceLock, Weak, atomic::AtomicBool},
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -25,13 +25,10 @@ use crate::{
     clock::Clock,
     collect::Cleanup,
     error::ShardError,
-    facts::OtherNodes,
     headroom::Headroom,
     metrics::Counts,
-    policy::reports::Inbox,
     role::Role,
     shard::Shard,
-    split::SplitState,
     status::Statuses,
 };
 
@@ -60,9 +57,6 @@ pub struct Shards {
     /// The newest roster with these moves.
     pub(crate) located: watch::Sender<Arc<Roster>>,
     pub(crate) statuses: Statuses,
-    pub(crate) split_state: Arc<SplitState>,
-    pub(crate) other_nodes: Arc<OnceLock<Weak<dyn OtherNodes>>>,
-    pub(crate) progress_inbox: Arc<Inbox>,
     pub(crate) counts: Counts,
     pub(crate) cleanup: Arc<Cleanup>,
     pub(crate) has_caught_up: Arc<AtomicBool>,
@@ -80,9 +74,6 @@ tombolo_tasks::thread_safe!(Shards {
     remembered,
     located,
     statuses,
-    split_state,
-    other_nodes,
-    progress_inbox,
     counts,
     cleanup,
     has_caught_up,
@@ -114,9 +105,6 @@ impl Shards {
             remembered: watch::Sender::default(),
             located: watch::Sender::new(roster),
             statuses: Statuses::default(),
-            split_state: Arc::default(),
-            other_nodes: Arc::default(),
-            progress_inbox: Arc::default(),
             counts: Counts::default(),
             cleanup: Arc::default(),
             has_caught_up: Arc::default(),
@@ -156,7 +144,7 @@ impl Shards {
     }
 
     /// Adds the replica of a group that was just opened, which starts its work.
-    pub(crate) fn add(&self, group: Group) -> Shard {
+    pub fn add(&self, group: Group) -> Shard {
         let shard = self.catalog_shard.beside(group);
         let parent = self.topology.tree().parent(shard.id()).and_then(|it| self.replica(it).ok());
         if let Some(parent) = parent.filter(Shard::is_sealed) {
@@ -168,7 +156,7 @@ impl Shards {
     }
 
     /// Removes a replica, and waits until its work has ended.
-    pub(crate) async fn close(&self, id: ShardId) {
+    pub async fn close(&self, id: ShardId) {
         let Ok(shard) = self.replica(id) else { return };
         self.replicas.send_modify(|all| drop(all.remove(&id)));
         shard.inner.lifetime.close().await;

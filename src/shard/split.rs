@@ -1,43 +1,12 @@
-//! Splitting shards inside one region. `docs/internals/splitting.md` explains the steps.
+//! What a split means for one replica: its seal, and the requests that go to its children.
 //!
-//! Nothing here is stored: after a crash, the roster, the seal and the children's data and logs show what is
-//! left to do.
-//!
-//! Invariants:
-//! * A child that has Raft state is never built: its data would go back to the seal.
-//! * A parent's group runs until the roster has its children, so that every voter can learn of the seal.
-//! * Every node takes the lowest id first, so that nodes and regions never wait for each other in a circle.
-//!
-//! Not here: copying (`tombolo-storage`), dropping parents (`supervisor.rs`), other regions
-//! (`tombolo-replication`).
+//! Not here: the steps of a split (`tombolo-control`).
 
-mod children;
-mod prepare;
-mod progress;
-mod replace;
-mod seal;
-mod splitter;
-mod state;
-mod stopwatch;
-mod wait;
+use std::sync::atomic::Ordering;
 
-use std::{collections::BTreeMap, sync::atomic::Ordering};
+use tombolo_core::{Actor, NamespaceId, split::WriteRange};
 
-use tokio::time::Instant;
-use tombolo_core::{
-    Actor, NamespaceId, NodeId, ShardId,
-    level::THIRD,
-    roster::{Roster, RosterError, SplitDecision},
-    split::WriteRange,
-};
-
-pub use self::{
-    progress::{ShardSplit, SplitPhase, SplitProgress},
-    replace::{awaited_nodes, replace_parents},
-    state::SplitStep,
-};
-pub(crate) use self::{splitter::Splitter, state::SplitState};
-use crate::{catalog::NodesError, error::ShardError, shard::Shard, shards::Shards};
+use crate::{error::ShardError, shard::Shard};
 
 impl Shard {
     /// Whether this replica has applied a seal.
@@ -48,6 +17,10 @@ impl Shard {
     /// On the leader: whether only other regions can still delay the seal.
     pub fn is_prepared(&self) -> bool {
         self.inner.is_prepared.load(Ordering::Relaxed) || self.is_sealed()
+    }
+
+    pub fn set_prepared(&self, is_prepared: bool) {
+        self.inner.is_prepared.store(is_prepared, Ordering::Relaxed);
     }
 
     /// Waits until this replica has applied a seal. Cancellation safe.
@@ -70,7 +43,7 @@ impl Shard {
         ShardError::Split { shard: self.id() }
     }
 
-    /// [`Splits::is_retired`](crate::catalog::Splits::is_retired), from the moment that this replica is sealed.
+    /// [`crate::catalog::KnownSplits::is_retired`], from the moment that this replica is sealed.
     pub fn is_retired(&self) -> bool {
         self.store().sealed().is_some_and(|it| !it.is_catalog())
             || self.topology().splits.is_retired(self.id())
@@ -110,68 +83,10 @@ impl Shard {
     }
 
     /// Records the seals that this replica proves.
-    pub(crate) fn reveal_splits(&self) {
+    pub fn reveal_splits(&self) {
         let (splits, id) = (&self.topology().splits, self.id());
         if let Some(sealed) = self.is_sealed().then_some(id).or(splits.tree().parent(id)) {
             splits.learn(sealed);
         }
-    }
-}
-
-impl Shards {
-    /// Records a decision in the roster, on the leader of the catalog's shard. Returns whether it is new.
-    ///
-    /// # Errors
-    /// See [`Self::change_roster`].
-    pub async fn decide_split(
-        &self,
-        decision: SplitDecision,
-        deadline: Instant,
-    ) -> Result<bool, NodesError> {
-        let decide = |roster: &Roster| {
-            if roster.level < THIRD {
-                return Err(RosterError::NoPlacement);
-            }
-            let next = roster.decide_split(&decision);
-            Ok((next.is_some(), next))
-        };
-        let is_new = self.change_roster(deadline, decide).await?;
-        if is_new {
-            tracing::info!(shards = decision.count, "this region begins to split its shards");
-        }
-        Ok(is_new)
-    }
-
-    /// Whether the roster has fewer shards than it should.
-    pub fn is_splitting(&self) -> bool {
-        self.roster().is_splitting()
-    }
-
-    /// How far this region has split, according to the last reports of its nodes.
-    pub fn split_progress(&self) -> SplitProgress {
-        progress::of_region(self)
-    }
-
-    /// The shards that this node is splitting.
-    pub fn own_splits(&self) -> BTreeMap<ShardId, ShardSplit> {
-        self.split_state.reports_of(self.topology().node)
-    }
-
-    /// Records the [`own_splits`](Self::own_splits) of another node.
-    pub fn record_splits(&self, node: NodeId, reports: BTreeMap<ShardId, ShardSplit>) {
-        for (&id, _) in reports.iter().filter(|(_, it)| it.phase == SplitPhase::Sealed) {
-            self.topology().splits.learn(id);
-        }
-        self.split_state.replace_reports(node, reports);
-    }
-
-    /// Makes this node's splits wait before a step, or lets them continue. For tests.
-    pub fn suspend_splits_before(&self, step: Option<SplitStep>) {
-        self.split_state.suspend_before(step);
-    }
-
-    /// Whether a split has reached that step. For tests.
-    pub fn has_suspended_split(&self) -> bool {
-        self.split_state.has_suspended()
     }
 }

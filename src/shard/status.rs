@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tombolo_core::{Member, NamespaceId, NodeId, ShardId, allocator::GroupReport};
 use tombolo_storage::NamespaceSize;
 
-use crate::{shard::Shard, shards::Shards, survey::Probed};
+use crate::{shard::Shard, shards::Shards};
 
 /// Several probes may fail before a shard counts as unknown.
 const AGE_MAX: Duration = Duration::from_secs(5);
@@ -33,18 +33,14 @@ pub struct ShardStatus {
     pub split_bytes: u64,
 }
 
-/// What other nodes have reported.
+/// The last status that other nodes have reported of each shard, and when it arrived.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Statuses {
-    /// The last status of each shard, and when it arrived.
-    shards: Arc<RwLock<BTreeMap<ShardId, (ShardStatus, Instant)>>>,
-    pub(crate) nodes: Arc<RwLock<BTreeMap<NodeId, Probed>>>,
-}
+pub(crate) struct Statuses(Arc<RwLock<BTreeMap<ShardId, (ShardStatus, Instant)>>>);
 
 impl Statuses {
     /// A replaced leader may still report, so the highest term wins.
     fn record(&self, shard: ShardId, mut status: ShardStatus, now: Instant) {
-        let mut all = self.shards.write();
+        let mut all = self.0.write();
         if let Some((known, _)) = all.get(&shard) {
             if status.term < known.term {
                 return;
@@ -63,14 +59,14 @@ impl Statuses {
         now: Instant,
         read: impl FnOnce(&ShardStatus) -> T,
     ) -> Option<T> {
-        let all = self.shards.read();
+        let all = self.0.read();
         all.get(&shard).filter(|(_, at)| now < *at + AGE_MAX).map(|(status, _)| read(status))
     }
 }
 
 impl Shard {
     /// False while the replica of a new or damaged node waits for its data.
-    pub(crate) fn has_data(&self) -> bool {
+    pub fn has_data(&self) -> bool {
         self.check_not_rebuilding().is_ok() && self.store().applied().is_some()
     }
 }
@@ -152,7 +148,7 @@ impl Shards {
 
     /// The last size of a namespace with a quota that a leader of the shard has reported, however old.
     pub fn reported_size(&self, id: ShardId, namespace: NamespaceId) -> Option<NamespaceSize> {
-        self.statuses.shards.read().get(&id)?.0.quota_sizes.get(&namespace).copied()
+        self.statuses.0.read().get(&id)?.0.quota_sizes.get(&namespace).copied()
     }
 
     /// Reads the status of a shard, unless this node has its data.
@@ -160,7 +156,7 @@ impl Shards {
         self.with_data(id).is_none().then(|| self.statuses.read(id, Instant::now(), read))?
     }
 
-    pub(crate) fn with_data(&self, id: ShardId) -> Option<Shard> {
+    pub fn with_data(&self, id: ShardId) -> Option<Shard> {
         self.serving(id).filter(Shard::has_data)
     }
 }

@@ -305,7 +305,7 @@ impl Shard {
 
     /// Changes the nodes of this region. Only for the catalog's shard. Returns false if the roster
     /// does not follow the present one.
-    pub(crate) async fn change_roster(
+    pub async fn change_roster(
         &self,
         change: ChangeRoster,
         deadline: Instant,
@@ -457,7 +457,7 @@ impl Shard {
     }
 
     /// Proposes a command, and returns its outcome.
-    pub(crate) async fn execute<C: HasOutcome>(
+    pub async fn execute<C: HasOutcome>(
         &self,
         command: C,
         deadline: Instant,
@@ -481,7 +481,7 @@ impl Shard {
         Ok((outcome, revision))
     }
 
-    pub(crate) async fn propose(
+    pub async fn propose(
         &self,
         command: &Command,
         deadline: Instant,

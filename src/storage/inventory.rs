@@ -12,7 +12,7 @@
 //! * A handle from before a drop fails for good. It never reads an empty range, or the data of a
 //!   returned shard.
 //!
-//! Not here: whether a node may drop a shard (`tombolo-shard`).
+//! Not here: whether a node may drop a shard (`tombolo-control`).
 
 #![expect(clippy::disallowed_methods, reason = "it reads only before any shard is open")]
 

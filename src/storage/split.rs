@@ -14,7 +14,7 @@
 //! Locks, in order: `Shard::copying`, `Engine::portions`, `Engine::shards`, `Shard::applying`, the mirror, the
 //! inventory.
 //!
-//! Not here: when to copy, and how fast (`tombolo-shard`).
+//! Not here: when to copy, and how fast (`tombolo-control`).
 
 mod census;
 mod children;

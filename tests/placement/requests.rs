@@ -6,6 +6,7 @@ use std::{
 };
 
 use futures::future::{join, join_all};
+use tombolo_control::Control;
 use tombolo_core::ShardId;
 use tombolo_proto::v1::{
     self as pb, conflict_service_client::ConflictServiceClient, kv_service_client::KvServiceClient,
@@ -188,9 +189,9 @@ async fn a_follower_whose_replica_is_moving_away_leaves_reads_to_other_hosts() {
     assert!(forwarded().await < 1.0);
 
     cluster.begin_move(shard, 1, target).await;
-    let shards = cluster.nodes[1].running().shards();
+    let Control { shards, placement, .. } = cluster.nodes[1].running().control();
     let knows =
-        async || shards.roster().next(shard).is_some() && shards.responds(cluster.nodes[0].id());
+        async || shards.roster().next(shard).is_some() && placement.responds(cluster.nodes[0].id());
     cluster.wait_in("us", "the follower knows of the move", knows).await;
     kv.get(get(&keys[0])).await.unwrap();
     assert!(1.0 <= forwarded().await);
@@ -237,7 +238,7 @@ async fn a_host_that_is_too_busy_for_probes_gets_more_time_for_further_attempts(
     let (mut kv, begun) = (Kv::new(channel(caller).await), Instant::now());
     let meanwhile = async {
         wait_within(4 * TIMEOUT, "six attempts were given up", async || {
-            caller.running().shards().record_silence(host.id());
+            caller.running().control().placement.record_silence(host.id());
             6.0 <= metric(host, "tombolo_rpc_requests_total{method=\"Put\",code=\"CANCELLED\"")
                 .await
         })

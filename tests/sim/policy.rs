@@ -3,7 +3,7 @@
 //!
 //! The regions run the production code of `tombolo-core`: the state machine, the planner, the rules of
 //! [`tombolo_core::policy::Standing`], reports, the order of changes, and repairs. The simulation
-//! replaces the tasks of `tombolo-shard` and `tombolo-replication`, and a history determines when each
+//! replaces the tasks of `tombolo-control` and `tombolo-replication`, and a history determines when each
 //! of them runs. The catalog is a set of entries that regions copy from each other in causal order.
 //!
 //! The checks compare the regions with a complete record of all writes, versions and epochs. They use

@@ -206,17 +206,18 @@ async fn a_backup_of_the_first_format_gives_the_same_shards_before_and_after_a_s
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shard_splits_only_after_its_restore() {
     let cluster = start(1).await;
-    let (admin, shards) = (cluster.client("us").await.admin(), cluster.nodes[0].running().shards());
+    let (admin, node) = (cluster.client("us").await.admin(), cluster.nodes[0].running());
     let request =
         || pb::ImportShardRequest { incarnation: 2, knows_splits: true, ..Default::default() };
     admin.import_part(pb::ImportShardRequest { await_finish: true, ..request() }).await.unwrap();
     cluster.begin_split(2).await;
     wait_until("the split waits for the restore", async || {
-        let mut causes = shards.split_progress().shards.into_values().filter_map(|it| it.waits_for);
+        let mut causes =
+            node.control().splits.progress().shards.into_values().filter_map(|it| it.waits_for);
         causes.any(|it| it.contains("restor"))
     })
     .await;
-    assert!(!shards.catalog_shard().is_sealed());
+    assert!(!node.shards().catalog_shard().is_sealed());
     admin.import_part(pb::ImportShardRequest { finish: true, ..request() }).await.unwrap();
     cluster.wait_for_split("us", 2).await;
     cluster.stop().await;

@@ -7,8 +7,9 @@ mod kills;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tombolo_control::Control;
 use tombolo_core::{NamespaceId, ShardId};
-use tombolo_shard::{Consistency, ShardError, Shards};
+use tombolo_shard::{Consistency, ShardError};
 use tombolo_testing::{Cluster, SplitStep, TIMEOUT, TestNode, Writing, random_bytes};
 
 const US: &str = "us";
@@ -47,7 +48,7 @@ async fn equal_roots(cluster: &Cluster) -> u64 {
 }
 
 async fn wait_for_reason(cluster: &Cluster, index: usize, reason: &str) {
-    let progress = || cluster.nodes[index].running().shards().split_progress().shards;
+    let progress = || cluster.nodes[index].running().control().splits.progress().shards;
     cluster
         .wait_in(US, &format!("the split waits because {reason}"), async || {
             progress().values().any(|it| it.waits_for.as_deref() == Some(reason))
@@ -120,34 +121,36 @@ async fn children_need_no_election_timeout_and_their_parent_serves_no_read() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_makes_the_voters_flush_and_says_for_which_its_seal_waits() {
     let cluster = Cluster::start_in_zones(&[""; 3], 1, |it| it.raft.balance = false).await;
-    let nodes = Vec::from_iter(cluster.nodes.iter().map(|it| it.running().shards()));
-    let leader = nodes.iter().position(|it| it.catalog_shard().is_leader()).unwrap();
+    let nodes = Vec::from_iter(cluster.nodes.iter().map(|it| it.running().control()));
+    let leader = nodes.iter().position(|it| it.shards.catalog_shard().is_leader()).unwrap();
     let [leader, first, second] = [0, 1, 2].map(|it| nodes[(leader + it) % 3]);
     cluster.suspend_splits_before(US, Some(SplitStep::Flush));
-    leader.suspend_splits_before(Some(SplitStep::Seal));
+    leader.splits.suspend_before(Some(SplitStep::Seal));
     cluster.begin_split(2).await;
-    let are_prepared = async || nodes.iter().all(|it| it.has_suspended_split());
+    let are_prepared = async || nodes.iter().all(|it| it.splits.has_suspended());
     cluster.wait_in(US, "all voters are prepared", are_prepared).await;
     let keys = cluster.client(US).await.namespace("default");
-    let report = |node: &Shards| node.own_splits().remove(&ShardId(0)).unwrap_or_default();
-    let has_much = |node: &&Shards| !node.catalog_shard().store().store().has_little_to_flush();
+    let report = |node: &Control| node.splits.own_reports().remove(&ShardId(0)).unwrap_or_default();
+    let has_much =
+        |node: &&Control| !node.shards.catalog_shard().store().store().has_little_to_flush();
     let write = async || {
         keys.put("large", random_bytes(0, 256 << 10)).await.unwrap();
         nodes.iter().all(has_much)
     };
     cluster.wait_in(US, "all have much to flush", write).await;
 
-    leader.suspend_splits_before(None);
+    leader.splits.suspend_before(None);
 
-    let waits_for = |node: &Shards| {
-        let reason = format!("node {} flushes before the seal of shard 0", node.topology().node);
+    let waits_for = |node: &Control| {
+        let reason =
+            format!("node {} flushes before the seal of shard 0", node.shards.topology().node);
         report(leader).waits_for == Some(reason)
     };
     cluster.wait_in(US, "the leader waits", async || waits_for(first) || waits_for(second)).await;
-    first.suspend_splits_before(None);
+    first.splits.suspend_before(None);
     cluster.wait_in(US, "a follower has flushed", async || !has_much(&first)).await;
     cluster.wait_in(US, "the leader has flushed", async || !has_much(&leader)).await;
-    second.suspend_splits_before(None);
+    second.splits.suspend_before(None);
     cluster.wait_for_split(US, 2).await;
     cluster.stop().await;
 }

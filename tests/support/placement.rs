@@ -175,10 +175,10 @@ impl Cluster {
             region,
             "the catalog's leader has heard the target and the shard",
             async || {
-                let mut all = self.running_in(region).map(|it| it.running().shards());
+                let mut all = self.running_in(region).map(|it| it.running().control());
                 all.all(|it| {
-                    !it.catalog_shard().is_leader()
-                        || (it.responds(to.id()) && it.status_of(shard).is_some())
+                    !it.shards.catalog_shard().is_leader()
+                        || (it.placement.responds(to.id()) && it.shards.status_of(shard).is_some())
                 })
             },
         )
@@ -279,7 +279,7 @@ impl Cluster {
                 node.shards().roster().version,
                 node.is_ready(),
                 node.store().stored_shards(),
-                node.shards().own_splits(),
+                node.control().splits.own_reports(),
                 node.shards().tasks().failure().or(node.consensus().failures().borrow().clone()),
             ));
             for group in node.consensus().groups() {

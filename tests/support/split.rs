@@ -28,10 +28,10 @@ impl Cluster {
     pub async fn begin_split(&self, count: u16) {
         let region = &self.nodes[0].config.region;
         self.wait_in(region, "the split is decided", async || {
-            for shards in self.running_in(region).map(|it| it.running().shards()) {
-                let (topology, deadline) = (shards.topology(), Instant::now() + TIMEOUT);
+            for control in self.running_in(region).map(|it| it.running().control()) {
+                let (topology, deadline) = (control.shards.topology(), Instant::now() + TIMEOUT);
                 let decision = SplitDecision { tree: topology.tree(), count };
-                if shards.decide_split(decision, deadline).await.is_ok() {
+                if control.splits.decide(decision, deadline).await.is_ok() {
                     return true;
                 }
             }
@@ -60,13 +60,13 @@ impl Cluster {
     /// Makes the running nodes of a region wait before a step, or lets them continue. Before
     /// [`SplitStep::Seal`], they prepare all of their shards.
     pub fn suspend_splits_before(&self, region: &str, step: Option<SplitStep>) {
-        self.running_in(region).for_each(|it| it.running().shards().suspend_splits_before(step));
+        self.running_in(region).for_each(|it| it.running().control().splits.suspend_before(step));
     }
 
     /// Waits until a split has reached that step on one node of a region.
     pub async fn wait_until_suspended(&self, region: &str) {
         self.wait_in(region, "a split is suspended", async || {
-            self.running_in(region).any(|it| it.running().shards().has_suspended_split())
+            self.running_in(region).any(|it| it.running().control().splits.has_suspended())
         })
         .await;
     }

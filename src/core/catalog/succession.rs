@@ -6,7 +6,7 @@
 //!
 //! Invariant: in an active region's catalog, each change of a home has seen all earlier ones.
 //!
-//! Not here: the commits, and the setting `catalog.home` of other nodes (`tombolo-shard`).
+//! Not here: the commits, and the setting `catalog.home` of other nodes (`tombolo-control`).
 
 use std::collections::BTreeSet;
 

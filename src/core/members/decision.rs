@@ -4,7 +4,7 @@
 //! catalog's home. Only the home assigns numbers to new regions.
 //!
 //! Not here: writing the decision to the catalog, which replicates it to every region
-//! (`tombolo-shard`).
+//! (`tombolo-control`).
 
 use super::{Member, MemberState, RESTORED_INCARNATION_MIN};
 use crate::{address::is_address, catalog::Region, id::RegionId};

@@ -65,7 +65,7 @@ impl Puller {
         self.shard.record_contact(self.peer.id, Vec::new());
         if self.shard.id() == self.shard.topology().catalog_shard() {
             let deadline = Instant::now() + INGEST_TIMEOUT;
-            self.shards.list_as_regressed(&self.peer, incarnation, deadline).await?;
+            self.control.catalog.list_as_regressed(&self.peer, incarnation, deadline).await?;
         }
         Ok(())
     }
@@ -105,7 +105,7 @@ impl Puller {
         for (&id, theirs) in &contact.policies {
             if self.shard.store().policy(id).is_none() && !self.shard.frontier(id).is_empty() {
                 // This region may have used the number for another namespace.
-                let own = self.shards.catalog().current().with_id(id).map(|it| it.created);
+                let own = self.control.shards.catalog().current().with_id(id).map(|it| it.created);
                 let created = own.unwrap_or(theirs.created);
                 let namespace = Namespace { id, created, ..Namespace::default_namespace() };
                 self.shard

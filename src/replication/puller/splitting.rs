@@ -98,7 +98,7 @@ impl Puller {
     /// Takes the peer's state from a handshake or a heartbeat. Fails if the peer has other shards.
     pub(super) fn hear_split(&self, state: &pb::LinkSplit) -> Result<(), PullError> {
         let (topology, peer) = (self.shard.topology(), self.peer.id);
-        split::offer_decision(&self.shards, &self.statuses, peer, state);
+        split::offer_decision(&self.control.shards, &self.statuses, peer, state);
         split::record_state(&self.shard, peer, state);
         let mismatch =
             split::mismatch(topology, (topology.region, peer), self.shard.id(), state.stage());
@@ -109,7 +109,7 @@ impl Puller {
     /// recover or seed: a handshake of the catalog's shard may say nothing about users' data.
     pub(super) fn check_split_finished(&self, contact: &Contact) -> Result<(), PullError> {
         let topology = self.shard.topology();
-        let replaced = self.shards.roster().shard_map(topology.tree());
+        let replaced = self.control.shards.roster().shard_map(topology.tree());
         let lacks_users = contact.omits_users && !replaced.has_split(self.shard.id());
         if !lacks_users && replaced.to_split(contact.wanted_count).is_empty() {
             return Ok(());
@@ -144,8 +144,10 @@ impl Puller {
         let (peer, mut callers) = (self.peer.id, self.shard.peers().splits.watch_callers());
         let is_child = self.shard.topology().tree().parent(self.shard.id()).is_some();
         let awaits_call = is_child && !callers.borrow().contains(&peer);
-        let (mut rosters, was_splitting) =
-            (self.shards.watch_located_nodes(), self.shards.is_splitting());
+        let (mut rosters, was_splitting) = (
+            self.control.shards.watch_located_nodes(),
+            self.control.shards.roster().is_splitting(),
+        );
         async move {
             let called =
                 async { awaits_call && callers.wait_for(|it| it.contains(&peer)).await.is_ok() };

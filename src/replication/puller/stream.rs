@@ -95,7 +95,7 @@ impl<'a> Stream<'a> {
         mut stream: Streaming<pb::PullResponse>,
     ) -> Result<(), PullError> {
         let shard = &self.puller.shard;
-        let mut catalog = self.puller.shards.catalog().subscribe();
+        let mut catalog = self.puller.control.shards.catalog().subscribe();
         let _link = shard.peers().open_link_from(self.puller.peer.id);
         let mut applied = shard.store().watch_applied();
         let mut recorded = shard.store().watch_policies();

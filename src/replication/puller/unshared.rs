@@ -23,8 +23,12 @@ impl Puller {
         if own != self.shard.topology().catalog_shard() || self.unshared(contact)?.is_empty() {
             return Ok(());
         }
-        let all =
-            self.shards.all_facts(deadline).await.map_err(|error| broken(error.to_string()))?;
+        let all = self
+            .control
+            .placement
+            .all_facts(deadline)
+            .await
+            .map_err(|error| broken(error.to_string()))?;
         if all.iter().any(|(&id, it)| id != own && it.member.incarnation < incarnation) {
             return Err(broken(
                 "the other shards begin the new incarnation first: the link reopens",
@@ -60,10 +64,10 @@ impl Puller {
         if contact.created.is_empty() {
             return Ok(Vec::new());
         }
-        self.shards.reload_catalog()?;
+        self.control.shards.reload_catalog()?;
         let is_unshared = |it: &&Arc<Namespace>| {
             contact.created.get(&it.id) != Some(&it.created) && !contact.deleted.contains(&it.id)
         };
-        Ok(self.shards.catalog().current().iter().filter(is_unshared).cloned().collect())
+        Ok(self.control.shards.catalog().current().iter().filter(is_unshared).cloned().collect())
     }
 }

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use tombolo_service::{Backend, copy_marks, settle_with_functions};
-use tombolo_shard::{
-    CollectConfig, Collector, Scrubber, Shards, catalog::reconcile_membership, reconcile_policies,
-};
+use tombolo_shard::{CollectConfig, Collector, Scrubber, Shards};
 
 use super::{Node, start::Data};
 use crate::{config::Config, copies::CopyRetention, directory, encryption::Renewal, roster_file};
@@ -27,7 +25,8 @@ impl Node {
         let scrubber = Scrubber::new(shards.clone(), config.storage.scrub_interval);
         tasks.spawn("scrub", scrubber.run(stop()));
         tasks.spawn("sizes", shards.clone().measure_sizes(stop()));
-        tasks.spawn("erasure", shards.clone().purge_erased(stop()));
+        let (policies, erasure_stop) = (self.control.policies.clone(), stop());
+        tasks.spawn("erasure", async move { policies.purges.run(erasure_stop).await });
         let (store, headroom) = (self.store.clone(), Arc::clone(&data.headroom));
         let copies =
             CopyRetention::new(store.clone(), shards.clone(), config.storage.reserve_bytes);
@@ -49,14 +48,21 @@ impl Node {
     /// Starts the tasks that act on the catalog and the roster.
     pub(super) fn start_reconcilers(&self, config: &Config, shards: &Shards) {
         let (tasks, stop) = (&self.tasks, || self.stop_streams.clone());
-        self.spawn_with_catalog("membership", shards, reconcile_membership(shards.clone(), stop()));
-        self.spawn_with_catalog("policies", shards, reconcile_policies(shards.clone(), stop()));
+        self.spawn_with_catalog(
+            "membership",
+            shards,
+            self.control.catalog.clone().reconcile_membership(stop()),
+        );
+        self.spawn_with_catalog("policies", shards, self.control.policies.clone().run(stop()));
         let applied = shards.catalog_shard().store().watch_roster();
         let (dir, version) = (roster_file::peers_dir(config), shards.roster().version);
         tasks.spawn("roster file", roster_file::maintain(dir, applied, version, stop()));
-        let (followed, roster_stop) = (shards.clone(), stop());
-        tasks.spawn("roster", async move { followed.follow_roster(roster_stop).await });
-        let (followed, levels_stop, consensus) = (shards.clone(), stop(), self.consensus.clone());
+        let (control, roster_stop) = (self.control.clone(), stop());
+        tasks.spawn("roster", async move {
+            control.shards.follow_roster(|it| control.placement.retain_nodes(it), roster_stop).await
+        });
+        let (followed, levels_stop, consensus) =
+            (self.control.placement.clone(), stop(), self.consensus.clone());
         self.spawn_with_catalog("levels", shards, async move {
             followed.follow_levels(|level| consensus.write_at(level), levels_stop).await;
         });

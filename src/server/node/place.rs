@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use anyhow::Context;
 use tokio_util::sync::CancellationToken;
 use tombolo_consensus::{Consensus, ConsensusConfig, PeerAddress, has_log, logged_shards};
+use tombolo_control::deleted_shards;
 use tombolo_core::{
     NodeId, RegionId, ShardId,
     level::understood,
@@ -15,7 +16,6 @@ use tombolo_net::Security;
 use tombolo_shard::{
     Role, Shard, Shards,
     catalog::{Encrypted, Levels, Node as NodeEntry, Nodes, Policies, Region, Regions, Topology},
-    deleted_shards,
 };
 use tombolo_storage::ShardStore;
 use tombolo_tasks::Tasks;
@@ -67,7 +67,7 @@ pub(super) fn topology(config: &Config, key: TokenKey) -> anyhow::Result<Topolog
         zone: config.zone.clone(),
         placement: config.placement.clone(),
         other_addresses: others.chain(config.join_at.clone()).collect(),
-        splits: tombolo_shard::catalog::Splits::new(config.shards),
+        splits: tombolo_shard::catalog::KnownSplits::new(config.shards),
         regions: Regions::new(
             config.regions.iter().map(region).collect(),
             config.replication.learn_addresses,

@@ -91,7 +91,7 @@ impl Node {
         metrics: &Arc<Metrics>,
         overview: &OverviewApi,
     ) -> ActivityApi {
-        let (log, store, shards) = (self.log.clone(), self.store.clone(), self.shards.clone());
+        let (log, store, shards) = (self.log.clone(), self.store.clone(), self.shards().clone());
         let disk = Box::new(move || {
             let log = log.metrics();
             DiskUse {

@@ -10,6 +10,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 use tombolo_audit::{AuditLog, Event};
 use tombolo_consensus::Consensus;
+use tombolo_control::{Control, Supervisor};
 use tombolo_encryption::Keyring;
 use tombolo_metrics::Registry;
 use tombolo_net::{ConnectionLimit, Security};
@@ -19,7 +20,7 @@ use tombolo_service::{
     Access, Admission, Auditor, Backend, EncryptionMetrics, Gateway, MemoryMetrics, MergeMetrics,
     NamespaceApi, NodeChannels, TlsMetrics, UserLimits, http, metrics::Metrics,
 };
-use tombolo_shard::{Clock, Headroom, Shard, Shards, Supervisor};
+use tombolo_shard::{Clock, Headroom, Shard, Shards};
 use tombolo_storage::Store;
 use tombolo_tasks::Tasks;
 
@@ -104,17 +105,18 @@ impl Node {
         let auditor = Auditor::new(audit_log.clone(), &config.audit);
         let reloads = Arc::clone(&auditor);
         security.on_reload(move |result| reloads.record_reload(result));
+        let control = Control::new(data.shards.clone());
         Ok(Self {
             consensus: data.consensus.clone(),
             log: data.log.clone(),
             store: data.store.clone(),
             directory_keys,
-            shards: data.shards.clone(),
             supervisor: Supervisor::new(
-                data.shards.clone(),
+                Arc::clone(&control.splits),
                 data.consensus.clone(),
                 data.store.clone(),
             ),
+            control,
             clock: Arc::clone(&data.clock),
             checks: Arc::new(readiness_checks(config, data)),
             access,
@@ -147,10 +149,11 @@ impl Node {
         set_log_filter: SetLogFilter,
     ) -> anyhow::Result<()> {
         let shards = &data.shards;
-        let links = Links::new(shards.clone(), config.replication.clone(), self.security.clone())
-            .traced_by(self.traces.tracer());
+        let links =
+            Links::new(self.control.clone(), config.replication.clone(), self.security.clone())
+                .traced_by(self.traces.tracer());
         let gateway = Gateway::new(
-            shards.clone(),
+            self.control.clone(),
             NodeChannels::new(self.security.to_region(&config.region)),
             config.limits.clone(),
             keys.token_key.clone(),
@@ -215,7 +218,7 @@ impl Node {
         registry.register_collector(Box::new(link_metrics));
         registry.register_collector(Box::new(shards.clone()));
         registry.register_collector(Box::new(tombolo_service::metrics::PlacementMetrics(
-            shards.clone(),
+            self.control.clone(),
         )));
         registry.register_collector(Box::new(tombolo_service::metrics::SplitMetrics(overview)));
         registry.register_collector(Box::new(self.log.clone()));

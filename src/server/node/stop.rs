@@ -53,7 +53,7 @@ impl Node {
         drop((
             store,
             self.consensus,
-            self.shards,
+            self.control,
             self.supervisor,
             self.checks,
             self.access,

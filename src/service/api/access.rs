@@ -9,6 +9,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
+use tombolo_control::{AccessError, CatalogWriter};
 use tombolo_core::{
     HybridTime,
     access::{
@@ -21,7 +22,6 @@ use tombolo_proto::v1::{
     access_service_server::{AccessService, AccessServiceServer},
     check_access_request::Subject,
 };
-use tombolo_shard::catalog::AccessError;
 use tonic::{Request, Response, Status};
 
 use crate::edge::{
@@ -52,6 +52,10 @@ impl AccessApi {
     /// A service for the policy of `gateway`.
     pub fn new(gateway: Arc<Gateway>) -> Self {
         Self { gateway }
+    }
+
+    fn catalog(&self) -> &CatalogWriter {
+        &self.gateway.control().catalog
     }
 
     /// The tonic service.
@@ -86,7 +90,7 @@ impl AccessApi {
             let reply = local();
             async move {
                 // Fails on other nodes, so that the leader decides.
-                let latest = self.gateway.shards().latest_access_policy(call.deadline).await;
+                let latest = self.catalog().latest_access_policy(call.deadline).await;
                 latest.map_err(|error| self.gateway.status(error))?;
                 self.gateway.access().check_change(&call.caller)?;
                 reply.await.map_err(|error| self.status(error))
@@ -178,7 +182,7 @@ impl AccessApi {
         call: &CallOptions,
     ) -> Result<(pb::Token, String), AccessError> {
         let shards = self.gateway.shards();
-        if shards.latest_access_policy(call.deadline).await?.user(owner).is_none() {
+        if self.catalog().latest_access_policy(call.deadline).await?.user(owner).is_none() {
             return Err(AccessError::NotFound(format!("user `{owner}`")));
         }
         let secret = Secret { id: TokenId(rand::random()), bytes: rand::random() };
@@ -196,7 +200,7 @@ impl AccessApi {
             None => Ok(token.clone()),
             Some(_) => Err(AccessError::Exists(format!("token {}", token.id))),
         };
-        let created = shards.change_access(&secret.id, call.deadline, create).await?;
+        let created = self.catalog().change_access(&secret.id, call.deadline, create).await?;
         Ok((self.encode_token(&created), secret.expose()))
     }
 
@@ -323,7 +327,7 @@ impl AccessService for AccessApi {
             Ok(User { name: name.to_owned(), roles: roles.clone(), disabled: false })
         };
         self.on_leader(call, message, || async {
-            let user = self.gateway.shards().change_access(name, call.deadline, create).await?;
+            let user = self.catalog().change_access(name, call.deadline, create).await?;
             Ok(pb::CreateUserResponse { user: Some(encode_user(&user, self.gateway.access())) })
         })
         .await
@@ -348,7 +352,7 @@ impl AccessService for AccessApi {
             Ok(User { disabled: disabled.unwrap_or(user.disabled), ..user })
         };
         self.on_leader(call, message, || async {
-            let user = self.gateway.shards().change_access(&**name, call.deadline, update).await?;
+            let user = self.catalog().change_access(&**name, call.deadline, update).await?;
             Ok(pb::UpdateUserResponse { user: Some(encode_user(&user, self.gateway.access())) })
         })
         .await
@@ -381,7 +385,7 @@ impl AccessService for AccessApi {
             None => Ok(Role { name: name.to_owned(), grants: grants.clone() }),
         };
         self.on_leader(call, message, || async {
-            let role = self.gateway.shards().change_access(name, call.deadline, create).await?;
+            let role = self.catalog().change_access(name, call.deadline, create).await?;
             Ok(pb::CreateRoleResponse { role: Some(self.encode_role(&role)) })
         })
         .await
@@ -406,7 +410,7 @@ impl AccessService for AccessApi {
             Ok(role)
         };
         self.on_leader(call, message, || async {
-            let role = self.gateway.shards().change_access(name, call.deadline, update).await?;
+            let role = self.catalog().change_access(name, call.deadline, update).await?;
             Ok(pb::UpdateRoleResponse { role: Some(self.encode_role(&role)) })
         })
         .await
@@ -458,7 +462,7 @@ impl AccessService for AccessApi {
         let until = after(shards.clock().now(), overlap);
         let not_found = || AccessError::NotFound(format!("token {id}"));
         let rotated = self.on_leader(call, message, || async {
-            let policy = shards.latest_access_policy(call.deadline).await?;
+            let policy = self.catalog().latest_access_policy(call.deadline).await?;
             let old = policy.token(id).cloned().ok_or_else(not_found)?;
             if old.disabled {
                 return Err(AccessError::Invalid(format!("token {id} was revoked")));
@@ -470,7 +474,7 @@ impl AccessService for AccessApi {
                 let token = present.ok_or_else(not_found)?;
                 Ok(Token { expires: token.expires.min(until), ..token })
             };
-            shards.change_access(&id, call.deadline, shorten).await?;
+            self.catalog().change_access(&id, call.deadline, shorten).await?;
             Ok(pb::RotateTokenResponse { token: Some(token), secret })
         });
         let response = rotated.await?;
@@ -492,7 +496,7 @@ impl AccessService for AccessApi {
             Ok(Token { disabled: true, ..token })
         };
         let revoked = self.on_leader(call, message, || async {
-            let token = self.gateway.shards().change_access(&id, call.deadline, revoke).await?;
+            let token = self.catalog().change_access(&id, call.deadline, revoke).await?;
             Ok(pb::RevokeTokenResponse { token: Some(self.encode_token(&token)) })
         });
         let response = revoked.await?;

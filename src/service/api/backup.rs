@@ -197,8 +197,8 @@ impl BackupApi {
             shard.finish_restore(local, call.deadline).await.map_err(failed)?;
             let topology = self.gateway.topology();
             if shard.id() == topology.catalog_shard() && topology.peers().is_empty() {
-                let shards = self.gateway.shards();
-                shards.publish_restored_policies(call.deadline).await.map_err(failed)?;
+                let policies = &self.gateway.control().policies;
+                policies.publish_restored_policies(call.deadline).await.map_err(failed)?;
             }
         }
         let (incarnation, restoring) = (local.incarnation, shard.is_restoring());
@@ -443,7 +443,8 @@ impl BackupService for BackupApi {
         })?;
         let local = || async {
             let report = decode_report(report.clone(), shards.clock().now());
-            let recorded = shards.record_backup(&report, call.deadline).await;
+            let recorded =
+                self.gateway.control().catalog.record_backup(&report, call.deadline).await;
             let recorded = recorded.map(|()| pb::RecordBackupResponse {});
             recorded.map_err(|error| catalog_error_status(self.gateway.topology(), error))
         };

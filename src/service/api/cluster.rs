@@ -9,6 +9,7 @@ mod split;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
+use tombolo_control::Control;
 use tombolo_core::{
     NamespaceId, NodeId, ShardId,
     access::Verb,
@@ -82,7 +83,9 @@ impl ClusterApi {
     /// because a shard's leader checks each change of its group again.
     fn voters(&self) -> tombolo_core::roster::Voters {
         let shards = self.gateway.shards();
-        let voters = |id| replicas::describe(shards, id).voters.into_iter().map(NodeId).collect();
+        let voters = |id| {
+            replicas::describe(self.gateway.control(), id).voters.into_iter().map(NodeId).collect()
+        };
         shards.ids().map(|id| (id, voters(id))).collect()
     }
 
@@ -93,10 +96,10 @@ impl ClusterApi {
         change: impl Fn(&Roster) -> Result<((), Option<Roster>), RosterError>,
     ) -> Result<Response<M::Reply>, Status> {
         let call = &self.gateway.call_options(request);
-        let shards = self.gateway.shards();
+        let Control { shards, placement, .. } = self.gateway.control();
         let local = || async {
             self.await_complete_roster(call.deadline).await?;
-            let changed = shards.change_roster(call.deadline, &change).await;
+            let changed = placement.change_roster(call.deadline, &change).await;
             changed.map_err(|error| self.nodes.nodes_status(error))?;
             self.nodes.await_roster_everywhere(call.deadline).await;
             Ok(M::Reply::default())
@@ -178,12 +181,12 @@ impl ClusterApi {
     /// Describes all shards, in order.
     pub(crate) fn replicas(&self) -> Vec<pb::Shard> {
         let shards = self.gateway.shards();
-        shards.ids().map(|id| replicas::describe(shards, id)).collect()
+        shards.ids().map(|id| replicas::describe(self.gateway.control(), id)).collect()
     }
 
     /// The response to `GetPlacement`.
     pub(crate) fn placement(&self) -> pb::GetPlacementResponse {
-        placement::describe(self.gateway.shards())
+        placement::describe(self.gateway.control())
     }
 
     /// Describes a node of the region without calling it.
@@ -255,7 +258,7 @@ impl ClusterApi {
         let last_seen_ms = shards
             .filter_map(|shard| shard.group().metrics().acked_millis.get(&node).copied().flatten())
             .min();
-        let silence = self.gateway.shards().silence_of(NodeId(node));
+        let silence = self.gateway.control().placement.silence_of(NodeId(node));
         last_seen_ms.map(Duration::from_millis).or(silence).unwrap_or_default().as_secs_f64()
     }
 }
@@ -421,7 +424,15 @@ impl ClusterService for ClusterApi {
             self.nodes.refresh(|node| node.0 == to_node_id || hosts.contains(&node)).await;
         }
         let change = |roster: &Roster| {
-            Ok(((), allocator::move_replica(roster, &shards.survey_region(), id, nodes)?))
+            Ok((
+                (),
+                allocator::move_replica(
+                    roster,
+                    &self.gateway.control().placement.survey_region(),
+                    id,
+                    nodes,
+                )?,
+            ))
         };
         self.change_roster(&request, change).await
     }

@@ -20,6 +20,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use tombolo_control::{CatalogError, PolicyChange};
 use tombolo_core::{
     Dot, NamespaceId, Rule,
     catalog::{DEFAULT_NAME, Namespace},
@@ -32,7 +33,7 @@ use tombolo_proto::v1::{
     namespace_service_server::{NamespaceService, NamespaceServiceServer},
 };
 use tombolo_replication::{admit_call, is_from_region};
-use tombolo_shard::catalog::{CatalogError, Namespaces, PolicyChange, Topology};
+use tombolo_shard::catalog::{Namespaces, Topology};
 use tonic::{
     Request, Response, Status,
     service::{Interceptor, interceptor::InterceptedService},
@@ -214,7 +215,12 @@ impl NamespaceApi {
         }
         let attachments = files.contents();
         let change = PolicyChange { name, etag: String::new(), author, validate_only, attachments };
-        let created = shards.create_with_policy(requested.clone(), &wanted, &change, call.deadline);
+        let created = self.gateway.control().catalog.create_with_policy(
+            requested.clone(),
+            &wanted,
+            &change,
+            call.deadline,
+        );
         let (namespace, policy) = created.await.map_err(|error| self.status(error))?;
         let mut namespace = self.encode_with(&namespace, &policy)?;
         if validate_only {
@@ -263,10 +269,14 @@ impl NamespaceService for NamespaceApi {
         let has_policy = matches!(requested.rule, Rule::Bounded | Rule::Json)
             || message.namespace.as_ref().is_some_and(|it| it.policy.is_some());
         // An earlier version on the leader would ignore the policy.
-        if has_policy && self.gateway.topology().check_own_policy_level().is_err() {
+        if has_policy && self.gateway.control().catalog.check_own_policy_level().is_err() {
             self.gateway.refresh_catalog(call.deadline).await?;
             self.gateway.shards().await_own_level(call.deadline).await;
-            self.gateway.topology().check_own_policy_level().map_err(|error| self.status(error))?;
+            self.gateway
+                .control()
+                .catalog
+                .check_own_policy_level()
+                .map_err(|error| self.status(error))?;
         }
         self.check_encryption_level(message.namespace.as_ref(), call.deadline).await?;
         if message.validate_only && !has_policy {
@@ -287,7 +297,8 @@ impl NamespaceService for NamespaceApi {
             if has_policy {
                 return self.create_with_policy(&requested, &message, call).await;
             }
-            let created = self.gateway.shards().create_namespace(requested.clone(), call.deadline);
+            let created =
+                self.gateway.control().catalog.create_namespace(requested.clone(), call.deadline);
             let created = self.encode_plain(&created.await.map_err(|error| self.status(error))?)?;
             Ok(pb::CreateNamespaceResponse { namespace: Some(created), plan: None })
         };
@@ -363,7 +374,8 @@ impl NamespaceService for NamespaceApi {
         let id = |catalog: &Namespaces| catalog.named(name).map(|namespace| namespace.id);
         let deleted = id(&self.gateway.shards().catalog().current());
         let local = || async {
-            let result = self.gateway.shards().delete_namespace(name, etag, call.deadline).await;
+            let result =
+                self.gateway.control().catalog.delete_namespace(name, etag, call.deadline).await;
             result.map_err(|error| self.status(error))?;
             Ok(pb::DeleteNamespaceResponse {})
         };

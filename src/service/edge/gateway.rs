@@ -14,6 +14,7 @@ mod sessions;
 use std::{collections::BTreeSet, error::Error, future::Future, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
+use tombolo_control::Control;
 use tombolo_core::{
     NamespaceId, NodeId, ShardId, VersionVector, catalog::Namespace, policy::Next, token::TokenKey,
 };
@@ -45,7 +46,7 @@ use crate::{
 
 /// Shared by all handlers of a node.
 pub struct Gateway {
-    shards: Shards,
+    control: Control,
     channels: NodeChannels,
     limits: Limits,
     memory: Pools,
@@ -60,7 +61,7 @@ pub struct Gateway {
 }
 
 tombolo_tasks::thread_safe!(Gateway {
-    shards,
+    control,
     channels,
     limits,
     memory,
@@ -112,7 +113,7 @@ const DEADLINE_MAX: Duration = Duration::from_secs(600);
 
 impl Gateway {
     pub fn new(
-        shards: Shards,
+        control: Control,
         channels: NodeChannels,
         limits: Limits,
         token_key: TokenKey,
@@ -124,9 +125,9 @@ impl Gateway {
             replies: Pool::new(limits.reply_memory_bytes),
             forwarded: Pool::new(limits.reply_memory_bytes.div_ceil(4)),
         };
-        let ignores_replicas = shards.topology().placement.ignore_local_replicas;
+        let ignores_replicas = control.shards.topology().placement.ignore_local_replicas;
         Arc::new(Self {
-            shards,
+            control,
             channels,
             limits,
             memory,
@@ -139,22 +140,26 @@ impl Gateway {
     }
 
     pub fn shards(&self) -> &Shards {
-        &self.shards
+        &self.control.shards
+    }
+
+    pub const fn control(&self) -> &Control {
+        &self.control
     }
 
     /// The replica with which this node serves other nodes. Without one, the status makes the caller try another node.
     pub(crate) fn replica(&self, id: ShardId) -> Result<Shard, Status> {
-        self.shards.serving(id).ok_or_else(|| self.not_leader(id))
+        self.shards().serving(id).ok_or_else(|| self.not_leader(id))
     }
 
     /// Whether clients' requests reach a shard through the network even if this node hosts it.
     pub(crate) fn ignores_replica(&self, id: ShardId) -> bool {
-        self.ignores_replicas && id != self.shards.catalog_shard().id()
+        self.ignores_replicas && id != self.shards().catalog_shard().id()
     }
 
     /// Whether a replica has stopped serving, because its shard has moved to other nodes.
     pub(crate) fn has_moved(&self, shard: &Shard) -> bool {
-        shard.check_open().is_err() || self.shards.serving(shard.id()).is_none()
+        shard.check_open().is_err() || self.shards().serving(shard.id()).is_none()
     }
 
     /// [`Self::replica`] for the shard of a key.
@@ -174,7 +179,7 @@ impl Gateway {
     }
 
     pub(crate) fn topology(&self) -> &Topology {
-        self.shards.topology()
+        self.shards().topology()
     }
 
     pub(crate) fn channels(&self) -> &NodeChannels {
@@ -240,7 +245,7 @@ impl Gateway {
 
     /// The name of a namespace in responses: for a deleted one, `#` and its number.
     pub(crate) fn namespace_name(&self, id: NamespaceId) -> String {
-        match self.shards.catalog().current().with_id(id) {
+        match self.shards().catalog().current().with_id(id) {
             Some(namespace) => namespace.name.clone(),
             None => match Namespace::system().into_iter().find(|system| system.id == id) {
                 Some(system) => system.name,
@@ -266,18 +271,18 @@ impl Gateway {
 
     /// Brings this node's replica of the catalog up to date.
     pub(crate) async fn refresh_catalog(&self, deadline: Instant) -> Result<(), Status> {
-        let shard = self.shards.catalog_shard();
+        let shard = self.shards().catalog_shard();
         let consistency = Consistency::Linearizable;
         self.prepare_read(shard, NamespaceId::CATALOG, &consistency, deadline).await?;
-        self.shards.reload_catalog().map_err(|error| self.status(error))
+        self.shards().reload_catalog().map_err(|error| self.status(error))
     }
 
     /// Brings this node's access policy up to date.
     pub(crate) async fn refresh_access_policy(&self, deadline: Instant) -> Result<(), Status> {
-        let shard = self.shards.catalog_shard();
+        let shard = self.shards().catalog_shard();
         let consistency = Consistency::Linearizable;
         self.prepare_read(shard, NamespaceId::ACCESS, &consistency, deadline).await?;
-        self.shards.reload_access_policy().map_err(|error| self.status(error))
+        self.shards().reload_access_policy().map_err(|error| self.status(error))
     }
 
     pub(crate) fn status(&self, error: ShardError) -> Status {
@@ -285,7 +290,7 @@ impl Gateway {
         let ShardError::Refused { shard, namespace, refusal } = error else {
             return shard_error_status(topology, error);
         };
-        let replica = self.shards.replica(shard).ok();
+        let replica = self.shards().replica(shard).ok();
         let recorded = replica.as_ref().and_then(|it| it.store().policy(namespace));
         let name = self.namespace_name(namespace);
         if recorded.as_ref().is_some_and(|it| it.is_deleted) {
@@ -468,7 +473,7 @@ impl Gateway {
 
     /// `NOT_LEADER` with a hint, or `NO_LEADER`.
     pub(crate) fn not_leader(&self, shard: ShardId) -> Status {
-        self.status(ShardError::NotLeader { shard, leader: self.shards.leader_of(shard) })
+        self.status(ShardError::NotLeader { shard, leader: self.shards().leader_of(shard) })
     }
 
     /// The status if no leader responded in time. It has no hint, because this node forwards the

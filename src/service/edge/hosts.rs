@@ -65,9 +65,9 @@ impl Gateway {
         if !roster.is_placed() {
             return vec![this];
         }
-        let own = shards.serving(id).map(|_| this);
+        let (placement, own) = (&self.control().placement, shards.serving(id).map(|_| this));
         let leader = shards.leader_of(id);
-        let responding = leader.filter(|&it| shards.responds(it));
+        let responding = leader.filter(|&it| placement.responds(it));
         let first = match route {
             Route::AnyHost => [own, None],
             Route::LeaderFirst => [own, responding],
@@ -75,14 +75,14 @@ impl Gateway {
         };
         let mut hosts = Vec::new();
         // This node's roster may not name the leader yet.
-        for node in first.into_iter().flatten().chain(shards.hosts_of(id)).chain(leader) {
+        for node in first.into_iter().flatten().chain(placement.hosts_of(id)).chain(leader) {
             if !hosts.contains(&node) && (node != this || own.is_some()) {
                 hosts.push(node);
             }
         }
         if let Some(next) = roster.next(id).filter(|_| id != shards.catalog_shard().id()) {
             let departs = |node| !next.contains(&node) && Some(node) != leader;
-            hosts.sort_by_cached_key(|&node| (!shards.responds(node), departs(node)));
+            hosts.sort_by_cached_key(|&node| (!placement.responds(node), departs(node)));
         }
         hosts
     }
@@ -98,7 +98,7 @@ impl Gateway {
         let patient_until = Instant::now() + patience_after(waited);
         loop {
             sleep(CHECK_INTERVAL).await;
-            if patient_until <= Instant::now() && !self.shards().responds(node) {
+            if patient_until <= Instant::now() && !self.control().placement.responds(node) {
                 return Status::unavailable(format!("node {node} does not respond"));
             }
         }

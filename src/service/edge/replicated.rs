@@ -347,7 +347,7 @@ mod tests {
             encrypted: tombolo_shard::catalog::Encrypted::new(false),
             placement: tombolo_shard::PlacementConfig::default(),
             other_addresses: Vec::new(),
-            splits: tombolo_shard::catalog::Splits::new(1),
+            splits: tombolo_shard::catalog::KnownSplits::new(1),
             regions: Regions::new(regions, true),
             nodes: Nodes::new(Vec::new()),
             levels: Levels::default(),

@@ -173,5 +173,10 @@ pub(crate) async fn replace_home(
     let (shards, deadline) = (gateway.shards(), Instant::now() + COMMIT_TIMEOUT);
     gateway.require_leader(shards.catalog_shard())?;
     let (namespace, epoch) = (NamespaceId(request.namespace), Epoch::from_bits(request.epoch));
-    shards.replace_silent_home(namespace, epoch, deadline).await.map_err(|it| gateway.status(it))
+    gateway
+        .control()
+        .catalog
+        .replace_silent_home(namespace, epoch, deadline)
+        .await
+        .map_err(|it| gateway.status(it))
 }

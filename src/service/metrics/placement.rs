@@ -2,21 +2,21 @@
 
 use std::fmt;
 
+use tombolo_control::Control;
 use tombolo_health::PlacementFacts;
 use tombolo_metrics::{Collector, DescriptorEncoder, Exposition};
-use tombolo_shard::Shards;
 
 use crate::api::cluster::placement::describe;
 
 /// Exports the figures of `GetPlacement`.
 #[derive(Debug)]
-pub struct PlacementMetrics(pub Shards);
+pub struct PlacementMetrics(pub Control);
 
 impl Collector for PlacementMetrics {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let placement = describe(&self.0);
         let (facts, mut out) = (PlacementFacts(&placement), Exposition(encoder));
-        let own = placement.nodes.iter().find(|it| it.node_id == self.0.topology().node.0);
+        let own = placement.nodes.iter().find(|it| it.node_id == self.0.shards.topology().node.0);
         out.gauge(
             "tombolo_placement_replicas",
             "Shards that this node hosts, including the catalog's",

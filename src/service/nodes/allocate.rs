@@ -9,6 +9,7 @@ use std::{
 };
 
 use tokio::time::Instant;
+use tombolo_control::{Control, Placement};
 use tombolo_core::{
     NodeId, ShardId,
     allocator::{Blocker, plan},
@@ -28,7 +29,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Never returns. Cancellation safe.
 pub(super) async fn run(nodes: &Nodes) {
-    let shards = nodes.gateway().shards();
+    let Control { shards, placement, .. } = nodes.gateway().control();
     let mut rosters = shards.watch_located_nodes();
     let mut blocked = BTreeMap::new();
     let passes = shards.tasks().pass_counter("allocator");
@@ -39,9 +40,9 @@ pub(super) async fn run(nodes: &Nodes) {
             let watched = watched(&roster);
             if (1..=WATCHED_MAX).contains(&watched.len()) {
                 pause = INTERVAL_MOVING;
-                nodes.refresh(|node| watched.contains(&node) && shards.responds(node)).await;
+                nodes.refresh(|node| watched.contains(&node) && placement.responds(node)).await;
             }
-            let before = std::mem::replace(&mut blocked, step(shards).await);
+            let before = std::mem::replace(&mut blocked, step(shards, placement).await);
             for (shard, reason) in blocked.iter().filter(|(id, it)| before.get(id) != Some(it)) {
                 tracing::info!(%shard, %reason, "a move is blocked");
             }
@@ -62,15 +63,15 @@ fn watched(roster: &Roster) -> BTreeSet<NodeId> {
 }
 
 /// Commits one plan, and returns the moves that are blocked.
-async fn step(shards: &Shards) -> BTreeMap<ShardId, Blocker> {
+async fn step(shards: &Shards, placement: &Placement) -> BTreeMap<ShardId, Blocker> {
     let present = shards.roster();
-    let planned = plan(&present, &shards.survey_region());
+    let planned = plan(&present, &placement.survey_region());
     if let Some(next) = planned.roster {
         let change = |latest: &Roster| {
             let is_current = next.follows(latest);
             Ok((is_current, is_current.then(|| next.clone())))
         };
-        match shards.change_roster(Instant::now() + CHANGE_TIMEOUT, change).await {
+        match placement.change_roster(Instant::now() + CHANGE_TIMEOUT, change).await {
             Ok(true) => log_moves(&present, &next),
             Ok(false) => {}
             Err(error) => tracing::debug!(%error, "cannot change the placement yet"),

@@ -7,6 +7,7 @@ use std::{
 };
 
 use tokio::time::Instant;
+use tombolo_control::{Control, Purges};
 use tombolo_core::{
     NamespaceId, NodeId,
     clock_guard::ClockState,
@@ -18,10 +19,7 @@ use tombolo_proto::internal::v1::{
     self as pb,
     node_service_server::{NodeService, NodeServiceServer},
 };
-use tombolo_shard::{
-    Consistency, FitNodes, Shards,
-    catalog::{Region, admit_unencrypted},
-};
+use tombolo_shard::{Consistency, FitNodes, catalog::Region};
 use tonic::{Extensions, Request, Response, Status};
 
 use super::Nodes;
@@ -274,12 +272,12 @@ impl NodeService for NodeApi {
         let headroom = shards.headroom();
         let low_disk_free_bytes = headroom.is_low().then(|| headroom.free_bytes());
         let report = |&namespace: &u32| {
-            let report = shards.erasure_report(NamespaceId(namespace))?;
+            let report = self.gateway.control().policies.purges.report(NamespaceId(namespace))?;
             Some(pb::ErasureReport { namespace, report })
         };
-        let asked = message.erased_namespaces.iter().take(Shards::ERASURES_PER_PROBE);
+        let asked = message.erased_namespaces.iter().take(Purges::ERASURES_PER_PROBE);
         let erasures = asked.filter_map(report).collect();
-        let status = Some(super::statuses::report(shards));
+        let status = Some(super::statuses::report(self.gateway.control()));
         let has_regions = message.known_regions_id == self.regions_id;
         let regions = if has_regions { &[] } else { topology.regions.configured() };
         // Read last, because the caller compares it with the time of the response.
@@ -310,7 +308,7 @@ impl NodeService for NodeApi {
         let (_, extensions, request) = request.into_parts();
         let pb::JoinRequest { is_member, level, encrypted, .. } = request;
         let applicant = self.applicant(&extensions, request)?;
-        let shards = self.gateway.shards();
+        let Control { shards, placement, .. } = self.gateway.control();
         let shard = shards.catalog_shard();
         // Also without a leader: this node may then be able to elect one with the caller.
         let is_known = shards.record_move(&applicant);
@@ -335,8 +333,8 @@ impl NodeService for NodeApi {
         };
         let deadline = Instant::now() + JOIN_TIMEOUT;
         let admitted = match encrypted {
-            true => shards.change_roster(deadline, admit).await,
-            false => admit_unencrypted(shards, deadline, admit).await,
+            true => placement.change_roster(deadline, admit).await,
+            false => placement.admit_unencrypted(deadline, admit).await,
         };
         let node = admitted.map_err(|error| self.nodes.nodes_status(error))?;
         if !is_known {

@@ -1,12 +1,13 @@
-//! Makes the calls to other nodes for `tombolo-shard`: the facts of shards, and the progress of policies.
+//! Makes the calls to other nodes for `tombolo-control`: the facts of shards, and the progress of policies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
+use tombolo_control::{OtherNodes, ShardFacts};
 use tombolo_core::{NamespaceId, RegionId, ShardId, catalog::NEXT_ID_KEY};
-use tombolo_shard::{OtherNodes, Shard, ShardFacts};
+use tombolo_shard::Shard;
 use tonic::Status;
 
 use super::Nodes;
@@ -48,7 +49,7 @@ impl Question for ReportProgress {
     type Context = Gateway;
 
     async fn answer(&self, gateway: &Gateway, _: &Shard, _: Instant) -> Result<(), Status> {
-        let received = gateway.shards().receive_progress(self.reports.clone());
+        let received = gateway.control().policies.receive_progress(self.reports.clone());
         received.map_err(|error| Reason::RequestInvalid.status(error.to_string(), &[]))
     }
 }

@@ -158,7 +158,7 @@ impl PeerMonitor {
             let reached_majority = (results.len() + 1) * 2 > counted;
             let catalog = self.gateway.shards().catalog_shard().group();
             if !reached_majority || !catalog.had_leader_within(LEADERLESS_MAX) {
-                self.gateway.shards().restart_silences();
+                self.gateway.control().placement.restart_silences();
             }
             let is_drained = self.gateway.topology().is_drained();
             if is_drained || (state == ClockState::Outside && reached_majority) {
@@ -214,7 +214,10 @@ impl PeerMonitor {
             let directories =
                 results.iter().map(|it| (it.node, it.encrypted_directory.clone())).collect();
             self.nodes.record_encryption(directories, deadline).await?;
-            return shards
+            return self
+                .gateway
+                .control()
+                .placement
                 .record_late_node(deadline)
                 .await
                 .map_err(|it| self.nodes.nodes_status(it));
@@ -224,7 +227,12 @@ impl PeerMonitor {
         let level = results.iter().map(|it| it.level).fold(own, u32::min);
         let all_respond = self.all_respond(results);
         if shards.catalog_shard().is_leader() && level::FIRST <= level {
-            let created = shards.create_roster(level::released(level), all_respond, deadline).await;
+            let created = self
+                .gateway
+                .control()
+                .placement
+                .create_roster(level::released(level), all_respond, deadline)
+                .await;
             created.map_err(|error| self.nodes.nodes_status(error))?;
         }
         Ok(())
@@ -256,7 +264,7 @@ impl PeerMonitor {
                 }
                 Err(_) => {}
             }
-            self.gateway.shards().record_silence(node.id);
+            self.gateway.control().placement.record_silence(node.id);
             None
         }));
         results.await.into_iter().flatten().collect()
@@ -273,9 +281,15 @@ impl PeerMonitor {
     async fn probe(&self, node: &Node) -> Result<ProbeResult, Status> {
         let mut client = NodeServiceClient::new(self.gateway.channels().get(&node.raft)?);
         let identity = Some(self.gateway.identity_to(node.id));
-        let shards = self.gateway.shards();
+        let control = self.gateway.control();
         let request = internal::ProbeRequest {
-            erased_namespaces: shards.erasures_to_ask(node.id).iter().map(|it| it.0).collect(),
+            erased_namespaces: control
+                .policies
+                .purges
+                .to_ask(node.id)
+                .iter()
+                .map(|it| it.0)
+                .collect(),
             identity,
             roster: self.roster_for(node.id),
             known_regions_id: self.last.get(&node.id).map_or(0, |last| last.regions_id),
@@ -285,9 +299,13 @@ impl PeerMonitor {
         let mut response = client.probe(request).await?.into_inner();
         let received_us = self.clock().monotonic_us();
         self.clock().add_sample(node.id, sent_us, received_us, response.wall_us);
-        statuses::record(shards, node.id, &mut response);
+        statuses::record(control, node.id, &mut response);
         for erasure in response.erasures {
-            shards.record_erasure(node.id, NamespaceId(erasure.namespace), erasure.report);
+            control.policies.purges.record_report(
+                node.id,
+                NamespaceId(erasure.namespace),
+                erasure.report,
+            );
         }
         self.nodes.compare_key(node.id, &response.key_fingerprints);
         let regions = &self.gateway.topology().regions;

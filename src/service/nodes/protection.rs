@@ -14,9 +14,10 @@ use std::{
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_audit::{AuditLog, Head};
+use tombolo_control::AccessError;
 use tombolo_core::NodeId;
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
-use tombolo_shard::catalog::{AccessError, ProtectedNode, Region};
+use tombolo_shard::catalog::{ProtectedNode, Region};
 use tonic::Status;
 
 use super::Nodes;
@@ -106,8 +107,12 @@ impl Nodes {
     ) -> Result<(), Status> {
         let name = format!("{}-{node}", self.gateway.topology().local_name());
         let deadline = Instant::now() + TIMEOUT;
-        let recorded =
-            self.gateway.shards().record_protected(&name, started_ms, head, deadline).await;
+        let recorded = self
+            .gateway
+            .control()
+            .catalog
+            .record_protected(&name, started_ms, head, deadline)
+            .await;
         recorded.map_err(|error| match error {
             AccessError::Shard(error) => self.gateway.status(error),
             error => Reason::Internal.status(error.to_string(), &[]),

@@ -8,12 +8,13 @@ use std::{
 use bytes::Bytes;
 use futures::future::{join, join_all};
 use tokio::time::Instant;
+use tombolo_control::NodesError;
 use tombolo_core::{
     NodeId,
     roster::{Roster, RosterError},
 };
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
-use tombolo_shard::catalog::{Node, NodesError};
+use tombolo_shard::catalog::Node;
 use tonic::Status;
 
 use super::{Nodes, statuses};
@@ -119,7 +120,7 @@ impl Nodes {
             internal::ProbeRequest { identity, await_roster_version, ..Default::default() };
         let response = tokio::time::timeout(timeout, client.probe(request)).await;
         let mut response = response.ok()?.ok()?.into_inner();
-        statuses::record(self.gateway.shards(), node.id, &mut response);
+        statuses::record(self.gateway.control(), node.id, &mut response);
         Some(response)
     }
 
@@ -135,7 +136,7 @@ impl Nodes {
         let shard = shards.catalog_shard();
         if shard.is_leader() {
             let change = |roster: &Roster| Ok(((), announce(roster)));
-            let changed = shards.change_roster(deadline, change).await;
+            let changed = self.gateway.control().placement.change_roster(deadline, change).await;
             return changed.map_err(|error| self.nodes_status(error));
         }
         let request = internal::JoinRequest {

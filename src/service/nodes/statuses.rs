@@ -2,20 +2,21 @@
 
 use std::collections::BTreeSet;
 
+use tombolo_control::{Control, ShardSplit, SplitPhase};
 use tombolo_core::{
     Member, MemberState, NamespaceId, NodeId, ShardId,
     allocator::{GroupReport, NodeStatus},
     roster::is_zone,
 };
 use tombolo_proto::internal::v1 as pb;
-use tombolo_shard::{ShardSplit, ShardStatus, Shards, SplitPhase};
+use tombolo_shard::ShardStatus;
 use tombolo_storage::NamespaceSize;
 
 /// The status of this node, and of the shards that it leads.
-pub(super) fn report(shards: &Shards) -> pb::NodeStatus {
+pub(super) fn report(control: &Control) -> pb::NodeStatus {
     let NodeStatus { zone, disk_bytes, disk_free_bytes, reserve_bytes, replicas, .. } =
-        shards.own_status();
-    let report = |&id: &ShardId| Some(encode(id, shards.status_to_report(id)?));
+        control.placement.own_status();
+    let report = |&id: &ShardId| Some(encode(id, control.shards.status_to_report(id)?));
     pb::NodeStatus {
         zone: zone.unwrap_or_default(),
         disk_bytes,
@@ -23,18 +24,20 @@ pub(super) fn report(shards: &Shards) -> pb::NodeStatus {
         reserve_bytes,
         replicas: replicas.iter().map(|id| id.0.into()).collect(),
         led: replicas.iter().filter_map(report).collect(),
-        splits: shards.own_splits().into_iter().map(encode_split).collect(),
+        splits: control.splits.own_reports().into_iter().map(encode_split).collect(),
     }
 }
 
 /// Takes the statuses out of a node's response, and keeps those that this version understands.
-pub(super) fn record(shards: &Shards, node: NodeId, response: &mut pb::ProbeResponse) {
-    let Some(status) = response.status.take() else { return shards.record_response(node, None) };
+pub(super) fn record(control: &Control, node: NodeId, response: &mut pb::ProbeResponse) {
+    let Some(status) = response.status.take() else {
+        return control.placement.record_response(node, None);
+    };
     let pb::NodeStatus { zone, disk_bytes, disk_free_bytes, reserve_bytes, replicas, led, splits } =
         status;
-    shards.record_splits(node, splits.into_iter().filter_map(decode_split).collect());
+    control.splits.record_reports(node, splits.into_iter().filter_map(decode_split).collect());
     for (id, status) in led.into_iter().filter_map(|status| decode(node, status)) {
-        shards.record_status(id, status);
+        control.shards.record_status(id, status);
     }
     let status = NodeStatus {
         zone: Some(zone).filter(|zone| is_zone(zone)),
@@ -44,7 +47,7 @@ pub(super) fn record(shards: &Shards, node: NodeId, response: &mut pb::ProbeResp
         is_disk_low: response.low_disk_free_bytes.is_some(),
         replicas: replicas.into_iter().filter_map(|id| id.try_into().ok().map(ShardId)).collect(),
     };
-    shards.record_response(node, Some(status));
+    control.placement.record_response(node, Some(status));
 }
 
 fn encode_split((id, split): (ShardId, ShardSplit)) -> pb::SplitReport {

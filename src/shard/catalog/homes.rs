@@ -12,7 +12,7 @@ use tombolo_core::{
     catalog::{NEXT_ID_KEY, Succession, Tenure},
 };
 
-use super::{topology::Topology, view::read_catalog, write::CatalogError};
+use super::{topology::Topology, view::read_catalog};
 use crate::{error::ShardError, shard::Shard};
 
 /// A node of this region, or another region.
@@ -43,7 +43,7 @@ impl Homes {
         self.0.lock().reported.insert(reporter, home);
     }
 
-    pub(super) fn has_reported(&self, region: RegionId) -> bool {
+    pub fn has_reported(&self, region: RegionId) -> bool {
         self.0.lock().reported.contains_key(&Reporter::Region(region))
     }
 
@@ -76,25 +76,22 @@ impl Topology {
         known.tenures.last().is_none_or(|&(it, is_authenticated)| is_authenticated || !it.is_chosen)
     }
 
-    pub(super) fn chosen_home(&self) -> Option<RegionId> {
+    pub fn chosen_home(&self) -> Option<RegionId> {
         self.succession().chosen(&self.regions())
     }
 
-    pub(super) fn succession(&self) -> Succession {
+    pub fn succession(&self) -> Succession {
         let region = self.regions().first().map_or(self.region, |lowest| lowest.id);
         let known = self.regions.homes.0.lock();
         let founder = known.assigner.unwrap_or(Actor { region, incarnation: 1 });
         Succession::new(known.tenures.iter().map(|&(it, _)| it), founder)
     }
 
-    /// Checks that no present node or region has reported another `catalog.home`, unless a command has
-    /// chosen the home.
-    ///
-    /// # Errors
-    /// [`CatalogError::HomeDiffers`].
-    pub fn check_agreement(&self) -> Result<(), CatalogError> {
+    /// A present node or region that has reported another `catalog.home`, and that home. `None` if a command
+    /// has chosen the home.
+    pub fn dissenter(&self) -> Option<(String, RegionId)> {
         if self.chosen_home().is_some() {
-            return Ok(());
+            return None;
         }
         let homes = self.regions.homes.0.lock().reported.clone();
         let disagrees = |(reporter, home): (Reporter, Option<RegionId>)| {
@@ -107,13 +104,6 @@ impl Topology {
             };
             other.zip(home.filter(|&home| home != self.configured_home))
         };
-        match homes.into_iter().find_map(disagrees) {
-            None => Ok(()),
-            Some((other, theirs)) => Err(CatalogError::HomeDiffers {
-                other,
-                theirs: self.region_name(theirs),
-                home: self.region_name(self.configured_home),
-            }),
-        }
+        homes.into_iter().find_map(disagrees)
     }
 }

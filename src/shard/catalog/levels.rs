@@ -20,18 +20,14 @@ use tokio::{
     sync::watch,
     time::{Instant, timeout_at},
 };
-use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    MemberState, RegionId,
+    RegionId,
     level::{FIRST, LOCAL, POLICIES, THIRD, exported, released},
 };
 
-use super::{roster::NodesError, topology::Topology};
+use super::topology::Topology;
 use crate::shards::Shards;
 
-/// Time between two comparisons of the levels.
-const INTERVAL: Duration = Duration::from_secs(1);
-const TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than links take to connect, and to send a heartbeat.
 const LEVELS_WAIT: Duration = Duration::from_secs(10);
 
@@ -76,8 +72,13 @@ impl Levels {
     }
 
     /// The level that this region needs for its links; 0 until another one has made contact.
-    pub(super) fn needed(&self) -> u32 {
+    pub fn needed(&self) -> u32 {
         self.0.borrow().needed
+    }
+
+    /// Notifies when a level rises.
+    pub fn subscribe(&self) -> watch::Receiver<impl Send + Sync + use<>> {
+        self.0.subscribe()
     }
 
     /// Waits until each of these regions is known to have `level`.
@@ -105,7 +106,7 @@ fn levels_deadline(deadline: Instant) -> Instant {
 
 impl Topology {
     /// The other regions whose levels count. Those that join must understand what is written already.
-    fn established_peers(&self) -> impl Iterator<Item = RegionId> + use<> {
+    pub fn established_peers(&self) -> impl Iterator<Item = RegionId> + use<> {
         let peers = self.peers().into_iter();
         peers.filter(|peer| !peer.member().state.is_joining()).map(|peer| peer.id)
     }
@@ -137,28 +138,7 @@ impl Topology {
     }
 }
 
-/// The regions, other than fenced and removed ones, because of which shards must not split.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct UnreadyRegions {
-    /// Those that are not known to have release level 3.
-    pub below_level: Vec<RegionId>,
-    pub not_active: Vec<(RegionId, MemberState)>,
-}
-
 impl Shards {
-    /// Checks this region and its peers before a split. Only on the leader of the catalog's shard.
-    pub async fn unready_regions(&self, deadline: Instant) -> UnreadyRegions {
-        let below_level = self.await_written_level(THIRD, deadline).await;
-        let topology = self.topology();
-        let listed = topology.region(topology.region).map(|it| it.member());
-        let own = self.ids().filter_map(|id| self.member_in(id)).chain(listed);
-        let own = own.map(|it| it.state).find(|&state| state != MemberState::Active);
-        let peers = topology.peers().into_iter().map(|it| (it.id, it.member().state));
-        let all = own.map(|state| (topology.region, state)).into_iter().chain(peers);
-        let not_active = all.filter(|&(_, state)| state != MemberState::Active).collect();
-        UnreadyRegions { below_level, not_active }
-    }
-
     /// Waits a moment for all regions to report `level`, as those of a new cluster do just after their
     /// start. Returns the regions that are still not known to have it.
     pub async fn await_written_level(&self, level: u32, deadline: Instant) -> Vec<RegionId> {
@@ -173,7 +153,7 @@ impl Shards {
     /// Waits a moment for regions to report `level`, if this one has it. A node has no report after its
     /// start or election. It has an outdated one of a region that has just finished an upgrade, or that
     /// had no roster yet.
-    pub(super) async fn await_reports(&self, regions: &[RegionId], level: u32, deadline: Instant) {
+    pub async fn await_reports(&self, regions: &[RegionId], level: u32, deadline: Instant) {
         let (topology, until) = (self.topology(), levels_deadline(deadline));
         self.await_own_level(deadline).await;
         if level <= topology.levels.of(topology.region) {
@@ -184,43 +164,6 @@ impl Shards {
     /// Waits a moment for this region's level, which a new region has only with its first roster.
     pub async fn await_own_level(&self, deadline: Instant) {
         timeout_at(levels_deadline(deadline), self.wait_for_roster(1)).await.ok();
-    }
-
-    /// Passes on the level at which this region writes, and records it in the roster, until
-    /// `shutdown` fires.
-    pub async fn follow_levels(&self, write_at: impl Fn(u32), shutdown: CancellationToken) {
-        let topology = self.topology();
-        let mut changes = topology.levels.0.subscribe();
-        loop {
-            let shared = topology.levels.shared();
-            topology.established_peers().for_each(|peer| topology.levels.raise(peer, shared));
-            let level = topology.written_level();
-            write_at(level);
-            if self.roster().shared_level.max(LOCAL) < level
-                && self.catalog_shard().is_leader()
-                && let Err(error) = self.record_shared_level().await
-            {
-                tracing::debug!(%error, "the release level is not recorded yet");
-            }
-            // Cancellation safe: all branches only wait.
-            tokio::select! {
-                () = shutdown.cancelled() => return,
-                _ = changes.changed() => {}
-                () = tokio::time::sleep(INTERVAL) => {}
-            }
-        }
-    }
-
-    async fn record_shared_level(&self) -> Result<(), NodesError> {
-        self.change_roster(Instant::now() + TIMEOUT, |roster| {
-            let is_active = self.catalog_shard().own_member().state == MemberState::Active;
-            let knows_all_regions = is_active && self.reload_catalog().is_ok();
-            Ok((
-                (),
-                roster.share_level(self.topology().written_level()).filter(|_| knows_all_regions),
-            ))
-        })
-        .await
     }
 }
 

@@ -12,19 +12,12 @@
 
 use std::collections::BTreeMap;
 
-use tokio::time::Instant;
 use tombolo_core::{
     DecodeError,
     access::policy::Merge,
     catalog::Entry,
     codec::{Codec, Reader, Writer},
 };
-
-use super::access::AccessError;
-use crate::shards::Shards;
-
-/// Runs of a process whose heads are kept.
-const RUNS_MAX: usize = 64;
 
 /// A node that has access control, or had it once.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,32 +61,6 @@ impl Entry for ProtectedNode {
 
     fn id(&self) -> &str {
         &self.name
-    }
-}
-
-impl Shards {
-    /// Records that a node has access control, and the head of its audit log. `run` is the start of
-    /// its process. Runs on the leader, like [`latest_access_policy`](Self::latest_access_policy).
-    ///
-    /// # Errors
-    /// See [`AccessError`].
-    pub async fn record_protected(
-        &self,
-        name: &str,
-        run: u64,
-        head: Option<&str>,
-        deadline: Instant,
-    ) -> Result<(), AccessError> {
-        let record = |present: Option<ProtectedNode>| {
-            let new = || ProtectedNode { name: name.to_owned(), heads: BTreeMap::new() };
-            let mut node = present.unwrap_or_else(new);
-            node.heads.extend(head.map(|head| (run, head.to_owned())));
-            while RUNS_MAX < node.heads.len() {
-                node.heads.pop_first();
-            }
-            Ok(node)
-        };
-        self.change_access(name, deadline, record).await.map(drop)
     }
 }
 

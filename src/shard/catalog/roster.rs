@@ -1,38 +1,19 @@
-//! Changes the nodes of this region, and follows their changes.
+//! The roster that this node knows, and the topology that follows it.
 //!
-//! Not here: the rules ([`tombolo_core::roster`]), and the members of the Raft groups, which follow
-//! the roster (`tombolo-consensus`).
+//! Not here: the rules ([`tombolo_core::roster`]), changes (`tombolo-control`), and the members of the Raft
+//! groups, which follow the roster (`tombolo-consensus`).
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use tokio::{sync::watch, time::Instant};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    NamespaceId, NodeId,
-    command::ChangeRoster,
+    NodeId,
     level::THIRD,
-    roster::{Addresses, Applicant, Roster, RosterError, RosterNode},
+    roster::{Applicant, Roster},
 };
 
-use super::topology::Node;
-use crate::{error::ShardError, read::Consistency, shards::Shards};
-
-/// Limit on attempts to change the roster while others change it.
-const ATTEMPTS: usize = 16;
-
-/// The reason the nodes were not changed.
-#[derive(Debug, thiserror::Error)]
-pub enum NodesError {
-    /// See [`ShardError`].
-    #[error(transparent)]
-    Shard(#[from] ShardError),
-    /// The change is not allowed.
-    #[error(transparent)]
-    Refused(#[from] RosterError),
-    /// Try again later.
-    #[error("the nodes of this region are being changed by others")]
-    Busy,
-}
+use crate::shards::Shards;
 
 impl Shards {
     /// The newest roster that this node knows. Empty until the region has one.
@@ -46,7 +27,7 @@ impl Shards {
         self.roster().wanted_count(self.topology().tree())
     }
 
-    fn applied_roster(&self) -> Arc<Roster> {
+    pub fn applied_roster(&self) -> Arc<Roster> {
         self.catalog_shard().store().watch_roster().borrow().clone()
     }
 
@@ -96,89 +77,12 @@ impl Shards {
         is_known
     }
 
-    /// Changes the roster. `change` gets the latest one, and returns the next one, or `None` if
-    /// nothing is to be done. Runs on the leader of the catalog's shard.
-    ///
-    /// # Errors
-    /// See [`NodesError`]. Nothing was changed, except perhaps after
-    /// [`ShardError::OutcomeUnknown`].
-    pub async fn change_roster<T>(
+    /// Keeps the topology current until `shutdown` fires. Tells `retain` which nodes remain.
+    pub async fn follow_roster(
         &self,
-        deadline: Instant,
-        change: impl Fn(&Roster) -> Result<(T, Option<Roster>), RosterError>,
-    ) -> Result<T, NodesError> {
-        let shard = self.catalog_shard();
-        for _ in 0..ATTEMPTS {
-            let latest = Consistency::Linearizable;
-            shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await?;
-            let present = self.applied_roster();
-            let (result, next) = change(&present)?;
-            let Some(next) = next else { return Ok(result) };
-            let (version, nodes) = (next.version, next.nodes.keys().copied().collect::<Vec<_>>());
-            let has_other_nodes = next.nodes != present.nodes;
-            if shard.change_roster(ChangeRoster(next), deadline).await? {
-                if has_other_nodes {
-                    tracing::info!(version, ?nodes, "the nodes of this region have changed");
-                }
-                return Ok(result);
-            }
-        }
-        Err(NodesError::Busy)
-    }
-
-    /// Creates the roster from the configured nodes, if the region has none. Those that respond support
-    /// `level`.
-    ///
-    /// It waits for all nodes, because a missing one may run an earlier release. If another region writes
-    /// at level 3 or above, such a node would be of no use, and a majority is enough.
-    ///
-    /// # Errors
-    /// See [`Self::change_roster`].
-    pub async fn create_roster(
-        &self,
-        level: u32,
-        all_respond: bool,
-        deadline: Instant,
-    ) -> Result<(), NodesError> {
-        let is_needed = THIRD <= level && level == self.topology().levels.needed();
-        if !all_respond && !is_needed {
-            return Ok(());
-        }
-        let directories = self.catalog_shard().group().directories();
-        let entry = |node: &Node| {
-            let Node { id, client, raft, link, http, is_drained } = node.clone();
-            let directory = directories.get(&id).cloned().or(is_needed.then(String::new))?;
-            let addresses = Addresses { client, raft, link, http };
-            Some((id, RosterNode { directory, addresses, is_drained }))
-        };
-        let nodes: Option<Vec<_>> = self.topology().nodes().iter().map(entry).collect();
-        let Some(nodes) = nodes else { return Ok(()) };
-        // The first node identifies the region. It has created the Raft groups, so it has started.
-        if nodes.iter().map(|(id, _)| id).min().is_some_and(|id| !directories.contains_key(id)) {
-            return Ok(());
-        }
-        let replicas = self.topology().placement.replicas.map(u32::from);
-        let first =
-            Roster::new(level, nodes).founded_with(replicas, self.topology().zone.is_some());
-        let create = |present: &Roster| Ok(((), (present.version == 0).then(|| first.clone())));
-        self.change_roster(deadline, create).await
-    }
-
-    /// Adds to the roster the data directory of a node that was missing at its creation.
-    ///
-    /// # Errors
-    /// See [`Self::change_roster`].
-    pub async fn record_late_node(&self, deadline: Instant) -> Result<(), NodesError> {
-        let shard = self.catalog_shard();
-        let next = |roster: &Roster| roster.record_start(&shard.group().directories());
-        if !shard.is_leader() || next(&self.roster()).is_none() {
-            return Ok(());
-        }
-        self.change_roster(deadline, |roster| Ok(((), next(roster)))).await
-    }
-
-    /// Keeps the topology current until `shutdown` fires.
-    pub async fn follow_roster(&self, shutdown: CancellationToken) {
+        retain: impl Fn(&BTreeSet<NodeId>),
+        shutdown: CancellationToken,
+    ) {
         let mut changes = self.catalog_shard().store().watch_roster();
         let (mut moves, mut remembered) = (self.moves.subscribe(), self.remembered.subscribe());
         loop {
@@ -197,7 +101,7 @@ impl Shards {
             }
             let nodes: BTreeSet<NodeId> = self.topology().nodes().iter().map(|it| it.id).collect();
             self.clock().set_nodes(&nodes);
-            self.statuses.nodes.write().retain(|node, _| nodes.contains(node));
+            retain(&nodes);
             self.topology().regions.retain_nodes(&nodes);
             // Last, because `wait_for_roster` promises the effects above.
             self.located.send_replace(roster);

@@ -20,7 +20,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(600);
 
 /// The shards by which this node routes requests. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Splits {
+pub struct KnownSplits {
     tree: ShardTree,
     map: watch::Sender<Arc<ShardMap>>,
     wanted: watch::Sender<u16>,
@@ -34,7 +34,7 @@ struct RecentSeals {
     learned_at: BTreeMap<ShardId, Instant>,
 }
 
-impl Splits {
+impl KnownSplits {
     pub fn new(founding_shards: u16) -> Self {
         let tree = ShardTree::new(founding_shards);
         Self {

@@ -18,7 +18,7 @@ use tombolo_core::{
     token::{TokenKey, decode_decision},
 };
 
-use super::{homes::Homes, levels::Levels, policies::Policies, splits::Splits, view::publish};
+use super::{homes::Homes, levels::Levels, policies::Policies, splits::KnownSplits, view::publish};
 use crate::config::PlacementConfig;
 
 /// A node of the local region.
@@ -218,7 +218,7 @@ impl Regions {
     }
 
     /// Whether the link addresses of a region can only be changed in the configuration.
-    pub(super) fn has_fixed_addresses(&self, id: RegionId) -> bool {
+    pub fn has_fixed_addresses(&self, id: RegionId) -> bool {
         !self.learns_addresses && self.is_configured(id)
     }
 
@@ -252,7 +252,7 @@ pub struct Topology {
     /// Raft addresses at which other nodes of this region may be, if they have left those in the
     /// roster.
     pub other_addresses: Vec<String>,
-    pub splits: Splits,
+    pub splits: KnownSplits,
     pub regions: Regions,
     pub nodes: Nodes,
     pub levels: Levels,

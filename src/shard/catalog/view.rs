@@ -20,6 +20,7 @@ use tombolo_core::{
     DecodeError, HybridTime, NamespaceId, Record,
     access::AccessPolicy,
     catalog::{Namespace, Region, RegionBackups},
+    policy::AttachmentId,
 };
 use tombolo_storage::{ScanRange, ShardStore, Summary};
 
@@ -27,7 +28,6 @@ use self::collisions::Collision;
 use super::{
     access::{read_access_policy, read_entries},
     protected::ProtectedNode,
-    write::Confirmation,
 };
 use crate::{error::ShardError, shard::Shard, shards::Shards};
 
@@ -89,9 +89,6 @@ pub struct Catalog {
     /// Held while the catalog is read, so that a slow reader does not publish an older version over
     /// a newer one.
     read: Arc<Mutex<LastRead>>,
-    /// Held while a change that depends on other entries is planned and written.
-    pub(super) changes: Arc<tokio::sync::Mutex<()>>,
-    pub(super) confirmation: Arc<Confirmation>,
 }
 
 /// The records that were last read, to read them again only after a change.
@@ -110,8 +107,6 @@ impl Default for Catalog {
             access_policy: watch::Sender::default(),
             protected: watch::Sender::default(),
             read: Arc::default(),
-            changes: Arc::default(),
-            confirmation: Arc::default(),
         }
     }
 }
@@ -218,6 +213,16 @@ impl Shards {
         })
     }
 
+    /// A schema or module of a policy, if this node's replica has it.
+    ///
+    /// # Errors
+    /// If the replica's data cannot be read.
+    pub async fn attachment(&self, id: &AttachmentId) -> Result<Option<Bytes>, ShardError> {
+        let record = self.catalog_shard().record(NamespaceId::CATALOG, &id.catalog_key()).await?;
+        let values = record.iter().flat_map(|it| it.live_at(HybridTime::ZERO));
+        Ok(values.map(|(_, data)| data.clone()).find(|data| AttachmentId::of(data) == *id))
+    }
+
     /// Keeps the catalog and the access policy current until `shutdown` fires.
     pub async fn follow_catalog(&self, shutdown: CancellationToken) {
         let mut applied = self.catalog_shard().store().watch_applied();
@@ -239,7 +244,7 @@ impl Shards {
 }
 
 /// The catalog's entries in a range of keys.
-pub(super) fn read_catalog<T>(
+pub fn read_catalog<T>(
     shard: &Shard,
     keys: Range<Bytes>,
     now: HybridTime,
@@ -258,7 +263,7 @@ pub(super) fn read_catalog<T>(
 }
 
 /// All records in a range of keys.
-pub(super) fn read_records(
+pub fn read_records(
     shard: &Shard,
     namespace: NamespaceId,
     keys: Range<Bytes>,

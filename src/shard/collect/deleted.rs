@@ -2,7 +2,7 @@
 //! would have to acknowledge.
 //!
 //! One command erases a namespace in a shard, and refuses its data from then on. Each node then purges
-//! its files (`policy/erasure`). Release level 1 lacks that command. There, the records are removed like
+//! its files (`tombolo-control`). Release level 1 lacks that command. There, the records are removed like
 //! those that a repair finds absent in another region.
 
 use std::collections::BTreeSet;

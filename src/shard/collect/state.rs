@@ -7,7 +7,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::ShardId;
 
-use super::{Garbage, erasures::Erasures, kept::Kept};
+use super::{Garbage, kept::Kept};
 use crate::compact::Compactor;
 
 /// Searches that may block a thread at the same time.
@@ -18,7 +18,6 @@ pub(crate) struct Cleanup {
     pub(super) searches: Semaphore,
     pub(super) pauses: tokio::sync::Mutex<()>,
     pub(crate) compactor: Compactor,
-    pub(crate) erasures: Mutex<Erasures>,
     pub(crate) kept: Kept,
     /// Fires when the node stops.
     pub(crate) stopped: CancellationToken,
@@ -31,7 +30,6 @@ impl Default for Cleanup {
             searches: Semaphore::new(SEARCHES_MAX),
             pauses: tokio::sync::Mutex::default(),
             compactor: Compactor::default(),
-            erasures: Mutex::default(),
             kept: Kept::default(),
             stopped: CancellationToken::new(),
         }

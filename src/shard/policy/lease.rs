@@ -1,7 +1,7 @@
 //! Leases: the confirmations of other holders that a region needs under `read_only`.
 //!
 //! * `quorum`: what a majority of the holders has said.
-//! * `failover`: takes over from a home that a majority no longer hears.
+//! * `failover`: listens for a home that a majority no longer hears.
 //!
 //! Invariants:
 //! * A lease runs from the sending of the request, on the monotonic clock. So it ends at most

@@ -1,4 +1,4 @@
-//! Runs the steps of a history, in place of the tasks of `tombolo-shard` and `tombolo-replication`.
+//! Runs the steps of a history, in place of the tasks of `tombolo-control` and `tombolo-replication`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

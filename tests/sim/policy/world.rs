@@ -1,7 +1,7 @@
 //! All regions and the links between them: runs the steps of a history, and commits proposals.
 //!
 //! * `operator`: versions, failovers, fences and returns.
-//! * `shard`: a region's own tasks, as in `tombolo-shard`.
+//! * `shard`: a region's own tasks, as in `tombolo-control`.
 //! * `links`: the messages between regions, as in `tombolo-replication`.
 //! * `rights`: bounded counters.
 //! * `splits`: a region's shards, and which of them the other modules see.

@@ -31,7 +31,7 @@ async fn filled(nodes: usize, shards: u16) -> (Cluster, u64) {
 /// On one thread, no background task runs between the start and the suspension.
 async fn start_suspended(node: &mut TestNode, step: Option<SplitStep>) {
     node.start().await;
-    node.running().shards().suspend_splits_before(step);
+    node.running().control().splits.suspend_before(step);
 }
 
 /// Stops all nodes at each step. `absent` stays down from the seal until the parents are gone.

@@ -1,7 +1,7 @@
 //! Splits together with moves, and with nodes that come and go.
 
+use tombolo_control::{Control, SplitPhase};
 use tombolo_core::ShardId;
-use tombolo_shard::{SplitPhase, replace_parents};
 use tombolo_testing::{Cluster, SplitStep, Writing, quick_elections};
 
 use super::{US, equal_roots, fill, wait_for_reason};
@@ -86,11 +86,12 @@ async fn the_catalog_gets_a_new_host_only_when_its_children_have_hosts_of_their_
     cluster.begin_split(2).await;
     cluster.wait_until_suspended(US).await;
     let new = cluster.join(US, "").await;
-    let (shards, id) = (cluster.nodes[0].running().shards(), cluster.nodes[new].id());
-    let has_catalog = async || shards.node_status(id).is_some_and(|it| !it.replicas.is_empty());
+    let (control, id) = (cluster.nodes[0].running().control(), cluster.nodes[new].id());
+    let has_catalog =
+        async || control.placement.node_status(id).is_some_and(|it| !it.replicas.is_empty());
     cluster.wait_in(US, "the new node has the catalog", has_catalog).await;
     cluster.nodes[0].wait_for_passes("allocator", 1).await;
-    assert!(!shards.roster().names(ShardId(1), id), "{}", cluster.describe_placement(US));
+    assert!(!control.shards.roster().names(ShardId(1), id), "{}", cluster.describe_placement(US));
 
     cluster.suspend_splits_before(US, None);
     cluster.wait_for_split(US, 2).await;
@@ -108,13 +109,13 @@ async fn a_parent_stays_until_a_late_learner_has_built_its_children() {
     fill(&cluster).await;
     let before = equal_roots(&cluster).await;
     let (voter, learner) = (cluster.nodes[0].running(), cluster.nodes[1].id());
-    let shards = voter.shards();
+    let Control { shards, splits, placement, .. } = voter.control();
     cluster.suspend_splits_before(US, Some(SplitStep::Seal));
     cluster.begin_split(2).await;
     cluster
         .wait_in(US, "both nodes are prepared", async || {
-            let phase = shards.split_progress().shards[&ShardId(0)].phase;
-            shards.responds(learner) && phase == SplitPhase::Prepared
+            let phase = splits.progress().shards[&ShardId(0)].phase;
+            placement.responds(learner) && phase == SplitPhase::Prepared
         })
         .await;
 
@@ -128,8 +129,8 @@ async fn a_parent_stays_until_a_late_learner_has_built_its_children() {
             })
         })
         .await;
-    replace_parents(shards).await.unwrap();
-    assert!(shards.is_splitting());
+    splits.replace_parents().await.unwrap();
+    assert!(shards.roster().is_splitting());
     wait_for_reason(&cluster, 0, "node 2 has not applied the seal of shard 0").await;
 
     voter.consensus().partition_from(&[]);

@@ -51,10 +51,9 @@ async fn a_lost_region_holds_up_a_split_until_it_is_fenced_and_splits_before_it_
     put_keys(cluster, &eu, "kept-", 1).await;
     world.cut_off("eu");
     cluster.begin_split(4).await;
-    let shards = cluster.nodes[0].running().shards();
+    let splits = &cluster.nodes[0].running().control().splits;
     wait_until("the split says that it waits for eu", async || {
-        let mut reasons =
-            shards.split_progress().shards.into_values().filter_map(|it| it.waits_for);
+        let mut reasons = splits.progress().shards.into_values().filter_map(|it| it.waits_for);
         reasons.any(|it| it.contains("region eu has not prepared"))
     })
     .await;

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tombolo_control::Control;
 use tombolo_core::{
     NodeId, ShardId,
     allocator::{Blocker, Survey, plan},
@@ -15,9 +16,10 @@ use tombolo_shard::{Shards, catalog::Node};
 use super::{numbers, replicas};
 
 /// Describes the placement without calling other nodes.
-pub(crate) fn describe(shards: &Shards) -> pb::GetPlacementResponse {
-    let (roster, survey) = (shards.roster(), shards.survey_region());
-    let view = View { shards, roster: &roster, survey: &survey };
+pub(crate) fn describe(control: &Control) -> pb::GetPlacementResponse {
+    let shards = &control.shards;
+    let (roster, survey) = (shards.roster(), control.placement.survey_region());
+    let view = View { control, shards, roster: &roster, survey: &survey };
     let planned = plan(&roster, &survey);
     let rows: Vec<_> = shards.ids().map(|id| view.shard(id)).collect();
     let nodes = view.nodes(&rows);
@@ -49,6 +51,7 @@ pub(crate) fn describe(shards: &Shards) -> pb::GetPlacementResponse {
 }
 
 struct View<'a> {
+    control: &'a Control,
     shards: &'a Shards,
     roster: &'a Roster,
     survey: &'a Survey,
@@ -66,7 +69,7 @@ impl View<'_> {
     fn shard(&self, id: ShardId) -> pb::ShardPlacement {
         let mut row = pb::ShardPlacement {
             shard: id.0.into(),
-            leader_node_id: replicas::working_leader(self.shards, id),
+            leader_node_id: replicas::working_leader(self.control, id),
             hosts: numbers(&self.roster.hosts(id)),
             next: self.roster.next(id).map(numbers).unwrap_or_default(),
             catalog: id == self.survey.catalog,
@@ -81,7 +84,7 @@ impl View<'_> {
             self.survey.check_settled(self.roster, id).err()
         } else {
             // Leaders of earlier releases report nothing.
-            let local = replicas::describe(self.shards, id);
+            let local = replicas::describe(self.control, id);
             (row.voters, row.learners) = (local.voters, local.learners);
             row.hosts = self.shards.topology().nodes().iter().map(|node| node.id.0).collect();
             self.unplaced_blocker(&row)
@@ -95,7 +98,8 @@ impl View<'_> {
         let voters: BTreeSet<NodeId> = row.voters.iter().copied().map(NodeId).collect();
         let members: BTreeSet<&u64> = row.voters.iter().chain(&row.learners).collect();
         let agrees = self.roster.voters(&voters) == voters && row.hosts.iter().eq(members);
-        let silent = row.hosts.iter().copied().map(NodeId).find(|&it| !self.shards.responds(it));
+        let silent =
+            row.hosts.iter().copied().map(NodeId).find(|&it| !self.control.placement.responds(it));
         let leaderless = (row.leader_node_id == 0).then_some(Blocker::NoLeader);
         leaderless.or(silent.map(Blocker::Silent)).or((!agrees).then_some(Blocker::Changing))
     }
@@ -120,13 +124,13 @@ impl View<'_> {
     fn node(&self, &Node { id, is_drained, .. }: &Node) -> pb::NodePlacement {
         let status = self.survey.nodes.get(&id).cloned().unwrap_or_default();
         let stale = status.replicas.iter().filter(|shard| !self.roster.names(**shard, id)).count();
-        let stale = if self.shards.responds(id) { stale } else { 0 };
+        let stale = if self.control.placement.responds(id) { stale } else { 0 };
         pb::NodePlacement {
             node_id: id.0,
             zone: self.roster.zone(id).map(str::to_owned).or(status.zone).unwrap_or_default(),
             leaving: self.roster.is_leaving(id),
             drained: is_drained,
-            responds: self.shards.responds(id),
+            responds: self.control.placement.responds(id),
             down: self.roster.is_placed() && self.survey.is_down(self.roster, id),
             disk_bytes: status.disk_bytes,
             disk_free_bytes: status.disk_free_bytes.min(status.disk_bytes),

@@ -1,5 +1,6 @@
 //! The rows of `ClusterService.ListShards`.
 
+use tombolo_control::Control;
 use tombolo_core::{NodeId, ShardId};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Role, Shard, Shards};
@@ -8,7 +9,8 @@ use super::numbers;
 
 /// Describes this node's replica of a shard, or else what its leader has reported. A replica that is
 /// still being copied, or has moved away, does not know the members.
-pub(super) fn describe(shards: &Shards, id: ShardId) -> pb::Shard {
+pub(super) fn describe(control: &Control, id: ShardId) -> pb::Shard {
+    let shards = &control.shards;
     let status = shards.status_of(id);
     let is_current = |row: &pb::Shard| match shards.role(id) {
         Role::Staying | Role::Departing => true,
@@ -23,7 +25,7 @@ pub(super) fn describe(shards: &Shards, id: ShardId) -> pb::Shard {
         };
         pb::Shard {
             shard: id.0.into(),
-            leader_node_id: working_leader(shards, id),
+            leader_node_id: working_leader(control, id),
             term: shards.leadership_of(id).0,
             voters,
             learners,
@@ -46,8 +48,8 @@ pub(super) fn split_state(shards: &Shards, id: ShardId) -> (bool, bool) {
 }
 
 /// The number of a shard's leader; 0 if there is none, or if it has lost its majority.
-pub(super) fn working_leader(shards: &Shards, id: ShardId) -> u64 {
-    let is_silent = |node: &&NodeId| shards.silence_of(**node).is_some();
+pub(super) fn working_leader(Control { shards, placement, .. }: &Control, id: ShardId) -> u64 {
+    let is_silent = |node: &&NodeId| placement.silence_of(**node).is_some();
     let voters = shards.status_of(id).map(|status| status.group.voters);
     let has_majority = voters.is_none_or(|it| 2 * it.iter().filter(is_silent).count() < it.len());
     shards.leader_of(id).filter(|_| has_majority).map_or(0, |leader| leader.0)

@@ -4,6 +4,7 @@
 //! them, because a failover or a recovery can begin at any time.
 
 use tokio::time::Instant;
+use tombolo_control::Control;
 use tombolo_core::{MemberState, RegionId, roster::SplitDecision, split::ShardTree};
 use tombolo_health::show::list;
 use tombolo_proto::v1 as pb;
@@ -18,7 +19,7 @@ pub(super) async fn decide(
     request: pb::SplitShardsRequest,
     deadline: Instant,
 ) -> Result<pb::SplitShardsResponse, Status> {
-    let shards = nodes.gateway().shards();
+    let Control { shards, splits, .. } = nodes.gateway().control();
     let (tree, previous) = (shards.topology().tree(), shards.wanted_count());
     let response = pb::SplitShardsResponse { previous_count: previous.into() };
     if request.count == response.previous_count {
@@ -26,12 +27,12 @@ pub(super) async fn decide(
     }
     let count = check_count(tree, previous, request.count)
         .map_err(|text| Reason::RequestInvalid.status(text, &[]))?;
-    let unready = shards.unready_regions(deadline).await;
+    let unready = splits.unready_regions(deadline).await;
     check_members(shards, &unready.not_active)?;
     check_levels(shards, unready.below_level)?;
     check_policies(shards)?;
     if !request.dry_run {
-        let decided = shards.decide_split(SplitDecision { tree, count }, deadline).await;
+        let decided = splits.decide(SplitDecision { tree, count }, deadline).await;
         decided.map_err(|error| nodes.nodes_status(error))?;
         nodes.await_roster_everywhere(deadline).await;
     }

@@ -8,12 +8,10 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use futures::future::join_all;
 use tokio::time::Instant;
+use tombolo_control::{HistoryCursor, HistoryEntry, PolicyOutcome};
 use tombolo_core::{NamespaceId, access::Verb, policy::AttachmentId};
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{
-    Consistency,
-    catalog::{HistoryCursor, HistoryEntry, PolicyOutcome},
-};
+use tombolo_shard::Consistency;
 use tonic::Status;
 
 use super::{
@@ -153,7 +151,8 @@ impl NamespaceApi {
             gateway.namespace(name, KEYS, call).await?.id
         };
         let limit = if may_observe { VERSIONS_MAX } else { 0 };
-        let history = gateway.shards().policy_history(namespace, HistoryCursor::default(), limit);
+        let history =
+            gateway.control().catalog.policy_history(namespace, HistoryCursor::default(), limit);
         let (history, _) = history.map_err(|error| gateway.status(error))?;
         let listed = gateway.topology().policies.of(namespace);
         let earlier = history.iter().filter_map(|entry| match entry {

@@ -4,6 +4,7 @@
 //! request, so the message has its name. That field counts only if a region sent it.
 
 use tokio::time::Instant;
+use tombolo_control::{CatalogError, PolicyChange, PolicyOutcome, policy_etag};
 use tombolo_core::{
     NamespaceId, Rule,
     catalog::Namespace,
@@ -11,7 +12,6 @@ use tombolo_core::{
     policy::{Author, Consent, NamespacePolicy, Wanted},
 };
 use tombolo_proto::v1 as pb;
-use tombolo_shard::catalog::{CatalogError, PolicyChange, PolicyOutcome, policy_etag};
 use tonic::Status;
 
 use super::{NamespaceApi, attachments::Files, check_name, plan, policy};
@@ -118,8 +118,9 @@ impl NamespaceApi {
             }
             let files = Files::of_request(&self.values, new, &paths, call.deadline).await?;
             let change = &PolicyChange { attachments: files.contents(), ..change.clone() };
-            let (shards, options) = (self.gateway.shards(), (consent, message.stepwise));
-            let outcome = match shards.update_policy(change, wanted, options, call.deadline).await {
+            let (catalog, options) = (&self.gateway.control().catalog, (consent, message.stepwise));
+            let outcome = match catalog.update_policy(change, wanted, options, call.deadline).await
+            {
                 Ok(outcome) => outcome,
                 Err(UpdateError::Catalog(error)) => return Err(self.status(error)),
                 Err(UpdateError::Request(status)) => return Err(status),
@@ -151,10 +152,10 @@ impl NamespaceApi {
         let user = call.caller.user().unwrap_or_default().to_owned();
         let author = author(user, &message.comment, message.request_id)?;
         let change = &policy_change((&message.name, &message.etag), author, message.validate_only)?;
-        let shards = self.gateway.shards();
+        let catalog = &self.gateway.control().catalog;
         let local = || async {
             let from = policy::optional_region(self.gateway.topology(), &message.from_region)?;
-            let outcome = shards.force_failover(change, from, call.deadline).await;
+            let outcome = catalog.force_failover(change, from, call.deadline).await;
             let outcome = outcome.map_err(|error| self.status(error))?;
             Ok(pb::FailOverResponse {
                 awaits_holders: !outcome.steps.is_empty() && !outcome.after.writers.open_at_once(),
@@ -180,7 +181,8 @@ impl NamespaceApi {
             let topology = self.gateway.topology();
             let lost = policy::region_id(topology, &message.region)?;
             let heir = policy::optional_region(topology, &message.heir_region)?;
-            let outcome = self.gateway.shards().reclaim_rights(change, (lost, heir), call.deadline);
+            let outcome =
+                self.gateway.control().catalog.reclaim_rights(change, (lost, heir), call.deadline);
             let outcome = outcome.await.map_err(|error| self.status(error))?;
             Ok(pb::ReclaimRightsResponse {
                 namespace: Some(self.encode_outcome(change, &outcome)?),

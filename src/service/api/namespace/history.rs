@@ -1,12 +1,13 @@
 //! `ListPolicyVersions`: the versions and failovers of a namespace, newest first.
 
 use bytes::Bytes;
+use tombolo_control::{HistoryCursor, HistoryEntry};
 use tombolo_core::{
     NamespaceId,
     policy::{EpochKind, Wanted},
 };
 use tombolo_proto::v1 as pb;
-use tombolo_shard::catalog::{HistoryCursor, HistoryEntry, Topology};
+use tombolo_shard::catalog::Topology;
 use tonic::Status;
 
 use super::{encode_hold, policy};
@@ -28,7 +29,8 @@ pub(super) fn list(
     let (key, hash) = (gateway.token_key(), namespace.0);
     let limit = decode_page_size(request.page_size)?.min(PAGE_SIZE_MAX);
     let cursor = decode_text_token(key, hash, &request.page_token, decode_cursor)?;
-    let page = gateway.shards().policy_history(namespace, cursor.unwrap_or_default(), limit);
+    let page =
+        gateway.control().catalog.policy_history(namespace, cursor.unwrap_or_default(), limit);
     let (entries, next) = page.map_err(|error| gateway.status(error))?;
     let next = next.map(|HistoryCursor { version, failover }| {
         let position = [version.unwrap_or_default(), failover.unwrap_or_default()].join(&SEPARATOR);

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use tokio::time::Instant;
+use tombolo_control::PolicyOutcome;
 use tombolo_core::{
     Actor, NamespaceId, RegionId, ShardId,
     policy::{OnIsolation, Retention, Settings, Wanted},
@@ -13,7 +14,7 @@ use tombolo_proto::{
     internal::v1::{DescribeResponse, DescribedSize},
     v1 as pb,
 };
-use tombolo_shard::catalog::{PolicyOutcome, Topology};
+use tombolo_shard::catalog::Topology;
 
 use super::policy::names;
 use crate::holders::{RegionCalls, describe};

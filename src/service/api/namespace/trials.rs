@@ -4,12 +4,12 @@
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use tombolo_control::PolicyOutcome;
 use tombolo_core::RegionId;
 use tombolo_proto::{
     internal::v1::{self as internal, holder_service_client::HolderServiceClient},
     v1 as pb,
 };
-use tombolo_shard::catalog::PolicyOutcome;
 use tonic::{Request, Status};
 
 use crate::{

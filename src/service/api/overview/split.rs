@@ -2,17 +2,17 @@
 
 use std::{fmt::Write as _, time::SystemTime};
 
+use tombolo_control::{Control, ShardSplit, SplitPhase};
 use tombolo_core::{NodeId, ShardId, allocator::NodeStatus};
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{ShardSplit, SplitPhase};
 
 use super::{Overview, to_millis};
 
 impl Overview {
     /// The progress of this region.
     pub(super) fn split_progress(&self) -> pb::SplitProgress {
-        let shards = self.gateway.shards();
-        let (progress, survey) = (shards.split_progress(), shards.survey_region());
+        let Control { shards, splits, placement, .. } = self.gateway.control();
+        let (progress, survey) = (splits.progress(), placement.survey_region());
         let map = shards.topology().splits.map();
         let size = |&id: &ShardId| {
             // A leader of an earlier release reports only the size of its replica.

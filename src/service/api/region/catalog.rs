@@ -5,6 +5,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use tokio::time::{Instant, sleep};
+use tombolo_control::CatalogError;
 use tombolo_core::{
     MemberState, NamespaceId, RegionId,
     level::THIRD,
@@ -12,7 +13,6 @@ use tombolo_core::{
 };
 use tombolo_proto::v1 as pb;
 use tombolo_replication::LinkPhase;
-use tombolo_shard::catalog::CatalogError;
 use tonic::Status;
 
 use super::RegionApi;
@@ -33,8 +33,8 @@ impl RegionApi {
         request: &pb::MoveCatalogRequest,
         call: &CallOptions,
     ) -> Result<pb::MoveCatalogResponse, Status> {
-        let (shards, topology, name) =
-            (self.gateway.shards(), self.gateway.topology(), &request.name);
+        let (catalog, topology, name) =
+            (&self.gateway.control().catalog, self.gateway.topology(), &request.name);
         let status = |error| catalog_error_status(topology, error);
         let region = topology.region_named(name).ok_or_else(|| region_not_found(name))?;
         if region.id != topology.region {
@@ -42,8 +42,8 @@ impl RegionApi {
                 format!("run this in region `{name}`, which is to become the catalog's home");
             return Err(status(DecisionError::Invalid(text).into()));
         }
-        shards.read_latest_catalog(call.deadline).await.map_err(|it| self.gateway.status(it))?;
-        let candidate = shards.candidate();
+        catalog.read_latest_catalog(call.deadline).await.map_err(|it| self.gateway.status(it))?;
+        let candidate = catalog.candidate();
         let lost = candidate.predecessor().filter(|_| request.force);
         let mut witnesses = candidate.witnesses();
         if let Some(lost) = lost {
@@ -58,7 +58,7 @@ impl RegionApi {
             Some(lost) => Some(self.fence_here(&topology.region_name(lost), call).await?),
             None => None,
         };
-        shards.take_catalog(call.deadline).await.map_err(status)?;
+        catalog.take_catalog(call.deadline).await.map_err(status)?;
         let region = Some(self.encode_region(&region, &self.local_links()));
         Ok(pb::MoveCatalogResponse { region, fenced })
     }
@@ -113,7 +113,8 @@ impl RegionApi {
                 home.name
             );
         }
-        match topology.check_agreement().and_then(|()| self.gateway.shards().check_home()) {
+        let catalog = &self.gateway.control().catalog;
+        match catalog.check_agreement().and_then(|()| catalog.check_home()) {
             Err(error @ (CatalogError::Handover { .. } | CatalogError::HomeDiffers { .. })) => {
                 error.to_string()
             }

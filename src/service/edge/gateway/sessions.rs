@@ -42,10 +42,10 @@ impl Gateway {
     /// are kept, because the namespace may not have arrived yet. While the catalog is being
     /// repaired, all are kept, because its records arrive in any order.
     pub(crate) fn session_token(&self, mut session: SessionToken) -> Bytes {
-        let catalog = self.shards.catalog().current();
+        let catalog = self.shards().catalog().current();
         let is_unknown = |id| NamespaceId::FIRST_ASSIGNED <= id && catalog.with_id(id).is_none();
         if session.iter().any(|(id, ..)| is_unknown(id)) {
-            let store = self.shards.catalog_shard().store();
+            let store = self.shards().catalog_shard().store();
             let known = catalog.iter().map(|namespace| namespace.id);
             let newest = known.max().filter(|_| store.is_exact(NamespaceId::CATALOG));
             session

@@ -9,11 +9,10 @@ use bytes::Bytes;
 use tombolo_core::{
     Content, HybridTime, NamespaceId, RegionId,
     catalog::{Namespace, PolicyEntry as _, Region},
-    command::Operation,
 };
 
 use super::read_catalog;
-use crate::{catalog::write::put, error::ShardError, shard::Shard};
+use crate::{error::ShardError, shard::Shard};
 
 /// Entries with this prefix keep the definition of a deleted namespace whose number another one has.
 const SHARED_PREFIX: &str = "{catalog}/shared/";
@@ -63,9 +62,9 @@ impl fmt::Display for Collision {
     }
 }
 
-/// The write that keeps other namespaces with the same number closed when this one is deleted.
-pub(in crate::catalog) fn remember(deleted: &Namespace) -> Operation {
-    put(format!("{SHARED_PREFIX}{:010}", deleted.id.0).into(), deleted.to_bytes())
+/// The key under which a deleted namespace keeps others with the same number closed.
+pub fn shared_number_key(number: NamespaceId) -> Bytes {
+    format!("{SHARED_PREFIX}{:010}", number.0).into()
 }
 
 /// The collisions among the catalog's entries. The policies must have been reloaded.

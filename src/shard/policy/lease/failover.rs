@@ -1,8 +1,8 @@
-//! Automatic failover: takes over from a home that a majority of the holders no longer hears.
+//! Automatic failover: listens for a home that a majority of the holders no longer hears.
 //!
-//! The leader of each shard listens for that shard of the home, and the leader of the catalog's shard
-//! writes the failover. A wrong or concurrent decision is safe, because a new home opens only after the
-//! leases of the others have ended.
+//! The leader of each shard listens for that shard of the home.
+//!
+//! Not here: taking over (`tombolo-control`).
 
 use std::collections::BTreeSet;
 
@@ -10,139 +10,11 @@ use tokio::time::Instant;
 use tombolo_consensus::NotReadyReason;
 use tombolo_core::{
     MemberState, NamespaceId, RegionId,
-    catalog::PolicyEntry as _,
-    command::WriteOutcome,
-    policy::{
-        Author, Epoch, Failover, FailoverMode, Planner, PolicyError, Progress, Quorum, Recorded,
-        Stamp,
-    },
+    policy::{Epoch, FailoverMode, Quorum, Recorded},
 };
 
 use super::{QUORUM_AGE_MAX, WAIT_MAX, isolation_after};
-use crate::{
-    catalog::write::{put, unchanged},
-    error::ShardError,
-    shard::Shard,
-    shards::Shards,
-};
-
-impl Shards {
-    /// Replaces the home of this epoch, unless the epoch has ended or this region is no better. Only on
-    /// the leader of the catalog's shard.
-    ///
-    /// # Errors
-    /// See [`ShardError`]. Safe to repeat.
-    pub async fn replace_silent_home(
-        &self,
-        namespace: NamespaceId,
-        epoch: Epoch,
-        deadline: Instant,
-    ) -> Result<(), ShardError> {
-        let Some((failover, basis)) = self.plan_takeover(namespace, epoch) else { return Ok(()) };
-        // Two regions that have each lost a shard would otherwise replace each other for ever.
-        if !self.all_facts(deadline).await?.values().all(|it| it.is_working) {
-            return Ok(());
-        }
-        self.commit_takeover(&failover, basis, deadline).await.map(drop)
-    }
-
-    /// Writes a failover that needs a majority, if `basis` is still in force. Returns whether it did.
-    pub(crate) async fn commit_takeover(
-        &self,
-        failover: &Failover,
-        basis: Stamp,
-        deadline: Instant,
-    ) -> Result<bool, ShardError> {
-        let (topology, namespace) = (self.topology(), failover.namespace);
-        // Once this region has published that automatic failover is off, the others rely on it. The entry
-        // is read before the policy, and must not change until the commit.
-        let progress_key = Progress::new(namespace, topology.region).catalog_key();
-        let progress = self.read_entry(&progress_key, deadline).await?;
-        self.reload_catalog()?;
-        if topology.policies.of(namespace).is_none_or(|it| it.policy.stamp() != basis) {
-            return Ok(false);
-        }
-        let key = failover.catalog_key();
-        let checks = vec![unchanged(&progress_key, progress.as_ref()), unchanged(&key, None)];
-        let operations = vec![put(key, failover.to_entry(&topology.key))];
-        let outcome = self.commit(checks, operations, deadline).await?;
-        let is_written = matches!(outcome, WriteOutcome::Written(_));
-        if is_written {
-            tracing::warn!(
-                %namespace,
-                from = topology.region_name(failover.from),
-                epoch = %failover.writers.epoch,
-                user = failover.author.user,
-                comment = failover.author.comment,
-                "taking over as the home, with a majority of the holders"
-            );
-        }
-        self.reload_catalog().map(|()| is_written)
-    }
-
-    /// Checks that a majority of the holders answers this region now. A failover without one could not
-    /// open, and would only move the home when the partition has healed.
-    ///
-    /// Cancellation safe: it only waits.
-    pub(crate) async fn check_majority(
-        &self,
-        namespace: NamespaceId,
-        deadline: Instant,
-    ) -> Result<(), PolicyError> {
-        let catalog = self.catalog_shard();
-        let mut heard = catalog.answering_holders(namespace, deadline).await;
-        if catalog.is_sealed()
-            && let Some(others) = self.other_nodes()
-        {
-            heard = others.ask_answering_holders(namespace, deadline).await;
-        }
-        let quorum = Quorum::majority(catalog.holders(namespace));
-        if quorum.needed <= heard.intersection(&quorum.voters).count() {
-            return Ok(());
-        }
-        Err(self.no_majority(&quorum.voters - &heard))
-    }
-
-    fn no_majority(&self, regions: BTreeSet<RegionId>) -> PolicyError {
-        let names = regions.iter().map(|&it| format!("`{}`", self.topology().region_name(it)));
-        let text = format!(
-            "under automatic failover, a new home needs a majority of the holders, but these do not \
-             answer and may still be writing: {}; use a region that reaches them, or, if they are \
-             lost, first run `tombolo ctl region fence` for each",
-            names.collect::<Vec<_>>().join(", ")
-        );
-        PolicyError::Busy { text, regions }
-    }
-
-    /// The failover and the policy that it follows, if the catalog is still in this epoch and allows one.
-    fn plan_takeover(&self, namespace: NamespaceId, epoch: Epoch) -> Option<(Failover, Stamp)> {
-        let topology = self.topology();
-        let (namespaces, view) = (self.catalog().current(), topology.policies.current());
-        let listed = view.namespaces.get(&namespace)?;
-        let planner = Planner {
-            namespace: namespaces.with_id(namespace)?,
-            present: &listed.policy,
-            regions: &topology.regions(),
-            labels: &view.labels,
-            progress: &listed.progress,
-            tree: topology.tree(),
-        };
-        let is_allowed = listed.is_authenticated
-            && listed.policy.writers.epoch == epoch
-            && planner.is_holding(topology.region)
-            && !topology.lacks_encryption_for(namespace);
-        if !is_allowed {
-            return None;
-        }
-        let author = Author {
-            region: topology.region,
-            time: self.clock().now(),
-            comment: "a majority of the holders did not hear from the home".to_owned(),
-            ..Author::NONE
-        };
-        Some((planner.replace_silent_home(author)?, listed.policy.stamp()))
-    }
-}
+use crate::shard::Shard;
 
 impl Shard {
     /// The namespaces in which it is this region's turn to replace the home, each with its epoch. Empty
@@ -178,7 +50,8 @@ impl Shard {
         }
     }
 
-    pub(crate) fn is_working(&self) -> bool {
+    /// Whether this shard is active, and has a leader with a majority.
+    pub fn is_working(&self) -> bool {
         let reason = self.group().not_ready_reason(QUORUM_AGE_MAX);
         !matches!(reason, Some(NotReadyReason::NoLeader | NotReadyReason::NoMajority))
             && self.own_member().state == MemberState::Active

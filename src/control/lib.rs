@@ -1,0 +1,60 @@
+//! The control plane of a node: it changes the catalog, moves and splits shards, and rolls out policies.
+//!
+//! Each part of [`Control`] owns its state, and uses only the parts before it. The [`Supervisor`] opens and
+//! drops this node's replicas as they decide.
+//!
+//! Invariants:
+//! * No part stores its progress. After a crash, the catalog, the roster and the data show what is left to do.
+//! * Log targets begin with `tombolo_shard`, because operators name them in filters and queries.
+//!
+//! Not here: the rules (`tombolo-core`), the cached catalog and roster (`tombolo-shard`), and calls to other
+//! nodes (`tombolo-service`).
+
+mod catalog;
+mod placement;
+mod policy;
+mod split;
+mod supervisor;
+
+use std::{fmt, sync::Arc};
+
+use tombolo_shard::Shards;
+
+pub use self::{
+    catalog::{
+        AccessError, CatalogError, CatalogWriter, HistoryCursor, HistoryEntry, PolicyChange,
+        PolicyOutcome, policy_etag,
+    },
+    placement::{NodesError, OtherNodes, Placement, ShardFacts, Unanswered},
+    policy::{PolicyRollout, Purges},
+    split::{ShardSplit, SplitPhase, SplitProgress, SplitStep, Splits, UnreadyRegions},
+    supervisor::{DropStep, Supervisor, deleted_shards},
+};
+
+/// The control plane of a node. Cheap to clone.
+#[derive(Clone)]
+pub struct Control {
+    pub shards: Shards,
+    pub placement: Arc<Placement>,
+    pub catalog: Arc<CatalogWriter>,
+    pub splits: Arc<Splits>,
+    pub policies: Arc<PolicyRollout>,
+}
+
+tombolo_tasks::thread_safe!(Control { shards, placement, catalog, splits, policies });
+
+impl fmt::Debug for Control {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Control").finish_non_exhaustive()
+    }
+}
+
+impl Control {
+    pub fn new(shards: Shards) -> Self {
+        let placement = Arc::new(Placement::new(shards.clone()));
+        let catalog = Arc::new(CatalogWriter::new(Arc::clone(&placement)));
+        let splits = Arc::new(Splits::new(Arc::clone(&placement)));
+        let policies = Arc::new(PolicyRollout::new(Arc::clone(&catalog)));
+        Self { shards, placement, catalog, splits, policies }
+    }
+}

@@ -1,0 +1,139 @@
+//! The nodes of this region: changes their roster, and knows their state and that of their shards.
+//!
+//! Not here: the rules ([`tombolo_core::roster`], [`tombolo_core::allocator`]), and the members of the Raft
+//! groups, which follow the roster (`tombolo-consensus`).
+
+mod encryption;
+mod facts;
+mod levels;
+mod survey;
+
+use std::{
+    collections::BTreeMap,
+    sync::{OnceLock, Weak},
+};
+
+use parking_lot::RwLock;
+use tokio::time::Instant;
+use tombolo_core::{
+    NamespaceId, NodeId,
+    command::ChangeRoster,
+    level::THIRD,
+    roster::{Addresses, Roster, RosterError, RosterNode},
+};
+use tombolo_shard::{Consistency, ShardError, Shards, catalog::Node};
+
+pub use self::facts::{OtherNodes, ShardFacts, Unanswered};
+use self::survey::Probed;
+
+const LOG_TARGET: &str = "tombolo_shard::catalog::roster";
+/// Limit on attempts to change the roster while others change it.
+const ATTEMPTS: usize = 16;
+
+/// The reason the nodes were not changed.
+#[derive(Debug, thiserror::Error)]
+pub enum NodesError {
+    /// See [`ShardError`].
+    #[error(transparent)]
+    Shard(#[from] ShardError),
+    /// The change is not allowed.
+    #[error(transparent)]
+    Refused(#[from] RosterError),
+    /// Try again later.
+    #[error("the nodes of this region are being changed by others")]
+    Busy,
+}
+
+/// Changes the roster, and knows where the shards are.
+pub struct Placement {
+    pub(crate) shards: Shards,
+    probed: RwLock<BTreeMap<NodeId, Probed>>,
+    other_nodes: OnceLock<Weak<dyn OtherNodes>>,
+}
+
+impl Placement {
+    pub(crate) fn new(shards: Shards) -> Self {
+        Self { shards, probed: RwLock::default(), other_nodes: OnceLock::new() }
+    }
+
+    /// Changes the roster. `change` gets the latest one, and returns the next one, or `None` if
+    /// nothing is to be done. Runs on the leader of the catalog's shard.
+    ///
+    /// # Errors
+    /// See [`NodesError`]. Nothing was changed, except perhaps after
+    /// [`ShardError::OutcomeUnknown`].
+    pub async fn change_roster<T>(
+        &self,
+        deadline: Instant,
+        change: impl Fn(&Roster) -> Result<(T, Option<Roster>), RosterError>,
+    ) -> Result<T, NodesError> {
+        let shard = self.shards.catalog_shard();
+        for _ in 0..ATTEMPTS {
+            let latest = Consistency::Linearizable;
+            shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await?;
+            let present = self.shards.applied_roster();
+            let (result, next) = change(&present)?;
+            let Some(next) = next else { return Ok(result) };
+            let (version, nodes) = (next.version, next.nodes.keys().copied().collect::<Vec<_>>());
+            let has_other_nodes = next.nodes != present.nodes;
+            if shard.change_roster(ChangeRoster(next), deadline).await? {
+                if has_other_nodes {
+                    tracing::info!(target: LOG_TARGET, version, ?nodes, "the nodes of this region have changed");
+                }
+                return Ok(result);
+            }
+        }
+        Err(NodesError::Busy)
+    }
+
+    /// Creates the roster from the configured nodes, if the region has none. Those that respond support
+    /// `level`.
+    ///
+    /// It waits for all nodes, because a missing one may run an earlier release. If another region writes
+    /// at level 3 or above, such a node would be of no use, and a majority is enough.
+    ///
+    /// # Errors
+    /// See [`Self::change_roster`].
+    pub async fn create_roster(
+        &self,
+        level: u32,
+        all_respond: bool,
+        deadline: Instant,
+    ) -> Result<(), NodesError> {
+        let is_needed = THIRD <= level && level == self.shards.topology().levels.needed();
+        if !all_respond && !is_needed {
+            return Ok(());
+        }
+        let directories = self.shards.catalog_shard().group().directories();
+        let entry = |node: &Node| {
+            let Node { id, client, raft, link, http, is_drained } = node.clone();
+            let directory = directories.get(&id).cloned().or(is_needed.then(String::new))?;
+            let addresses = Addresses { client, raft, link, http };
+            Some((id, RosterNode { directory, addresses, is_drained }))
+        };
+        let nodes: Option<Vec<_>> = self.shards.topology().nodes().iter().map(entry).collect();
+        let Some(nodes) = nodes else { return Ok(()) };
+        // The first node identifies the region. It has created the Raft groups, so it has started.
+        if nodes.iter().map(|(id, _)| id).min().is_some_and(|id| !directories.contains_key(id)) {
+            return Ok(());
+        }
+        let replicas = self.shards.topology().placement.replicas.map(u32::from);
+        let first =
+            Roster::new(level, nodes).founded_with(replicas, self.shards.topology().zone.is_some());
+        let create = |present: &Roster| Ok(((), (present.version == 0).then(|| first.clone())));
+        self.change_roster(deadline, create).await
+    }
+
+    /// Adds to the roster the data directory of a node that was missing at its creation.
+    ///
+    /// # Errors
+    /// See [`Self::change_roster`].
+    pub async fn record_late_node(&self, deadline: Instant) -> Result<(), NodesError> {
+        let shard = self.shards.catalog_shard();
+        let next = |roster: &Roster| roster.record_start(&shard.group().directories());
+        if !shard.is_leader() || next(&self.shards.roster()).is_none() {
+            return Ok(());
+        }
+        self.change_roster(deadline, |roster| Ok(((), next(roster)))).await
+    }
+}

@@ -1,0 +1,55 @@
+//! Follows the release level at which this region writes.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tombolo_core::{MemberState, level::LOCAL};
+
+use super::{NodesError, Placement};
+
+const LOG_TARGET: &str = "tombolo_shard::catalog::levels";
+/// Time between two comparisons of the levels.
+const INTERVAL: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Placement {
+    /// Passes on the level at which this region writes, and records it in the roster, until
+    /// `shutdown` fires.
+    pub async fn follow_levels(&self, write_at: impl Fn(u32), shutdown: CancellationToken) {
+        let topology = self.shards.topology();
+        let mut changes = topology.levels.subscribe();
+        loop {
+            let shared = topology.levels.shared();
+            topology.established_peers().for_each(|peer| topology.levels.raise(peer, shared));
+            let level = topology.written_level();
+            write_at(level);
+            if self.shards.roster().shared_level.max(LOCAL) < level
+                && self.shards.catalog_shard().is_leader()
+                && let Err(error) = self.record_shared_level().await
+            {
+                tracing::debug!(target: LOG_TARGET, %error, "the release level is not recorded yet");
+            }
+            // Cancellation safe: all branches only wait.
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                _ = changes.changed() => {}
+                () = tokio::time::sleep(INTERVAL) => {}
+            }
+        }
+    }
+
+    async fn record_shared_level(&self) -> Result<(), NodesError> {
+        self.change_roster(Instant::now() + TIMEOUT, |roster| {
+            let is_active = self.shards.catalog_shard().own_member().state == MemberState::Active;
+            let knows_all_regions = is_active && self.shards.reload_catalog().is_ok();
+            Ok((
+                (),
+                roster
+                    .share_level(self.shards.topology().written_level())
+                    .filter(|_| knows_all_regions),
+            ))
+        })
+        .await
+    }
+}

@@ -1,0 +1,204 @@
+//! Copies the catalog's policies to the log of each shard, and takes the steps that follow from them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures::future::join3;
+use tokio::{sync::watch, time::Instant};
+use tokio_util::sync::CancellationToken;
+use tombolo_core::{
+    MemberState, NamespaceId, level,
+    policy::{Next, Recorded, Stage, Stamp, Step},
+};
+use tombolo_shard::{
+    Shard, ShardError, Shards,
+    catalog::{PolicyView, has_required_encryption},
+};
+
+use super::PolicyRollout;
+use crate::catalog::propose_decisions;
+
+const LOG_TARGET: &str = "tombolo_shard::policy::reconcile";
+/// The time between two passes over all namespaces.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two passes over those whose entries have changed within `BUSY_TIME`. Each step of a
+/// move waits for one.
+const BUSY_INTERVAL: Duration = Duration::from_millis(20);
+const BUSY_TIME: Duration = Duration::from_secs(3);
+pub(super) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl PolicyRollout {
+    /// Reconciles the shards that this node leads with the catalog's policies, and publishes the region's
+    /// progress, until `shutdown` fires.
+    pub async fn run(self: Arc<Self>, shutdown: CancellationToken) {
+        let shards = &self.shards;
+        let reconcile = shards.in_each_replica(|shard| reconcile_shard(shards, shard));
+        let report = async {
+            let mut passes = Passes::new(shards);
+            loop {
+                self.report_progress(passes.next().await.0).await;
+            }
+        };
+        let publish = async {
+            let mut passes = Passes::new(shards);
+            loop {
+                // Cancellation safe: both branches only wait.
+                let due = tokio::select! {
+                    (due, _) = passes.next() => due,
+                    () = self.inbox.arrived.notified() => Vec::new(),
+                };
+                if let Err(error) = self.publish_progress(due).await {
+                    tracing::debug!(target: LOG_TARGET, %error, "cannot publish the progress of policies yet");
+                }
+            }
+        };
+        // Cancellation safe: every proposal can be repeated.
+        shutdown.run_until_cancelled(join3(reconcile, report, publish)).await;
+    }
+}
+
+async fn reconcile_shard(shards: &Shards, shard: Shard) {
+    let (mut passes, mut reconciler) = (Passes::new(shards), Reconciler::new(shards, &shard));
+    let full_passes = shards.tasks().pass_counter("policies");
+    loop {
+        let (due, is_full) = passes.next().await;
+        let _pass = is_full.then(|| full_passes.begin());
+        let recorded = if is_full { shard.store().policies() } else { BTreeMap::new() };
+        for namespace in due.into_iter().chain(recorded.into_keys()).collect::<BTreeSet<_>>() {
+            if let Err(error) = reconciler.reconcile(namespace).await {
+                tracing::debug!(target: LOG_TARGET, shard = %shard.id(), %namespace, %error, "policy postponed");
+                break;
+            }
+        }
+    }
+}
+
+/// Determines when to look at which namespaces.
+struct Passes {
+    policies: watch::Receiver<Arc<PolicyView>>,
+    seen: Arc<PolicyView>,
+    /// The end of each namespace's busy time.
+    busy: BTreeMap<NamespaceId, Instant>,
+    full_at: Instant,
+}
+
+impl Passes {
+    fn new(shards: &Shards) -> Self {
+        let policies = shards.topology().policies.subscribe();
+        Self { policies, seen: Arc::default(), busy: BTreeMap::new(), full_at: Instant::now() }
+    }
+
+    /// Waits for the next pass. Returns its namespaces, and whether these are all.
+    async fn next(&mut self) -> (Vec<NamespaceId>, bool) {
+        let soon = (!self.busy.is_empty()).then(|| Instant::now() + BUSY_INTERVAL);
+        // The topology, which has the sender, outlives this task.
+        let _ =
+            tokio::time::timeout_at(soon.unwrap_or(self.full_at), self.policies.changed()).await;
+        let (view, now) = (self.policies.borrow_and_update().clone(), Instant::now());
+        self.busy.retain(|_, until| now < *until);
+        if !Arc::ptr_eq(&view, &self.seen) {
+            let changed = view.namespaces.iter();
+            let changed = changed.filter(|&(id, new)| self.seen.namespaces.get(id) != Some(new));
+            self.busy.extend(changed.map(|(&id, _)| (id, now + BUSY_TIME)));
+            self.seen = view;
+        }
+        if now < self.full_at {
+            return (self.busy.keys().copied().collect(), false);
+        }
+        self.full_at = now + INTERVAL;
+        (self.seen.namespaces.keys().copied().collect(), true)
+    }
+}
+
+/// Reconciles one shard.
+struct Reconciler<'a> {
+    shards: &'a Shards,
+    shard: &'a Shard,
+    /// For each namespace that opens after the leases of others have ended: since when it waits.
+    awaited_leases: BTreeMap<NamespaceId, (Stamp, Instant)>,
+}
+
+impl<'a> Reconciler<'a> {
+    const fn new(shards: &'a Shards, shard: &'a Shard) -> Self {
+        Self { shards, shard, awaited_leases: BTreeMap::new() }
+    }
+
+    async fn reconcile(&mut self, namespace: NamespaceId) -> Result<(), ShardError> {
+        let (shard, topology) = (self.shard, self.shard.topology());
+        if !shard.is_leader() || topology.levels.of(topology.region) < level::POLICIES {
+            return Ok(());
+        }
+        if shard.is_sealed() && shard.id() != topology.catalog_shard() {
+            return Ok(());
+        }
+        let deadline = Instant::now() + PROPOSAL_TIMEOUT;
+        let recorded = shard.store().policy(namespace);
+        if let Some(recorded) = recorded.as_ref().filter(|it| it.stage == Stage::Suspended) {
+            return self.resume(recorded, deadline).await;
+        }
+        // No step ends the stage in which the catalog's shard was sealed, but recording again does.
+        let is_stuck = |it: &Recorded| {
+            shard.is_sealed() && !matches!(it.stage, Stage::Holding | Stage::Absent)
+        };
+        if let Some(listed) = topology.policies.of(namespace).filter(|it| it.is_authenticated)
+            && recorded.is_none_or(|it| {
+                !it.is_deleted && (is_stuck(&it) || !it.stamp().covers(listed.policy.stamp()))
+            })
+        {
+            if !has_required_encryption(self.shards, shard, &listed.policy.version).await {
+                return Ok(());
+            }
+            // The first stage depends on this region's membership, and the next steps on the others'.
+            propose_decisions(shard).await?;
+            shard.record_policy(listed.policy.clone(), false, deadline).await?;
+        }
+        let next = shard.with_standing(namespace, |it, _| (it.recorded.clone(), it.next()));
+        let Some((recorded, next)) = next.filter(|_| shard.is_trusted()) else { return Ok(()) };
+        let step = match next {
+            Next::Take(step) => step,
+            Next::OpenAfterLeases(_) if self.have_leases_ended(&recorded) => Step::Open,
+            Next::OpenAfterLeases(_) | Next::Wait(_) | Next::Rest => return Ok(()),
+        };
+        self.awaited_leases.remove(&namespace);
+        shard.take_step(&recorded, step, deadline).await.map(drop)
+    }
+
+    fn have_leases_ended(&mut self, recorded: &Recorded) -> bool {
+        let (version, new) = (recorded.version(), (recorded.stamp(), Instant::now()));
+        let awaited = self.awaited_leases.entry(version.namespace).or_insert(new);
+        if awaited.0.epoch != new.0.epoch {
+            *awaited = new;
+        }
+        awaited.1.elapsed() >= Duration::from_millis(version.settings.isolation_after_ms) * 5 / 4
+    }
+
+    /// Replaces the policy of an earlier incarnation, once this one has the cluster's catalog.
+    async fn resume(&self, recorded: &Recorded, deadline: Instant) -> Result<(), ShardError> {
+        let (shards, shard, id) = (self.shards, self.shard, recorded.version().namespace);
+        let catalog = shards.catalog_shard().own_member();
+        if catalog.state != MemberState::Active || catalog.incarnation != recorded.local.incarnation
+        {
+            return Ok(());
+        }
+        shards.reload_catalog()?;
+        let policies = &shard.topology().policies;
+        match shards.catalog().current().with_id(id) {
+            Some(_) if policies.of(id).is_some_and(|it| !it.is_authenticated) => Ok(()),
+            Some(namespace) => {
+                propose_decisions(shard).await?;
+                let policy = policies.in_force(namespace);
+                if !has_required_encryption(shards, shard, &policy.version).await {
+                    return Ok(());
+                }
+                shard.record_policy(policy, true, deadline).await
+            }
+            None if shard.is_sealed() => Ok(()),
+            // Garbage collection erases it.
+            None if shards.deleted_namespaces().await?.contains(&id) => Ok(()),
+            None => shard.take_step(recorded, Step::Disown, deadline).await.map(drop),
+        }
+    }
+}

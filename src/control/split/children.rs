@@ -1,0 +1,63 @@
+//! Builds and starts the children of a sealed replica.
+
+use tombolo_consensus::{Consensus, FirstMembers};
+use tombolo_core::ShardId;
+use tombolo_shard::{Shard, Shards, StartCheck};
+use tombolo_tasks::blocking;
+
+use super::wait::Wait;
+
+const LOG_TARGET: &str = "tombolo_shard::split::children";
+
+/// The children of one shard on this node.
+pub(super) struct Children<'a> {
+    pub(super) shards: &'a Shards,
+    pub(super) consensus: &'a Consensus,
+    pub(super) ids: [ShardId; 2],
+}
+
+impl Children<'_> {
+    /// Those of which this node has neither data nor Raft state.
+    pub(super) fn unbuilt(&self) -> Vec<ShardId> {
+        let stored = self.shards.catalog_shard().store().store().stored_shards();
+        let is_new = |id: &ShardId| !stored.contains(id) && !self.consensus.has_state(*id);
+        self.ids.into_iter().filter(is_new).collect()
+    }
+
+    /// Their first members, if this node should have the children.
+    pub(super) fn members(&self, parent: &Shard) -> Result<Option<FirstMembers>, Wait> {
+        let members =
+            FirstMembers::of(parent.store()).map_err(|it| Wait::Failed(it.to_string()))?;
+        let (own, roster) = (self.shards.topology().node, self.shards.roster());
+        let is_host = self.ids.iter().any(|&id| roster.hosts(id).contains(&own));
+        Ok((is_host || members.voters.contains(&own)).then_some(members))
+    }
+
+    pub(super) async fn build(&self, parent: &Shard, members: FirstMembers) -> Result<(), Wait> {
+        let (store, ids) = (parent.store().clone(), self.unbuilt());
+        blocking(move || store.build_children(&ids, Some(members.stored))).await?;
+        tracing::info!(target: LOG_TARGET, shard = %parent.id(), "built the children of a shard");
+        Ok(())
+    }
+
+    /// Opens those that were built, and have never run. The supervisor opens the others.
+    pub(super) async fn start(&self, parent: &Shard) -> Result<(), Wait> {
+        let stored = parent.store().store().stored_shards();
+        for id in self.ids {
+            if stored.contains(&id) && !self.consensus.has_state(id) {
+                let group = self.consensus.open(id).await;
+                let group = group.map_err(|error| Wait::Failed(error.to_string()))?;
+                let child = self.shards.add(group);
+                // Another check would hold up writes until the other regions have the child, too.
+                if parent.is_trusted() {
+                    self.shards.set_start_check(&child, StartCheck::Done);
+                }
+                if parent.is_leader() {
+                    child.group().campaign_when_open();
+                }
+                tracing::info!(target: LOG_TARGET, shard = %id, parent = %parent.id(), "started a child");
+            }
+        }
+        Ok(())
+    }
+}

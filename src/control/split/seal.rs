@@ -1,0 +1,103 @@
+//! The leader's decision to seal a shard.
+//!
+//! The waits for voters, clients, regions and flushes only keep the pause short. A seal is safe without them.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tombolo_core::{
+    NodeId,
+    split::{Seal, SealRefusal},
+};
+use tombolo_shard::Shard;
+
+use super::{ShardSplit, SplitPhase, SplitStep, Splits, prepare::Rules, wait::Wait};
+
+const LOG_TARGET: &str = "tombolo_shard::split::seal";
+/// One late probe must not cost a node its copy.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+const SEAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Whether splits no longer wait for a node.
+pub(super) fn is_absent(splits: &Splits, node: NodeId) -> bool {
+    splits.shards.topology().node(node).is_none()
+        || Some(SILENCE_MAX) <= splits.placement.silence_of(node)
+}
+
+fn present_voters(splits: &Splits, shard: &Shard) -> Vec<NodeId> {
+    let group = shard.group().metrics();
+    group.voters.iter().map(|&it| NodeId(it)).filter(|&it| !is_absent(splits, it)).collect()
+}
+
+/// Another voter that responds, and whose report does not meet a condition.
+fn late_voter(
+    splits: &Splits,
+    shard: &Shard,
+    condition: impl Fn(ShardSplit) -> bool,
+) -> Option<NodeId> {
+    let meets = |node| splits.report(node, shard.id()).is_some_and(&condition);
+    present_voters(splits, shard).into_iter().find(|&it| it != shard.topology().node && !meets(it))
+}
+
+/// Whether the leader of a shard waits only for flushes.
+pub(super) fn is_seal_near(splits: &Splits, shard: &Shard) -> bool {
+    let report = shard.leader().and_then(|leader| splits.report(leader, shard.id()));
+    report.is_some_and(|it| it.awaits_flushes)
+}
+
+/// A voter that would have much to flush after the seal. `is_flushed` is the state of this node.
+pub(super) fn unflushed_voter(splits: &Splits, shard: &Shard, is_flushed: bool) -> Option<NodeId> {
+    if !is_flushed {
+        return Some(shard.topology().node);
+    }
+    late_voter(splits, shard, |it| it.is_flushed || it.phase == SplitPhase::Sealed)
+}
+
+/// Seals a shard that this node leads and has prepared, unless the flush of a voter is `awaited`.
+pub(super) async fn seal(
+    splits: &Splits,
+    shard: &Shard,
+    rules: &Rules,
+    awaited: Option<NodeId>,
+) -> Result<(), Wait> {
+    let (id, topology) = (shard.id(), shard.topology());
+    // No restore begins between the check and the seal.
+    let _imports = shard.lock_imports().await;
+    let checked = check_region(splits, shard);
+    shard.set_prepared(checked.is_ok());
+    checked?;
+    splits.begin(SplitStep::Seal)?;
+    if let Some(&region) = shard.unprepared_regions().first() {
+        return Err(Wait::Region(topology.region_name(region)));
+    }
+    if let Some(voter) = awaited {
+        return Err(Wait::Flush(voter));
+    }
+    let seal = Seal { tree: topology.tree(), shard: id, rules: rules.clone() };
+    let (outcome, revision) = shard.execute(seal, Instant::now() + SEAL_TIMEOUT).await?;
+    outcome.map_err(Wait::Refused)?;
+    shard.group().announce(revision.index);
+    tracing::info!(target: LOG_TARGET, shard = %id, term = revision.term, index = revision.index, "sealed a shard");
+    Ok(())
+}
+
+/// Checks that nothing in this region delays the seal.
+fn check_region(splits: &Splits, shard: &Shard) -> Result<(), Wait> {
+    let (id, group, shards) = (shard.id(), shard.group().metrics(), &splits.shards);
+    if shards.roster().next(id).is_some() || !group.has_settled_members {
+        return Err(Wait::Refused(SealRefusal::Moving));
+    }
+    if shard.is_restoring() {
+        return Err(Wait::Restore);
+    }
+    if 2 * present_voters(splits, shard).len() <= group.voters.len() {
+        return Err(Wait::NoMajority);
+    }
+    if late_voter(splits, shard, |it| SplitPhase::Prepared <= it.phase).is_some() {
+        return Err(Wait::Voters);
+    }
+    if splits.age_of_decision(shards.wanted_count()) < shards.topology().placement.split_delay {
+        return Err(Wait::Clients);
+    }
+    Ok(())
+}

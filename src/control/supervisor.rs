@@ -1,0 +1,243 @@
+//! Opens the replicas that the roster gives to this node, and drops those that have moved away or split.
+//!
+//! The supervisor stores nothing: after a crash, the data, the log and the drop mark show what is left to
+//! do. `docs/internals/placement.md` explains the steps.
+//!
+//! Invariants:
+//! * The roster alone never justifies a drop, because a crash can make it older. The shard's leader must
+//!   confirm that this node is not a member, after the replica has stopped. A stopped one is never promoted.
+//! * A replica with data stays open while no leader answers: the group may need its vote.
+//! * A replaced parent is the exception to both: it never returns, and its group may be gone.
+//!
+//! Not here: the work of a replica (`tombolo-shard`), and purging dropped data from files.
+
+use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
+
+use futures::future::{BoxFuture, try_join, try_join_all};
+use tokio::{sync::watch, time::sleep};
+use tokio_util::sync::CancellationToken;
+use tombolo_consensus::{Consensus, LeaderAnswer, StartError};
+use tombolo_core::ShardId;
+use tombolo_shard::{Role, Shards};
+use tombolo_storage::Store;
+
+use crate::split::{SplitStep, Splits, Splitter};
+
+const LOG_TARGET: &str = "tombolo_shard::supervisor";
+/// The time between two questions to a shard's leader.
+const ASK_INTERVAL: Duration = Duration::from_millis(500);
+/// The time until a drop that has failed is repeated.
+const FAILURE_PAUSE: Duration = Duration::from_secs(5);
+
+/// The steps of a drop, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DropStep {
+    Close,
+    AskAgain,
+    DeleteData,
+    DropLog,
+}
+
+/// Opens and drops the replicas of a node. Cheap to clone.
+#[derive(Clone)]
+pub struct Supervisor {
+    shards: Shards,
+    splits: Arc<Splits>,
+    consensus: Consensus,
+    store: Store,
+    /// Each suspended drop has a receiver.
+    suspended_before: watch::Sender<Option<DropStep>>,
+}
+
+/// The shards whose data a drop has deleted, and that have received none since.
+pub fn deleted_shards(store: &Store) -> BTreeSet<ShardId> {
+    &store.dropped_shards() - &store.stored_shards()
+}
+
+impl Supervisor {
+    /// The node must have a replica for each open group.
+    pub fn new(splits: Arc<Splits>, consensus: Consensus, store: Store) -> Self {
+        let (shards, suspended_before) = (splits.shards.clone(), watch::Sender::default());
+        Self { shards, splits, consensus, store, suspended_before }
+    }
+
+    /// Runs until `shutdown` fires. The node fails if a replica cannot be opened.
+    pub async fn run(self, shutdown: CancellationToken) {
+        let tree = self.shards.topology().tree();
+        let all = try_join_all(tree.ids_at(tree.founding()).map(|id| self.supervise(id)));
+        // Cancellation safe: the next start continues from any step.
+        if let Some(Err(error)) = shutdown.run_until_cancelled(all).await
+            && !matches!(error, StartError::Stopping)
+        {
+            self.shards.tasks().fail(&format!("cannot open a replica: {error}"));
+        }
+    }
+
+    /// Whether this node has neither a replica of a shard, nor data or log entries of it.
+    pub fn has_nothing_of(&self, id: ShardId) -> bool {
+        self.consensus.group(id).is_none()
+            && !self.consensus.has_log(id)
+            && !self.store.stored_shards().contains(&id)
+    }
+
+    /// Makes drops wait before a step, or lets them continue.
+    #[cfg(feature = "testing")]
+    pub fn suspend_drops_before(&self, step: Option<DropStep>) {
+        self.suspended_before.send_replace(step);
+    }
+
+    /// The number of drops that wait there.
+    #[cfg(feature = "testing")]
+    pub fn suspended_drops(&self) -> usize {
+        self.suspended_before.receiver_count()
+    }
+
+    /// Supervises a shard, and after its split also its children.
+    fn supervise(&self, id: ShardId) -> BoxFuture<'_, Result<(), StartError>> {
+        Box::pin(async move {
+            let has_split = CancellationToken::new();
+            let own = async {
+                self.follow_roster(id).await?;
+                has_split.cancelled().await;
+                self.drop_parent(id).await;
+                Ok(())
+            };
+            let descendants = async {
+                let Some(children) = self.shards.topology().tree().children(id) else {
+                    return Ok(());
+                };
+                Box::pin(Splitter::new(&self.splits, &self.consensus, id, children).run()).await;
+                has_split.cancel();
+                try_join_all(children.map(|child| self.supervise(child))).await.map(drop)
+            };
+            try_join(own, descendants).await.map(drop)
+        })
+    }
+
+    /// Opens and drops the replica of a shard, until its children have replaced it.
+    async fn follow_roster(&self, id: ShardId) -> Result<(), StartError> {
+        let mut rosters = self.shards.watch_located_nodes();
+        loop {
+            let (roster, topology) = (rosters.borrow_and_update().clone(), self.shards.topology());
+            if roster.has_retired(id) {
+                return Ok(());
+            }
+            if Role::of(topology, &roster, id) == Role::Unassigned {
+                self.drop_while_unassigned(id).await?;
+            } else if roster.nodes.contains_key(&topology.node) {
+                // A new node also applies the rosters from before it joined.
+                self.open(id).await?;
+            }
+            // `self.shards` has the sender.
+            let _ = rosters.changed().await;
+        }
+    }
+
+    fn is_unassigned(&self, id: ShardId) -> bool {
+        self.shards.role(id) == Role::Unassigned && !self.shards.roster().has_retired(id)
+    }
+
+    async fn open(&self, id: ShardId) -> Result<(), StartError> {
+        if self.shards.replica(id).is_err() && !self.shards.roster().has_retired(id) {
+            self.shards.add(self.consensus.open(id).await?);
+            tracing::info!(target: LOG_TARGET, shard = %id, "opened a replica");
+        }
+        Ok(())
+    }
+
+    async fn drop_while_unassigned(&self, id: ShardId) -> Result<(), StartError> {
+        let passes = self.shards.tasks().pass_counter("drops");
+        while self.is_unassigned(id) && !self.has_nothing_of(id) {
+            let _pass = passes.begin();
+            let Some(answer) = self.close_unless_member(id).await? else {
+                sleep(ASK_INTERVAL).await;
+                continue;
+            };
+            if let Err(error) = self.delete(id, answer).await {
+                tracing::warn!(target: LOG_TARGET, shard = %id, %error, "cannot drop a replica yet");
+                sleep(FAILURE_PAUSE).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the answer that allows a drop, if there is one. The replica is then closed.
+    async fn close_unless_member(&self, id: ShardId) -> Result<Option<LeaderAnswer>, StartError> {
+        let was_open = self.shards.replica(id).is_ok();
+        if was_open {
+            if self.ask_leader(id).await.is_none_or(|it| it.is_member) {
+                return Ok(None);
+            }
+            self.begin(DropStep::Close).await;
+            self.shards.close(id).await;
+            self.consensus.close(id).await;
+        }
+        self.begin(DropStep::AskAgain).await;
+        match self.ask_leader(id).await {
+            Some(answer) if !answer.is_member && self.is_unassigned(id) => return Ok(Some(answer)),
+            // An earlier answer has allowed this drop.
+            None if !was_open && deleted_shards(&self.store).contains(&id) => {}
+            Some(_) | None => self.open(id).await?,
+        }
+        Ok(None)
+    }
+
+    /// Deletes the data of a closed replica, and then its log entries, unless the shard returns first.
+    async fn delete(&self, id: ShardId, mut answer: LeaderAnswer) -> io::Result<()> {
+        self.begin(DropStep::DeleteData).await;
+        tracing::info!(target: LOG_TARGET, shard = %id, leader = %answer.leader, "a replica has moved: deleting its data");
+        let store = self.store.clone();
+        tombolo_tasks::blocking(move || store.drop_shard(id)).await.map_err(io::Error::other)?;
+        self.begin(DropStep::DropLog).await;
+        tracing::info!(target: LOG_TARGET, shard = %id, "a replica has moved: deleting its log entries");
+        while !self.consensus.drop_log(id, &answer).await? {
+            sleep(ASK_INTERVAL).await;
+            if !self.is_unassigned(id) {
+                return Ok(());
+            }
+            answer = self.ask_leader(id).await.unwrap_or(answer);
+        }
+        tracing::info!(target: LOG_TARGET, shard = %id, "dropped a replica");
+        Ok(())
+    }
+
+    async fn drop_parent(&self, id: ShardId) {
+        // Once the data store has that roster, no start opens the parent again. `self` has the sender.
+        let mut applied = self.shards.catalog_shard().store().watch_roster();
+        let _ = applied.wait_for(|roster| roster.has_retired(id)).await;
+        while !self.has_nothing_of(id) {
+            if self.splits.begin(SplitStep::DropParent).is_err() {
+                sleep(ASK_INTERVAL).await;
+            } else if let Err(error) = self.delete_parent(id).await {
+                tracing::warn!(target: LOG_TARGET, shard = %id, %error, "cannot drop a shard that has split yet");
+                sleep(FAILURE_PAUSE).await;
+            }
+        }
+    }
+
+    async fn delete_parent(&self, id: ShardId) -> io::Result<()> {
+        self.shards.close(id).await;
+        self.consensus.close(id).await;
+        if self.consensus.group(id).is_some() {
+            return Err(io::Error::other(StartError::Stopping));
+        }
+        // This also flushes the roster.
+        let store = self.store.clone();
+        tombolo_tasks::blocking(move || store.drop_shard(id)).await.map_err(io::Error::other)?;
+        self.consensus.drop_whole_log(id).await?;
+        tracing::info!(target: LOG_TARGET, shard = %id, "dropped a shard that has split");
+        Ok(())
+    }
+
+    async fn ask_leader(&self, id: ShardId) -> Option<LeaderAnswer> {
+        let answer = self.consensus.ask_leader(id).await;
+        answer.inspect_err(|error| tracing::debug!(target: LOG_TARGET, shard = %id, %error, "a drop must wait")).ok()
+    }
+
+    async fn begin(&self, step: DropStep) {
+        if *self.suspended_before.borrow() == Some(step) {
+            // `self` has the sender.
+            let _ = self.suspended_before.subscribe().wait_for(|it| *it != Some(step)).await;
+        }
+    }
+}
