@@ -7,6 +7,7 @@ use tombolo_core::{
     bounded::Shortfall, policy::Refusal,
 };
 use tombolo_storage::StorageError;
+use tombolo_tasks::Failure;
 
 use crate::clock::ClockError;
 
@@ -107,6 +108,20 @@ impl From<StorageError> for ShardError {
             return Self::Split { shard };
         }
         Self::Storage(error)
+    }
+}
+
+impl From<ShardError> for Failure {
+    /// The other errors pass by themselves, or have a cause that the status reports.
+    fn from(error: ShardError) -> Self {
+        let is_fault = matches!(
+            error,
+            ShardError::TooLarge { .. }
+                | ShardError::RequestReused { .. }
+                | ShardError::InvalidCommand { .. }
+                | ShardError::Storage(_)
+        );
+        Self::of(&error).expected_if(!is_fault)
     }
 }
 

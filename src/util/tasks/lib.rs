@@ -22,8 +22,11 @@
 //! ```
 //!
 //! A task ends by itself when its node stops, usually at a cancellation token. [`Tasks::abort`] is
-//! for those that take too long. A periodic task also counts its passes ([`Tasks::pass_counter`]),
-//! so that a test can wait for them instead of sleeping.
+//! for those that take too long.
+//!
+//! Every background loop has a [`Worker`], which pauses between its passes, ends it, and records the
+//! errors of its steps. A step that keeps failing is logged once, and shown in [`Tasks::reports`].
+//! Tests wait for passes instead of sleeping.
 //!
 //! Invariants:
 //! * There is no global state: several nodes can run in one process.
@@ -33,17 +36,23 @@
 //! Not here: the reaction to a failure (`src/server/node.rs`), and logging the place and backtrace of
 //! a panic (`src/server/telemetry.rs`).
 
+mod failure;
 mod panics;
 mod passes;
 mod priority;
 mod rate;
+mod record;
 mod tasks;
 mod thread_safe;
+mod worker;
 
+pub use failure::Failure;
 pub use panics::{Panic, blocking, try_blocking};
-pub use passes::{Pass, PassCounter};
+pub use passes::{CountedPass, PassCounter};
 pub use priority::{
     Pace, lower_priority, run_at_lowest_priority, spawn_low_priority, start_maintenance_threads,
 };
 pub use rate::time_at_rate;
+pub use record::TaskReport;
 pub use tasks::Tasks;
+pub use worker::{Pass, Worker};

@@ -1,65 +1,44 @@
-//! Counts the passes of periodic tasks.
-//!
-//! A task may consist of several loops, such as one for each shard. Its count rises when each of them
-//! has made a whole pass since the count last rose. So once the count has risen by two, every loop has
-//! begun and ended a pass after the count was read.
+//! Counts the passes of a loop that has no `Worker` of its own.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// The passes of all loops with one name.
-#[derive(Debug, Default)]
-pub(crate) struct Passes {
-    pub(crate) completed: u64,
-    /// For each loop, whether it has made a whole pass since `completed` last rose.
-    has_passed: BTreeMap<usize, bool>,
-}
+use crate::record::Record;
 
 /// Counts the passes of one loop, until it is dropped.
 #[derive(Debug)]
 pub struct PassCounter {
-    passes: Arc<Mutex<Passes>>,
+    record: Arc<Mutex<Record>>,
     index: usize,
 }
 
 impl PassCounter {
-    pub(crate) fn add_to(passes: &Arc<Mutex<Passes>>) -> Self {
-        let has_passed = &mut passes.lock().has_passed;
-        let index = has_passed.last_key_value().map_or(0, |(last, _)| last + 1);
-        has_passed.insert(index, false);
-        Self { passes: Arc::clone(passes), index }
+    pub(crate) fn new(record: Arc<Mutex<Record>>) -> Self {
+        let index = record.lock().add_loop();
+        Self { record, index }
     }
 
     /// Begins a pass, which ends when the result is dropped.
-    pub fn begin(&self) -> Pass<'_> {
-        Pass { counter: self, completed_before: self.passes.lock().completed }
+    pub fn begin(&self) -> CountedPass<'_> {
+        self.record.lock().begin_pass(self.index);
+        CountedPass(self)
     }
 }
 
 impl Drop for PassCounter {
     fn drop(&mut self) {
-        self.passes.lock().has_passed.remove(&self.index);
+        self.record.lock().remove_loop(self.index);
     }
 }
 
 /// A pass in progress.
 #[derive(Debug)]
 #[must_use = "the pass ends when this is dropped"]
-pub struct Pass<'a> {
-    counter: &'a PassCounter,
-    completed_before: u64,
-}
+pub struct CountedPass<'a>(&'a PassCounter);
 
-impl Drop for Pass<'_> {
+impl Drop for CountedPass<'_> {
     fn drop(&mut self) {
-        let mut passes = self.counter.passes.lock();
-        if passes.completed == self.completed_before {
-            passes.has_passed.insert(self.counter.index, true);
-        }
-        if passes.has_passed.values().all(|it| *it) {
-            passes.has_passed.values_mut().for_each(|it| *it = false);
-            passes.completed += 1;
-        }
+        self.0.record.lock().end_pass(self.0.index, true);
     }
 }

@@ -8,7 +8,9 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     panics::{Panic, Task, catch, catch_in_task},
-    passes::{PassCounter, Passes},
+    passes::PassCounter,
+    record::{Record, TaskReport},
+    worker::Worker,
 };
 
 /// The tasks of a node, or a group of them. Cheap to clone.
@@ -26,7 +28,7 @@ struct Node {
     failure: watch::Sender<Option<String>>,
     /// See [`Tasks::report_to`].
     owner: Mutex<Option<Arc<Node>>>,
-    passes: Mutex<BTreeMap<&'static str, Arc<Mutex<Passes>>>>,
+    records: Mutex<BTreeMap<&'static str, Arc<Mutex<Record>>>>,
 }
 
 impl Node {
@@ -166,14 +168,29 @@ impl Tasks {
         }
     }
 
+    /// Adds a loop to the background task `name`, which `ctl tasks` lists.
+    pub fn worker(&self, name: &'static str) -> Worker {
+        Worker::new(self.record(name))
+    }
+
     /// Adds a loop to the periodic task `name`.
     pub fn pass_counter(&self, name: &'static str) -> PassCounter {
-        PassCounter::add_to(self.node.passes.lock().entry(name).or_default())
+        PassCounter::new(self.record(name))
+    }
+
+    fn record(&self, name: &'static str) -> Arc<Mutex<Record>> {
+        let new = || Arc::new(Mutex::new(Record::new(name)));
+        Arc::clone(self.node.records.lock().entry(name).or_insert_with(new))
+    }
+
+    /// The tasks that have had a [`Worker`], ordered by name.
+    pub fn reports(&self) -> Vec<TaskReport> {
+        self.node.records.lock().values().map(|record| record.lock().report()).collect()
     }
 
     /// The completed passes of a periodic task; `None` if no loop has this name. Once the number has
     /// risen by two, each of its loops has begun and ended a pass after this call.
     pub fn passes(&self, name: &str) -> Option<u64> {
-        self.node.passes.lock().get(name).map(|passes| passes.lock().completed)
+        self.node.records.lock().get(name).map(|record| record.lock().passes)
     }
 }
