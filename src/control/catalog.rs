@@ -33,6 +33,7 @@ use tombolo_core::{
     policy::{NamespacePolicy, PolicyError, Wanted},
 };
 use tombolo_shard::{Consistency, ShardError, Shards, catalog::shared_number_key};
+use tombolo_tasks::Failure;
 
 pub(crate) use self::membership::propose_decisions;
 use self::numbers::Confirmation;
@@ -104,6 +105,17 @@ pub enum CatalogError {
     /// A limit or a bug; a retry does not help.
     #[error("{0}")]
     Internal(&'static str),
+}
+
+impl From<CatalogError> for Failure {
+    /// The other errors pass by themselves, or have a cause that the status reports.
+    fn from(error: CatalogError) -> Self {
+        match error {
+            CatalogError::Shard(error) => error.into(),
+            CatalogError::Damaged | CatalogError::Internal(_) => Self::new(error),
+            _ => Self::new(error).expected_if(true),
+        }
+    }
 }
 
 /// A value in the catalog, and the write that created it.

@@ -22,6 +22,7 @@ use tombolo_core::{
     roster::{Addresses, Roster, RosterError, RosterNode},
 };
 use tombolo_shard::{Consistency, ShardError, Shards, catalog::Node};
+use tombolo_tasks::Failure;
 
 pub use self::facts::{OtherNodes, ShardFacts, Unanswered};
 use self::survey::Probed;
@@ -42,6 +43,16 @@ pub enum NodesError {
     /// Try again later.
     #[error("the nodes of this region are being changed by others")]
     Busy,
+}
+
+impl From<NodesError> for Failure {
+    fn from(error: NodesError) -> Self {
+        match error {
+            NodesError::Shard(error) => error.into(),
+            NodesError::Refused(_) => Self::new(error),
+            NodesError::Busy => Self::new(error).expected_if(true),
+        }
+    }
 }
 
 /// Changes the roster, and knows where the shards are.

@@ -116,11 +116,12 @@ impl Supervisor {
 
     /// Opens and drops the replica of a shard, until its children have replaced it.
     async fn follow_roster(&self, id: ShardId) -> Result<(), StartError> {
-        let mut rosters = self.shards.watch_located_nodes();
-        loop {
-            let (roster, topology) = (rosters.borrow_and_update().clone(), self.shards.topology());
+        let rosters = self.shards.watch_located_nodes();
+        let mut worker = self.shards.tasks().worker("replicas").waking_on(rosters.clone());
+        while let Some(_pass) = worker.next_pass().await {
+            let (roster, topology) = (rosters.borrow().clone(), self.shards.topology());
             if roster.has_retired(id) {
-                return Ok(());
+                break;
             }
             if Role::of(topology, &roster, id) == Role::Unassigned {
                 self.drop_while_unassigned(id).await?;
@@ -128,9 +129,8 @@ impl Supervisor {
                 // A new node also applies the rosters from before it joined.
                 self.open(id).await?;
             }
-            // `self.shards` has the sender.
-            let _ = rosters.changed().await;
         }
+        Ok(())
     }
 
     fn is_unassigned(&self, id: ShardId) -> bool {
@@ -146,16 +146,15 @@ impl Supervisor {
     }
 
     async fn drop_while_unassigned(&self, id: ShardId) -> Result<(), StartError> {
-        let passes = self.shards.tasks().pass_counter("drops");
-        while self.is_unassigned(id) && !self.has_nothing_of(id) {
-            let _pass = passes.begin();
-            let Some(answer) = self.close_unless_member(id).await? else {
-                sleep(ASK_INTERVAL).await;
-                continue;
-            };
-            if let Err(error) = self.delete(id, answer).await {
-                tracing::warn!(target: LOG_TARGET, shard = %id, %error, "cannot drop a replica yet");
-                sleep(FAILURE_PAUSE).await;
+        let mut worker = self.shards.tasks().worker("drops").every(ASK_INTERVAL);
+        let is_due = || self.is_unassigned(id) && !self.has_nothing_of(id);
+        while is_due()
+            && let Some(mut pass) = worker.next_pass().await
+            && is_due()
+        {
+            let Some(answer) = self.close_unless_member(id).await? else { continue };
+            if pass.check_in(id, "drop the replica", self.delete(id, answer).await).is_none() {
+                pass.pause_for(FAILURE_PAUSE);
             }
         }
         Ok(())
@@ -205,12 +204,14 @@ impl Supervisor {
         // Once the data store has that roster, no start opens the parent again. `self` has the sender.
         let mut applied = self.shards.catalog_shard().store().watch_roster();
         let _ = applied.wait_for(|roster| roster.has_retired(id)).await;
-        while !self.has_nothing_of(id) {
-            if self.splits.begin(SplitStep::DropParent).is_err() {
-                sleep(ASK_INTERVAL).await;
-            } else if let Err(error) = self.delete_parent(id).await {
-                tracing::warn!(target: LOG_TARGET, shard = %id, %error, "cannot drop a shard that has split yet");
-                sleep(FAILURE_PAUSE).await;
+        let mut worker = self.shards.tasks().worker("drops").every(ASK_INTERVAL);
+        while !self.has_nothing_of(id)
+            && let Some(mut pass) = worker.next_pass().await
+        {
+            if self.splits.begin(SplitStep::DropParent).is_ok()
+                && pass.check_in(id, "drop the parent", self.delete_parent(id).await).is_none()
+            {
+                pass.pause_for(FAILURE_PAUSE);
             }
         }
     }

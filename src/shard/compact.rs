@@ -281,17 +281,14 @@ impl Shards {
             Ok::<_, StorageError>(())
         })
         .await;
-        let (mut load, mut blobs, mut has_failed) = (Load::default(), Blobs::default(), false);
-        let mut next = Instant::now() + INTERVAL;
-        loop {
-            tokio::time::sleep_until(next).await;
+        let (mut load, mut blobs) = (Load::default(), Blobs::default());
+        let mut worker = self.tasks().worker("compaction").after(INTERVAL);
+        while let Some(mut pass) = worker.next_pass().await {
             let result = self.compact_due_areas(&mut load).await;
-            next = Instant::now() + INTERVAL;
+            let next = Instant::now() + INTERVAL;
             let result = result.and(self.compact_due_blobs(&mut blobs, next).await);
-            if let (Err(error), false) = (&result, has_failed) {
-                tracing::warn!(%error, "cannot free the disk space of removed data, will retry");
-            }
-            has_failed = result.is_err();
+            pass.check("free the disk space of removed data", result.map_err(ShardError::from));
+            pass.pause_for(next.saturating_duration_since(Instant::now()));
         }
     }
 

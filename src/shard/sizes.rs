@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use tombolo_core::{catalog::Namespace, roster::Roster};
 use tombolo_storage::{NamespaceSize, StorageError};
 
-use crate::{collect::blocking, role::Role, shard::Shard, shards::Shards};
+use crate::{collect::blocking, error::ShardError, role::Role, shard::Shard, shards::Shards};
 
 /// The time between two searches for namespaces to scan.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -47,7 +47,13 @@ impl Shards {
     }
 
     async fn measure_replicas(&self, shutdown: &CancellationToken) {
-        while shutdown.run_until_cancelled(tokio::time::sleep(DISK_INTERVAL)).await.is_some() {
+        let mut worker = self
+            .tasks()
+            .worker("disk sizes")
+            .every(DISK_INTERVAL)
+            .after(DISK_INTERVAL)
+            .until(shutdown.clone());
+        while let Some(_pass) = worker.next_pass().await {
             let replicas = self.local_replicas();
             tombolo_tasks::blocking(move || {
                 replicas.for_each(|it| it.store().measure_disk_bytes())
@@ -60,7 +66,9 @@ impl Shards {
     async fn measure_namespaces(&self, shutdown: &CancellationToken) {
         // The end of the rest of each shard and namespace, and whether its scan has failed.
         let mut resting = BTreeMap::new();
-        while shutdown.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
+        let worker = self.tasks().worker("sizes").every(INTERVAL).after(INTERVAL);
+        let mut worker = worker.until(shutdown.clone());
+        while let Some(pass) = worker.next_pass().await {
             resting.retain(|_, (until, _)| Instant::now() < *until);
             let catalog = self.catalog().current();
             let mut namespaces = Vec::from_iter(catalog.iter());
@@ -89,6 +97,11 @@ impl Shards {
                         Err(error) => {
                             let (shard, namespace) = (shard.id(), &namespace.name);
                             tracing::warn!(%shard, namespace, %error, "cannot count the keys");
+                            pass.check_in(
+                                shard,
+                                "count the keys",
+                                Err::<(), _>(ShardError::from(error)),
+                            );
                             (RETRY_PAUSE, true)
                         }
                     };

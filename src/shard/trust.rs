@@ -31,6 +31,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{Member, MemberState, NamespaceId, RegionId, VersionVector, policy::Stage};
+use tombolo_tasks::Tasks;
 
 use crate::{error::ShardError, shard::Shard, shards::Shards};
 
@@ -267,7 +268,7 @@ impl Shards {
     /// leads, until `shutdown` fires.
     pub async fn spread_regression(self, shutdown: CancellationToken) {
         let sharing = self.in_each_replica(|shard| self.share_changes(shard));
-        let recording = self.in_each_replica(record_regression);
+        let recording = self.in_each_replica(|shard| record_regression(self.tasks(), shard));
         // Cancellation safe: the proposals can be repeated.
         shutdown.run_until_cancelled(join3(sharing, recording, self.learn_from_statuses())).await;
     }
@@ -281,31 +282,27 @@ impl Shards {
     }
 
     async fn learn_from_statuses(&self) {
-        loop {
-            tokio::time::sleep(STATUS_INTERVAL).await;
+        let mut worker = self.tasks().worker("shard states").every(STATUS_INTERVAL);
+        while let Some(_pass) = worker.next_pass().await {
             let remote = self.ids().filter(|&id| self.serving(id).is_none());
             remote.filter_map(|id| self.member_in(id)).for_each(|it| self.learn_member(it));
         }
     }
 }
 
-async fn record_regression(shard: Shard) {
-    let mut newest = shard.inner.trust.newest.subscribe();
-    loop {
+async fn record_regression(tasks: &Tasks, shard: Shard) {
+    let mut worker = tasks.worker("regression").waking_on(shard.inner.trust.newest.subscribe());
+    while let Some(mut pass) = worker.next_pass().await {
         let recorded = shard.recorded_member();
-        let member = recorded.beside(*newest.borrow_and_update());
+        let member = recorded.beside(shard.newest_member());
         if member <= recorded {
-            // The shard has the sender.
-            let _ = newest.changed().await;
             continue;
         }
-        let (region, deadline) = (shard.topology().region, Instant::now() + PROPOSAL_TIMEOUT);
-        if shard.is_leader()
-            && !shard.is_retired()
-            && let Err(error) = shard.set_member(region, member, deadline).await
-        {
-            tracing::debug!(shard = %shard.id(), %error, "cannot record a regression yet");
+        if shard.is_leader() && !shard.is_retired() {
+            let (region, deadline) = (shard.topology().region, Instant::now() + PROPOSAL_TIMEOUT);
+            let result = shard.set_member(region, member, deadline).await;
+            pass.check_in(shard.id(), "record a regression", result);
         }
-        tokio::time::sleep(RETRY_INTERVAL).await;
+        pass.pause_for(RETRY_INTERVAL);
     }
 }

@@ -12,9 +12,8 @@ use tokio_util::sync::CancellationToken;
 use tombolo_core::{Member, MemberState, Members, RegionId, catalog::Region};
 use tombolo_shard::{Shard, ShardError, is_first};
 
-use super::CatalogWriter;
+use super::{CatalogWriter, format5::authenticate_decisions};
 
-const LOG_TARGET: &str = "tombolo_shard::catalog::membership";
 /// Time until failed proposals are retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -22,48 +21,26 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 impl CatalogWriter {
     /// Reconciles the shards that this node leads with the catalog, until `shutdown` fires.
     pub async fn reconcile_membership(self: Arc<Self>, shutdown: CancellationToken) {
-        let shards = &self.shards;
-        let mut regions = shards.topology().watch_regions();
-        let passes = shards.tasks().pass_counter("membership");
-        let mut ticks = tokio::time::interval(RETRY_INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
-            // Cancellation safe: every branch only waits.
-            tokio::select! {
-                biased;
-                () = shutdown.cancelled() => return,
-                changed = regions.changed() => if changed.is_err() { return },
-                _ = ticks.tick() => {}
-            }
-            let _pass = passes.begin();
+        let (shards, deadline) = (&self.shards, || Instant::now() + PROPOSAL_TIMEOUT);
+        let worker = shards.tasks().worker("membership").every(RETRY_INTERVAL);
+        let mut worker = worker.waking_on(shards.topology().watch_regions()).until(shutdown);
+        while let Some(pass) = worker.next_pass().await {
             for shard in shards.led().filter(|it| !it.is_retired()) {
-                if let Err(error) = propose_decisions(&shard).await {
-                    tracing::debug!(target: LOG_TARGET, shard = %shard.id(), %error, "cannot update the members yet");
-                }
-                let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-                if let Err(error) = abandoned::review_abandoned(&self, &shard, deadline).await {
-                    tracing::debug!(target: LOG_TARGET, shard = %shard.id(), %error, "cannot set a namespace aside yet");
-                }
+                pass.check_in(shard.id(), "update the members", propose_decisions(&shard).await);
+                let reviewed = abandoned::review_abandoned(&self, &shard, deadline()).await;
+                pass.check_in(shard.id(), "set a namespace aside", reviewed);
             }
-            if let Err(error) = super::format5::authenticate_decisions(&self).await {
-                tracing::debug!(target: LOG_TARGET, %error, "cannot authenticate a decision of format 5 yet");
-            }
-            if let Err(error) = restore_decisions(&self).await {
-                tracing::debug!(target: LOG_TARGET, %error, "cannot restore a decision in the catalog yet");
-            }
+            pass.check("authenticate a decision of format 5", authenticate_decisions(&self).await);
+            pass.check("restore a decision in the catalog", restore_decisions(&self).await);
             if shards.catalog_shard().is_leader() {
                 // Otherwise, the regions in the catalog may not have been read yet.
                 if !shards.topology().others().is_empty() {
                     self.confirm_range();
                 }
-                if let Err(error) = self.follow_succession(Instant::now() + PROPOSAL_TIMEOUT).await
-                {
-                    tracing::debug!(target: LOG_TARGET, %error, "cannot take or hand over the catalog yet");
-                }
+                let followed = self.follow_succession(deadline()).await;
+                pass.check("take or hand over the catalog", followed);
             }
-            if let Err(error) = record_own_state(&self).await {
-                tracing::debug!(target: LOG_TARGET, %error, "cannot record in the catalog yet that this region is active");
-            }
+            pass.check("record that this region is active", record_own_state(&self).await);
         }
     }
 }

@@ -8,7 +8,6 @@ use tombolo_core::{MemberState, level::LOCAL};
 
 use super::{NodesError, Placement};
 
-const LOG_TARGET: &str = "tombolo_shard::catalog::levels";
 /// Time between two comparisons of the levels.
 const INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -18,23 +17,17 @@ impl Placement {
     /// `shutdown` fires.
     pub async fn follow_levels(&self, write_at: impl Fn(u32), shutdown: CancellationToken) {
         let topology = self.shards.topology();
-        let mut changes = topology.levels.subscribe();
-        loop {
+        let worker = self.shards.tasks().worker("levels").every(INTERVAL);
+        let mut worker = worker.waking_on(topology.levels.subscribe()).until(shutdown);
+        while let Some(pass) = worker.next_pass().await {
             let shared = topology.levels.shared();
             topology.established_peers().for_each(|peer| topology.levels.raise(peer, shared));
             let level = topology.written_level();
             write_at(level);
             if self.shards.roster().shared_level.max(LOCAL) < level
                 && self.shards.catalog_shard().is_leader()
-                && let Err(error) = self.record_shared_level().await
             {
-                tracing::debug!(target: LOG_TARGET, %error, "the release level is not recorded yet");
-            }
-            // Cancellation safe: all branches only wait.
-            tokio::select! {
-                () = shutdown.cancelled() => return,
-                _ = changes.changed() => {}
-                () = tokio::time::sleep(INTERVAL) => {}
+                pass.check("record the release level", self.record_shared_level().await);
             }
         }
     }

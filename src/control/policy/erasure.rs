@@ -86,13 +86,13 @@ impl Purges {
     pub async fn run(&self, shutdown: CancellationToken) {
         let (mut notes, mut timer) = (None, DropTimer::default());
         let work = async {
-            loop {
-                let Err(error) = self.purge_due(&mut notes, &mut timer).await else {
-                    tokio::time::sleep(INTERVAL).await;
-                    continue;
-                };
-                self.report_failure(&error);
-                tokio::time::sleep(RETRY_DELAY).await;
+            let mut worker = self.shards.tasks().worker("erasure").every(INTERVAL);
+            while let Some(mut pass) = worker.next_pass().await {
+                let purged = self.purge_due(&mut notes, &mut timer).await;
+                let purged = purged.map_err(|error| self.report_failure(&error));
+                if pass.check("purge erased or dropped data", purged).is_none() {
+                    pass.pause_for(RETRY_DELAY);
+                }
             }
         };
         // Cancellation safe: a purge is noted only when it is complete.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures::future::join3;
-use tokio::{sync::watch, time::Instant};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     MemberState, NamespaceId, level,
@@ -15,13 +15,13 @@ use tombolo_core::{
 };
 use tombolo_shard::{
     Shard, ShardError, Shards,
-    catalog::{PolicyView, has_required_encryption},
+    catalog::{Policies, PolicyView, has_required_encryption},
 };
+use tombolo_tasks::{Pass, Worker};
 
 use super::PolicyRollout;
 use crate::catalog::propose_decisions;
 
-const LOG_TARGET: &str = "tombolo_shard::policy::reconcile";
 /// The time between two passes over all namespaces.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two passes over those whose entries have changed within `BUSY_TIME`. Each step of a
@@ -37,22 +37,16 @@ impl PolicyRollout {
         let shards = &self.shards;
         let reconcile = shards.in_each_replica(|shard| reconcile_shard(shards, shard));
         let report = async {
-            let mut passes = Passes::new(shards);
-            loop {
-                self.report_progress(passes.next().await.0).await;
+            let (mut worker, mut schedule) = Schedule::start(shards, "policy reports");
+            while let Some(mut pass) = worker.next_pass().await {
+                self.report_progress(schedule.due(&mut pass).0).await;
             }
         };
         let publish = async {
-            let mut passes = Passes::new(shards);
-            loop {
-                // Cancellation safe: both branches only wait.
-                let due = tokio::select! {
-                    (due, _) = passes.next() => due,
-                    () = self.inbox.arrived.notified() => Vec::new(),
-                };
-                if let Err(error) = self.publish_progress(due).await {
-                    tracing::debug!(target: LOG_TARGET, %error, "cannot publish the progress of policies yet");
-                }
+            let (mut worker, mut schedule) = Schedule::start(shards, "policy progress");
+            while let Some(mut pass) = worker.next_pass_or(self.inbox.arrived.notified()).await {
+                let published = self.publish_progress(schedule.due(&mut pass).0).await;
+                pass.check("publish the progress of policies", published);
             }
         };
         // Cancellation safe: every proposal can be repeated.
@@ -61,15 +55,14 @@ impl PolicyRollout {
 }
 
 async fn reconcile_shard(shards: &Shards, shard: Shard) {
-    let (mut passes, mut reconciler) = (Passes::new(shards), Reconciler::new(shards, &shard));
-    let full_passes = shards.tasks().pass_counter("policies");
-    loop {
-        let (due, is_full) = passes.next().await;
-        let _pass = is_full.then(|| full_passes.begin());
+    let mut reconciler = Reconciler::new(shards, &shard);
+    let (mut worker, mut schedule) = Schedule::start(shards, "policies");
+    while let Some(mut pass) = worker.next_pass().await {
+        let (due, is_full) = schedule.due(&mut pass);
         let recorded = if is_full { shard.store().policies() } else { BTreeMap::new() };
         for namespace in due.into_iter().chain(recorded.into_keys()).collect::<BTreeSet<_>>() {
-            if let Err(error) = reconciler.reconcile(namespace).await {
-                tracing::debug!(target: LOG_TARGET, shard = %shard.id(), %namespace, %error, "policy postponed");
+            let reconciled = reconciler.reconcile(namespace).await;
+            if pass.check_in(shard.id(), "follow a policy", reconciled).is_none() {
                 break;
             }
         }
@@ -77,27 +70,25 @@ async fn reconcile_shard(shards: &Shards, shard: Shard) {
 }
 
 /// Determines when to look at which namespaces.
-struct Passes {
-    policies: watch::Receiver<Arc<PolicyView>>,
+struct Schedule {
+    policies: Policies,
     seen: Arc<PolicyView>,
     /// The end of each namespace's busy time.
     busy: BTreeMap<NamespaceId, Instant>,
     full_at: Instant,
 }
 
-impl Passes {
-    fn new(shards: &Shards) -> Self {
-        let policies = shards.topology().policies.subscribe();
-        Self { policies, seen: Arc::default(), busy: BTreeMap::new(), full_at: Instant::now() }
+impl Schedule {
+    fn start(shards: &Shards, task: &'static str) -> (Worker, Self) {
+        let policies = shards.topology().policies.clone();
+        let worker = shards.tasks().worker(task).waking_on(policies.subscribe());
+        let (seen, busy) = Default::default();
+        (worker, Self { policies, seen, busy, full_at: Instant::now() })
     }
 
-    /// Waits for the next pass. Returns its namespaces, and whether these are all.
-    async fn next(&mut self) -> (Vec<NamespaceId>, bool) {
-        let soon = (!self.busy.is_empty()).then(|| Instant::now() + BUSY_INTERVAL);
-        // The topology, which has the sender, outlives this task.
-        let _ =
-            tokio::time::timeout_at(soon.unwrap_or(self.full_at), self.policies.changed()).await;
-        let (view, now) = (self.policies.borrow_and_update().clone(), Instant::now());
+    /// The namespaces of a pass, and whether these are all. Sets the pause after it.
+    fn due(&mut self, pass: &mut Pass<'_>) -> (Vec<NamespaceId>, bool) {
+        let (view, now) = (self.policies.current(), Instant::now());
         self.busy.retain(|_, until| now < *until);
         if !Arc::ptr_eq(&view, &self.seen) {
             let changed = view.namespaces.iter();
@@ -105,11 +96,16 @@ impl Passes {
             self.busy.extend(changed.map(|(&id, _)| (id, now + BUSY_TIME)));
             self.seen = view;
         }
-        if now < self.full_at {
-            return (self.busy.keys().copied().collect(), false);
+        let is_full = self.full_at <= now;
+        if is_full {
+            self.full_at = now + INTERVAL;
         }
-        self.full_at = now + INTERVAL;
-        (self.seen.namespaces.keys().copied().collect(), true)
+        pass.pause_for(if self.busy.is_empty() { self.full_at - now } else { BUSY_INTERVAL });
+        if is_full {
+            return (self.seen.namespaces.keys().copied().collect(), true);
+        }
+        pass.set_partial();
+        (self.busy.keys().copied().collect(), false)
     }
 }
 

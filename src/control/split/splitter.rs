@@ -2,11 +2,11 @@
 
 use std::{future::pending, time::Duration};
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tombolo_consensus::Consensus;
 use tombolo_core::ShardId;
 use tombolo_shard::{Shard, Shards};
-use tombolo_tasks::blocking;
+use tombolo_tasks::{Failure, blocking};
 
 use super::{
     ShardSplit, SplitPhase, SplitStep, Splits,
@@ -77,26 +77,35 @@ impl<'a> Splitter<'a> {
     /// Until then, nothing else may open them. Cancellation safe.
     pub(crate) async fn run(mut self) {
         let shards = self.shards;
-        let (mut rosters, mut replicas) = (shards.watch_located_nodes(), shards.watch_replicas());
+        let mut worker =
+            shards.tasks().worker("split steps").waking_on(shards.watch_located_nodes());
+        let (mut replicas, mut unsealed, mut is_idle) = (shards.watch_replicas(), None, false);
         loop {
+            // Cancellation safe: both branches only wait. `shards` has the sender.
+            let change = async {
+                tokio::select! {
+                    () = or_never(unsealed.as_ref().map(Shard::sealed)) => {}
+                    _ = replicas.changed(), if is_idle => {}
+                }
+            };
+            let Some(mut pass) = worker.next_pass_or(change).await else { return };
             let shard = shards.replica(self.id).ok();
-            let unsealed = shard.clone().filter(|it| !it.is_sealed());
+            unsealed = shard.clone().filter(|it| !it.is_sealed());
             let next = self.step(shard.as_ref()).await;
             self.report(shard.as_ref(), &next);
-            let pause = match next {
+            is_idle = matches!(next, Ok(Next::Idle));
+            match next {
                 Ok(Next::Never) => return,
-                Ok(Next::After(Duration::ZERO)) => continue,
-                Ok(Next::After(pause)) => Some(pause),
-                Ok(Next::Idle) => None,
-                Err(Wait::Refused(_) | Wait::Failed(_)) => Some(FAILURE_PAUSE),
-                Err(_) => Some(RETRY_PAUSE),
-            };
-            // Cancellation safe: every branch only waits. `shards` has the senders.
-            tokio::select! {
-                () = or_never(unsealed.as_ref().map(Shard::sealed)) => {}
-                () = or_never(pause.map(sleep)) => {}
-                _ = rosters.changed() => {}
-                _ = replicas.changed(), if pause.is_none() => {}
+                Ok(Next::Idle) => {}
+                Ok(Next::After(pause)) => pass.pause_for(pause),
+                Err(Wait::Refused(_)) => pass.pause_for(FAILURE_PAUSE),
+                Err(Wait::Failed(problem)) => {
+                    // The status reports a split that does not advance.
+                    let failure = Failure::new(problem).expected_if(true);
+                    pass.check_in(self.id, "advance the split", Err::<(), _>(failure));
+                    pass.pause_for(FAILURE_PAUSE);
+                }
+                Err(_) => pass.pause_for(RETRY_PAUSE),
             }
         }
     }

@@ -83,13 +83,13 @@ impl Shards {
         retain: impl Fn(&BTreeSet<NodeId>),
         shutdown: CancellationToken,
     ) {
-        let mut changes = self.catalog_shard().store().watch_roster();
-        let (mut moves, mut remembered) = (self.moves.subscribe(), self.remembered.subscribe());
-        loop {
-            changes.mark_unchanged();
-            remembered.mark_unchanged();
+        let applied = self.catalog_shard().store().watch_roster();
+        let worker = self.tasks().worker("roster").waking_on(applied).until(shutdown);
+        let mut worker =
+            worker.waking_on(self.moves.subscribe()).waking_on(self.remembered.subscribe());
+        while let Some(_pass) = worker.next_pass().await {
             let recorded = self.roster();
-            let roster = Arc::new(moves.borrow_and_update().apply(&recorded));
+            let roster = Arc::new(self.moves.borrow().apply(&recorded));
             self.topology().nodes.follow(&roster);
             self.topology().splits.follow(&roster);
             self.topology().encrypted.follow(&roster);
@@ -105,13 +105,6 @@ impl Shards {
             self.topology().regions.retain_nodes(&nodes);
             // Last, because `wait_for_roster` promises the effects above.
             self.located.send_replace(roster);
-            // Cancellation safe: every branch only waits.
-            tokio::select! {
-                () = shutdown.cancelled() => return,
-                changed = changes.changed() => if changed.is_err() { return },
-                changed = remembered.changed() => if changed.is_err() { return },
-                changed = moves.changed() => if changed.is_err() { return },
-            }
         }
     }
 }

@@ -10,6 +10,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Range,
     sync::Arc,
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -31,6 +32,7 @@ use super::{
 };
 use crate::{error::ShardError, shard::Shard, shards::Shards};
 
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const PAGE_KEYS: usize = 1000;
 const PAGE_BYTES: usize = 1 << 20;
 
@@ -225,19 +227,13 @@ impl Shards {
 
     /// Keeps the catalog and the access policy current until `shutdown` fires.
     pub async fn follow_catalog(&self, shutdown: CancellationToken) {
-        let mut applied = self.catalog_shard().store().watch_applied();
-        loop {
-            if let Err(error) = self.reload_catalog() {
-                tracing::error!(%error, "cannot read the catalog");
-            }
-            if let Err(error) = self.reload_access_policy() {
-                tracing::error!(%error, "cannot read users, roles and tokens");
-            }
-            // Cancellation safe: both branches only wait.
-            tokio::select! {
-                biased;
-                () = shutdown.cancelled() => return,
-                changed = applied.changed() => if changed.is_err() { return },
+        let applied = self.catalog_shard().store().watch_applied();
+        let mut worker = self.tasks().worker("catalog").waking_on(applied).until(shutdown);
+        while let Some(mut pass) = worker.next_pass().await {
+            let catalog = pass.check("read the catalog", self.reload_catalog());
+            let access = pass.check("read users, roles and tokens", self.reload_access_policy());
+            if catalog.and(access).is_none() {
+                pass.pause_for(RETRY_PAUSE);
             }
         }
     }

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tombolo_core::{ShardId, roster::Roster};
 use tombolo_storage::DropMark;
 use tombolo_tasks::{blocking, time_at_rate};
@@ -59,15 +59,13 @@ impl Purges {
 
     /// Frees the space of the table files that drops remove. Never returns.
     pub(super) async fn release_files_gradually(&self) {
-        loop {
+        let mut worker = self.shards.tasks().worker("file release").every(INTERVAL);
+        while let Some(mut pass) = worker.next_pass().await {
             let (store, begun) = (self.shards.catalog_shard().store().store(), Instant::now());
-            if !store.holds_files() {
-                sleep(INTERVAL).await;
-                continue;
-            }
-            let bytes = blocking(move || store.release_file()).await.unwrap_or(0);
-            if !self.needs_room(&self.shards.roster()) {
-                sleep(release_rest(bytes, begun.elapsed())).await;
+            if store.holds_files() {
+                let bytes = blocking(move || store.release_file()).await.unwrap_or(0);
+                let (rest, roster) = (release_rest(bytes, begun.elapsed()), self.shards.roster());
+                pass.pause_for(if self.needs_room(&roster) { Duration::ZERO } else { rest });
             }
         }
     }

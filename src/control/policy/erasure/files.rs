@@ -13,7 +13,7 @@ use tombolo_consensus::LogError;
 use tombolo_core::{NamespaceId, ShardId};
 use tombolo_shard::Shard;
 use tombolo_storage::{DropMark, PurgeWait, StorageError};
-use tombolo_tasks::blocking;
+use tombolo_tasks::{Failure, blocking};
 
 use super::{Due, Purges, erasures_of, results};
 
@@ -191,19 +191,17 @@ impl Purges {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 
-    pub(super) fn report_failure(&self, error: &PurgeError) {
+    pub(super) fn report_failure(&self, error: &PurgeError) -> Failure {
+        let is_full = matches!(error, PurgeError::Store(StorageError::InsufficientSpace { .. }));
         // Not the error itself, whose numbers change: each new report is a write to the catalog.
-        let cause = match error {
-            PurgeError::Store(StorageError::InsufficientSpace { .. }) => {
-                "files that cannot be rewritten on a full disk: free some space"
-            }
-            PurgeError::Store(_) | PurgeError::Log(_) => {
-                "files that could not be rewritten: the node's log has the cause"
-            }
+        let cause = match is_full {
+            true => "files that cannot be rewritten on a full disk: free some space",
+            false => "files that could not be rewritten: the node's log has the cause",
         };
         if self.set_delay(cause) {
             tracing::warn!(target: LOG_TARGET, %error, "cannot purge erased or dropped data, will retry");
         }
+        Failure::of(error).expected_if(is_full)
     }
 
     /// Returns whether the cause is new.
