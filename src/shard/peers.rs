@@ -88,11 +88,18 @@ pub struct PeerFrontiers {
 impl Shard {
     /// The regions that must still prepare this shard before it is sealed. Only meaningful on the leader.
     pub fn unprepared_regions(&self) -> Vec<RegionId> {
+        self.peers().splits.unprepared(self.present_peers())
+    }
+
+    /// Whether a region that is not excluded has sealed this shard. Only meaningful on the leader.
+    pub fn has_sealed_peer(&self) -> bool {
+        self.peers().splits.has_seal(&self.present_peers())
+    }
+
+    fn present_peers(&self) -> Vec<RegionId> {
         let members = self.store().members();
         let others = self.topology().others().into_iter().map(|region| region.id);
-        self.peers()
-            .splits
-            .unprepared(others.filter(|&it| !members.get(it).state.is_excluded()).collect())
+        others.filter(|&it| !members.get(it).state.is_excluded()).collect()
     }
 }
 

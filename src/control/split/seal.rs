@@ -17,6 +17,10 @@ const LOG_TARGET: &str = "tombolo_shard::split::seal";
 /// One late probe must not cost a node its copy.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 const SEAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a seal waits for flushes. A voter's disk may hang, or its compactions may never catch up.
+const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The same once another region has sealed the shard, because their link is down meanwhile.
+const LATE_FLUSH_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Whether splits no longer wait for a node.
 pub(super) fn is_absent(splits: &Splits, node: NodeId) -> bool {
@@ -45,8 +49,18 @@ pub(super) fn is_seal_near(splits: &Splits, shard: &Shard) -> bool {
     report.is_some_and(|it| it.awaits_flushes)
 }
 
-/// A voter that would have much to flush after the seal. `is_flushed` is the state of this node.
-pub(super) fn unflushed_voter(splits: &Splits, shard: &Shard, is_flushed: bool) -> Option<NodeId> {
+/// A voter that would have much to flush after the seal. `is_flushed` is the state of this node, and
+/// `waited` the time for which only flushes have delayed the seal.
+pub(super) fn awaited_flush(
+    splits: &Splits,
+    shard: &Shard,
+    is_flushed: bool,
+    waited: Duration,
+) -> Option<NodeId> {
+    let limit = if shard.has_sealed_peer() { LATE_FLUSH_WAIT_MAX } else { FLUSH_WAIT_MAX };
+    if limit <= waited {
+        return None;
+    }
     if !is_flushed {
         return Some(shard.topology().node);
     }

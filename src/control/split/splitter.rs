@@ -12,7 +12,7 @@ use super::{
     ShardSplit, SplitPhase, SplitStep, Splits,
     children::Children,
     prepare::{Copier, abandon},
-    seal::{is_seal_near, seal, unflushed_voter},
+    seal::{awaited_flush, is_seal_near, seal},
     stopwatch::Stopwatch,
     wait::Wait,
 };
@@ -22,10 +22,6 @@ const LOG_TARGET: &str = "tombolo_shard::split::splitter";
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The same after a refusal or a failure, which may cost a log entry each time.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
-/// How long a seal waits for flushes. A voter's disk may hang, or its compactions may never catch up.
-const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
-/// The same once another region has sealed the shard, because their link is down meanwhile.
-const LATE_FLUSH_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Shorter waits are not logged.
 const LOGGED_WAIT_MIN: Duration = Duration::from_secs(2);
 
@@ -148,11 +144,8 @@ impl<'a> Splitter<'a> {
         }
         self.flush_if_near(shard).await?;
         if shard.is_leader() {
-            let is_late = shard.peers().splits.has_seal();
-            let limit = if is_late { LATE_FLUSH_WAIT_MAX } else { FLUSH_WAIT_MAX };
-            let is_patient = self.flush_wait.total < limit;
-            let awaited = unflushed_voter(self.splits, shard, self.is_flushed);
-            seal(self.splits, shard, &self.copier.rules, awaited.filter(|_| is_patient)).await?;
+            let awaited = awaited_flush(self.splits, shard, self.is_flushed, self.flush_wait.total);
+            seal(self.splits, shard, &self.copier.rules, awaited).await?;
         }
         Ok(Next::After(RETRY_PAUSE))
     }

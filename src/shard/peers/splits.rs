@@ -41,14 +41,14 @@ impl PeerSplits {
         states.iter().filter(|(_, it)| **it != PeerSplit::Unprepared).map(|(&id, _)| id).collect()
     }
 
-    /// Whether a region has sealed the shard.
-    pub(crate) fn has_seal(&self) -> bool {
-        self.states.lock().values().any(|it| *it == PeerSplit::Sealed)
+    /// Whether one of `regions` has sealed the shard.
+    pub(crate) fn has_seal(&self, regions: &[RegionId]) -> bool {
+        regions.iter().any(|&it| self.of(it) == PeerSplit::Sealed)
     }
 
     /// Those of `regions` for which a seal waits. None if one has sealed, because its link is down until then.
     pub(crate) fn unprepared(&self, mut regions: Vec<RegionId>) -> Vec<RegionId> {
-        let has_sealed = regions.iter().any(|&it| self.of(it) == PeerSplit::Sealed);
+        let has_sealed = self.has_seal(&regions);
         regions.retain(|&it| !has_sealed && self.of(it) == PeerSplit::Unprepared);
         regions
     }
@@ -77,6 +77,7 @@ mod tests {
         splits.record(eu, PeerSplit::Prepared);
         splits.record(fenced, PeerSplit::Sealed);
         assert_eq!(splits.unprepared(vec![eu, ap]), [ap]);
+        assert!(!splits.has_seal(&[eu, ap]));
         splits.record(eu, PeerSplit::Sealed);
         assert!(splits.unprepared(vec![eu, ap]).is_empty());
     }
