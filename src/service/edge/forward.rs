@@ -1,6 +1,6 @@
 //! Requests to other nodes of this region: to the leader of a shard, or to every node.
 //!
-//! Not here: finding the leader, and retries (`gateway`, `hosts`); which requests are forwarded (`methods`).
+//! Not here: finding the leader, and retries (`hosts`); which requests are forwarded (`methods`).
 
 use std::time::Duration;
 

@@ -1,17 +1,17 @@
-//! Shared by all handlers: deadlines, sessions, and finding the leader of a shard.
+//! Shared by all handlers: deadlines, sessions, and the read index of a shard.
 //!
 //! Writes run on the shard's leader; other nodes forward them once. Every host of a shard serves reads:
 //! for a linearizable read, it gets a read index from the leader, waits until its own replica has applied
 //! that index, and reads there.
 //!
-//! Not here: shards that this node does not host (`hosts`), and who may use a namespace (`access`).
+//! Not here: forwarding requests (`hosts`), and who may use a namespace (`access`).
 
 mod levels;
 mod namespaces;
 mod residency;
 mod sessions;
 
-use std::{collections::BTreeSet, error::Error, future::Future, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 use tombolo_control::Control;
@@ -35,10 +35,8 @@ use crate::{
         access::{Access, Caller},
         backoff::ReplicaBackoff,
         forward::{BY_NODE, NO_FORWARD, NodeChannels},
-        hosts::Route,
         key_samples::KeySamples,
         reason::Reason,
-        splits::{interrupted, shard_in},
         status::{Refused, shard_error_status},
         trace::pass_on,
     },
@@ -481,124 +479,6 @@ impl Gateway {
     pub(crate) fn no_leader(&self, shard: &Shard) -> Status {
         self.status(ShardError::NotLeader { shard: shard.id(), leader: None })
     }
-
-    /// Runs `local` if this node leads the shard, and otherwise `remote` with the address of the
-    /// leader. Retries until the deadline during elections, and after the leader was replaced.
-    pub(crate) async fn on_leader<T, L, R>(
-        &self,
-        shard: &Shard,
-        call: &CallOptions,
-        local: impl FnMut() -> L,
-        remote: impl FnMut(String, MetadataMap) -> R,
-    ) -> Result<T, Status>
-    where
-        L: Future<Output = Result<T, Status>>,
-        R: Future<Output = Result<T, Status>>,
-    {
-        let mut maybe_applied = false;
-        let result = self.follow_leader(shard, call, local, remote, &mut maybe_applied).await;
-        result.map_err(|status| final_status(status, maybe_applied))
-    }
-
-    /// See [`Self::on_leader`]. Sets `maybe_applied` if a node that did not respond may have
-    /// executed the write.
-    async fn follow_leader<T, L, R>(
-        &self,
-        shard: &Shard,
-        call: &CallOptions,
-        mut local: impl FnMut() -> L,
-        mut remote: impl FnMut(String, MetadataMap) -> R,
-        maybe_applied: &mut bool,
-    ) -> Result<T, Status>
-    where
-        L: Future<Output = Result<T, Status>>,
-        R: Future<Output = Result<T, Status>>,
-    {
-        let (may_retry, mut backoff) =
-            (call.retry_safety != RetrySafety::Unsafe, ReplicaBackoff::default());
-        loop {
-            let status = match local().await {
-                Err(status) => status,
-                success => return success,
-            };
-            let reason = Reason::of(&status);
-            let is_not_leader = matches!(reason, Some(Reason::NotLeader | Reason::NoLeader));
-            if !is_not_leader || (call.no_forward && reason == Some(Reason::NotLeader)) {
-                return Err(status);
-            }
-            if Instant::now() >= call.deadline {
-                return Err(self.no_leader(shard));
-            }
-            if self.has_moved(shard) {
-                let target = (shard.id(), Route::Leader);
-                return Box::pin(self.follow_hosts(target, call, remote, maybe_applied)).await;
-            }
-            let leader = shard.leader().filter(|&leader| leader != self.topology().node);
-            let node = leader.and_then(|leader| self.topology().node(leader));
-            if let (Some(node), false) = (node, call.no_forward) {
-                let stage = tombolo_trace::enter(Stage::Forward);
-                // On the heap, so that the future of a request to the leader stays small.
-                let forwarded = Box::pin(remote(node.client, forwarded_metadata(call, &stage)));
-                let result = tokio::select! {
-                    biased;
-                    result = forwarded => result,
-                    // A request that must not be retried can only wait for this node's response.
-                    () = shard.wait_replaced(node.id), if may_retry => {
-                        Err(Status::unavailable(format!("node {} no longer leads", node.id)))
-                    }
-                };
-                match result.map_err(|status| self.noting_split(shard.id(), status)) {
-                    Err(status) if is_not_executed(&status) => {}
-                    // A status without a reason comes from the connection, not from the node.
-                    Err(status) if may_retry && Reason::of(&status).is_none() => {
-                        *maybe_applied |= call.retry_safety == RetrySafety::Idempotent;
-                    }
-                    result => return result,
-                }
-            }
-            backoff.pause(shard, call.deadline).await;
-        }
-    }
-}
-
-/// The error of a forwarded request for its client.
-pub(super) fn final_status(status: Status, maybe_applied: bool) -> Status {
-    match Reason::of(&status) {
-        None => {
-            let text = format!("the leader's node did not respond: {}", status.message());
-            Reason::OutcomeUnknown.status(text, &[])
-        }
-        Some(reason) if maybe_applied && reason.write_outcome().is_none() => {
-            let text = format!(
-                "an earlier attempt may have been applied; the last one was refused: {}",
-                status.message()
-            );
-            match shard_in(&status, "shard").filter(|_| reason == Reason::ShardSplit) {
-                Some(shard) => interrupted(shard, text),
-                None => Reason::OutcomeUnknown.status(text, &[]),
-            }
-        }
-        Some(_) => status,
-    }
-}
-
-/// Whether a node certainly did not execute a request, because it refused it or could not be
-/// reached.
-pub(super) fn is_not_executed(status: &Status) -> bool {
-    let refused =
-        matches!(Reason::of(status), Some(Reason::NotLeader | Reason::NoLeader | Reason::Draining));
-    refused || is_connect_error(status)
-}
-
-pub(crate) fn is_connect_error(status: &Status) -> bool {
-    let mut cause = status.source();
-    while let Some(error) = cause {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
 }
 
 /// The metadata of a forwarded request.
@@ -636,22 +516,7 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
-    use tombolo_net::ChannelSecurity;
-
     use super::*;
-
-    #[tokio::test]
-    async fn an_unreachable_node_has_not_executed_the_request() {
-        // Refuses connections, and keeps other processes from taking its port.
-        let closed = tokio::net::TcpSocket::new_v4().unwrap();
-        closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let address = closed.local_addr().unwrap().to_string();
-        let channel = NodeChannels::new(ChannelSecurity::default()).get(&address).unwrap();
-        let mut client = NodeServiceClient::new(channel);
-        let refused = client.read_index(internal::ReadIndexRequest::default()).await.unwrap_err();
-        assert!(is_not_executed(&refused), "{refused:?}");
-        assert!(!is_not_executed(&Status::unavailable("broken pipe")));
-    }
 
     #[test]
     fn grpc_timeout_headers_are_parsed() {

@@ -1,6 +1,7 @@
 //! Finds the node that answers for a shard: this one, or one of the shard's hosts.
 //!
 //! * `one`: forwards a whole request that needs one shard.
+//! * `attempts`: decides whether such a request is sent again, and whether it may have been applied.
 //! * `many`: reaches several shards, with one call for each node.
 //!
 //! Invariants:
@@ -10,8 +11,9 @@
 //!   entries, and reads there would wait until the roster ends the move.
 //! * Until the roster is placed, this node answers for every shard. Others may run an earlier release.
 //!
-//! Not here: typed questions to shards (`ask`), and a follower that forwards to its leader (`gateway`).
+//! Not here: typed questions to shards (`ask`).
 
+mod attempts;
 mod many;
 mod one;
 
@@ -23,7 +25,8 @@ use tombolo_shard::{Role, Shard};
 use tonic::Status;
 use tonic_types::StatusExt as _;
 
-pub(crate) use self::many::Answers;
+pub(super) use self::attempts::final_status;
+pub(crate) use self::{attempts::is_connect_error, many::Answers};
 use crate::edge::{
     backoff::patience_after,
     gateway::{CallOptions, Gateway},

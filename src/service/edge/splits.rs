@@ -18,7 +18,8 @@ use tonic::Status;
 use tonic_types::StatusExt as _;
 
 use crate::edge::{
-    gateway::{CallOptions, Gateway, final_status},
+    gateway::{CallOptions, Gateway},
+    hosts::final_status,
     reason::Reason,
 };
 

@@ -14,7 +14,8 @@ use tonic::{Code, Request, Response, Status, transport::Channel};
 use super::RegionCalls;
 use crate::edge::{
     forward,
-    gateway::{RetrySafety, is_connect_error},
+    gateway::RetrySafety,
+    hosts::is_connect_error,
     methods::ForwardedRequest,
     reason::Reason,
     status::region_not_found,
