@@ -23,7 +23,7 @@ use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeSer
 use tombolo_sabotage::Bug;
 use tombolo_shard::{Consistency, Revision, Shard, ShardError, Shards, catalog::Topology};
 use tombolo_trace::{Entered, Stage};
-use tonic::{Request, Status, metadata::MetadataMap};
+use tonic::{Request, Status, metadata::MetadataMap, transport::Channel};
 
 pub(crate) use self::{
     residency::{RequireHeld, halfway_to},
@@ -429,10 +429,28 @@ impl Gateway {
             biased;
             response = client.read_index(request) => response?.into_inner(),
             _ = tokio::time::timeout_at(deadline, shard.wait_silent(leader)) => {
-                return Err(Reason::Deadline.status("the leader did not respond in time", &[]));
+                return Err(leader_is_late());
             }
         };
         Ok(Revision { shard: shard.id(), term: response.term, index: response.index })
+    }
+
+    /// Runs `local` if this node leads the catalog's shard, and otherwise `remote` with the leader, once.
+    pub(crate) async fn tell_catalog_leader<T, R: Future<Output = Result<T, Status>>>(
+        &self,
+        timeout: Duration,
+        local: impl Future<Output = Result<(), Status>>,
+        remote: impl FnOnce(NodeServiceClient<Channel>, Option<internal::Identity>) -> R,
+    ) -> Result<(), Status> {
+        let shard = self.shards().catalog_shard();
+        let leader = shard.leader().and_then(|leader| self.topology().node(leader));
+        let leader = leader.ok_or_else(|| self.no_leader(shard))?;
+        if leader.id == self.topology().node {
+            return local.await;
+        }
+        let client = NodeServiceClient::new(self.channels.get(&leader.raft)?);
+        let response = remote(client, Some(self.identity_to(leader.id)));
+        tokio::time::timeout(timeout, response).await.map_err(|_| leader_is_late())?.map(drop)
     }
 
     async fn wait_applied(
@@ -479,6 +497,10 @@ impl Gateway {
     pub(crate) fn no_leader(&self, shard: &Shard) -> Status {
         self.status(ShardError::NotLeader { shard: shard.id(), leader: None })
     }
+}
+
+fn leader_is_late() -> Status {
+    Reason::Deadline.status("the leader did not respond in time", &[])
 }
 
 /// The metadata of a forwarded request.

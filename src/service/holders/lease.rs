@@ -16,16 +16,13 @@ use tombolo_shard::{
     Consistency, Shard,
     lease::{Confirmation, Inquiry},
 };
-use tonic::{Request, Status};
+use tonic::{Request, Status, transport::Channel};
 
 use super::{
     RegionCalls,
     splits::{require_unsealed, same_shard},
 };
-use crate::edge::{
-    gateway::{Gateway, RetrySafety},
-    reason::Reason,
-};
+use crate::edge::gateway::{Gateway, RetrySafety};
 
 /// The time between two inquiries to a region.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -154,16 +151,12 @@ async fn watch_homes(gateway: &Gateway, shard: &Shard) {
 
 /// Calls [`replace_home`] on the leader of the catalog's shard.
 async fn report_silence(gateway: &Gateway, id: NamespaceId, epoch: Epoch) -> Result<(), Status> {
-    let mut request =
-        internal::ReplaceHomeRequest { identity: None, namespace: id.0, epoch: epoch.to_bits() };
-    let (topology, leader) = (gateway.topology(), gateway.shards().catalog_shard().leader());
-    let other = leader.filter(|&it| it != topology.node).and_then(|it| topology.node(it));
-    let Some(leader) = other else { return replace_home(gateway, &request).await };
-    request.identity = Some(gateway.identity_to(leader.id));
-    let mut client = NodeServiceClient::new(gateway.channels().get(&leader.raft)?);
-    let response = tokio::time::timeout(COMMIT_TIMEOUT, client.replace_home(request)).await;
-    let late = |_| Reason::Deadline.status("the leader did not respond in time", &[]);
-    response.map_err(late)?.map(drop)
+    let (namespace, epoch) = (id.0, epoch.to_bits());
+    let request = |identity| internal::ReplaceHomeRequest { identity, namespace, epoch };
+    let remote = |mut client: NodeServiceClient<Channel>, identity| async move {
+        client.replace_home(request(identity)).await
+    };
+    gateway.tell_catalog_leader(COMMIT_TIMEOUT, replace_home(gateway, &request(None)), remote).await
 }
 
 pub(crate) async fn replace_home(

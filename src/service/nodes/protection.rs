@@ -18,7 +18,7 @@ use tombolo_control::AccessError;
 use tombolo_core::NodeId;
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
 use tombolo_shard::catalog::{ProtectedNode, Region};
-use tonic::Status;
+use tonic::{Status, transport::Channel};
 
 use super::Nodes;
 use crate::edge::reason::Reason;
@@ -68,22 +68,14 @@ impl ProtectionReporter {
 
     async fn report(&self, head: Option<Head>) -> Result<(), Status> {
         let head = head.filter(|head| *head != Head::START).map(|head| head.to_string());
-        let (gateway, topology) = (self.nodes.gateway(), self.nodes.gateway().topology());
-        let leader = gateway.shards().catalog_shard().leader();
-        let leader = leader.and_then(|leader| topology.node(leader));
-        let leader = leader.ok_or_else(|| Reason::NoLeader.status("the leader is unknown", &[]))?;
-        if leader.id == topology.node {
-            return self.nodes.record_protection(leader.id, self.started_ms, head.as_deref()).await;
-        }
-        let mut client = NodeServiceClient::new(gateway.channels().get(&leader.raft)?);
-        let request = internal::ReportProtectionRequest {
-            identity: Some(gateway.identity_to(leader.id)),
-            started_ms: self.started_ms,
-            audit_head: head.unwrap_or_default(),
+        let (gateway, started_ms, head) = (self.nodes.gateway(), self.started_ms, head.as_deref());
+        let local = self.nodes.record_protection(gateway.topology().node, started_ms, head);
+        let remote = |mut client: NodeServiceClient<Channel>, identity| async move {
+            let audit_head = head.unwrap_or_default().to_owned();
+            let request = internal::ReportProtectionRequest { identity, started_ms, audit_head };
+            client.report_protection(request).await
         };
-        let response = tokio::time::timeout(TIMEOUT, client.report_protection(request)).await;
-        let late = |_| Reason::Deadline.status("the leader did not respond in time", &[]);
-        response.map_err(late)?.map(drop)
+        gateway.tell_catalog_leader(TIMEOUT, local, remote).await
     }
 }
 
