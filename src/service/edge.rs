@@ -9,6 +9,7 @@ pub(crate) mod ask;
 pub(crate) mod audit;
 pub(crate) mod backoff;
 pub(crate) mod convert;
+pub(crate) mod every_node;
 pub(crate) mod forward;
 pub(crate) mod gateway;
 pub(crate) mod gzip;

@@ -14,7 +14,6 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::access::Verb;
 use tombolo_encryption::SmallFiles;
@@ -24,7 +23,7 @@ use tombolo_proto::v1::{
 };
 use tombolo_replication::LinkStatuses;
 use tombolo_trace::Tracer;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 pub use self::resources::{DiskUse, Machine};
 use self::{
@@ -102,32 +101,10 @@ impl ActivityApi {
         if is_set(request.metadata(), THIS_NODE_ONLY) {
             return Ok(Response::new(part));
         }
-        let (call, topology) = (&self.gateway.call_options(request), self.gateway.topology());
-        let answers = topology.other_nodes().into_iter().map(|node| async move {
-            let answer = self.gateway.call_node(
-                &node,
-                &call.caller,
-                Request::new(request.get_ref().clone()),
-            );
-            (node.id, tokio::time::timeout(NODE_TIMEOUT.min(call.time_left()), answer).await)
-        });
-        let (mut others, mut missing) = (Vec::new(), Vec::new());
-        for (node, answer) in join_all(answers).await {
-            let too_old = matches!(&answer, Ok(Err(it)) if it.code() == Code::Unimplemented);
-            let cause = match answer {
-                Ok(Ok(part)) => {
-                    others.push(part);
-                    continue;
-                }
-                Ok(Err(_)) if too_old => "runs an earlier release".to_owned(),
-                Ok(Err(it)) if Reason::of(&it).is_some() => format!("refused: {}", it.message()),
-                Ok(Err(_)) => "is unreachable".to_owned(),
-                Err(_) => "did not respond in time".to_owned(),
-            };
-            let text = format!("{}-{node} {cause}", topology.local_name());
-            missing.push(pb::MissingNode { node_id: node.0, too_old, text });
-        }
-        Ok(Response::new(merge(part, others, missing)))
+        let timeout = NODE_TIMEOUT.min(self.gateway.call_options(request).time_left());
+        let others = self.gateway.call_other_nodes(request, timeout).await;
+        let missing = self.gateway.missing_nodes(&others);
+        Ok(Response::new(merge(part, others.into_values().flatten().collect(), missing)))
     }
 }
 

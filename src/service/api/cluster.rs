@@ -34,6 +34,7 @@ use crate::{
     api::region::to_u32,
     edge::{
         convert::timestamp,
+        every_node::Replies,
         forward::with_caller_of,
         gateway::Gateway,
         methods::{ForwardedRequest, Leader, Needs},
@@ -161,17 +162,14 @@ impl ClusterApi {
         }
     }
 
-    /// Describes all nodes, given the response of each other node; `None` if it did not respond.
-    pub(crate) fn nodes(
-        &self,
-        mut responses: BTreeMap<NodeId, Option<pb::GetClusterResponse>>,
-    ) -> Vec<pb::Node> {
+    /// Describes all nodes, given the response of each other node.
+    pub(crate) fn nodes(&self, mut responses: Replies<pb::GetClusterResponse>) -> Vec<pb::Node> {
         let clocks = self.gateway.shards().clock().nodes();
         let clocks: BTreeMap<_, _> = clocks.into_iter().map(|it| (it.node, it)).collect();
         let describe = |node: &Node| {
             let described = self.describe(node, clocks.get(&node.id));
             match responses.remove(&node.id) {
-                Some(response) => self.describe_other(described, response),
+                Some(response) => self.describe_other(described, response.ok()),
                 None => described,
             }
         };
@@ -318,8 +316,7 @@ impl ClusterService for ClusterApi {
         request: Request<pb::ListNodesRequest>,
     ) -> Result<Response<pb::ListNodesResponse>, Status> {
         let request = with_caller_of(&request, pb::GetClusterRequest {});
-        let responses = self.gateway.call_other_nodes(&request, PROBE_TIMEOUT).await;
-        let nodes = self.nodes(responses.into_iter().collect());
+        let nodes = self.nodes(self.gateway.call_other_nodes(&request, PROBE_TIMEOUT).await);
         Ok(Response::new(pb::ListNodesResponse { nodes }))
     }
 

@@ -1,32 +1,32 @@
-//! Requests to other nodes of this region: to the leader of a shard, or to every node.
+//! Requests to other nodes of this region: their connections, and one call.
 //!
-//! Not here: finding the leader, and retries (`hosts`); which requests are forwarded (`methods`).
+//! Not here: finding the leader, and retries (`hosts`); calls to all nodes (`every_node`); which requests are
+//! forwarded (`methods`).
 
 use std::time::Duration;
 
-use futures::{StreamExt as _, future::join_all};
+use futures::StreamExt as _;
 use http_body_util::{BodyStream, StreamBody};
-use tombolo_core::{NodeId, ShardId};
+use tombolo_core::ShardId;
 use tombolo_net::{ChannelConfig, ChannelSecurity, Channels, Ping, ping};
-use tombolo_shard::{Shard, catalog::Node};
+use tombolo_shard::Shard;
 use tombolo_trace::Stage;
 use tonic::{
     Request, Status,
     body::Body,
     client::Grpc,
     codegen::http::{HeaderMap, Response, uri::PathAndQuery},
-    metadata::{MetadataMap, MetadataValue},
+    metadata::MetadataMap,
     transport::Channel,
 };
 use tonic_prost::ProstCodec;
 use tower::ServiceExt as _;
 
 use crate::edge::{
-    access::Caller,
     gateway::{CallOptions, Gateway, RetrySafety, with_metadata},
     gzip::PREFIX_BYTES,
     memory::ReadMemory,
-    methods::{Audit, EveryNode, ForwardedRequest, Leader, Method},
+    methods::{Audit, ForwardedRequest, Leader, Method},
     reason::Reason,
     trace::count_remote_wait,
 };
@@ -179,67 +179,6 @@ impl Gateway {
             return Err(self.no_host(&[shard]));
         }
         send(channel, with_metadata(message.clone(), metadata)).await
-    }
-
-    /// Sends a request to every other node of the region, unless it came from one. Returns the
-    /// responses, beginning with the `local` one, and the names of the nodes that did not respond
-    /// within `timeout`.
-    pub(crate) async fn fan_out<M: ForwardedRequest<Target = EveryNode>>(
-        &self,
-        request: &Request<M>,
-        timeout: Duration,
-        local: M::Reply,
-    ) -> (Vec<M::Reply>, Vec<String>) {
-        let (responses, unreachable) = self.fan_out_by_node(request, timeout, local).await;
-        (responses.into_iter().map(|(_, response)| response).collect(), unreachable)
-    }
-
-    /// [`fan_out`](Self::fan_out), with the node of each response.
-    pub(crate) async fn fan_out_by_node<M: ForwardedRequest<Target = EveryNode>>(
-        &self,
-        request: &Request<M>,
-        timeout: Duration,
-        local: M::Reply,
-    ) -> (Vec<(NodeId, M::Reply)>, Vec<String>) {
-        let (mut responses, mut unreachable) = (vec![(self.topology().node, local)], Vec::new());
-        if is_set(request.metadata(), THIS_NODE_ONLY) {
-            return (responses, unreachable);
-        }
-        for (node, response) in self.call_other_nodes(request, timeout).await {
-            match response {
-                Some(response) => responses.push((node, response)),
-                None => unreachable.push(format!("{}-{node}", self.topology().local_name())),
-            }
-        }
-        (responses, unreachable)
-    }
-
-    /// The response of each other node of the region, or `None` if it did not respond within
-    /// `timeout`. The nodes check again what the caller may do.
-    pub(crate) async fn call_other_nodes<M: ForwardedRequest<Target = EveryNode>>(
-        &self,
-        request: &Request<M>,
-        timeout: Duration,
-    ) -> Vec<(NodeId, Option<M::Reply>)> {
-        let caller = &self.access().caller(request.extensions());
-        let others = self.topology().other_nodes();
-        let responses = others.iter().map(|node| async move {
-            let response = self.call_node(node, caller, Request::new(request.get_ref().clone()));
-            (node.id, tokio::time::timeout(timeout, response).await.ok().and_then(Result::ok))
-        });
-        join_all(responses).await
-    }
-
-    /// Sends a request that concerns only one node to that node.
-    pub(crate) async fn call_node<M: ForwardedRequest<Target = EveryNode>>(
-        &self,
-        node: &Node,
-        caller: &Caller,
-        mut request: Request<M>,
-    ) -> Result<M::Reply, Status> {
-        request.metadata_mut().insert(THIS_NODE_ONLY, MetadataValue::from_static("1"));
-        caller.forward_in(request.metadata_mut());
-        send(self.channels().get(&node.client)?, request).await
     }
 }
 

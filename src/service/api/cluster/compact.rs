@@ -8,12 +8,16 @@ use futures::future::join_all;
 use tokio::time::Instant;
 use tombolo_core::NamespaceId;
 use tombolo_proto::v1::{self as pb, CompactStep};
-use tombolo_shard::{Consistency, ShardError, catalog::Node};
-use tonic::{Code, Request, Status};
+use tombolo_shard::{Consistency, ShardError};
+use tonic::{Request, Status};
 
 use super::chosen_nodes;
 use crate::{
-    edge::{access::Caller, forward::send, gateway::Gateway, reason::Reason},
+    edge::{
+        every_node::{Absence, call_nodes},
+        gateway::Gateway,
+        reason::Reason,
+    },
     nodes::Nodes,
 };
 
@@ -36,36 +40,30 @@ pub(crate) async fn compact(
     let caller = &gateway.call_options(request).caller;
     // The steps have no time limit, so a node that hangs must not get them.
     let responding = &nodes.responding_nodes().await;
-    let run = |node, step| run_on(gateway, caller, node, step, responding.contains_key(&node.id));
+    let run = |nodes, step: CompactStep| {
+        call_nodes(nodes, Duration::MAX, move |node| async move {
+            if node.id == gateway.topology().node {
+                run_here(gateway, step).await
+            } else if responding.contains_key(&node.id) {
+                let message = pb::CompactRequest { node_id: node.id.0, step: step.into() };
+                gateway.call_node(node, caller, message).await
+            } else {
+                Err(Status::unavailable("it does not respond"))
+            }
+        })
+    };
     // A node that fails here reports the cause in the next step.
-    join_all(all.iter().map(|node| run(node, CompactStep::Collect))).await;
-    let compacted = chosen.iter().map(|node| run(node, CompactStep::Rewrite));
-    Ok(pb::CompactResponse { nodes: join_all(compacted).await })
+    run(&all[..], CompactStep::Collect).await;
+    let replies = run(&chosen[..], CompactStep::Rewrite).await.into_iter();
+    Ok(pb::CompactResponse { nodes: replies.map(|(node, it)| result_of(node.0, it)).collect() })
 }
 
-async fn run_on(
-    gateway: &Gateway,
-    caller: &Caller,
-    node: &Node,
-    step: CompactStep,
-    responds: bool,
-) -> pb::NodeCompaction {
-    let node_id = node.id.0;
-    let response = if node.id == gateway.topology().node {
-        run_here(gateway, step).await
-    } else if responds {
-        let mut request = Request::new(pb::CompactRequest { node_id, step: step.into() });
-        caller.forward_in(request.metadata_mut());
-        async { send(gateway.channels().get(&node.client)?, request).await }.await
-    } else {
-        Err(Status::unavailable("it does not respond"))
-    };
-    let error = match response {
+fn result_of(node_id: u64, reply: Result<pb::CompactResponse, Absence>) -> pb::NodeCompaction {
+    let error = match reply {
         Ok(response) => return response.nodes.into_iter().next().unwrap_or_default(),
-        Err(status) if status.code() == Code::Unimplemented => {
-            "its version cannot compact on demand".to_owned()
-        }
-        Err(status) => status.message().to_owned(),
+        Err(Absence::TooOld) => "its version cannot compact on demand".to_owned(),
+        Err(Absence::Late) => "it did not finish in time".to_owned(),
+        Err(Absence::Failed(status)) => status.message().to_owned(),
     };
     pb::NodeCompaction { node_id, error, ..Default::default() }
 }

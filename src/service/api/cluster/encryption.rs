@@ -2,14 +2,13 @@
 
 use std::fmt::Debug;
 
-use futures::future::join_all;
 use tombolo_proto::v1 as pb;
-use tombolo_shard::catalog::Node;
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 
 use super::chosen_nodes;
 use crate::{
     edge::{
+        every_node::{Absence, call_nodes},
         forward::{THIS_NODE_ONLY, is_set},
         methods::{EveryNode, ForwardedRequest},
     },
@@ -82,22 +81,16 @@ pub(super) async fn change_keys<M: KeyRequest>(
     let call = &gateway.call_options(request);
     // Key commands need a long deadline, which a node that hangs would use up.
     let responding = &nodes.responding_nodes().await;
-    let change = |node: Node| async move {
-        let id = node.id.0;
-        let attempt = async {
-            if node.id == own {
-                change_here::<M>(id, keys).await
-            } else if responding.contains_key(&node.id) {
-                let reply = gateway.call_node(&node, &call.caller, Request::new(message)).await;
-                result_of(id, reply.map(M::results))
-            } else {
-                failed(id, "it does not respond")
-            }
-        };
-        let result = tokio::time::timeout_at(call.deadline, attempt).await;
-        result.unwrap_or_else(|_| failed(id, "it did not finish in time"))
-    };
-    Ok(join_all(chosen.into_iter().map(change)).await)
+    let changes = call_nodes(&chosen, call.time_left(), |node| async move {
+        if node.id == own {
+            Ok(vec![change_here::<M>(own.0, keys).await])
+        } else if responding.contains_key(&node.id) {
+            gateway.call_node(node, &call.caller, message).await.map(M::results)
+        } else {
+            Err(Status::unavailable("it does not respond"))
+        }
+    });
+    Ok(changes.await.into_iter().map(|(node, reply)| result_of(node.0, reply)).collect())
 }
 
 async fn change_here<M: KeyRequest>(
@@ -111,17 +104,18 @@ async fn change_here<M: KeyRequest>(
     pb::NodeKeyChange { node_id, encryption: Some(status_of(keys)), error }
 }
 
-fn result_of(node_id: u64, reply: Result<Vec<pb::NodeKeyChange>, Status>) -> pb::NodeKeyChange {
+fn result_of(node_id: u64, reply: Result<Vec<pb::NodeKeyChange>, Absence>) -> pb::NodeKeyChange {
     match reply {
         Ok(results) => {
             let own = results.into_iter().find(|it| it.node_id == node_id);
             own.unwrap_or_else(|| failed(node_id, "another node has its address"))
         }
-        Err(status) if status.code() == Code::Unimplemented => {
-            pb::NodeKeyChange { node_id, ..Default::default() }
-        }
-        Err(status) if status.message().is_empty() => failed(node_id, status.code().description()),
-        Err(status) => failed(node_id, status.message()),
+        Err(Absence::TooOld) => pb::NodeKeyChange { node_id, ..Default::default() },
+        Err(Absence::Late) => failed(node_id, "it did not finish in time"),
+        Err(Absence::Failed(status)) => match status.message() {
+            "" => failed(node_id, status.code().description()),
+            message => failed(node_id, message),
+        },
     }
 }
 

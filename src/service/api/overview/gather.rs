@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use futures::future::join_all;
 use prost::Message as _;
 use tokio::time::Instant;
 use tombolo_core::NodeId;
@@ -12,12 +11,12 @@ use tombolo_proto::{
     v1 as pb,
 };
 use tombolo_shard::catalog::Node;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Status};
 
 use super::{Overview, figures::merge_namespaces, refresh::Run};
 use crate::{
     api::region::link::merge_links,
-    edge::{access::Caller, forward::RESPONSE_BYTES_MAX, reason::Reason},
+    edge::{access::Caller, every_node::call_nodes, forward::RESPONSE_BYTES_MAX, reason::Reason},
 };
 
 /// Callers within this time share the figures.
@@ -78,23 +77,18 @@ impl Overview {
     async fn ask_all_nodes(self: &Arc<Self>) -> Gathered {
         let (at, topology) = (Instant::now(), self.gateway.topology());
         let others = topology.other_nodes();
-        let answers = join_all(others.iter().map(|node| async move {
-            let answer = tokio::time::timeout(NODE_TIMEOUT, self.ask_node(node)).await;
-            (node.id, answer.ok().and_then(Result::ok))
-        }));
+        let answers = call_nodes(&others, NODE_TIMEOUT, |node| self.ask_node(node));
         let (own, answers) = tokio::join!(self.own_figures(), answers);
         let mut links = vec![links_in(own.as_ref())];
         let mut figures = BTreeMap::from_iter(own.map(|own| (topology.node, own)));
-        let (mut clusters, mut unreachable) = (BTreeMap::new(), Vec::new());
+        let (mut clusters, unreachable) = (BTreeMap::new(), self.gateway.missing_names(&answers));
         for (node, answer) in answers {
-            let Some(answer) = answer else {
-                clusters.insert(node, None);
-                unreachable.push(format!("{}-{node}", topology.local_name()));
-                continue;
-            };
-            clusters.insert(node, Some(answer.cluster));
-            links.push(answer.links);
-            figures.extend(answer.figures.map(|it| (node, it)));
+            let cluster = answer.map(|answer| {
+                links.push(answer.links);
+                figures.extend(answer.figures.map(|it| (node, it)));
+                answer.cluster
+            });
+            clusters.insert(node, cluster);
         }
         let (nodes, mut replicas) = (self.cluster.nodes(clusters), self.cluster.replicas());
         forget_lost_leaders(&mut replicas, &nodes);
@@ -134,8 +128,8 @@ impl Overview {
         // No client is behind a sample, so the node asks with the rights of the cluster itself.
         let (gateway, caller) = (&self.gateway, &Caller::other_region());
         let (cluster, links) = tokio::try_join!(
-            gateway.call_node(node, caller, Request::new(pb::GetClusterRequest {})),
-            gateway.call_node(node, caller, Request::new(pb::ListLinksRequest::default())),
+            gateway.call_node(node, caller, pb::GetClusterRequest {}),
+            gateway.call_node(node, caller, pb::ListLinksRequest::default()),
         )?;
         Ok(Answer { cluster, links: merge_namespaces(links), figures: None })
     }

@@ -116,7 +116,8 @@ impl RegionApi {
         let mut before = self.terms(deadline).await;
         loop {
             let local = local().await?;
-            let (responses, mut missing) = gateway.fan_out_by_node(request, timeout(), local).await;
+            let others = gateway.call_other_nodes(request, timeout()).await;
+            let mut missing = gateway.missing_names(&others);
             let after = self.terms(deadline).await;
             let is_last = attempts == ATTEMPTS || last_start <= Instant::now();
             if before == after || !missing.is_empty() || is_last {
@@ -127,7 +128,9 @@ impl RegionApi {
                     let unsure = shards.ids().filter(|id| !leaders.contains_key(&id.0.into()));
                     missing.extend(unsure.map(|id| format!("shard {id}")));
                 }
-                let of_leaders = responses.into_iter().map(|(node, mut response)| {
+                let others = others.into_iter().filter_map(|(node, it)| Some((node, it.ok()?)));
+                let responses = [(gateway.topology().node, local)].into_iter().chain(others);
+                let of_leaders = responses.map(|(node, mut response)| {
                     let may_lead = |shard| leaders.get(&shard).is_none_or(|it| *it == node.0);
                     response.retain_shards(may_lead);
                     response
