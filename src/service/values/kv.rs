@@ -58,40 +58,46 @@ impl PreparedWrite {
     }
 }
 
+/// The keys of a write that is not decoded yet.
+#[derive(Clone, Copy)]
+enum Keys<'a> {
+    One(&'a [u8]),
+    Commit(&'a pb::CommitRequest),
+}
+
+impl Keys<'_> {
+    /// Like [`check_grants`].
+    fn check_grants(self, namespace: &Allowed) -> Result<(), Status> {
+        match self {
+            Self::One(key) => namespace.check_key(Verb::Write, key),
+            Self::Commit(pb::CommitRequest { checks, writes, .. }) => {
+                checks.iter().try_for_each(|it| namespace.check_key(Verb::Read, &it.key))?;
+                writes.iter().try_for_each(|it| namespace.check_key(Verb::Write, &it.key))
+            }
+        }
+    }
+}
+
 impl Values {
     pub(crate) fn put_value<'a>(
         &'a self,
         message: &'a pb::PutRequest,
         call: &'a CallOptions,
     ) -> impl Future<Output = Result<pb::PutResponse, Status>> + 'a {
-        let attempt = move |id, shard| self.put_in((id, shard), message, call);
-        self.gateway.on_shard_of(&message.key, call, attempt)
-    }
-
-    async fn put_in(
-        &self,
-        (id, shard): (ShardId, Option<Shard>),
-        message: &pb::PutRequest,
-        call: &CallOptions,
-    ) -> Result<pb::PutResponse, Status> {
-        check_key(&message.key).map_err(key_error_status)?;
-        let namespace = self.gateway.namespace(&message.namespace, &[Verb::Write], call).await?;
-        let Some(shard) = shard else {
-            let granted = namespace.check_key(Verb::Write, &message.key);
-            return self.write_at_host((&namespace, id), granted, call, message).await;
+        let execute = move |namespace: Allowed, shard| async move {
+            let scope = Scope::new(&self.gateway, namespace.id);
+            let expire = decode_expiration(message.expiration, scope.now)?;
+            let value = message.value.as_ref();
+            let mut write = Write::new(&namespace);
+            write.extent = scope.decode_extent(write.rule, message.oversized);
+            scope.add_put(&mut write, &message.key, value, expire, &message.context)?;
+            let pb::PutRequest { request_id, session_token, ack_regions, .. } = message;
+            let prepared =
+                self.prepare((namespace, shard), write, *request_id, session_token, *ack_regions)?;
+            let local = || self.write_one(&prepared, call);
+            self.regions.write_at_home(prepared.target(), call, message, local).await
         };
-        self.gateway.require_held(&shard, namespace.id, call.deadline).await?;
-        let scope = Scope::new(&self.gateway, namespace.id);
-        let expire = decode_expiration(message.expiration, scope.now)?;
-        let value = message.value.as_ref();
-        let mut write = Write::new(&namespace);
-        write.extent = scope.decode_extent(write.rule, message.oversized);
-        scope.add_put(&mut write, &message.key, value, expire, &message.context)?;
-        let pb::PutRequest { request_id, session_token, ack_regions, .. } = message;
-        let prepared =
-            self.prepare((namespace, shard), write, *request_id, session_token, *ack_regions)?;
-        let local = || self.write_one(&prepared, call);
-        self.regions.write_at_home(prepared.target(), call, message, local).await
+        self.begin(&message.namespace, Keys::One(&message.key), message, call, execute)
     }
 
     pub(crate) fn delete_key<'a>(
@@ -99,31 +105,17 @@ impl Values {
         message: &'a pb::DeleteRequest,
         call: &'a CallOptions,
     ) -> impl Future<Output = Result<pb::DeleteResponse, Status>> + 'a {
-        let attempt = move |id, shard| self.delete_in((id, shard), message, call);
-        self.gateway.on_shard_of(&message.key, call, attempt)
-    }
-
-    async fn delete_in(
-        &self,
-        (id, shard): (ShardId, Option<Shard>),
-        message: &pb::DeleteRequest,
-        call: &CallOptions,
-    ) -> Result<pb::DeleteResponse, Status> {
-        check_key(&message.key).map_err(key_error_status)?;
-        let namespace = self.gateway.namespace(&message.namespace, &[Verb::Write], call).await?;
-        let Some(shard) = shard else {
-            let granted = namespace.check_key(Verb::Write, &message.key);
-            return self.write_at_host((&namespace, id), granted, call, message).await;
+        let execute = move |namespace: Allowed, shard| async move {
+            let scope = Scope::new(&self.gateway, namespace.id);
+            let mut write = Write::new(&namespace);
+            add_deletion(&mut write, &scope, &message.key, &message.context)?;
+            let pb::DeleteRequest { request_id, session_token, ack_regions, .. } = message;
+            let prepared =
+                self.prepare((namespace, shard), write, *request_id, session_token, *ack_regions)?;
+            let local = || async { self.write_one(&prepared, call).await.map(delete_response) };
+            self.regions.write_at_home(prepared.target(), call, message, local).await
         };
-        self.gateway.require_held(&shard, namespace.id, call.deadline).await?;
-        let scope = Scope::new(&self.gateway, namespace.id);
-        let mut write = Write::new(&namespace);
-        add_deletion(&mut write, &scope, &message.key, &message.context)?;
-        let pb::DeleteRequest { request_id, session_token, ack_regions, .. } = message;
-        let prepared =
-            self.prepare((namespace, shard), write, *request_id, session_token, *ack_regions)?;
-        let local = || async { self.write_one(&prepared, call).await.map(delete_response) };
-        self.regions.write_at_home(prepared.target(), call, message, local).await
+        self.begin(&message.namespace, Keys::One(&message.key), message, call, execute)
     }
 
     pub(crate) fn mutate_value<'a>(
@@ -131,44 +123,30 @@ impl Values {
         message: &'a pb::MutateRequest,
         call: &'a CallOptions,
     ) -> impl Future<Output = Result<pb::MutateResponse, Status>> + 'a {
-        let attempt = move |id, shard| self.mutate_in((id, shard), message, call);
-        self.gateway.on_shard_of(&message.key, call, attempt)
-    }
-
-    async fn mutate_in(
-        &self,
-        (id, shard): (ShardId, Option<Shard>),
-        message: &pb::MutateRequest,
-        call: &CallOptions,
-    ) -> Result<pb::MutateResponse, Status> {
-        check_key(&message.key).map_err(key_error_status)?;
-        let namespace = self.gateway.namespace(&message.namespace, &[Verb::Write], call).await?;
-        let Some(shard) = shard else {
-            let granted = namespace.check_key(Verb::Write, &message.key);
-            return self.write_at_host((&namespace, id), granted, call, message).await;
+        let execute = move |namespace: Allowed, shard| async move {
+            let scope = Scope::new(&self.gateway, namespace.id);
+            let (key, operations) = (&message.key, &message.operations);
+            let mutations =
+                scope.decode_mutations(namespace.rule, key, operations, &message.context)?;
+            let write = Write { mutations, ..Write::new(&namespace) };
+            let pb::MutateRequest { request_id, session_token, ack_regions, .. } = message;
+            let prepared =
+                self.prepare((namespace, shard), write, *request_id, session_token, *ack_regions)?;
+            let local = || async {
+                let (results, revision) = self.write_unchecked(&prepared, call).await?;
+                if results.is_empty() {
+                    let text = "the request id was used for another kind of request";
+                    return Err(Reason::RequestIdInvalid.status(text, &[]));
+                }
+                Ok(pb::MutateResponse {
+                    session_token: self.token_after(&prepared, &results),
+                    revision: Some(encode_revision(revision)),
+                    ..encode_mutate_response(&scope, key, operations, &results)
+                })
+            };
+            self.regions.write_at_home(prepared.target(), call, message, local).await
         };
-        self.gateway.require_held(&shard, namespace.id, call.deadline).await?;
-        let scope = Scope::new(&self.gateway, namespace.id);
-        let (key, operations) = (&message.key, &message.operations);
-        let mutations =
-            scope.decode_mutations(namespace.rule, key, operations, &message.context)?;
-        let write = Write { mutations, ..Write::new(&namespace) };
-        let pb::MutateRequest { request_id, session_token, ack_regions, .. } = message;
-        let prepared =
-            self.prepare((namespace, shard), write, *request_id, session_token, *ack_regions)?;
-        let local = || async {
-            let (results, revision) = self.write_unchecked(&prepared, call).await?;
-            if results.is_empty() {
-                let text = "the request id was used for another kind of request";
-                return Err(Reason::RequestIdInvalid.status(text, &[]));
-            }
-            Ok(pb::MutateResponse {
-                session_token: self.token_after(&prepared, &results),
-                revision: Some(encode_revision(revision)),
-                ..encode_mutate_response(&scope, key, operations, &results)
-            })
-        };
-        self.regions.write_at_home(prepared.target(), call, message, local).await
+        self.begin(&message.namespace, Keys::One(&message.key), message, call, execute)
     }
 
     pub(crate) fn commit_batch<'a>(
@@ -176,33 +154,20 @@ impl Values {
         message: &'a pb::CommitRequest,
         call: &'a CallOptions,
     ) -> impl Future<Output = Result<pb::CommitResponse, Status>> + 'a {
-        let attempt = move |id, shard| self.commit_in((id, shard), message, call);
-        self.gateway.on_shard_of(first_key(message).unwrap_or_default(), call, attempt)
+        let execute = move |namespace, shard| self.commit_in(namespace, shard, message, call);
+        self.begin(&message.namespace, Keys::Commit(message), message, call, execute)
     }
 
     async fn commit_in(
         &self,
-        (id, shard): (ShardId, Option<Shard>),
+        namespace: Allowed,
+        shard: Shard,
         message: &pb::CommitRequest,
         call: &CallOptions,
     ) -> Result<pb::CommitResponse, Status> {
-        let namespace = self.gateway.namespace(&message.namespace, KEYS, call).await?;
-        if first_key(message).is_none() {
-            return Err(Reason::RequestInvalid.status("the commit is empty", &[]));
-        }
-        let count = message.checks.len() + message.writes.len();
-        if BATCH_OPERATIONS_MAX < count {
-            return Err(batch_too_large("checks and writes", count));
-        }
-        call.caller.count_batch(count);
-        let Some(shard) = shard else {
-            let granted = check_commit_grants(&namespace, message);
-            return self.write_at_host((&namespace, id), granted, call, message).await;
-        };
-        self.gateway.require_held(&shard, namespace.id, call.deadline).await?;
         let scope = Scope::new(&self.gateway, namespace.id);
         let mut write = Write::new(&namespace);
-        let is_single = count == 1;
+        let is_single = message.checks.len() + message.writes.len() == 1;
         let named = |status, key: &[u8]| if is_single { status } else { about_key(&status, key) };
         write.extent = scope.decode_extent(write.rule, message.oversized);
         for check in &message.checks {
@@ -246,18 +211,43 @@ impl Values {
         self.regions.write_at_home(prepared.target(), call, message, local).await
     }
 
-    /// Forwards a write to a shard that this node does not serve. The host checks the grants again, but it
-    /// may not have access control yet.
-    async fn write_at_host<M: ForwardedRequest<Target = Leader>>(
-        &self,
-        (namespace, shard): (&Allowed, ShardId),
-        granted: Result<(), Status>,
-        call: &CallOptions,
-        message: &M,
-    ) -> Result<M::Reply, Status> {
-        tombolo_trace::set_target(&namespace.name, Some(shard.0));
-        self.gateway.require_granted(namespace.id, granted, call).await?;
-        self.gateway.forward_to_host(shard, call, message).await
+    /// The beginning of every write. Runs `execute` with this node's replica of the shard, or else forwards
+    /// the write to a host. Begins again if the shard splits.
+    fn begin<'a, M, F>(
+        &'a self,
+        namespace: &'a str,
+        keys: Keys<'a>,
+        message: &'a M,
+        call: &'a CallOptions,
+        execute: impl Copy + 'a + Fn(Allowed, Shard) -> F,
+    ) -> impl Future<Output = Result<M::Reply, Status>> + 'a
+    where
+        M: ForwardedRequest<Target = Leader>,
+        F: Future<Output = Result<M::Reply, Status>> + 'a,
+    {
+        let (key, verbs) = match keys {
+            Keys::One(key) => (key, &[Verb::Write][..]),
+            Keys::Commit(commit) => (first_key(commit).unwrap_or_default(), KEYS),
+        };
+        let attempt = move |id: ShardId, shard: Option<Shard>| async move {
+            if let Keys::One(key) = keys {
+                check_key(key).map_err(key_error_status)?;
+            }
+            let namespace = self.gateway.namespace(namespace, verbs, call).await?;
+            if let Keys::Commit(commit) = keys {
+                call.caller.count_batch(operation_count(commit)?);
+            }
+            let Some(shard) = shard else {
+                // The host checks the grants again, but it may not have access control yet.
+                let granted = keys.check_grants(&namespace);
+                tombolo_trace::set_target(&namespace.name, Some(id.0));
+                self.gateway.require_granted(namespace.id, granted, call).await?;
+                return self.gateway.forward_to_host(id, call, message).await;
+            };
+            self.gateway.require_held(&shard, namespace.id, call.deadline).await?;
+            execute(namespace, shard).await
+        };
+        self.gateway.on_shard_of(key, call, attempt)
     }
 
     fn prepare(
@@ -525,6 +515,15 @@ fn first_key(commit: &pb::CommitRequest) -> Option<&[u8]> {
     checked.or_else(|| commit.writes.first().map(|write| &write.key[..]))
 }
 
+/// The number of a commit's checks and writes, if it is within the limits.
+fn operation_count(commit: &pb::CommitRequest) -> Result<usize, Status> {
+    match commit.checks.len() + commit.writes.len() {
+        0 => Err(Reason::RequestInvalid.status("the commit is empty", &[])),
+        count @ 1..=BATCH_OPERATIONS_MAX => Ok(count),
+        count => Err(batch_too_large("checks and writes", count)),
+    }
+}
+
 /// Says which of a request's keys an error is about.
 fn about_key(status: &Status, key: &[u8]) -> Status {
     let (key, text) = (quoted(key), status.message());
@@ -537,12 +536,6 @@ fn check_grants(namespace: &Allowed, write: &Write) -> Result<(), Status> {
     // Failed checks return values.
     write.checks.iter().try_for_each(|it| namespace.check_key(Verb::Read, &it.key))?;
     changed_keys(write).try_for_each(|key| namespace.check_key(Verb::Write, key))
-}
-
-/// [`check_grants`] for a commit that is not decoded.
-fn check_commit_grants(namespace: &Allowed, commit: &pb::CommitRequest) -> Result<(), Status> {
-    commit.checks.iter().try_for_each(|it| namespace.check_key(Verb::Read, &it.key))?;
-    commit.writes.iter().try_for_each(|it| namespace.check_key(Verb::Write, &it.key))
 }
 
 /// The key of each operation and mutation, in the order of their results.
