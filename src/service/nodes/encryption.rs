@@ -2,14 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use futures::future::join_all;
 use tokio::time::Instant;
 use tombolo_core::{NodeId, roster::Roster};
 use tombolo_proto::internal::v1::UnencryptedNodes;
-use tombolo_shard::catalog::Node;
 use tonic::Status;
 
-use super::{Nodes, roster::RESPONSE_TIMEOUT};
+use super::Nodes;
 
 impl Nodes {
     /// The id of this node's data directory; empty unless that is encrypted.
@@ -46,12 +44,9 @@ impl Nodes {
         if roster.is_encrypted {
             return Ok(UnencryptedNodes::default());
         }
-        let ask = async |node: &Node| {
-            Some((node.id, self.probe(node, 0, RESPONSE_TIMEOUT).await?.encrypted_directory))
-        };
-        let others = topology.other_nodes();
-        let answers = join_all(others.iter().map(ask)).await;
-        let mut directories = BTreeMap::from_iter(answers.into_iter().flatten());
+        let others = self.refresh(|_| true).await.into_iter();
+        let mut directories =
+            BTreeMap::from_iter(others.map(|(id, it)| (id, it.encrypted_directory)));
         directories.insert(topology.node, self.encrypted_directory());
         let nodes = match roster.version {
             0 => topology.nodes().iter().map(|it| it.id).collect(),

@@ -21,7 +21,7 @@ use super::{Nodes, statuses};
 use crate::{edge::reason::Reason, nodes::api::encode_addresses};
 
 /// A node responds if it does so within this time.
-pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest wait for a node to apply a change of the roster.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -67,21 +67,21 @@ impl Nodes {
     /// The nodes of the region that respond now, including this one, and the newest release level that
     /// each supports.
     pub(crate) async fn responding_nodes(&self) -> BTreeMap<NodeId, u32> {
-        let responds = async |node: &Node| {
-            let response = self.probe(node, 0, RESPONSE_TIMEOUT).await?;
-            Some((node.id, response.level))
-        };
-        let topology = self.gateway.topology();
-        let others = topology.other_nodes();
-        let responding = join_all(others.iter().map(responds)).await;
-        responding.into_iter().flatten().chain([(topology.node, topology.level)]).collect()
+        let others = self.refresh(|_| true).await.into_iter().map(|(node, it)| (node, it.level));
+        others.chain([(self.gateway.topology().node, self.gateway.topology().level)]).collect()
     }
 
-    /// Gets the present statuses of the chosen nodes, and of the shards that they lead.
-    pub(crate) async fn refresh(&self, is_chosen: impl Fn(NodeId) -> bool) {
+    /// Gets the present statuses of the chosen nodes, and of the shards that they lead. Returns the rest of
+    /// each response.
+    pub(crate) async fn refresh(
+        &self,
+        is_chosen: impl Fn(NodeId) -> bool,
+    ) -> BTreeMap<NodeId, internal::ProbeResponse> {
         let mut others = self.gateway.topology().other_nodes();
         others.retain(|node| is_chosen(node.id));
-        join_all(others.iter().map(|node| self.probe(node, 0, RESPONSE_TIMEOUT))).await;
+        let probe =
+            async |node: &Node| Some((node.id, self.probe(node, 0, RESPONSE_TIMEOUT).await?));
+        join_all(others.iter().map(probe)).await.into_iter().flatten().collect()
     }
 
     /// Waits until this node, and every other one that responds, uses the roster that this one has
