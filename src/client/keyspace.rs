@@ -693,7 +693,7 @@ impl Get {
     /// Runs the get, and also returns what the namespace's merge function makes of several versions.
     ///
     /// # Errors
-    /// As any read. A function that fails is no error.
+    /// As any read. The get succeeds even if the function fails.
     pub async fn merged(self) -> Result<MergedResult> {
         self.run(MergedResult::new).await
     }

@@ -155,7 +155,7 @@ impl Admin {
     /// holders. Adds a request id if there is none.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the region is no holder; [`Error::Precondition`] if it lacks data.
+    /// [`Error::Invalid`] if the region is not a holder; [`Error::Precondition`] if it lacks data.
     pub async fn fail_over(
         &self,
         mut request: v1::FailOverRequest,

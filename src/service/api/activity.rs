@@ -37,7 +37,7 @@ use crate::{
         forward::{THIS_NODE_ONLY, is_set},
         gateway::Gateway,
         methods::{EveryNode, ForwardedRequest},
-        reason::Reason,
+        status::namespace_not_found,
     },
     metrics::Metrics,
 };
@@ -149,10 +149,7 @@ impl ActivityService for ActivityApi {
         if !namespace.is_empty() && !is_set(request.metadata(), THIS_NODE_ONLY) && !is_known() {
             self.gateway.refresh_catalog(self.gateway.call_options(&request).deadline).await?;
             if !is_known() {
-                let text = format!("there is no namespace `{namespace}`");
-                return Err(
-                    Reason::NamespaceNotFound.status(text, &[("namespace", namespace.clone())])
-                );
+                return Err(namespace_not_found(namespace));
             }
         }
         self.answer(&request, part, |own, others, missing_nodes| pb::ListSlowRequestsResponse {

@@ -12,7 +12,7 @@
 //! Others can send that metadata, too, but it has no effect.
 //!
 //! Invariants:
-//! * Without `access.admins`, everything is allowed, except that callers who are no administrators
+//! * Without `access.admins`, everything is allowed, except that callers other than administrators
 //!   cannot change users, roles and tokens after another node of the cluster had access control.
 //!   Callers are identified nevertheless, because the leader may have access control.
 //! * A namespace that does not exist and one that the caller may not use are answered alike, unless

@@ -165,11 +165,6 @@ impl Gateway {
         self.replica(self.topology().shard_of(key))
     }
 
-    /// [`Self::replica`] for the shard that a request names.
-    pub(crate) fn replica_of_number(&self, number: u64) -> Result<Shard, Status> {
-        self.replica(self.shard_of_number(number)?)
-    }
-
     /// The shard that a request names.
     pub(crate) fn shard_of_number(&self, number: u64) -> Result<ShardId, Status> {
         let missing = || Reason::ShardNotFound.status(format!("there is no shard {number}"), &[]);

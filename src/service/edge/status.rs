@@ -29,6 +29,12 @@ pub(crate) fn region_not_found(name: &str) -> Status {
     Reason::RegionNotFound.status(text, &[("region", name.to_owned())])
 }
 
+/// The status if no namespace has this name.
+pub(crate) fn namespace_not_found(name: &str) -> Status {
+    let text = format!("there is no namespace `{name}`");
+    Reason::NamespaceNotFound.status(text, &[("namespace", name.to_owned())])
+}
+
 /// The status for an error of a shard.
 pub(crate) fn shard_error_status(topology: &Topology, error: ShardError) -> Status {
     let text = error.to_string();

@@ -166,7 +166,7 @@ impl RegionCalls {
                 | Reason::CountersWentBack
                 | Reason::ShardRebuilding,
             ) => (Reason::RegionUnreachable, "does not serve it"),
-            // The lease of an earlier epoch has ended, which is no isolation.
+            // Only in the same epoch: the end of an earlier lease does not mean isolation.
             Some(Reason::RegionUnreachable)
                 if shard.is_leader() && shard.stamp(namespace).epoch == recorded.epoch() =>
             {

@@ -224,7 +224,7 @@ impl NodeService for NodeApi {
     ) -> Result<Response<pb::ReadIndexResponse>, Status> {
         let (metadata, extensions, message) = request.into_parts();
         Self::check_identity(&self.gateway, &extensions, message.identity)?;
-        let shard = &self.gateway.replica_of_number(message.group)?;
+        let shard = &self.gateway.replica(self.gateway.shard_of_number(message.group)?)?;
         let deadline = Instant::now() + READ_INDEX_TIMEOUT;
         confirm_if_asked(&self.gateway, &metadata, shard, deadline).await?;
         let revision = shard

@@ -59,7 +59,7 @@ struct Source<'a> {
 
 impl<'a> Source<'a> {
     fn new(shard: &'a Shard, namespace: &Namespace) -> Result<Self, ShardError> {
-        // Before the index, so that what was kept and then trimmed is no gap.
+        // Before the index, so that what was kept and then trimmed does not count as a gap.
         let trimmed = shard.store().trimmed(namespace.id);
         let (frontier, index) = (shard.frontier(namespace.id), shard.late_index(namespace.id)?);
         let (mut kept, gaps) = (index.examined(&frontier), index.gaps(&frontier, &trimmed));

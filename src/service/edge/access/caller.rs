@@ -17,7 +17,9 @@ use super::{
     allowed::Check,
     identity::{CALLER, Identity, unauthenticated},
 };
-use crate::edge::{methods::Needs, reason::Reason, user_limits::Usage};
+use crate::edge::{
+    methods::Needs, reason::Reason, status::namespace_not_found, user_limits::Usage,
+};
 
 /// Who sent a request, and what it may do. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -215,8 +217,7 @@ impl Caller {
         verbs: &[Verb],
     ) -> Status {
         if self.knows_all_namespaces() && !exists {
-            let text = format!("there is no namespace `{name}`");
-            return Reason::NamespaceNotFound.status(text, &[("namespace", name.to_owned())]);
+            return namespace_not_found(name);
         }
         let text = format!(
             "{} may not {} in namespace `{name}`, or it does not exist; an administrator can add a grant \
