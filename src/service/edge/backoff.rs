@@ -1,7 +1,8 @@
 //! Spaces out the attempts of a request whose shard does not answer.
 //!
 //! Thousands of requests may wait for one shard. At a fixed interval, their attempts would take the processor time
-//! that its election needs. So a pause grows with the time that the request has waited.
+//! that its election needs. So a pause grows with the time that the request has waited. It has
+//! jitter, because the requests that a lost node had in flight fail at the same moment.
 //!
 //! The pauses of `tombolo-backoff` double. They would reach their limit before an election ends, and delay every
 //! failover.
@@ -15,15 +16,15 @@ use tokio::{
 use tombolo_shard::{Leadership, Shard};
 use tombolo_trace::Stage;
 
-/// The shortest pause of a node with a replica.
+/// The shortest pause of a node with a replica, before jitter.
 const REPLICA_PAUSE_MIN: Duration = Duration::from_millis(20);
-/// The shortest pause after all hosts of a shard have been called.
+/// The shortest pause after all hosts of a shard have been called, before jitter.
 const HOSTS_PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 const PATIENCE_MAX: Duration = Duration::from_secs(4);
 
 fn pause_after(waited: Duration, least: Duration) -> Duration {
-    (waited / 8).clamp(least, PAUSE_MAX)
+    (waited / 8).clamp(least, PAUSE_MAX).mul_f64(rand::random_range(0.75..=1.0))
 }
 
 /// How long this node waits for a reply from a host that misses probes. The host may only be busy, and retries
@@ -97,6 +98,12 @@ mod tests {
         assert_eq!(Instant::now(), deadline);
     }
 
+    #[test]
+    fn requests_that_fail_together_do_not_retry_together() {
+        let pauses = [(); 20].map(|()| pause_after(Duration::ZERO, HOSTS_PAUSE_MIN));
+        assert!(pauses.iter().any(|it| *it != pauses[0]));
+    }
+
     #[tokio::test(start_paused = true)]
     async fn pauses_on_a_replica_grow_until_it_knows_a_new_leader() {
         let (leadership, watched) = watch::channel(Leadership::default());
@@ -107,20 +114,23 @@ mod tests {
             backoff.pause_watching(watched.clone(), deadline).await;
             begun.elapsed().as_millis()
         };
-        let mut pauses = Vec::new();
+        let (mut waited, first) = (0, 15..=20);
         for _ in 0..40 {
-            pauses.push(pause().await);
+            let (bound, pause) = ((waited / 8).clamp(20, 500), pause().await);
+            // Timers round up to milliseconds.
+            assert!((bound * 3 / 4..=bound + 1).contains(&pause), "{pause} after {waited}");
+            waited += pause;
         }
-        assert!(pauses.is_sorted() && (pauses[0], pauses[39]) == (20, 500), "{pauses:?}");
+        assert!(500 <= waited / 8, "{waited}");
 
         let elect = async {
             tokio::time::sleep(Duration::from_millis(100)).await;
             leadership.send_modify(|it| it.leader = Some(NodeId(2)));
         };
         assert_eq!(tokio::join!(pause(), elect).0, 100);
-        assert_eq!(pause().await, 20);
+        assert!(first.contains(&pause().await));
         // As when the replica stops.
         drop(leadership);
-        assert_eq!(pause().await, 20);
+        assert!(first.contains(&pause().await));
     }
 }
