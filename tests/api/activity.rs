@@ -2,6 +2,7 @@
 
 pub(crate) mod events;
 mod privacy;
+mod recovery;
 
 use std::time::Duration;
 
