@@ -6,7 +6,8 @@
 //!
 //! A bounded counter is stored like an ordinary one, as one share for each actor, which only that actor
 //! writes. Beside its total, a share has the cumulative amount that was given to each other account.
-//! Readers, watchers and backups use only the totals, and see a transfer as an addition of zero.
+//! Readers, watchers and backups use the totals, and see a transfer as an addition of zero. Readers count
+//! a restock [once](hide_duplicates).
 //!
 //! ```text
 //! balance of an account = its total + what it has received - what it has given
@@ -51,7 +52,7 @@ use std::{cmp::Reverse, collections::BTreeMap, fmt, ops::Range};
 use bytes::Bytes;
 
 pub(crate) use self::share::Share;
-pub use self::surplus::Surplus;
+pub use self::surplus::{Surplus, hide_duplicates};
 use crate::{
     codec::fields,
     element::{self, Element, Kind, Part},
@@ -166,7 +167,13 @@ impl Counter {
         records: impl IntoIterator<Item = (&'a Bytes, &'a Record)>,
         members: &Members,
     ) -> Self {
-        let restored = members.restored();
+        Self::read(records, members.restored())
+    }
+
+    fn read<'a>(
+        records: impl IntoIterator<Item = (&'a Bytes, &'a Record)>,
+        restored: Option<Actor>,
+    ) -> Self {
         let share = |(key, record): (&Bytes, &Record)| {
             let Part::Share(actor) = Element::from_key(key)?.part else { return None };
             Some((actor, Share::read(actor, record, restored)?))
@@ -174,7 +181,7 @@ impl Counter {
         Self { shares: records.into_iter().filter_map(share).collect(), restored }
     }
 
-    /// The value that readers see.
+    /// The sum of the totals, which includes the duplicates of restocks.
     pub fn sum(&self) -> i128 {
         self.shares.values().map(|share| i128::from(share.total)).sum()
     }

@@ -841,6 +841,15 @@ impl Record {
         }
     }
 
+    /// Subtracts from the total of a counter's share, for a reader.
+    pub(crate) fn lower_count(&mut self, amount: u64) {
+        for held in &mut self.siblings {
+            if let Content::Count { count, .. } = &mut held.content {
+                count.total = count.total.saturating_sub_unsigned(amount);
+            }
+        }
+    }
+
     /// The encoding, with its format version.
     pub fn to_bytes(&self) -> Bytes {
         Writer::exact(|writer| self.write_to(writer))

@@ -101,6 +101,18 @@ impl MemoryState {
             .map(|((_, key), record)| (key, record))
     }
 
+    /// The sum that readers see of the only counter in a namespace.
+    pub fn shown_sum(&self, namespace: NamespaceId) -> i128 {
+        let all = || self.records_in(namespace).map(|(key, record)| (key.clone(), record.clone()));
+        let has_record = |key: &[u8]| self.record(namespace, key).map(|it| it.is_some());
+        let amount = |(key, mut record): (Bytes, Record)| {
+            let shares = |_| Ok(all().collect());
+            let Ok(()) = crate::bounded::hide_duplicates(&key, &mut record, shares, has_record);
+            crate::typed::share_amount(&record)
+        };
+        all().map(amount).sum()
+    }
+
     /// The ledger entries that a receiver which has applied `known` may lack.
     pub fn missing_ledger_entries(
         &self,

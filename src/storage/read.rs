@@ -8,11 +8,13 @@ use std::{collections::BTreeMap, ops::Range};
 use bytes::Bytes;
 use tombolo_core::{
     Dot, HybridTime, NamespaceId, Record, VersionVector,
+    bounded::hide_duplicates,
     branch::Branch,
     feed::Page,
     record::Sibling,
     repair::RecordDiff,
     staging::{Basis, Staging},
+    typed::SHARES_MAX,
 };
 use tombolo_sabotage::Bug;
 
@@ -211,7 +213,8 @@ impl PinnedRecords<'_> {
         &self.frontier
     }
 
-    /// Like [`ShardStore::scan`], at that moment.
+    /// Like [`ShardStore::scan`], at that moment, and for users: the shares of bounded counters are without
+    /// the duplicates of restocks.
     ///
     /// # Errors
     /// If a record cannot be read.
@@ -221,7 +224,19 @@ impl PinnedRecords<'_> {
         max_keys: usize,
         max_bytes: usize,
     ) -> Result<ScanPage, StorageError> {
-        self.records.scan(range, max_keys, max_bytes)
+        let records = &self.records;
+        let shares_in = |Range { start, end }| {
+            let range = ScanRange { start, end: Some(end), reverse: false };
+            records.scan(&range, SHARES_MAX, usize::MAX).map(|page| page.records)
+        };
+        let has_record = |key: &[u8]| {
+            records.record(&mut Keys::new(records.shard.id), key).map(|it| it.is_some())
+        };
+        let mut page = records.scan(range, max_keys, max_bytes)?;
+        for (key, record) in &mut page.records {
+            hide_duplicates(key, record, shares_in, has_record)?;
+        }
+        Ok(page)
     }
 }
 

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use tombolo_client::Value;
 use tombolo_demo::network::Partition;
 use tombolo_proto::v1::{self as pb, kv_service_client::KvServiceClient, operation::Action};
 use tombolo_testing::{
-    TIMEOUT, wait_until,
+    TIMEOUT, no_cleanup, wait_until,
     world::{World, held_by, held_by_all, reason, with_home},
 };
 use tonic::{Request, Status};
@@ -296,6 +297,41 @@ async fn a_restock_that_is_repeated_during_a_partition_is_sold_once() {
     world.stop().await;
 }
 
+/// The shares in eu add up to the true stock of 12, but with its own duplicate instead of the second restock
+/// of ap. Without the cleanup, only a sale makes eu subtract that duplicate.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_read_shows_a_duplicate_that_is_yet_to_be_subtracted() {
+    let world = World::start_with(&REGIONS.map(|it| (it, 1)), no_cleanup).await;
+    world.cluster.wait_for_newest_level().await;
+    world.create(NAME, pb::Rule::Bounded, held_by(&REGIONS)).await;
+    world.cut_off("eu");
+    restock(&world, "us", 1).await;
+    restock(&world, "eu", 1).await;
+    assert_eq!(subtract(&world, "us", 8).await, Ok(()));
+    world.heal();
+    world.cut_off("ap");
+    restock(&world, "ap", 2).await;
+
+    let eu = world.client("eu").namespace(NAME);
+    let get = async || eu.get(KEY).await.expect("read").counter();
+    wait_until("eu has the sale of us", async || get().await % 10 != 0).await;
+    assert_eq!(get().await, 2);
+    let batch = eu.batch_get([KEY]).await.expect("read");
+    assert_eq!(batch.into_iter().map(|it| it.counter()).collect::<Vec<_>>(), [2]);
+    for scan in [eu.scan(), eu.scan().reverse()] {
+        let entries = scan.collect().await.expect("scanned");
+        let values = entries.into_iter().flat_map(|it| it.versions).map(|it| it.typed);
+        assert_eq!(values.collect::<Vec<_>>(), [Some(Value::Counter(2))]);
+    }
+    assert_eq!(subtract(&world, "eu", 12).await, Err(INSUFFICIENT.to_owned()));
+    assert_eq!(get().await, 2);
+
+    world.heal();
+    wait_for_sum(&world, &["eu"], 12).await;
+    assert_eq!(subtract(&world, "eu", 12).await, Ok(()));
+    world.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restock_needs_only_the_senior_holders_and_shows_no_marks() {
     let world = with_stock([0, 0, 0]).await;
@@ -321,7 +357,7 @@ async fn a_pending_duplicate_is_explained_and_is_not_restored() {
     for (region, number) in [("us", 1), ("eu", 1), ("eu", 2)] {
         restock(&world, region, number).await;
     }
-    wait_for_sum(&world, &["us"], 30).await;
+    wait_for_sum(&world, &["us"], 20).await;
 
     let place = tempfile::tempdir().expect("a directory");
     let place = place.path().display();

@@ -188,9 +188,12 @@ pub struct Confirmation {
 impl Counter {
     /// The pending restocks. An adopted one is that of its heir.
     pub(crate) fn pending(&self) -> impl Iterator<Item = &Pending> + Clone {
-        let is_adopted = |it: &Account| self.shares.values().any(|by| by.adopted.contains(it));
         let all = self.shares.values().flat_map(|share| &share.pending);
-        all.filter(move |it| !is_adopted(&it.owner))
+        all.filter(move |it| !self.is_adopted(it.owner))
+    }
+
+    pub(super) fn is_adopted(&self, account: Account) -> bool {
+        self.shares.values().any(|by| by.adopted.contains(&account))
     }
 
     /// Whether a pending restock needs this mark.

@@ -138,6 +138,14 @@ impl Share {
     }
 }
 
+/// Whether a record, under any rule, is a share with pending restocks or adopted accounts.
+pub(super) fn lists_restocks(record: &Record) -> bool {
+    record.siblings().iter().any(|held| match &held.content {
+        Content::Count { reversals, .. } => reversals.iter().any(|it| it.seq == RESTOCKS),
+        _ => false,
+    })
+}
+
 /// Identifies an account of the cluster that `restored` had begun, in all clusters that follow it.
 fn former_version(account: Account, restored: Option<Actor>) -> u64 {
     let cluster = restored.map_or(0, |it| it.incarnation / RESTORED_INCARNATION_MIN);

@@ -1,10 +1,16 @@
-//! What the sums in a backup include more than once, because the duplicate of a restock was pending.
+//! What the totals of a counter include more than once, because the duplicate of a restock is pending.
+//!
+//! Only the region that has executed a duplicate subtracts it from its share, which can take as long as a
+//! partition. So readers ([`hide_duplicates`]) and restores ([`Surplus`]) leave it out.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use bytes::Bytes;
 
-use super::{Counter, Share, restock::Mark};
+use super::{Counter, Share, restock::Mark, share::lists_restocks, share_keys};
 use crate::{
     element::{Element, Part},
     id::{Actor, RegionId},
@@ -15,6 +21,34 @@ use crate::{
 
 /// No region has this number, so every share is read as that of a former cluster.
 const READER: Actor = Actor { region: RegionId(0), incarnation: RESTORED_INCARNATION_MIN };
+
+/// If the record is a share of a bounded counter, subtracts its pending restocks that have a receipt, or
+/// that an earlier share has, too. The result is only for readers.
+///
+/// # Errors
+/// Those of `records_in` and `has_record`, which must read the state that has the record.
+pub fn hide_duplicates<E>(
+    key: &[u8],
+    record: &mut Record,
+    records_in: impl FnOnce(Range<Bytes>) -> Result<Vec<(Bytes, Record)>, E>,
+    has_record: impl Fn(&[u8]) -> Result<bool, E>,
+) -> Result<(), E> {
+    let element = lists_restocks(record).then(|| Element::from_key(key)).flatten();
+    let Some(Element { key, part: Part::Share(actor), .. }) = element else { return Ok(()) };
+    let shares = records_in(share_keys(&key))?;
+    let counter = Counter::read(shares.iter().map(|(key, record)| (key, record)), Some(READER));
+    let has_receipt = |tag| has_record(&Mark { key: key.clone(), tag: Some(tag) }.to_key());
+    let mut counted = BTreeSet::new();
+    for (&writer, share) in counter.shares.range(..=actor) {
+        for restock in share.pending.iter().filter(|it| !counter.is_adopted(it.owner)) {
+            let is_first = counted.insert(restock.tag);
+            if writer == actor && (!is_first || has_receipt(restock.tag)?) {
+                record.lower_count(restock.amount);
+            }
+        }
+    }
+    Ok(())
+}
 
 /// For each counter with restocks that are pending or adopted: the shares that list them, and their receipts.
 #[derive(Debug, Default)]

@@ -62,6 +62,22 @@ fn a_restock_in_three_regions_gives_rights_once_without_stored_results() {
 }
 
 #[test]
+fn readers_count_a_restock_once_before_its_duplicates_are_subtracted() {
+    let mut world = World::new();
+    for (at, request) in [(US, 1), (EU, 1), (AP, 1), (EU, 2), (AP, 2), (AP, 3)] {
+        world.restock(at, request);
+    }
+    world.settle();
+    assert_eq!(world.counter(US).sum(), 60);
+    for confirming in [AP, EU, AP] {
+        assert_eq!([US, EU, AP].map(|at| world.shards[at].shown_sum(NS)), [30; 3]);
+        world.confirm(confirming);
+        world.settle();
+    }
+    assert_eq!((world.counter(US).sum(), world.shards[US].shown_sum(NS)), (30, 30));
+}
+
+#[test]
 fn a_junior_region_waits_for_a_pending_duplicate_of_a_senior_one() {
     let mut world = World::new();
     world.restock(EU, 1);
@@ -82,7 +98,9 @@ fn an_heir_gets_the_pending_restocks_of_leavers_once() {
     assert!(world.hold_in(&[US]));
     world.settle();
     assert_eq!(world.rights(), [10, 0, 0]);
+    assert_eq!(world.shards[US].shown_sum(NS), 20);
     assert!(world.confirm(US) && !world.confirm(US));
+    assert_eq!(world.shards[US].shown_sum(NS), 20);
     assert_eq!((world.rights(), world.counter(US).sum()), ([20, 0, 0], 20));
 }
 
@@ -126,6 +144,7 @@ fn a_backup_with_pending_duplicates_restores_each_restock_once() {
         world.settle();
         assert!(world.rights()[US] <= 30);
         for _ in 0..2 {
+            assert_eq!(world.shards[AP].shown_sum(NS), 30);
             world.confirm(US);
             world.settle();
         }

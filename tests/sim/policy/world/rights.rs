@@ -128,6 +128,12 @@ impl World {
             );
         } else if sum != expected && !self.has_bug(Mutant::AllowDeletion) {
             self.fail(Invariant::NoLostWrite, format!("the sum in {at} is {sum}, not {expected}"));
+        } else if self.mutant.is_none() {
+            // A duplicated subtraction counts twice until it is reversed, so readers may see less.
+            let (shown, stock) = (region.state.shown_sum(NAMESPACE), self.true_stock(at));
+            if !(0..=i128::from(stock)).contains(&shown) {
+                self.fail(Invariant::RequestOnce, format!("{at} shows {shown} of {stock}"));
+            }
         }
     }
 
