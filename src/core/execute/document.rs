@@ -57,33 +57,10 @@ pub(super) fn mutate<S: ShardState>(
     }
     // No context has seen the earlier mutations of the same write.
     let replaced_root = plan.replaced_record(&root_key)?;
-    let had_expired = has_expired(replaced_root.as_ref().unwrap_or(&root), now);
-    let last_writes = replaced_root.as_ref().unwrap_or(&root).context().clone();
-    let mut unseen: Option<Unseen> = None;
-    let mut is_moved = |plan: &mut Plan<'_, S>, path: &[Bytes], node: &[u8], record: &Record| {
-        let Some(context) = context.as_ref().filter(|_| before.node(path) != after.node(path))
-        else {
-            return Ok::<_, S::Error>(false);
-        };
-        if had_expired {
-            return Ok(!context.is_empty());
-        }
-        let replaced = plan.replaced_record(node)?;
-        let record = replaced.as_ref().unwrap_or(record);
-        if !record.context().is_empty() {
-            return Ok(!has_seen(context, record));
-        }
-        // An empty context has seen the node absent, as it is now.
-        if context.is_empty() || plan.level() < level::THIRD {
-            return Ok(false);
-        }
-        let found = match unseen.take() {
-            Some(found) => found,
-            None => Unseen::find(plan, key, &last_writes, context)?,
-        };
-        Ok(unseen.insert(found).includes(node))
-    };
-    if is_moved(plan, &[], &root_key, &root)? {
+    let former_root = replaced_root.as_ref().unwrap_or(&root);
+    let mut seen = Seen { key, context: context.as_ref(), root: former_root, unseen: None };
+    let changes = |path: &[Bytes]| before.node(path) != after.node(path);
+    if changes(&[]) && seen.is_moved(plan, &root_key, &root)? {
         return refused(Refusal::Moved);
     }
 
@@ -106,7 +83,7 @@ pub(super) fn mutate<S: ShardState>(
     // Members before their object.
     for path in written.into_iter().rev() {
         let (key, record) = take(plan, path)?;
-        if is_moved(plan, path, &key, &record)? {
+        if changes(path) && seen.is_moved(plan, &key, &record)? {
             return refused(Refusal::Moved);
         }
         let content = after.node(path).cloned().map_or_else(removal, Content::value);
@@ -122,6 +99,45 @@ pub(super) fn mutate<S: ShardState>(
     };
     let written = write_node(plan, root_key, root, content);
     Ok(Ok(WriteResult { conflict: conflict || written.conflict, ..written }))
+}
+
+/// What the context of a mutation has seen of its document.
+struct Seen<'a> {
+    key: &'a Bytes,
+    context: Option<&'a VersionVector>,
+    /// As it was before the command.
+    root: &'a Record,
+    /// Searched when the first node needs it.
+    unseen: Option<Unseen>,
+}
+
+impl Seen<'_> {
+    /// Whether a node has a change that the context has not seen.
+    fn is_moved<S: ShardState>(
+        &mut self,
+        plan: &mut Plan<'_, S>,
+        node: &[u8],
+        record: &Record,
+    ) -> Result<bool, S::Error> {
+        let Some(context) = self.context else { return Ok(false) };
+        if has_expired(self.root, plan.time()) {
+            return Ok(!context.is_empty());
+        }
+        let replaced = plan.replaced_record(node)?;
+        let record = replaced.as_ref().unwrap_or(record);
+        if !record.context().is_empty() {
+            return Ok(!has_seen(context, record));
+        }
+        // An empty context has seen the node absent, as it is now.
+        if context.is_empty() || plan.level() < level::THIRD {
+            return Ok(false);
+        }
+        let found = match self.unseen.take() {
+            Some(found) => found,
+            None => Unseen::find(plan, self.key, self.root.context(), context)?,
+        };
+        Ok(self.unseen.insert(found).includes(node))
+    }
 }
 
 /// Plans the deletion of a document if it has expired. Returns whether it has.
