@@ -128,7 +128,12 @@ impl ShardStore {
         let children = tree.children(self.id());
         let children = children.ok_or(StorageError::UnknownShard { shard: self.id() })?;
         let (store, sealed) = (self.store(), self.sealed());
-        self.ensure_copy(tree, sealed.as_ref().map_or(rules, |it| &it.seal.rules), &children)?;
+        let rules = sealed.as_ref().map_or(rules, |it| &it.seal.rules);
+        if self.inner.pairs.lock_mirror().as_mut().is_some_and(|it| !it.continue_with(rules)) {
+            // Only the next step begins again, so that the caller can count abandoned copies.
+            return self.abandon_preparation().map(|()| PrepareStep::Copied { bytes: 0 });
+        }
+        self.ensure_copy(tree, rules, &children)?;
         if self.preparation().is_some_and(|it| !it.is_complete) && store.is_behind() {
             return Ok(PrepareStep::Busy);
         }

@@ -120,6 +120,20 @@ fn a_copy_waits_for_an_unknown_rule_and_begins_again_after_a_wrong_one() {
 }
 
 #[test]
+fn the_caller_sees_that_a_copy_is_abandoned_for_another_rule() {
+    let (_dir, store, parent) = filled();
+    (0..16).for_each(|member| _ = run_write(&parent, insert(0, member)));
+    store.flush().unwrap();
+    prepare(&parent, &Rules::from([(LWW, Rule::Lww), (SETS, Rule::Lww)]));
+
+    assert_eq!(step(&parent, &rules()), PrepareStep::Copied { bytes: 0 });
+
+    assert_eq!(parent.preparation(), None);
+    assert_eq!(prepare(&parent, &rules()), PrepareStep::Prepared);
+    build(&parent, &seal(&parent));
+}
+
+#[test]
 fn a_child_that_gets_a_snapshot_is_left_alone_and_its_sibling_is_built() {
     let ((_source_dir, _source_store, source), (_dir, store, parent)) = (filled(), filled());
     let [ahead, _] = build(&source, &seal(&source));
