@@ -31,7 +31,6 @@ use crate::dropped;
 use crate::group::{Failures, Group, Node};
 use crate::log_store::has_state;
 use crate::network::client::{MESSAGE_BYTES_MAX, Timeouts, Transport};
-use crate::network::faults::Faults;
 use crate::network::identity::{Identities, IdentityError, Local};
 use crate::network::server::Server;
 use crate::network::snapshot::Receiver;
@@ -96,7 +95,6 @@ struct Inner {
     rebuilder: Arc<Rebuilder>,
     fit: FitNodes,
     server: Arc<Server>,
-    faults: Arc<Faults>,
     stop: CancellationToken,
     /// They end when `stop` fires, before the groups do.
     drivers: Tasks,
@@ -263,11 +261,10 @@ impl Consensus {
     /// Returns the layer without groups and tasks.
     fn assemble(config: ConsensusConfig, node: Node) -> Self {
         let (stop, groups) = (CancellationToken::new(), OpenGroups::default());
-        let faults = node.transport.faults.clone();
         let server = Arc::new(Server {
             stop: stop.clone(),
             identities: node.transport.identities.clone(),
-            faults: faults.clone(),
+            faults: node.transport.faults.clone(),
             transport: node.transport.clone(),
             groups: groups.clone(),
             log: node.log.clone(),
@@ -280,19 +277,8 @@ impl Consensus {
         });
         let rebuilder = Arc::new(Rebuilder::new(node.store.clone(), node.transport.clone()));
         let ((changing, roster, fit), drivers) = (Default::default(), config.tasks.group());
-        let inner = Inner {
-            config,
-            node,
-            groups,
-            changing,
-            roster,
-            rebuilder,
-            fit,
-            server,
-            faults,
-            stop,
-            drivers,
-        };
+        let inner =
+            Inner { config, node, groups, changing, roster, rebuilder, fit, server, stop, drivers };
         Self { inner: Arc::new(inner) }
     }
 
@@ -543,52 +529,52 @@ impl Consensus {
         let sent = &self.inner.server.transport.appends_sent;
         (sent.with_entries.load(Ordering::Relaxed), sent.empty.load(Ordering::Relaxed))
     }
+}
 
+/// The hooks for tests.
+#[cfg(feature = "testing")]
+impl Consensus {
     /// Number of snapshot chunks sent since the start.
     pub fn snapshot_chunks_sent(&self) -> u64 {
-        self.inner.faults.chunks_sent()
+        self.inner.server.faults.chunks_sent()
     }
 
-    /// Suspends or resumes snapshot transfers from this node. For tests.
-    #[cfg(feature = "testing")]
+    /// Suspends or resumes snapshot transfers from this node.
     pub fn suspend_snapshots(&self, suspended: bool) {
         self.inner.server.faults.suspend_transfers(suspended);
     }
 
-    /// Suspends snapshot transfers from this node once it has sent this many chunks. For tests.
-    #[cfg(feature = "testing")]
+    /// Suspends snapshot transfers from this node once it has sent this many chunks.
     pub fn suspend_snapshots_after(&self, chunks: u64) {
         self.inner.server.faults.suspend_transfers_after(chunks);
     }
 
-    /// Breaks the next snapshot transfer from this node, once, after some chunks. For tests.
-    #[cfg(feature = "testing")]
+    /// Breaks the next snapshot transfer from this node, once, after some chunks.
     pub fn break_snapshot_after(&self, chunks: u64) {
-        self.inner.faults.break_transfer_after(chunks);
+        self.inner.server.faults.break_transfer_after(chunks);
     }
 
-    /// Partitions this node from exactly these peers, in both directions. For tests.
-    #[cfg(feature = "testing")]
+    /// Partitions this node from exactly these peers, in both directions.
     pub fn partition_from(&self, peers: &[NodeId]) {
-        self.inner.faults.partition(peers.iter().map(|peer| peer.0).collect::<BTreeSet<u64>>());
+        self.inner
+            .server
+            .faults
+            .partition(peers.iter().map(|peer| peer.0).collect::<BTreeSet<u64>>());
     }
 
-    /// Delays the answers to appends that this peer sends from now on. For tests.
-    #[cfg(feature = "testing")]
+    /// Delays the answers to appends that this peer sends from now on.
     pub fn delay_answers(&self, peer: NodeId) {
-        self.inner.faults.delay_answers(peer.0);
+        self.inner.server.faults.delay_answers(peer.0);
     }
 
-    /// Delays each answer to a heartbeat or to a question for votes. For tests.
-    #[cfg(feature = "testing")]
+    /// Delays each answer to a heartbeat or to a question for votes.
     pub fn delay_confirmations(&self, delay: Duration) {
-        self.inner.faults.delay_confirmations(delay);
+        self.inner.server.faults.delay_confirmations(delay);
     }
 
-    /// Delivers the oldest delayed answer to a peer. For tests.
-    #[cfg(feature = "testing")]
+    /// Delivers the oldest delayed answer to a peer.
     pub fn release_answer(&self, peer: NodeId) {
-        self.inner.faults.release_answer(peer.0);
+        self.inner.server.faults.release_answer(peer.0);
     }
 }
 

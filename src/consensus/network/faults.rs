@@ -125,6 +125,7 @@ impl Faults {
         left != 1
     }
 
+    #[cfg(feature = "testing")]
     pub(crate) fn chunks_sent(&self) -> u64 {
         self.chunks_sent.load(Ordering::Relaxed)
     }
