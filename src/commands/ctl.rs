@@ -19,7 +19,7 @@ mod shards;
 pub(crate) mod status;
 mod upgrade;
 mod verify;
-mod waiting;
+pub(crate) mod waiting;
 
 use self::access::{AccessCommand, access};
 use self::activity::{ActivityCommand, activity};

@@ -1,14 +1,14 @@
 //! `ctl region`: lists, labels, adds, fences, removes and recovers regions, and moves the catalog.
 
-use std::{collections::BTreeMap, io::Write, time::Duration};
+use std::{collections::BTreeMap, io::Write};
 
 use clap::Subcommand;
 use serde::Serialize;
-use tokio::time::Instant;
 use tombolo_client::{Client, proto as v1};
 use tombolo_health::show::show_state;
 use tombolo_text::printable;
 
+use super::waiting::Waiting;
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
@@ -16,11 +16,6 @@ use crate::output::{
     Format, KeyEncoding, MessageJson, json, json_list, show_seconds, table, table_with_optional,
     warn_unreachable,
 };
-
-/// Polling interval while a region joins.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Default of `--timeout` with `--wait`.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum RegionCommand {
@@ -228,10 +223,7 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
         (
             RegionCommand::Add { wait: true, .. } | RegionCommand::Recover { wait: true, .. },
             Some(region),
-        ) => {
-            let timeout = connection.timeout.unwrap_or(DEFAULT_TIMEOUT);
-            wait_active(&client, &region, timeout, io).await?
-        }
+        ) => wait_active(&client, &region, Waiting::new(connection), io).await?,
         (_, region) => region,
     };
     match region {
@@ -272,10 +264,9 @@ fn warn_of_dependents(
 async fn wait_active(
     client: &Client,
     begun: &v1::Region,
-    timeout: Duration,
+    waiting: Waiting,
     io: &mut Io,
 ) -> Result<Option<v1::Region>, Failure> {
-    let deadline = Instant::now() + timeout;
     loop {
         let regions = client.admin().list_regions().await?.regions;
         // The contacted node may not have the decision yet.
@@ -284,12 +275,11 @@ async fn wait_active(
         if let Some(region) = found.filter(|it| it.membership() == v1::Membership::Active) {
             return Ok(Some(region));
         }
-        if Instant::now() >= deadline {
+        if !waiting.next_poll().await {
             let name = &begun.name;
             writeln!(io.err, "`{name}` is still copying data: run `ctl region list` there")?;
             return Ok(None);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

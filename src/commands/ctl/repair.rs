@@ -5,19 +5,17 @@ use std::io::Write;
 use std::time::Duration;
 
 use serde::Serialize;
-use tokio::time::Instant;
 use tombolo_client::{Client, proto as v1};
 use tombolo_core::catalog::Namespace;
 
 use crate::connection::Connection;
 use crate::ctl::lineage::Lineage;
 use crate::ctl::verify::Verify;
+use crate::ctl::waiting::Waiting;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{Format, KeyEncoding, json_list, show_seconds, table, warn_unreachable};
 
-/// Polling interval while a repair runs.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Default of `--timeout` with `--wait`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -80,7 +78,7 @@ pub(crate) async fn repair(args: &Repair, io: &mut Io) -> Result<Exit, Failure> 
         writeln!(io.err, "repairing {} links; `ctl link list` shows the progress", reply.links)?;
         return Ok(Exit::Ok);
     }
-    let deadline = Instant::now() + args.connection.timeout.unwrap_or(DEFAULT_TIMEOUT);
+    let waiting = Waiting::with_timeout(args.connection.timeout.unwrap_or(DEFAULT_TIMEOUT));
     let lineage = Lineage::of(&client.cluster().await?);
     loop {
         let now = links().await?;
@@ -104,7 +102,7 @@ pub(crate) async fn repair(args: &Repair, io: &mut Io) -> Result<Exit, Failure> 
             return Ok(Exit::Ok);
         }
         let paused = now.iter().any(|link| link.phase() == v1::LinkPhase::Paused);
-        if paused || Instant::now() >= deadline {
+        if paused || !waiting.next_poll().await {
             let errors: BTreeSet<&str> = now
                 .iter()
                 .map(|link| link.last_error.as_str())
@@ -120,7 +118,6 @@ pub(crate) async fn repair(args: &Repair, io: &mut Io) -> Result<Exit, Failure> 
             )?;
             return Ok(Exit::Unavailable);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

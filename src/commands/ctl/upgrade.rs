@@ -1,15 +1,12 @@
 //! `ctl upgrade`: shows how far an upgrade is, and finishes it.
 
-use std::{
-    collections::BTreeSet,
-    io::Write,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, io::Write, time::Duration};
 
 use clap::Subcommand;
 use serde::Serialize;
 use tombolo_client::{Client, proto as v1};
 
+use super::waiting::Waiting;
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
@@ -57,9 +54,8 @@ pub(crate) async fn upgrade(command: &UpgradeCommand, io: &mut Io) -> Result<Exi
         client.admin().finish_upgrade().await?;
     }
     let mut upgrade = Upgrade::read(&client).await?;
-    let deadline = Instant::now() + APPLY_TIMEOUT;
-    while finishes && upgrade.state == State::CanFinish && Instant::now() < deadline {
-        tokio::time::sleep(APPLY_TIMEOUT / 10).await;
+    let waiting = Waiting::with_timeout(APPLY_TIMEOUT).quick();
+    while finishes && upgrade.state == State::CanFinish && waiting.next_poll().await {
         upgrade = Upgrade::read(&client).await?;
     }
     upgrade.print(connection.format(io), finishes, &mut io.out)?;

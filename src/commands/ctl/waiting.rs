@@ -1,4 +1,4 @@
-//! The pauses and reports of `--wait` while shards move or split.
+//! The pauses, time limit and reports of a command that polls the cluster.
 
 use std::{io::Write, time::Duration};
 
@@ -8,12 +8,14 @@ use tombolo_text::printable;
 use crate::{connection::Connection, io::Io};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const QUICK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Default of `--timeout` with `--wait`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
 
-pub(super) struct Waiting {
+pub(crate) struct Waiting {
     began_at: Instant,
     timeout: Duration,
+    interval: Duration,
     reported: Vec<String>,
 }
 
@@ -22,8 +24,17 @@ impl Waiting {
         Self::with_timeout(connection.timeout.unwrap_or(DEFAULT_TIMEOUT))
     }
 
-    pub(super) fn with_timeout(timeout: Duration) -> Self {
-        Self { began_at: Instant::now(), timeout, reported: Vec::new() }
+    pub(crate) fn with_timeout(timeout: Duration) -> Self {
+        Self { began_at: Instant::now(), timeout, interval: POLL_INTERVAL, reported: Vec::new() }
+    }
+
+    /// Polls more often, for what usually ends within a second.
+    pub(crate) fn quick(self) -> Self {
+        Self { interval: QUICK_POLL_INTERVAL, ..self }
+    }
+
+    pub(super) fn time_left(&self) -> Duration {
+        self.timeout.saturating_sub(self.began_at.elapsed())
     }
 
     /// Prints the lines that the last report did not have.
@@ -35,17 +46,24 @@ impl Waiting {
         Ok(())
     }
 
-    /// Pauses before the next poll. If the time is up, names the command that shows the progress, and
-    /// returns false.
+    /// Pauses before the next poll. Returns false at once if the time is up.
+    pub(crate) async fn next_poll(&self) -> bool {
+        let has_time = !self.time_left().is_zero();
+        if has_time {
+            tokio::time::sleep(self.interval).await;
+        }
+        has_time
+    }
+
+    /// The same, but if the time is up, it names the command that shows the progress.
     pub(super) async fn pause(&self, command: &str, io: &mut Io) -> std::io::Result<bool> {
-        if self.began_at.elapsed() >= self.timeout {
+        let has_time = self.next_poll().await;
+        if !has_time {
             writeln!(
                 io.err,
                 "the change continues in the background: run `tombolo {command}` to follow it"
             )?;
-            return Ok(false);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
-        Ok(true)
+        Ok(has_time)
     }
 }

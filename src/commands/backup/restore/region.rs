@@ -2,15 +2,14 @@
 
 use std::{collections::BTreeMap, io::Write, time::Duration};
 
-use tokio::time::{Instant, sleep};
 use tombolo_client::{Client, Error, proto as v1};
 use tombolo_core::{ShardId, split::ShardMap};
 
 use crate::backup::{SHARD_SPLIT, TIMEOUT, import_request, map_of_region};
+use crate::ctl::waiting::Waiting;
 use crate::exit::Failure;
 use crate::io::Io;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A region that has just started hears of a split from the others within this time.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -20,7 +19,7 @@ pub(super) async fn send_to_all(
     map: &mut ShardMap,
     request: impl Fn(ShardId) -> v1::ImportShardRequest,
 ) -> Result<Vec<v1::ImportShardResponse>, Error> {
-    let (mut responses, mut deadline) = (BTreeMap::new(), None);
+    let (mut responses, mut waiting) = (BTreeMap::new(), None);
     while let Some(shard) = map.groups().into_iter().find(|id| !responses.contains_key(id)) {
         match client.admin().import_part(request(shard)).await {
             Ok(response) => {
@@ -33,10 +32,10 @@ pub(super) async fn send_to_all(
             Err(_) if map.split(shard) => {}
             Err(error) => {
                 // The catalog's shard begins no restore until its children have started.
-                if *deadline.get_or_insert(Instant::now() + TIMEOUT) < Instant::now() {
+                let waiting = waiting.get_or_insert_with(|| Waiting::with_timeout(TIMEOUT).quick());
+                if !waiting.next_poll().await {
                     return Err(error);
                 }
-                sleep(POLL_INTERVAL).await;
             }
         }
     }
@@ -73,39 +72,38 @@ pub(super) async fn split_like(
 
 /// A restore must not split the other regions.
 async fn wait_for_decision(client: &Client, count: u16) -> Result<(), Failure> {
-    let deadline = Instant::now() + DECISION_TIMEOUT;
+    let waiting = Waiting::with_timeout(DECISION_TIMEOUT).quick();
     loop {
         let wanted = client.cluster().await?.shard_count;
         if u32::from(count) <= wanted {
             return Ok(());
         }
-        if deadline < Instant::now() {
+        if !waiting.next_poll().await {
             return Err(Failure::Usage(format!(
                 "the backup has split into {count} shards, but this region knows only of {wanted}: \
                  check that it reaches the other regions; if they have {wanted}, too, restore an \
                  older backup, or recover the region without one"
             )));
         }
-        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Fails if no shard splits for a long time.
 async fn wait_for_shards(client: &Client, count: u16) -> Result<ShardMap, Failure> {
-    let (mut reached, mut deadline) = (0, Instant::now());
+    let (mut reached, mut waiting) = (0, Waiting::with_timeout(TIMEOUT));
     loop {
         let map = map_of_region(&client.cluster().await?);
         if map.to_split(count).is_empty() {
             return Ok(map);
         }
         if reached < map.count() {
-            (reached, deadline) = (map.count(), Instant::now() + TIMEOUT);
-        } else if deadline < Instant::now() {
+            (reached, waiting) = (map.count(), Waiting::with_timeout(TIMEOUT).quick());
+        }
+        if !waiting.next_poll().await {
             return Err(Failure::Other(format!(
                 "nothing was restored: the region has {reached} of {count} shards; `tombolo ctl \
                  shards list` shows what the split waits for"
             )));
         }
-        sleep(POLL_INTERVAL).await;
     }
 }

@@ -2,20 +2,18 @@
 
 use std::{io::Write as _, time::Duration};
 
-use tokio::time::Instant;
 use tombolo_client::{Admin, Error, proto as v1};
 use tombolo_text::printable;
 
 use super::show::Outcome;
 use crate::connection::Connection;
+use crate::ctl::waiting::Waiting;
 use crate::exit::Failure;
 use crate::io::Io;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// Every attempt at a change is in the audit log, so the attempts become rarer.
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(30);
-/// Default of `--timeout` with `--wait`.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The options of every change.
 #[derive(Clone, Debug, clap::Args)]
@@ -47,25 +45,18 @@ pub struct Consent {
     pub move_home: bool,
 }
 
-/// The end of `--wait`.
-pub(super) fn deadline(connection: &Connection, waits: bool) -> Instant {
-    let timeout = connection.timeout.unwrap_or(DEFAULT_TIMEOUT);
-    Instant::now() + if waits { timeout } else { Duration::ZERO }
-}
-
-/// The first status that satisfies a condition, or the last one before the deadline.
+/// The first status that satisfies a condition, or the last one before the time is up.
 pub(super) async fn status_when(
     admin: &Admin,
     name: &str,
-    deadline: Instant,
+    waiting: &Waiting,
     condition: impl Fn(&v1::GetNamespaceStatusResponse) -> bool,
 ) -> Result<v1::GetNamespaceStatusResponse, Failure> {
     loop {
         let status = admin.namespace_status(name).await?;
-        if condition(&status) || deadline <= Instant::now() {
+        if condition(&status) || !waiting.next_poll().await {
             return Ok(status);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -89,12 +80,12 @@ fn is_automatic(namespace: &v1::Namespace) -> bool {
 pub(super) struct Changer<'a> {
     admin: &'a Admin,
     options: &'a Change,
-    deadline: Instant,
+    waiting: Waiting,
 }
 
 impl<'a> Changer<'a> {
     pub(super) fn new(admin: &'a Admin, options: &'a Change) -> Self {
-        Self { admin, options, deadline: deadline(&options.connection, options.wait) }
+        Self { admin, options, waiting: Waiting::new(&options.connection).quick() }
     }
 
     fn comment(&self) -> String {
@@ -143,7 +134,7 @@ impl<'a> Changer<'a> {
         io: &mut Io,
     ) -> Result<(), Failure> {
         wanted.etag = self.options.etag.clone().unwrap_or(wanted.etag);
-        let (mut first_plan, mut pause) = (None, POLL_INTERVAL);
+        let (mut first_plan, mut pause) = (None, RETRY_INTERVAL_MIN);
         loop {
             let request = v1::UpdateNamespaceRequest {
                 namespace: Some(wanted.clone()),
@@ -157,17 +148,17 @@ impl<'a> Changer<'a> {
             };
             let reply = match self.admin.update_namespace(request).await {
                 Err(error) if self.options.wait && error.reason() == Some("POLICY_BUSY") => {
-                    if self.deadline <= Instant::now() {
+                    if self.waiting.time_left().is_zero() {
                         return Err(Failure::Unreachable(error.to_string()));
                     }
-                    if pause == POLL_INTERVAL {
+                    if pause == RETRY_INTERVAL_MIN {
                         writeln!(io.err, "waiting: {}", printable(&error.to_string()))?;
                     }
                     // A change that another operator makes during the wait is not overwritten.
                     if wanted.etag.is_empty() {
                         wanted.etag = self.admin.get_namespace(&wanted.name).await?.etag;
                     }
-                    tokio::time::sleep_until(self.deadline.min(Instant::now() + pause)).await;
+                    tokio::time::sleep(pause.min(self.waiting.time_left())).await;
                     pause = RETRY_INTERVAL_MAX.min(pause * 2);
                     continue;
                 }
@@ -309,7 +300,7 @@ impl<'a> Changer<'a> {
         if !self.options.wait {
             return Ok(());
         }
-        let status = status_when(self.admin, name, self.deadline, &condition).await?;
+        let status = status_when(self.admin, name, &self.waiting, &condition).await?;
         if condition(&status) { Ok(()) } else { Err(unfinished(name, &status)) }
     }
 }

@@ -6,7 +6,9 @@ use tombolo_client::Client;
 use tombolo_core::level;
 
 use super::{change, show};
-use crate::{connection::Connection, exit::Failure, io::Io, sink::STATE_NAMESPACE};
+use crate::{
+    connection::Connection, ctl::waiting::Waiting, exit::Failure, io::Io, sink::STATE_NAMESPACE,
+};
 
 /// The time for the search for sinks.
 const SINKS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -18,8 +20,9 @@ pub(super) async fn report(
     waits: bool,
     io: &mut Io,
 ) -> Result<(), Failure> {
-    let deadline = change::deadline(connection, waits);
-    let mut status = change::status_when(&client.admin(), name, deadline, |it| it.finished).await?;
+    let (admin, waiting) = (client.admin(), Waiting::new(connection).quick());
+    let mut status =
+        change::status_when(&admin, name, &waiting, |it| !waits || it.finished).await?;
     if let Some(namespace) = status.namespace.as_ref().filter(|_| !status.not_confirmed.is_empty())
     {
         status.not_confirmed.extend(unsealed_positions(client, &namespace.name).await);
