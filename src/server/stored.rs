@@ -246,7 +246,8 @@ impl Iterator for Records {
     fn next(&mut self) -> Option<Self::Item> {
         while self.page.is_empty() {
             let range = self.unread.take()?;
-            match self.shard.scan(self.namespace, &range, PAGE_KEYS, PAGE_BYTES) {
+            let pinned = self.shard.pin_records(self.namespace);
+            match pinned.and_then(|it| it.scan(&range, PAGE_KEYS, PAGE_BYTES)) {
                 Ok(page) => {
                     self.page = page.records.into();
                     self.page.retain(|(key, _)| owns(self.position, self.rule, key));

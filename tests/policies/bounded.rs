@@ -7,7 +7,7 @@ use tombolo_client::Value;
 use tombolo_demo::network::Partition;
 use tombolo_proto::v1::{self as pb, kv_service_client::KvServiceClient, operation::Action};
 use tombolo_testing::{
-    TIMEOUT, no_cleanup, wait_until,
+    TIMEOUT, no_cleanup, tombolo, wait_until,
     world::{World, held_by, held_by_all, reason, with_home},
 };
 use tonic::{Request, Status};
@@ -348,7 +348,7 @@ async fn a_restock_needs_only_the_senior_holders_and_shows_no_marks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pending_duplicate_is_explained_and_is_not_restored() {
-    let world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
+    let mut world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
     world.cluster.wait_for_newest_level().await;
     world.create(NAME, pb::Rule::Bounded, held_by_all()).await;
     world.create("copy", pb::Rule::Bounded, held_by_all()).await;
@@ -370,5 +370,11 @@ async fn a_pending_duplicate_is_explained_and_is_not_restored() {
     let refusal = mutate(&world, "eu", Action::CounterAdd(-1), None, TIMEOUT).await;
     let refusal = refusal.expect_err("us may have executed the same requests");
     assert!(refusal.message().contains("restocks in this region wait for us;"), "{refusal}");
+
+    let online = world.cluster.command("us", "dump - -n stock").await.succeeds();
+    let node = world.cluster.node("us");
+    node.stop().await;
+    let offline = tombolo("dump - -n stock --data-dir").arg(&node.config.data_dir).await.succeeds();
+    assert!(offline.contains("20") && offline == online, "{offline}{online}");
     world.stop().await;
 }
