@@ -32,7 +32,6 @@ mod leader_search;
 mod links;
 mod metrics;
 mod puller;
-mod rate_limiter;
 mod receive_budget;
 mod relay;
 mod repair;

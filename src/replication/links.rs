@@ -9,6 +9,7 @@ use tombolo_control::Control;
 use tombolo_core::{MemberState, RegionId};
 use tombolo_net::Security;
 use tombolo_shard::{Shard, catalog::Region};
+use tombolo_tasks::RateLimiter;
 use tombolo_trace::Tracer;
 
 use crate::{
@@ -16,7 +17,6 @@ use crate::{
     config::ReplicationConfig,
     folding,
     puller::Puller,
-    rate_limiter::RateLimiter,
     relay::Paths,
     repair::{RepairLocks, RepairSlots, comparer::Comparer},
     seed::{Copies, SeedSources},

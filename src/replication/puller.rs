@@ -33,6 +33,7 @@ use tombolo_core::{
     Actor, NamespaceId, catalog::Namespace, command::LinkSetting, policy::Schedule,
 };
 use tombolo_shard::{Consistency, Shard, ShardError, catalog::Region};
+use tombolo_tasks::RateLimiter;
 use tombolo_trace::Tracer;
 use tonic::Status;
 
@@ -41,7 +42,6 @@ use crate::{
     config::{CONNECT_TIMEOUT, ReplicationConfig},
     gate::Gate,
     leader_search::LeaderSearch,
-    rate_limiter::RateLimiter,
     relay::Paths,
     repair::{
         RepairLocks, RepairSlots,

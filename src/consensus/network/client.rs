@@ -31,7 +31,7 @@ use tombolo_net::{ChannelConfig, ChannelError, ChannelSecurity};
 use tombolo_proto::internal::v1 as pb;
 use tombolo_proto::internal::v1::raft_service_client::RaftServiceClient;
 use tombolo_raftlog::Group;
-use tombolo_tasks::Tasks;
+use tombolo_tasks::{RateLimiter, Tasks};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -44,7 +44,6 @@ use crate::network::appends::{
 use crate::network::faults::Faults;
 use crate::network::heartbeats::Unanswered;
 use crate::network::identity::{Identities, was_removed};
-use crate::network::rate::RateLimit;
 use crate::network::snapshot::TRANSFERS_MAX;
 use crate::network::votes::{VoteProtocol, VoteStream};
 use crate::snapshot::SnapshotData;
@@ -97,7 +96,8 @@ pub(crate) struct Transport {
     pub(crate) timeouts: Timeouts,
     /// Limits the number of snapshots that are sent at the same time.
     pub(crate) snapshots: Arc<tokio::sync::Semaphore>,
-    pub(super) snapshot_rate: RateLimit,
+    pub(super) snapshot_limiter: RateLimiter,
+    pub(super) snapshot_bytes_per_second: u64,
     pub(crate) appends_sent: AppendsSent,
     pub(crate) tasks: Tasks,
     failures: Failures,
@@ -125,7 +125,8 @@ impl Transport {
             faults,
             timeouts,
             snapshots: Arc::new(tokio::sync::Semaphore::new(TRANSFERS_MAX)),
-            snapshot_rate: RateLimit::new(snapshot_bytes_per_second),
+            snapshot_limiter: RateLimiter::default(),
+            snapshot_bytes_per_second,
             appends_sent: AppendsSent::default(),
             tasks,
             failures,

@@ -16,7 +16,6 @@ pub(crate) mod client;
 pub(crate) mod faults;
 mod heartbeats;
 pub(crate) mod identity;
-mod rate;
 pub(crate) mod server;
 pub(crate) mod snapshot;
 mod votes;

@@ -253,8 +253,8 @@ impl Transport {
             if !self.faults.count_chunk() {
                 return Err(network("the transfer was interrupted"));
             }
-            let interval = self.timeouts.chunk / 3;
-            keep_alive(&chunks, number, interval, self.snapshot_rate.wait(bytes)).await;
+            let pause = self.snapshot_limiter.pace(bytes, self.snapshot_bytes_per_second);
+            keep_alive(&chunks, number, self.timeouts.chunk / 3, pause).await;
             number += 1;
         }
     }

@@ -29,7 +29,7 @@ use tombolo_core::{
 use tombolo_proto::internal::v1 as pb;
 use tombolo_shard::{Shard, ShardError, catalog::Region};
 use tombolo_storage::ShardStore;
-use tombolo_tasks::spawn_low_priority;
+use tombolo_tasks::{RateLimiter, spawn_low_priority};
 use tonic::{Code, Status};
 
 pub(super) use self::comparison::Comparison;
@@ -43,7 +43,6 @@ use crate::{
     config::{CONNECT_TIMEOUT, MERGE_TIMEOUT, ReplicationConfig},
     gate::{Closed, Gate, Payload},
     leader_search::leader_hint,
-    rate_limiter::RateLimiter,
     status::{LinkKey, LinkStatuses},
     wire,
 };

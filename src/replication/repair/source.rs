@@ -19,7 +19,7 @@ use tombolo_core::{
 };
 use tombolo_proto::internal::v1 as pb;
 use tombolo_storage::{NamespaceSnapshot, StorageError};
-use tombolo_tasks::spawn_low_priority;
+use tombolo_tasks::{RateLimiter, spawn_low_priority};
 use tonic::{Status, Streaming};
 
 use super::{
@@ -29,7 +29,6 @@ use crate::{
     awaited::Awaited,
     config::{HEARTBEAT_INTERVAL, MERGE_BYTES_MAX, REPAIR_STALL_TIMEOUT},
     gate::{Closed, Gate, Payload, Side},
-    rate_limiter::RateLimiter,
     wire,
 };
 

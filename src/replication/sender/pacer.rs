@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tombolo_core::{Actor, Change, VersionVector, policy::Schedule};
+use tombolo_tasks::RateLimiter;
 
-use crate::{config::FRONTIER_INTERVAL, rate_limiter::RateLimiter};
+use crate::config::FRONTIER_INTERVAL;
 
 /// Whether a schedule may hold changes back.
 pub(crate) const fn is_paced(schedule: Schedule) -> bool {

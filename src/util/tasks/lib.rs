@@ -41,6 +41,7 @@ mod panics;
 mod passes;
 mod priority;
 mod rate;
+mod rate_limiter;
 mod record;
 mod tasks;
 mod thread_safe;
@@ -53,6 +54,7 @@ pub use priority::{
     Pace, lower_priority, run_at_lowest_priority, spawn_low_priority, start_maintenance_threads,
 };
 pub use rate::time_at_rate;
+pub use rate_limiter::RateLimiter;
 pub use record::TaskReport;
 pub use tasks::Tasks;
 pub use worker::{Pass, Worker};

@@ -1,17 +1,20 @@
-//! Limits the rate at which a node pulls from a peer region.
+//! Limits the rate of transfers: links, repairs and snapshots.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Shared by everything on a node that pulls from one region.
+/// How far [`RateLimiter::pace`] lets a transfer get ahead, so that reading its next part does not lower the rate.
+const BURST: Duration = Duration::from_millis(50);
+
+/// Shared by the transfers that have one limit. Each call names the limit, because it may change.
 #[derive(Debug)]
-pub(crate) struct RateLimiter {
+pub struct RateLimiter {
     debt: Mutex<Debt>,
 }
 
-/// The bytes received in excess of the limit.
+/// The bytes transferred in excess of the limit.
 #[derive(Debug)]
 struct Debt {
     bytes: f64,
@@ -25,21 +28,29 @@ impl Default for RateLimiter {
 }
 
 impl RateLimiter {
-    /// How long to pause before the next read, if at all. A limit of 0 means unlimited, and clears
+    /// How long to pause before the next transfer, if at all. A limit of 0 means unlimited, and clears
     /// the debt.
-    pub(crate) fn delay(&self, bytes_per_second: u64) -> Option<Duration> {
+    pub fn delay(&self, bytes_per_second: u64) -> Option<Duration> {
         let mut debt = self.debt.lock();
         debt.pay_down(bytes_per_second);
         let seconds = debt.bytes / to_f64(bytes_per_second);
         (debt.bytes > 0.0).then(|| Duration::from_secs_f64(seconds.min(86_400.0)))
     }
 
-    /// Records that `bytes` were received.
-    pub(crate) fn record(&self, bytes: u64, bytes_per_second: u64) {
+    /// Records that `bytes` were transferred.
+    pub fn record(&self, bytes: u64, bytes_per_second: u64) {
         let mut debt = self.debt.lock();
         debt.pay_down(bytes_per_second);
         if bytes_per_second > 0 {
             debt.bytes += to_f64(bytes);
+        }
+    }
+
+    /// Records `bytes`, and waits for as long as they take, after those of earlier callers.
+    pub async fn pace(&self, bytes: u64, bytes_per_second: u64) {
+        self.record(bytes, bytes_per_second);
+        if let Some(pause) = self.delay(bytes_per_second).and_then(|it| it.checked_sub(BURST)) {
+            tokio::time::sleep(pause).await;
         }
     }
 }
@@ -73,6 +84,20 @@ mod tests {
         assert_eq!(limiter.delay(1000), Some(Duration::from_secs(1)));
         tokio::time::advance(Duration::from_millis(600)).await;
         assert_eq!(limiter.delay(1000), Some(Duration::from_millis(400)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn transfers_take_turns_and_cannot_save_up_time() {
+        let limiter = RateLimiter::default();
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        let begun = Instant::now();
+        let transfer = async || {
+            for _ in 0..10 {
+                limiter.pace(500, 1000).await;
+            }
+            (begun.elapsed() + BURST).as_millis()
+        };
+        assert_eq!(tokio::join!(transfer(), transfer()), (9500, 10_000));
     }
 
     #[tokio::test(start_paused = true)]
