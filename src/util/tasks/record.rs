@@ -18,7 +18,6 @@ const FAILING_TIME: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskReport {
     pub name: &'static str,
-    pub passes: u64,
     /// Since one of its loops last ended a pass.
     pub last_pass: Option<Duration>,
     /// Since the oldest pass in progress began.
@@ -140,7 +139,6 @@ impl Record {
         let last_error = failing.map(|it| &it.last).or(self.last_error.as_ref());
         TaskReport {
             name: self.name,
-            passes: self.passes,
             last_pass: self.last_pass.map(|at| at.elapsed()),
             running: self.loops.values().filter_map(|it| Some(it.pass?.0.elapsed())).max(),
             last_error: last_error.map(|(text, at)| (text.clone(), at.elapsed())),

@@ -12,7 +12,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::{sync::watch, time::sleep};
+use tokio::{sync::watch, task::coop::consume_budget, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -107,7 +107,7 @@ impl Worker {
         let pause = self.pause;
         let paused = async {
             match pause {
-                Some(Duration::ZERO) => {}
+                Some(Duration::ZERO) => consume_budget().await,
                 Some(pause) => sleep(pause).await,
                 None => pending().await,
             }

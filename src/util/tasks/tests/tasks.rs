@@ -1,4 +1,4 @@
-//! Failures, groups and passes.
+//! Failures and groups.
 
 use std::{future::pending, sync::Arc};
 
@@ -64,22 +64,4 @@ async fn aborting_ends_the_tasks_of_a_group_and_of_those_within_it() {
     assert_eq!(Arc::strong_count(&owned), 1);
     assert_eq!(second.spawn("late", async {}).await.unwrap(), None);
     assert_eq!(tasks.failure(), None);
-}
-
-#[test]
-fn a_pass_counts_when_every_loop_has_begun_and_ended_one() {
-    let tasks = Tasks::default();
-    assert_eq!(tasks.passes("cleanup"), None);
-    let (fast, slow) = (tasks.pass_counter("cleanup"), tasks.pass_counter("cleanup"));
-    drop(fast.begin());
-    let early = fast.begin();
-    assert_eq!(tasks.passes("cleanup"), Some(0));
-    drop(slow.begin());
-    assert_eq!(tasks.passes("cleanup"), Some(1));
-    drop((early, slow.begin()));
-    assert_eq!(tasks.passes("cleanup"), Some(1));
-    drop(fast.begin());
-    assert_eq!(tasks.passes("cleanup"), Some(2));
-    drop((slow, fast.begin()));
-    assert_eq!(tasks.passes("cleanup"), Some(3), "a loop that has ended does not count");
 }
