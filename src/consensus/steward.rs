@@ -25,6 +25,7 @@ use tokio::time::{Instant, timeout};
 use tombolo_core::roster::Roster;
 use tombolo_core::{NodeId, ShardId};
 use tombolo_sabotage::Bug;
+use tombolo_tasks::Failure;
 
 use crate::ask_leader::{Leaders, NoAnswer};
 use crate::balance::{FitNodes, hand_over};
@@ -130,17 +131,21 @@ struct Joining {
 impl Steward {
     /// Runs until the group stops.
     pub(crate) async fn run(self) {
-        let (mut leadership, mut rosters) = (self.group.leadership(), self.leaders.roster.clone());
-        let mut seen = Joining::default();
-        loop {
+        let (mut leadership, mut seen) = (self.group.leadership(), Joining::default());
+        let worker = self.group.tasks().worker("Raft members");
+        let mut worker = worker.waking_on(self.leaders.roster.clone());
+        while let Some(mut pass) = worker.next_pass().await {
             if !leadership.borrow().is_leader {
                 seen = Joining::default();
                 self.group.set_change(Change::default());
-                if leadership.wait_for(|it| it.is_leader).await.is_err() {
-                    return;
+                pass.pause_for(Duration::ZERO);
+                drop(pass);
+                match leadership.wait_for(|it| it.is_leader).await {
+                    Ok(_) => continue,
+                    Err(_) => return,
                 }
             }
-            let roster = rosters.borrow_and_update().clone();
+            let roster = self.leaders.roster.borrow().clone();
             let done = timeout(STEP_TIMEOUT, self.step(&roster, &mut seen)).await;
             let done = done.unwrap_or(Err(Wait::NoMajority));
             if !matches!(done, Err(Wait::CaughtUp(_) | Wait::OldRoster)) {
@@ -151,14 +156,15 @@ impl Steward {
                 waits_for: done.as_ref().err().map(Wait::to_string),
                 copies: std::mem::take(&mut seen.copies),
             });
-            let pause = match done {
+            if let Err(Wait::Failed(error)) = &done {
+                let failure = Failure::new(error).expected_if(!self.group.has_quorum(SILENCE_MAX));
+                pass.check_in(self.group.shard(), "change the members", Err::<(), _>(failure));
+            }
+            pass.pause_for(match done {
                 Ok(false) => IDLE_PAUSE,
                 Ok(true) => STEP_PAUSE,
                 Err(_) => WAIT_PAUSE,
-            };
-            if let Ok(Err(_)) = timeout(pause, rosters.changed()).await {
-                return;
-            }
+            });
         }
     }
 

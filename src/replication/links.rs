@@ -104,13 +104,14 @@ impl Links {
         let (config, repair_slots) = (self.config.clone(), self.repair_slots.clone());
         let (limiters, tracer) = (Arc::clone(&self.rate_limiters), self.tracer.clone());
         async move {
-            let mut leadership = shard.group().leadership();
-            let mut regions = shard.topology().watch_regions();
-            let mut members = shard.store().watch_members();
+            let leadership = shard.group().leadership();
+            let worker = control.shards.tasks().worker("links").waking_on(leadership.clone());
+            let worker = worker.waking_on(shard.topology().watch_regions());
+            let mut worker =
+                worker.waking_on(shard.store().watch_members()).until(shutdown.clone());
             loop {
-                leadership.borrow_and_update();
-                let current_regions = regions.borrow_and_update().clone();
-                let current_members = members.borrow_and_update().clone();
+                let current_regions = shard.topology().regions();
+                let current_members = shard.store().members();
                 let stop = shutdown.child_token();
                 let pullers = control.shards.tasks().group();
                 // Read only once: the loop below notices any later change.
@@ -169,12 +170,8 @@ impl Links {
                         && shard.store().members() == current_members
                 };
                 while shard.is_leader() == was_leader && (!was_leader || is_unchanged()) {
-                    // Cancellation safe: every branch only waits.
-                    tokio::select! {
-                        () = shutdown.cancelled() => break,
-                        changed = leadership.changed() => if changed.is_err() { break },
-                        changed = regions.changed() => if changed.is_err() { break },
-                        changed = members.changed() => if changed.is_err() { break },
+                    if worker.next_pass().await.is_none() {
+                        break;
                     }
                 }
                 let lost_leadership = !shard.is_leader() || shutdown.is_cancelled();

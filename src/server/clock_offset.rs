@@ -8,15 +8,11 @@
 //! * Without the variable there is no offset. With it, the node logs a warning at start.
 //! * An unreadable file is an error at start; later, the last offset stays in force.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::{Context, bail};
-use tokio_util::sync::CancellationToken;
 use tombolo_shard::Clock;
+use tombolo_tasks::{Failure, Worker};
 
 use crate::config::Config;
 
@@ -65,32 +61,16 @@ impl OffsetFile {
         }
     }
 
-    /// Moves `clock` whenever the file changes, until `shutdown` fires.
-    pub(crate) async fn follow(
-        self,
-        clock: Arc<Clock>,
-        mut current_ms: i64,
-        shutdown: CancellationToken,
-    ) {
-        let mut ticks = tokio::time::interval(INTERVAL);
-        let mut is_readable = true;
-        while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
+    /// Moves `clock` whenever the file changes.
+    pub(crate) async fn follow(self, clock: Arc<Clock>, mut current_ms: i64, worker: Worker) {
+        let mut worker = worker.every(INTERVAL);
+        while let Some(pass) = worker.next_pass().await {
             // Blocks only briefly: the file has a few bytes.
-            match self.read() {
-                Ok(offset_ms) => {
-                    is_readable = true;
-                    if offset_ms != current_ms {
-                        tracing::warn!(offset_ms, "{VARIABLE} moved the wall clock");
-                        current_ms = offset_ms;
-                        clock.set_offset_ms(offset_ms);
-                    }
-                }
-                Err(error) if is_readable => {
-                    is_readable = false;
-                    let file = Path::display(&self.path);
-                    tracing::error!(%file, %error, current_ms, "cannot read the clock offset");
-                }
-                Err(_) => {}
+            let read = pass.check("read the clock offset", self.read().map_err(Failure::new));
+            if let Some(offset_ms) = read.filter(|&it| it != current_ms) {
+                tracing::warn!(offset_ms, "{VARIABLE} moved the wall clock");
+                current_ms = offset_ms;
+                clock.set_offset_ms(offset_ms);
             }
         }
     }
@@ -112,6 +92,7 @@ fn parse(text: &str) -> anyhow::Result<i64> {
 mod tests {
     use std::fs;
 
+    use tokio_util::sync::CancellationToken;
     use tombolo_core::NodeId;
 
     use super::*;
@@ -135,7 +116,8 @@ mod tests {
         let clock = Arc::new(Clock::new(NodeId(1), 1, Duration::from_millis(500)));
         let machine_us = clock.wall_us();
         let shutdown = CancellationToken::new();
-        let task = tokio::spawn(file.follow(Arc::clone(&clock), 0, shutdown.clone()));
+        let worker = tombolo_tasks::Tasks::default().worker("clock offset").until(shutdown.clone());
+        let task = tokio::spawn(file.follow(Arc::clone(&clock), 0, worker));
         let wait_for_offset = async |hours: u64| {
             while clock.wall_us().abs_diff(machine_us) / 3_600_000_000 != hours {
                 tokio::time::sleep(Duration::from_millis(10)).await;

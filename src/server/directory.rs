@@ -6,15 +6,15 @@
 //! * The Raft log and the data store record the same directory id, so that neither can be replaced
 //!   alone.
 
-use std::{fs, path::Path, sync::Arc, time::Duration};
+use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context, bail};
-use tokio_util::sync::CancellationToken;
 use tombolo_core::{ShardId, roster::Roster};
 use tombolo_encryption::Keyring;
 use tombolo_raftlog::{Identity, RaftLog};
 use tombolo_shard::{Headroom, Role, catalog::Topology};
 use tombolo_storage::{ShardStore, StorageError, Store};
+use tombolo_tasks::{Failure, Worker};
 
 use crate::{assignment, config::Config, copies::CopyRetention, plaintext};
 
@@ -219,16 +219,13 @@ fn compare_identity(config: &Config, found: &Identity) -> anyhow::Result<()> {
 }
 
 /// Measures the free disk space. Writes are refused if it is too low.
-pub(crate) fn measure_free_space(store: &Store, headroom: &Headroom) {
-    match rustix::fs::statvfs(store.dir()) {
-        Ok(disk) => {
-            // Like `df`, without the blocks that are reserved for other users.
-            let usable = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail);
-            headroom.observe_size(usable.saturating_mul(disk.f_frsize));
-            headroom.observe(disk.f_bavail.saturating_mul(disk.f_frsize));
-        }
-        Err(error) => tracing::warn!(%error, "cannot read the free disk space"),
-    }
+pub(crate) fn measure_free_space(store: &Store, headroom: &Headroom) -> io::Result<()> {
+    let disk = rustix::fs::statvfs(store.dir())?;
+    // Like `df`, without the blocks that are reserved for other users.
+    let usable = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail);
+    headroom.observe_size(usable.saturating_mul(disk.f_frsize));
+    headroom.observe(disk.f_bavail.saturating_mul(disk.f_frsize));
+    Ok(())
 }
 
 /// Periodically measures the free disk space, and removes copies of old data that are no longer
@@ -237,18 +234,14 @@ pub(crate) async fn watch_disk(
     store: Store,
     headroom: Arc<Headroom>,
     copies: CopyRetention,
-    passes: tombolo_tasks::PassCounter,
-    shutdown: CancellationToken,
+    worker: Worker,
 ) {
-    let mut ticks = tokio::time::interval(DISK_INTERVAL);
+    let mut worker = worker.every(DISK_INTERVAL);
     let mut tick_numbers = (0..KEPT_COPIES_LOG_TICKS).cycle();
-    while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
-        let _pass = passes.begin();
+    while let Some(pass) = worker.next_pass().await {
         let (copies, logs_kept) = (copies.clone(), tick_numbers.next() == Some(0));
-        let result = tombolo_tasks::blocking(move || copies.apply(logs_kept)).await;
-        if let Err(error) = result {
-            tracing::warn!(%error, "cannot check or remove the copies of this node's old data");
-        }
-        measure_free_space(&store, &headroom);
+        let applied = tombolo_tasks::blocking(move || copies.apply(logs_kept)).await;
+        pass.check("check or remove the copies of old data", applied.map_err(Failure::new));
+        pass.check("read the free disk space", measure_free_space(&store, &headroom));
     }
 }

@@ -315,9 +315,9 @@ impl Node {
         }
     }
 
-    /// The completed passes of a periodic task: `cleanup`, `request cleanup`, `membership`,
-    /// `policies`, `drops`, `renewal` or `disk`. Once the number has risen by two, a whole pass over all shards has begun
-    /// and ended after this call. It is 0 until the task has started, and for any other name.
+    /// The completed passes of a periodic task, by its name in `ctl tasks`. Once the number has risen by
+    /// two, a whole pass over all shards has begun and ended after this call. It is 0 until the task has
+    /// started, and for any other name.
     pub fn passes(&self, task: &str) -> u64 {
         self.tasks.passes(task).unwrap_or(0)
     }

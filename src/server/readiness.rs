@@ -14,14 +14,13 @@ use std::{
     time::Duration,
 };
 
-use tokio_util::sync::CancellationToken;
 use tombolo_consensus::{Group, NotReadyReason};
 use tombolo_core::roster::Roster;
 use tombolo_core::{NodeId, ShardId};
 use tombolo_raftlog::RaftLog;
 use tombolo_service::http::Checks;
 use tombolo_shard::{Role, Shard, Shards};
-use tombolo_tasks::Tasks;
+use tombolo_tasks::{Tasks, Worker};
 
 /// How often the gRPC health service is updated.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
@@ -180,11 +179,10 @@ fn check_groups(groups: &[Group], timeout: Duration) -> Result<(), String> {
 pub(crate) async fn report_health(
     mut reporter: tonic_health::server::HealthReporter,
     checks: Arc<Checks>,
-    shutdown: CancellationToken,
+    worker: Worker,
 ) {
-    let mut was_ready = false;
-    let mut ticks = tokio::time::interval(HEALTH_INTERVAL);
-    while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
+    let (mut worker, mut was_ready) = (worker.every(HEALTH_INTERVAL), false);
+    while let Some(_pass) = worker.next_pass().await {
         let is_ready = checks.is_ready();
         if std::mem::replace(&mut was_ready, is_ready) && is_ready {
             continue;

@@ -12,9 +12,9 @@ use std::{
 
 use anyhow::bail;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use tombolo_core::{NodeId, ShardId, roster::Roster};
 use tombolo_sabotage::Bug;
+use tombolo_tasks::{Failure, Worker};
 
 use crate::{assignment::write_durably, config::Config, directory::Directory};
 
@@ -74,30 +74,35 @@ fn read(file: &Path) -> Option<Roster> {
     None
 }
 
-/// Writes each roster that this node applies to the file in `dir`, from `first_version` on, until
-/// `stop` fires.
+/// Writes each roster that this node applies to the file in `dir`, from `first_version` on.
 pub(crate) async fn maintain(
     dir: PathBuf,
-    mut applied: watch::Receiver<Arc<Roster>>,
+    applied: watch::Receiver<Arc<Roster>>,
     first_version: u64,
-    stop: CancellationToken,
+    worker: Worker,
 ) {
-    let mut next_version = first_version.max(1);
-    loop {
-        let roster = applied.borrow_and_update().clone();
-        if next_version <= roster.version {
-            let (dir, bytes) = (dir.clone(), roster.to_bytes());
-            match tombolo_tasks::blocking(move || write_durably(&dir, FILE, bytes)).await {
-                Ok(()) => next_version = roster.version + 1,
-                Err(error) => tracing::warn!("{error:#}"),
-            }
-        }
-        // Cancellation safe: every branch only waits.
-        tokio::select! {
-            biased;
-            changed = applied.changed() => if changed.is_err() { return },
-            () = stop.cancelled() => return,
-            () = tokio::time::sleep(RETRY_INTERVAL), if next_version <= roster.version => {}
+    let (mut worker, mut next_version) = (worker.waking_on(applied.clone()), first_version.max(1));
+    while let Some(mut pass) = worker.next_pass().await {
+        let stored = store(&dir, &applied, &mut next_version).await;
+        if pass.check("store the roster", stored.map_err(|it| Failure::of(&*it))).is_none() {
+            pass.pause_for(RETRY_INTERVAL);
         }
     }
+    if let Err(error) = store(&dir, &applied, &mut next_version).await {
+        tracing::warn!("{error:#}");
+    }
+}
+
+async fn store(
+    dir: &Path,
+    applied: &watch::Receiver<Arc<Roster>>,
+    next_version: &mut u64,
+) -> anyhow::Result<()> {
+    let roster = applied.borrow().clone();
+    if *next_version <= roster.version {
+        let (dir, bytes) = (dir.to_owned(), roster.to_bytes());
+        tombolo_tasks::blocking(move || write_durably(&dir, FILE, bytes)).await?;
+        *next_version = roster.version + 1;
+    }
+    Ok(())
 }

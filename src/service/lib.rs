@@ -21,6 +21,7 @@ mod api;
 mod backend;
 mod config;
 mod edge;
+mod failure;
 mod holders;
 pub mod http;
 pub mod metrics;
@@ -57,8 +58,8 @@ pub use holders::{RegionCalls, api::HolderApi, lease::keep_leases, marks::copy_m
 pub use metrics::encryption::EncryptionMetrics;
 pub use metrics_tls::TlsMetrics;
 pub use nodes::{
-    Nodes, api::NodeApi, peer_monitor::PeerMonitor, protection::ProtectionReporter,
-    start_check::check_start,
+    Nodes, allocate::place_shards, api::NodeApi, peer_monitor::PeerMonitor,
+    protection::ProtectionReporter, splits::finish_splits, start_check::check_start,
 };
 pub use questions::QuestionApi;
 pub use router::{ClientRouter, ClientService, for_client_port, for_raft_port};

@@ -2,7 +2,7 @@
 //!
 //! The log targets are those under `edge`, which operators name in filters and queries.
 
-mod allocate;
+pub(crate) mod allocate;
 pub(crate) mod api;
 mod encryption;
 pub(crate) mod facts;
@@ -10,7 +10,7 @@ mod keys;
 pub(crate) mod peer_monitor;
 pub(crate) mod protection;
 mod roster;
-mod splits;
+pub(crate) mod splits;
 pub(crate) mod start_check;
 mod statuses;
 

@@ -16,7 +16,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering},
+    sync::atomic::{AtomicI64, AtomicU64, Ordering},
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
@@ -44,7 +44,6 @@ const CORRECTED_AFTER: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct Clock {
     node: NodeId,
-    node_count: AtomicUsize,
     bound_ms: u64,
     /// The origin of the monotonic clock.
     started_at: Instant,
@@ -60,6 +59,7 @@ pub struct Clock {
 #[derive(Debug)]
 struct Comparison {
     guard: ClockGuard,
+    node_count: usize,
     peers: BTreeMap<NodeId, PeerClock>,
     non_voters: BTreeSet<NodeId>,
     /// Relative to this node's clock, which is included.
@@ -69,6 +69,13 @@ struct Comparison {
     median_us: i64,
     /// The reading that was compared; `None` if there are new samples.
     reading: Option<Reading>,
+}
+
+impl Comparison {
+    /// The number of nodes of which a majority is needed: all but the non-voters that are not heard.
+    fn counted_nodes(&self, is_heard: impl Fn(NodeId) -> bool) -> usize {
+        self.node_count.saturating_sub(self.non_voters.iter().filter(|&&it| !is_heard(it)).count())
+    }
 }
 
 /// A reading of the monotonic clock and the wall clock.
@@ -133,7 +140,7 @@ impl Clock {
     /// Forgets the clocks of nodes that are no longer in the region.
     pub(crate) fn set_nodes(&self, nodes: &BTreeSet<NodeId>) {
         let mut comparison = self.comparison.lock();
-        self.node_count.store(nodes.len(), Ordering::Relaxed);
+        comparison.node_count = nodes.len();
         comparison.peers.retain(|node, _| nodes.contains(node));
         comparison.non_voters.retain(|node| nodes.contains(node));
     }
@@ -147,19 +154,25 @@ impl Clock {
         }
     }
 
+    /// Whether this node and `others` are a majority, by the rule for clocks.
+    pub fn is_majority_with(&self, others: &BTreeSet<NodeId>) -> bool {
+        let is_heard = |node| node == self.node || others.contains(&node);
+        self.comparison.lock().counted_nodes(is_heard) < 2 * (others.len() + 1)
+    }
+
     /// The clock of `node`, one of `node_count` nodes of its region. Clocks may differ by
     /// `offset_max`.
     pub fn new(node: NodeId, node_count: usize, offset_max: Duration) -> Self {
         let bound_us = u64::try_from(offset_max.as_micros()).unwrap_or(u64::MAX);
         let clock = Self {
             node,
-            node_count: AtomicUsize::new(node_count),
             bound_ms: bound_us.div_ceil(1000),
             started_at: Instant::now(),
             injected_ms: AtomicI64::new(0),
             hybrid: Mutex::new(HybridClock::default()),
             comparison: Mutex::new(Comparison {
                 guard: ClockGuard::new(bound_us),
+                node_count,
                 peers: BTreeMap::new(),
                 non_voters: BTreeSet::new(),
                 offsets: BTreeMap::new(),
@@ -371,8 +384,7 @@ impl Clock {
         });
         let own = ClockOffset { offset_us: 0, uncertainty_us: reading.slack_us };
         comparison.offsets = peers.chain([(self.node, own)]).collect();
-        let silent = comparison.non_voters.iter().filter(|it| !comparison.offsets.contains_key(it));
-        let node_count = self.node_count.load(Ordering::Relaxed).saturating_sub(silent.count());
+        let node_count = comparison.counted_nodes(|node| comparison.offsets.contains_key(&node));
         let states = comparison.guard.classify(node_count, &comparison.offsets);
         comparison.median_us = median_us(&comparison.offsets, &states).unwrap_or(0);
         let previous = std::mem::replace(&mut comparison.states, states);
@@ -474,6 +486,8 @@ mod tests {
             }
             clock.set_non_voters(non_voters.iter().copied().map(NodeId).collect());
             assert_eq!(clock.state(), expected, "{nodes} {non_voters:?} {sampled:?}");
+            let heard = sampled.iter().copied().map(NodeId).collect();
+            assert_eq!(clock.is_majority_with(&heard), expected != ClockState::Unknown);
         }
     }
 

@@ -23,7 +23,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{FutureExt as _, future::join_all};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     Command, Dot, HybridTime, MemberState, Members, NamespaceId, RegionId, RequestId, Rule,
@@ -35,6 +35,7 @@ use tombolo_core::{
     ledger::LedgerPosition,
 };
 use tombolo_storage::StorageError;
+use tombolo_tasks::Pass;
 
 pub(crate) use self::state::Cleanup;
 use self::{kept::Blocked, late::LateLimit, state::Progress};
@@ -98,6 +99,20 @@ impl Garbage {
             Self::Ledger => "ledger",
             Self::RequestResults => "request_results",
             Self::Changes => "changes",
+        }
+    }
+
+    /// The step in `ctl tasks`.
+    const fn step(self) -> &'static str {
+        match self {
+            Self::ExpiredValues => "delete expired values",
+            Self::OverdueConflicts => "settle overdue conflicts",
+            Self::DeletedNamespaces => "remove deleted namespaces",
+            Self::LateWrites => "keep late writes",
+            Self::Tombstones => "collect tombstones",
+            Self::Ledger => "prune the ledger",
+            Self::RequestResults => "prune the results of requests",
+            Self::Changes => "trim the change log",
         }
     }
 }
@@ -164,7 +179,7 @@ impl Collector {
             let (shards, config, stop) =
                 (self.shards.clone(), self.config.clone(), shutdown.clone());
             self.shards.spawn_in_each_replica("cleanup", &shutdown, move |shard| {
-                let worker = Worker {
+                let cleaner = Cleaner {
                     shards: shards.clone(),
                     ages: repeats::Ages::default(),
                     progress: shards.cleanup.progress_of(kind, shard.id()),
@@ -172,7 +187,7 @@ impl Collector {
                     kind,
                     config: config.clone(),
                 };
-                stop.clone().run_until_cancelled_owned(worker.run()).map(drop)
+                stop.clone().run_until_cancelled_owned(cleaner.run()).map(drop)
             });
         }
         // Cancellation safe: whatever is not removed now is found again.
@@ -195,7 +210,7 @@ impl Shards {
 }
 
 /// Collects one kind of garbage in one shard, while this node leads it.
-struct Worker {
+struct Cleaner {
     shards: Shards,
     shard: Shard,
     ages: repeats::Ages,
@@ -205,30 +220,22 @@ struct Worker {
 }
 
 /// The replica has closed, perhaps during a pass.
-impl Drop for Worker {
+impl Drop for Cleaner {
     fn drop(&mut self) {
         self.progress.abandon();
         self.shards.cleanup.kept.forget(self.shard.id());
     }
 }
 
-impl Worker {
+impl Cleaner {
     async fn run(self) {
         let (name, interval, retention) = match self.kind {
             Garbage::RequestResults => ("request cleanup", REQUEST_INTERVAL, REQUEST_RETENTION),
             _ => ("cleanup", self.config.interval, self.config.ledger.retention),
         };
-        let passes = self.shards.tasks().pass_counter(name);
-        let mut ticks = tokio::time::interval(interval);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut horizon = Horizon::default();
-        loop {
-            // Cancellation safe: both branches only wait.
-            tokio::select! {
-                _ = ticks.tick() => {}
-                () = self.progress.wake.notified() => {}
-            }
-            let _pass = passes.begin();
+        let (mut worker, mut horizon) = (self.shards.tasks().worker(name), Horizon::default());
+        while let Some(mut pass) = worker.next_pass_or(self.progress.wake.notified()).await {
+            let started_at = Instant::now();
             self.progress.count_start_or_end();
             let before = horizon.advance(self.shard.clock().now(), retention);
             if !self.may_collect() {
@@ -236,12 +243,12 @@ impl Worker {
                 if self.kind == Garbage::Changes {
                     self.shards.cleanup.kept.forget(self.shard.id());
                 }
-            } else if let Err(error) = self.pass(before).await {
-                // Leadership was lost, or the majority is slow. The next pass tries again.
-                let (shard, kind) = (self.shard.id(), self.kind.name());
-                tracing::debug!(%shard, kind, %error, "collection postponed");
+            } else {
+                let collected = self.collect(before, &pass).await;
+                pass.check_in(self.shard.id(), self.kind.step(), collected);
             }
             self.progress.count_start_or_end();
+            pass.pause_for(interval.saturating_sub(started_at.elapsed()));
         }
     }
 
@@ -267,7 +274,7 @@ impl Worker {
     }
 
     /// `before`: the end of the retention time, for kinds that have one.
-    async fn pass(&self, before: HybridTime) -> Result<(), ShardError> {
+    async fn collect(&self, before: HybridTime, pass: &Pass<'_>) -> Result<(), ShardError> {
         match self.kind {
             Garbage::ExpiredValues => self.expire_values().await,
             Garbage::OverdueConflicts => {
@@ -276,7 +283,7 @@ impl Worker {
             }
             Garbage::DeletedNamespaces => self.remove_deleted_namespaces().await,
             Garbage::LateWrites => self.keep_late_writes(before).await,
-            Garbage::Tombstones => self.collect_tombstones().await,
+            Garbage::Tombstones => self.collect_tombstones(pass).await,
             Garbage::Ledger => self.prune_conflicts(before).await,
             Garbage::RequestResults => self.prune_request_results(before).await,
             Garbage::Changes => {
@@ -352,9 +359,9 @@ impl Worker {
         self.sweep(held, search, remove).await
     }
 
-    async fn collect_tombstones(&self) -> Result<(), ShardError> {
+    async fn collect_tombstones(&self, pass: &Pass<'_>) -> Result<(), ShardError> {
         let (shard, deleted) = (&self.shard, self.deleted_namespaces().await?);
-        let (blocked, old_receipts) = (Blocked::default(), self.confirm_all_restocks().await);
+        let (blocked, old_receipts) = (Blocked::default(), self.confirm_all_restocks(pass).await);
         let mut places = Vec::new();
         for namespace in shard.store().tombstone_counts().into_keys() {
             places.push((namespace, LateLimit::of(shard, namespace).await?));

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use tombolo_storage::StorageError;
+use tombolo_tasks::{Failure, Pass};
 
 use crate::{collect::blocking, shard::Shard, shards::Shards};
 
@@ -24,17 +25,19 @@ impl Scrubber {
 
     /// Scrubs until `shutdown` fires, but finishes the current shard.
     pub async fn run(self, shutdown: CancellationToken) {
-        while shutdown.run_until_cancelled(tokio::time::sleep(self.interval)).await.is_some() {
+        let worker = self.shards.tasks().worker("scrub").after(self.interval);
+        let mut worker = worker.every(self.interval).until(shutdown.clone());
+        while let Some(pass) = worker.next_pass().await {
             for shard in self.shards.local_replicas() {
                 if shutdown.is_cancelled() {
                     return;
                 }
-                self.scrub(&shard).await;
+                self.scrub(&shard, &pass).await;
             }
         }
     }
 
-    async fn scrub(&self, shard: &Shard) {
+    async fn scrub(&self, shard: &Shard, pass: &Pass<'_>) {
         let counts = &self.shards.counts;
         for namespace in shard.store().frontiers().into_keys() {
             // The children have this data now.
@@ -66,6 +69,7 @@ impl Scrubber {
                 "scrubbing found damage: stop this node, move `data/db` in its data directory away \
                  and start it again; it then copies the data from the other nodes"
             );
+            pass.check_in(shard, "verify the data", Err::<(), _>(Failure::new(problem)));
         }
     }
 }

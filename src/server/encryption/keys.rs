@@ -7,13 +7,13 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::{sync::Notify, time::sleep};
+use tokio::sync::Notify;
 use tombolo_encryption::{
     DataKeyId, DataKeyInfo, KeyError, KeySource, KeyUse, Keyring, MasterKeyId, MasterKeys,
 };
 use tombolo_proto::v1 as pb;
 use tombolo_service::Encryption;
-use tombolo_tasks::blocking;
+use tombolo_tasks::{Failure, Worker, blocking};
 
 use super::start::Lock;
 
@@ -69,12 +69,17 @@ impl NodeKeys {
 
     /// Reads the source periodically, and so also notices a key that the next start would lack. Never
     /// returns. Cancellation safe.
-    pub(crate) async fn follow_source(self) {
+    pub(crate) async fn follow_source(self, worker: Worker) {
         let is_file = matches!(self.source, KeySource::File(_));
-        loop {
-            sleep(if is_file { FILE_INTERVAL } else { COMMAND_INTERVAL }).await;
-            // The status has the error.
-            let _ = self.reload(Reload::Routine).await;
+        let interval = if is_file { FILE_INTERVAL } else { COMMAND_INTERVAL };
+        let mut worker = worker.after(interval).every(interval);
+        while let Some(pass) = worker.next_pass().await {
+            let reloaded = self.reload(Reload::Routine).await;
+            // It is a problem of its own.
+            pass.check(
+                "reload the master key",
+                reloaded.map_err(|it| Failure::new(it).expected_if(true)),
+            );
         }
     }
 

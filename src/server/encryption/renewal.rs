@@ -10,12 +10,10 @@ use std::{
 };
 
 use anyhow::Context;
-use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 use tombolo_encryption::{DataKeyId, SmallFiles};
 use tombolo_raftlog::RaftLog;
 use tombolo_storage::{Renewal as Progress, Store};
-use tombolo_tasks::{PassCounter, blocking};
+use tombolo_tasks::{Failure, Worker, blocking};
 
 use super::NodeKeys;
 
@@ -36,26 +34,26 @@ pub(crate) struct Renewal {
 }
 
 impl Renewal {
-    pub(crate) async fn run(self, passes: PassCounter, stop: CancellationToken) {
+    pub(crate) async fn run(self, mut worker: Worker) {
         let mut next_count = Instant::now();
-        while !stop.is_cancelled() {
-            let (pass, start, renewal) = (passes.begin(), Instant::now(), self.clone());
+        while let Some(mut pass) = worker.next_pass_or(self.keys.key_added.notified()).await {
+            let (start, renewal) = (Instant::now(), self.clone());
             let counts = next_count <= start;
             let result = blocking(move || renewal.pass(counts)).await;
             if counts {
                 next_count = Instant::now() + COUNT_INTERVAL;
             }
             self.report(&result);
-            drop(pass);
-            let pause = match result {
-                Ok(Progress::Done) => IDLE_PAUSE,
-                Ok(Progress::More) => Duration::ZERO,
-                Ok(Progress::Waits(_)) => WAIT_PAUSE,
-                Err(_) => ERROR_PAUSE,
+            // It is a problem of its own.
+            let result = result.map_err(|error| Failure::of(&*error).expected_if(true));
+            let pause = match pass.check("check or renew the data keys", result) {
+                Some(Progress::Done) => IDLE_PAUSE,
+                Some(Progress::More) => Duration::ZERO,
+                Some(Progress::Waits(_)) => WAIT_PAUSE,
+                None => ERROR_PAUSE,
             };
             // Leaves at least half of the disk's time to requests.
-            let pause = timeout(pause.max(start.elapsed()), self.keys.key_added.notified());
-            stop.run_until_cancelled(pause).await;
+            pass.pause_for(pause.max(start.elapsed()));
         }
     }
 

@@ -30,19 +30,19 @@ impl Node {
         let (store, headroom) = (self.store.clone(), Arc::clone(&data.headroom));
         let copies =
             CopyRetention::new(store.clone(), shards.clone(), config.storage.reserve_bytes);
-        let passes = tasks.pass_counter("disk");
-        tasks.spawn("disk", directory::watch_disk(store, headroom, copies, passes, stop()));
+        let worker = tasks.worker("disk").until(stop());
+        tasks.spawn("disk", directory::watch_disk(store, headroom, copies, worker));
     }
 
     /// Starts the tasks that change the keys of an encrypted directory.
     pub(super) fn start_key_changes(&self) {
         let Some(keys) = self.directory_keys.keys.clone() else { return };
         let (tasks, stop) = (&self.tasks, || self.stop_streams.clone());
-        let follow = stop().run_until_cancelled_owned(keys.clone().follow_source());
-        tasks.spawn("master key", async { follow.await.unwrap_or_default() });
+        let follow = keys.clone().follow_source(tasks.worker("master key"));
+        tasks.spawn("master key", stop().run_until_cancelled_owned(follow));
         let files = self.directory_keys.files.clone();
         let renewal = Renewal { keys, files, log: self.log.clone(), store: self.store.clone() };
-        tasks.spawn("renewal", renewal.run(tasks.pass_counter("renewal"), stop()));
+        tasks.spawn("renewal", renewal.run(tasks.worker("renewal").until(stop())));
     }
 
     /// Starts the tasks that act on the catalog and the roster.
@@ -56,7 +56,8 @@ impl Node {
         self.spawn_with_catalog("policies", shards, self.control.policies.clone().run(stop()));
         let applied = shards.catalog_shard().store().watch_roster();
         let (dir, version) = (roster_file::peers_dir(config), shards.roster().version);
-        tasks.spawn("roster file", roster_file::maintain(dir, applied, version, stop()));
+        let worker = tasks.worker("roster file").until(stop());
+        tasks.spawn("roster file", roster_file::maintain(dir, applied, version, worker));
         let (control, roster_stop) = (self.control.clone(), stop());
         tasks.spawn("roster", async move {
             control.shards.follow_roster(|it| control.placement.retain_nodes(it), roster_stop).await

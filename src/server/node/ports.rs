@@ -13,8 +13,8 @@ use tombolo_service::{
     AccessApi, ActivityApi, ActivitySources, AuditLayer, Backend, BackupApi, ClientRouter,
     ClientService, ClusterApi, ConflictApi, DiskUse, HistoryApi, HolderApi, KvApi, Machine,
     NamespaceApi, NodeApi, OverviewApi, PeerMonitor, PinApi, ProtectionReporter, RegionApi,
-    TraceLayer, WatchApi, WrongPort, for_client_port, for_raft_port, http, keep_leases,
-    metrics::Metrics,
+    TraceLayer, WatchApi, WrongPort, finish_splits, for_client_port, for_raft_port, http,
+    keep_leases, metrics::Metrics, place_shards,
 };
 use tonic::service::Routes;
 
@@ -163,7 +163,12 @@ impl Node {
             config.raft.election_timeout_min,
             assignment::first_level(&config.data_dir),
         );
-        self.tasks.spawn("peer monitor", monitor.run(self.stop_streams.clone()));
+        let stop = || self.stop_streams.clone();
+        self.tasks.spawn("peer monitor", monitor.run(stop()));
+        self.tasks
+            .spawn("allocator", stop().run_until_cancelled_owned(place_shards(backend.nodes())));
+        self.tasks
+            .spawn("splits", stop().run_until_cancelled_owned(finish_splits(backend.nodes())));
         if !config.access.admins.is_empty() {
             let reporter = ProtectionReporter::new(backend.nodes(), self.audit_log.clone());
             self.tasks.spawn("protection report", reporter.run(self.stop_streams.clone()));
@@ -224,8 +229,9 @@ impl Node {
         let cluster = ClusterApi::new(backend.nodes(), checks, self.security.clone())
             .with_encryption(self.encryption());
         let (health, health_service) = tonic_health::server::health_reporter();
-        let (checks, stop) = (Arc::clone(&self.checks), self.stop_ports.clone());
-        self.tasks.spawn("health service", readiness::report_health(health, checks, stop));
+        let checks = Arc::clone(&self.checks);
+        let worker = self.tasks.worker("health service").until(self.stop_ports.clone());
+        self.tasks.spawn("health service", readiness::report_health(health, checks, worker));
         let message_bytes_max = config.limits.request_bytes_max();
         let (admission, auditor) = (Arc::clone(&self.admission), Arc::clone(&self.auditor));
         let kv = KvApi::new(backend.values(), admission, auditor, self.stop_streams.clone());

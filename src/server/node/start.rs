@@ -82,8 +82,8 @@ impl Node {
             Self::assemble(config, &data, directory_keys, &metrics, security, traces, all_tasks)?;
         if let Some((file, offset_ms)) = clock_offset {
             node.clock.set_offset_ms(offset_ms);
-            let stop = node.stop_ports.clone();
-            node.tasks.spawn("clock offset", file.follow(Arc::clone(&node.clock), offset_ms, stop));
+            let worker = node.tasks.worker("clock offset").until(node.stop_ports.clone());
+            node.tasks.spawn("clock offset", file.follow(Arc::clone(&node.clock), offset_ms, worker));
         }
         node.start_services(config, &data, &keys, ports, metrics, set_log_filter).await?;
         Ok(node)
@@ -275,7 +275,8 @@ impl Data {
         let (node_id, node_count) = (topology.node, topology.nodes().len());
         let clock = Arc::new(Clock::new(node_id, node_count, config.clock.max_offset));
         let headroom = Arc::new(Headroom::new(node_id, config.storage.reserve_bytes));
-        directory::measure_free_space(&store, &headroom);
+        // The task `disk` repeats this, and reports errors.
+        let _ = directory::measure_free_space(&store, &headroom);
         let group =
             consensus.group(topology.catalog_shard()).context("the catalog has no Raft group")?;
         let catalog = Shard::new(group, clock.clone(), headroom.clone(), topology, Arc::default());

@@ -124,7 +124,7 @@ async fn periodic_tasks_count_their_passes() {
     let dir = TempDir::new().unwrap();
     let [config] = regions(&dir, ["us"]);
     let node = start(&config).await;
-    for task in ["cleanup", "membership", "policies", "disk"] {
+    for task in ["cleanup", "membership", "policies", "disk", "allocator", "peer monitor"] {
         wait_until(task, async || node.passes(task) >= 2).await;
     }
     node.stop(&config).await;

@@ -22,9 +22,12 @@ use tombolo_shard::{Shard, blocking};
 use tonic::{Request, Status};
 
 use super::{RegionCalls, splits::same_shard};
-use crate::edge::{
-    gateway::{Gateway, RetrySafety},
-    reason::Reason,
+use crate::{
+    edge::{
+        gateway::{Gateway, RetrySafety},
+        reason::Reason,
+    },
+    failure::failure_of,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,8 +58,11 @@ pub async fn copy_marks(
 async fn copy_in_shard(regions: &RegionCalls, shard: &Shard, interval: Duration) {
     let (topology, links) = (shard.topology(), regions.gateway.shards().catalog_shard().store());
     let mut compared: BTreeMap<RegionId, BTreeMap<NamespaceId, Compared>> = BTreeMap::new();
-    while !shard.is_sealed() {
-        tokio::time::sleep(interval).await;
+    let mut worker =
+        regions.gateway.shards().tasks().worker("marks").after(interval).every(interval);
+    while !shard.is_sealed()
+        && let Some(pass) = worker.next_pass().await
+    {
         let mut earlier = std::mem::take(&mut compared);
         let has_level = level::THIRD <= topology.written_level();
         if !has_level || !shard.is_leader() || shard.store().ledger_sizes().is_empty() {
@@ -68,10 +74,8 @@ async fn copy_in_shard(regions: &RegionCalls, shard: &Shard, interval: Duration)
             copies.push(async move { (peer, copy_from(regions, shard, peer, earlier).await) });
         }
         for (peer, result) in join_all(copies).await {
-            match result {
-                Ok(outcome) => drop(compared.insert(peer, outcome)),
-                Err(error) => tracing::debug!(shard = %shard.id(), %error, "cannot copy marks"),
-            }
+            let outcome = pass.check_in(shard.id(), "copy marks", result.map_err(failure_of));
+            compared.extend(outcome.map(|it| (peer, it)));
         }
     }
 }

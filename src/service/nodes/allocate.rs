@@ -5,18 +5,19 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
 use tokio::time::Instant;
-use tombolo_control::{Control, Placement};
+use tombolo_control::Control;
 use tombolo_core::{
     NodeId, ShardId,
     allocator::{Blocker, plan},
     level::THIRD,
     roster::Roster,
 };
-use tombolo_shard::Shards;
+use tombolo_tasks::Pass;
 
 use super::Nodes;
 
@@ -28,28 +29,24 @@ const WATCHED_MAX: usize = 32;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Never returns. Cancellation safe.
-pub(super) async fn run(nodes: &Nodes) {
-    let Control { shards, placement, .. } = nodes.gateway().control();
-    let mut rosters = shards.watch_located_nodes();
-    let mut blocked = BTreeMap::new();
-    let passes = shards.tasks().pass_counter("allocator");
-    loop {
-        let pass = passes.begin();
-        let (roster, mut pause) = (shards.roster(), INTERVAL);
+pub async fn place_shards(nodes: Arc<Nodes>) {
+    let (control, mut blocked) = (nodes.gateway().control(), BTreeMap::new());
+    let Control { shards, placement, .. } = control;
+    let worker = shards.tasks().worker("allocator").every(INTERVAL);
+    let mut worker = worker.waking_on(shards.watch_located_nodes());
+    while let Some(mut pass) = worker.next_pass().await {
+        let roster = shards.roster();
         if THIRD <= roster.level && shards.catalog_shard().is_leader() {
             let watched = watched(&roster);
             if (1..=WATCHED_MAX).contains(&watched.len()) {
-                pause = INTERVAL_MOVING;
+                pass.pause_for(INTERVAL_MOVING);
                 nodes.refresh(|node| watched.contains(&node) && placement.responds(node)).await;
             }
-            let before = std::mem::replace(&mut blocked, step(shards, placement).await);
+            let before = std::mem::replace(&mut blocked, step(control, &pass).await);
             for (shard, reason) in blocked.iter().filter(|(id, it)| before.get(id) != Some(it)) {
                 tracing::info!(%shard, %reason, "a move is blocked");
             }
         }
-        drop(pass);
-        // The sender lives as long as `shards`.
-        let _ = tokio::time::timeout(pause, rosters.changed()).await;
     }
 }
 
@@ -63,7 +60,8 @@ fn watched(roster: &Roster) -> BTreeSet<NodeId> {
 }
 
 /// Commits one plan, and returns the moves that are blocked.
-async fn step(shards: &Shards, placement: &Placement) -> BTreeMap<ShardId, Blocker> {
+async fn step(control: &Control, pass: &Pass<'_>) -> BTreeMap<ShardId, Blocker> {
+    let Control { shards, placement, .. } = control;
     let present = shards.roster();
     let planned = plan(&present, &placement.survey_region());
     if let Some(next) = planned.roster {
@@ -71,10 +69,9 @@ async fn step(shards: &Shards, placement: &Placement) -> BTreeMap<ShardId, Block
             let is_current = next.follows(latest);
             Ok((is_current, is_current.then(|| next.clone())))
         };
-        match placement.change_roster(Instant::now() + CHANGE_TIMEOUT, change).await {
-            Ok(true) => log_moves(&present, &next),
-            Ok(false) => {}
-            Err(error) => tracing::debug!(%error, "cannot change the placement yet"),
+        let changed = placement.change_roster(Instant::now() + CHANGE_TIMEOUT, change).await;
+        if pass.check("change the placement", changed) == Some(true) {
+            log_moves(&present, &next);
         }
     }
     planned.blocked

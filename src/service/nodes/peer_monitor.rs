@@ -24,7 +24,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::future::{join_all, join3};
+use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{NamespaceId, NodeId, RegionId, clock_guard::ClockState, level};
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
@@ -34,8 +34,8 @@ use tombolo_shard::{
 };
 use tonic::Status;
 
-use super::{Nodes, allocate, splits, statuses};
-use crate::edge::gateway::Gateway;
+use super::{Nodes, statuses};
+use crate::{edge::gateway::Gateway, failure::failure_of};
 
 const LOG_TARGET: &str = "tombolo_service::edge::peer_monitor";
 /// Time between two probes of a node.
@@ -127,35 +127,24 @@ impl PeerMonitor {
         }
     }
 
-    /// Runs until `shutdown` fires, together with the allocator and splits, which act on the reports.
-    pub async fn run(self, shutdown: CancellationToken) {
-        let nodes = Arc::clone(&self.nodes);
-        let allocator = Box::pin(shutdown.run_until_cancelled(allocate::run(&nodes)));
-        let splits = Box::pin(shutdown.run_until_cancelled(splits::run(&nodes)));
-        join3(self.monitor(&shutdown), allocator, splits).await;
-    }
-
-    async fn monitor(mut self, shutdown: &CancellationToken) {
-        let mut clock_state = self.clock().watch_state();
-        loop {
-            clock_state.borrow_and_update();
+    /// Runs until `shutdown` fires.
+    pub async fn run(mut self, shutdown: CancellationToken) {
+        let worker = self.gateway.shards().tasks().worker("peer monitor").every(INTERVAL);
+        let mut worker = worker.waking_on(self.clock().watch_state()).until(shutdown);
+        while let Some(mut pass) = worker.next_pass().await {
             let results = self.probe_all().await;
             self.log_silent_nodes(&results);
             self.log_rare_heartbeats(&results);
             self.record_low_disks(&results);
-            let non_voters = self.non_voters();
-            let counts = |node: &&Node| {
-                !non_voters.contains(&node.id) || results.iter().any(|it| it.node == node.id)
-            };
-            let counted = 1 + self.gateway.topology().other_nodes().iter().filter(counts).count();
-            self.clock().set_non_voters(non_voters);
+            self.clock().set_non_voters(self.non_voters());
             let state = self.clock().state();
             let accurate = self.nodes_with_accurate_clocks();
             let able = results.iter().filter(|it| !it.is_unfit && accurate.contains(&it.node));
             let (suspects, fit): (Vec<_>, Vec<_>) = able.partition(|it| it.disk_is_suspect);
             let ids = |nodes: Vec<&ProbeResult>| nodes.into_iter().map(|it| it.node).collect();
             self.fit.replace(ids(fit), ids(suspects));
-            let reached_majority = (results.len() + 1) * 2 > counted;
+            let reached_majority =
+                self.clock().is_majority_with(&results.iter().map(|it| it.node).collect());
             let catalog = self.gateway.shards().catalog_shard().group();
             if !reached_majority || !catalog.had_leader_within(LEADERLESS_MAX) {
                 self.gateway.control().placement.restart_silences();
@@ -169,22 +158,16 @@ impl PeerMonitor {
                     self.gateway.shards().balance(balancer, &self.fit).await;
                 }
             }
-            if let Err(status) = self.maintain_roster(&results).await {
-                tracing::debug!(target: LOG_TARGET, %status, "cannot update the region's roster yet");
-            }
+            let maintained = self.maintain_roster(&results).await;
+            pass.check("update the region's roster", maintained.map_err(failure_of));
             self.report_isolation(results.is_empty());
             // Without a roster, the region writes at the first release level.
             let is_roster_due =
                 self.gateway.shards().roster().version == 0 && self.all_respond(&results);
-            let is_urgent = !state.allows_writes() || is_roster_due;
-            let pause = if is_urgent { INTERVAL_URGENT } else { INTERVAL };
-            self.last = results.into_iter().map(|it| (it.node, it)).collect();
-            tokio::select! {
-                biased;
-                () = shutdown.cancelled() => return,
-                _ = clock_state.changed() => {}
-                () = tokio::time::sleep(pause) => {}
+            if !state.allows_writes() || is_roster_due {
+                pass.pause_for(INTERVAL_URGENT);
             }
+            self.last = results.into_iter().map(|it| (it.node, it)).collect();
         }
     }
 

@@ -1,6 +1,6 @@
 //! Fetches the reports for which a split waits, sooner than the regular probes do, and acts on them.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use tombolo_control::Control;
 
@@ -8,16 +8,16 @@ use super::Nodes;
 
 const INTERVAL: Duration = Duration::from_millis(150);
 
-/// Runs as long as the node. Cancellation safe.
-pub(super) async fn run(nodes: &Nodes) {
+/// Never returns. Cancellation safe.
+pub async fn finish_splits(nodes: Arc<Nodes>) {
     let Control { shards, splits, .. } = nodes.gateway().control();
-    let mut rosters = shards.watch_located_nodes();
-    while rosters.wait_for(|roster| roster.is_splitting()).await.is_ok() {
-        let awaited = splits.awaited_nodes();
-        nodes.refresh(|node| awaited.contains(&node)).await;
-        if let Err(error) = splits.replace_parents().await {
-            tracing::debug!(%error, "cannot replace a shard by its children yet");
+    let mut worker = shards.tasks().worker("splits").waking_on(shards.watch_located_nodes());
+    while let Some(mut pass) = worker.next_pass().await {
+        if shards.roster().is_splitting() {
+            let awaited = splits.awaited_nodes();
+            nodes.refresh(|node| awaited.contains(&node)).await;
+            pass.check("replace a shard by its children", splits.replace_parents().await);
+            pass.pause_for(INTERVAL);
         }
-        tokio::time::sleep(INTERVAL).await;
     }
 }

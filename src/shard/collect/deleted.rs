@@ -18,7 +18,7 @@ use tombolo_core::{
 };
 use tombolo_storage::{ScanRange, ShardStore, StorageError};
 
-use super::{Worker, blocking};
+use super::{Cleaner, blocking};
 use crate::{error::ShardError, shard::Shard, shards::Shards};
 
 /// The source of these repairs. No region has this number.
@@ -38,7 +38,7 @@ impl Shards {
     }
 }
 
-impl Worker {
+impl Cleaner {
     /// The namespaces with data in this shard that are known to be deleted.
     pub(super) async fn deleted_namespaces(&self) -> Result<BTreeSet<NamespaceId>, ShardError> {
         self.deleted_among(self.shard.store().frontiers().into_keys().collect()).await

@@ -13,7 +13,7 @@ use tombolo_core::{
 };
 use tombolo_storage::StorageError;
 
-use super::{PROPOSAL_TIMEOUT, Worker, blocking};
+use super::{Cleaner, PROPOSAL_TIMEOUT, blocking};
 use crate::{
     error::ShardError,
     late::{Place, STEP_BYTES_MAX, STEP_ENTRIES_MAX},
@@ -59,12 +59,12 @@ fn awaits_cut(shard: &Shard, namespace: NamespaceId) -> bool {
         && !progress.is_some_and(|it| it.stamp.epoch == epoch && it.is_open)
 }
 
-impl Worker {
+impl Cleaner {
     pub(super) async fn keep_late_writes(&self, before: HybridTime) -> Result<(), ShardError> {
         let catalog = self.shards.catalog().current();
         for namespace in catalog.iter() {
             if keeps_late_writes(&self.shard, namespace.id) {
-                Pass { worker: self, namespace, before }.run().await?;
+                Pass { cleaner: self, namespace, before }.run().await?;
             }
         }
         Ok(())
@@ -73,7 +73,7 @@ impl Worker {
 
 /// A pass over one namespace.
 struct Pass<'a> {
-    worker: &'a Worker,
+    cleaner: &'a Cleaner,
     namespace: &'a Namespace,
     /// The end of the retention time.
     before: HybridTime,
@@ -81,7 +81,7 @@ struct Pass<'a> {
 
 impl Pass<'_> {
     async fn run(&self) -> Result<(), ShardError> {
-        let (id, store) = (self.namespace.id, self.worker.shard.store());
+        let (id, store) = (self.namespace.id, self.cleaner.shard.store());
         let both = move |shard: &Shard| Ok((shard.stored_late_index(id)?, shard.late_index(id)?));
         let (stored, index) = self.read(both).await?;
         let (trimmed, frontier) = (store.trimmed(id), store.frontier(id));
@@ -156,7 +156,7 @@ impl Pass<'_> {
         takeover: &Takeover,
         mut writes: Vec<(Bytes, Sibling)>,
     ) -> Result<(), ShardError> {
-        let (shard, Namespace { rule, .. }) = (&self.worker.shard, self.namespace);
+        let (shard, Namespace { rule, .. }) = (&self.cleaner.shard, self.namespace);
         writes.retain(|(key, it)| {
             !takeover.examined.covers(it.dot) && takeover.is_late(&user_key(*rule, key), it)
         });
@@ -172,29 +172,29 @@ impl Pass<'_> {
 
     async fn prune(&self) -> Result<(), ShardError> {
         let (id, before, budget) =
-            (self.namespace.id, self.before, self.worker.config.ledger.bytes);
+            (self.namespace.id, self.before, self.cleaner.config.ledger.bytes);
         loop {
             let dots = self.read(move |shard| Ok(dispensable(shard, id, before, budget)?)).await?;
             if dots.is_empty() {
                 return Ok(());
             }
-            self.worker.progress.count_removed(dots.len() as u64);
+            self.cleaner.progress.count_removed(dots.len() as u64);
             self.change(AnnexChange::DropLate(dots)).await?;
         }
     }
 
     async fn change(&self, change: AnnexChange) -> Result<(), ShardError> {
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-        self.worker.shard.change_annex(self.namespace.id, change, deadline).await
+        self.cleaner.shard.change_annex(self.namespace.id, change, deadline).await
     }
 
     async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Shard) -> Result<T, ShardError> + Send + 'static,
     ) -> Result<T, ShardError> {
-        let shard = self.worker.shard.clone();
+        let shard = self.cleaner.shard.clone();
         shard.check_held(self.namespace.id)?;
-        let _turn = self.worker.shards.cleanup.searches.acquire().await;
+        let _turn = self.cleaner.shards.cleanup.searches.acquire().await;
         blocking(move || read(&shard)).await
     }
 }

@@ -14,9 +14,10 @@ use tombolo_core::{
     command::{Answer, Collect, RequestResult},
     policy::Stage,
 };
+use tombolo_tasks::Pass;
 
 use super::{
-    PROPOSAL_TIMEOUT, REQUEST_RETENTION, TOMBSTONES_PER_COMMAND, Worker, pace, sweep::Skipped,
+    Cleaner, PROPOSAL_TIMEOUT, REQUEST_RETENTION, TOMBSTONES_PER_COMMAND, pace, sweep::Skipped,
 };
 use crate::error::ShardError;
 
@@ -52,15 +53,17 @@ impl Ages {
     }
 }
 
-impl Worker {
+impl Cleaner {
     /// Confirms pending restocks. Returns, for each namespace of bounded counters, the frontier whose
     /// tombstones are old enough to be collected.
-    pub(super) async fn confirm_all_restocks(&self) -> BTreeMap<NamespaceId, VersionVector> {
+    pub(super) async fn confirm_all_restocks(
+        &self,
+        pass: &Pass<'_>,
+    ) -> BTreeMap<NamespaceId, VersionVector> {
         let mut frontiers = BTreeMap::new();
         for namespace in self.held_with(&[Rule::Bounded]) {
-            if let Err(error) = self.follow_reminders(namespace).await {
-                tracing::debug!(shard = %self.shard.id(), %namespace, %error, "confirmation postponed");
-            }
+            let followed = self.follow_reminders(namespace).await;
+            pass.check_in(self.shard.id(), "confirm restocks", followed);
             frontiers.insert(namespace, self.shard.frontier(namespace));
         }
         self.ages.advance(frontiers)

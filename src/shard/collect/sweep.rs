@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use tombolo_core::{Command, HybridTime, policy::Stage};
 use tombolo_storage::{Found, Quota, SKIPPED_MAX, Search, StorageError};
 
-use super::{Garbage, PROPOSAL_TIMEOUT, Worker, blocking, pace};
+use super::{Cleaner, Garbage, PROPOSAL_TIMEOUT, blocking, pace};
 use crate::error::ShardError;
 
 /// The size of a step that only counts.
@@ -22,7 +22,7 @@ const CLIENT_AGE_MAX: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct Skipped(usize, Duration);
 
-impl Worker {
+impl Cleaner {
     /// Removes what `search` finds in each of `places`, with the commands that `remove` returns for
     /// the items of a step. It gets the timestamp for commands that write.
     pub(super) async fn sweep<P: Send + Sync, T: Send + 'static>(

@@ -120,15 +120,17 @@ impl Overview {
     /// Takes a sample at every multiple of [`SAMPLE_SECONDS`].
     pub(super) async fn record_history(self: Arc<Self>) {
         let mut previous: Option<Arc<Gathered>> = None;
-        loop {
-            let due_in_ms = SAMPLE_MS - to_millis(SystemTime::now()) % SAMPLE_MS;
-            tokio::time::sleep(Duration::from_millis(due_in_ms)).await;
+        let until_due =
+            || Duration::from_millis(SAMPLE_MS - to_millis(SystemTime::now()) % SAMPLE_MS);
+        let mut worker = self.tasks.node.worker("overview history").after(until_due());
+        while let Some(mut pass) = worker.next_pass().await {
             let time = timestamp(to_millis(SystemTime::now()) / SAMPLE_MS * SAMPLE_MS);
             let is_late = |it: &Gathered| it.at.elapsed() > Duration::from_millis(2 * SAMPLE_MS);
             if previous.as_deref().is_some_and(is_late) {
                 self.past.lock().is_filled = false;
             }
             self.gather().finished().await;
+            pass.pause_for(until_due());
             let gathered = self.gathered.lock().clone();
             let Some(gathered) = gathered else { continue };
             // The timer and the clock drift apart, so the timer may end a moment early.

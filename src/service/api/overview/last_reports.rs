@@ -27,9 +27,10 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 impl Overview {
     pub(super) async fn keep_last_reports(self: Arc<Self>, files: SmallFiles) {
         let (mut interval, mut saved) = (INTERVALS[0], (BTreeMap::new(), Instant::now()));
-        loop {
-            tokio::time::sleep(interval).await;
+        let mut worker = self.tasks.node.worker("last reports").after(interval);
+        while let Some(mut pass) = worker.next_pass().await {
             interval = INTERVALS[1].min(interval * 2);
+            pass.pause_for(interval);
             self.fetch_regions(false, Instant::now() + RESPONSE_TIME).await;
             let reports = self.last_reports();
             let answers = |id| Some(self.peer(region_id(id)?).contact() == Some(Contact::Answered));
@@ -38,12 +39,12 @@ impl Overview {
             if reports.is_empty() || (contacts == saved.0 && saved.1.elapsed() < SAVE_INTERVAL) {
                 continue;
             }
-            saved = (contacts, Instant::now());
             let stored = internal::LastReports { saved_ms: to_millis(SystemTime::now()), reports };
             let (files, content) = (files.clone(), stored.encode_to_vec());
             let write = move || files.write(FILE, &content);
-            if let Ok(Err(error)) = tombolo_tasks::try_blocking(write).await {
-                tracing::warn!(%error, "cannot store the last reports of the other regions");
+            let written = tombolo_tasks::blocking(write).await;
+            if pass.check("store the last reports of the other regions", written).is_some() {
+                saved = (contacts, Instant::now());
             }
         }
     }

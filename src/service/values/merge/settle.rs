@@ -70,10 +70,10 @@ impl Drop for Failing<'_> {
 
 async fn settle_shard(values: &Values, shard: &Shard, interval: Duration) {
     let mut all: BTreeMap<NamespaceId, Passes> = BTreeMap::new();
-    let (mut failing, mut next) = (Failing(values, 0), Instant::now() + interval);
-    loop {
-        tokio::time::sleep_until(next).await;
-        next = Instant::now() + interval;
+    let mut failing = Failing(values, 0);
+    let mut worker = values.gateway.shards().tasks().worker("merge functions").after(interval);
+    while let Some(mut pass) = worker.next_pass().await {
+        let mut next = Instant::now() + interval;
         let mut previous = std::mem::take(&mut all);
         let catalog = values.gateway.shards().catalog().current();
         let held: Vec<_> = catalog.iter().filter(|it| it.hold_ms.is_some()).cloned().collect();
@@ -86,23 +86,24 @@ async fn settle_shard(values: &Values, shard: &Shard, interval: Duration) {
             // A result can be larger than its inputs, which the ledger keeps.
             if passes.next_turn <= Instant::now() && !values.gateway.shards().headroom().is_low() {
                 let turn = Turn { values, shard, namespace: &namespace, policy: &policy };
-                match turn.take(&mut passes).await {
+                let progress = turn.take(&mut passes).await.map_err(Into::into);
+                match progress {
                     Ok(Progress::Continues) => {}
                     Ok(Progress::Ended) => passes.end(shard, &namespace, interval),
-                    Ok(Progress::Postponed) => passes.next_turn = Instant::now() + interval,
-                    Err(error) => {
-                        // Leadership was lost, or the majority is slow.
-                        tracing::debug!(target: LOG_TARGET, shard = %shard.id(), %error, "settling postponed");
-                        passes.next_turn = Instant::now() + interval;
+                    Ok(Progress::Postponed) | Err(_) => {
+                        passes.next_turn = Instant::now() + interval
                     }
                 }
+                passes.last_turn = progress.map(drop);
                 next = next.min(passes.next_turn);
             } else if Instant::now() < passes.next_turn {
                 next = next.min(passes.next_turn);
             }
+            pass.check_in(shard.id(), "settle conflicts", passes.last_turn.clone());
             all.insert(namespace.id, passes);
         }
         failing.set(all.values().map(|it| it.failures.len()).sum());
+        pass.pause_for(next.saturating_duration_since(Instant::now()));
     }
 }
 
@@ -110,6 +111,8 @@ async fn settle_shard(values: &Values, shard: &Shard, interval: Duration) {
 struct Passes {
     version: u64,
     next_turn: Instant,
+    /// An error lasts until the next turn.
+    last_turn: Result<(), tombolo_tasks::Failure>,
     /// The number of the current pass.
     number: u64,
     /// The last entry of the index that this pass has dealt with.
@@ -134,6 +137,7 @@ impl Passes {
         Self {
             version,
             next_turn: Instant::now(),
+            last_turn: Ok(()),
             number: 0,
             cursor: None,
             retries: 0,

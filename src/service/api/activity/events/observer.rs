@@ -2,14 +2,12 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 use tombolo_core::ShardId;
 use tombolo_proto::v1::{ClusterEvent, Severity};
 use tombolo_replication::LinkStatuses;
 use tombolo_shard::Shards;
+use tombolo_tasks::Worker;
 
 use super::{
     Journal, event,
@@ -41,8 +39,13 @@ impl Observer {
     async fn follow_health(&self) {
         let mut problems = facts::open_problems(self.journal.events(&[]));
         let (mut terms, mut repairs) = (BTreeMap::new(), Repairs::default());
-        let mut running_since = Instant::now();
-        loop {
+        let (mut running_since, mut due) = (Instant::now(), Instant::now());
+        let mut worker = self.worker().every(POLL_INTERVAL);
+        while let Some(_pass) = worker.next_pass().await {
+            if STALL_MIN <= due.elapsed() {
+                self.record_stall(due.elapsed());
+                running_since = Instant::now();
+            }
             self.record_elections(&mut terms);
             repairs.record(&self.links, &self.shards, &self.journal);
             if let Some(found) = self.overview.last_problems() {
@@ -54,13 +57,12 @@ impl Observer {
                 }
                 self.record_changes(&mut problems, found);
             }
-            let due = Instant::now() + POLL_INTERVAL;
-            tokio::time::sleep_until(due).await;
-            if STALL_MIN <= due.elapsed() {
-                self.record_stall(due.elapsed());
-                running_since = Instant::now();
-            }
+            due = Instant::now() + POLL_INTERVAL;
         }
+    }
+
+    fn worker(&self) -> Worker {
+        self.shards.tasks().worker("events")
     }
 
     fn record_stall(&self, time: Duration) {
@@ -76,42 +78,23 @@ impl Observer {
         while !shards.has_caught_up() {
             sleep(Duration::from_millis(10)).await;
         }
-        let regions = async {
-            let mut known = facts::regions(shards);
-            loop {
-                sleep(POLL_INTERVAL).await;
-                self.record_changes(&mut known, facts::regions(shards));
-            }
-        };
+        let rosters = shards.catalog_shard().store().watch_roster();
+        let roster = || Arc::clone(&rosters.borrow());
+        let namespaces = || self.worker().waking_on(shards.catalog().subscribe());
+        // A new namespace is published after its policy.
+        let policies = namespaces().waking_on(shards.topology().policies.subscribe());
         tokio::join!(
-            regions,
-            self.follow(shards.catalog_shard().store().watch_roster(), facts::roster),
-            self.follow(shards.catalog().subscribe(), facts::namespaces),
-            self.follow_policies(),
+            self.follow(self.worker().every(POLL_INTERVAL), || facts::regions(shards)),
+            self.follow(self.worker().waking_on(rosters.clone()), || facts::roster(&roster())),
+            self.follow(namespaces(), || facts::namespaces(&shards.catalog().current())),
+            self.follow(policies, || facts::policies(shards)),
         );
     }
 
-    async fn follow<T>(&self, mut source: watch::Receiver<Arc<T>>, describe: fn(&T) -> Facts) {
-        let first = Arc::clone(&source.borrow_and_update());
-        let mut known = describe(&first);
-        while source.changed().await.is_ok() {
-            let next = Arc::clone(&source.borrow_and_update());
-            self.record_changes(&mut known, describe(&next));
-        }
-    }
-
-    async fn follow_policies(&self) {
-        // A new namespace is published after its policy.
-        let mut namespaces = self.shards.catalog().subscribe();
-        let mut policies = self.shards.topology().policies.subscribe();
-        let mut known = facts::policies(&self.shards);
-        loop {
-            tokio::select! {
-                Ok(()) = namespaces.changed() => {}
-                Ok(()) = policies.changed() => {}
-                else => return,
-            }
-            self.record_changes(&mut known, facts::policies(&self.shards));
+    async fn follow(&self, mut worker: Worker, describe: impl Fn() -> Facts) {
+        let mut known = describe();
+        while let Some(_pass) = worker.next_pass().await {
+            self.record_changes(&mut known, describe());
         }
     }
 
