@@ -449,6 +449,18 @@ tests:
         exp_samples:
           - { labels: '{alertname="TomboloKeyRenewalSlow", region="us", node="us-1"}', value: 1 }
 
+  - name: one task recovers, and another keeps failing
+    interval: 1m
+    input_series:
+      - { series: 'tombolo_task_failing{region="us", node="us-1", task="cleanup"}', values: 1x7 }
+      - { series: 'tombolo_task_failing{region="us", node="us-1", task="disk"}', values: 1x3 0x3 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 4m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="TomboloTaskFailing", region="us", node="us-1", task="cleanup"}', value: 1 }
+
   - name: an audit log fails, and another loses events
     interval: 1m
     input_series:

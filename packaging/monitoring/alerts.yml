@@ -395,6 +395,15 @@ groups:
           summary: Node {{ $labels.node }} in {{ $labels.region }} has been renewing its data keys for a day.
           runbook: docs/operate/runbooks/encryption.md
 
+      - alert: TomboloTaskFailing
+        expr: |
+          max by (cluster, region, node, task) (tombolo_task_failing) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The background task "{{ $labels.task }}" of {{ $labels.node }} in {{ $labels.region }} keeps failing.
+          runbook: docs/operate/runbooks/task-failing.md
+
       - alert: TomboloAuditLogFailing
         expr: |
           sum by (cluster, region, node) (increase(tombolo_audit_failures_total[15m])) > 0

@@ -16,6 +16,7 @@
     "/tombolo.v1.ActivityService/ListEvents",
     "/tombolo.v1.ActivityService/ListHotKeys",
     "/tombolo.v1.ActivityService/ListSlowRequests",
+    "/tombolo.v1.ActivityService/ListTasks",
     "/tombolo.v1.BackupService/ExportShard",
     "/tombolo.v1.BackupService/ImportShard",
     "/tombolo.v1.BackupService/RecordBackup",

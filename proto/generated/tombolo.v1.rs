@@ -2712,6 +2712,9 @@ pub struct Node {
     /// Unset if it did not respond, has an older version, or the caller lacks the grant `observe`.
     #[prost(message, optional, tag = "20")]
     pub encryption: ::core::option::Option<NodeEncryption>,
+    /// The names of its background tasks that keep failing. ListTasks has their errors.
+    #[prost(string, repeated, tag = "21")]
+    pub failing_tasks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The encryption of a node's data directory.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7627,7 +7630,8 @@ pub struct Problem {
     /// Stable; later releases add others.
     ///
     /// * Of a node: NODE_UNREACHABLE, NODE_NOT_READY, NODE_DRAINED, DISK_LOW, CLOCK_OUTSIDE, CLOCK_UNDECIDED,
-    ///   CERTIFICATE_NOT_LOADED, CERTIFICATE_EXPIRING, MASTER_KEY_UNAVAILABLE, KEY_RENEWAL_FAILING, NODE_NOT_ENCRYPTED.
+    ///   CERTIFICATE_NOT_LOADED, CERTIFICATE_EXPIRING, MASTER_KEY_UNAVAILABLE, KEY_RENEWAL_FAILING, NODE_NOT_ENCRYPTED,
+    ///   TASK_FAILING.
     /// * Of a shard: SHARD_NO_LEADER, SHARD_FAILED.
     /// * Of a region: REGION_UNREACHABLE, REGION_DEGRADED, REGION_JOINING, REGION_RECOVERING, REGION_REGRESSED,
     ///   REGION_FENCED, REGION_CLOCK_AHEAD, CLUSTER_KEY_DIFFERS, ACCESS_CONTROL_MISSING, BACKUP_FAILED, TWO_VOTERS,
@@ -14134,7 +14138,7 @@ pub mod debug_service_server {
 pub struct MissingNode {
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
-    /// It runs a release without this service. Otherwise it did not respond, or refused.
+    /// It runs a release without this call. Otherwise it did not respond, or refused.
     #[prost(bool, tag = "2")]
     pub too_old: bool,
     /// The cause, such as "us-2 did not respond in time".
@@ -14470,6 +14474,42 @@ pub struct ClusterEvent {
     #[prost(string, tag = "11")]
     pub state: ::prost::alloc::string::String,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListTasksRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListTasksResponse {
+    /// The contacted node's region.
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// In order of their nodes and names.
+    #[prost(message, repeated, tag = "2")]
+    pub tasks: ::prost::alloc::vec::Vec<BackgroundTask>,
+    #[prost(message, repeated, tag = "3")]
+    pub missing_nodes: ::prost::alloc::vec::Vec<MissingNode>,
+}
+/// Work that a node repeats, at intervals or after changes. A node remembers it from its start on.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackgroundTask {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// Such as `cleanup`. Later releases may have other tasks.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The time since a pass ended, with or without an error. Absent until the first has.
+    #[prost(double, optional, tag = "3")]
+    pub last_pass_age_seconds: ::core::option::Option<f64>,
+    /// The time since the oldest pass in progress began. Absent between passes.
+    #[prost(double, optional, tag = "4")]
+    pub running_seconds: ::core::option::Option<f64>,
+    /// For how long a step has failed in every pass. Absent unless that is the problem TASK_FAILING.
+    #[prost(double, optional, tag = "5")]
+    pub failing_seconds: ::core::option::Option<f64>,
+    /// Of that step, or else of any, even if it is as harmless as a lost leadership. Empty if there has been none.
+    #[prost(string, tag = "6")]
+    pub last_error: ::prost::alloc::string::String,
+    #[prost(double, optional, tag = "7")]
+    pub last_error_age_seconds: ::core::option::Option<f64>,
+}
 /// Generated client implementations.
 pub mod activity_service_client {
     #![allow(
@@ -14666,6 +14706,31 @@ pub mod activity_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.ActivityService", "ListEvents"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the background tasks of each node, with their last pass and last error. Needs the grant `observe`.
+        pub async fn list_tasks(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListTasksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListTasksResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.ActivityService/ListTasks",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.ActivityService", "ListTasks"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -14709,6 +14774,14 @@ pub mod activity_service_server {
             request: tonic::Request<super::ListEventsRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ListEventsResponse>,
+            tonic::Status,
+        >;
+        /// Lists the background tasks of each node, with their last pass and last error. Needs the grant `observe`.
+        async fn list_tasks(
+            &self,
+            request: tonic::Request<super::ListTasksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListTasksResponse>,
             tonic::Status,
         >;
     }
@@ -14956,6 +15029,51 @@ pub mod activity_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListEventsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.ActivityService/ListTasks" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListTasksSvc<T: ActivityService>(pub Arc<T>);
+                    impl<
+                        T: ActivityService,
+                    > tonic::server::UnaryService<super::ListTasksRequest>
+                    for ListTasksSvc<T> {
+                        type Response = super::ListTasksResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListTasksRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ActivityService>::list_tasks(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListTasksSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

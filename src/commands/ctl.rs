@@ -17,6 +17,7 @@ pub(crate) mod region;
 mod repair;
 mod shards;
 pub(crate) mod status;
+mod tasks;
 mod upgrade;
 mod verify;
 pub(crate) mod waiting;
@@ -35,6 +36,7 @@ use self::region::{RegionCommand, region};
 use self::repair::{AtRisk, Repair, at_risk, repair, show_progress};
 use self::shards::{ShardsCommand, shards};
 use self::status::Status;
+use self::tasks::{Tasks, tasks};
 use self::upgrade::{UpgradeCommand, upgrade};
 use self::verify::{Verify, verify};
 use crate::connection::Connection;
@@ -92,6 +94,7 @@ Examples:
     },
     #[command(flatten)]
     Activity(ActivityCommand),
+    Tasks(Tasks),
     /// Manages the nodes of the region
     #[command(subcommand)]
     Node(NodeCommand),
@@ -294,6 +297,7 @@ impl Ctl {
                 | LinkCommand::Limit { connection, .. },
             )
             | CtlCommand::Tombstones { connection, .. }
+            | CtlCommand::Tasks(Tasks { connection, .. })
             | CtlCommand::Verify(Verify { connection, .. })
             | CtlCommand::Repair(Repair { connection, .. })
             | CtlCommand::AtRisk(AtRisk { connection, .. })
@@ -317,6 +321,7 @@ pub(crate) async fn ctl(args: &Ctl, io: &mut Io) -> Result<Exit, Failure> {
             if *fail && !status.is_healthy() { Err(Failure::Unhealthy) } else { Ok(Exit::Ok) }
         }
         CtlCommand::Activity(command) => activity(command, io).await,
+        CtlCommand::Tasks(args) => tasks(args, io).await,
         CtlCommand::Node(command) => node(command, io).await,
         CtlCommand::Placement(command) => placement(command, io).await,
         CtlCommand::Shards(command) => shards(command, io).await,

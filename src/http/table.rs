@@ -49,6 +49,7 @@ pub(crate) const TABLE: &[(Method, &str, &str)] = &[
     (Method::GET, "/v1/hot-keys", "ListHotKeys"),
     (Method::GET, "/v1/slow-requests", "ListSlowRequests"),
     (Method::GET, "/v1/events", "ListEvents"),
+    (Method::GET, "/v1/tasks", "ListTasks"),
     (Method::GET, "/v1/cluster", "GetCluster"),
     (Method::POST, "/v1/cluster:compact", "Compact"),
     (Method::POST, "/v1/cluster:finishUpgrade", "FinishUpgrade"),

@@ -22,6 +22,7 @@ pub mod recent;
 mod reflection;
 mod roster_file;
 pub mod stored;
+mod task_metrics;
 pub mod telemetry;
 mod traces;
 

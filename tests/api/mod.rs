@@ -6,4 +6,5 @@ mod history;
 pub(crate) mod http;
 mod monitoring;
 mod overview;
+mod tasks;
 mod traces;

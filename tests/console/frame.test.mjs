@@ -57,7 +57,7 @@ test('durations and sizes are rounded to what people read', () => {
 test('the keyboard reaches every page; each passes axe, and fits a phone', async (t) => {
   const page = await open(t, '#/unknown');
   await shows(page.getByRole('heading'), 'Not found');
-  for (const name of ['Overview', 'Region', 'Nodes', 'Compare', 'Requests', 'Resources', 'Hot spots', 'Slow requests', 'Events', 'Namespaces', 'Conflicts', 'Data', 'Key', 'Live']) {
+  for (const name of ['Overview', 'Region', 'Nodes', 'Compare', 'Requests', 'Resources', 'Hot spots', 'Slow requests', 'Events', 'Tasks', 'Namespaces', 'Conflicts', 'Data', 'Key', 'Live']) {
     const link = page.getByRole('navigation', { name: 'Pages' }).getByRole('link', { name, exact: true });
     await page.getByRole('button', { name: 'Skip to the content' }).focus();
     await tabTo(page, link);

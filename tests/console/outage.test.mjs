@@ -111,6 +111,7 @@ describe('a region with access control', () => {
       ['Hot spots', /incomplete: us-2 .*; us-3/],
       ['Slow requests', /incomplete: us-2 .*; us-3/],
       ['Events', /incomplete: us-2 .*; us-3.*election/s],
+      ['Tasks', /incomplete: us-2 .*; us-3.*peer monitor/s],
       ['Namespaces', /No quorum.*carts/s],
       ['Conflicts', 'Namespace'],
       ['Data', 'Namespace'],

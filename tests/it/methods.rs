@@ -90,6 +90,7 @@ async fn each_grant_opens_these_rpcs_and_no_others() {
         "ActivityService/GetLoad",
         "ActivityService/ListEvents",
         "ActivityService/ListSlowRequests",
+        "ActivityService/ListTasks",
         "ClusterService/GetPlacement",
         "ClusterService/ListNodes",
         "ClusterService/ListShards",

@@ -53,4 +53,13 @@ impl Admin {
     ) -> Result<v1::ListEventsResponse> {
         call_any!(self, Safety::Idempotent, ActivityServiceClient, list_events, request)
     }
+
+    /// Lists the background tasks of each node, with their last pass and last error.
+    ///
+    /// # Errors
+    /// As [`load`](Self::load), and `Unimplemented` before release 0.5.
+    pub async fn list_tasks(&self) -> Result<v1::ListTasksResponse> {
+        let request = v1::ListTasksRequest {};
+        call_any!(self, Safety::Idempotent, ActivityServiceClient, list_tasks, request)
+    }
 }

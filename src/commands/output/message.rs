@@ -19,7 +19,7 @@ macro_rules! printed {
 }
 
 printed! {
-    ClusterEvent GetLoadResponse GetSplitResponse NodeEncryption SlowCall
+    BackgroundTask ClusterEvent GetLoadResponse GetSplitResponse NodeEncryption SlowCall
     DataSize FailedBackup GetOverviewResponse GetPlacementResponse Link MergeError NamespacePolicy Node
     PolicyVersion Region Problem RegionChange RegionProgress Shard Tombstones Trial User VerifiedBackup
 }

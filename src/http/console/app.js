@@ -27,6 +27,7 @@ const GROUPS = [
       { name: 'hot-spots', title: 'Hot spots', view: lazy(() => import('./pages/hot-spots.js')) },
       { name: 'slow-requests', title: 'Slow requests', view: lazy(() => import('./pages/slow-requests.js')), needsObserve: true },
       { name: 'events', title: 'Events', view: lazy(() => import('./pages/events.js')), needsObserve: true },
+      { name: 'tasks', title: 'Tasks', view: lazy(() => import('./pages/tasks.js')), needsObserve: true },
     ],
   },
   {

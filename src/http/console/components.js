@@ -30,6 +30,7 @@ const ICONS = {
   'hot-spots': 'M12 3c1 5 6 6 6 12a6 6 0 0 1-12 0c0-2 1-4 2-5l2 2c1-3 0-6 2-9',
   'slow-requests': `${RING}M12 7v5l3 3`,
   events: 'M5 6v.1M5 12v.1M5 18v.1M10 6h10M10 12h7M10 18h10',
+  tasks: 'M20 12a8 8 0 1 1-3-6.2M18 2v4.5h-4.5',
   namespaces: 'M12 3l9 5-9 5-9-5zM3 12.5l9 5 9-5M3 17l9 5 9-5',
   conflicts: 'M6 3v4c0 5 6 4 6 9v5M18 3v4c0 5-6 4-6 9',
   data: 'M4 5h16v14H4zM4 10h16M10 10v9',

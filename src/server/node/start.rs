@@ -36,6 +36,7 @@ use crate::{
     directory::{self, Directory},
     encryption::{CheckedKey, DirectoryKeys},
     readiness,
+    task_metrics::TaskMetrics,
     traces::Traces,
 };
 
@@ -83,7 +84,8 @@ impl Node {
         if let Some((file, offset_ms)) = clock_offset {
             node.clock.set_offset_ms(offset_ms);
             let worker = node.tasks.worker("clock offset").until(node.stop_ports.clone());
-            node.tasks.spawn("clock offset", file.follow(Arc::clone(&node.clock), offset_ms, worker));
+            node.tasks
+                .spawn("clock offset", file.follow(Arc::clone(&node.clock), offset_ms, worker));
         }
         node.start_services(config, &data, &keys, ports, metrics, set_log_filter).await?;
         Ok(node)
@@ -226,6 +228,7 @@ impl Node {
         registry.register_collector(Box::new(MergeMetrics::of(&backend.values())));
         registry.register_collector(Box::new(TlsMetrics(self.security.clone())));
         registry.register_collector(Box::new(EncryptionMetrics(self.encryption())));
+        registry.register_collector(Box::new(TaskMetrics(self.tasks.clone())));
         registry.register_collector(Box::new(self.traces.metrics()));
         if let Some(log) = &self.audit_log {
             registry.register_collector(Box::new(log.clone()));

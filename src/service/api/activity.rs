@@ -8,6 +8,7 @@ mod hot_keys;
 mod load;
 mod resources;
 mod slow;
+mod tasks;
 
 use std::{
     sync::Arc,
@@ -78,7 +79,8 @@ impl ActivityApi {
         let sampling = Arc::clone(&load).run(machine);
         tasks.spawn("load samples", shutdown.clone().run_until_cancelled_owned(sampling));
         let journal = Arc::new(Journal::open(files, gateway.topology().node));
-        tasks.spawn("event journal", Arc::clone(&journal).keep_stored(shutdown.clone()));
+        let worker = tasks.worker("event journal").until(shutdown.clone());
+        tasks.spawn("event journal", Arc::clone(&journal).keep_stored(worker));
         let shards = gateway.shards().clone();
         let observer = Observer { journal: Arc::clone(&journal), shards, overview, links };
         tasks.spawn("events", shutdown.clone().run_until_cancelled_owned(observer.run()));
@@ -157,6 +159,13 @@ impl ActivityService for ActivityApi {
             ..slow::merge(own, others, limit)
         })
         .await
+    }
+
+    async fn list_tasks(
+        &self,
+        request: Request<pb::ListTasksRequest>,
+    ) -> Result<Response<pb::ListTasksResponse>, Status> {
+        self.answer(&request, tasks::part(self.gateway.shards()), tasks::merge).await
     }
 
     async fn list_events(

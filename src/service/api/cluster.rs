@@ -195,6 +195,8 @@ impl ClusterApi {
         let state = if is_self { self.local_state() } else { pb::NodeState::Unspecified };
         let certificate = if is_self { self.security.status() } else { None };
         let headroom = self.gateway.shards().headroom();
+        let tasks = if is_self { self.gateway.shards().tasks().reports() } else { Vec::new() };
+        let failing_tasks = tasks.into_iter().filter(|it| it.failing.is_some());
         pb::Node {
             node_id: node.id.0,
             client_address: node.client.clone(),
@@ -214,6 +216,7 @@ impl ClusterApi {
             zone: roster.zone(node.id).unwrap_or_default().to_owned(),
             leaving: roster.is_leaving(node.id),
             encryption: is_self.then(|| status_of(self.encryption.as_deref())),
+            failing_tasks: failing_tasks.map(|it| it.name.to_owned()).collect(),
             raft_address: node.raft.clone(),
             certificate_expire_time: certificate
                 .as_ref()
@@ -247,6 +250,7 @@ impl ClusterApi {
         described.certificate_expire_time = reported.certificate_expire_time;
         described.certificate_problem = reported.certificate_problem;
         described.encryption = reported.encryption;
+        described.failing_tasks = reported.failing_tasks;
         described
     }
 

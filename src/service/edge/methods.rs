@@ -296,6 +296,7 @@ methods! {
         ListHotKeys Admin Data read EveryNode(ListHotKeysRequest -> ListHotKeysResponse),
         ListSlowRequests Admin Never observe EveryNode(ListSlowRequestsRequest -> ListSlowRequestsResponse),
         ListEvents Admin Never observe EveryNode(ListEventsRequest -> ListEventsResponse),
+        ListTasks Admin Never observe EveryNode(ListTasksRequest -> ListTasksResponse),
     }
     "tombolo.v1.BackupService" {
         ExportShard Admin Always admin,

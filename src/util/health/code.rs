@@ -42,6 +42,7 @@ codes! {
     MasterKeyUnavailable "MASTER_KEY_UNAVAILABLE" Error "runbooks/encryption",
     KeyRenewalFailing "KEY_RENEWAL_FAILING" Warning "runbooks/encryption",
     NodeNotEncrypted "NODE_NOT_ENCRYPTED" Warning "encryption-at-rest",
+    TaskFailing "TASK_FAILING" Error "runbooks/task-failing",
     ShardNoLeader "SHARD_NO_LEADER" Critical "runbooks/no-quorum",
     ShardFailed "SHARD_FAILED" Error "runbooks/damage",
     RegionUnreachable "REGION_UNREACHABLE" Critical "runbooks/link-down",

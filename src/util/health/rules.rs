@@ -96,7 +96,7 @@ impl Facts<'_> {
         Some(code.problem(self.node(node), text))
     }
 
-    /// The problems of a node's disk, certificate files, keys and clock.
+    /// The problems of a node's disk, certificate files, keys, tasks and clock.
     fn faults_of(&self, node: &v1::Node) -> Vec<Problem> {
         let (id, mut problems) = (node.node_id, Vec::new());
         let mut add = |code: Code, text| problems.push(code.problem(self.node(node), text));
@@ -117,6 +117,14 @@ impl Facts<'_> {
         }
         for (code, text) in encryption::faults(node, self.nodes) {
             add(code, text);
+        }
+        // A full disk makes many tasks fail.
+        if !node.failing_tasks.is_empty() && node.low_disk_free_bytes.is_none() {
+            let tasks =
+                list("background task", node.failing_tasks.iter().map(|it| format!("`{it}`")));
+            let keep = if node.failing_tasks.len() == 1 { "keeps" } else { "keep" };
+            let text = format!("the {tasks} of node {id} {keep} failing; see `tombolo ctl tasks`");
+            add(Code::TaskFailing, text);
         }
         let offset = show_offset(node.clock_offset_seconds);
         match node.clock() {

@@ -74,3 +74,21 @@ fn a_problem_has_a_code_a_severity_and_a_subject() {
     assert_eq!(found.collect::<Vec<_>>(), expected);
     assert!(problems.iter().all(|it| it.reporter_region == "us"));
 }
+
+#[test]
+fn failing_tasks_are_one_problem_unless_the_disk_is_full() {
+    let problems = |low_disk_free_bytes| {
+        let node = v1::Node {
+            node_id: 2,
+            state: v1::NodeState::Up.into(),
+            failing_tasks: vec!["cleanup".to_owned(), "disk".to_owned()],
+            low_disk_free_bytes,
+            ..v1::Node::default()
+        };
+        Facts { nodes: &[node], ..Facts::default() }.problems()
+    };
+    let text =
+        "the background tasks `cleanup` and `disk` of node 2 keep failing; see `tombolo ctl tasks`";
+    assert!(problems(None).iter().map(|it| (&*it.code, &*it.text)).eq([("TASK_FAILING", text)]));
+    assert!(problems(Some(0)).iter().map(|it| &it.code).eq(["DISK_LOW"]));
+}

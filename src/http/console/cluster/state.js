@@ -125,8 +125,10 @@ export function Problems({ overview, problems }) {
     const severity = word(`${it.severity}`, 'SEVERITY');
     const tone = severity === 'warning' ? 'warn' : 'bad';
     const runbook = /runbooks\/([\w-]+)\.md/.exec(it.runbook)?.[1];
-    const local = /^(NODE|SHARD|DISK|CLOCK|CERT|REPLICAS|MOVES|ZONE|FEW_SHARDS)/.test(it.code);
-    const target = it.subject.namespace ? href('namespaces', [it.subject.namespace]) : href(local ? 'nodes' : 'region', [it.subject.region]);
+    const local = /^(NODE|SHARD|DISK|CLOCK|CERT|TASK|REPLICAS|MOVES|ZONE|FEW_SHARDS)/.test(it.code);
+    const place = it.subject.namespace ? href('namespaces', [it.subject.namespace]) : href(local ? 'nodes' : 'region', [it.subject.region]);
+    // The page has only the tasks of the serving region.
+    const target = it.code === 'TASK_FAILING' && it.subject.region === overview.region ? href('tasks', [], { node: it.subject.nodeId }) : place;
     const notes = [capital(severity), it.sinceTime && `for ${lasted(overview, it.sinceTime)}`, `${local ? 'in' : 'seen by'} ${it.reporterRegion}`];
     return html`<li key=${JSON.stringify([it.code, it.subject, it.reporterRegion])} class=${tone}>
       <${Icon} name=${tone} />

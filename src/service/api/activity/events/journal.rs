@@ -12,10 +12,10 @@ use std::{
 
 use parking_lot::Mutex;
 use prost::Message as _;
-use tokio_util::sync::CancellationToken;
 use tombolo_core::NodeId;
 use tombolo_encryption::{SmallFile, SmallFiles};
 use tombolo_proto::v1::{ClusterEvent, ListEventsResponse};
+use tombolo_tasks::Worker;
 
 use super::event;
 
@@ -78,25 +78,26 @@ impl Journal {
         wanted.flat_map(|(_, events)| events).cloned().collect()
     }
 
-    /// Writes the file after changes, and for the last time when `shutdown` fires.
-    pub(crate) async fn keep_stored(self: Arc<Self>, shutdown: CancellationToken) {
-        while shutdown.run_until_cancelled(tokio::time::sleep(SAVE_INTERVAL)).await.is_some() {
-            self.save().await;
+    /// Writes the file after changes, and for the last time when `worker` ends.
+    pub(crate) async fn keep_stored(self: Arc<Self>, worker: Worker) {
+        let mut worker = worker.after(SAVE_INTERVAL).every(SAVE_INTERVAL);
+        while let Some(pass) = worker.next_pass().await {
+            pass.check("store the events", self.save().await);
         }
         self.record_own("stopped");
-        self.save().await;
+        if let Err(error) = self.save().await {
+            tracing::warn!(%error, "cannot store the events");
+        }
     }
 
-    async fn save(&self) {
+    async fn save(&self) -> io::Result<()> {
         if !self.is_unsaved.swap(false, Ordering::Relaxed) {
-            return;
+            return Ok(());
         }
         let stored = ListEventsResponse { events: self.events(&[]), ..Default::default() };
         let files = self.files.clone();
-        let write = move || files.write(FILE, &stored.encode_to_vec());
-        if let Ok(Err(error)) = tombolo_tasks::try_blocking(write).await {
-            tracing::warn!(%error, "cannot store the events");
-        }
+        let written = tombolo_tasks::blocking(move || files.write(FILE, &stored.encode_to_vec()));
+        written.await.inspect_err(|_| self.is_unsaved.store(true, Ordering::Relaxed))
     }
 }
 
