@@ -18,6 +18,7 @@ use tombolo_health::{
 };
 use tombolo_text::printable;
 
+#[derive(Default)]
 pub(crate) struct Status {
     cluster: v1::GetClusterResponse,
     nodes: Vec<v1::Node>,
@@ -25,8 +26,10 @@ pub(crate) struct Status {
     regions: Vec<v1::Region>,
     links: Vec<v1::Link>,
     unreachable: Vec<String>,
-    /// Has the problems of namespaces and splits, in all regions that report.
-    overview: v1::GetOverviewResponse,
+    /// Missing if the server's release has none, or the call has failed.
+    overview: Option<v1::GetOverviewResponse>,
+    /// That failure. It is a problem of its own, so that the rest of the status is still shown.
+    overview_error: Option<String>,
     pub(crate) placement: Option<v1::GetPlacementResponse>,
 }
 
@@ -57,7 +60,7 @@ impl Status {
             admin.list_shards(),
             admin.list_regions(),
             admin.list_links(None),
-            async { Ok(Box::pin(read_overview(client)).await) },
+            async { Ok(Box::pin(admin.overview(v1::GetOverviewRequest::default())).await) },
             placement::read(&admin),
         )?;
         forget_lost_leaders(&mut shards, &nodes);
@@ -65,27 +68,51 @@ impl Status {
         unreachable.extend(links.unreachable);
         unreachable.sort();
         unreachable.dedup();
-        let (regions, links) = (regions.regions, links.links);
-        Ok(Self { cluster, nodes, shards, regions, links, unreachable, overview, placement })
+        let (mut regions, links) = (regions.regions, links.links);
+        let error = overview.as_ref().err().filter(|it| it.code() != Code::Unimplemented);
+        let overview_error =
+            error.map(|it| format!("the state of the namespaces is unknown: {it}"));
+        let overview = overview.ok();
+        // Unlike the links, the overview knows whether a region answers.
+        for seen in overview.iter().flat_map(|it| &it.regions).filter_map(|it| it.region.as_ref()) {
+            regions
+                .iter_mut()
+                .filter(|it| it.name == seen.name)
+                .for_each(|it| it.state = seen.state);
+        }
+        Ok(Self {
+            cluster,
+            nodes,
+            shards,
+            regions,
+            links,
+            unreachable,
+            overview,
+            overview_error,
+            placement,
+        })
     }
 
-    /// The sentences of the problems that pass a filter.
-    fn sentences(&self, filter: impl Fn(&v1::Problem) -> bool) -> Vec<String> {
+    /// The server's list, which the console shows too. Without it, what the other replies reveal.
+    fn all_problems(&self) -> Vec<v1::Problem> {
+        if let Some(overview) = &self.overview {
+            return overview.problems.clone();
+        }
         let Self { cluster, nodes, shards, regions, links, .. } = self;
         let facts = Facts { region: &cluster.region, nodes, shards, regions, links };
-        let problems = facts.problems().into_iter().chain(self.overview.problems.iter().cloned());
         let placement =
             self.placement.iter().flat_map(|it| PlacementFacts(it).problems(facts.region));
-        problems.chain(placement).filter(filter).map(|problem| problem.text).collect()
+        facts.problems().into_iter().chain(placement).collect()
     }
 
     fn problems(&self) -> Vec<String> {
-        self.sentences(|problem| !is_warning(problem))
+        let problems = self.all_problems().into_iter().filter(|it| !is_warning(it));
+        problems.map(|it| it.text).chain(self.overview_error.clone()).collect()
     }
 
     /// What will become a problem.
     fn warnings(&self) -> Vec<String> {
-        self.sentences(is_warning)
+        self.all_problems().into_iter().filter(is_warning).map(|it| it.text).collect()
     }
 
     pub(crate) fn is_healthy(&self) -> bool {
@@ -116,7 +143,7 @@ impl Status {
             "cluster {cluster_id}, region {region}, {shard_count} shards, version {version}: {summary}"
         );
         writeln!(out, "{}", printable(&title))?;
-        if let Some(split) = show_split(&self.overview) {
+        if let Some(split) = self.overview.as_ref().and_then(show_split) {
             writeln!(out, "splitting: {}; see `tombolo ctl shards list`", printable(&split))?;
         }
         writeln!(out, "{}\n", printable(&summarize(&self.regions)))?;
@@ -260,28 +287,6 @@ impl Status {
     }
 }
 
-/// The overview, with only the problems that the other replies do not show. A failure is a problem of its
-/// own, so that the rest of the status is still shown.
-async fn read_overview(client: &Client) -> v1::GetOverviewResponse {
-    let is_new = |it: &v1::Problem| {
-        tombolo_health::Code::SplitStalled.is_of(it)
-            || it.subject.as_ref().is_some_and(|it| !it.namespace.is_empty())
-    };
-    match client.admin().overview(v1::GetOverviewRequest::default()).await {
-        Ok(mut overview) => {
-            overview.problems.retain(is_new);
-            overview
-        }
-        Err(error) if error.code() == Code::Unimplemented => v1::GetOverviewResponse::default(),
-        Err(error) => {
-            let text = format!("the state of the namespaces is unknown: {error}");
-            let problem =
-                v1::Problem { text, severity: v1::Severity::Error.into(), ..Default::default() };
-            v1::GetOverviewResponse { problems: vec![problem], ..Default::default() }
-        }
-    }
-}
-
 /// How far the regions are, if any of them is splitting its shards.
 fn show_split(overview: &v1::GetOverviewResponse) -> Option<String> {
     let current = overview.regions.iter().filter(|it| !it.report_outdated);
@@ -340,7 +345,8 @@ mod tests {
             shards: vec![],
             regions: vec![],
             links: vec![],
-            overview: v1::GetOverviewResponse::default(),
+            overview: None,
+            overview_error: None,
             placement: None,
             unreachable: vec![],
         };
@@ -374,7 +380,8 @@ mod tests {
             shards: vec![v1::Shard { problem: text(), ..Default::default() }],
             regions: vec![v1::Region { backups, ..Default::default() }],
             links: vec![v1::Link { last_error: text(), ..Default::default() }],
-            overview: v1::GetOverviewResponse::default(),
+            overview: None,
+            overview_error: None,
             placement: None,
             unreachable: vec![text()],
         };
@@ -383,6 +390,31 @@ mod tests {
         let printed = String::from_utf8(printed).unwrap();
         assert_eq!(printed.matches(r"a\x1b[2J\nb").count(), 7, "{printed}");
         assert!(!printed.contains('\x1b'), "{printed}");
+    }
+
+    #[test]
+    fn only_the_list_of_the_server_is_shown_if_it_has_one() {
+        let link = v1::Link {
+            peer_region: "eu".to_owned(),
+            send_stall_seconds: 12.0,
+            ..Default::default()
+        };
+        let cluster = v1::GetClusterResponse { region: "us".to_owned(), ..Default::default() };
+        let mut status = Status { cluster, links: vec![link], ..Status::default() };
+        let stall = "replication from us to eu has a backlog, and has made no progress for 12.0s: see \
+                     `tombolo ctl link list` in eu";
+        assert_eq!(status.problems(), [stall]);
+
+        let problem = |text: &str, severity: v1::Severity| v1::Problem {
+            text: text.to_owned(),
+            severity: severity.into(),
+            ..Default::default()
+        };
+        let problems =
+            vec![problem("paused", v1::Severity::Error), problem("soon", v1::Severity::Warning)];
+        status.overview = Some(v1::GetOverviewResponse { problems, ..Default::default() });
+        assert_eq!(status.problems(), ["paused"]);
+        assert_eq!(status.warnings(), ["soon"]);
     }
 
     #[test]
@@ -408,7 +440,8 @@ mod tests {
             shards: vec![],
             regions: vec![region("us", false), region("eu", true)],
             links: vec![],
-            overview: v1::GetOverviewResponse::default(),
+            overview: None,
+            overview_error: None,
             placement: None,
             unreachable: vec![],
         };
@@ -436,7 +469,8 @@ mod tests {
             shards: vec![],
             regions: vec![region],
             links: vec![],
-            overview: v1::GetOverviewResponse::default(),
+            overview: None,
+            overview_error: None,
             placement: None,
             unreachable: vec![],
         };
@@ -460,7 +494,8 @@ mod tests {
                 shards: vec![],
                 regions: vec![],
                 links: vec![],
-                overview: v1::GetOverviewResponse::default(),
+                overview: None,
+                overview_error: None,
                 placement: None,
                 unreachable: vec![],
             };

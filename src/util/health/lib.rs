@@ -4,9 +4,8 @@
 //! the same cluster key, all shards have a leader and no problem, no link is stalled, and every
 //! namespace is served as its policy intends.
 //!
-//! `GetOverview` applies the rules on the server. `ctl status` applies them to the replies that it
-//! prints, so it also works with servers that lack that RPC. Only the problems of namespaces and
-//! splits come from the server.
+//! `GetOverview` applies the rules on the server, and `ctl status` and the console show its list. If a
+//! server lacks that RPC, `ctl status` applies the rules to the replies that it prints.
 
 mod code;
 mod encryption;

@@ -70,6 +70,14 @@ async fn cut_pairs_are_reported_and_a_third_region_passes_reports_on() {
         .await;
         let text = "replication from ap to eu is paused; run `tombolo ctl link resume ap` in eu";
         assert!(paused.problems.iter().any(|it| it.text == text), "{:?}", paused.problems);
+        wait_until("the command shows the same list", async || {
+            let status = world.cluster.command(region, "ctl status --fail -o json").await;
+            assert!(!status.is_success() || !status.out.contains(text), "{}", status.out);
+            let status: serde_json::Value = serde_json::from_str(&status.out).unwrap();
+            status["problems"] == serde_json::json!([text])
+                && !status["regions"].to_string().contains("UNREACHABLE")
+        })
+        .await;
     }
 
     us.admin().fence_region("ap").await.unwrap();

@@ -417,14 +417,17 @@ async fn sessions_that_have_seen_more_than_the_backup_are_rejected_in_the_restor
 async fn a_region_whose_writes_are_not_pulled_is_unhealthy() {
     let sites = Sites::new();
     let (us, eu) = sites.start_both().await;
-    us.pause().await;
     eu.wait_until_healthy().await;
+    us.pause().await;
     eu.put(&["z"]).await;
-    for region in [&eu, &us] {
-        wait_until("the status reports the backlog", async || {
+    for (region, sends) in [(&eu, true), (&us, false)] {
+        wait_until("the links report the backlog, and the status its cause", async || {
+            let links = region.client.admin().list_links(None).await.expect("links").links;
+            let is_stalled = links.iter().any(|it| {
+                0.0 < if sends { it.send_stall_seconds } else { it.receive_stall_seconds }
+            });
             let status = region.server.command("ctl status --fail").await;
-            let problem = "from eu to us has a backlog, and has made no progress";
-            !status.is_success() && status.text().contains(problem)
+            is_stalled && !status.is_success() && status.text().contains("from eu to us is paused")
         })
         .await;
     }
