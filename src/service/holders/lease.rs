@@ -22,7 +22,10 @@ use super::{
     RegionCalls,
     splits::{require_unsealed, same_shard},
 };
-use crate::edge::gateway::{Gateway, RetrySafety};
+use crate::{
+    edge::gateway::{Gateway, RetrySafety},
+    failure::failure_of,
+};
 
 /// The time between two inquiries to a region.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -139,13 +142,17 @@ async fn ask(regions: &RegionCalls, shard: &Shard, inquiry: Inquiry) -> RegionId
 /// Has the homes replaced that are silent in one shard.
 async fn watch_homes(gateway: &Gateway, shard: &Shard) {
     while next_inquiries(shard).await.is_some() {
-        for (namespace, epoch) in shard.silent_homes() {
-            if let Err(status) = report_silence(gateway, namespace, epoch).await {
-                tracing::debug!(%namespace, %status, "cannot begin an automatic failover yet");
-                break;
+        let mut worker = gateway.shards().tasks().worker("failovers").every(INTERVAL / 2);
+        while let Some(pass) = worker.next_pass().await
+            && shard.inquiries().is_some()
+        {
+            for (namespace, epoch) in shard.silent_homes() {
+                let reported = report_silence(gateway, namespace, epoch).await.map_err(failure_of);
+                if pass.check_in(shard.id(), "begin an automatic failover", reported).is_none() {
+                    break;
+                }
             }
         }
-        tokio::time::sleep(INTERVAL / 2).await;
     }
 }
 

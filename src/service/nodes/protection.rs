@@ -21,9 +21,8 @@ use tombolo_shard::catalog::{ProtectedNode, Region};
 use tonic::{Status, transport::Channel};
 
 use super::Nodes;
-use crate::edge::reason::Reason;
+use crate::{edge::reason::Reason, failure::failure_of};
 
-const LOG_TARGET: &str = "tombolo_service::edge::protection";
 /// Time between two reports of a changed head.
 const INTERVAL: Duration = Duration::from_secs(60);
 /// Time until the next report if one failed, or if the audit log had no line yet.
@@ -48,20 +47,16 @@ impl ProtectionReporter {
     /// Runs until `shutdown` fires.
     pub async fn run(self, shutdown: CancellationToken) {
         let mut reported = None;
-        loop {
+        let worker = self.nodes.gateway().shards().tasks().worker("protection report");
+        let mut worker = worker.every(INTERVAL).until(shutdown);
+        while let Some(mut pass) = worker.next_pass().await {
             let head = self.audit_log.as_ref().map(AuditLog::head);
             if reported != Some(head) {
-                match self.report(head).await {
-                    Ok(()) => reported = Some(head),
-                    Err(status) => {
-                        tracing::debug!(target: LOG_TARGET, %status, "access control was not reported yet")
-                    }
-                }
+                let result = self.report(head).await.map_err(failure_of);
+                reported = pass.check("report access control", result).map(|()| head);
             }
-            let is_complete = reported == Some(head) && head != Some(Head::START);
-            let pause = if is_complete { INTERVAL } else { RETRY_PAUSE };
-            if shutdown.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
-                return;
+            if reported != Some(head) || head == Some(Head::START) {
+                pass.pause_for(RETRY_PAUSE);
             }
         }
     }

@@ -47,6 +47,13 @@ pub(super) struct Recorder {
     past: Mutex<Past>,
 }
 
+/// The time of the next sample in seconds since the Unix epoch, and how long it is until then.
+fn next_sample() -> (u64, Duration) {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let due = ((now + PERIOD_MIN).as_secs() + 1).next_multiple_of(SAMPLE_SECONDS.into());
+    (due, Duration::from_secs(due) - now)
+}
+
 impl Recorder {
     pub(super) fn new(gateway: Arc<Gateway>, metrics: Arc<Metrics>) -> Self {
         let past =
@@ -62,10 +69,9 @@ impl Recorder {
             Box::pin(try_blocking(move || Reading::of(&machine)))
         };
         let (mut before, mut unfinished) = (read().await.ok(), None);
-        loop {
-            let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-            let due = ((now + PERIOD_MIN).as_secs() + 1).next_multiple_of(SAMPLE_SECONDS.into());
-            tokio::time::sleep(Duration::from_secs(due) - now).await;
+        let (mut due, pause) = next_sample();
+        let mut worker = self.gateway.shards().tasks().worker("load samples").after(pause);
+        while let Some(mut pass) = worker.next_pass().await {
             // A hung disk must not stop the samples, nor take a thread for each.
             let mut reading = unfinished.take().unwrap_or_else(read);
             let mut resources = None;
@@ -79,6 +85,9 @@ impl Recorder {
             }
             self.sample(due.cast_signed(), resources);
             self.gateway.key_samples().advance(|it| self.gateway.may_sample(it));
+            let (next, pause) = next_sample();
+            due = next;
+            pass.pause_for(pause);
         }
     }
 
