@@ -53,10 +53,8 @@ pub(crate) async fn run(
     let voters = config.voters();
     let majority = members.len() / 2 + 1;
     let mut reported = BTreeMap::new();
-    let passes = config.tasks.pass_counter("bootstrap");
-
-    loop {
-        let _pass = passes.begin();
+    let mut worker = config.tasks.worker("bootstrap").every(QUERY_INTERVAL);
+    while let Some(_pass) = worker.next_pass().await {
         let mut missing = groups.all();
         missing.retain(|it| {
             let may_found = it.shard().0 < config.shard_count && !is_placed();
@@ -115,7 +113,6 @@ pub(crate) async fn run(
                 }
             }
         }
-        tokio::time::sleep(QUERY_INTERVAL).await;
     }
 }
 

@@ -290,11 +290,18 @@ impl Consensus {
         let (dir, promise) = (config.state_dir.clone(), config.raft.promise());
         self.spawn("lease record", shorten_promise(dir, promised, promise));
         let purge = PurgeDriver::new(config, store.clone(), groups.clone());
-        drivers.spawn("log purge", purge.run(stop.clone(), failures.clone()));
+        let worker = drivers.worker("log purge").until(stop.clone());
+        drivers.spawn("log purge", purge.run(worker, failures.clone()));
         let lease = config.raft.election_timeout_max;
         self.spawn(
             "stuck leaders",
-            stuck::run(groups.clone(), fit.clone(), lease, failures.clone()),
+            stuck::run(
+                groups.clone(),
+                fit.clone(),
+                lease,
+                failures.clone(),
+                drivers.worker("stuck leaders"),
+            ),
         );
         let shards = dropped::logged_shards(&log).collect();
         self.spawn("damaged files", discard_damaged(store, log, groups.clone(), shards));
@@ -400,11 +407,13 @@ impl Consensus {
     /// Follows the region's roster from now on: connects to its nodes, and changes the members of
     /// the groups that this node leads until they agree with it. Does nothing while it is empty.
     pub fn follow(&self, roster: &watch::Receiver<Arc<Roster>>) {
-        let (inner, mut latest) = (self.inner.clone(), roster.clone());
+        let (inner, latest) = (self.inner.clone(), roster.clone());
+        let worker = inner.drivers.worker("Raft connections").every(CONNECT_INTERVAL);
+        let mut worker = worker.waking_on(roster.clone());
         self.spawn("Raft connections", async move {
             let (mut connected, mut unasked) = (BTreeSet::new(), Vec::new());
-            loop {
-                let roster = latest.borrow_and_update().clone();
+            while let Some(_pass) = worker.next_pass().await {
+                let roster = latest.borrow().clone();
                 let is_new = !Arc::ptr_eq(&roster, &inner.roster.borrow());
                 let members = inner.members(&roster);
                 if roster.version > 0 && (is_new || members != connected) {
@@ -423,11 +432,6 @@ impl Consensus {
                     if let Some(peer) = unasked.pop() {
                         let _ = transport.query_groups(peer, QUERY_TIMEOUT).await;
                     }
-                }
-                // Both branches only wait.
-                tokio::select! {
-                    Ok(()) = latest.changed() => {}
-                    () = tokio::time::sleep(CONNECT_INTERVAL) => {}
                 }
             }
         });

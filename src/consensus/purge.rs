@@ -23,9 +23,9 @@
 
 use std::time::{Duration, Instant};
 
-use tokio_util::sync::CancellationToken;
 use tombolo_raftlog::{LogErasure, LogError};
 use tombolo_storage::{StorageError, Store};
+use tombolo_tasks::Worker;
 
 use crate::config::ConsensusConfig;
 use crate::group::{Failures, Group};
@@ -66,16 +66,13 @@ impl PurgeDriver {
         }
     }
 
-    /// Runs until `stop`. A failed flush is a failure of the node.
-    pub(crate) async fn run(mut self, stop: CancellationToken, failures: Failures) {
+    /// A failed flush is a failure of the node. The caller must not cancel a running one.
+    pub(crate) async fn run(mut self, worker: Worker, failures: Failures) {
+        let mut worker = worker.after(CHECK_INTERVAL).every(CHECK_INTERVAL);
         let mut result = self.update_flushed().await;
-        while result.is_ok() {
-            tokio::select! {
-                biased;
-                () = stop.cancelled() => return,
-                () = tokio::time::sleep(CHECK_INTERVAL) => {}
-            }
-            // Outside of the `select!`, so that a running flush is never cancelled.
+        while result.is_ok()
+            && let Some(_pass) = worker.next_pass().await
+        {
             result = self.step().await;
         }
         if let Err(error) = result {

@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::time::MissedTickBehavior;
+use tombolo_tasks::Worker;
 
 use crate::balance::{FitNodes, transfer_leaders};
 use crate::group::{Failures, Group};
@@ -28,13 +28,17 @@ const STUCK_CHECKS: u32 = 4;
 const HUNG_DISK_CHECKS_MAX: u32 = 16 * CHECKS_PER_LEASE;
 
 /// Checks the open groups periodically, until the disk of the log has failed.
-pub(crate) async fn run(open: OpenGroups, fit: FitNodes, lease: Duration, failures: Failures) {
+pub(crate) async fn run(
+    open: OpenGroups,
+    fit: FitNodes,
+    lease: Duration,
+    failures: Failures,
+    worker: Worker,
+) {
     let mut stuck = BTreeMap::new();
     let mut hanging = 0;
-    let mut checks = tokio::time::interval(lease / CHECKS_PER_LEASE);
-    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        checks.tick().await;
+    let mut worker = worker.every(lease / CHECKS_PER_LEASE);
+    while let Some(_pass) = worker.next_pass().await {
         let groups = open.all();
         // All groups share the log.
         let write_age = groups.first().map_or(Duration::ZERO, |group| group.log().write_age());

@@ -22,29 +22,16 @@ const KEYS_MAX: usize = 4096;
 
 /// Merges staged records until `shutdown` fires.
 pub(crate) async fn run(shard: Shard, shutdown: CancellationToken) {
-    let mut staging = shard.store().watch_staging();
-    loop {
-        staging.borrow_and_update();
+    let worker = shard.group().tasks().worker("folding").until(shutdown.clone());
+    let mut worker = worker.waking_on(shard.store().watch_staging());
+    while let Some(mut pass) = worker.next_pass().await {
         for namespace in shard.store().folding() {
-            match shutdown.run_until_cancelled(fold(&shard, namespace)).await {
-                None => return,
-                Some(Ok(())) => {}
-                Some(Err(error)) => {
-                    // Leadership was lost, the majority is slow, or the disk is full.
-                    tracing::debug!(
-                        shard = %shard.id(),
-                        %namespace,
-                        %error,
-                        "cannot merge the result of a repair yet, will retry"
-                    );
-                    shutdown.run_until_cancelled(tokio::time::sleep(MERGE_PAUSE_MAX)).await;
-                    staging.mark_changed();
-                }
+            let Some(folded) = shutdown.run_until_cancelled(fold(&shard, namespace)).await else {
+                return;
+            };
+            if pass.check_in(shard.id(), "merge the result of a repair", folded).is_none() {
+                pass.pause_for(MERGE_PAUSE_MAX);
             }
-        }
-        let changed = shutdown.run_until_cancelled(staging.changed()).await;
-        if !matches!(changed, Some(Ok(()))) {
-            return;
         }
     }
 }

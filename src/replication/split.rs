@@ -140,19 +140,20 @@ pub(crate) fn offer_decision(
 /// Cancellation safe: the proposal can be repeated.
 pub(crate) async fn adopt_decisions(control: Control, statuses: Arc<LinkStatuses>) {
     let Control { shards, splits, .. } = control;
-    let (topology, mut offered) = (shards.topology(), statuses.offered_count.subscribe());
-    while let Ok(count) = offered.wait_for(|&it| shards.wanted_count() < it).await.map(|it| *it) {
+    let worker = shards.tasks().worker("split decisions");
+    let mut worker = worker.waking_on(statuses.offered_count.subscribe());
+    while let Some(mut pass) = worker.next_pass().await {
+        let count = *statuses.offered_count.borrow();
+        if count <= shards.wanted_count() {
+            continue;
+        }
+        pass.pause_for(RETRY_INTERVAL);
         if THIRD <= shards.roster().level {
-            let decision = SplitDecision { tree: topology.tree(), count };
-            match splits.decide(decision, Instant::now() + INGEST_TIMEOUT).await {
-                Ok(_) => {
-                    tracing::info!(count, "adopted another region's decision to split the shards")
-                }
-                Err(error) => {
-                    tracing::debug!(count, %error, "cannot adopt a decision to split yet")
-                }
+            let decision = SplitDecision { tree: shards.topology().tree(), count };
+            let decided = splits.decide(decision, Instant::now() + INGEST_TIMEOUT).await;
+            if pass.check("adopt a decision to split", decided).is_some() {
+                tracing::info!(count, "adopted another region's decision to split the shards");
             }
         }
-        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }

@@ -103,7 +103,9 @@ impl Allowance {
 
 /// Observes the links of a shard until `shutdown` fires.
 pub(crate) async fn run(shard: Shard, statuses: Arc<LinkStatuses>, shutdown: CancellationToken) {
-    while shutdown.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
+    let worker = shard.group().tasks().worker("stall detection");
+    let mut worker = worker.after(INTERVAL).every(INTERVAL).until(shutdown);
+    while let Some(_pass) = worker.next_pass().await {
         for key in statuses.keys_of(shard.id()) {
             statuses.stall(&shard, key);
         }
