@@ -7,12 +7,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::{Arc, atomic::AtomicBool},
+    sync::Arc,
     time::Duration,
 };
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use tombolo_consensus::{Balancer, FitNodes, Group};
 use tombolo_core::{
     NamespaceId, NodeId, ShardId,
@@ -59,7 +60,7 @@ pub struct Shards {
     pub(crate) statuses: Statuses,
     pub(crate) counts: Counts,
     pub(crate) cleanup: Arc<Cleanup>,
-    pub(crate) has_caught_up: Arc<AtomicBool>,
+    pub(crate) has_caught_up: CancellationToken,
     /// Held while the replicas are told each other's memberships.
     pub(crate) sharing: Arc<Mutex<()>>,
 }
@@ -107,7 +108,7 @@ impl Shards {
             statuses: Statuses::default(),
             counts: Counts::default(),
             cleanup: Arc::default(),
-            has_caught_up: Arc::default(),
+            has_caught_up: CancellationToken::new(),
             sharing: Arc::default(),
         };
         shards.local_replicas().for_each(|it| it.reveal_splits());

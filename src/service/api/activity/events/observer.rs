@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tombolo_core::ShardId;
 use tombolo_proto::v1::{ClusterEvent, Severity};
 use tombolo_replication::LinkStatuses;
@@ -75,9 +75,7 @@ impl Observer {
     async fn follow_decisions(&self) {
         let shards = &self.shards;
         // Entries that a node replays after its start must not become new events.
-        while !shards.has_caught_up() {
-            sleep(Duration::from_millis(10)).await;
-        }
+        shards.caught_up().await;
         let rosters = shards.catalog_shard().store().watch_roster();
         let roster = || Arc::clone(&rosters.borrow());
         let namespaces = || self.worker().waking_on(shards.catalog().subscribe());
