@@ -30,8 +30,9 @@ pub(super) type Object = BTreeMap<String, Box<RawValue>>;
 
 /// The most complete form of an event that has less than `bytes`.
 pub(super) fn shorten(event: &Event, bytes: usize) -> Option<Event> {
+    let whole: Object = serde_json::from_slice(&event.json).ok()?;
     STEPS.iter().find_map(|&(rows, object_bytes)| {
-        let mut members: Object = serde_json::from_slice(&event.json).ok()?;
+        let mut members = whole.clone();
         for (_, row) in members.iter_mut().filter(|(name, _)| rows.contains(&name.as_str())) {
             if let Some(shorter) = shorten_row(row, object_bytes) {
                 *row = shorter;
