@@ -4,7 +4,7 @@ use tempfile::TempDir;
 
 use crate::released::listing::Listing;
 use crate::released::{CLIENT, CONFIGURATION, ERRORS, HTTP, INTERFACES, Interface, METRICS, PROTO};
-use crate::released::{Version, client, flags};
+use crate::released::{INTERNAL, QUESTIONS, Version, client, flags};
 
 /// Describes a version that consists of one file.
 fn list(interface: &Interface, path: &str, text: &str) -> Listing {
@@ -121,6 +121,74 @@ fn changes_of_the_protocol_are_noticed() {
     ];
     let harmless = [("key_name = 1;", "key_name = 1; bool more = 2;")];
     check_file(&PROTO, "proto/tombolo/v1/kv.proto", text, &breaking, &harmless);
+    let text = text.replace("tombolo.v1", "tombolo.internal.v1");
+    check_file(&INTERNAL, "proto/tombolo/internal/v1/raft.proto", &text, &breaking, &harmless);
+}
+
+const QUESTION: &str = r#"
+    #[derive(Clone, prost::Message)]
+    struct List {
+        #[prost(uint32, tag = "1")] namespace: u32,
+        #[prost(uint32, tag = "2")] limit: u32,
+        #[prost(bytes = "bytes", optional, tag = "3")] after: Option<Bytes>,
+        #[prost(oneof = "Filter", tags = "4, 5")] filter: Option<Filter>,
+    }
+    #[derive(Message)] struct Page { #[prost(message, repeated, tag = "1")] rows: Vec<pb::Row> }
+    #[derive(prost::Oneof)]
+    enum Filter { #[prost(string, tag = "4")] Name(String), #[prost(bool, tag = "5")] All(bool) }
+    #[derive(prost::Enumeration)] enum Order { Up = 0, Down = 1 }
+    impl Question for List { const NAME: &'static str = "list rows"; type Answer = Page; }"#;
+
+#[test]
+fn changes_of_questions_are_noticed() {
+    let breaking = [
+        (r#"tag = "2""#, r#"tag = "6""#),
+        (r#"uint32, tag = "2""#, r#"sint32, tag = "2""#),
+        (r#"#[prost(uint32, tag = "2")] limit: u32,"#, ""),
+        ("limit", "count"),
+        ("optional, ", ""),
+        ("repeated", "optional"),
+        ("pb::Row", "pb::Cell"),
+        ("4, 5", "4"),
+        (r#"bool, tag = "5""#, r#"bool, tag = "6""#),
+        ("Down = 1", "Down = 2"),
+        ("list rows", "list-rows"),
+        ("Question for List", "Question for Page"),
+        ("Answer = Page", "Answer = Self"),
+        ("struct Page", "struct Rows"),
+    ];
+    let harmless = [
+        ("limit: u32,", r#"limit: u32, #[prost(bool, tag = "6")] more: bool,"#),
+        (r#"uint32, tag = "2""#, "tag = 2, uint32"),
+        (r#"bytes = "bytes""#, r#"bytes = "vec""#),
+        ("pb::Row", "v1::Row"),
+        ("Question for", "ask::Question for"),
+        ("Down = 1", "Down = 1, Any = 2"),
+    ];
+    check_file(&QUESTIONS, "src/service/list.rs", QUESTION, &breaking, &harmless);
+}
+
+#[test]
+fn questions_are_found_in_any_crate_and_module_but_not_in_tests() {
+    let released = list(&QUESTIONS, "src/service/list.rs", QUESTION);
+    let moved = |module: &str| {
+        list(&QUESTIONS, "src/control/split/ask.rs", &format!("{module} {{ {QUESTION} }}"))
+    };
+    assert_eq!(released.0.len(), 5, "{released:?}");
+    assert_eq!(moved("mod inner"), released);
+    assert_eq!(moved("#[cfg(test)] mod tests"), Listing::default());
+}
+
+#[test]
+#[should_panic(expected = "directly in a module")]
+fn a_message_that_a_macro_declares_is_refused() {
+    list(&QUESTIONS, "src/service/list.rs", &format!("declare! {{ {QUESTION} }}"));
+}
+
+#[test]
+#[should_panic(expected = "is declared twice")]
+fn two_messages_with_one_name_are_refused() {
+    list(&QUESTIONS, "src/service/list.rs", &QUESTION.replace("struct Page", "struct List"));
 }
 
 #[test]

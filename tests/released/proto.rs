@@ -1,4 +1,4 @@
-//! The public gRPC API, from the descriptors of its protocol files.
+//! A package of gRPC services and messages, from the descriptors of its protocol files.
 
 use std::path::Path;
 
@@ -7,9 +7,9 @@ use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind};
 use crate::released::listing::Listing;
 use crate::released::source;
 
-pub(crate) fn list(root: &Path) -> Listing {
+pub(crate) fn list(root: &Path, package: &str) -> Listing {
     let folder = root.join("proto");
-    let files = source::files(&folder.join("tombolo/v1"), "proto");
+    let files = source::files(&folder.join(package.replace('.', "/")), "proto");
     let compiled = protox::compile(files, [folder]).expect("valid protocol files");
     let pool = DescriptorPool::from_file_descriptor_set(compiled).expect("valid descriptors");
     let mut listing = Listing::default();
@@ -31,7 +31,7 @@ pub(crate) fn list(root: &Path) -> Listing {
             listing.add(values.full_name(), format!("{} = {}", value.name(), value.number()));
         }
     }
-    listing.0.retain(|name, _| name.starts_with("tombolo."));
+    listing.0.retain(|name, _| name.starts_with(package));
     listing
 }
 
