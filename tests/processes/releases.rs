@@ -2,16 +2,19 @@
 //!
 //! `scripts/release-data` adds an archive, and describes what is in it.
 
+mod level_3;
 mod policies;
 mod release;
 mod replay;
+mod split;
 
 use std::{fs, time::Duration};
 
 use serde_json::Value;
 use tokio::time::Instant;
 use tombolo::config::{Config, ConfigError, LoadedConfig, Origin};
-use tombolo_core::ShardId;
+use tombolo_core::{ShardId, level};
+use tombolo_storage::NEWEST_FORMAT_VERSION;
 use tombolo_testing::{
     TIMEOUT, connect, is_full_size, metric_at, tombolo, wait_for_voters, wait_until,
 };
@@ -19,6 +22,7 @@ use tombolo_testing::{
 use self::{
     policies::its_tokens_are_checked,
     release::{Answer, Listed, Release},
+    split::{its_backup_of_split_shards_can_be_restored, its_cluster_answers_during_a_split},
 };
 
 /// The release with store format 5, a default of 16 shards, and no TLS.
@@ -58,6 +62,8 @@ tests_of_releases! {
     release_0_1: "0.1";
     release_0_2: "0.2", its_backup_can_be_restored;
     release_0_3: "0.3", its_backup_can_be_restored, its_tokens_are_checked;
+    release_0_4: "0.4", its_backup_can_be_restored, its_tokens_are_checked,
+        its_cluster_answers_during_a_split, its_backup_of_split_shards_can_be_restored;
 }
 
 /// Restores the newest of `backups` on a new server, and returns its address.
@@ -85,6 +91,14 @@ fn values(output: &Value) -> Vec<Value> {
         serde_json::json!([result["key"], values])
     };
     output[0]["results"].as_array().unwrap().iter().map(values).collect()
+}
+
+/// Checks that a server has the values of all scans that a region answered.
+async fn has_scanned_values(release: &Release, region: &str, server: &str) {
+    for scan in scans(release, region) {
+        let found = release.output(server, &scan.command).await;
+        assert_eq!(values(&found), values(&scan.output), "{:?}", scan.command);
+    }
 }
 
 /// Waits until `ctl verify` finds a namespace equal in us and in the other ones of its `holders`.
@@ -151,7 +165,6 @@ async fn store_format(release: &Release, node: &str) -> f64 {
 /// Finishes the upgrade in us and eu, and kills all nodes of us right afterwards. ap keeps its level.
 async fn finish_upgrade(release: &mut Release) {
     const US: [&str; 3] = ["us-1", "us-2", "us-3"];
-    const NEWEST_FORMAT: f64 = 10.0;
     // Format 5 becomes 8 at the start.
     let format = if release.listed.format == 5 { 8.0 } else { f64::from(release.listed.format) };
     for node in ["us-2", "us-3", "eu-1"] {
@@ -160,7 +173,8 @@ async fn finish_upgrade(release: &mut Release) {
     if release.listed.level >= 2 {
         let status = release.output(&release.endpoint("eu"), &["ctl", "upgrade", "status"]).await;
         assert_eq!(status[0]["level"], release.listed.level);
-        assert_eq!(status[0]["state"], "canFinish");
+        let is_newest = level::code(release.listed.level) == level::NEWEST;
+        assert_eq!(status[0]["state"], if is_newest { "finished" } else { "canFinish" });
     }
     for region in ["eu", "us"] {
         let endpoint = release.endpoint(region);
@@ -184,7 +198,7 @@ async fn finish_upgrade(release: &mut Release) {
     for node in US.into_iter().chain(["eu-1"]) {
         wait_until(&format!("{node} has the newest format"), async || {
             release.succeeds("us", &["put", "after-kill", "value"]).await;
-            store_format(release, node).await == NEWEST_FORMAT
+            store_format(release, node).await == f64::from(NEWEST_FORMAT_VERSION)
         })
         .await;
     }
@@ -201,16 +215,16 @@ async fn answers_as_before_and_works(name: &str) {
     for region in REGIONS {
         release.wait_until_serving(region).await;
     }
-    for answer in release.answers() {
-        let found = release.output(&release.endpoint(&answer.region), &answer.command).await;
-        answer.assert_in(&found);
-    }
+    release.answers_as_before().await;
 
     release.start("us-1", &[]);
     converge(&release).await;
     if release.listed.has_policies() {
         policies::are_in_force(&release).await;
         policies::the_sink_resumes(&release).await;
+    }
+    if release.listed.has_level_3() {
+        level_3::is_in_force(&release).await;
     }
     finish_upgrade(&mut release).await;
     for region in REGIONS {
@@ -256,10 +270,7 @@ async fn its_backup_can_be_restored(name: &str) {
     let mut release = Release::unpack(name);
     let shards = load(&release, "eu-1", &[]).unwrap().config.shards;
     let server = restore(&mut release, "backup", shards).await;
-    for scan in scans(&release, "eu") {
-        let found = release.output(&server, &scan.command).await;
-        assert_eq!(values(&found), values(&scan.output), "{:?}", scan.command);
-    }
+    has_scanned_values(&release, "eu", &server).await;
     if release.listed.has_policies() {
         policies::are_restored(&release, &server).await;
     }

@@ -41,8 +41,11 @@ def test_the_examples_of_a_release_run(release: str, secure: Demo, connect: Call
         in_eu.namespace("carts").await_replication(1)
 
         program = (RECORDED / release / "examples.py").read_text().replace(".shop.", f".{secure.cluster_id}.")
-        addresses = dict.fromkeys(["localhost:7101", "10.0.0.1:7101", "10.0.0.2:7101"], demo.nodes["us-1"])
-        addresses |= {"10.1.0.1:7101": demo.nodes["eu-1"], "10.9.0.1:7101": secure.nodes["us-1"]}
+        addresses = {
+            **dict.fromkeys(["localhost:7101", "localhost:7105", "10.0.0.1:7101", "10.0.0.2:7101"], demo.nodes["us-1"]),
+            **dict.fromkeys(["localhost:7113", "10.1.0.1:7101"], demo.nodes["eu-1"]),
+            "10.9.0.1:7101": secure.nodes["us-1"],
+        }
         check_program(program, addresses, secure.directory, path=ROOT / "clients" / "python" / "src")
         assert carts.get("ada") == b"lemons, lemons"
         assert [conflict.review.outcome for conflict in us.conflicts.list("disputed")] == ["kept"]

@@ -17,9 +17,23 @@ use tombolo_testing::{
     Invocation, Process, SMALL_FILES, TIMEOUT, port_after, server_ports, tombolo, wait_until,
 };
 
-/// The nodes of an archive, each with the port after which its four ports follow.
-const NODES: [(&str, u16); 5] =
-    [("us-1", 21010), ("us-2", 21020), ("us-3", 21030), ("eu-1", 21110), ("ap-1", 21210)];
+/// The history that an archive has.
+#[derive(Clone, Copy)]
+struct History {
+    /// Follows the release's name in that of the archive.
+    suffix: &'static str,
+    /// Each with the port after which its four ports follow.
+    nodes: &'static [(&'static str, u16)],
+}
+
+const THREE_REGIONS: History = History {
+    suffix: "",
+    nodes: &[("us-1", 21010), ("us-2", 21020), ("us-3", 21030), ("eu-1", 21110), ("ap-1", 21210)],
+};
+const SPLIT_REGION: History = History {
+    suffix: "-split",
+    nodes: &[("us-1", 21410), ("us-2", 21420), ("us-3", 21430), ("us-4", 21440)],
+};
 /// The host in the archives. Their data also has addresses with it, which nodes try in vain until
 /// they have told each other the new ones.
 const RECORDED_HOST: &str = "127.77.0.1";
@@ -45,6 +59,10 @@ impl Listed {
 
     pub(super) fn has_policies(self) -> bool {
         self.level >= 2
+    }
+
+    pub(super) fn has_level_3(self) -> bool {
+        self.level >= 3
     }
 }
 
@@ -105,17 +123,27 @@ fn decode_data(output: &mut Value) {
 pub(super) struct Release {
     pub(super) listed: Listed,
     servers: BTreeMap<String, Process>,
-    /// The ports of each node, in the order of [`NODES`].
-    ports: [SocketAddr; 5],
+    history: History,
+    ports: BTreeMap<&'static str, SocketAddr>,
     dir: TempDir,
 }
 
 impl Release {
     pub(super) fn unpack(name: &str) -> Self {
+        Self::unpack_history(name, THREE_REGIONS)
+    }
+
+    /// Unpacks what `scripts/lib/release-split-data` has recorded.
+    pub(super) fn unpack_split(name: &str) -> Self {
+        Self::unpack_history(name, SPLIT_REGION)
+    }
+
+    fn unpack_history(name: &str, history: History) -> Self {
         let release = Self {
             listed: Listed::all().find(|it| it.name == name).unwrap(),
             servers: BTreeMap::new(),
-            ports: NODES.map(|_| server_ports()),
+            history,
+            ports: history.nodes.iter().map(|(node, _)| (*node, server_ports())).collect(),
             dir: TempDir::new().unwrap(),
         };
         release.extract();
@@ -130,17 +158,17 @@ impl Release {
     }
 
     fn extract(&self) {
-        let archive = format!("tests/releases/{}.tar.gz", self.listed.name);
+        let archive = format!("tests/releases/{}{}.tar.gz", self.listed.name, self.history.suffix);
         let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(archive);
         Invocation::of("tar").arg("-xzf").arg(archive).dir(&self.dir).run().succeeds();
 
-        for (node, _) in NODES {
+        for node in self.ports.keys() {
             let file = self.path(&format!("{node}.toml"));
             let mut text = fs::read_to_string(&file).unwrap();
-            for (index, (_, recorded)) in NODES.iter().enumerate() {
+            for (other, recorded) in self.history.nodes {
                 for offset in 0..4 {
                     let old = format!("{RECORDED_HOST}:{}", recorded + 1 + offset);
-                    text = text.replace(&old, &port_after(self.ports[index], offset));
+                    text = text.replace(&old, &port_after(self.ports[other], offset));
                 }
             }
             fs::write(file, text).unwrap();
@@ -170,6 +198,13 @@ impl Release {
             }
         };
         fs::read_to_string(self.path("answers.jsonl")).unwrap().lines().map(answer).collect()
+    }
+
+    /// Checks that the running nodes give all recorded answers.
+    pub(super) async fn answers_as_before(&self) {
+        for answer in self.answers() {
+            answer.assert_in(&self.output(&self.endpoint(&answer.region), &answer.command).await);
+        }
     }
 
     /// Starts a node with the configuration of the release, and a new log.
@@ -223,7 +258,7 @@ impl Release {
     /// The client address of a node of a region. In us, it is a node that was killed.
     pub(super) fn endpoint(&self, region: &str) -> String {
         let node = if region == "us" { "us-2".to_owned() } else { format!("{region}-1") };
-        self.ports[NODES.iter().position(|(name, _)| *name == node).unwrap()].to_string()
+        self.ports[node.as_str()].to_string()
     }
 
     pub(super) async fn wait_until_serving(&self, region: &str) {
