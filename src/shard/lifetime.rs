@@ -19,11 +19,7 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tombolo_core::ShardId;
 
-use crate::{
-    error::ShardError,
-    shard::Shard,
-    shards::{NotHere, Shards},
-};
+use crate::{error::ShardError, shard::Shard, shards::Shards};
 
 #[derive(Debug, Default)]
 pub(crate) struct Lifetime {
@@ -63,7 +59,7 @@ impl Shard {
     }
 
     fn closed_error(&self) -> ShardError {
-        self.or_split(NotHere(self.id()).into())
+        self.or_split(ShardError::NotLeader { shard: self.id(), leader: None })
     }
 
     /// Waits until this replica begins to close. Cancellation safe.

@@ -25,7 +25,6 @@ use crate::{
     catalog::{Catalog, Topology},
     clock::Clock,
     collect::Cleanup,
-    error::ShardError,
     headroom::Headroom,
     metrics::Counts,
     role::Role,
@@ -36,13 +35,6 @@ use crate::{
 /// This node has no replica of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotHere(pub ShardId);
-
-impl From<NotHere> for ShardError {
-    /// Without a replica, a node neither leads the shard nor knows who does.
-    fn from(NotHere(shard): NotHere) -> Self {
-        Self::NotLeader { shard, leader: None }
-    }
-}
 
 /// The replicas of a node. Cheap to clone.
 #[derive(Clone)]
