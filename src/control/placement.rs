@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tombolo_core::{
     NamespaceId, NodeId,
     command::ChangeRoster,
-    level::THIRD,
+    level::LOCAL,
     roster::{Addresses, Roster, RosterError, RosterNode},
 };
 use tombolo_shard::{Consistency, ShardError, Shards, catalog::Node};
@@ -111,7 +111,7 @@ impl Placement {
         all_respond: bool,
         deadline: Instant,
     ) -> Result<(), NodesError> {
-        let is_needed = THIRD <= level && level == self.shards.topology().levels.needed();
+        let is_needed = LOCAL < level && level == self.shards.topology().levels.needed();
         if !all_respond && !is_needed {
             return Ok(());
         }

@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tombolo_core::{
     MemberState, NodeId, RegionId, ShardId,
-    level::THIRD,
+    level::SPLITS,
     roster::{Roster, RosterError, SplitDecision},
 };
 use tombolo_shard::Shards;
@@ -69,7 +69,7 @@ impl Splits {
 
     /// Checks this region and its peers before a split. Only on the leader of the catalog's shard.
     pub async fn unready_regions(&self, deadline: Instant) -> UnreadyRegions {
-        let below_level = self.shards.await_written_level(THIRD, deadline).await;
+        let below_level = self.shards.await_written_level(SPLITS, deadline).await;
         let topology = self.shards.topology();
         let listed = topology.region(topology.region).map(|it| it.member());
         let own = self.shards.ids().filter_map(|id| self.shards.member_in(id)).chain(listed);
@@ -90,7 +90,7 @@ impl Splits {
         deadline: Instant,
     ) -> Result<bool, NodesError> {
         let decide = |roster: &Roster| {
-            if roster.level < THIRD {
+            if roster.level < SPLITS {
                 return Err(RosterError::NoPlacement);
             }
             let next = roster.decide_split(&decision);

@@ -30,7 +30,7 @@ use self::planner::Planner;
 pub use self::survey::{GroupReport, Limits, NodeStatus, Survey};
 use crate::{
     id::{NodeId, ShardId},
-    level::THIRD,
+    level::PLACEMENT,
     roster::{Hosts, Roster, RosterError, is_zone},
 };
 
@@ -86,7 +86,7 @@ pub enum Blocker {
 
 /// Ends and begins moves.
 pub fn plan(roster: &Roster, survey: &Survey) -> Plan {
-    if roster.level < THIRD {
+    if roster.level < PLACEMENT {
         return Plan::default();
     }
     let Some(mut next) = placed(roster, survey) else { return Plan::default() };
@@ -107,7 +107,7 @@ pub fn move_replica(
     shard: ShardId,
     (from, to): (NodeId, NodeId),
 ) -> Result<Option<Roster>, RosterError> {
-    if roster.level < THIRD {
+    if roster.level < PLACEMENT {
         return Err(RosterError::NoPlacement);
     }
     let refused = |blocker| RosterError::CannotMove { shard, blocker };

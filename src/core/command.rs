@@ -57,7 +57,7 @@ pub enum Command {
     Stage(Stage),
     Advance(Advance),
     Fold(Fold),
-    /// Needs the release level [`THIRD`](level::THIRD) in all regions.
+    /// Needs the release level [`MARKED_EXPIRY`](level::MARKED_EXPIRY) in all regions.
     Expire(Expire),
     /// The same below that level. Except under `lww`, its deletions look like those of clients.
     ExpireUnmarked(Expire),

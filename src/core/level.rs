@@ -24,8 +24,8 @@
 //! * No region is raised to the code of a rehearsal. Earlier versions did that, so stored data may have
 //!   the code 2. It always means level 1.
 //!
-//! To change a stored format or the outcome of a command: increase [`NEWEST`], and do it only for
-//! entries with at least that code. `CHANGELOG.md` says what the level changes.
+//! To change a stored format or the outcome of a command: increase [`NEWEST`], name the feature below, and
+//! do it only for entries with at least its code. `CHANGELOG.md` says what the level changes.
 //!
 //! [`Roster::finish_upgrade`]: crate::roster::Roster::finish_upgrade
 //! [`Batch::level`]: crate::command::Batch::level
@@ -38,16 +38,57 @@ pub const FIRST: u32 = code(1);
 /// commands, links and backups are those of level 1, unless the cluster uses [`POLICIES`].
 pub const PACKED: u32 = code(2);
 
-/// The code that all regions need before a namespace gets a policy ([`crate::policy`]). From then on,
-/// links and backups need it, too.
-pub const POLICIES: u32 = code(2);
-
-/// The code that a region needs to mark conflicts as reviewed ([`crate::ledger::Review`]).
-pub const REVIEWS: u32 = code(2);
-
 /// The code of level 3. It changes what regions send to each other, so a region writes at it only when all
-/// regions have it. Placement concerns no other region, and needs only the level of the region's own roster.
+/// regions have it.
 pub const THIRD: u32 = code(3);
+
+// The features, each with the code that it needs. These need it in the region's own roster:
+
+/// Conflicts are marked as reviewed ([`crate::ledger::Review`]).
+pub const REVIEWS: u32 = PACKED;
+/// Zones, and shards on only some of the nodes. The roster has a longer form.
+pub const PLACEMENT: u32 = THIRD;
+/// The annexes of namespaces ([`crate::annex`]).
+pub const ANNEXES: u32 = THIRD;
+/// Regions prove that they have erased a deleted namespace.
+pub const DELETION_PROOFS: u32 = THIRD;
+/// Fencing numbers come from a counter. Global locks, and some after a restore, need it in all regions.
+pub const LOCK_COUNTERS: u32 = THIRD;
+/// The roster records encrypted nodes. `require_encryption` needs it in all regions.
+pub const ENCRYPTION: u32 = THIRD;
+/// Review marks can be reopened and restored. They travel once all regions have it.
+pub const SHARED_MARKS: u32 = THIRD;
+/// The state machine keeps a value that a deletion has not seen.
+pub const SEEN_DELETIONS: u32 = THIRD;
+
+// These need it in all regions:
+
+/// Namespaces get policies ([`crate::policy`]). From then on, links and backups need it, too.
+pub const POLICIES: u32 = PACKED;
+/// Shards split.
+pub const SPLITS: u32 = THIRD;
+/// A command moves the catalog, and a former home ends its tenure.
+pub const CATALOG_MOVES: u32 = THIRD;
+/// The catalog lists a region as regressed.
+pub const REGRESSIONS: u32 = THIRD;
+/// Regions find the duplicates of requests, also in repairs.
+pub const REQUEST_TRAILS: u32 = THIRD;
+/// A restock of a bounded counter is sold only after its confirmation.
+pub const RESTOCKS: u32 = THIRD;
+/// Repairs pass on late writes.
+pub const LATE_WRITES: u32 = THIRD;
+/// Expiry differs from a deletion, and a context says which values had expired.
+pub const MARKED_EXPIRY: u32 = THIRD;
+/// Documents, counters, and typed values without a policy can expire.
+pub const TYPED_TTL: u32 = THIRD;
+/// Values that exceed a log entry are loaded, repaired and deleted in parts.
+pub const LARGE_VALUES: u32 = THIRD;
+/// A put restates its fields, and an outdated write brings back no removed field.
+pub const WHOLE_DOCUMENTS: u32 = THIRD;
+/// A map's field is restored from the ledger.
+pub const FIELD_RESTORES: u32 = THIRD;
+/// Schemas that release 0.3 cannot enforce.
+pub const WIDE_SCHEMAS: u32 = THIRD;
 
 /// The code of the newest level that this version supports.
 pub const NEWEST: u32 = THIRD;

@@ -30,7 +30,7 @@ use crate::{
     allocator::Blocker,
     codec::{AddedFlag, Codec, DecodeError, Reader, Writer, fields},
     id::{NodeId, ShardId},
-    level::{THIRD, outdated, understood},
+    level::{LOCAL, PLACEMENT, outdated, released, understood},
 };
 
 /// Maximum number of voters in a shard that every node has. More would make every write slower.
@@ -323,7 +323,7 @@ impl Roster {
     }
 
     fn use_id(&mut self, id: NodeId) {
-        if THIRD <= self.level {
+        if PLACEMENT <= self.level {
             let earlier = self.skipped_ids.iter().copied().filter(|it| *it != id);
             let skipped = earlier.chain((self.next_id..id.0).map(NodeId));
             self.skipped_ids = skipped.rev().take(SKIPPED_MAX).collect();
@@ -408,7 +408,7 @@ impl Roster {
             }
             next.nodes.insert(id, node);
             next.use_id(id);
-            if let Some(zone) = zone.clone().filter(|_| THIRD <= self.level) {
+            if let Some(zone) = zone.clone().filter(|_| PLACEMENT <= self.level) {
                 next.placement.zones.insert(id, zone);
             }
         });
@@ -591,7 +591,7 @@ impl Roster {
 
     /// Notes that all regions have `level`. Returns `None` if there is nothing to note.
     pub fn share_level(&self, level: u32) -> Option<Self> {
-        let is_new = (THIRD..=self.level).contains(&level) && self.shared_level < level;
+        let is_new = LOCAL < released(level) && level <= self.level && self.shared_level < level;
         is_new.then(|| self.changed(|next| next.shared_level = level))
     }
 
@@ -625,7 +625,7 @@ impl Codec for Roster {
         self.next_id.encode(writer);
         self.nodes.encode(writer);
         self.removed.encode(writer);
-        if THIRD <= self.level {
+        if PLACEMENT <= self.level {
             self.shared_level.encode(writer);
             self.placement.encode(writer);
             self.skipped_ids.encode(writer);
@@ -639,10 +639,10 @@ impl Codec for Roster {
         let next_id = Codec::decode(reader)?;
         let (nodes, removed) = (Codec::decode(reader)?, Codec::decode(reader)?);
         let (shared_level, placement) =
-            if THIRD <= level { Codec::decode(reader)? } else { (0, Placement::default()) };
-        let skipped_ids = if THIRD <= level { Codec::decode(reader)? } else { BTreeSet::new() };
-        let is_encrypted = THIRD <= level && AddedFlag::decode(reader)?.0;
-        let split = if THIRD <= level { Codec::decode(reader)? } else { None };
+            if PLACEMENT <= level { Codec::decode(reader)? } else { (0, Placement::default()) };
+        let skipped_ids = if PLACEMENT <= level { Codec::decode(reader)? } else { BTreeSet::new() };
+        let is_encrypted = PLACEMENT <= level && AddedFlag::decode(reader)?.0;
+        let split = if PLACEMENT <= level { Codec::decode(reader)? } else { None };
         Ok(Self {
             version,
             level,
@@ -741,7 +741,7 @@ mod tests {
         let (complete, late) = (roster(&[1, 2, 3]), NodeId(3));
         let mut nodes = complete.nodes.clone();
         let directory = std::mem::take(&mut nodes.get_mut(&late).unwrap().directory);
-        let region = Roster::new(THIRD, nodes);
+        let region = Roster::new(PLACEMENT, nodes);
         assert_eq!(region.founding_id(), complete.founding_id());
         assert_eq!(Roster::from_bytes(region.to_bytes()).as_ref(), Ok(&region));
         assert_eq!(region.record_start(&BTreeMap::new()), None);
@@ -790,7 +790,7 @@ mod tests {
             let node = Applicant { id: Some(NodeId(id)), ..applicant(directory, directory) };
             region.admit(&node, |_| true).map(|(_, next)| next.unwrap())
         };
-        let region = admit(&Roster { level: THIRD, ..roster(&[1]) }, 4, "d").unwrap();
+        let region = admit(&Roster { level: PLACEMENT, ..roster(&[1]) }, 4, "d").unwrap();
         assert!(!region.has_removed(NodeId(2)));
 
         let mut region = admit(&region, 2, "b").unwrap();

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tombolo_control::Control;
 use tombolo_core::{
     MemberState, NamespaceId, RegionId, ShardId,
-    level::THIRD,
+    level::SPLITS,
     roster::SplitDecision,
     token::{decode_split, encode_split},
 };
@@ -148,7 +148,7 @@ pub(crate) async fn adopt_decisions(control: Control, statuses: Arc<LinkStatuses
             continue;
         }
         pass.pause_for(RETRY_INTERVAL);
-        if THIRD <= shards.roster().level {
+        if SPLITS <= shards.roster().level {
             let decision = SplitDecision { tree: shards.topology().tree(), count };
             let decided = splits.decide(decision, Instant::now() + INGEST_TIMEOUT).await;
             if pass.check("adopt a decision to split", decided).is_some() {

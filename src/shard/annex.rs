@@ -14,7 +14,7 @@ use crate::{collect::blocking, error::ShardError, shard::Shard};
 impl Shard {
     /// Whether the region's release level has annexes.
     pub fn has_annexes(&self) -> bool {
-        level::THIRD <= self.topology().levels.of(self.topology().region)
+        level::ANNEXES <= self.topology().levels.of(self.topology().region)
     }
 
     /// Does nothing below release level 3.

@@ -38,7 +38,9 @@ impl Shard {
                 let present = head.and_then(|it| it.review).map_or(HybridTime::ZERO, |it| it.time);
                 MarkChange::Review(Review { outcome, time: self.clock().now().max(present.next()) })
             }
-            None if level::THIRD <= topology.levels.of(topology.region) => MarkChange::Reopen,
+            None if level::SHARED_MARKS <= topology.levels.of(topology.region) => {
+                MarkChange::Reopen
+            }
             None => MarkChange::Clear,
         };
         self.change_mark(namespace, (entry, change), deadline).await

@@ -90,9 +90,9 @@ impl Claim {
             Meta::Roster => {
                 format::allow_level(db, decode_meta::<Roster>(self.shard, "roster", value)?.level)?
             }
-            Meta::Position => format::allow_level(db, level::THIRD)?,
+            Meta::Position => format::allow_level(db, level::SPLITS)?,
             Meta::Seal => {
-                format::allow_level(db, level::THIRD)?;
+                format::allow_level(db, level::SPLITS)?;
                 progress.seal = Some(value);
             }
             _ => {}

@@ -267,7 +267,7 @@ impl ShardStore {
         let doubled = if self.sealed().is_some() { 0 } else { engine.doubled_bytes(shard.id) };
         let (router, has_room) =
             (Router::new(tree, shard.id, rules)?, self.check_room(total_bytes + doubled));
-        format::allow_level(&engine.db, level::THIRD)?;
+        format::allow_level(&engine.db, level::SPLITS)?;
         let (open, stored) = (engine.shards.lock(), self.store().stored_shards());
         let is_free = |id: &ShardId| {
             !stored.contains(id) && open.get(id).is_none_or(|it| it.strong_count() == 0)

@@ -106,7 +106,7 @@ fn changed(reply: Result<Vec<v1::NodeKeyChange>, Error>) -> Result<Vec<NodeKeys>
 
 /// Whether a node reports its keys, but an older one has dropped them from the list.
 const fn is_omitted(node: &v1::Node) -> bool {
-    node.encryption.is_none() && node.level >= level::of_node(level::THIRD)
+    node.encryption.is_none() && node.level >= level::of_node(level::ENCRYPTION)
 }
 
 async fn read(admin: &Admin, only: Option<u64>) -> Result<Vec<NodeKeys>, Failure> {

@@ -22,7 +22,8 @@ impl CatalogWriter {
     pub(super) fn request_proofs(&self, name: &str) -> Vec<Operation> {
         let topology = self.shards.topology();
         let id = self.shards.catalog().current().named(name).map(|namespace| namespace.id);
-        let Some(namespace) = id.filter(|_| level::THIRD <= topology.levels.of(topology.region))
+        let Some(namespace) =
+            id.filter(|_| level::DELETION_PROOFS <= topology.levels.of(topology.region))
         else {
             return Vec::new();
         };

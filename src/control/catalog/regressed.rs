@@ -24,7 +24,7 @@ impl CatalogWriter {
         let topology = self.shards.topology();
         let Some(member) = peer.member().regressed_in(incarnation) else { return Ok(()) };
         // Earlier releases would adopt the entry even with empty data directories, and refuse a backup.
-        if topology.written_level() < level::THIRD {
+        if topology.written_level() < level::REGRESSIONS {
             return Ok(());
         }
         let _serialized = self.changes.lock().await;

@@ -9,7 +9,7 @@ use tombolo_core::{
     MemberState, NamespaceId, RegionId,
     catalog::{Candidate, Duty, Succession, Tenure},
     command::{Check, Condition, Operation},
-    level::THIRD,
+    level::CATALOG_MOVES,
     members::DecisionError,
     reports::Report,
 };
@@ -40,7 +40,8 @@ impl CatalogWriter {
                 members.recorded(it).is_some() || topology.decided().recorded(it).is_some()
             });
         }
-        let (succession, needs_ends) = (topology.succession(), THIRD <= topology.written_level());
+        let (succession, needs_ends) =
+            (topology.succession(), CATALOG_MOVES <= topology.written_level());
         Candidate { succession, local: shard.actor(), others, members, needs_ends }
     }
 
@@ -115,7 +116,7 @@ impl CatalogWriter {
     }
 
     /// Makes this region the catalog's home, whatever `catalog.home` says. The caller has checked that all
-    /// regions have the level [`THIRD`].
+    /// regions have the level [`CATALOG_MOVES`].
     ///
     /// # Errors
     /// After [`CatalogError::Handover`], the move continues in the background. Safe to repeat.

@@ -92,7 +92,7 @@ fn five_voters_stay_five_after_an_upgrade_and_in_a_new_region_without_zones() {
         let mut region = Region::at_level(PACKED, zones, 4);
         assert_eq!(plan(&region.roster, &region.survey), Plan::default());
         assert_eq!(region.roster.update_placement(Some(3), None), Err(RosterError::NoPlacement));
-        region.roster.level = THIRD;
+        region.roster.level = PLACEMENT;
         assert_eq!(region.settle(), 0);
         assert_eq!(region.roster.hosts(ONE).len(), upgraded, "{zones}");
         assert_eq!(Region::found(zones, 4).roster.hosts(ONE).len(), new, "{zones}");
@@ -101,7 +101,7 @@ fn five_voters_stay_five_after_an_upgrade_and_in_a_new_region_without_zones() {
 
 #[test]
 fn no_shard_gets_hosts_before_all_have_a_leader() {
-    let mut region = Region::at_level(THIRD, "abc", 3);
+    let mut region = Region::at_level(PLACEMENT, "abc", 3);
     region.survey.shards.insert(ONE, None);
     assert!(!region.step());
 }

@@ -129,7 +129,7 @@ impl Seen<'_> {
             return Ok(!has_seen(context, record));
         }
         // An empty context has seen the node absent, as it is now.
-        if context.is_empty() || plan.level() < level::THIRD {
+        if context.is_empty() || plan.level() < level::WHOLE_DOCUMENTS {
             return Ok(false);
         }
         let found = match self.unseen.take() {

@@ -30,7 +30,7 @@ use crate::{
 
 /// The trail of a request that this region has executed.
 pub(super) fn trail_of<S: ShardState>(state: &S, write: &Write, answer: &Answer) -> Option<Trail> {
-    if state.level() < level::THIRD {
+    if state.level() < level::REQUEST_TRAILS {
         return None;
     }
     let results = match answer {

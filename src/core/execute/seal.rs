@@ -21,7 +21,7 @@ pub(super) fn execute<S: ShardState>(state: &mut S, seal: &Seal) -> Result<(), S
 
 fn check<S: ShardState>(state: &S, Seal { tree, shard, rules }: &Seal) -> Result<(), SealRefusal> {
     let position = tree.parent(*shard).and(tree.position(*shard));
-    if state.level() < level::THIRD
+    if state.level() < level::SPLITS
         || tree.children(*shard).is_none()
         || state.position() != position
     {

@@ -12,7 +12,7 @@ use super::{Roster, RosterError, voter_count};
 use crate::{
     codec::fields,
     id::{NodeId, ShardId},
-    level::THIRD,
+    level::PLACEMENT,
 };
 
 /// With fewer replicas, a shard would not survive the loss of a node.
@@ -228,7 +228,7 @@ impl Roster {
     /// nodes as below release level 3.
     #[must_use]
     pub fn founded_with(mut self, replicas: Option<u32>, has_zones: bool) -> Self {
-        if THIRD <= self.level {
+        if PLACEMENT <= self.level {
             let default = if has_zones || self.nodes.len() < 5 { REPLICAS_MIN } else { 5 };
             self.placement.replicas = replicas.unwrap_or(default);
         }
@@ -298,7 +298,7 @@ impl Roster {
         if let Some(bad) = replicas.filter(|it| !(REPLICAS_MIN..=REPLICAS_MAX).contains(it)) {
             return Err(RosterError::Replicas(bad));
         }
-        if self.level < THIRD {
+        if self.level < PLACEMENT {
             return Err(RosterError::NoPlacement);
         }
         let next = self.changed(|Self { placement, .. }| {

@@ -32,7 +32,7 @@ pub(super) fn each_entry(
         (shard.store(), shard.stamp(namespace).epoch, shard.clock().now());
     let (index, frontier) = (shard.late_index(namespace)?, shard.frontier(namespace));
     let lacks_cut = epoch.kind() != EpochKind::Planned && !index.takeovers.contains_key(&epoch);
-    if shard.topology().written_level() < level::THIRD {
+    if shard.topology().written_level() < level::LATE_WRITES {
         return Ok(());
     }
     let pruned =

@@ -23,7 +23,7 @@ pub(super) fn each_page(
     (known, frontier): (&VersionVector, &VersionVector),
     mut send: impl FnMut(pb::RepairRest) -> bool,
 ) -> Result<(), StorageError> {
-    if known.covers_all(frontier) || shard.topology().written_level() < level::THIRD {
+    if known.covers_all(frontier) || shard.topology().written_level() < level::REQUEST_TRAILS {
         return Ok(());
     }
     let mut send = |results: Vec<Bytes>| {

@@ -203,7 +203,7 @@ impl<'a> Session<'a> {
         let mut page = Page::default();
         let shard = &self.gate.shard;
         // The siblings of a key can exceed a log entry.
-        let part_bytes = match level::THIRD <= shard.topology().written_level() {
+        let part_bytes = match level::LARGE_VALUES <= shard.topology().written_level() {
             true => shard.group().command_bytes_max() / 2,
             false => usize::MAX,
         };

@@ -119,7 +119,7 @@ impl ClusterApi {
         // A new region creates its roster as soon as all nodes respond, and then places its shards.
         let mut roster = shards.catalog_shard().store().watch_roster();
         let is_complete =
-            |it: &Arc<Roster>| it.is_placed() || (1..level::THIRD).contains(&it.level);
+            |it: &Arc<Roster>| it.is_placed() || (1..level::PLACEMENT).contains(&it.level);
         let is_late =
             tokio::time::timeout(ROSTER_TIMEOUT, roster.wait_for(is_complete)).await.is_err();
         if is_late && roster.borrow().version == 0 {

@@ -27,6 +27,7 @@ use tombolo_core::{
     catalog::Namespace,
     element::{self, Element},
     ledger::{Cause, LedgerHead, LedgerPosition},
+    level,
 };
 use tombolo_proto::v1::{
     self as pb,
@@ -157,7 +158,7 @@ impl ConflictApi {
         let (current, context) = match namespace.rule {
             Rule::Json => self.values.read_field((&shard, namespace.id), &entry.key).await?,
             Rule::Lww | Rule::Siblings => (current, context),
-            Rule::Map if scope.has_third_level() => (current, context),
+            Rule::Map if scope.has_level(level::FIELD_RESTORES) => (current, context),
             // Only typed operations can settle it.
             _ => (current, Bytes::new()),
         };

@@ -64,7 +64,7 @@ async fn copy_in_shard(regions: &RegionCalls, shard: &Shard, interval: Duration)
         && let Some(pass) = worker.next_pass().await
     {
         let mut earlier = std::mem::take(&mut compared);
-        let has_level = level::THIRD <= topology.written_level();
+        let has_level = level::SHARED_MARKS <= topology.written_level();
         if !has_level || !shard.is_leader() || shard.store().ledger_sizes().is_empty() {
             continue;
         }

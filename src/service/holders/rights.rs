@@ -142,10 +142,10 @@ async fn has_restocks(regions: &RegionCalls, until: Instant) -> bool {
     let topology = regions.gateway.topology();
     // The rule needs level 2, so such a region has not reported its level yet.
     let is_unknown = |&region: &RegionId| topology.levels.of(region) < level::POLICIES;
-    if topology.regions_below(level::THIRD).iter().any(is_unknown) {
-        regions.gateway.shards().await_written_level(level::THIRD, until).await;
+    if topology.regions_below(level::RESTOCKS).iter().any(is_unknown) {
+        regions.gateway.shards().await_written_level(level::RESTOCKS, until).await;
     }
-    level::THIRD <= topology.written_level()
+    level::RESTOCKS <= topology.written_level()
 }
 
 async fn write_or_obtain(

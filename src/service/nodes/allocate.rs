@@ -14,7 +14,7 @@ use tombolo_control::Control;
 use tombolo_core::{
     NodeId, ShardId,
     allocator::{Blocker, plan},
-    level::THIRD,
+    level::PLACEMENT,
     roster::Roster,
 };
 use tombolo_tasks::Pass;
@@ -36,7 +36,7 @@ pub async fn place_shards(nodes: Arc<Nodes>) {
     let mut worker = worker.waking_on(shards.watch_located_nodes());
     while let Some(mut pass) = worker.next_pass().await {
         let roster = shards.roster();
-        if THIRD <= roster.level && shards.catalog_shard().is_leader() {
+        if PLACEMENT <= roster.level && shards.catalog_shard().is_leader() {
             let watched = watched(&roster);
             if (1..=WATCHED_MAX).contains(&watched.len()) {
                 pass.pause_for(INTERVAL_MOVING);

@@ -257,7 +257,8 @@ impl PeerMonitor {
     fn roster_for(&self, node: NodeId) -> Bytes {
         let roster = self.gateway.shards().roster();
         let known = self.last.get(&node).and_then(|last| last.needs_roster_after);
-        let is_needed = roster.level < level::THIRD || known.is_some_and(|it| it < roster.version);
+        let is_needed =
+            roster.level < level::PLACEMENT || known.is_some_and(|it| it < roster.version);
         if is_needed { roster.to_bytes() } else { Bytes::new() }
     }
 

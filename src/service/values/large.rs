@@ -26,7 +26,7 @@ impl Scope<'_> {
     /// The extent of a request with the field `oversized`. [`extend`] may raise its size.
     pub(super) fn decode_extent(&self, rule: Rule, is_oversized: bool) -> Extent {
         match rule {
-            _ if !is_oversized || !self.has_third_level() => Extent::Normal,
+            _ if !is_oversized || !self.has_level(level::LARGE_VALUES) => Extent::Normal,
             Rule::Json => Extent::Oversized(0),
             Rule::Siblings => Extent::Oversized(
                 LARGEST_SIBLINGS * (self.value_bytes_max + SIBLING_OVERHEAD_BYTES),
@@ -75,7 +75,7 @@ pub(super) fn extend(write: &mut Write, shard: &Shard) {
     let bytes = || shard.group().command_bytes_max() / 4 * 3;
     if let Extent::Oversized(max) = &mut write.extent {
         *max = bytes().max(*max);
-    } else if removes && level::THIRD <= shard.topology().written_level() {
+    } else if removes && level::LARGE_VALUES <= shard.topology().written_level() {
         write.extent = Extent::Large(bytes());
     }
 }

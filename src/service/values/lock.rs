@@ -185,7 +185,7 @@ impl LockCommit<'_> {
             );
             return Err(Reason::RequestInvalid.status(text, &[("namespace", name.clone())]));
         }
-        self.gateway().require_level(level::THIRD, "a global lock", call.deadline).await?;
+        self.gateway().require_level(level::LOCK_COUNTERS, "a global lock", call.deadline).await?;
         needed()
     }
 
@@ -265,13 +265,15 @@ impl LockCommit<'_> {
     /// False below release level 3: the next leader may run release 0.3, whose numbers are the dots.
     async fn has_counter(&self, incarnation: u32) -> Result<bool, Status> {
         let (gateway, deadline) = (self.gateway(), self.call.deadline);
-        let is_upgraded = || level::THIRD <= gateway.shards().roster().level;
+        let is_upgraded = || level::LOCK_COUNTERS <= gateway.shards().roster().level;
         if !is_upgraded() {
             gateway.shards().await_own_level(deadline).await;
             gateway.refresh_catalog(deadline).await?;
         }
         if !is_upgraded() && fencing::INCARNATION_MAX < incarnation {
-            gateway.require_level(level::THIRD, "a lock in a restored cluster", deadline).await?;
+            gateway
+                .require_level(level::LOCK_COUNTERS, "a lock in a restored cluster", deadline)
+                .await?;
         }
         Ok(is_upgraded())
     }

@@ -49,14 +49,14 @@ impl Values {
         deadline: Instant,
     ) -> Result<Option<Box<Write>>, Status> {
         if write.mutations.iter().any(|it| it.action == Action::Touch) {
-            self.gateway.require_level(level::THIRD, "touching a counter", deadline).await?;
+            self.gateway.require_level(level::TYPED_TTL, "touching a counter", deadline).await?;
         }
         // Release level 1 has no expiring elements. A policy keeps a namespace from such regions, also
         // future ones, and from programs that would restore its backups at that level. So does level 3.
         let Some(recorded) = policy.filter(|it| it.version().number > 0) else {
             if has_expiring_elements(write) {
                 let what = "without a policy, a typed value's time to live";
-                self.gateway.require_level(level::THIRD, what, deadline).await?;
+                self.gateway.require_level(level::TYPED_TTL, what, deadline).await?;
             }
             return Ok(None);
         };

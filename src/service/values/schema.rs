@@ -201,12 +201,12 @@ impl Values {
         deadline: Instant,
     ) -> Result<Vec<String>, Status> {
         let schema = self.compile_schema(text, deadline).await?;
-        if !self.gateway.topology().regions_below(level::THIRD).is_empty() {
+        if !self.gateway.topology().regions_below(level::WIDE_SCHEMAS).is_empty() {
             let text = text.clone();
             let suits = self.schemas.work(deadline, move || Schema::suits_level_2(&text)).await?;
             if !suits.map_err(|error| Reason::Internal.status(error.to_string(), &[]))? {
                 let what = "a schema that release 0.3 cannot enforce";
-                self.gateway.require_level(level::THIRD, what, deadline).await?;
+                self.gateway.require_level(level::WIDE_SCHEMAS, what, deadline).await?;
             }
         }
         Ok(schema.warnings().iter().map(|it| printable(it).to_string()).collect())

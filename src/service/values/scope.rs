@@ -156,16 +156,16 @@ impl<'a> Scope<'a> {
 
     fn decode_unchanged(&self, key: &[u8], token: &Bytes) -> Result<Condition, Status> {
         match decode_read_context(self.token_key, self.namespace, key, token) {
-            Ok((context, expired)) if self.has_third_level() => {
+            Ok((context, expired)) if self.has_level(level::MARKED_EXPIRY) => {
                 Ok(Condition::Unchanged(context, expired))
             }
             Ok(_) | Err(_) => self.require_context(key, token).map(Condition::ContextCurrent),
         }
     }
 
-    /// Whether all regions have release level 3.
-    pub(crate) fn has_third_level(&self) -> bool {
-        level::THIRD <= self.topology.written_level()
+    /// Whether all regions have the release level of a feature.
+    pub(crate) fn has_level(&self, feature: u32) -> bool {
+        feature <= self.topology.written_level()
     }
 
     pub(crate) fn encode_context(&self, key: &[u8], context: &VersionVector) -> Bytes {
@@ -195,7 +195,11 @@ impl<'a> Scope<'a> {
         let empty = VersionVector::new();
         let context = record.map_or(&empty, Record::context);
         let expired = match record.map(|it| it.last_expiry(self.now)) {
-            Some(expired) if expired != HybridTime::ZERO && self.has_third_level() => expired,
+            Some(expired)
+                if expired != HybridTime::ZERO && self.has_level(level::MARKED_EXPIRY) =>
+            {
+                expired
+            }
             Some(_) | None => HybridTime::ZERO,
         };
         (versions, encode_read_context(self.token_key, self.namespace, key, context, expired))

@@ -40,7 +40,7 @@ impl Values {
     ) -> Result<WriteReply, Status> {
         self.gateway.require_leader(shard)?;
         let topology = self.gateway.topology();
-        let has_level = level::THIRD <= topology.levels.of(topology.region);
+        let has_level = level::SEEN_DELETIONS <= topology.levels.of(topology.region);
         let mut limited = write.clone();
         limited.checks.extend(deletions_of_seen(write).map(|deletion| Check {
             key: deletion.key.clone(),

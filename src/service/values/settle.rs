@@ -82,7 +82,7 @@ impl Values {
         let namespace = self.settled_namespace(&message.namespace, call).await?;
         if namespace.rule == Rule::Map {
             let what = "restoring a field of a map";
-            self.gateway.require_level(level::THIRD, what, call.deadline).await?;
+            self.gateway.require_level(level::FIELD_RESTORES, what, call.deadline).await?;
         }
         let found = self.find_conflict(&namespace, &message.id, call).await?;
         self.gateway.check_named_shard(call)?;

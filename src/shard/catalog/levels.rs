@@ -22,7 +22,7 @@ use tokio::{
 };
 use tombolo_core::{
     RegionId,
-    level::{FIRST, LOCAL, POLICIES, THIRD, exported, released},
+    level::{FIRST, LOCAL, POLICIES, SPLITS, exported, released},
 };
 
 use super::topology::Topology;
@@ -133,7 +133,7 @@ impl Topology {
     /// The level that other regions, and programs that restore a backup, need for this region's data.
     pub fn exported_level(&self) -> u32 {
         let of_policies = if self.policies.current().is_in_use { POLICIES } else { FIRST };
-        let of_splits = if self.splits.is_decided() { THIRD } else { FIRST };
+        let of_splits = if self.splits.is_decided() { SPLITS } else { FIRST };
         exported(self.written_level()).max(of_policies).max(of_splits)
     }
 }

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     NodeId,
-    level::THIRD,
+    level::SPLITS,
     roster::{Applicant, Roster},
 };
 
@@ -97,7 +97,7 @@ impl Shards {
             self.topology().levels.raise_shared(roster.shared_level);
             if roster.split.is_some() {
                 // The decision has required it. A region whose links are refused gets no other report.
-                self.topology().levels.raise_shared(THIRD);
+                self.topology().levels.raise_shared(SPLITS);
             }
             let nodes: BTreeSet<NodeId> = self.topology().nodes().iter().map(|it| it.id).collect();
             self.clock().set_nodes(&nodes);

@@ -55,7 +55,7 @@ pub(crate) async fn delete_and_wait(
     io: &mut Io,
 ) -> Result<(), Failure> {
     let admin = client.admin();
-    if admin.cluster().await?.level < level::of_region(level::THIRD) {
+    if admin.cluster().await?.level < level::of_region(level::DELETION_PROOFS) {
         let text = "--wait needs release level 3, so nothing was deleted; omit it, or run `tombolo ctl upgrade finish`";
         return Err(Failure::Usage(text.to_owned()));
     }

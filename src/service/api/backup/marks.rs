@@ -54,5 +54,5 @@ pub(super) async fn import(
 }
 
 fn has_level(shard: &Shard) -> bool {
-    level::THIRD <= shard.topology().levels.of(shard.topology().region)
+    level::SHARED_MARKS <= shard.topology().levels.of(shard.topology().region)
 }

@@ -7,7 +7,7 @@ use tombolo_control::Control;
 use tombolo_core::{
     NodeId, ShardId,
     allocator::{Blocker, Survey, plan},
-    level::THIRD,
+    level::PLACEMENT,
     roster::{Hosts, Roster},
 };
 use tombolo_proto::v1 as pb;
@@ -62,7 +62,7 @@ impl View<'_> {
     fn is_current(&self) -> bool {
         let mut groups = self.survey.shards.values().flatten();
         self.roster.nodes.contains_key(&self.shards.topology().node)
-            && (self.roster.is_placed() || self.roster.level < THIRD)
+            && (self.roster.is_placed() || self.roster.level < PLACEMENT)
             && groups.all(|group| group.roster_version <= self.roster.version)
     }
 

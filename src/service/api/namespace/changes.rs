@@ -75,7 +75,7 @@ impl NamespaceApi {
         if rule != Some(Rule::Json) {
             return Ok(());
         }
-        self.gateway.require_level(level::THIRD, "a document's time to live", deadline).await
+        self.gateway.require_level(level::TYPED_TTL, "a document's time to live", deadline).await
     }
 
     pub(super) async fn update(
@@ -163,7 +163,10 @@ impl NamespaceApi {
                 changed: !outcome.steps.is_empty(),
             })
         };
-        let reply = self.gateway.forward(shards.catalog_shard(), call, &message, local).await?;
+        let reply = self
+            .gateway
+            .forward(self.gateway.shards().catalog_shard(), call, &message, local)
+            .await?;
         // The failover stands, even if this node does not see it in time.
         let _ = self.gateway.refresh_catalog(call.deadline).await;
         Ok(reply)

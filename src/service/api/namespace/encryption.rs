@@ -29,7 +29,7 @@ impl NamespaceApi {
         if !policy.is_some_and(pb::NamespacePolicy::require_encryption) {
             return Ok(());
         }
-        self.gateway.require_level(level::THIRD, "`require_encryption`", deadline).await
+        self.gateway.require_level(level::ENCRYPTION, "`require_encryption`", deadline).await
     }
 
     /// Asks only the regions to which the requirement is new, so other changes work during a partition.

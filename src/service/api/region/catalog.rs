@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use tombolo_control::CatalogError;
 use tombolo_core::{
     MemberState, NamespaceId, RegionId,
-    level::THIRD,
+    level::CATALOG_MOVES,
     members::{Decision, DecisionError},
 };
 use tombolo_proto::v1 as pb;
@@ -50,9 +50,9 @@ impl RegionApi {
             witnesses = topology.peers().iter().map(|it| it.id).filter(|&it| it != lost).collect();
         }
         self.require_links(&witnesses, call).await?;
-        if topology.regions_below(THIRD).into_iter().any(|it| Some(it) != lost) {
+        if topology.regions_below(CATALOG_MOVES).into_iter().any(|it| Some(it) != lost) {
             let what = "moving the catalog without a change of `catalog.home`";
-            self.gateway.require_level(THIRD, what, call.deadline).await?;
+            self.gateway.require_level(CATALOG_MOVES, what, call.deadline).await?;
         }
         let fenced = match lost {
             Some(lost) => Some(self.fence_here(&topology.region_name(lost), call).await?),

@@ -109,9 +109,12 @@ async fn at_written_level(
     deadline: Instant,
 ) -> Result<Write, Status> {
     if write.mutations.iter().any(|it| it.expire.is_some()) {
-        values.gateway.require_level(level::THIRD, "a document's time to live", deadline).await?;
+        values
+            .gateway
+            .require_level(level::TYPED_TTL, "a document's time to live", deadline)
+            .await?;
     }
-    let restates = level::THIRD <= values.gateway.topology().written_level();
+    let restates = level::WHOLE_DOCUMENTS <= values.gateway.topology().written_level();
     let mut write = write.clone();
     for mutation in &mut write.mutations {
         if let Action::Document(edit) = &mut mutation.action {
