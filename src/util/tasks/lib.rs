@@ -38,7 +38,6 @@
 
 mod failure;
 mod panics;
-mod passes;
 mod priority;
 mod rate;
 mod rate_limiter;
@@ -49,7 +48,6 @@ mod worker;
 
 pub use failure::Failure;
 pub use panics::{Panic, blocking, try_blocking};
-pub use passes::{CountedPass, PassCounter};
 pub use priority::{
     Pace, lower_priority, run_at_lowest_priority, spawn_low_priority, start_maintenance_threads,
 };

@@ -8,7 +8,6 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     panics::{Panic, Task, catch, catch_in_task},
-    passes::PassCounter,
     record::{Record, TaskReport},
     worker::Worker,
 };
@@ -170,17 +169,8 @@ impl Tasks {
 
     /// Adds a loop to the background task `name`, which `ctl tasks` lists.
     pub fn worker(&self, name: &'static str) -> Worker {
-        Worker::new(self.record(name))
-    }
-
-    /// Adds a loop to the periodic task `name`.
-    pub fn pass_counter(&self, name: &'static str) -> PassCounter {
-        PassCounter::new(self.record(name))
-    }
-
-    fn record(&self, name: &'static str) -> Arc<Mutex<Record>> {
         let new = || Arc::new(Mutex::new(Record::new(name)));
-        Arc::clone(self.node.records.lock().entry(name).or_insert_with(new))
+        Worker::new(Arc::clone(self.node.records.lock().entry(name).or_insert_with(new)))
     }
 
     /// The tasks that have had a [`Worker`], ordered by name.
