@@ -20,6 +20,9 @@ export { Demo, eventually } from './demo.mjs';
 
 export const SOURCE = fileURLToPath(new URL('../../src/http/console/', import.meta.url));
 
+/** The browser's message about a node that does not answer, directly or through a proxy. */
+const UNREACHABLE = /^Failed to load resource: (net::ERR_|.* status of 502)/;
+
 let browser;
 let shared;
 after(async () => {
@@ -73,6 +76,8 @@ export async function open(t, hash = '', { demo, node = 'us', mayFail, ...option
   page.on('pageerror', (error) => faults.push(error.stack ?? `${error}`));
   page.on('console', (message) => {
     if (mayFail?.test(message.location().url)) return;
+    // The browser asks for the icon whenever it likes, also while a test has stopped the node.
+    if (message.location().url.endsWith('/icon.svg') && UNREACHABLE.test(message.text())) return;
     // Errors of the API are part of normal use.
     const api = message.text().startsWith('Failed to load resource') && message.location().url.startsWith(`${origin}/v1/`);
     if (message.type() === 'error' && !api) faults.push(`${message.text()} (${message.location().url})`);
