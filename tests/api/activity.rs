@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 use tombolo_proto::v1::{
     self as pb, activity_service_client::ActivityServiceClient, kv_service_client::KvServiceClient,
 };
-use tombolo_testing::{Cluster, channel, put_request, wait_until};
+use tombolo_testing::{Cluster, channel, put_request, repeat_until, wait_until};
 use tonic::transport::{Server, server::TcpIncoming};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -56,15 +56,12 @@ async fn requests_through_a_node_without_their_shard_count_once() {
     assert!(used.disk_used_bytes > Some(0) && used.disk_free_bytes > Some(0), "{used:?}");
     assert!(!cfg!(target_os = "linux") || used.cpu_cores.and(used.memory_bytes).is_some());
 
-    let mut put = None;
-    wait_until("the leader lists a put as slow", async || {
+    let find = async || {
         let slow = activity.list_slow_requests(pb::ListSlowRequestsRequest::default()).await;
         let mut slow = slow.unwrap().into_inner().requests.into_iter();
-        put = slow.find(|it| it.method == "Put" && it.code == "OK" && it.forwarded);
-        put.is_some()
-    })
-    .await;
-    let put = put.unwrap();
+        slow.find(|it| it.method == "Put" && it.code == "OK" && it.forwarded)
+    };
+    let put = repeat_until("the leader lists a put as slow", find, Option::is_some).await.unwrap();
     assert_eq!((put.namespace.as_str(), put.shard), ("default", Some(shard.0.into())));
     assert!(put.stages.iter().any(|it| it.stage.starts_with("raft_")), "{put:?}");
     assert!((put.stages.iter().map(|it| it.seconds).sum::<f64>() - put.seconds).abs() < 1e-4);

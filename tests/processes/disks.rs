@@ -14,8 +14,8 @@ use tombolo_client::{Client, proto::Membership};
 use tombolo_core::{ShardId, catalog::NEXT_ID_KEY, key_hash::shard_of_key};
 use tombolo_proto::v1::{GetRequest, kv_service_client::KvServiceClient};
 use tombolo_testing::{
-    Server, connect, copy_dir, random_bytes, server_ports, wait_for_membership, wait_for_voters,
-    wait_until,
+    Server, connect, copy_dir, random_bytes, repeat_until, server_ports, wait_for_membership,
+    wait_for_voters, wait_until,
 };
 
 const SHARDS: u16 = 3;
@@ -77,17 +77,12 @@ async fn is_ready(node: &Server) -> bool {
 
 /// Whether a linearizable read of this node finds the key. A `Client` could ask another node.
 async fn serves(node: &Server, key: &str) -> bool {
-    let mut found = None;
-    wait_until("a node serves a read", async || {
-        let Ok(mut kv) = KvServiceClient::connect(format!("http://{}", node.address())).await
-        else {
-            return false;
-        };
+    let read = async || {
+        let mut kv = KvServiceClient::connect(format!("http://{}", node.address())).await.ok()?;
         let (namespace, key) = ("default".to_owned(), Bytes::from(key.to_owned()));
-        found = kv.get(GetRequest { namespace, key, ..Default::default() }).await.ok();
-        found.is_some()
-    })
-    .await;
+        kv.get(GetRequest { namespace, key, ..Default::default() }).await.ok()
+    };
+    let found = repeat_until("a node serves a read", read, Option::is_some).await;
     found.is_some_and(|read| !read.into_inner().versions.is_empty())
 }
 

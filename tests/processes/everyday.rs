@@ -1,6 +1,6 @@
 //! `lock`, `delete --prefix`, `count`, `touch` and `ctl namespace`, as a shell runs them.
 
-use std::{path::Path, process::Stdio};
+use std::process::Stdio;
 
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -9,7 +9,9 @@ use tokio::{
     time::timeout,
 };
 use tombolo_client::Client;
-use tombolo_testing::{Invocation, Outcome, Server, TIMEOUT, in_time, program, wait_until};
+use tombolo_testing::{
+    Invocation, Outcome, Server, TIMEOUT, in_time, is_running, program, wait_until,
+};
 
 async fn start() -> (TempDir, Server, Client) {
     let dir = TempDir::new().unwrap();
@@ -22,11 +24,6 @@ async fn start() -> (TempDir, Server, Client) {
 /// Prepares `lock` with these options, for a script of `sh`.
 fn lock(server: &Server, options: &str, script: &str) -> Invocation {
     server.command("lock job").words(options).args(["--", "sh", "-c", script]).in_own_group()
-}
-
-fn is_running(id: &str) -> bool {
-    let stat = std::fs::read_to_string(Path::new("/proc").join(id).join("stat"));
-    stat.is_ok_and(|stat| !stat.contains(") Z "))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

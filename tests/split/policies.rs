@@ -6,8 +6,8 @@ use bytes::Bytes;
 use tombolo_core::split::ShardTree;
 use tombolo_proto::v1::{self as pb, kv_service_client::KvServiceClient, read_consistency::Level};
 use tombolo_testing::{
-    SplitStep, TIMEOUT, US_AND_EU, put_request, random_bytes, values, wait_for_keys, wait_until,
-    with_links_paused,
+    SplitStep, TIMEOUT, US_AND_EU, put_request, random_bytes, repeat_until, values, wait_for_keys,
+    wait_until, with_links_paused,
     world::{SHARDS, World, held_by, held_by_all, marker, reason, with_home},
 };
 use tonic::{Request, Status};
@@ -192,14 +192,12 @@ async fn a_home_that_has_split_alone_gets_no_lease_and_is_replaced() {
     world.create(NAME, pb::Rule::Lww, leased(pb::FailoverMode::Auto)).await;
     write_all(&world, "us", "first").await;
     split_alone(&world, "us").await;
-    let mut home = None;
-    wait_until("another home has opened", async || {
+    let find = async || {
         put(&world, "us", "refused").await.unwrap_err();
         let regions = world.status("us", NAME).await.unwrap().regions;
-        home = regions.into_iter().find(|it| it.open && it.region != "us");
-        home.is_some()
-    })
-    .await;
+        regions.into_iter().find(|it| it.open && it.region != "us")
+    };
+    let home = repeat_until("another home has opened", find, Option::is_some).await;
     write_all(&world, &home.unwrap().region, "second").await;
     assert_refuses_all(&world, "us", "NOT_HOME").await;
 

@@ -8,7 +8,7 @@ use tombolo_client::{Client, Consistency, Session, proto as pb};
 use tombolo_core::{NamespaceId, ShardId};
 use tombolo_proto::v1::region_service_client::RegionServiceClient;
 use tombolo_testing::{
-    Certificates, Cluster, Invocation, SplitStep, US_AND_EU, failed_with, random_bytes,
+    Certificates, Cluster, Invocation, Outcome, SplitStep, US_AND_EU, failed_with, random_bytes,
     repeat_until, tombolo, values, wait_for_keys, wait_for_namespace, wait_until, wait_until_equal,
     wait_until_no_tombstones, with_links_paused,
     world::{SHARDS, World},
@@ -136,12 +136,9 @@ async fn only_the_catalog_replicates_and_nothing_is_compared_until_both_regions_
     }
     // The timeout is also the deadline of each of its calls, which a stall may exceed.
     let compare = async || verify(&cluster).words("--timeout 2s").await;
-    let outcome = repeat_until("the comparison names the region that must split", compare, |it| {
-        let is_named = it.error().contains("region `eu` must split it first");
-        it.is_success() || (is_named && it.code == Some(6))
-    })
-    .await;
-    assert!(!outcome.is_success(), "{}", outcome.text());
+    let expected = "region `eu` must split it first";
+    let is_final = |it: &Outcome| it.code != Some(6) || it.err.contains(expected);
+    repeat_until("the comparison ends in time", compare, is_final).await.fails(6, expected);
     // Released commands count the rows that they have compared.
     let request =
         pb::SummarizeNamespaceRequest { namespace: "default".into(), ..Default::default() };
@@ -251,11 +248,15 @@ async fn a_third_region_relays_the_decision_the_preparation_and_the_changes_of_c
 async fn encrypted_regions_of_several_nodes_split_twice() {
     let certificates = Certificates::new();
     let cluster =
-        Cluster::start_configured(&[("us", 1), ("eu", 3)], 1, |it| certificates.secure(it)).await;
-    let us = certificates.client_of(&cluster, "us", "app").await;
-    let eu = certificates.client_of(&cluster, "eu", "app").await;
+        Cluster::start_configured(&[("us", 1), ("eu", 3)], 1, |it| certificates.protect(it)).await;
+    let us = certificates.client_of(&cluster, "us", "admin").await;
+    let eu = certificates.client_of(&cluster, "eu", "admin").await;
     put_keys(&cluster, &us, "old-", 1).await;
-    eu.admin().split_shards(4).await.unwrap();
+    let split = |user| {
+        certificates.command_of(&cluster, "eu", user, "ctl shards split 4 --yes --wait -o table")
+    };
+    split("stranger").await.fails(7, "");
+    split("admin").await.shows("every region has 4 shards");
     for region in ["us", "eu"] {
         cluster.wait_for_split(region, 4).await;
     }

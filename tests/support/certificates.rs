@@ -9,7 +9,7 @@ use tombolo_client::{ChannelSecurity, Client, Security, TlsFiles};
 use tombolo_net::{ChannelConfig, Principal};
 use tonic::transport::Channel;
 
-use crate::{Cluster, connect_with};
+use crate::{Cluster, Invocation, connect_with};
 
 /// The domain of every [`Cluster`].
 pub const DOMAIN: &str = "test.tombolo.internal";
@@ -96,6 +96,20 @@ impl Certificates {
     pub async fn client_of(&self, cluster: &Cluster, region: &str, user: &str) -> Client {
         let security = self.security_of(region, user);
         connect_with(cluster.addresses(region), &security, None).await.expect("the region responds")
+    }
+
+    /// Prepares a command for a region, with a new certificate of a user.
+    pub fn command_of(
+        &self,
+        cluster: &Cluster,
+        region: &str,
+        user: &str,
+        line: &str,
+    ) -> Invocation {
+        let files = self.issue(&self.root, &Principal::User(user.to_owned()));
+        let (cert, key) = files.identity.expect("issued");
+        let command = cluster.command(region, line).arg(format!("--server-name={region}.{DOMAIN}"));
+        command.arg("--ca").arg(files.ca).arg("--cert").arg(cert).arg("--key").arg(key)
     }
 
     /// A connection to a node of `us`, with a new certificate of this owner.

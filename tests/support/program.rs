@@ -30,6 +30,22 @@ pub fn tombolo(line: &str) -> Invocation {
     Invocation::of(program()).words(line).envs(variables.as_slice())
 }
 
+/// The state of a process as `ps` shows it; `None` if the process does not exist.
+pub fn process_state(id: impl fmt::Display) -> Option<char> {
+    // A small Linux may lack `ps`, and other systems lack `/proc`.
+    let state = if cfg!(target_os = "linux") {
+        std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?.rsplit_once(") ")?.1.to_owned()
+    } else {
+        Invocation::of("ps").words(&format!("-o stat= -p {id}")).run().out
+    };
+    state.trim().chars().next()
+}
+
+/// Whether a process exists and is not a zombie.
+pub fn is_running(id: impl fmt::Display) -> bool {
+    process_state(id).is_some_and(|state| !matches!(state, 'Z' | 'X'))
+}
+
 /// A command that has not started. Of the environment, it gets only `PATH`.
 #[must_use]
 pub struct Invocation(Command);

@@ -16,7 +16,7 @@ use tombolo_proto::v1::{self as pb, namespace_service_client::NamespaceServiceCl
 use tonic::{Status, transport::Channel};
 use tonic_types::StatusExt as _;
 
-use crate::{Cluster, TIMEOUT, channel, frequent_cleanup, wait_until};
+use crate::{Cluster, TIMEOUT, channel, frequent_cleanup, repeat_until, wait_until};
 
 pub const SHARDS: u16 = 2;
 const RESET: Partition = Partition { one_way: false, reset: true };
@@ -169,14 +169,12 @@ impl World {
         name: &str,
         condition: impl Fn(&pb::RegionProgress) -> bool,
     ) -> pb::RegionProgress {
-        let mut found = None;
-        wait_until(&format!("{viewer} sees the progress of {region}"), async || {
+        let find = async || {
             let regions = self.status(viewer, name).await.map_or(vec![], |it| it.regions);
-            found = regions.into_iter().find(|it| it.region == region && condition(it));
-            found.is_some()
-        })
-        .await;
-        found.expect("found")
+            regions.into_iter().find(|it| it.region == region && condition(it))
+        };
+        let description = format!("{viewer} sees the progress of {region}");
+        repeat_until(&description, find, Option::is_some).await.expect("found")
     }
 
     /// The files of a region's nodes that contain a marker, also after decrypting them.

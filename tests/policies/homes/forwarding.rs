@@ -125,12 +125,8 @@ async fn each_region_writes_its_own_prefix_during_a_partition() {
 
     world.heal();
     for node in [&us, &eu] {
-        let mut keys = None;
-        wait_until("both homes answer", async || {
-            keys = node.scan("", GLOBAL).await.ok();
-            keys.is_some()
-        })
-        .await;
+        let scan = async || node.scan("", GLOBAL).await;
+        let keys = repeat_until("both homes answer", scan, Result::is_ok).await;
         assert_eq!(keys.unwrap(), ["eu/a", "eu/forwarded", "us/a"]);
     }
     world.stop().await;

@@ -193,12 +193,8 @@ async fn a_new_holder_serves_nobody_until_it_has_the_data() {
     refused(ap.put("b", "1").await, "REGION_SEEDING");
 
     world.heal();
-    let mut first = None;
-    wait_until("ap serves the namespace", async || {
-        first = ap.values("a", LINEARIZABLE).await.ok();
-        first.is_some()
-    })
-    .await;
+    let read = async || ap.values("a", LINEARIZABLE).await;
+    let first = repeat_until("ap serves the namespace", read, Result::is_ok).await;
     assert_eq!(first.unwrap(), ["1"]);
     world.stop().await;
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tombolo_core::ShardId;
 use tombolo_proto::v1::{self as pb, NamespaceStage};
 use tombolo_testing::{
-    random_bytes, values, wait_until, wait_until_no_tombstones,
+    random_bytes, repeat_until, values, wait_until, wait_until_no_tombstones,
     world::{SHARDS, World, held_by, marker},
 };
 
@@ -41,14 +41,12 @@ async fn a_new_holder_copies_a_changing_namespace() {
         }
     };
     let crash = async {
-        let mut leader = None;
-        wait_until("ap has begun to copy", async || {
+        let find = async || {
             let is_copying =
                 |it: &pb::Link| it.phase() == pb::LinkPhase::Seeding && it.repair.is_some();
-            leader = links(&ap).await.into_iter().find(is_copying).map(|link| link.node_id);
-            leader.is_some()
-        })
-        .await;
+            links(&ap).await.into_iter().find(is_copying).map(|link| link.node_id)
+        };
+        let leader = repeat_until("ap has begun to copy", find, Option::is_some).await;
         let mut nodes = world.cluster.nodes.iter_mut().filter(|it| it.config.region == "ap");
         nodes.nth(usize::try_from(leader.unwrap()).unwrap() - 1).unwrap().stop().await;
     };
