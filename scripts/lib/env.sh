@@ -15,6 +15,9 @@ export PATH
 
 has() { command -v "$1" >/dev/null 2>&1; }
 
+# Whether tests have their full size; see scripts/test.
+is_full_size() { [ -n "${TOMBOLO_FULL_SIZE:-}" ]; }
+
 # lock_ports "$@": starts the calling script again, with 99 ports from $TOMBOLO_BASE_PORT on.
 lock_ports() { [ -n "${TOMBOLO_BASE_PORT:-}" ] || exec scripts/lib/with-ports "$SCRIPT" "$@"; }
 

@@ -11,8 +11,12 @@ const WAITING = [
   ['overview.test.mjs', 'policies.test.mjs', 'proxy.test.mjs'],
 ];
 
+/** Without arguments, these run only at full size. Each page is still opened by frame.test.mjs. */
+const FULL_ONLY = ['data-limits', 'documents', 'live', 'overview', 'performance', 'policies', 'proxy', 'split'];
+const isWanted = (name) => process.env.TOMBOLO_FULL_SIZE || !FULL_ONLY.some((it) => name === `${it}.test.mjs`);
+
 const cwd = fileURLToPath(new URL('.', import.meta.url));
-const files = process.argv.length > 2 ? process.argv.slice(2) : readdirSync(cwd).filter((it) => it.endsWith('.test.mjs'));
+const files = process.argv.length > 2 ? process.argv.slice(2) : readdirSync(cwd).filter((it) => it.endsWith('.test.mjs') && isWanted(it));
 
 /** Returns whether the tests have passed, after printing their report in one piece. @param {string[]} names */
 async function run(names) {

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import ssl
 import subprocess
 import sys
@@ -18,6 +19,14 @@ ROOT, AUTHORITY, CERTIFICATE = (WORK / f"{name}.crt" for name in ("root", "autho
 KEY, LOG = WORK / "receiver.key", WORK / "sink.log"
 IDENTITY = ["--receiver-cert", CERTIFICATE, "--receiver-key", KEY]
 TLS_OPTIONS = ["--receiver-ca", AUTHORITY, *IDENTITY]
+# These checks move large values, or wait for limits.
+FULL_ONLY = {
+    "check_the_brokers_certificate",
+    "check_throttling_with_and_without_idempotence",
+    "check_the_largest_values",
+    "check_dead_letters",
+    "check_webhook_that_refuses_a_size_without_reading",
+}
 
 
 def run(*command: str | Path, data: bytes = b"") -> str:
@@ -94,7 +103,8 @@ def server_tls() -> ssl.SSLContext:
 
 def run_checks(names: dict[str, Any]) -> None:
     """Runs the functions `check_*`, or those whose name contains the last argument."""
+    left_out = set() if "TOMBOLO_FULL_SIZE" in os.environ else FULL_ONLY
     for name, check in names.items():
-        if name.startswith("check_") and sys.argv[5] in name:
+        if name.startswith("check_") and sys.argv[5] in name and name not in left_out:
             check()
             print(f"kafka: {name} passed", flush=True)

@@ -7,7 +7,7 @@ fn drill(arguments: &[&str], code: i32, expected: &str) {
     assert!(outcome.code == Some(code) && outcome.out.contains(expected), "{outcome:?}");
 }
 
-/// It has all steps of the tour without TLS, which `scripts/check` runs.
+/// It has all steps of the tour without TLS, which `scripts/check full` runs.
 #[test]
 fn the_secure_tour_completes_all_steps() {
     let home = Home::new();

@@ -1,6 +1,6 @@
 //! Tests that are small in every run, and large on request.
 
-/// Whether `TOMBOLO_FULL_SIZE` is set, as by `scripts/test long`.
+/// Whether `TOMBOLO_FULL_SIZE` is set, as by `scripts/test full`.
 pub fn is_full_size() -> bool {
     std::env::var_os("TOMBOLO_FULL_SIZE").is_some()
 }

@@ -1,5 +1,6 @@
 import contextlib
 import hashlib
+import os
 import tempfile
 from pathlib import Path
 
@@ -7,6 +8,10 @@ import pytest
 
 import tombolo
 from support import MODES, PATIENCE, command, eventually, new_client, start_demo
+
+if "TOMBOLO_FULL_SIZE" not in os.environ:
+    # These start web servers or clusters of their own, or wait for a slow link.
+    collect_ignore = ["test_deployed.py", "test_hosts.py", "test_shop.py", "test_slow_link.py"]
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -63,9 +63,12 @@ fn small_regions_end_even_and_still_after_random_changes() {
 }
 
 #[test]
-fn a_region_of_300_nodes_and_768_shards_ends_even_and_still_after_random_changes() {
+fn a_large_region_ends_even_and_still_after_random_changes() {
+    // As `sized` of the tests' support, which would link the server.
+    let is_full_size = std::env::var_os("TOMBOLO_FULL_SIZE").is_some();
+    let (nodes, shards) = if is_full_size { (300, 768) } else { (30, 96) };
     for seed in 0..2 {
-        random_history(seed, 300, 768);
+        random_history(seed, nodes, shards);
     }
 }
 
