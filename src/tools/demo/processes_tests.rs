@@ -1,5 +1,7 @@
 //! Supervision of processes, with small shell scripts as nodes.
 
+use tombolo_testing::process_state;
+
 use super::*;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -38,20 +40,14 @@ impl Fixture {
     }
 }
 
-/// The process state as shown by `ps`; `None` if the process does not exist.
-fn system_state(pid: u32) -> Option<char> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    stat.rsplit_once(") ")?.1.chars().next()
-}
-
-async fn wait_for_system_state(pid: u32, expected: &[Option<char>]) {
+async fn wait_for_process_state(pid: u32, expected: &[Option<char>]) {
     timeout(TIMEOUT, async {
-        while !expected.contains(&system_state(pid)) {
+        while !expected.contains(&process_state(pid)) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     })
     .await
-    .unwrap_or_else(|_| panic!("{pid} is {:?}, not {expected:?}", system_state(pid)));
+    .unwrap_or_else(|_| panic!("{pid} is {:?}, not {expected:?}", process_state(pid)));
 }
 
 #[tokio::test]
@@ -76,7 +72,7 @@ async fn a_requested_kill_is_not_a_crash_and_the_process_can_be_restarted() {
     let first = fixture.pid("us-1");
 
     fixture.fleet.kill("us-1").await.unwrap();
-    assert_eq!(system_state(first), None);
+    assert_eq!(process_state(first), None);
     fixture.fleet.start("us-1").await.unwrap();
 
     assert_ne!(fixture.pid("us-1"), first);
@@ -91,10 +87,10 @@ async fn pause_freezes_a_process_and_resume_continues_it() {
     let pid = fixture.pid("us-1");
 
     fixture.fleet.pause("us-1").await.unwrap();
-    wait_for_system_state(pid, &[Some('T')]).await;
+    wait_for_process_state(pid, &[Some('T')]).await;
     assert_eq!(fixture.fleet.state("us-1").unwrap(), State::Paused { pid });
     fixture.fleet.resume("us-1").await.unwrap();
-    wait_for_system_state(pid, &[Some('S'), Some('R')]).await;
+    wait_for_process_state(pid, &[Some('S'), Some('R')]).await;
 
     assert_eq!(fixture.fleet.state("us-1").unwrap(), State::Up { pid });
     fixture.fleet.kill_all().await.unwrap();
@@ -114,7 +110,7 @@ async fn stop_sends_sigterm_then_sigkill_even_to_paused_processes() {
 
     timeout(TIMEOUT, fixture.fleet.stop(Duration::from_secs(3))).await.unwrap();
 
-    assert_eq!(pids.map(system_state), [None; 3]);
+    assert_eq!(pids.map(process_state), [None; 3]);
     fixture.wait_for_log("graceful", "bye").await;
     assert!(fixture.fleet.crashes().borrow().is_empty());
 }
@@ -129,7 +125,7 @@ async fn dropping_the_fleet_kills_all_processes() {
     drop(fixture);
 
     for pid in pids {
-        wait_for_system_state(pid, &[None, Some('Z')]).await;
+        wait_for_process_state(pid, &[None, Some('Z')]).await;
     }
 }
 

@@ -16,7 +16,7 @@ use clap::Parser;
 use tombolo_demo::control::{Reply, Request, call};
 use tombolo_demo::registry::{Registry, RunningDemo};
 use tombolo_demo::{DemoArgs, Environment, run_in};
-use tombolo_testing::{TIMEOUT, demo_ports, wait_until};
+use tombolo_testing::{TIMEOUT, demo_ports, is_running, wait_until};
 
 /// Environment variable: the configuration file of the fake server.
 const FAKE_SERVER: &str = "DEMO_TEST_FAKE_SERVER";
@@ -101,14 +101,8 @@ impl Fixture {
     }
 }
 
-/// Whether a process exists and is not a zombie.
-fn is_alive(pid: u32) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
-}
-
 fn have_all_ended(running: &RunningDemo) -> bool {
-    running.nodes.iter().all(|node| !is_alive(node.pid.unwrap()))
+    running.nodes.iter().all(|node| !is_running(node.pid.unwrap()))
 }
 
 async fn send(running: &RunningDemo, request: Request) -> Reply {
@@ -177,7 +171,7 @@ async fn a_demo_starts_executes_requests_and_removes_its_files() {
         let running = fixture.ready().await;
         assert_eq!(running.nodes.len(), 4);
         assert_eq!(running.regions[1].endpoints.len(), 2);
-        assert!(running.nodes.iter().all(|node| is_alive(node.pid.unwrap())));
+        assert!(running.nodes.iter().all(|node| is_running(node.pid.unwrap())));
 
         let mut status = Vec::new();
         let args = Cli::try_parse_from(["demo", "status", "--json"]).unwrap().demo;
@@ -206,7 +200,7 @@ async fn a_demo_starts_executes_requests_and_removes_its_files() {
     };
     let (text, pids) = fixture.run_while(user).await;
 
-    assert!(pids.into_iter().all(|pid| !is_alive(pid)));
+    assert!(pids.into_iter().all(|pid| !is_running(pid)));
     assert!(!fixture.ready_file().exists());
     assert!(fixture.environment().registry.find(Some(&fixture.data_dir())).is_err());
     assert!(fixture.data_dir().join("us-1/tombolo.toml").exists(), "a given directory is kept");
