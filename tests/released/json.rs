@@ -15,20 +15,21 @@ mod node;
 mod script;
 mod types;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 pub(crate) use self::facts::breaks;
 use crate::released::listing::Listing;
-use crate::released::source;
+use crate::released::{Version, source};
 
-fn case_files() -> Vec<PathBuf> {
-    source::files(&crate::released::folder().join("json/cases"), "txt")
+/// Each version has its own, because its program lacks later commands.
+fn case_files(version: &Version) -> Vec<PathBuf> {
+    source::files(&version.root.join("tests/released/json/cases"), "txt")
 }
 
-pub(crate) fn list(program: &Path) -> Listing {
+pub(super) fn list(version: &Version) -> Listing {
     let mut listing = Listing::default();
-    for file in case_files() {
-        script::run(program, &file, &mut listing);
+    for file in case_files(version) {
+        script::run(&version.program, &file, &mut listing);
     }
     listing
 }

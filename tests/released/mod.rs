@@ -48,8 +48,7 @@ const PROTO: Interface = Interface {
 };
 const FLAGS: Interface =
     Interface { name: "flags", list: |it| flags::list(&it.program), breaks: Listing::breaks };
-const OUTPUT: Interface =
-    Interface { name: "output", list: |it| json::list(&it.program), breaks: json::breaks };
+const OUTPUT: Interface = Interface { name: "output", list: json::list, breaks: json::breaks };
 const CONFIGURATION: Interface = Interface {
     name: "configuration",
     list: |it| pages::configuration(&it.root),

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::LazyLock};
 use clap::{Command, CommandFactory as _};
 
 use super::{case_files, script};
-use crate::released::source;
+use crate::released::{Version, source};
 
 /// These accept `-o json` for their errors, and print nothing else in JSON.
 const WITHOUT_JSON: [&str; 19] = [
@@ -63,7 +63,7 @@ fn every_command_that_prints_json_has_a_case() {
         }
     }
     let mut known = BTreeSet::new();
-    for file in case_files() {
+    for file in case_files(&Version::current()) {
         known.extend(script::recorded_commands(&source::read(&file)).map(name_of));
     }
     for name in WITHOUT_JSON {
