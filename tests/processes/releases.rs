@@ -236,7 +236,7 @@ async fn answers_as_before_and_works(name: &str) {
     }
 }
 
-/// `scripts/check` runs this for every release.
+/// `scripts/check full` runs this for every release.
 async fn grows_recovers_and_is_restored(mut release: Release) {
     let raft = load(&release, "us-2", &[]).unwrap().config.listen.raft;
     release.add_server("us-4", &["--join", &raft]);
