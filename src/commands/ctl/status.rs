@@ -106,13 +106,24 @@ impl Status {
     }
 
     fn problems(&self) -> Vec<String> {
-        let problems = self.all_problems().into_iter().filter(|it| !is_warning(it));
+        let problems = self.all_problems().into_iter().filter(|it| self.makes_unhealthy(it));
         problems.map(|it| it.text).chain(self.overview_error.clone()).collect()
     }
 
-    /// What will become a problem.
+    /// What only another region reports about its nodes or links does not, so that regions are checked separately.
+    fn makes_unhealthy(&self, problem: &v1::Problem) -> bool {
+        let (own, subject) = (&self.cluster.region, problem.subject.clone().unwrap_or_default());
+        let is_shared =
+            !subject.namespace.is_empty() || tombolo_health::Code::SplitStalled.is_of(problem);
+        let is_own =
+            self.overview.is_none() || [&problem.reporter_region, &subject.region].contains(&own);
+        !is_warning(problem) && (is_own || is_shared)
+    }
+
+    /// What will become a problem, or is one in another region.
     fn warnings(&self) -> Vec<String> {
-        self.all_problems().into_iter().filter(is_warning).map(|it| it.text).collect()
+        let warnings = self.all_problems().into_iter().filter(|it| !self.makes_unhealthy(it));
+        warnings.map(|it| it.text).collect()
     }
 
     pub(crate) fn is_healthy(&self) -> bool {
@@ -345,10 +356,7 @@ mod tests {
             shards: vec![],
             regions: vec![],
             links: vec![],
-            overview: None,
-            overview_error: None,
-            placement: None,
-            unreachable: vec![],
+            ..Status::default()
         };
         let problems = [
             "node 6 uses its previous certificate, because it cannot load the changed files: \
@@ -408,13 +416,17 @@ mod tests {
         let problem = |text: &str, severity: v1::Severity| v1::Problem {
             text: text.to_owned(),
             severity: severity.into(),
+            reporter_region: if text == "elsewhere" { "eu" } else { "us" }.to_owned(),
             ..Default::default()
         };
-        let problems =
-            vec![problem("paused", v1::Severity::Error), problem("soon", v1::Severity::Warning)];
+        let problems = vec![
+            problem("paused", v1::Severity::Error),
+            problem("soon", v1::Severity::Warning),
+            problem("elsewhere", v1::Severity::Error),
+        ];
         status.overview = Some(v1::GetOverviewResponse { problems, ..Default::default() });
         assert_eq!(status.problems(), ["paused"]);
-        assert_eq!(status.warnings(), ["soon"]);
+        assert_eq!(status.warnings(), ["soon", "elsewhere"]);
     }
 
     #[test]
@@ -440,10 +452,7 @@ mod tests {
             shards: vec![],
             regions: vec![region("us", false), region("eu", true)],
             links: vec![],
-            overview: None,
-            overview_error: None,
-            placement: None,
-            unreachable: vec![],
+            ..Status::default()
         };
         let effect = "so they reject each other's session tokens; configure the same \
                       `cluster_key_file` on all nodes of all regions";
@@ -469,10 +478,7 @@ mod tests {
             shards: vec![],
             regions: vec![region],
             links: vec![],
-            overview: None,
-            overview_error: None,
-            placement: None,
-            unreachable: vec![],
+            ..Status::default()
         };
         let problems = status.problems();
         let is_reported = |it: &String| it.starts_with("everyone who reaches region ap may");
@@ -494,10 +500,7 @@ mod tests {
                 shards: vec![],
                 regions: vec![],
                 links: vec![],
-                overview: None,
-                overview_error: None,
-                placement: None,
-                unreachable: vec![],
+                ..Status::default()
             };
             status.problems()
         };

@@ -72,9 +72,12 @@ async fn cut_pairs_are_reported_and_a_third_region_passes_reports_on() {
         assert!(paused.problems.iter().any(|it| it.text == text), "{:?}", paused.problems);
         wait_until("the command shows the same list", async || {
             let status = world.cluster.command(region, "ctl status --fail -o json").await;
-            assert!(!status.is_success() || !status.out.contains(text), "{}", status.out);
+            let is_success = status.is_success();
             let status: serde_json::Value = serde_json::from_str(&status.out).unwrap();
-            status["problems"] == serde_json::json!([text])
+            // The link does not concern the third region.
+            let is_concerned = region != "us";
+            status[if is_concerned { "problems" } else { "warnings" }] == serde_json::json!([text])
+                && is_success != is_concerned
                 && !status["regions"].to_string().contains("UNREACHABLE")
         })
         .await;
