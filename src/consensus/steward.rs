@@ -158,7 +158,7 @@ impl Steward {
             });
             if let Err(Wait::Failed(error)) = &done {
                 let failure = Failure::new(error).expected_if(!self.group.has_quorum(SILENCE_MAX));
-                pass.check_in(self.group.shard(), "change the members", Err::<(), _>(failure));
+                pass.fail_in(self.group.shard(), "change the members", &failure);
             }
             pass.pause_for(match done {
                 Ok(false) => IDLE_PAUSE,

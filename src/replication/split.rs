@@ -130,7 +130,8 @@ pub(crate) fn offer_decision(
         && let Ok(count) = decode_split(&topology.key, &state.decision)
         && topology.tree().counts().any(|it| it == count)
     {
-        statuses.offered_count.send_modify(|offered| *offered = count.max(*offered));
+        let raise = |offered: &mut u16| std::mem::replace(offered, count.max(*offered)) < count;
+        statuses.offered_count.send_if_modified(raise);
     }
 }
 

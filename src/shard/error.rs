@@ -121,7 +121,8 @@ impl From<ShardError> for Failure {
                 | ShardError::InvalidCommand { .. }
                 | ShardError::Storage(_)
         );
-        Self::of(&error).expected_if(!is_fault)
+        let is_full = matches!(error, ShardError::Storage(StorageError::InsufficientSpace { .. }));
+        Self::of(&error).expected_if(!is_fault || is_full)
     }
 }
 

@@ -69,7 +69,7 @@ impl Scrubber {
                 "scrubbing found damage: stop this node, move `data/db` in its data directory away \
                  and start it again; it then copies the data from the other nodes"
             );
-            pass.check_in(shard, "verify the data", Err::<(), _>(Failure::new(problem)));
+            pass.fail_in(shard, "verify the data", &Failure::new(problem));
         }
     }
 }

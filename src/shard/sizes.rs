@@ -7,10 +7,11 @@ use std::{
 };
 
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{catalog::Namespace, roster::Roster};
+use tombolo_core::{ShardId, catalog::Namespace, roster::Roster};
 use tombolo_storage::{NamespaceSize, StorageError};
+use tombolo_tasks::Failure;
 
-use crate::{collect::blocking, error::ShardError, role::Role, shard::Shard, shards::Shards};
+use crate::{collect::blocking, role::Role, shard::Shard, shards::Shards};
 
 /// The time between two searches for namespaces to scan.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -64,12 +65,15 @@ impl Shards {
 
     /// Scans the namespaces whose size is unknown or outdated, one at a time.
     async fn measure_namespaces(&self, shutdown: &CancellationToken) {
-        // The end of the rest of each shard and namespace, and whether its scan has failed.
-        let mut resting = BTreeMap::new();
+        // The end of the rest of each shard and namespace, and why its scan has failed.
+        let mut resting = BTreeMap::<(ShardId, _), (_, Option<Failure>)>::new();
         let worker = self.tasks().worker("sizes").every(INTERVAL).after(INTERVAL);
         let mut worker = worker.until(shutdown.clone());
         while let Some(pass) = worker.next_pass().await {
             resting.retain(|_, (until, _)| Instant::now() < *until);
+            for ((shard, _), (_, failure)) in &resting {
+                failure.iter().for_each(|it| pass.fail_in(shard, "count the keys", it));
+            }
             let catalog = self.catalog().current();
             let mut namespaces = Vec::from_iter(catalog.iter());
             // Writes may wait for those with a quota.
@@ -80,8 +84,8 @@ impl Shards {
             for namespace in namespaces {
                 for shard in self.local_replicas().filter(|it| !it.is_sealed()) {
                     let (id, rule, store) = (namespace.id, namespace.rule, shard.store());
-                    let rests = resting.get(&(shard.id(), id)).is_some_and(|&(_, has_failed)| {
-                        has_failed || store.size(id, rule).is_some()
+                    let rests = resting.get(&(shard.id(), id)).is_some_and(|(_, failure)| {
+                        failure.is_some() || store.size(id, rule).is_some()
                     });
                     if rests || shutdown.is_cancelled() || !store.needs_measuring(id, rule) {
                         continue;
@@ -91,21 +95,16 @@ impl Shards {
                         let start = Instant::now();
                         store.measure(id, rule, pace).map(|()| start.elapsed())
                     });
-                    let (rest, has_failed) = match scan.await {
-                        Ok(duration) => (duration * REST_FACTOR, false),
+                    let (rest, failure) = match scan.await {
+                        Ok(duration) => (duration * REST_FACTOR, None),
                         Err(StorageError::Dropped { .. } | StorageError::Sealed { .. }) => continue,
                         Err(error) => {
                             let (shard, namespace) = (shard.id(), &namespace.name);
                             tracing::warn!(%shard, namespace, %error, "cannot count the keys");
-                            pass.check_in(
-                                shard,
-                                "count the keys",
-                                Err::<(), _>(ShardError::from(error)),
-                            );
-                            (RETRY_PAUSE, true)
+                            (RETRY_PAUSE, Some(Failure::of(&error)))
                         }
                     };
-                    resting.insert((shard.id(), id), (Instant::now() + rest, has_failed));
+                    resting.insert((shard.id(), id), (Instant::now() + rest, failure));
                 }
             }
         }

@@ -94,11 +94,9 @@ impl<'a> Splitter<'a> {
                 Ok(Next::Never) => return,
                 Ok(Next::Idle) => {}
                 Ok(Next::After(pause)) => pass.pause_for(pause),
-                Err(Wait::Refused(_)) => pass.pause_for(FAILURE_PAUSE),
-                Err(Wait::Failed(problem)) => {
-                    // The status reports a split that does not advance.
-                    let failure = Failure::new(problem).expected_if(true);
-                    pass.check_in(self.id, "advance the split", Err::<(), _>(failure));
+                Err(Wait::Refused(_) | Wait::Failed(_)) => pass.pause_for(FAILURE_PAUSE),
+                Err(Wait::Broken(problem)) => {
+                    pass.fail_in(self.id, "advance the split", &Failure::new(problem));
                     pass.pause_for(FAILURE_PAUSE);
                 }
                 Err(_) => pass.pause_for(RETRY_PAUSE),

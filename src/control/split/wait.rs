@@ -23,6 +23,8 @@ pub(crate) enum Wait {
     Flush(NodeId),
     Refused(SealRefusal),
     Failed(String),
+    /// The data store has failed.
+    Broken(String),
     Suspended,
 }
 
@@ -46,7 +48,9 @@ impl Wait {
             Self::Region(region) => format!("region {region} has not prepared shard {shard}"),
             Self::Flush(voter) => format!("node {voter} flushes before the seal of shard {shard}"),
             Self::Refused(refusal) => format!("shard {shard} cannot be sealed yet: {refusal}"),
-            Self::Failed(problem) => format!("node {node} cannot split shard {shard}: {problem}"),
+            Self::Failed(problem) | Self::Broken(problem) => {
+                format!("node {node} cannot split shard {shard}: {problem}")
+            }
             Self::Suspended => format!("a test has suspended the split of shard {shard}"),
         })
     }
@@ -55,7 +59,7 @@ impl Wait {
 impl From<StorageError> for Wait {
     fn from(error: StorageError) -> Self {
         let is_full = matches!(error, StorageError::InsufficientSpace { .. });
-        if is_full { Self::NoRoom } else { Self::Failed(error.to_string()) }
+        if is_full { Self::NoRoom } else { Self::Broken(error.to_string()) }
     }
 }
 

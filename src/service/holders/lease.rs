@@ -16,6 +16,7 @@ use tombolo_shard::{
     Consistency, Shard,
     lease::{Confirmation, Inquiry},
 };
+use tombolo_tasks::Worker;
 use tonic::{Request, Status, transport::Channel};
 
 use super::{
@@ -74,7 +75,11 @@ pub async fn keep_leases(regions: Arc<RegionCalls>, shutdown: CancellationToken)
 /// Sends the inquiries of one shard. A slow region does not delay those to the others.
 async fn renew(regions: &RegionCalls, shard: &Shard) {
     let (mut calls, mut called) = (FuturesUnordered::new(), BTreeSet::new());
-    while let Some(inquiries) = next_inquiries(shard).await {
+    let mut worker = lease_worker(&regions.gateway, shard, "leases");
+    while let Some(mut pass) = worker.next_pass().await {
+        let Some(inquiries) = shard.inquiries() else { continue };
+        // The replies arrive during the pause, so it is a part of the pass.
+        pass.pause_for(Duration::ZERO);
         let due = inquiries.into_iter().filter(|it| called.insert(it.region));
         calls.extend(due.map(|inquiry| ask(regions, shard, inquiry)));
         let mut pause = std::pin::pin!(async {
@@ -94,21 +99,10 @@ async fn renew(regions: &RegionCalls, shard: &Shard) {
     }
 }
 
-/// Waits until this node needs leases for a shard; `None` if it stops.
-async fn next_inquiries(shard: &Shard) -> Option<Vec<Inquiry>> {
-    let (mut policies, mut leadership) =
-        (shard.store().watch_policies(), shard.group().leadership());
-    loop {
-        leadership.mark_unchanged();
-        if let Some(inquiries) = shard.inquiries() {
-            return Some(inquiries);
-        }
-        // Cancellation safe: both branches only wait.
-        tokio::select! {
-            changed = policies.changed() => changed.ok()?,
-            changed = leadership.changed() => changed.ok()?,
-        }
-    }
+/// A loop that wakes when this node may have begun to need leases for a shard.
+fn lease_worker(gateway: &Gateway, shard: &Shard, task: &'static str) -> Worker {
+    let worker = gateway.shards().tasks().worker(task);
+    worker.waking_on(shard.store().watch_policies()).waking_on(shard.group().leadership())
 }
 
 /// Sends an inquiry, and records the reply. Returns its region.
@@ -141,16 +135,16 @@ async fn ask(regions: &RegionCalls, shard: &Shard, inquiry: Inquiry) -> RegionId
 
 /// Has the homes replaced that are silent in one shard.
 async fn watch_homes(gateway: &Gateway, shard: &Shard) {
-    while next_inquiries(shard).await.is_some() {
-        let mut worker = gateway.shards().tasks().worker("failovers").every(INTERVAL / 2);
-        while let Some(pass) = worker.next_pass().await
-            && shard.inquiries().is_some()
-        {
-            for (namespace, epoch) in shard.silent_homes() {
-                let reported = report_silence(gateway, namespace, epoch).await.map_err(failure_of);
-                if pass.check_in(shard.id(), "begin an automatic failover", reported).is_none() {
-                    break;
-                }
+    let mut worker = lease_worker(gateway, shard, "failovers");
+    while let Some(mut pass) = worker.next_pass().await {
+        if shard.inquiries().is_none() {
+            continue;
+        }
+        pass.pause_for(INTERVAL / 2);
+        for (namespace, epoch) in shard.silent_homes() {
+            let reported = report_silence(gateway, namespace, epoch).await.map_err(failure_of);
+            if pass.check_in(shard.id(), "begin an automatic failover", reported).is_none() {
+                break;
             }
         }
     }

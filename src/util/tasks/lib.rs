@@ -24,8 +24,8 @@
 //! A task ends by itself when its node stops, usually at a cancellation token. [`Tasks::abort`] is
 //! for those that take too long.
 //!
-//! Every background loop has a [`Worker`], which pauses between its passes, ends it, and records the
-//! errors of its steps. A step that keeps failing is logged once, and shown in [`Tasks::reports`].
+//! Every periodic task has a [`Worker`], which pauses between its passes, ends it, and records the
+//! errors of its steps. A failing step is logged at first, and again if it keeps failing, which is shown in [`Tasks::reports`].
 //! Tests wait for passes instead of sleeping.
 //!
 //! Invariants:

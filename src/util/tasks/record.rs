@@ -123,6 +123,9 @@ impl Record {
             keeps_failing: false,
             last: (String::new(), now),
         });
+        if streak.passes == 0 {
+            tracing::warn!(task, %error, "a step of a background task failed, and will be repeated");
+        }
         streak.passes = streak.passes.saturating_add(u32::from(!streak.is_fresh));
         streak.is_fresh = true;
         let has_lasted = FAILING_PASSES <= streak.passes && FAILING_TIME <= now - streak.since;

@@ -163,8 +163,12 @@ impl Pass<'_> {
         step: &'static str,
         result: Result<T, impl Into<Failure>>,
     ) -> Option<T> {
-        let step = || Step { name: step, shard: Some(shard.to_string()) };
-        result.map_err(|error| self.fail(step(), &error.into())).ok()
+        result.map_err(|error| self.fail_in(shard, step, &error.into())).ok()
+    }
+
+    /// Records the failure of such a step.
+    pub fn fail_in(&self, shard: impl Display, step: &'static str, failure: &Failure) {
+        self.fail(Step { name: step, shard: Some(shard.to_string()) }, failure);
     }
 
     fn fail(&self, step: Step, failure: &Failure) {

@@ -116,12 +116,12 @@ async fn a_shutdown_ends_the_loop_and_hides_the_errors_that_it_causes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_step_that_keeps_failing_is_logged_once_and_reported_until_it_recovers() {
+async fn a_step_that_keeps_failing_is_logged_twice_and_reported_until_it_recovers() {
     let (tasks, log) = (Tasks::default(), Log::default());
     let _logging = tracing::subscriber::set_default(log.clone());
     let mut worker = tasks.worker("task").every(SECOND);
     save(&mut worker, 10, broken()).await;
-    assert_eq!((report(&tasks).failing, log.take()), (None, vec![]));
+    assert_eq!((report(&tasks).failing, log.take()), (None, vec![Level::WARN]));
     save(&mut worker, 51, broken()).await;
     assert_eq!((report(&tasks).failing, log.take()), (Some(60 * SECOND), vec![Level::WARN]));
 
