@@ -19,7 +19,7 @@ impl Backend {
     /// Calls to other regions use `links`.
     pub fn new(gateway: Arc<Gateway>, links: LinkChannels) -> Self {
         let nodes = Arc::new(Nodes::new(Arc::clone(&gateway)));
-        gateway.control().placement.connect(Arc::<Nodes>::downgrade(&nodes));
+        gateway.placement().connect(Arc::<Nodes>::downgrade(&nodes));
         let regions = Arc::new(RegionCalls::new(Arc::clone(&nodes), links));
         let values = Arc::new(Values::new(Arc::clone(&regions)));
         Self { gateway, nodes, regions, values }

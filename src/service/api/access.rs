@@ -9,7 +9,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
-use tombolo_control::{AccessError, CatalogWriter};
+use tombolo_control::AccessError;
 use tombolo_core::{
     HybridTime,
     access::{
@@ -54,10 +54,6 @@ impl AccessApi {
         Self { gateway }
     }
 
-    fn catalog(&self) -> &CatalogWriter {
-        &self.gateway.control().catalog
-    }
-
     /// The tonic service.
     pub fn into_service(self) -> AccessServiceServer<Self> {
         AccessServiceServer::new(self)
@@ -90,7 +86,7 @@ impl AccessApi {
             let reply = local();
             async move {
                 // Fails on other nodes, so that the leader decides.
-                let latest = self.catalog().latest_access_policy(call.deadline).await;
+                let latest = self.gateway.catalog().latest_access_policy(call.deadline).await;
                 latest.map_err(|error| self.gateway.status(error))?;
                 self.gateway.access().check_change(&call.caller)?;
                 reply.await.map_err(|error| self.status(error))
@@ -182,7 +178,7 @@ impl AccessApi {
         call: &CallOptions,
     ) -> Result<(pb::Token, String), AccessError> {
         let shards = self.gateway.shards();
-        if self.catalog().latest_access_policy(call.deadline).await?.user(owner).is_none() {
+        if self.gateway.catalog().latest_access_policy(call.deadline).await?.user(owner).is_none() {
             return Err(AccessError::NotFound(format!("user `{owner}`")));
         }
         let secret = Secret { id: TokenId(rand::random()), bytes: rand::random() };
@@ -200,7 +196,8 @@ impl AccessApi {
             None => Ok(token.clone()),
             Some(_) => Err(AccessError::Exists(format!("token {}", token.id))),
         };
-        let created = self.catalog().change_access(&secret.id, call.deadline, create).await?;
+        let created =
+            self.gateway.catalog().change_access(&secret.id, call.deadline, create).await?;
         Ok((self.encode_token(&created), secret.expose()))
     }
 
@@ -327,7 +324,7 @@ impl AccessService for AccessApi {
             Ok(User { name: name.to_owned(), roles: roles.clone(), disabled: false })
         };
         self.on_leader(call, message, || async {
-            let user = self.catalog().change_access(name, call.deadline, create).await?;
+            let user = self.gateway.catalog().change_access(name, call.deadline, create).await?;
             Ok(pb::CreateUserResponse { user: Some(encode_user(&user, self.gateway.access())) })
         })
         .await
@@ -352,7 +349,7 @@ impl AccessService for AccessApi {
             Ok(User { disabled: disabled.unwrap_or(user.disabled), ..user })
         };
         self.on_leader(call, message, || async {
-            let user = self.catalog().change_access(&**name, call.deadline, update).await?;
+            let user = self.gateway.catalog().change_access(&**name, call.deadline, update).await?;
             Ok(pb::UpdateUserResponse { user: Some(encode_user(&user, self.gateway.access())) })
         })
         .await
@@ -385,7 +382,7 @@ impl AccessService for AccessApi {
             None => Ok(Role { name: name.to_owned(), grants: grants.clone() }),
         };
         self.on_leader(call, message, || async {
-            let role = self.catalog().change_access(name, call.deadline, create).await?;
+            let role = self.gateway.catalog().change_access(name, call.deadline, create).await?;
             Ok(pb::CreateRoleResponse { role: Some(self.encode_role(&role)) })
         })
         .await
@@ -410,7 +407,7 @@ impl AccessService for AccessApi {
             Ok(role)
         };
         self.on_leader(call, message, || async {
-            let role = self.catalog().change_access(name, call.deadline, update).await?;
+            let role = self.gateway.catalog().change_access(name, call.deadline, update).await?;
             Ok(pb::UpdateRoleResponse { role: Some(self.encode_role(&role)) })
         })
         .await
@@ -462,7 +459,7 @@ impl AccessService for AccessApi {
         let until = after(shards.clock().now(), overlap);
         let not_found = || AccessError::NotFound(format!("token {id}"));
         let rotated = self.on_leader(call, message, || async {
-            let policy = self.catalog().latest_access_policy(call.deadline).await?;
+            let policy = self.gateway.catalog().latest_access_policy(call.deadline).await?;
             let old = policy.token(id).cloned().ok_or_else(not_found)?;
             if old.disabled {
                 return Err(AccessError::Invalid(format!("token {id} was revoked")));
@@ -474,7 +471,7 @@ impl AccessService for AccessApi {
                 let token = present.ok_or_else(not_found)?;
                 Ok(Token { expires: token.expires.min(until), ..token })
             };
-            self.catalog().change_access(&id, call.deadline, shorten).await?;
+            self.gateway.catalog().change_access(&id, call.deadline, shorten).await?;
             Ok(pb::RotateTokenResponse { token: Some(token), secret })
         });
         let response = rotated.await?;
@@ -496,7 +493,7 @@ impl AccessService for AccessApi {
             Ok(Token { disabled: true, ..token })
         };
         let revoked = self.on_leader(call, message, || async {
-            let token = self.catalog().change_access(&id, call.deadline, revoke).await?;
+            let token = self.gateway.catalog().change_access(&id, call.deadline, revoke).await?;
             Ok(pb::RevokeTokenResponse { token: Some(self.encode_token(&token)) })
         });
         let response = revoked.await?;

@@ -443,8 +443,7 @@ impl BackupService for BackupApi {
         })?;
         let local = || async {
             let report = decode_report(report.clone(), shards.clock().now());
-            let recorded =
-                self.gateway.control().catalog.record_backup(&report, call.deadline).await;
+            let recorded = self.gateway.catalog().record_backup(&report, call.deadline).await;
             let recorded = recorded.map(|()| pb::RecordBackupResponse {});
             recorded.map_err(|error| catalog_error_status(self.gateway.topology(), error))
         };

@@ -260,7 +260,7 @@ impl ClusterApi {
         let last_seen_ms = shards
             .filter_map(|shard| shard.group().metrics().acked_millis.get(&node).copied().flatten())
             .min();
-        let silence = self.gateway.control().placement.silence_of(NodeId(node));
+        let silence = self.gateway.placement().silence_of(NodeId(node));
         last_seen_ms.map(Duration::from_millis).or(silence).unwrap_or_default().as_secs_f64()
     }
 }
@@ -429,7 +429,7 @@ impl ClusterService for ClusterApi {
                 (),
                 allocator::move_replica(
                     roster,
-                    &self.gateway.control().placement.survey_region(),
+                    &self.gateway.placement().survey_region(),
                     id,
                     nodes,
                 )?,

@@ -215,7 +215,7 @@ impl NamespaceApi {
         }
         let attachments = files.contents();
         let change = PolicyChange { name, etag: String::new(), author, validate_only, attachments };
-        let created = self.gateway.control().catalog.create_with_policy(
+        let created = self.gateway.catalog().create_with_policy(
             requested.clone(),
             &wanted,
             &change,
@@ -269,14 +269,10 @@ impl NamespaceService for NamespaceApi {
         let has_policy = matches!(requested.rule, Rule::Bounded | Rule::Json)
             || message.namespace.as_ref().is_some_and(|it| it.policy.is_some());
         // An earlier version on the leader would ignore the policy.
-        if has_policy && self.gateway.control().catalog.check_own_policy_level().is_err() {
+        if has_policy && self.gateway.catalog().check_own_policy_level().is_err() {
             self.gateway.refresh_catalog(call.deadline).await?;
             self.gateway.shards().await_own_level(call.deadline).await;
-            self.gateway
-                .control()
-                .catalog
-                .check_own_policy_level()
-                .map_err(|error| self.status(error))?;
+            self.gateway.catalog().check_own_policy_level().map_err(|error| self.status(error))?;
         }
         self.check_encryption_level(message.namespace.as_ref(), call.deadline).await?;
         if message.validate_only && !has_policy {
@@ -297,8 +293,7 @@ impl NamespaceService for NamespaceApi {
             if has_policy {
                 return self.create_with_policy(&requested, &message, call).await;
             }
-            let created =
-                self.gateway.control().catalog.create_namespace(requested.clone(), call.deadline);
+            let created = self.gateway.catalog().create_namespace(requested.clone(), call.deadline);
             let created = self.encode_plain(&created.await.map_err(|error| self.status(error))?)?;
             Ok(pb::CreateNamespaceResponse { namespace: Some(created), plan: None })
         };
@@ -374,8 +369,7 @@ impl NamespaceService for NamespaceApi {
         let id = |catalog: &Namespaces| catalog.named(name).map(|namespace| namespace.id);
         let deleted = id(&self.gateway.shards().catalog().current());
         let local = || async {
-            let result =
-                self.gateway.control().catalog.delete_namespace(name, etag, call.deadline).await;
+            let result = self.gateway.catalog().delete_namespace(name, etag, call.deadline).await;
             result.map_err(|error| self.status(error))?;
             Ok(pb::DeleteNamespaceResponse {})
         };

@@ -98,7 +98,7 @@ impl RegionApi {
         let topology = self.gateway.topology();
         let id = u16::try_from(number).ok().map(RegionId);
         let Some(id) = id.filter(|&id| topology.region(id).is_none()) else { return Ok(()) };
-        let all = self.gateway.control().placement.all_facts(call.deadline).await;
+        let all = self.gateway.placement().all_facts(call.deadline).await;
         let all = all.map_err(|error| self.gateway.no_host(&[error.0]))?;
         if !all.values().any(|shard| shard.writers.contains_key(&id)) {
             return Ok(());
@@ -139,7 +139,7 @@ impl RegionApi {
         name: &str,
         call: &CallOptions,
     ) -> Result<(Vec<String>, Vec<String>), Status> {
-        let dependents = self.gateway.control().catalog.dependents_of(name, call.deadline).await;
+        let dependents = self.gateway.catalog().dependents_of(name, call.deadline).await;
         dependents.map_err(|error| catalog_error_status(self.gateway.topology(), error))
     }
 
@@ -427,7 +427,7 @@ impl RegionService for RegionApi {
     ) -> Result<Response<pb::LabelRegionResponse>, Status> {
         let call = &self.gateway.call_options(&request);
         let pb::LabelRegionRequest { name, set, remove, validate_only } = request.get_ref();
-        let (catalog, set) = (&self.gateway.control().catalog, set.clone().into_iter().collect());
+        let (catalog, set) = (self.gateway.catalog(), set.clone().into_iter().collect());
         let local = || async {
             let labels = catalog.label_region(name, (&set, remove), *validate_only, call.deadline);
             let labels =

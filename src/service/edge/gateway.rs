@@ -14,7 +14,7 @@ mod sessions;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
-use tombolo_control::Control;
+use tombolo_control::{CatalogWriter, Control, Placement};
 use tombolo_core::{
     NamespaceId, NodeId, ShardId, VersionVector, catalog::Namespace, policy::Next, token::TokenKey,
 };
@@ -143,6 +143,14 @@ impl Gateway {
 
     pub const fn control(&self) -> &Control {
         &self.control
+    }
+
+    pub(crate) fn catalog(&self) -> &CatalogWriter {
+        &self.control.catalog
+    }
+
+    pub(crate) fn placement(&self) -> &Placement {
+        &self.control.placement
     }
 
     /// The replica with which this node serves other nodes. Without one, the status makes the caller try another node.

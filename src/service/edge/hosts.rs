@@ -101,7 +101,7 @@ impl Gateway {
         let patient_until = Instant::now() + patience_after(waited);
         loop {
             sleep(CHECK_INTERVAL).await;
-            if patient_until <= Instant::now() && !self.control().placement.responds(node) {
+            if patient_until <= Instant::now() && !self.placement().responds(node) {
                 return Status::unavailable(format!("node {node} does not respond"));
             }
         }

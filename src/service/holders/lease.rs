@@ -168,8 +168,7 @@ pub(crate) async fn replace_home(
     gateway.require_leader(shards.catalog_shard())?;
     let (namespace, epoch) = (NamespaceId(request.namespace), Epoch::from_bits(request.epoch));
     gateway
-        .control()
-        .catalog
+        .catalog()
         .replace_silent_home(namespace, epoch, deadline)
         .await
         .map_err(|it| gateway.status(it))

@@ -28,12 +28,8 @@ impl Nodes {
         if !shards.catalog_shard().is_leader() || next(&shards.roster()).is_none() {
             return Ok(());
         }
-        let changed = self
-            .gateway
-            .control()
-            .placement
-            .change_roster(deadline, |roster| Ok(((), next(roster))))
-            .await;
+        let changed =
+            self.gateway.placement().change_roster(deadline, |roster| Ok(((), next(roster)))).await;
         changed.map_err(|error| self.nodes_status(error))
     }
 

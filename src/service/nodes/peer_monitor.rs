@@ -147,7 +147,7 @@ impl PeerMonitor {
                 self.clock().is_majority_with(&results.iter().map(|it| it.node).collect());
             let catalog = self.gateway.shards().catalog_shard().group();
             if !reached_majority || !catalog.had_leader_within(LEADERLESS_MAX) {
-                self.gateway.control().placement.restart_silences();
+                self.gateway.placement().restart_silences();
             }
             let is_drained = self.gateway.topology().is_drained();
             if is_drained || (state == ClockState::Outside && reached_majority) {
@@ -199,8 +199,7 @@ impl PeerMonitor {
             self.nodes.record_encryption(directories, deadline).await?;
             return self
                 .gateway
-                .control()
-                .placement
+                .placement()
                 .record_late_node(deadline)
                 .await
                 .map_err(|it| self.nodes.nodes_status(it));
@@ -212,8 +211,7 @@ impl PeerMonitor {
         if shards.catalog_shard().is_leader() && level::FIRST <= level {
             let created = self
                 .gateway
-                .control()
-                .placement
+                .placement()
                 .create_roster(level::released(level), all_respond, deadline)
                 .await;
             created.map_err(|error| self.nodes.nodes_status(error))?;
@@ -247,7 +245,7 @@ impl PeerMonitor {
                 }
                 Err(_) => {}
             }
-            self.gateway.control().placement.record_silence(node.id);
+            self.gateway.placement().record_silence(node.id);
             None
         }));
         results.await.into_iter().flatten().collect()

@@ -94,12 +94,8 @@ impl Nodes {
     ) -> Result<(), Status> {
         let name = format!("{}-{node}", self.gateway.topology().local_name());
         let deadline = Instant::now() + TIMEOUT;
-        let recorded = self
-            .gateway
-            .control()
-            .catalog
-            .record_protected(&name, started_ms, head, deadline)
-            .await;
+        let recorded =
+            self.gateway.catalog().record_protected(&name, started_ms, head, deadline).await;
         recorded.map_err(|error| match error {
             AccessError::Shard(error) => self.gateway.status(error),
             error => Reason::Internal.status(error.to_string(), &[]),

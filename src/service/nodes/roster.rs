@@ -136,7 +136,7 @@ impl Nodes {
         let shard = shards.catalog_shard();
         if shard.is_leader() {
             let change = |roster: &Roster| Ok(((), announce(roster)));
-            let changed = self.gateway.control().placement.change_roster(deadline, change).await;
+            let changed = self.gateway.placement().change_roster(deadline, change).await;
             return changed.map_err(|error| self.nodes_status(error));
         }
         let request = internal::JoinRequest {

@@ -151,8 +151,7 @@ impl NamespaceApi {
             gateway.namespace(name, KEYS, call).await?.id
         };
         let limit = if may_observe { VERSIONS_MAX } else { 0 };
-        let history =
-            gateway.control().catalog.policy_history(namespace, HistoryCursor::default(), limit);
+        let history = gateway.catalog().policy_history(namespace, HistoryCursor::default(), limit);
         let (history, _) = history.map_err(|error| gateway.status(error))?;
         let listed = gateway.topology().policies.of(namespace);
         let earlier = history.iter().filter_map(|entry| match entry {

@@ -118,7 +118,7 @@ impl NamespaceApi {
             }
             let files = Files::of_request(&self.values, new, &paths, call.deadline).await?;
             let change = &PolicyChange { attachments: files.contents(), ..change.clone() };
-            let (catalog, options) = (&self.gateway.control().catalog, (consent, message.stepwise));
+            let (catalog, options) = (self.gateway.catalog(), (consent, message.stepwise));
             let outcome = match catalog.update_policy(change, wanted, options, call.deadline).await
             {
                 Ok(outcome) => outcome,
@@ -152,7 +152,7 @@ impl NamespaceApi {
         let user = call.caller.user().unwrap_or_default().to_owned();
         let author = author(user, &message.comment, message.request_id)?;
         let change = &policy_change((&message.name, &message.etag), author, message.validate_only)?;
-        let catalog = &self.gateway.control().catalog;
+        let catalog = self.gateway.catalog();
         let local = || async {
             let from = policy::optional_region(self.gateway.topology(), &message.from_region)?;
             let outcome = catalog.force_failover(change, from, call.deadline).await;
@@ -185,7 +185,7 @@ impl NamespaceApi {
             let lost = policy::region_id(topology, &message.region)?;
             let heir = policy::optional_region(topology, &message.heir_region)?;
             let outcome =
-                self.gateway.control().catalog.reclaim_rights(change, (lost, heir), call.deadline);
+                self.gateway.catalog().reclaim_rights(change, (lost, heir), call.deadline);
             let outcome = outcome.await.map_err(|error| self.status(error))?;
             Ok(pb::ReclaimRightsResponse {
                 namespace: Some(self.encode_outcome(change, &outcome)?),

@@ -29,8 +29,7 @@ pub(super) fn list(
     let (key, hash) = (gateway.token_key(), namespace.0);
     let limit = decode_page_size(request.page_size)?.min(PAGE_SIZE_MAX);
     let cursor = decode_text_token(key, hash, &request.page_token, decode_cursor)?;
-    let page =
-        gateway.control().catalog.policy_history(namespace, cursor.unwrap_or_default(), limit);
+    let page = gateway.catalog().policy_history(namespace, cursor.unwrap_or_default(), limit);
     let (entries, next) = page.map_err(|error| gateway.status(error))?;
     let next = next.map(|HistoryCursor { version, failover }| {
         let position = [version.unwrap_or_default(), failover.unwrap_or_default()].join(&SEPARATOR);

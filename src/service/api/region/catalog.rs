@@ -34,7 +34,7 @@ impl RegionApi {
         call: &CallOptions,
     ) -> Result<pb::MoveCatalogResponse, Status> {
         let (catalog, topology, name) =
-            (&self.gateway.control().catalog, self.gateway.topology(), &request.name);
+            (self.gateway.catalog(), self.gateway.topology(), &request.name);
         let status = |error| catalog_error_status(topology, error);
         let region = topology.region_named(name).ok_or_else(|| region_not_found(name))?;
         if region.id != topology.region {
@@ -113,7 +113,7 @@ impl RegionApi {
                 home.name
             );
         }
-        let catalog = &self.gateway.control().catalog;
+        let catalog = self.gateway.catalog();
         match catalog.check_agreement().and_then(|()| catalog.check_home()) {
             Err(error @ (CatalogError::Handover { .. } | CatalogError::HomeDiffers { .. })) => {
                 error.to_string()

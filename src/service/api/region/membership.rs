@@ -32,7 +32,7 @@ impl RegionApi {
         call: &CallOptions,
     ) -> Result<Region, Status> {
         let _guard = self.decision_lock.lock().await;
-        let region = self.gateway.control().catalog.decide(name, decision, call.deadline).await;
+        let region = self.gateway.catalog().decide(name, decision, call.deadline).await;
         region.map_err(|error| catalog_error_status(self.gateway.topology(), error))
     }
 
