@@ -23,12 +23,12 @@ impl Shards {
     /// Whether this node's catalog, and the shards that it hosts, have had everything that was committed
     /// before the node started. Copies in progress do not count.
     pub fn has_caught_up(&self) -> bool {
-        self.has_caught_up.is_cancelled()
+        self.has_caught_up.initialized()
     }
 
     /// Waits until [`has_caught_up`](Self::has_caught_up). Cancellation safe.
     pub async fn caught_up(&self) {
-        self.has_caught_up.cancelled().await;
+        self.has_caught_up.wait().await;
     }
 
     /// Notes when the node and each replica have caught up, until `shutdown` fires.
@@ -43,7 +43,7 @@ impl Shards {
             }
             // `follow_catalog` reports errors.
             let _ = (self.reload_catalog(), self.reload_access_policy());
-            self.has_caught_up.cancel();
+            let _ = self.has_caught_up.set(());
         };
         shutdown.run_until_cancelled(join(replicas, node)).await;
     }

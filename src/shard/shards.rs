@@ -12,8 +12,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
+use tokio::sync::{SetOnce, watch};
 use tombolo_consensus::{Balancer, FitNodes, Group};
 use tombolo_core::{
     NamespaceId, NodeId, ShardId,
@@ -52,7 +51,7 @@ pub struct Shards {
     pub(crate) statuses: Statuses,
     pub(crate) counts: Counts,
     pub(crate) cleanup: Arc<Cleanup>,
-    pub(crate) has_caught_up: CancellationToken,
+    pub(crate) has_caught_up: Arc<SetOnce<()>>,
     /// Held while the replicas are told each other's memberships.
     pub(crate) sharing: Arc<Mutex<()>>,
 }
@@ -100,7 +99,7 @@ impl Shards {
             statuses: Statuses::default(),
             counts: Counts::default(),
             cleanup: Arc::default(),
-            has_caught_up: CancellationToken::new(),
+            has_caught_up: Arc::default(),
             sharing: Arc::default(),
         };
         shards.local_replicas().for_each(|it| it.reveal_splits());

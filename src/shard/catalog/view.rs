@@ -227,9 +227,9 @@ impl Shards {
 
     /// Keeps the catalog and the access policy current until `shutdown` fires.
     pub async fn follow_catalog(&self, shutdown: CancellationToken) {
-        let applied = self.catalog_shard().store().watch_applied();
-        let mut worker = self.tasks().worker("catalog").waking_on(applied).until(shutdown);
-        while let Some(mut pass) = worker.next_pass().await {
+        let mut applied = self.catalog_shard().store().watch_applied();
+        let mut worker = self.tasks().worker("catalog").until(shutdown);
+        while let Some(mut pass) = worker.next_pass_or(catalog_outdated(self, &mut applied)).await {
             let catalog = pass.check("read the catalog", self.reload_catalog());
             let access = pass.check("read users, roles and tokens", self.reload_access_policy());
             if catalog.and(access).is_none() {
@@ -237,6 +237,16 @@ impl Shards {
             }
         }
     }
+}
+
+/// Waits for entries that change the catalog or the access policy: most are users' writes.
+async fn catalog_outdated(shards: &Shards, applied: &mut watch::Receiver<u64>) {
+    let is_current = || {
+        let (last, store) = (shards.catalog().read.lock(), shards.catalog_shard().store());
+        last.catalog == Some(store.summary(NamespaceId::CATALOG))
+            && last.access == Some(store.summary(NamespaceId::ACCESS))
+    };
+    while applied.changed().await.is_ok() && is_current() {}
 }
 
 /// The catalog's entries in a range of keys.
