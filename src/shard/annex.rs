@@ -8,8 +8,9 @@ use tombolo_core::{
     level,
     policy::Refusal,
 };
+use tombolo_tasks::blocking;
 
-use crate::{collect::blocking, error::ShardError, shard::Shard};
+use crate::{error::ShardError, shard::Shard};
 
 impl Shard {
     /// Whether the region's release level has annexes.

@@ -35,7 +35,7 @@ use tombolo_core::{
     ledger::LedgerPosition,
 };
 use tombolo_storage::StorageError;
-use tombolo_tasks::Pass;
+use tombolo_tasks::{Pass, blocking};
 
 pub(crate) use self::state::Cleanup;
 use self::{kept::Blocked, late::LateLimit, state::Progress};
@@ -586,30 +586,4 @@ async fn close_incarnations(shard: &Shard) -> Result<(), ShardError> {
         }
     }
     Ok(())
-}
-
-/// Reads from the store on a thread that may block.
-///
-/// # Errors
-/// Those of `read`.
-pub async fn blocking<T: Send + 'static, E: Send + 'static>(
-    read: impl FnOnce() -> Result<T, E> + Send + 'static,
-) -> Result<T, E> {
-    tombolo_tasks::blocking(read).await
-}
-
-#[cfg(test)]
-mod tests {
-    use futures::FutureExt;
-
-    use super::blocking;
-
-    #[test]
-    fn a_read_that_a_stopping_runtime_cancels_does_not_panic() {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let handle = runtime.handle().clone();
-        drop(runtime);
-        let _context = handle.enter();
-        assert_eq!(blocking(|| Ok::<_, ()>(1)).now_or_never(), None);
-    }
 }

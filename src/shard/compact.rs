@@ -15,8 +15,9 @@ use tombolo_metrics::{Counter, Gauge};
 use tombolo_storage::{
     Area, BlobCompaction, BlobUsage, Compaction, ShardStore, StorageError, Usage,
 };
+use tombolo_tasks::blocking;
 
-use crate::{collect::blocking, error::ShardError, shard::Shard, shards::Shards};
+use crate::{error::ShardError, shard::Shard, shards::Shards};
 
 const INTERVAL: Duration = Duration::from_secs(3);
 /// An area is compacted if it has this much removed data...
@@ -165,11 +166,10 @@ impl Areas {
         self.compacted.extend(covered.map(|(&area, usage)| (area, usage.removed_bytes)));
     }
 
-    async fn measure(&mut self, shard: &ShardStore) -> Result<(), StorageError> {
+    async fn measure(&mut self, shard: &ShardStore) {
         let (store, changed_bytes) = (shard.clone(), changed_bytes(shard));
-        let usage = blocking(move || Ok::<_, StorageError>(store.usage())).await?;
+        let usage = blocking(move || store.usage()).await;
         self.update(usage, changed_bytes);
-        Ok(())
     }
 
     async fn plan(&self, shard: &ShardStore, area: Area) -> Result<Running, StorageError> {
@@ -201,7 +201,7 @@ impl Areas {
             running = blocking(move || running.compaction.step().map(|()| running)).await?;
         }
         self.mark_compacted(area, &running.usage);
-        self.measure(shard).await?;
+        self.measure(shard).await;
         self.unmark_trimmed(&running.trimmed, &self.trim_positions(shard));
         Ok(true)
     }
@@ -275,10 +275,9 @@ impl Shards {
     pub(crate) async fn compact_when_due(&self) {
         let shards = self.clone();
         // What was removed before this process started.
-        let _ = blocking(move || {
+        blocking(move || {
             let percent = shards.catalog_shard().store().store().removed_percent();
             shards.local_replicas().for_each(|shard| shard.store().assume_removed(percent));
-            Ok::<_, StorageError>(())
         })
         .await;
         let (mut load, mut blobs) = (Load::default(), Blobs::default());
@@ -308,7 +307,7 @@ impl Shards {
         let mut all = compactor.shards.lock().await;
         let replicas = self.track_replicas(&mut all);
         for shard in &replicas {
-            all.entry(shard.id()).or_default().measure(shard.store()).await?;
+            all.entry(shard.id()).or_default().measure(shard.store()).await;
         }
         compactor.publish(&all);
         let due_bytes = all.values().map(Areas::due_bytes).sum();
@@ -404,7 +403,7 @@ impl Shards {
         let bytes_before = store.file_bytes();
         for shard in self.track_replicas(&mut all) {
             let areas = all.entry(shard.id()).or_default();
-            areas.measure(shard.store()).await?;
+            areas.measure(shard.store()).await;
             areas.running = None;
             areas.compact(shard.store(), Area::Shard, || shard.check_open().is_err()).await?;
             compactor.compactions.inc();

@@ -18,8 +18,9 @@ use tombolo_core::{
     merkle::position_of,
 };
 use tombolo_storage::{ShardStore, StorageError};
+use tombolo_tasks::blocking;
 
-use crate::{catalog::Namespaces, collect::blocking, error::ShardError, shard::Shard};
+use crate::{catalog::Namespaces, error::ShardError, shard::Shard};
 
 /// A command takes no further request once it has this many additions.
 const ADDITIONS_PER_COMMAND: usize = 128;

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use tokio::time::Instant;
 use tombolo_core::{Actor, HybridTime, NamespaceId, command::Write};
 use tombolo_storage::StorageError;
+use tombolo_tasks::blocking;
 
 use crate::{
-    collect::blocking,
     error::ShardError,
     shard::Shard,
     write::{Timestamp, WriteReply},

@@ -10,8 +10,9 @@ use tombolo_core::{
     ledger::{LedgerId, LedgerPosition, Mark, MarkChange, Review, ReviewOutcome},
     level,
 };
+use tombolo_tasks::blocking;
 
-use crate::{collect::blocking, error::ShardError, shard::Shard};
+use crate::{error::ShardError, shard::Shard};
 
 /// The marks of another region that are proposed together.
 const MARKS_PER_STEP: usize = 256;

@@ -50,7 +50,7 @@ mod trust;
 mod write;
 
 pub use clock::{Clock, ClockError, NodeClock, RegionClock, RegionClockChange};
-pub use collect::{CollectConfig, Collector, blocking, is_first};
+pub use collect::{CollectConfig, Collector, is_first};
 pub use compact::Compacted;
 pub use config::{ClockConfig, LedgerConfig, PlacementConfig};
 pub use error::ShardError;

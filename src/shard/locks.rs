@@ -15,8 +15,9 @@ use tombolo_core::{
     record::Sibling,
 };
 use tombolo_storage::StorageError;
+use tombolo_tasks::blocking;
 
-use crate::{collect::blocking, error::ShardError, shard::Shard};
+use crate::{error::ShardError, shard::Shard};
 
 /// How long a term is kept after its end. One that is forgotten too early begins again.
 const RETENTION: Duration = Duration::from_secs(600);

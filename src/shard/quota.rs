@@ -25,8 +25,9 @@ use tombolo_core::{
 };
 use tombolo_metrics::Exposition;
 use tombolo_storage::{NamespaceSize, ScanRange, ShardStore, StorageError};
+use tombolo_tasks::blocking;
 
-use crate::{collect::blocking, error::ShardError, shard::Shard, shards::Shards};
+use crate::{error::ShardError, shard::Shard, shards::Shards};
 
 /// How long a write waits for the usage. Clients take a long silence for a failure of the node.
 const WAIT_MAX: Duration = Duration::from_millis(400);

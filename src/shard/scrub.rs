@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use tombolo_storage::StorageError;
-use tombolo_tasks::{Failure, Pass};
+use tombolo_tasks::{Failure, Pass, blocking};
 
-use crate::{collect::blocking, shard::Shard, shards::Shards};
+use crate::{shard::Shard, shards::Shards};
 
 /// Scrubs all replicas of a node, one at a time.
 pub struct Scrubber {

@@ -9,9 +9,9 @@ use std::{
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{ShardId, catalog::Namespace, roster::Roster};
 use tombolo_storage::{NamespaceSize, StorageError};
-use tombolo_tasks::Failure;
+use tombolo_tasks::{Failure, blocking};
 
-use crate::{collect::blocking, role::Role, shard::Shard, shards::Shards};
+use crate::{role::Role, shard::Shard, shards::Shards};
 
 /// The time between two searches for namespaces to scan.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -56,10 +56,7 @@ impl Shards {
             .until(shutdown.clone());
         while let Some(_pass) = worker.next_pass().await {
             let replicas = self.local_replicas();
-            tombolo_tasks::blocking(move || {
-                replicas.for_each(|it| it.store().measure_disk_bytes())
-            })
-            .await;
+            blocking(move || replicas.for_each(|it| it.store().measure_disk_bytes())).await;
         }
     }
 

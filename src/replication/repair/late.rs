@@ -14,8 +14,9 @@ use tombolo_core::{
     policy::EpochKind,
     repair::{RecordDiff, SiblingDiff},
 };
-use tombolo_shard::{Shard, ShardError, blocking, late::STEP_BYTES_MAX};
+use tombolo_shard::{Shard, ShardError, late::STEP_BYTES_MAX};
 use tombolo_storage::StorageError;
+use tombolo_tasks::blocking;
 
 use super::receiver::RepairError;
 use crate::config::MERGE_TIMEOUT;

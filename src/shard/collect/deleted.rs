@@ -17,8 +17,9 @@ use tombolo_core::{
     repair::RecordDiff,
 };
 use tombolo_storage::{ScanRange, ShardStore, StorageError};
+use tombolo_tasks::blocking;
 
-use super::{Cleaner, blocking};
+use super::Cleaner;
 use crate::{error::ShardError, shard::Shard, shards::Shards};
 
 /// The source of these repairs. No region has this number.

@@ -12,8 +12,9 @@ use tombolo_core::{
     record::Sibling,
 };
 use tombolo_storage::StorageError;
+use tombolo_tasks::blocking;
 
-use super::{Cleaner, PROPOSAL_TIMEOUT, blocking};
+use super::{Cleaner, PROPOSAL_TIMEOUT};
 use crate::{
     error::ShardError,
     late::{Place, STEP_BYTES_MAX, STEP_ENTRIES_MAX},

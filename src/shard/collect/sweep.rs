@@ -6,8 +6,9 @@ use futures::future::try_join_all;
 use tokio::time::Instant;
 use tombolo_core::{Command, HybridTime, policy::Stage};
 use tombolo_storage::{Found, Quota, SKIPPED_MAX, Search, StorageError};
+use tombolo_tasks::blocking;
 
-use super::{Cleaner, Garbage, PROPOSAL_TIMEOUT, blocking, pace};
+use super::{Cleaner, Garbage, PROPOSAL_TIMEOUT, pace};
 use crate::error::ShardError;
 
 /// The size of a step that only counts.

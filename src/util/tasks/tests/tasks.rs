@@ -1,6 +1,11 @@
 //! Failures and groups.
 
-use std::{future::pending, sync::Arc};
+use std::{
+    future::pending,
+    pin::pin,
+    sync::Arc,
+    task::{Context, Waker},
+};
 
 use tombolo_tasks::{Tasks, blocking, try_blocking};
 
@@ -64,4 +69,14 @@ async fn aborting_ends_the_tasks_of_a_group_and_of_those_within_it() {
     assert_eq!(Arc::strong_count(&owned), 1);
     assert_eq!(second.spawn("late", async {}).await.unwrap(), None);
     assert_eq!(tasks.failure(), None);
+}
+
+#[test]
+fn a_blocking_call_that_a_stopping_runtime_cancels_does_not_panic() {
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let handle = runtime.handle().clone();
+    drop(runtime);
+    let _context = handle.enter();
+    let call = pin!(blocking(|| 1));
+    assert!(call.poll(&mut Context::from_waker(Waker::noop())).is_pending());
 }
