@@ -96,9 +96,8 @@ impl Shards {
                         Ok(duration) => (duration * REST_FACTOR, None),
                         Err(StorageError::Dropped { .. } | StorageError::Sealed { .. }) => continue,
                         Err(error) => {
-                            let (shard, namespace) = (shard.id(), &namespace.name);
-                            tracing::warn!(%shard, namespace, %error, "cannot count the keys");
-                            (RETRY_PAUSE, Some(Failure::of(&error)))
+                            let text = format!("namespace `{}`: {error}", namespace.name);
+                            (RETRY_PAUSE, Some(Failure::new(text)))
                         }
                     };
                     resting.insert((shard.id(), id), (Instant::now() + rest, failure));

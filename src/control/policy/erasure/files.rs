@@ -198,7 +198,8 @@ impl Purges {
             true => "files that cannot be rewritten on a full disk: free some space",
             false => "files that could not be rewritten: the node's log has the cause",
         };
-        if self.set_delay(cause) {
+        // The worker warns of the other failures.
+        if self.set_delay(cause) && is_full {
             tracing::warn!(target: LOG_TARGET, %error, "cannot purge erased or dropped data, will retry");
         }
         Failure::of(error).expected_if(is_full)
