@@ -33,7 +33,7 @@ use tombolo_core::{
     Actor, NamespaceId, catalog::Namespace, command::LinkSetting, policy::Schedule,
 };
 use tombolo_shard::{Consistency, Shard, ShardError, catalog::Region};
-use tombolo_tasks::RateLimiter;
+use tombolo_tasks::{Failure, RateLimiter};
 use tombolo_trace::Tracer;
 use tonic::Status;
 
@@ -140,6 +140,7 @@ impl Puller {
     pub(crate) async fn run(self, shutdown: CancellationToken) {
         let mut backoff = Backoff::new(self.config.retry_min, self.config.retry_max);
         let mut search = self.leader_search();
+        let mut worker = self.control.shards.tasks().worker("pullers");
         while let Some(address) = search.next().filter(|_| !shutdown.is_cancelled()) {
             let (mut progress, started_at) = (Progress::None, Instant::now());
             let split_advances = self.split_advances();
@@ -180,6 +181,10 @@ impl Puller {
                 search.begin_round();
             }
             self.report(&error, was_open, pause);
+            // A pass marks only the end of a stream, so that an open link does not look busy. The
+            // error is expected, because the link's status reports it.
+            let failure = Failure::new(format!("region `{}`: {error}", self.peer.name));
+            worker.begin_pass().fail_in(self.shard.id(), "pull", &failure.expected_if(true));
             let paused = tokio::time::timeout(pause, split_advances);
             if let Some(Ok(())) = shutdown.run_until_cancelled(paused).await {
                 backoff.reset();
