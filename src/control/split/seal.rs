@@ -77,7 +77,7 @@ pub(super) async fn seal(
     let (id, topology) = (shard.id(), shard.topology());
     // No restore begins between the check and the seal.
     let _imports = shard.lock_imports().await;
-    let checked = check_region(splits, shard);
+    let checked = check_region(splits, shard, rules);
     shard.set_prepared(checked.is_ok());
     checked?;
     splits.begin(SplitStep::Seal)?;
@@ -96,7 +96,7 @@ pub(super) async fn seal(
 }
 
 /// Checks that nothing in this region delays the seal.
-fn check_region(splits: &Splits, shard: &Shard) -> Result<(), Wait> {
+fn check_region(splits: &Splits, shard: &Shard, rules: &Rules) -> Result<(), Wait> {
     let (id, group, shards) = (shard.id(), shard.group().metrics(), &splits.shards);
     if shards.roster().next(id).is_some() || !group.has_settled_members {
         return Err(Wait::Refused(SealRefusal::Moving));
@@ -112,6 +112,11 @@ fn check_region(splits: &Splits, shard: &Shard) -> Result<(), Wait> {
     }
     if splits.age_of_decision(shards.wanted_count()) < shards.topology().placement.split_delay {
         return Err(Wait::Clients);
+    }
+    // The copy also learns rules from writes, so it can be complete while this node's catalog lags.
+    let mut stored = shard.store().frontiers().into_keys();
+    if let Some(unknown) = stored.find(|it| !it.is_system() && !rules.contains_key(it)) {
+        return Err(Wait::Refused(SealRefusal::UnknownRule(unknown)));
     }
     Ok(())
 }
