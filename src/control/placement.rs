@@ -87,7 +87,8 @@ impl Placement {
             let Some(next) = next else { return Ok(result) };
             let (version, nodes) = (next.version, next.nodes.keys().copied().collect::<Vec<_>>());
             let has_other_nodes = next.nodes != present.nodes;
-            if shard.change_roster(ChangeRoster(next), deadline).await? {
+            let (is_changed, _) = shard.execute(ChangeRoster(next), deadline).await?;
+            if is_changed {
                 if has_other_nodes {
                     tracing::info!(target: LOG_TARGET, version, ?nodes, "the nodes of this region have changed");
                 }

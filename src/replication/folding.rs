@@ -48,8 +48,8 @@ async fn fold(shard: &Shard, namespace: NamespaceId) -> Result<(), ShardError> {
         let as_u32 = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let fold = Fold { namespace, keys: as_u32(keys), bytes: as_u32(bytes) };
         let step_started_at = Instant::now();
-        let FoldOutcome { keys, is_done } =
-            shard.fold(fold, step_started_at + MERGE_TIMEOUT).await?;
+        let (FoldOutcome { keys, is_done }, _) =
+            shard.execute(fold, step_started_at + MERGE_TIMEOUT).await?;
         records += keys;
         if is_done && records == 0 {
             // The collector of a deleted namespace has merged its own records.

@@ -27,7 +27,7 @@ pub use access::versions_of;
 pub use deletions::DeletedNamespace;
 pub use encryption::{Encrypted, has_required_encryption};
 pub use homes::{Homes, Reporter};
-pub use levels::Levels;
+pub use levels::{Levels, wait_end};
 pub use policies::{CatalogPolicy, Policies, PolicyView};
 pub use protected::ProtectedNode;
 pub use splits::KnownSplits;

@@ -30,7 +30,7 @@ use tombolo_core::{
     VersionVector,
     annex::{AnnexChange, ChangeAnnex},
     catalog::Namespace,
-    command::{Collect, Expire, RemoveConflicts, Settle, Trim},
+    command::{Close, Collect, Expire, RemoveConflicts, Settle, Trim},
     document::may_be_extended,
     ledger::LedgerPosition,
 };
@@ -582,7 +582,8 @@ async fn close_incarnations(shard: &Shard) -> Result<(), ShardError> {
                 "closing ended incarnations: no region has more of their writes"
             );
             let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-            shard.close(namespace, members, incarnations, deadline).await?;
+            let close = Close { namespace, members, ended: incarnations };
+            shard.propose(&Command::Close(close), deadline).await?;
         }
     }
     Ok(())

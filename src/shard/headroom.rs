@@ -96,6 +96,11 @@ impl Headroom {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
+    /// The free space beyond the reserve.
+    pub fn spare_bytes(&self) -> u64 {
+        self.free_bytes().saturating_sub(self.reserve_bytes)
+    }
+
     /// Whether this node's disk is nearly full.
     pub fn is_low(&self) -> bool {
         self.is_low.load(Ordering::Relaxed)

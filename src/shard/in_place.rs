@@ -11,11 +11,7 @@ use tombolo_core::{Actor, HybridTime, NamespaceId, command::Write};
 use tombolo_storage::StorageError;
 use tombolo_tasks::blocking;
 
-use crate::{
-    error::ShardError,
-    shard::Shard,
-    write::{Timestamp, WriteReply},
-};
+use crate::{error::ShardError, shard::Shard, write::WriteReply};
 
 /// Most marks of a namespace. Above it, every second one is dropped.
 const MARKS_MAX: usize = 1024;
@@ -71,7 +67,7 @@ impl Shard {
         });
         let time = if has_expired.await? { now } else { HybridTime::ZERO };
         self.mark_in_place(write.namespace);
-        self.write_at(write, Timestamp::Fixed(time), deadline).await
+        self.write_at(write, Some(time), deadline).await
     }
 
     /// Notes that the next writes may have earlier timestamps than the present time.

@@ -206,10 +206,7 @@ async fn read_store<T: Send + 'static>(
 
 /// The first key after all keys that begin with `prefix`; `None` if there is none.
 pub fn end_of_prefix(prefix: &[u8]) -> Option<Bytes> {
-    let last = prefix.iter().rposition(|&byte| byte != u8::MAX)?;
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    Some(end.into())
+    tombolo_core::element::prefix_end(prefix).map(Bytes::from)
 }
 
 #[cfg(test)]

@@ -95,10 +95,6 @@ impl Shard {
         timings: Arc<Timings>,
     ) -> Self {
         let (id, store) = (group.shard(), group.store().clone());
-        let peers = PeerFrontiers::default();
-        let fresh_as_of = Mutex::new(None);
-        let (trust, started_at) = (Trust::default(), Instant::now());
-        let last_write_ms = AtomicU64::new(0);
         let traces = WriteTraces::new(topology.region);
         let inner = Inner {
             id,
@@ -108,14 +104,14 @@ impl Shard {
             headroom,
             topology,
             timings,
-            peers,
-            trust,
-            started_at,
+            peers: PeerFrontiers::default(),
+            trust: Trust::default(),
+            started_at: Instant::now(),
             lifetime: Lifetime::default(),
             has_caught_up: AtomicBool::new(false),
             is_prepared: AtomicBool::new(false),
-            fresh_as_of,
-            last_write_ms,
+            fresh_as_of: Mutex::new(None),
+            last_write_ms: AtomicU64::new(0),
             expects_duplicates: AtomicBool::new(false),
             imports: tokio::sync::Mutex::new(()),
             in_place: Mutex::default(),

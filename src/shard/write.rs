@@ -12,9 +12,9 @@ use tombolo_core::{
     catalog::Namespace,
     clock_guard::ClockState,
     command::{
-        Advance, AdvanceOutcome, ChangeRoster, Close, Fold, FoldOutcome, HasOutcome, Ingest,
-        IngestOutcome, LinkSetting, Merge, MergeOutcome, Rejection, RemoveReviewed, SourceRejected,
-        Stage, StartOver, Write, WriteOutcome,
+        Advance, AdvanceOutcome, HasOutcome, Ingest, IngestOutcome, LinkSetting, Merge,
+        MergeOutcome, Rejection, RemoveReviewed, SourceRejected, Stage, StartOver, Write,
+        WriteOutcome,
     },
     repair::{RecordDiff, SiblingDiff},
     retention::change_only_removes,
@@ -42,13 +42,6 @@ pub struct WriteReply {
     pub revision: Revision,
 }
 
-/// The time of a write.
-#[derive(Clone, Copy)]
-pub(crate) enum Timestamp {
-    Now,
-    Fixed(HybridTime),
-}
-
 impl Shard {
     /// Executes a client's write, whose keys are all in this shard. Returns when a majority has
     /// stored it durably and this node has applied it. If a context covers more than this region
@@ -60,13 +53,13 @@ impl Shard {
     /// See [`ShardError`]. Only after [`ShardError::OutcomeUnknown`] may the write have been
     /// applied.
     pub async fn write(&self, write: &Write, deadline: Instant) -> Result<WriteReply, ShardError> {
-        self.write_at(write, Timestamp::Now, deadline).await
+        self.write_at(write, None, deadline).await
     }
 
     pub(crate) async fn write_at(
         &self,
         write: &Write,
-        timestamp: Timestamp,
+        fixed_time: Option<HybridTime>,
         deadline: Instant,
     ) -> Result<WriteReply, ShardError> {
         self.check_unsealed(write.namespace)?;
@@ -81,9 +74,7 @@ impl Shard {
         self.record_write();
         let (mut actor, mut time) = (self.actor(), self.next_timestamp(deadline).await?);
         loop {
-            if let Timestamp::Fixed(fixed) = timestamp {
-                time = fixed;
-            }
+            time = fixed_time.unwrap_or(time);
             let bytes = match Bug::UncheckedWrite.is_on() {
                 true => Write { checks: Vec::new(), ..write.clone() }.to_command_bytes(actor, time),
                 false => write.to_command_bytes(actor, time),
@@ -260,33 +251,12 @@ impl Shard {
         self.execute_from_source(advance, deadline).await
     }
 
-    /// Merges the next staged keys into the records.
-    ///
-    /// # Errors
-    /// See [`ShardError`]. Safe to repeat.
-    pub async fn fold(&self, fold: Fold, deadline: Instant) -> Result<FoldOutcome, ShardError> {
-        self.execute(fold, deadline).await.map(|(folded, _)| folded)
-    }
-
     /// Waits until the shard's leader has merged all staged records of a namespace.
     ///
     /// Cancellation safe: it only reads.
     pub async fn wait_folded(&self, namespace: NamespaceId) {
         let mut frontiers = self.inner.store.watch_frontiers();
         while !self.inner.store.is_exact(namespace) && frontiers.changed().await.is_ok() {}
-    }
-
-    /// Records that no region has more writes of the incarnations `ended`, unless the members have
-    /// changed from `members`.
-    pub(crate) async fn close(
-        &self,
-        namespace: NamespaceId,
-        members: Members,
-        ended: Vec<Actor>,
-        deadline: Instant,
-    ) -> Result<(), ShardError> {
-        let command = Command::Close(Close { namespace, members, ended });
-        self.propose(&command, deadline).await.map(|_| ())
     }
 
     /// Changes the settings of the links from `peer`. Only for the catalog's shard, which stores
@@ -301,16 +271,6 @@ impl Shard {
         deadline: Instant,
     ) -> Result<(), ShardError> {
         self.propose(&Command::SetLink(peer, setting), deadline).await.map(|_| ())
-    }
-
-    /// Changes the nodes of this region. Only for the catalog's shard. Returns false if the roster
-    /// does not follow the present one.
-    pub async fn change_roster(
-        &self,
-        change: ChangeRoster,
-        deadline: Instant,
-    ) -> Result<bool, ShardError> {
-        Ok(self.execute(change, deadline).await?.0)
     }
 
     /// Records a region's membership in this shard.

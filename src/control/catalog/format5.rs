@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tombolo_core::{
-    Content, Dot, MemberState, NamespaceId,
-    catalog::{Namespace, Region},
-    command::{Check, Condition, Operation, Write},
+    Dot, MemberState, NamespaceId,
+    catalog::Region,
+    command::{Check, Condition},
     format5,
 };
 use tombolo_shard::{ShardError, catalog::read_records};
 
-use super::CatalogWriter;
+use super::{CatalogWriter, put};
 use crate::placement::ShardFacts;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,25 +46,17 @@ pub(super) async fn authenticate_decisions(catalog: &CatalogWriter) -> Result<()
             continue;
         };
         let has_recorded = |it: &ShardFacts| it.members.recorded(region.id) == region.decided;
+        let deadline = Instant::now() + TIMEOUT;
         if is_own(sibling.dot)
-            || catalog
-                .placement
-                .all_facts(Instant::now() + TIMEOUT)
-                .await?
-                .values()
-                .any(has_recorded)
+            || catalog.placement.all_facts(deadline).await?.values().any(has_recorded)
         {
             let member = region.member();
             let signed = region.with_decision(member, &topology.key).to_bytes();
             // A later decision must not be overwritten.
             let unchanged =
                 Check { key: key.clone(), condition: Condition::DotEquals(sibling.dot) };
-            let write = Write {
-                checks: vec![unchanged],
-                operations: vec![Operation { key, content: Content::value(signed), context: None }],
-                ..Write::new(&Namespace::catalog())
-            };
-            shard.write(&write, Instant::now() + TIMEOUT).await?;
+            let operations = vec![put(key, signed)];
+            catalog.commit(vec![unchanged], operations, Instant::now() + TIMEOUT).await?;
         }
     }
     Ok(())

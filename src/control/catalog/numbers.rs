@@ -16,12 +16,9 @@ use tombolo_core::{
     MemberState, NamespaceId,
     catalog::{NumberRange, Numbering},
 };
-use tombolo_shard::catalog::read_catalog;
+use tombolo_shard::catalog::{read_catalog, wait_end};
 
-use super::{
-    CatalogError, CatalogWriter,
-    tenure::{POLL_INTERVAL, wait_end},
-};
+use super::{CatalogError, CatalogWriter, tenure::POLL_INTERVAL};
 
 /// How long the first changes of a process wait for the reports of the other regions.
 const CONFIRMATION_WAIT: Duration = Duration::from_secs(2);
@@ -83,14 +80,9 @@ impl CatalogWriter {
     }
 
     pub(super) fn numbering(&self) -> Result<Numbering, CatalogError> {
-        let mut values = Vec::new();
+        let (shard, mut values) = (self.shards.catalog_shard(), Vec::new());
         for keys in NumberRange::catalog_keys() {
-            values.extend(read_catalog(
-                self.shards.catalog_shard(),
-                keys,
-                self.shards.clock().now(),
-                Ok,
-            )?);
+            values.extend(read_catalog(shard, keys, shard.clock().now(), Ok)?);
         }
         Numbering::from_values(&values).ok_or(CatalogError::Damaged)
     }

@@ -6,14 +6,14 @@ use std::{collections::BTreeSet, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use tombolo_core::{
-    MemberState, NamespaceId, RegionId,
+    NamespaceId, RegionId,
     catalog::{Candidate, Duty, Succession, Tenure},
     command::{Check, Condition, Operation},
     level::CATALOG_MOVES,
     members::DecisionError,
     reports::Report,
 };
-use tombolo_shard::{Consistency, ShardError};
+use tombolo_shard::{Consistency, ShardError, catalog::wait_end};
 
 use super::{CatalogError, CatalogWriter, put};
 
@@ -21,12 +21,6 @@ const LOG_TARGET: &str = "tombolo_shard::catalog::write::tenure";
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// How long a change waits for a handover: longer than links take to connect.
 const HANDOVER_WAIT: Duration = Duration::from_secs(10);
-
-/// The end of a wait of at most `limit`, which leaves time for the rest of a request.
-pub(super) fn wait_end(limit: Duration, deadline: Instant) -> Instant {
-    let now = Instant::now();
-    now + limit.min(deadline.saturating_duration_since(now) / 2)
-}
 
 impl CatalogWriter {
     /// This region's view of the catalog's homes.
@@ -60,7 +54,7 @@ impl CatalogWriter {
         if topology.succession().is_held_by(shard.actor()) {
             return Ok(());
         }
-        self.check_active()?;
+        self.shards.catalog_shard().check_active()?;
         Err(self.handover_error(&self.candidate().witnesses()))
     }
 
@@ -73,15 +67,6 @@ impl CatalogWriter {
         let Some((other, theirs)) = topology.dissenter() else { return Ok(()) };
         let [home, theirs] = [topology.configured_home, theirs].map(|it| topology.region_name(it));
         Err(CatalogError::HomeDiffers { home, other, theirs })
-    }
-
-    fn check_active(&self) -> Result<(), ShardError> {
-        let (shard, member) =
-            (self.shards.catalog_shard().id(), self.shards.catalog_shard().own_member());
-        match member.state {
-            MemberState::Active => Ok(()),
-            _ => Err(ShardError::NotActive { shard, member }),
-        }
     }
 
     /// The error of a change that must wait for these regions.
@@ -123,7 +108,7 @@ impl CatalogWriter {
     pub async fn take_catalog(&self, deadline: Instant) -> Result<(), CatalogError> {
         let serialized = self.changes.lock().await;
         self.read_latest_catalog(deadline).await?;
-        self.check_active()?;
+        self.shards.catalog_shard().check_active()?;
         let candidate = self.candidate();
         if self.shards.topology().chosen_home() != Some(candidate.local.region) {
             self.write_tenure(&candidate, candidate.claim(true), None, deadline).await?;
@@ -173,7 +158,7 @@ impl CatalogWriter {
     }
 
     fn duty(&self, candidate: &Candidate) -> Option<Duty> {
-        self.check_active().ok()?;
+        self.shards.catalog_shard().check_active().ok()?;
         let (topology, succession) = (self.shards.topology(), &candidate.succession);
         let chosen = succession.chosen(&topology.regions());
         // The cluster's key was replaced.

@@ -36,12 +36,8 @@ impl Placement {
         self.change_roster(Instant::now() + TIMEOUT, |roster| {
             let is_active = self.shards.catalog_shard().own_member().state == MemberState::Active;
             let knows_all_regions = is_active && self.shards.reload_catalog().is_ok();
-            Ok((
-                (),
-                roster
-                    .share_level(self.shards.topology().written_level())
-                    .filter(|_| knows_all_regions),
-            ))
+            let next = roster.share_level(self.shards.topology().written_level());
+            Ok(((), next.filter(|_| knows_all_regions)))
         })
         .await
     }

@@ -55,7 +55,7 @@ impl PolicyRollout {
 }
 
 async fn reconcile_shard(shards: &Shards, shard: Shard) {
-    let mut reconciler = Reconciler::new(shards, &shard);
+    let mut reconciler = Reconciler { shards, shard: &shard, awaited_leases: BTreeMap::new() };
     let (mut worker, mut schedule) = Schedule::start(shards, "policies");
     while let Some(mut pass) = worker.next_pass().await {
         let (due, is_full) = schedule.due(&mut pass);
@@ -117,11 +117,7 @@ struct Reconciler<'a> {
     awaited_leases: BTreeMap<NamespaceId, (Stamp, Instant)>,
 }
 
-impl<'a> Reconciler<'a> {
-    const fn new(shards: &'a Shards, shard: &'a Shard) -> Self {
-        Self { shards, shard, awaited_leases: BTreeMap::new() }
-    }
-
+impl Reconciler<'_> {
     async fn reconcile(&mut self, namespace: NamespaceId) -> Result<(), ShardError> {
         let (shard, topology) = (self.shard, self.shard.topology());
         if !shard.is_leader() || topology.levels.of(topology.region) < level::POLICIES {

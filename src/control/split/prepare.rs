@@ -137,7 +137,7 @@ impl Copier {
 /// A copy must not take the space that clients' writes need.
 async fn check_room(shards: &Shards, shard: &Shard) -> Result<(), Wait> {
     let headroom = shards.headroom();
-    let room = headroom.free_bytes().saturating_sub(headroom.reserve_bytes());
+    let room = headroom.spare_bytes();
     match shard.store().preparation() {
         None if headroom.is_low() || room < shard.store().disk_bytes() => Err(Wait::NoRoom),
         Some(_) if headroom.is_low() => abandon(shard).await.and(Err(Wait::NoRoom)),

@@ -2,6 +2,7 @@
 
 use std::{future::pending, time::Duration};
 
+use futures::future::OptionFuture;
 use tokio::time::Instant;
 use tombolo_consensus::Consensus;
 use tombolo_core::ShardId;
@@ -80,8 +81,9 @@ impl<'a> Splitter<'a> {
             // Cancellation safe: both branches only wait. `shards` has the sender.
             let change = async {
                 tokio::select! {
-                    () = or_never(unsealed.as_ref().map(Shard::sealed)) => {}
+                    Some(()) = OptionFuture::from(unsealed.as_ref().map(Shard::sealed)) => {}
                     _ = replicas.changed(), if is_idle => {}
+                    else => pending().await,
                 }
             };
             let Some(mut pass) = worker.next_pass_or(change).await else { return };
@@ -224,11 +226,4 @@ impl<'a> Splitter<'a> {
 
 fn is_copied(shard: &Shard) -> bool {
     shard.store().preparation().is_some_and(|it| it.is_complete)
-}
-
-async fn or_never(event: Option<impl Future<Output = ()>>) {
-    match event {
-        Some(event) => event.await,
-        None => pending().await,
-    }
 }

@@ -98,10 +98,10 @@ impl Levels {
     }
 }
 
-/// The end of a wait for levels, which leaves time for the refusal.
-fn levels_deadline(deadline: Instant) -> Instant {
+/// The end of a wait of at most `limit`, which leaves time for the rest of a request.
+pub fn wait_end(limit: Duration, deadline: Instant) -> Instant {
     let now = Instant::now();
-    now + LEVELS_WAIT.min(deadline.saturating_duration_since(now) / 2)
+    now + limit.min(deadline.saturating_duration_since(now) / 2)
 }
 
 impl Topology {
@@ -154,7 +154,7 @@ impl Shards {
     /// start or election. It has an outdated one of a region that has just finished an upgrade, or that
     /// had no roster yet.
     pub async fn await_reports(&self, regions: &[RegionId], level: u32, deadline: Instant) {
-        let (topology, until) = (self.topology(), levels_deadline(deadline));
+        let (topology, until) = (self.topology(), wait_end(LEVELS_WAIT, deadline));
         self.await_own_level(deadline).await;
         if level <= topology.levels.of(topology.region) {
             timeout_at(until, topology.levels.wait_for(regions, level)).await.ok();
@@ -163,7 +163,7 @@ impl Shards {
 
     /// Waits a moment for this region's level, which a new region has only with its first roster.
     pub async fn await_own_level(&self, deadline: Instant) {
-        timeout_at(levels_deadline(deadline), self.wait_for_roster(1)).await.ok();
+        timeout_at(wait_end(LEVELS_WAIT, deadline), self.wait_for_roster(1)).await.ok();
     }
 }
 

@@ -43,17 +43,11 @@ impl Cleanup {
         Arc::clone(self.progress.lock().entry((kind, shard)).or_default())
     }
 
-    /// The collectors of one kind of garbage.
-    fn of_kind(&self, kind: Garbage) -> Vec<Arc<Progress>> {
-        let all = self.progress.lock();
-        let of_kind = all.range((kind, ShardId(0))..=(kind, ShardId(u16::MAX)));
-        of_kind.map(|(_, progress)| Arc::clone(progress)).collect()
-    }
-
     /// The sums over all shards.
     pub(crate) fn totals(&self, kind: Garbage) -> Totals {
         let mut sum = Totals::default();
-        for progress in self.of_kind(kind) {
+        let all = self.progress.lock();
+        for (_, progress) in all.range((kind, ShardId(0))..=(kind, ShardId(u16::MAX))) {
             let Totals { backlog, removed } = *progress.totals.lock();
             (sum.backlog, sum.removed) = (sum.backlog + backlog, sum.removed + removed);
         }

@@ -93,11 +93,7 @@ impl Purges {
     }
 
     fn needs_room(&self, roster: &Roster) -> bool {
-        let room = self
-            .shards
-            .headroom()
-            .free_bytes()
-            .saturating_sub(self.shards.headroom().reserve_bytes());
+        let room = self.shards.headroom().spare_bytes();
         let mut parents = roster.to_split().filter_map(|id| self.shards.replica(id).ok());
         self.shards.headroom().is_low()
             || parents.any(|it| room / SPLIT_ROOM_FACTOR < it.store().disk_bytes())

@@ -7,13 +7,12 @@
 use std::collections::BTreeSet;
 
 use tokio::time::Instant;
-use tombolo_consensus::NotReadyReason;
 use tombolo_core::{
     MemberState, NamespaceId, RegionId,
     policy::{Epoch, FailoverMode, Quorum, Recorded},
 };
 
-use super::{QUORUM_AGE_MAX, WAIT_MAX, isolation_after};
+use super::{WAIT_MAX, isolation_after};
 use crate::shard::Shard;
 
 impl Shard {
@@ -52,9 +51,7 @@ impl Shard {
 
     /// Whether this shard is active, and has a leader with a majority.
     pub fn is_working(&self) -> bool {
-        let reason = self.group().not_ready_reason(QUORUM_AGE_MAX);
-        !matches!(reason, Some(NotReadyReason::NoLeader | NotReadyReason::NoMajority))
-            && self.own_member().state == MemberState::Active
+        !self.is_leaderless() && self.own_member().state == MemberState::Active
     }
 
     fn is_turn_to_take_over(&self, recorded: &Recorded) -> bool {
