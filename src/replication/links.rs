@@ -80,11 +80,8 @@ impl Links {
         self.control.shards.spawn_in_each_replica("links", shutdown, move |shard| {
             // In a task of its own, which still removes the statuses after the replica has closed.
             let stop = stopping.child_token();
-            links
-                .control
-                .shards
-                .tasks()
-                .spawn("links", links.run_shard(shard.clone(), stop.clone()));
+            let run = links.clone().run_shard(shard.clone(), stop.clone());
+            links.control.shards.tasks().spawn("links", run);
             let stop_at_close = stop.clone().drop_guard();
             async move {
                 stop.run_until_cancelled(shard.retired()).await;
@@ -94,96 +91,84 @@ impl Links {
     }
 
     /// Runs the pullers of one shard whenever this node leads it.
-    fn run_shard(
-        &self,
-        shard: Shard,
-        shutdown: CancellationToken,
-    ) -> impl Future<Output = ()> + Send + use<> {
-        let control = self.control.clone();
-        let (channels, statuses) = (self.channels.clone(), Arc::clone(&self.statuses));
-        let (config, repair_slots) = (self.config.clone(), self.repair_slots.clone());
-        let (limiters, tracer) = (Arc::clone(&self.rate_limiters), self.tracer.clone());
-        async move {
-            let leadership = shard.group().leadership();
-            let worker = control.shards.tasks().worker("links").waking_on(leadership.clone());
-            let worker = worker.waking_on(shard.topology().watch_regions());
-            let mut worker =
-                worker.waking_on(shard.store().watch_members()).until(shutdown.clone());
-            loop {
-                let current_regions = shard.topology().regions();
-                let current_members = shard.store().members();
-                let stop = shutdown.child_token();
-                let pullers = control.shards.tasks().group();
-                // Read only once: the loop below notices any later change.
-                let was_leader = shard.is_leader();
-                if was_leader {
-                    pullers.spawn("folding", folding::run(shard.clone(), stop.clone()));
-                    let stalls = stall::run(shard.clone(), Arc::clone(&statuses), stop.clone());
-                    pullers.spawn("stall detection", stalls);
-                    if shard.id() == shard.topology().catalog_shard() {
-                        let adopt = split::adopt_decisions(control.clone(), Arc::clone(&statuses));
-                        pullers.spawn(
-                            "split decisions",
-                            stop.clone().run_until_cancelled_owned(adopt),
-                        );
-                    }
-                    let others = shard.topology().others();
-                    // Includes fenced and removed regions: other regions relay their changes.
-                    let origins = others.iter().map(|peer| peer.id);
-                    let paths = Arc::new(Paths::new(origins, config.relay_after));
-                    let repair_locks = RepairLocks::default();
-                    let (seed_sources, copies) = (SeedSources::default(), Copies::default());
-                    let is_asked = |peer: &Region| {
-                        current_members.get(peer.id).state != MemberState::Removed
-                            && !peer.link_addresses.is_empty()
-                    };
-                    for peer in others.into_iter().filter(is_asked) {
-                        let is_pulled = !current_members.get(peer.id).state.is_excluded();
-                        let rate_limiter = Arc::clone(limiters.lock().entry(peer.id).or_default());
-                        let puller = Puller {
-                            shard: shard.clone(),
-                            control: control.clone(),
-                            peer,
-                            seed_sources: seed_sources.clone(),
-                            copies: copies.clone(),
-                            channels: channels.clone(),
-                            statuses: Arc::clone(&statuses),
-                            paths: Arc::clone(&paths),
-                            rate_limiter,
-                            repair_locks: repair_locks.clone(),
-                            repair_slots: repair_slots.clone(),
-                            config: config.clone(),
-                            tracer: tracer.clone(),
-                        };
-                        let compare = puller.clone().compare_if_not_pulled(stop.clone());
-                        // They would take the deleted data of a closed replica for lost writes.
-                        pullers.spawn("link", shard.until_closed(compare));
-                        if is_pulled {
-                            let announce = puller.clone().announce_splits(stop.clone());
-                            pullers.spawn("link", shard.until_closed(announce));
-                            pullers.spawn("link", shard.until_closed(puller.run(stop.clone())));
-                        }
-                    }
+    async fn run_shard(self, shard: Shard, shutdown: CancellationToken) {
+        let Self { control, config, channels, statuses, repair_slots, rate_limiters, tracer } =
+            self;
+        let leadership = shard.group().leadership();
+        let worker = control.shards.tasks().worker("links").waking_on(leadership.clone());
+        let worker = worker.waking_on(shard.topology().watch_regions());
+        let mut worker = worker.waking_on(shard.store().watch_members()).until(shutdown.clone());
+        loop {
+            let current_regions = shard.topology().regions();
+            let current_members = shard.store().members();
+            let stop = shutdown.child_token();
+            let pullers = control.shards.tasks().group();
+            // Read only once: the loop below notices any later change.
+            let was_leader = shard.is_leader();
+            if was_leader {
+                pullers.spawn("folding", folding::run(shard.clone(), stop.clone()));
+                let stalls = stall::run(shard.clone(), Arc::clone(&statuses), stop.clone());
+                pullers.spawn("stall detection", stalls);
+                if shard.id() == shard.topology().catalog_shard() {
+                    let adopt = split::adopt_decisions(control.clone(), Arc::clone(&statuses));
+                    pullers.spawn("split decisions", stop.clone().run_until_cancelled_owned(adopt));
                 }
-                let is_unchanged = || {
-                    *shard.topology().regions() == *current_regions
-                        && shard.store().members() == current_members
+                let others = shard.topology().others();
+                // Includes fenced and removed regions: other regions relay their changes.
+                let origins = others.iter().map(|peer| peer.id);
+                let paths = Arc::new(Paths::new(origins, config.relay_after));
+                let repair_locks = RepairLocks::default();
+                let (seed_sources, copies) = (SeedSources::default(), Copies::default());
+                let is_asked = |peer: &Region| {
+                    current_members.get(peer.id).state != MemberState::Removed
+                        && !peer.link_addresses.is_empty()
                 };
-                while shard.is_leader() == was_leader && (!was_leader || is_unchanged()) {
-                    if worker.next_pass().await.is_none() {
-                        break;
+                for peer in others.into_iter().filter(is_asked) {
+                    let is_pulled = !current_members.get(peer.id).state.is_excluded();
+                    let rate_limiter = Arc::clone(rate_limiters.lock().entry(peer.id).or_default());
+                    let puller = Puller {
+                        shard: shard.clone(),
+                        control: control.clone(),
+                        peer,
+                        seed_sources: seed_sources.clone(),
+                        copies: copies.clone(),
+                        channels: channels.clone(),
+                        statuses: Arc::clone(&statuses),
+                        paths: Arc::clone(&paths),
+                        rate_limiter,
+                        repair_locks: repair_locks.clone(),
+                        repair_slots: repair_slots.clone(),
+                        config: config.clone(),
+                        tracer: tracer.clone(),
+                    };
+                    let compare = puller.clone().compare_if_not_pulled(stop.clone());
+                    // They would take the deleted data of a closed replica for lost writes.
+                    pullers.spawn("link", shard.until_closed(compare));
+                    if is_pulled {
+                        let announce = puller.clone().announce_splits(stop.clone());
+                        pullers.spawn("link", shard.until_closed(announce));
+                        pullers.spawn("link", shard.until_closed(puller.run(stop.clone())));
                     }
                 }
-                let lost_leadership = !shard.is_leader() || shutdown.is_cancelled();
-                stop.cancel();
-                pullers.wait().await;
-                statuses.remove_shard(shard.id());
-                if lost_leadership {
-                    shard.peers().clear();
+            }
+            let is_unchanged = || {
+                *shard.topology().regions() == *current_regions
+                    && shard.store().members() == current_members
+            };
+            while shard.is_leader() == was_leader && (!was_leader || is_unchanged()) {
+                if worker.next_pass().await.is_none() {
+                    break;
                 }
-                if shutdown.is_cancelled() || leadership.has_changed().is_err() {
-                    return;
-                }
+            }
+            let lost_leadership = !shard.is_leader() || shutdown.is_cancelled();
+            stop.cancel();
+            pullers.wait().await;
+            statuses.remove_shard(shard.id());
+            if lost_leadership {
+                shard.peers().clear();
+            }
+            if shutdown.is_cancelled() || leadership.has_changed().is_err() {
+                return;
             }
         }
     }

@@ -29,7 +29,7 @@ impl Collector for LinkMetrics {
         out.gauge(
             "tombolo_replication_held_bytes",
             "Bytes of other regions' changes that this node has received and not applied yet",
-            self.links.receive_budget().buffered_bytes() as u64,
+            self.links.receive_budget.buffered_bytes() as u64,
         )?;
         out.gauge(
             "tombolo_repairs_folding",

@@ -17,15 +17,9 @@ const BUFFERED_BYTES_MAX: usize = 64 << 20;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Shared by all links of a node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ReceiveBudget {
     buffered_bytes: watch::Sender<usize>,
-}
-
-impl Default for ReceiveBudget {
-    fn default() -> Self {
-        Self { buffered_bytes: watch::Sender::new(0) }
-    }
 }
 
 impl ReceiveBudget {

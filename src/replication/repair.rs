@@ -30,15 +30,9 @@ use crate::{
 
 /// The namespaces of a shard that are being repaired. Each has at most one repair, and streams
 /// apply no changes to it meanwhile: they would invalidate the comparison.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct RepairLocks {
     locked: Arc<watch::Sender<BTreeSet<NamespaceId>>>,
-}
-
-impl Default for RepairLocks {
-    fn default() -> Self {
-        Self { locked: Arc::new(watch::Sender::new(BTreeSet::new())) }
-    }
 }
 
 impl RepairLocks {

@@ -172,7 +172,7 @@ pub struct LinkStatuses {
     awaiting_joining: Mutex<BTreeMap<ShardId, Member>>,
     /// Links for which an operator has requested a repair.
     repair_requests: Mutex<BTreeSet<LinkKey>>,
-    receive_budget: Arc<ReceiveBudget>,
+    pub(crate) receive_budget: Arc<ReceiveBudget>,
     pub(crate) awaited: AwaitedPeers,
     /// The highest number of shards that another region is known to have decided on.
     pub(crate) offered_count: watch::Sender<u16>,
@@ -245,10 +245,6 @@ impl LinkStatuses {
         let links = self.links.read();
         links.iter().filter(|(key, status)| key.peer == peer && status.phase == phase).count()
             as u64
-    }
-
-    pub(crate) fn receive_budget(&self) -> &Arc<ReceiveBudget> {
-        &self.receive_budget
     }
 
     /// Includes shards that this node no longer leads.

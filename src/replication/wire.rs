@@ -31,36 +31,24 @@ use crate::LINK_PROTOCOLS;
 const IDENTITY: &str = "x-tombolo-link-identity-bin";
 
 pub(crate) fn encode_frontier(frontier: &VersionVector) -> Vec<pb::VectorEntry> {
-    frontier
-        .iter()
-        .map(|(actor, seq)| pb::VectorEntry {
-            region: u32::from(actor.region.0),
-            incarnation: actor.incarnation,
-            seq,
-        })
-        .collect()
+    frontier.iter().map(|(actor, seq)| encode_entry(actor, seq)).collect()
+}
+
+fn encode_entry(actor: Actor, seq: u64) -> pb::VectorEntry {
+    pb::VectorEntry { region: u32::from(actor.region.0), incarnation: actor.incarnation, seq }
 }
 
 pub(crate) fn encode_actors(actors: &BTreeSet<Actor>) -> Vec<pb::VectorEntry> {
-    let encode = |actor: &Actor| pb::VectorEntry {
-        region: u32::from(actor.region.0),
-        incarnation: actor.incarnation,
-        seq: 0,
-    };
-    actors.iter().map(encode).collect()
+    actors.iter().map(|&actor| encode_entry(actor, 0)).collect()
 }
 
 pub(crate) fn decode_actors(entries: &[pb::VectorEntry]) -> Result<BTreeSet<Actor>, Status> {
-    if entries.len() > ACTORS_MAX {
-        return Err(too_many("actors", entries.len()));
-    }
+    check_count("actors", entries.len())?;
     entries.iter().map(|entry| decode_actor(entry.region, entry.incarnation)).collect()
 }
 
 pub(crate) fn decode_frontier(entries: Vec<pb::VectorEntry>) -> Result<VersionVector, Status> {
-    if entries.len() > ACTORS_MAX {
-        return Err(too_many("actors", entries.len()));
-    }
+    check_count("actors", entries.len())?;
     entries
         .into_iter()
         .map(|entry| {
@@ -79,8 +67,11 @@ pub(crate) fn too_many_actors() -> String {
     format!("the peer has changes of more than {ACTORS_MAX} regions and incarnations")
 }
 
-fn too_many(items: &str, count: usize) -> Status {
-    Status::invalid_argument(format!("{count} {items} exceed the limit of {ACTORS_MAX}"))
+fn check_count(items: &str, count: usize) -> Result<(), Status> {
+    if count <= ACTORS_MAX {
+        return Ok(());
+    }
+    Err(Status::invalid_argument(format!("{count} {items} exceed the limit of {ACTORS_MAX}")))
 }
 
 pub(crate) fn decode_region(number: u32) -> Result<RegionId, Status> {
@@ -120,24 +111,17 @@ pub(crate) fn encode_members(members: &Members) -> Vec<pb::RegionMember> {
 }
 
 pub(crate) fn decode_members(members: Vec<pb::RegionMember>) -> Result<Members, Status> {
-    if members.len() > ACTORS_MAX {
-        return Err(too_many("regions", members.len()));
-    }
+    check_count("regions", members.len())?;
     members.into_iter().map(decode_member).collect()
 }
 
 pub(crate) fn encode_branches(branches: &Branches) -> Bytes {
-    let mut writer = Writer::default();
-    branches.encode(&mut writer);
-    writer.finish()
+    Writer::exact(|writer| branches.encode(writer))
 }
 
 pub(crate) fn decode_branches(bytes: Bytes) -> Result<Branches, Status> {
     let mut reader = Reader::new("branches", bytes);
-    let branches = Branches::decode(&mut reader).and_then(|branches| {
-        reader.finish()?;
-        Ok(branches)
-    });
+    let branches = Branches::decode(&mut reader).and_then(|it| reader.finish().map(|()| it));
     branches.map_err(|error| Status::invalid_argument(error.to_string()))
 }
 

@@ -85,7 +85,7 @@ impl<'a> Stream<'a> {
             relayed: puller.paths.relayed_by(puller.peer.id),
             last_ingested: NamespaceId::CATALOG,
             last_progress_at: Instant::now(),
-            buffered: puller.statuses.receive_budget().share(),
+            buffered: puller.statuses.receive_budget.share(),
             progress,
         }
     }

@@ -131,12 +131,13 @@ impl Comparer {
         let region = region.ok_or_else(|| CompareError(format!("there is no region {peer}")))?;
         let mut last_error =
             CompareError(format!("region `{}` has no link addresses", region.name));
-        let attempt = |address: &str| {
+        let mut search = LeaderSearch::new(&shard.topology().regions, &region, None);
+        while let Some(address) = search.next() {
             let repair = Repair {
                 shard: shard.clone(),
                 peer: region.clone(),
                 source: shard.actor_of(peer),
-                address: address.to_owned(),
+                address: address.clone(),
                 namespace: Arc::clone(namespace),
                 channels: self.channels.clone(),
                 statuses: Arc::clone(&self.statuses),
@@ -147,15 +148,8 @@ impl Comparer {
                 is_optional: false,
                 account: Repair::account_in(shard, namespace.id),
             };
-            async move {
-                let comparison = repair.compare(SentValues::None).await?;
-                Ok::<_, RepairError>(examine(comparison, shard, namespace.id, limit, until).await)
-            }
-        };
-        let mut search = LeaderSearch::new(&shard.topology().regions, &region, None);
-        while let Some(address) = search.next() {
-            match attempt(&address).await {
-                Ok(compared) => return compared,
+            match repair.compare(SentValues::None).await {
+                Ok(it) => return examine(it, shard, namespace.id, limit, until).await,
                 Err(RepairError::Withheld(reason)) => return Err(CompareError(reason)),
                 // Another node of the region may be the leader.
                 Err(error) => {
