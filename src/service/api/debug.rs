@@ -11,7 +11,7 @@ use tombolo_proto::v1::{
     self as pb,
     debug_service_server::{DebugService, DebugServiceServer},
 };
-use tombolo_shard::blocking;
+use tombolo_tasks::blocking;
 use tonic::{Request, Response, Status};
 
 /// With the log lines, a response stays below 4 MiB.

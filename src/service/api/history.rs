@@ -14,8 +14,9 @@ use tombolo_proto::v1::{
     self as pb,
     history_service_server::{HistoryService, HistoryServiceServer},
 };
-use tombolo_shard::{Shard, ShardError, blocking, catalog::Topology};
+use tombolo_shard::{Shard, ShardError, catalog::Topology};
 use tombolo_storage::history::{Fate, Position, Query, READ_BYTES_MAX, Write};
+use tombolo_tasks::blocking;
 use tonic::{Request, Response, Status};
 
 use crate::{

@@ -18,7 +18,8 @@ use tombolo_core::{
     level,
 };
 use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
-use tombolo_shard::{Shard, blocking};
+use tombolo_shard::Shard;
+use tombolo_tasks::blocking;
 use tonic::{Request, Status};
 
 use super::{RegionCalls, splits::same_shard};

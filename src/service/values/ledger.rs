@@ -15,7 +15,8 @@ use tombolo_core::{
     level,
 };
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{Consistency, Shard, ShardError, blocking};
+use tombolo_shard::{Consistency, Shard, ShardError};
+use tombolo_tasks::blocking;
 use tonic::Status;
 
 use super::Values;

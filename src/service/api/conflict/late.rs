@@ -24,9 +24,10 @@ use tombolo_core::{
 };
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{
-    Shard, ShardError, blocking,
+    Shard, ShardError,
     late::{Place, STEP_BYTES_MAX, STEP_ENTRIES_MAX},
 };
+use tombolo_tasks::blocking;
 use tonic::Status;
 
 use self::cursor::{Cursor, Position};

@@ -12,7 +12,8 @@ use tombolo_core::{
     ledger::{LedgerHead, LedgerPosition},
 };
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{Shard, ShardError, blocking};
+use tombolo_shard::{Shard, ShardError};
+use tombolo_tasks::blocking;
 use tonic::Status;
 
 use super::{

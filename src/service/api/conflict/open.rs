@@ -6,7 +6,8 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{HybridTime, NamespaceId};
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{Shard, ShardError, blocking};
+use tombolo_shard::{Shard, ShardError};
+use tombolo_tasks::blocking;
 use tonic::Status;
 
 use super::{ConflictApi, ENTRIES_READ_MAX, Page, Unreachable};

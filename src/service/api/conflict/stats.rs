@@ -6,7 +6,8 @@ use futures::future::join_all;
 use tokio::time::Instant;
 use tombolo_core::{HybridTime, NamespaceId, RegionId, access::Verb, catalog::Namespace};
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{Shard, ShardError, blocking};
+use tombolo_shard::{Shard, ShardError};
+use tombolo_tasks::blocking;
 use tonic::Status;
 
 use super::{ConflictApi, Unreachable, encode_cause, removed::removed_time};

@@ -7,7 +7,8 @@
 use bytes::Bytes;
 use tombolo_core::{Content, MemberState, NamespaceId, Rule, element::user_key, members::Decision};
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{ShardError, blocking, catalog::Region};
+use tombolo_shard::{ShardError, catalog::Region};
+use tombolo_tasks::blocking;
 use tonic::Status;
 
 use super::{RegionApi, is_requested, repair::row_limit};

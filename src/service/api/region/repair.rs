@@ -8,8 +8,9 @@ use tokio::time::Instant;
 use tombolo_core::{NamespaceId, RegionId, access::Verb, catalog::Namespace};
 use tombolo_proto::v1 as pb;
 use tombolo_replication::{DifferenceCause, KeyDifference};
-use tombolo_shard::{AtRisk, Consistency, Shard, ShardError, blocking};
+use tombolo_shard::{AtRisk, Consistency, Shard, ShardError};
 use tombolo_storage::Summary;
+use tombolo_tasks::blocking;
 use tonic::Status;
 
 use super::{RegionApi, to_u32};

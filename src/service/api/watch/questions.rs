@@ -6,8 +6,9 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{NamespaceId, Record, element, feed::Feed};
-use tombolo_shard::{Consistency, FeedHead, FeedRequest, Shard, ShardError, blocking};
+use tombolo_shard::{Consistency, FeedHead, FeedRequest, Shard, ShardError};
 use tombolo_storage::ScanRange;
+use tombolo_tasks::blocking;
 use tonic::Status;
 
 use crate::{

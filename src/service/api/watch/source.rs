@@ -12,7 +12,8 @@ use tombolo_core::{
     document::Nodes,
     feed::{Cursor, Feed, ShardCursor},
 };
-use tombolo_shard::{FeedBatch, FeedHead, Shard, WatchHub, blocking};
+use tombolo_shard::{FeedBatch, FeedHead, Shard, WatchHub};
+use tombolo_tasks::blocking;
 use tonic::Status;
 
 use super::{
@@ -196,9 +197,9 @@ impl Watcher {
         let mut feed = std::mem::replace(&mut own.feed, Feed::new(Cursor::snapshot()));
         let (feed, batch) = blocking(move || {
             let batch = Some(shard.next_batch(&mut feed, &request));
-            Ok::<_, EndReason>((feed, batch.filter(|it| it.is_ok() || shard.check_open().is_ok())))
+            (feed, batch.filter(|it| it.is_ok() || shard.check_open().is_ok()))
         })
-        .await?;
+        .await;
         own.feed = feed;
         let Some(batch) = batch.transpose()? else { return Ok(None) };
         own.observe(&batch.head);

@@ -8,7 +8,8 @@ use tombolo_core::{
     codec::{Codec, Reader, Writer},
     split::WriteSet,
 };
-use tombolo_shard::{Shard, blocking};
+use tombolo_shard::Shard;
+use tombolo_tasks::blocking;
 use tonic::Status;
 
 use super::Source;
