@@ -42,7 +42,8 @@ impl Overview {
             let stored = internal::LastReports { saved_ms: to_millis(SystemTime::now()), reports };
             let (files, content) = (files.clone(), stored.encode_to_vec());
             let write = move || files.write(FILE, &content);
-            let written = tombolo_tasks::blocking(write).await;
+            let written =
+                tombolo_tasks::try_blocking(write).await.map_err(io::Error::other).flatten();
             if pass.check("store the last reports of the other regions", written).is_some() {
                 saved = (contacts, Instant::now());
             }

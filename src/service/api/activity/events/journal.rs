@@ -96,8 +96,9 @@ impl Journal {
         }
         let stored = ListEventsResponse { events: self.events(&[]), ..Default::default() };
         let files = self.files.clone();
-        let written = tombolo_tasks::blocking(move || files.write(FILE, &stored.encode_to_vec()));
-        written.await.inspect_err(|_| self.is_unsaved.store(true, Ordering::Relaxed))
+        let write = move || files.write(FILE, &stored.encode_to_vec());
+        let written = tombolo_tasks::try_blocking(write).await.map_err(io::Error::other).flatten();
+        written.inspect_err(|_| self.is_unsaved.store(true, Ordering::Relaxed))
     }
 }
 
