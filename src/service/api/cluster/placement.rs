@@ -11,17 +11,16 @@ use tombolo_core::{
     roster::{Hosts, Roster},
 };
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{Shards, catalog::Node};
+use tombolo_shard::catalog::Node;
 
 use super::{numbers, replicas};
 
 /// Describes the placement without calling other nodes.
 pub(crate) fn describe(control: &Control) -> pb::GetPlacementResponse {
-    let shards = &control.shards;
-    let (roster, survey) = (shards.roster(), control.placement.survey_region());
-    let view = View { control, shards, roster: &roster, survey: &survey };
+    let (roster, survey) = (control.shards.roster(), control.placement.survey_region());
+    let view = View { control, roster: &roster, survey: &survey };
     let planned = plan(&roster, &survey);
-    let rows: Vec<_> = shards.ids().map(|id| view.shard(id)).collect();
+    let rows: Vec<_> = control.shards.ids().map(|id| view.shard(id)).collect();
     let nodes = view.nodes(&rows);
     let moves: Vec<_> =
         roster.placement.shards.iter().flat_map(|(&id, hosts)| view.moves(id, hosts)).collect();
@@ -52,7 +51,6 @@ pub(crate) fn describe(control: &Control) -> pb::GetPlacementResponse {
 
 struct View<'a> {
     control: &'a Control,
-    shards: &'a Shards,
     roster: &'a Roster,
     survey: &'a Survey,
 }
@@ -61,7 +59,7 @@ impl View<'_> {
     /// Whether nothing shows that the roster is outdated, or about to get its first hosts.
     fn is_current(&self) -> bool {
         let mut groups = self.survey.shards.values().flatten();
-        self.roster.nodes.contains_key(&self.shards.topology().node)
+        self.roster.nodes.contains_key(&self.control.shards.topology().node)
             && (self.roster.is_placed() || self.roster.level < PLACEMENT)
             && groups.all(|group| group.roster_version <= self.roster.version)
     }
@@ -75,7 +73,7 @@ impl View<'_> {
             catalog: id == self.survey.catalog,
             ..Default::default()
         };
-        (row.sealed, row.starting) = replicas::split_state(self.shards, id);
+        (row.sealed, row.starting) = replicas::split_state(&self.control.shards, id);
         if let Some(Some(group)) = self.survey.shards.get(&id) {
             (row.voters, row.learners) = (numbers(&group.voters), numbers(&group.learners));
             row.bytes = group.bytes;
@@ -86,7 +84,8 @@ impl View<'_> {
             // Leaders of earlier releases report nothing.
             let local = replicas::describe(self.control, id);
             (row.voters, row.learners) = (local.voters, local.learners);
-            row.hosts = self.shards.topology().nodes().iter().map(|node| node.id.0).collect();
+            row.hosts =
+                self.control.shards.topology().nodes().iter().map(|node| node.id.0).collect();
             self.unplaced_blocker(&row)
         };
         row.waits_for = blocker.map(|it| it.to_string()).unwrap_or_default();
@@ -105,7 +104,7 @@ impl View<'_> {
     }
 
     fn nodes(&self, rows: &[pb::ShardPlacement]) -> Vec<pb::NodePlacement> {
-        let all = self.shards.topology().nodes();
+        let all = self.control.shards.topology().nodes();
         let mut nodes: BTreeMap<_, _> = all.iter().map(|it| (it.id.0, self.node(it))).collect();
         let everywhere: Vec<u64> = nodes.keys().copied().collect();
         for row in rows {
@@ -141,7 +140,7 @@ impl View<'_> {
 
     fn moves(&self, id: ShardId, hosts: &Hosts) -> Vec<pb::ReplicaMove> {
         let count = hosts.departing().count().max(hosts.arriving().count());
-        let status = hosts.next.as_ref().and_then(|_| self.shards.status_of(id));
+        let status = hosts.next.as_ref().and_then(|_| self.control.shards.status_of(id));
         let waits_for = status
             .as_ref()
             .map_or_else(|| Blocker::NoLeader.to_string(), |it| it.waits_for.clone());
