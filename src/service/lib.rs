@@ -59,7 +59,7 @@ pub use metrics::encryption::EncryptionMetrics;
 pub use metrics_tls::TlsMetrics;
 pub use nodes::{
     Nodes, allocate::place_shards, api::NodeApi, peer_monitor::PeerMonitor,
-    protection::ProtectionReporter, splits::finish_splits, start_check::check_start,
+    protection::report_protection, splits::finish_splits, start_check::check_start,
 };
 pub use questions::QuestionApi;
 pub use router::{ClientRouter, ClientService, for_client_port, for_raft_port};

@@ -72,13 +72,10 @@ pub struct QuestionApi {
 }
 
 impl QuestionApi {
-    pub fn new(backend: &Backend) -> Self {
-        Self { backend: backend.clone() }
-    }
-
     /// The tonic service.
-    pub fn into_service(self) -> QuestionServiceServer<Self> {
-        QuestionServiceServer::new(self).max_decoding_message_size(REQUEST_BYTES_MAX)
+    pub fn service(backend: &Backend) -> QuestionServiceServer<Self> {
+        let api = Self { backend: backend.clone() };
+        QuestionServiceServer::new(api).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 }
 

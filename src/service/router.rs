@@ -19,9 +19,9 @@ use crate::{
     api::kv::KvApi,
     edge::{
         access::{Access, AccessLayer},
-        admission::{Admission, AdmissionLayer},
+        admission::{Admission, AdmissionService},
         audit::{AuditLayer, Auditor},
-        gzip::GzipLayer,
+        gzip::GzipService,
         memory::{Arrival, Uncounted, with_stream},
         trace::TraceLayer,
     },
@@ -108,10 +108,10 @@ impl ClientRouter {
     ) -> impl ClientService {
         ServiceBuilder::new()
             .layer(AccessLayer { access, auditor: Arc::clone(&auditor), tasks: Arc::new(tasks) })
-            .layer(GzipLayer { message_bytes_max })
+            .layer_fn(|inner| GzipService { message_bytes_max, inner })
             .layer(TraceLayer(tracer))
             .layer(AuditLayer(auditor))
-            .layer(AdmissionLayer(admission))
+            .layer_fn(|inner| AdmissionService { admission: Arc::clone(&admission), inner })
             .map_response(with_stream)
             .service(self)
     }

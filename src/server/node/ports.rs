@@ -8,13 +8,27 @@ use tombolo_http::{Api, Settings};
 use tombolo_memory::Pools;
 use tombolo_metrics::Registry;
 use tombolo_net::{Callers, Listener, host_of};
+use tombolo_proto::{
+    internal::v1::{
+        head_service_server::HeadServiceServer, node_service_server::NodeServiceServer,
+        node_summary_service_server::NodeSummaryServiceServer,
+        region_summary_service_server::RegionSummaryServiceServer,
+    },
+    v1::{
+        activity_service_server::ActivityServiceServer,
+        cluster_service_server::ClusterServiceServer, debug_service_server::DebugServiceServer,
+        namespace_service_server::NamespaceServiceServer,
+        overview_service_server::OverviewServiceServer, region_service_server::RegionServiceServer,
+        watch_service_server::WatchServiceServer,
+    },
+};
 use tombolo_replication::{LinkServer, Links};
 use tombolo_service::{
     AccessApi, ActivityApi, ActivitySources, AuditLayer, Backend, BackupApi, ClientRouter,
     ClientService, ClusterApi, ConflictApi, DiskUse, HistoryApi, HolderApi, KvApi, Machine,
-    NamespaceApi, NodeApi, OverviewApi, PeerMonitor, PinApi, ProtectionReporter, RegionApi,
-    TraceLayer, WatchApi, WrongPort, finish_splits, for_client_port, for_raft_port, http,
-    keep_leases, metrics::Metrics, place_shards,
+    NamespaceApi, NodeApi, OverviewApi, PeerMonitor, PinApi, RegionApi, TraceLayer, WatchApi,
+    WrongPort, finish_splits, for_client_port, for_raft_port, http, keep_leases, metrics::Metrics,
+    place_shards, report_protection,
 };
 use tonic::service::Routes;
 
@@ -68,18 +82,14 @@ impl Node {
         links: &Links,
         metrics: &Arc<Metrics>,
     ) -> OverviewApi {
-        let cluster =
-            ClusterApi::new(backend.nodes(), Arc::clone(&self.checks), self.security.clone())
-                .with_encryption(self.encryption());
+        let (cluster, files) = (self.cluster_api(backend), self.directory_keys.files.clone());
         let stop = self.stop_streams.clone();
-        OverviewApi::start(
-            backend.nodes(),
-            cluster,
-            links,
-            Arc::clone(metrics),
-            self.directory_keys.files.clone(),
-            stop,
-        )
+        OverviewApi::start(backend.nodes(), cluster, links, Arc::clone(metrics), files, stop)
+    }
+
+    fn cluster_api(&self, backend: &Backend) -> ClusterApi {
+        ClusterApi::new(backend.nodes(), Arc::clone(&self.checks), self.security.clone())
+            .with_encryption(self.encryption())
     }
 
     /// Starts to record the load and the events.
@@ -113,17 +123,6 @@ impl Node {
         ActivityApi::start(backend.gateway(), sources, &self.stop_streams)
     }
 
-    /// Starts to wake watchers. They have a service on the Raft and client ports.
-    pub(super) fn start_watches(
-        &self,
-        config: &Config,
-        backend: &Backend,
-        metrics: &Arc<Metrics>,
-    ) -> WatchApi {
-        let stop = self.stop_streams.clone();
-        WatchApi::start(backend.gateway(), config.watch.clone(), Arc::clone(metrics), stop)
-    }
-
     /// The port for the other nodes of the region.
     pub(super) fn serve_raft(
         &self,
@@ -144,11 +143,11 @@ impl Node {
             assignment::first_level(&config.data_dir),
         );
         let services = Routes::new(self.consensus.raft_service())
-            .add_service(tombolo_service::QuestionApi::new(backend).into_service())
-            .add_service(nodes.into_service())
-            .add_service(PinApi::new(backend.gateway(), self.stop_streams.clone()).into_service())
-            .add_service(watch.clone().into_node_service())
-            .add_service(overview.clone().into_node_service());
+            .add_service(tombolo_service::QuestionApi::service(backend))
+            .add_service(NodeServiceServer::new(nodes))
+            .add_service(PinApi::service(backend.gateway(), self.stop_streams.clone()))
+            .add_service(HeadServiceServer::new(watch.clone()))
+            .add_service(NodeSummaryServiceServer::new(overview.clone()));
         let raft = tombolo_net::internal_server()
             .max_concurrent_streams(Some(CLIENT_STREAMS_MAX))
             .layer(for_raft_port(backend.gateway().memory()))
@@ -170,8 +169,8 @@ impl Node {
         self.tasks
             .spawn("splits", stop().run_until_cancelled_owned(finish_splits(backend.nodes())));
         if !config.access.admins.is_empty() {
-            let reporter = ProtectionReporter::new(backend.nodes(), self.audit_log.clone());
-            self.tasks.spawn("protection report", reporter.run(self.stop_streams.clone()));
+            let reports = report_protection(backend.nodes(), self.audit_log.clone(), stop());
+            self.tasks.spawn("protection report", reports);
         } else if config.tls.is_required() {
             tracing::warn!(
                 target: LOG_TARGET,
@@ -198,14 +197,18 @@ impl Node {
             self.stop_streams.clone(),
         );
         let wrong_port = wrong_port("link", config);
-        let holders = HolderApi::new(backend.values(), wrong_port.clone());
+        let holders = HolderApi::service(
+            backend.values(),
+            wrong_port.clone(),
+            config.limits.request_bytes_max(),
+        );
         let leases = keep_leases(backend.regions(), self.stop_streams.clone());
         self.tasks.spawn("leases", leases);
         let check = tombolo_service::check_start(backend.gateway(), self.stop_streams.clone());
         self.tasks.spawn("start check", check);
         let services = Routes::new(server.into_service())
-            .add_service(holders.into_service(config.limits.request_bytes_max()))
-            .add_service(overview.clone().into_link_service())
+            .add_service(holders)
+            .add_service(RegionSummaryServiceServer::new(overview.clone()))
             .add_service(namespaces.clone().into_link_service(wrong_port.clone()));
         let link = tombolo_net::internal_server()
             .layer(TraceLayer(self.traces.tracer()))
@@ -225,31 +228,29 @@ impl Node {
         (namespaces, overview, watch, activity): (NamespaceApi, OverviewApi, WatchApi, ActivityApi),
     ) -> impl ClientService + use<> {
         let regions = RegionApi::new(backend.nodes(), links.statuses(), links.comparer());
-        let checks = Arc::clone(&self.checks);
-        let cluster = ClusterApi::new(backend.nodes(), checks, self.security.clone())
-            .with_encryption(self.encryption());
         let (health, health_service) = tonic_health::server::health_reporter();
         let checks = Arc::clone(&self.checks);
         let worker = self.tasks.worker("health service").until(self.stop_ports.clone());
         self.tasks.spawn("health service", readiness::report_health(health, checks, worker));
         let message_bytes_max = config.limits.request_bytes_max();
         let (admission, auditor) = (Arc::clone(&self.admission), Arc::clone(&self.auditor));
-        let kv = KvApi::new(backend.values(), admission, auditor, self.stop_streams.clone());
-        let others = Routes::new(watch.into_service())
-            .add_service(ConflictApi::new(backend.values()).into_service(message_bytes_max))
-            .add_service(cluster.into_service())
-            .add_service(HistoryApi::new(backend.gateway()).into_service())
-            .add_service(self.debug.clone().into_service())
-            .add_service(regions.into_service())
-            .add_service(overview.into_service())
-            .add_service(activity.into_service())
-            .add_service(namespaces.into_service())
-            .add_service(AccessApi::new(backend.gateway()).into_service())
-            .add_service(BackupApi::new(backend.gateway()).into_service())
+        let stop = self.stop_streams.clone();
+        let kv = KvApi::service(backend.values(), admission, auditor, stop, message_bytes_max);
+        let others = Routes::new(WatchServiceServer::new(watch))
+            .add_service(ConflictApi::service(backend.values(), message_bytes_max))
+            .add_service(ClusterServiceServer::new(self.cluster_api(backend)))
+            .add_service(HistoryApi::service(backend.gateway()))
+            .add_service(DebugServiceServer::new(self.debug.clone()))
+            .add_service(RegionServiceServer::new(regions))
+            .add_service(OverviewServiceServer::new(overview))
+            .add_service(ActivityServiceServer::new(activity))
+            .add_service(NamespaceServiceServer::new(namespaces))
+            .add_service(AccessApi::service(backend.gateway()))
+            .add_service(BackupApi::service(backend.gateway()))
             .add_service(health_service.max_decoding_message_size(HEALTH_REQUEST_BYTES_MAX))
             .add_service(reflection::v1())
             .add_service(reflection::v1alpha());
-        let service = ClientRouter::new(kv.into_service(message_bytes_max), others).with_layers(
+        let service = ClientRouter::new(kv, others).with_layers(
             Arc::clone(&self.access),
             Arc::clone(&self.auditor),
             Arc::clone(&self.admission),

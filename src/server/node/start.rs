@@ -18,7 +18,7 @@ use tombolo_raftlog::RaftLog;
 use tombolo_replication::{LinkMetrics, Links};
 use tombolo_service::{
     Access, Admission, Auditor, Backend, EncryptionMetrics, Gateway, MemoryMetrics, MergeMetrics,
-    NamespaceApi, NodeChannels, TlsMetrics, UserLimits, http, metrics::Metrics,
+    NamespaceApi, NodeChannels, TlsMetrics, UserLimits, WatchApi, http, metrics::Metrics,
 };
 use tombolo_shard::{Clock, Headroom, Shard, Shards};
 use tombolo_storage::Store;
@@ -165,7 +165,10 @@ impl Node {
         let backend = Backend::new(gateway, links.channels());
 
         let overview = self.start_overview(&backend, &links, &metrics);
-        let watch = self.start_watches(config, &backend, &metrics);
+        // Watchers have a service on the Raft and client ports.
+        let stop = self.stop_streams.clone();
+        let watch =
+            WatchApi::start(backend.gateway(), config.watch.clone(), Arc::clone(&metrics), stop);
 
         // Raft first: elections need it.
         self.serve_raft(ports.raft, config, &backend, (&overview, &watch), keys.secret());

@@ -50,13 +50,8 @@ pub struct AccessApi {
 
 impl AccessApi {
     /// A service for the policy of `gateway`.
-    pub fn new(gateway: Arc<Gateway>) -> Self {
-        Self { gateway }
-    }
-
-    /// The tonic service.
-    pub fn into_service(self) -> AccessServiceServer<Self> {
-        AccessServiceServer::new(self)
+    pub fn service(gateway: Arc<Gateway>) -> AccessServiceServer<Self> {
+        AccessServiceServer::new(Self { gateway })
     }
 
     /// The latest policy; the one that this node has applied if the leader does not respond, because

@@ -18,10 +18,7 @@ use std::{
 use tokio_util::sync::CancellationToken;
 use tombolo_core::access::Verb;
 use tombolo_encryption::SmallFiles;
-use tombolo_proto::v1::{
-    self as pb,
-    activity_service_server::{ActivityService, ActivityServiceServer},
-};
+use tombolo_proto::v1::{self as pb, activity_service_server::ActivityService};
 use tombolo_replication::LinkStatuses;
 use tombolo_trace::Tracer;
 use tonic::{Request, Response, Status};
@@ -85,11 +82,6 @@ impl ActivityApi {
         let observer = Observer { journal: Arc::clone(&journal), shards, overview, links };
         tasks.spawn("events", shutdown.clone().run_until_cancelled_owned(observer.run()));
         Self { gateway, load, tracer, journal }
-    }
-
-    /// The tonic service.
-    pub fn into_service(self) -> ActivityServiceServer<Self> {
-        ActivityServiceServer::new(self)
     }
 
     /// Answers another node with this node's `part`, and a client with what `merge` makes of it, of the

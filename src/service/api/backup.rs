@@ -92,13 +92,9 @@ pub struct BackupApi {
 
 impl BackupApi {
     /// A service for the shards of `gateway`.
-    pub fn new(gateway: Arc<Gateway>) -> Self {
-        Self { gateway }
-    }
-
-    /// The tonic service.
-    pub fn into_service(self) -> BackupServiceServer<Self> {
-        BackupServiceServer::new(self).max_decoding_message_size(IMPORT_BYTES_MAX)
+    pub fn service(gateway: Arc<Gateway>) -> BackupServiceServer<Self> {
+        let api = Self { gateway };
+        BackupServiceServer::new(api).max_decoding_message_size(IMPORT_BYTES_MAX)
     }
 
     /// Fails if the caller would count the ids of shards from 0, although they split.

@@ -19,10 +19,7 @@ use tombolo_core::{
     roster::{Roster, RosterError},
 };
 use tombolo_net::Security;
-use tombolo_proto::v1::{
-    self as pb,
-    cluster_service_server::{ClusterService, ClusterServiceServer},
-};
+use tombolo_proto::v1::{self as pb, cluster_service_server::ClusterService};
 use tombolo_shard::{Consistency, NodeClock, Shards, catalog::Node};
 use tonic::{Request, Response, Status};
 
@@ -71,11 +68,6 @@ impl ClusterApi {
         Self { encryption, ..self }
     }
 
-    /// The tonic service.
-    pub fn into_service(self) -> ClusterServiceServer<Self> {
-        ClusterServiceServer::new(self)
-    }
-
     fn local_state(&self) -> pb::NodeState {
         if self.checks.is_ready() { pb::NodeState::Up } else { pb::NodeState::NotReady }
     }
@@ -100,7 +92,7 @@ impl ClusterApi {
         let Control { shards, placement, .. } = self.gateway.control();
         let local = || async {
             self.await_complete_roster(call.deadline).await?;
-            let changed = placement.change_roster(call.deadline, &change).await;
+            let changed = placement.change_roster(call.deadline, change).await;
             changed.map_err(|error| self.nodes.nodes_status(error))?;
             self.nodes.await_roster_everywhere(call.deadline).await;
             Ok(M::Reply::default())

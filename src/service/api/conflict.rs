@@ -118,14 +118,10 @@ impl<R, P: Clone + Ord> Page<R, P> {
 }
 
 impl ConflictApi {
-    /// A service for the conflicts of `values`.
-    pub fn new(values: Arc<Values>) -> Self {
-        Self { gateway: Arc::clone(values.gateway()), values }
-    }
-
-    /// The tonic service, which refuses requests above `message_bytes_max`.
-    pub fn into_service(self, message_bytes_max: usize) -> ConflictServiceServer<Self> {
-        ConflictServiceServer::new(self).max_decoding_message_size(message_bytes_max)
+    /// A service for the conflicts of `values`, which refuses requests above `message_bytes_max`.
+    pub fn service(values: Arc<Values>, message_bytes_max: usize) -> ConflictServiceServer<Self> {
+        let api = Self { gateway: Arc::clone(values.gateway()), values };
+        ConflictServiceServer::new(api).max_decoding_message_size(message_bytes_max)
     }
 
     async fn read_conflict(

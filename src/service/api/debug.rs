@@ -7,10 +7,7 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 use tombolo_metrics::{Format, Registry};
-use tombolo_proto::v1::{
-    self as pb,
-    debug_service_server::{DebugService, DebugServiceServer},
-};
+use tombolo_proto::v1::{self as pb, debug_service_server::DebugService};
 use tombolo_tasks::blocking;
 use tonic::{Request, Response, Status};
 
@@ -42,10 +39,6 @@ impl DebugApi {
     /// Adds the metrics, which are assembled after the services.
     pub fn set_metrics(&self, registry: Arc<Registry>) {
         self.0.metrics.get_or_init(|| Arc::downgrade(&registry));
-    }
-
-    pub fn into_service(self) -> DebugServiceServer<Self> {
-        DebugServiceServer::new(self)
     }
 }
 

@@ -48,12 +48,8 @@ pub struct HistoryApi {
 
 impl HistoryApi {
     /// A service for the shards of `gateway`.
-    pub fn new(gateway: Arc<Gateway>) -> Self {
-        Self { gateway }
-    }
-
-    pub fn into_service(self) -> HistoryServiceServer<Self> {
-        HistoryServiceServer::new(self)
+    pub fn service(gateway: Arc<Gateway>) -> HistoryServiceServer<Self> {
+        HistoryServiceServer::new(Self { gateway })
     }
 }
 

@@ -48,20 +48,18 @@ pub struct KvApi {
 }
 
 impl KvApi {
-    /// A service for the keys of `values`.
-    pub fn new(
+    /// A service for the keys of `values`, which refuses requests above `message_bytes_max`.
+    pub fn service(
         values: Arc<Values>,
         admission: Arc<Admission>,
         auditor: Arc<Auditor>,
         stop: CancellationToken,
-    ) -> Self {
+        message_bytes_max: usize,
+    ) -> KvServiceServer<Self> {
         let scans = Arc::new(Semaphore::new(SCANS_MAX));
-        Self { gateway: Arc::clone(values.gateway()), values, scans, admission, auditor, stop }
-    }
-
-    /// The tonic service, which refuses requests above `message_bytes_max`.
-    pub fn into_service(self, message_bytes_max: usize) -> KvServiceServer<Self> {
-        KvServiceServer::new(self).max_decoding_message_size(message_bytes_max)
+        let api =
+            Self { gateway: Arc::clone(values.gateway()), values, scans, admission, auditor, stop };
+        KvServiceServer::new(api).max_decoding_message_size(message_bytes_max)
     }
 }
 

@@ -81,12 +81,7 @@ impl NamespaceApi {
         Self { gateway: Arc::clone(values.gateway()), values, overview }
     }
 
-    /// The tonic service.
-    pub fn into_service(self) -> NamespaceServiceServer<Self> {
-        NamespaceServiceServer::new(self)
-    }
-
-    /// The same service for other regions, on the link port. It refuses clients.
+    /// The tonic service for other regions, on the link port. It refuses clients.
     pub fn into_link_service(
         self,
         wrong_port: WrongPort,

@@ -41,14 +41,8 @@ use tokio_util::sync::CancellationToken;
 use tombolo_core::{RegionId, catalog::Namespace, policy::AttachmentId};
 use tombolo_encryption::SmallFiles;
 use tombolo_proto::{
-    internal::v1::{
-        self as internal, node_summary_service_server::NodeSummaryServiceServer,
-        region_summary_service_server::RegionSummaryServiceServer,
-    },
-    v1::{
-        self as pb,
-        overview_service_server::{OverviewService, OverviewServiceServer},
-    },
+    internal::v1 as internal,
+    v1::{self as pb, overview_service_server::OverviewService},
 };
 use tombolo_replication::{LinkChannels, Links};
 use tonic::{Request, Response, Status};
@@ -133,21 +127,6 @@ impl OverviewApi {
         let history = Arc::clone(&overview).record_history();
         tasks.spawn("overview history", shutdown.run_until_cancelled_owned(history));
         Self(overview)
-    }
-
-    /// The tonic service for clients.
-    pub fn into_service(self) -> OverviewServiceServer<Self> {
-        OverviewServiceServer::new(self)
-    }
-
-    /// The tonic service for the other nodes of the region.
-    pub fn into_node_service(self) -> NodeSummaryServiceServer<Self> {
-        NodeSummaryServiceServer::new(self)
-    }
-
-    /// The tonic service for other regions.
-    pub fn into_link_service(self) -> RegionSummaryServiceServer<Self> {
-        RegionSummaryServiceServer::new(self)
     }
 }
 
@@ -248,12 +227,6 @@ struct Parts {
     traffic: bool,
     /// `None` for no history.
     history_after_seconds: Option<i64>,
-}
-
-/// Milliseconds since the Unix epoch.
-fn to_millis(time: SystemTime) -> u64 {
-    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    since_epoch.as_millis().try_into().unwrap_or(u64::MAX)
 }
 
 fn timestamp(millis: u64) -> prost_types::Timestamp {

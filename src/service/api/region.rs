@@ -23,10 +23,7 @@ use tombolo_core::{
     element::user_key,
     members::{Decision, DecisionError},
 };
-use tombolo_proto::v1::{
-    self as pb,
-    region_service_server::{RegionService, RegionServiceServer},
-};
+use tombolo_proto::v1::{self as pb, region_service_server::RegionService};
 use tombolo_replication::{Comparer, LinkStatuses};
 use tombolo_shard::{Shards, catalog::Region};
 use tonic::{Request, Response, Status};
@@ -67,11 +64,6 @@ impl RegionApi {
             comparer,
             decision_lock: Mutex::default(),
         }
-    }
-
-    /// The tonic service.
-    pub fn into_service(self) -> RegionServiceServer<Self> {
-        RegionServiceServer::new(self)
     }
 
     /// Refuses unknown namespaces, so that an empty list means that there are no rows. Accepts the

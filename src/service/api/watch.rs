@@ -40,13 +40,7 @@ use tombolo_core::{
     feed::{Cursor, PendingSplits, ShardCursor as _},
     token::encode_resume,
 };
-use tombolo_proto::{
-    internal::v1::head_service_server::HeadServiceServer,
-    v1::{
-        self as pb,
-        watch_service_server::{WatchService, WatchServiceServer},
-    },
-};
+use tombolo_proto::v1::{self as pb, watch_service_server::WatchService};
 use tombolo_shard::{FeedBatch, FeedHead, FeedRequest, ShardError, WatchHub};
 use tonic::{Request, Response, Status};
 
@@ -117,16 +111,6 @@ impl WatchApi {
         let follower = shared.shutdown.clone().run_until_cancelled_owned(follower);
         shards.tasks().spawn("watch follower", follower);
         Self { shared }
-    }
-
-    /// The tonic service for the Raft port.
-    pub fn into_node_service(self) -> HeadServiceServer<Self> {
-        HeadServiceServer::new(self)
-    }
-
-    /// The tonic service.
-    pub fn into_service(self) -> WatchServiceServer<Self> {
-        WatchServiceServer::new(self)
     }
 }
 

@@ -26,7 +26,7 @@ use http_body_util::BodyExt as _;
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Status, body::Body, codegen::http};
-use tower::{Layer, Service};
+use tower::Service;
 
 use crate::{
     edge::{
@@ -168,23 +168,11 @@ fn hold_until_sent(body: Body, permit: Option<OwnedSemaphorePermit>) -> Body {
     }))
 }
 
-/// Adds [`Admission`] to a gRPC server.
-#[derive(Clone)]
-pub(crate) struct AdmissionLayer(pub(crate) Arc<Admission>);
-
-impl<S> Layer<S> for AdmissionLayer {
-    type Service = AdmissionService<S>;
-
-    fn layer(&self, inner: S) -> AdmissionService<S> {
-        AdmissionService { admission: Arc::clone(&self.0), inner }
-    }
-}
-
 /// A gRPC service behind [`Admission`].
 #[derive(Clone)]
 pub(crate) struct AdmissionService<S> {
-    admission: Arc<Admission>,
-    inner: S,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) inner: S,
 }
 
 impl<S> Service<http::Request<Body>> for AdmissionService<S>
@@ -308,7 +296,7 @@ mod tests {
     ) -> impl Future<Output = Result<http::Response<Body>, Infallible>> + use<> {
         let handler = service_fn(async |_: http::Request<Body>| Ok(http::Response::default()));
         let request = http::Request::builder().uri(path).body(Body::empty()).unwrap();
-        AdmissionLayer(Arc::clone(admission)).layer(handler).call(request)
+        AdmissionService { admission: Arc::clone(admission), inner: handler }.call(request)
     }
 
     #[tokio::test]

@@ -1,5 +1,7 @@
 //! Conversions between protobuf messages and the types of `core`.
 
+use std::time::SystemTime;
+
 use bytes::Bytes;
 use prost_types::Timestamp;
 use tombolo_core::{
@@ -202,6 +204,12 @@ pub(crate) fn timestamp_ms(time: Timestamp) -> Option<u64> {
     let seconds = u64::try_from(time.seconds).ok()?;
     let nanos = u64::try_from(time.nanos).ok().filter(|nanos| *nanos < 1_000_000_000)?;
     Some(seconds.saturating_mul(1000).saturating_add(nanos / 1_000_000))
+}
+
+/// Milliseconds since the Unix epoch.
+pub(crate) fn to_millis(time: SystemTime) -> u64 {
+    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    since_epoch.as_millis().try_into().unwrap_or(u64::MAX)
 }
 
 pub(crate) fn timestamp(time: HybridTime) -> Timestamp {

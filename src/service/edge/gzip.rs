@@ -24,7 +24,7 @@ use tonic::{
     body::Body,
     codegen::http::{HeaderValue, Request, Response},
 };
-use tower::{Layer, Service};
+use tower::Service;
 
 use crate::edge::{
     methods::{DEFAULT_REQUEST_BYTES_MAX, IMPORT_BYTES_MAX, Method, Needs},
@@ -41,24 +41,10 @@ const INLINE_BYTES_MAX: usize = 1 << 10;
 
 /// Makes a gRPC server accept compressed requests. Add it before the layers that read requests.
 #[derive(Clone)]
-pub(crate) struct GzipLayer {
+pub(crate) struct GzipService<S> {
     /// `limits.max_message_bytes`.
     pub(crate) message_bytes_max: usize,
-}
-
-impl<S> Layer<S> for GzipLayer {
-    type Service = GzipService<S>;
-
-    fn layer(&self, inner: S) -> GzipService<S> {
-        GzipService { message_bytes_max: self.message_bytes_max, inner }
-    }
-}
-
-/// A gRPC service behind [`GzipLayer`].
-#[derive(Clone)]
-pub(crate) struct GzipService<S> {
-    message_bytes_max: usize,
-    inner: S,
+    pub(crate) inner: S,
 }
 
 impl<S> Service<Request<Body>> for GzipService<S>

@@ -26,13 +26,14 @@ pub struct HolderApi {
 }
 
 impl HolderApi {
-    pub fn new(values: Arc<Values>, wrong_port: WrongPort) -> Self {
-        Self { values, wrong_port }
-    }
-
     /// The tonic service. Its largest requests are forwarded ones of clients.
-    pub fn into_service(self, message_bytes_max: usize) -> HolderServiceServer<Self> {
-        HolderServiceServer::new(self).max_decoding_message_size(2 * message_bytes_max)
+    pub fn service(
+        values: Arc<Values>,
+        wrong_port: WrongPort,
+        message_bytes_max: usize,
+    ) -> HolderServiceServer<Self> {
+        let api = Self { values, wrong_port };
+        HolderServiceServer::new(api).max_decoding_message_size(2 * message_bytes_max)
     }
 
     /// Returns the calling region, if this one serves it.

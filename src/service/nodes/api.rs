@@ -15,10 +15,7 @@ use tombolo_core::{
     roster::{Addresses, Applicant, Roster, RosterNode, ZONE_BYTES_MAX, is_zone},
 };
 use tombolo_net::{Caller, Principal, is_loopback, may_be_from};
-use tombolo_proto::internal::v1::{
-    self as pb,
-    node_service_server::{NodeService, NodeServiceServer},
-};
+use tombolo_proto::internal::v1::{self as pb, node_service_server::NodeService};
 use tombolo_shard::{Consistency, FitNodes, catalog::Region};
 use tonic::{Extensions, Request, Response, Status};
 
@@ -72,11 +69,6 @@ impl NodeApi {
             first_level,
             regions_id: RandomState::new().hash_one(0) | 1,
         }
-    }
-
-    /// The tonic service.
-    pub fn into_service(self) -> NodeServiceServer<Self> {
-        NodeServiceServer::new(self)
     }
 
     /// Checks that a call comes from a node of this region, and is meant for this one.

@@ -21,7 +21,10 @@ use tombolo_shard::catalog::{ProtectedNode, Region};
 use tonic::{Status, transport::Channel};
 
 use super::Nodes;
-use crate::{edge::reason::Reason, failure::failure_of};
+use crate::{
+    edge::{convert::to_millis, reason::Reason},
+    failure::failure_of,
+};
 
 /// Time between two reports of a changed head.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -29,49 +32,39 @@ const INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs on nodes with access control.
-pub struct ProtectionReporter {
+/// Runs on nodes with access control, until `shutdown` fires. `log` is `None` if the configuration
+/// disables it.
+pub async fn report_protection(
     nodes: Arc<Nodes>,
-    /// `None` if the configuration disables it.
-    audit_log: Option<AuditLog>,
-    started_ms: u64,
-}
-
-impl ProtectionReporter {
-    pub fn new(nodes: Arc<Nodes>, audit_log: Option<AuditLog>) -> Self {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let started_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-        Self { nodes, audit_log, started_ms }
-    }
-
-    /// Runs until `shutdown` fires.
-    pub async fn run(self, shutdown: CancellationToken) {
-        let mut reported = None;
-        let worker = self.nodes.gateway().shards().tasks().worker("protection report");
-        let mut worker = worker.every(INTERVAL).until(shutdown);
-        while let Some(mut pass) = worker.next_pass().await {
-            let head = self.audit_log.as_ref().map(AuditLog::head);
-            if reported != Some(head) {
-                let result = self.report(head).await.map_err(failure_of);
-                reported = pass.check("report access control", result).map(|()| head);
-            }
-            if reported != Some(head) || head == Some(Head::START) {
-                pass.pause_for(RETRY_PAUSE);
-            }
+    log: Option<AuditLog>,
+    shutdown: CancellationToken,
+) {
+    let started_ms = to_millis(SystemTime::now());
+    let mut reported = None;
+    let worker = nodes.gateway().shards().tasks().worker("protection report");
+    let mut worker = worker.every(INTERVAL).until(shutdown);
+    while let Some(mut pass) = worker.next_pass().await {
+        let head = log.as_ref().map(AuditLog::head);
+        if reported != Some(head) {
+            let result = report(&nodes, started_ms, head).await.map_err(failure_of);
+            reported = pass.check("report access control", result).map(|()| head);
+        }
+        if reported != Some(head) || head == Some(Head::START) {
+            pass.pause_for(RETRY_PAUSE);
         }
     }
+}
 
-    async fn report(&self, head: Option<Head>) -> Result<(), Status> {
-        let head = head.filter(|head| *head != Head::START).map(|head| head.to_string());
-        let (gateway, started_ms, head) = (self.nodes.gateway(), self.started_ms, head.as_deref());
-        let local = self.nodes.record_protection(gateway.topology().node, started_ms, head);
-        let remote = |mut client: NodeServiceClient<Channel>, identity| async move {
-            let audit_head = head.unwrap_or_default().to_owned();
-            let request = internal::ReportProtectionRequest { identity, started_ms, audit_head };
-            client.report_protection(request).await
-        };
-        gateway.tell_catalog_leader(TIMEOUT, local, remote).await
-    }
+async fn report(nodes: &Nodes, started_ms: u64, head: Option<Head>) -> Result<(), Status> {
+    let head = head.filter(|head| *head != Head::START).map(|head| head.to_string());
+    let (gateway, head) = (nodes.gateway(), head.as_deref());
+    let local = nodes.record_protection(gateway.topology().node, started_ms, head);
+    let remote = |mut client: NodeServiceClient<Channel>, identity| async move {
+        let audit_head = head.unwrap_or_default().to_owned();
+        let request = internal::ReportProtectionRequest { identity, started_ms, audit_head };
+        client.report_protection(request).await
+    };
+    gateway.tell_catalog_leader(TIMEOUT, local, remote).await
 }
 
 impl Nodes {

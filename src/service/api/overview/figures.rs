@@ -16,8 +16,8 @@ use tombolo_proto::{
 use tombolo_shard::{Shard, ShardError, catalog::Region};
 use tonic::{Request, Response, Status};
 
-use super::{Overview, OverviewApi, to_millis};
-use crate::nodes::api::NodeApi;
+use super::{Overview, OverviewApi};
+use crate::{edge::convert::to_millis, nodes::api::NodeApi};
 
 /// All nodes ask at the same time for a sample, and share one reading.
 const MAX_AGE: Duration = Duration::from_millis(100);

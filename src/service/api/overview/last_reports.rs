@@ -16,7 +16,8 @@ use tombolo_core::RegionId;
 use tombolo_encryption::{SmallFile, SmallFiles};
 use tombolo_proto::internal::v1 as internal;
 
-use super::{Overview, RESPONSE_TIME, assemble::REPORT_LIFETIME, exchange::Contact, to_millis};
+use super::{Overview, RESPONSE_TIME, assemble::REPORT_LIFETIME, exchange::Contact};
+use crate::edge::convert::to_millis;
 
 const FILE: SmallFile = SmallFile::LastReports;
 /// The time between two fetches doubles from the first value to the second.

@@ -6,7 +6,8 @@ use tombolo_control::{Control, ShardSplit, SplitPhase};
 use tombolo_core::{NodeId, ShardId, allocator::NodeStatus};
 use tombolo_proto::v1 as pb;
 
-use super::{Overview, to_millis};
+use super::Overview;
+use crate::edge::convert::to_millis;
 
 impl Overview {
     /// The progress of this region.

@@ -10,8 +10,8 @@ use tombolo_health::{Code, Facts, PlacementFacts, escalate, lacks_leader, stalle
 use tombolo_proto::{internal::v1 as internal, v1 as pb};
 use tombolo_shard::catalog::Region;
 
-use super::{Overview, Parts, exchange::Contact, gather::Gathered, split, timestamp, to_millis};
-use crate::api::region::to_u32;
+use super::{Overview, Parts, exchange::Contact, gather::Gathered, split, timestamp};
+use crate::{api::region::to_u32, edge::convert::to_millis};
 
 /// How long the links of a shard may take to reconnect when its leader changes.
 const RECONNECT_TIME: Duration = Duration::from_secs(2);

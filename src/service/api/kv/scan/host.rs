@@ -45,13 +45,9 @@ pub struct PinApi {
 
 impl PinApi {
     /// A service whose streams end when `stop` fires.
-    pub fn new(gateway: Arc<Gateway>, stop: CancellationToken) -> Self {
-        Self { gateway, open: Arc::default(), stop }
-    }
-
-    /// The tonic service.
-    pub fn into_service(self) -> PinServiceServer<Self> {
-        PinServiceServer::new(self).max_decoding_message_size(REQUEST_BYTES_MAX)
+    pub fn service(gateway: Arc<Gateway>, stop: CancellationToken) -> PinServiceServer<Self> {
+        let api = Self { gateway, open: Arc::default(), stop };
+        PinServiceServer::new(api).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 }
 
