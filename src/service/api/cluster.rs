@@ -25,7 +25,7 @@ use tonic::{Request, Response, Status};
 
 use self::{
     compact::compact,
-    encryption::{Encryption, change_keys, status_of},
+    encryption::{Encryption, KeyChange, change_keys, status_of},
 };
 use crate::{
     api::region::to_u32,
@@ -447,7 +447,9 @@ impl ClusterService for ClusterApi {
         &self,
         request: Request<pb::ReloadMasterKeyRequest>,
     ) -> Result<Response<pb::ReloadMasterKeyResponse>, Status> {
-        let nodes = change_keys(&self.nodes, self.encryption.as_deref(), &request).await?;
+        let change = (KeyChange::ReloadMasterKey, request.get_ref().node_id);
+        let keys = self.encryption.as_deref();
+        let nodes = change_keys(&self.nodes, keys, &request, change, |it| it.nodes).await?;
         Ok(Response::new(pb::ReloadMasterKeyResponse { nodes }))
     }
 
@@ -455,7 +457,9 @@ impl ClusterService for ClusterApi {
         &self,
         request: Request<pb::RenewDataKeysRequest>,
     ) -> Result<Response<pb::RenewDataKeysResponse>, Status> {
-        let nodes = change_keys(&self.nodes, self.encryption.as_deref(), &request).await?;
+        let change = (KeyChange::RenewDataKeys, request.get_ref().node_id);
+        let keys = self.encryption.as_deref();
+        let nodes = change_keys(&self.nodes, keys, &request, change, |it| it.nodes).await?;
         Ok(Response::new(pb::RenewDataKeysResponse { nodes }))
     }
 

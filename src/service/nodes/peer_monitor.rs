@@ -68,7 +68,7 @@ pub struct PeerMonitor {
     /// The nodes that do not respond.
     silent: BTreeMap<NodeId, Silence>,
     /// The results of the last round.
-    last: BTreeMap<NodeId, ProbeResult>,
+    last: Responses,
     /// `None` if leaders are not balanced.
     balancer: Option<Balancer>,
     /// Consecutive rounds in which no other node responded, after this one has moved.
@@ -86,19 +86,8 @@ struct Silence {
     is_reported: bool,
 }
 
-/// Another node's response to a probe.
-struct ProbeResult {
-    node: NodeId,
-    is_unfit: bool,
-    disk_is_suspect: bool,
-    low_disk_free_bytes: Option<u64>,
-    /// The newest release level at which it lets the region start.
-    level: u32,
-    heartbeat_interval: Duration,
-    regions_id: u64,
-    needs_roster_after: Option<u64>,
-    encrypted_directory: String,
-}
+/// The other nodes' responses to a round of probes.
+type Responses = BTreeMap<NodeId, internal::ProbeResponse>;
 
 impl PeerMonitor {
     /// If `balance_leaders`, distributes the leaders of shards over the nodes. A roster that
@@ -139,12 +128,14 @@ impl PeerMonitor {
             self.clock().set_non_voters(self.non_voters());
             let state = self.clock().state();
             let accurate = self.nodes_with_accurate_clocks();
-            let able = results.iter().filter(|it| !it.is_unfit && accurate.contains(&it.node));
-            let (suspects, fit): (Vec<_>, Vec<_>) = able.partition(|it| it.disk_is_suspect);
-            let ids = |nodes: Vec<&ProbeResult>| nodes.into_iter().map(|it| it.node).collect();
-            self.fit.replace(ids(fit), ids(suspects));
+            let able = results
+                .keys()
+                .copied()
+                .filter(|id| !results[id].unfit_to_lead && accurate.contains(id));
+            let (suspects, fit) = able.partition(|id| results[id].disk_is_suspect);
+            self.fit.replace(fit, suspects);
             let reached_majority =
-                self.clock().is_majority_with(&results.iter().map(|it| it.node).collect());
+                self.clock().is_majority_with(&results.keys().copied().collect());
             let catalog = self.gateway.shards().catalog_shard().group();
             if !reached_majority || !catalog.had_leader_within(LEADERLESS_MAX) {
                 self.gateway.placement().restart_silences();
@@ -167,7 +158,7 @@ impl PeerMonitor {
             if !state.allows_writes() || is_roster_due {
                 pass.pause_for(INTERVAL_URGENT);
             }
-            self.last = results.into_iter().map(|it| (it.node, it)).collect();
+            self.last = results;
         }
     }
 
@@ -183,37 +174,33 @@ impl PeerMonitor {
         ids.filter(|node| !voters.is_empty() && !voters.contains(&node.0)).collect()
     }
 
-    fn all_respond(&self, results: &[ProbeResult]) -> bool {
+    fn all_respond(&self, results: &Responses) -> bool {
         results.len() + 1 == self.gateway.topology().nodes().len()
     }
 
     /// Creates the region's roster as soon as its level is known, reports changed addresses of this
     /// node, and records when all nodes are encrypted.
-    async fn maintain_roster(&self, results: &[ProbeResult]) -> Result<(), Status> {
+    async fn maintain_roster(&self, results: &Responses) -> Result<(), Status> {
         let (shards, deadline) =
             (self.gateway.shards(), tokio::time::Instant::now() + ROSTER_TIMEOUT);
+        let placement = self.gateway.placement();
         if shards.roster().version > 0 {
             self.nodes.announce(deadline).await?;
             let directories =
-                results.iter().map(|it| (it.node, it.encrypted_directory.clone())).collect();
+                results.iter().map(|(&id, it)| (id, it.encrypted_directory.clone())).collect();
             self.nodes.record_encryption(directories, deadline).await?;
-            return self
-                .gateway
-                .placement()
-                .record_late_node(deadline)
-                .await
-                .map_err(|it| self.nodes.nodes_status(it));
+            let recorded = placement.record_late_node(deadline).await;
+            return recorded.map_err(|it| self.nodes.nodes_status(it));
         }
         // A region that an earlier version has created keeps its level, also if it has no roster yet.
         let own = self.gateway.topology().level.min(self.first_level);
-        let level = results.iter().map(|it| it.level).fold(own, u32::min);
+        // The newest release level at which each node lets the region start.
+        let levels = results.values().map(|it| it.level.min(it.first_level.max(level::FIRST)));
+        let level = levels.fold(own, u32::min);
         let all_respond = self.all_respond(results);
         if shards.catalog_shard().is_leader() && level::FIRST <= level {
-            let created = self
-                .gateway
-                .placement()
-                .create_roster(level::released(level), all_respond, deadline)
-                .await;
+            let created =
+                placement.create_roster(level::released(level), all_respond, deadline).await;
             created.map_err(|error| self.nodes.nodes_status(error))?;
         }
         Ok(())
@@ -235,11 +222,11 @@ impl PeerMonitor {
     }
 
     /// Probes all other nodes concurrently. Returns the results of those that respond.
-    async fn probe_all(&self) -> Vec<ProbeResult> {
+    async fn probe_all(&self) -> Responses {
         let others = self.gateway.topology().other_nodes();
         let results = join_all(others.iter().map(|node| async move {
             match tokio::time::timeout(PROBE_TIMEOUT, self.probe(node)).await {
-                Ok(Ok(result)) => return Some(result),
+                Ok(Ok(result)) => return Some((node.id, result)),
                 Ok(Err(status)) => {
                     tracing::debug!(target: LOG_TARGET, node = %node.id, %status, "a node did not respond to a probe");
                 }
@@ -260,18 +247,13 @@ impl PeerMonitor {
         if is_needed { roster.to_bytes() } else { Bytes::new() }
     }
 
-    async fn probe(&self, node: &Node) -> Result<ProbeResult, Status> {
+    async fn probe(&self, node: &Node) -> Result<internal::ProbeResponse, Status> {
         let mut client = NodeServiceClient::new(self.gateway.channels().get(&node.raft)?);
         let identity = Some(self.gateway.identity_to(node.id));
         let control = self.gateway.control();
+        let purges = &control.policies.purges;
         let request = internal::ProbeRequest {
-            erased_namespaces: control
-                .policies
-                .purges
-                .to_ask(node.id)
-                .iter()
-                .map(|it| it.0)
-                .collect(),
+            erased_namespaces: purges.to_ask(node.id).iter().map(|it| it.0).collect(),
             identity,
             roster: self.roster_for(node.id),
             known_regions_id: self.last.get(&node.id).map_or(0, |last| last.regions_id),
@@ -282,12 +264,8 @@ impl PeerMonitor {
         let received_us = self.clock().monotonic_us();
         self.clock().add_sample(node.id, sent_us, received_us, response.wall_us);
         statuses::record(control, node.id, &mut response);
-        for erasure in response.erasures {
-            control.policies.purges.record_report(
-                node.id,
-                NamespaceId(erasure.namespace),
-                erasure.report,
-            );
+        for internal::ErasureReport { namespace, report } in response.erasures.drain(..) {
+            purges.record_report(node.id, NamespaceId(namespace), report);
         }
         self.nodes.compare_key(node.id, &response.key_fingerprints);
         let regions = &self.gateway.topology().regions;
@@ -297,20 +275,10 @@ impl PeerMonitor {
             Some(Region::new(id, region.name, region.link_addresses))
         };
         if !response.regions.is_empty() {
-            let configured = response.regions.into_iter().filter_map(region).collect();
+            let configured = response.regions.drain(..).filter_map(region).collect();
             regions.report_configured(node.id, configured);
         }
-        Ok(ProbeResult {
-            node: node.id,
-            is_unfit: response.unfit_to_lead,
-            disk_is_suspect: response.disk_is_suspect,
-            low_disk_free_bytes: response.low_disk_free_bytes,
-            level: response.level.min(response.first_level.max(level::FIRST)),
-            heartbeat_interval: Duration::from_millis(response.heartbeat_interval_ms),
-            regions_id: response.regions_id,
-            needs_roster_after: response.needs_roster_after,
-            encrypted_directory: response.encrypted_directory,
-        })
+        Ok(response)
     }
 
     fn nodes_with_accurate_clocks(&self) -> BTreeSet<NodeId> {
@@ -318,11 +286,11 @@ impl PeerMonitor {
         nodes.filter(|it| it.state == ClockState::Inside).map(|it| it.node).collect()
     }
 
-    fn log_silent_nodes(&mut self, results: &[ProbeResult]) {
+    fn log_silent_nodes(&mut self, results: &Responses) {
         let others = self.gateway.topology().other_nodes();
         self.silent.retain(|id, _| others.iter().any(|node| node.id == *id));
         for Node { id, raft, .. } in &others {
-            if results.iter().any(|it| it.node == *id) {
+            if results.contains_key(id) {
                 if self.silent.remove(id).is_some_and(|silence| silence.is_reported) {
                     tracing::info!(target: LOG_TARGET, node = %id, "a node responds again");
                 }
@@ -338,8 +306,9 @@ impl PeerMonitor {
     }
 
     /// Such a mismatch loses nothing, but causes needless elections while the other node leads.
-    fn log_rare_heartbeats(&mut self, results: &[ProbeResult]) {
-        for &ProbeResult { node, heartbeat_interval, .. } in results {
+    fn log_rare_heartbeats(&mut self, results: &Responses) {
+        for (&node, response) in results {
+            let heartbeat_interval = Duration::from_millis(response.heartbeat_interval_ms);
             if heartbeat_interval <= self.election_timeout_min / 3 {
                 self.rare_heartbeats.remove(&node);
             } else if self.rare_heartbeats.insert(node) {
@@ -356,10 +325,10 @@ impl PeerMonitor {
 
     /// A report stays valid for [`LOW_DISK_AGE_MAX`] after its node stopped responding, because the
     /// node may still store entries.
-    fn record_low_disks(&mut self, results: &[ProbeResult]) {
-        for ProbeResult { node, low_disk_free_bytes, .. } in results {
-            match low_disk_free_bytes {
-                Some(free) => self.low_disks.insert(*node, (*free, Instant::now())),
+    fn record_low_disks(&mut self, results: &Responses) {
+        for (node, response) in results {
+            match response.low_disk_free_bytes {
+                Some(free) => self.low_disks.insert(*node, (free, Instant::now())),
                 None => self.low_disks.remove(node),
             };
         }

@@ -32,60 +32,34 @@ pub(crate) fn status_of(keys: Option<&dyn Encryption>) -> pb::NodeEncryption {
     keys.map(Encryption::status).unwrap_or_default()
 }
 
-/// A request that changes the keys of one node, or of all.
-pub(super) trait KeyRequest: ForwardedRequest<Target = EveryNode> + Copy {
-    fn node_id(self) -> u64;
-    fn execute(keys: &dyn Encryption) -> impl Future<Output = Result<(), String>> + Send;
-    fn results(reply: Self::Reply) -> Vec<pb::NodeKeyChange>;
+#[derive(Clone, Copy)]
+pub(super) enum KeyChange {
+    ReloadMasterKey,
+    RenewDataKeys,
 }
 
-impl KeyRequest for pb::ReloadMasterKeyRequest {
-    fn node_id(self) -> u64 {
-        self.node_id
-    }
-
-    async fn execute(keys: &dyn Encryption) -> Result<(), String> {
-        keys.reload_master_key().await
-    }
-
-    fn results(reply: Self::Reply) -> Vec<pb::NodeKeyChange> {
-        reply.nodes
-    }
-}
-
-impl KeyRequest for pb::RenewDataKeysRequest {
-    fn node_id(self) -> u64 {
-        self.node_id
-    }
-
-    async fn execute(keys: &dyn Encryption) -> Result<(), String> {
-        keys.renew_data_keys().await
-    }
-
-    fn results(reply: Self::Reply) -> Vec<pb::NodeKeyChange> {
-        reply.nodes
-    }
-}
-
-pub(super) async fn change_keys<M: KeyRequest>(
+/// Changes the keys of one node, or of all if `node_id` is 0. `results` unpacks another node's reply.
+pub(super) async fn change_keys<M: ForwardedRequest<Target = EveryNode> + Copy>(
     nodes: &Nodes,
     keys: Option<&dyn Encryption>,
     request: &Request<M>,
+    (change, node_id): (KeyChange, u64),
+    results: fn(M::Reply) -> Vec<pb::NodeKeyChange>,
 ) -> Result<Vec<pb::NodeKeyChange>, Status> {
     let (gateway, message) = (&**nodes.gateway(), *request.get_ref());
     let own = gateway.topology().node;
     if is_set(request.metadata(), THIS_NODE_ONLY) {
-        return Ok(vec![change_here::<M>(own.0, keys).await]);
+        return Ok(vec![change_here(change, own.0, keys).await]);
     }
-    let chosen = chosen_nodes(gateway, message.node_id())?;
+    let chosen = chosen_nodes(gateway, node_id)?;
     let call = &gateway.call_options(request);
     // Key commands need a long deadline, which a node that hangs would use up.
     let responding = &nodes.responding_nodes().await;
     let changes = call_nodes(&chosen, call.time_left(), |node| async move {
         if node.id == own {
-            Ok(vec![change_here::<M>(own.0, keys).await])
+            Ok(vec![change_here(change, own.0, keys).await])
         } else if responding.contains_key(&node.id) {
-            gateway.call_node(node, &call.caller, message).await.map(M::results)
+            gateway.call_node(node, &call.caller, message).await.map(results)
         } else {
             Err(Status::unavailable("it does not respond"))
         }
@@ -93,14 +67,17 @@ pub(super) async fn change_keys<M: KeyRequest>(
     Ok(changes.await.into_iter().map(|(node, reply)| result_of(node.0, reply)).collect())
 }
 
-async fn change_here<M: KeyRequest>(
+async fn change_here(
+    change: KeyChange,
     node_id: u64,
     keys: Option<&dyn Encryption>,
 ) -> pb::NodeKeyChange {
-    let error = match keys {
-        Some(keys) => M::execute(keys).await.err().unwrap_or_default(),
-        None => String::new(),
+    let changed = match (keys, change) {
+        (Some(keys), KeyChange::ReloadMasterKey) => keys.reload_master_key().await,
+        (Some(keys), KeyChange::RenewDataKeys) => keys.renew_data_keys().await,
+        (None, _) => Ok(()),
     };
+    let error = changed.err().unwrap_or_default();
     pb::NodeKeyChange { node_id, encryption: Some(status_of(keys)), error }
 }
 
