@@ -76,7 +76,6 @@ impl AccessApi {
         M: ForwardedRequest<Target = Leader>,
         L: Future<Output = Result<M::Reply, AccessError>>,
     {
-        let shard = self.gateway.shards().catalog_shard();
         let local = || {
             let reply = local();
             async move {
@@ -87,7 +86,7 @@ impl AccessApi {
                 reply.await.map_err(|error| self.status(error))
             }
         };
-        self.gateway.forward(shard, call, message, local).await.map(Response::new)
+        self.gateway.on_catalog_leader(call, message, local).await.map(Response::new)
     }
 
     fn status(&self, error: AccessError) -> Status {

@@ -443,8 +443,7 @@ impl BackupService for BackupApi {
             let recorded = recorded.map(|()| pb::RecordBackupResponse {});
             recorded.map_err(|error| catalog_error_status(self.gateway.topology(), error))
         };
-        let shard = shards.catalog_shard();
-        self.gateway.forward(shard, call, message, local).await.map(Response::new)
+        self.gateway.on_catalog_leader(call, message, local).await.map(Response::new)
     }
 }
 

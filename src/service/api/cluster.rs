@@ -9,7 +9,6 @@ mod split;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
-use tombolo_control::Control;
 use tombolo_core::{
     NamespaceId, NodeId, ShardId,
     access::Verb,
@@ -86,10 +85,11 @@ impl ClusterApi {
     async fn change_roster<M: ForwardedRequest<Target = Leader>>(
         &self,
         request: &Request<M>,
-        change: impl Fn(&Roster) -> Result<((), Option<Roster>), RosterError>,
+        change: impl Fn(&Roster) -> Result<Option<Roster>, RosterError>,
     ) -> Result<Response<M::Reply>, Status> {
         let call = &self.gateway.call_options(request);
-        let Control { shards, placement, .. } = self.gateway.control();
+        let placement = self.gateway.placement();
+        let change = |roster: &Roster| change(roster).map(|next| ((), next));
         let local = || async {
             self.await_complete_roster(call.deadline).await?;
             let changed = placement.change_roster(call.deadline, change).await;
@@ -97,8 +97,7 @@ impl ClusterApi {
             self.nodes.await_roster_everywhere(call.deadline).await;
             Ok(M::Reply::default())
         };
-        let shard = shards.catalog_shard();
-        self.gateway.forward(shard, call, request.get_ref(), local).await.map(Response::new)
+        self.gateway.on_catalog_leader(call, request.get_ref(), local).await.map(Response::new)
     }
 
     /// Waits until the leader of the catalog's shard has a roster that it can change.
@@ -347,8 +346,7 @@ impl ClusterService for ClusterApi {
         request: Request<pb::DrainNodeRequest>,
     ) -> Result<Response<pb::DrainNodeResponse>, Status> {
         let &pb::DrainNodeRequest { node_id, drained } = request.get_ref();
-        let change =
-            |roster: &Roster| Ok(((), roster.drain(NodeId(node_id), drained, &self.voters())?));
+        let change = |roster: &Roster| roster.drain(NodeId(node_id), drained, &self.voters());
         self.change_roster(&request, change).await
     }
 
@@ -365,14 +363,14 @@ impl ClusterService for ClusterApi {
             let has_replacement = by.is_none_or(|by| roster.nodes.contains_key(&by));
             let has_begun = roster.has_removed(node) || roster.is_leaving(node);
             if node_id != 0 && has_begun && has_replacement {
-                return Ok(((), None));
+                return Ok(None);
             }
             let groups = self.voters();
             let next = match by {
                 None => roster.remove(node, &groups, responds)?,
                 Some(by) => roster.replace(node, by, &groups, responds)?,
             };
-            Ok(((), Some(next)))
+            Ok(Some(next))
         };
         self.change_roster(&request, change).await
     }
@@ -384,8 +382,7 @@ impl ClusterService for ClusterApi {
         let supported = self.nodes.responding_nodes().await;
         // A rehearsal makes the same checks, and changes nothing.
         let is_released = |next: &Roster| level::released(next.level) == next.level;
-        let change =
-            |roster: &Roster| Ok(((), roster.finish_upgrade(&supported)?.filter(is_released)));
+        let change = |roster: &Roster| Ok(roster.finish_upgrade(&supported)?.filter(is_released));
         self.change_roster(&request, change).await
     }
 
@@ -401,7 +398,7 @@ impl ClusterService for ClusterApi {
         request: Request<pb::UpdatePlacementRequest>,
     ) -> Result<Response<pb::UpdatePlacementResponse>, Status> {
         let &pb::UpdatePlacementRequest { replicas, paused } = request.get_ref();
-        let change = |roster: &Roster| Ok(((), roster.update_placement(replicas, paused)?));
+        let change = |roster: &Roster| roster.update_placement(replicas, paused);
         self.change_roster(&request, change).await
     }
 
@@ -417,15 +414,7 @@ impl ClusterService for ClusterApi {
             self.nodes.refresh(|node| node.0 == to_node_id || hosts.contains(&node)).await;
         }
         let change = |roster: &Roster| {
-            Ok((
-                (),
-                allocator::move_replica(
-                    roster,
-                    &self.gateway.placement().survey_region(),
-                    id,
-                    nodes,
-                )?,
-            ))
+            allocator::move_replica(roster, &self.gateway.placement().survey_region(), id, nodes)
         };
         self.change_roster(&request, change).await
     }
@@ -439,8 +428,7 @@ impl ClusterService for ClusterApi {
             self.await_complete_roster(call.deadline).await?;
             split::decide(&self.nodes, *message, call.deadline).await
         };
-        let shard = self.gateway.shards().catalog_shard();
-        self.gateway.forward(shard, call, message, local).await.map(Response::new)
+        self.gateway.on_catalog_leader(call, message, local).await.map(Response::new)
     }
 
     async fn reload_master_key(

@@ -116,9 +116,8 @@ impl NamespaceApi {
         M: ForwardedRequest<Target = Leader>,
         L: Future<Output = Result<M::Reply, Status>>,
     {
-        let (topology, shards) = (self.gateway.topology(), self.gateway.shards());
-        if topology.is_catalog_home() {
-            return self.gateway.forward(shards.catalog_shard(), call, message, local).await;
+        if self.gateway.topology().is_catalog_home() {
+            return self.gateway.on_catalog_leader(call, message, local).await;
         }
         self.values.regions().call_catalog_home(message, call.deadline).await
     }

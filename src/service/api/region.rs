@@ -112,17 +112,7 @@ impl RegionApi {
     ) -> Result<Response<M::Reply>, Status> {
         let call = &self.gateway.call_options(request);
         let local = || async { Ok(reply(self.decide_here(name, &decision, call).await?)) };
-        self.on_catalog_leader(call, request, local).await
-    }
-
-    async fn decide_here(
-        &self,
-        name: &str,
-        decision: &Decision,
-        call: &CallOptions,
-    ) -> Result<Option<pb::Region>, Status> {
-        let region = self.decide(name, decision, call).await?;
-        Ok(Some(self.encode_region(&region, &self.local_links())))
+        self.gateway.on_catalog_leader(call, request.get_ref(), local).await.map(Response::new)
     }
 
     /// The namespaces that only a region holds, and those of which it is a home.
@@ -133,20 +123,6 @@ impl RegionApi {
     ) -> Result<(Vec<String>, Vec<String>), Status> {
         let dependents = self.gateway.catalog().dependents_of(name, call.deadline).await;
         dependents.map_err(|error| catalog_error_status(self.gateway.topology(), error))
-    }
-
-    async fn on_catalog_leader<M, L>(
-        &self,
-        call: &CallOptions,
-        request: &Request<M>,
-        local: impl FnMut() -> L,
-    ) -> Result<Response<M::Reply>, Status>
-    where
-        M: ForwardedRequest<Target = Leader>,
-        L: Future<Output = Result<M::Reply, Status>>,
-    {
-        let shard = self.gateway.shards().catalog_shard();
-        self.gateway.forward(shard, call, request.get_ref(), local).await.map(Response::new)
     }
 
     pub(crate) fn encode_region(
@@ -379,7 +355,8 @@ impl RegionService for RegionApi {
         request: Request<pb::FenceRegionRequest>,
     ) -> Result<Response<pb::FenceRegionResponse>, Status> {
         let (call, name) = (&self.gateway.call_options(&request), &request.get_ref().name);
-        self.on_catalog_leader(call, &request, || self.fence_here(name, call)).await
+        let local = || self.fence_here(name, call);
+        self.gateway.on_catalog_leader(call, request.get_ref(), local).await.map(Response::new)
     }
 
     async fn move_catalog(
@@ -387,7 +364,8 @@ impl RegionService for RegionApi {
         request: Request<pb::MoveCatalogRequest>,
     ) -> Result<Response<pb::MoveCatalogResponse>, Status> {
         let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
-        self.on_catalog_leader(call, &request, || self.move_catalog_here(message, call)).await
+        let local = || self.move_catalog_here(message, call);
+        self.gateway.on_catalog_leader(call, request.get_ref(), local).await.map(Response::new)
     }
 
     async fn remove_region(
@@ -410,7 +388,7 @@ impl RegionService for RegionApi {
             let region = self.decide_here(name, &Decision::Remove, call).await?;
             Ok(pb::RemoveRegionResponse { region })
         };
-        self.on_catalog_leader(call, &request, local).await
+        self.gateway.on_catalog_leader(call, request.get_ref(), local).await.map(Response::new)
     }
 
     async fn label_region(
@@ -426,7 +404,7 @@ impl RegionService for RegionApi {
                 labels.await.map_err(|it| catalog_error_status(self.gateway.topology(), it))?;
             Ok(pb::LabelRegionResponse { labels: labels.into_iter().collect() })
         };
-        self.on_catalog_leader(call, &request, local).await
+        self.gateway.on_catalog_leader(call, request.get_ref(), local).await.map(Response::new)
     }
 
     async fn recover_region(

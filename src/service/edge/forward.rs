@@ -162,6 +162,20 @@ impl Gateway {
         self.on_leader(shard, call, local, remote).await
     }
 
+    /// [`Self::forward`] for the catalog's shard.
+    pub(crate) async fn on_catalog_leader<M, L>(
+        &self,
+        call: &CallOptions,
+        message: &M,
+        local: impl FnMut() -> L,
+    ) -> Result<M::Reply, Status>
+    where
+        M: ForwardedRequest<Target = Leader>,
+        L: Future<Output = Result<M::Reply, Status>>,
+    {
+        self.forward(self.shards().catalog_shard(), call, message, local).await
+    }
+
     /// One attempt to have a request executed by the presumed leader of a shard.
     pub(super) async fn send_to_leader<M: ForwardedRequest<Target = Leader>>(
         &self,

@@ -163,10 +163,7 @@ impl NamespaceApi {
                 changed: !outcome.steps.is_empty(),
             })
         };
-        let reply = self
-            .gateway
-            .forward(self.gateway.shards().catalog_shard(), call, &message, local)
-            .await?;
+        let reply = self.gateway.on_catalog_leader(call, &message, local).await?;
         // The failover stands, even if this node does not see it in time.
         let _ = self.gateway.refresh_catalog(call.deadline).await;
         Ok(reply)

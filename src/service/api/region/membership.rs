@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use tombolo_core::{Content, MemberState, NamespaceId, Rule, element::user_key, members::Decision};
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{ShardError, catalog::Region};
+use tombolo_shard::ShardError;
 use tombolo_tasks::blocking;
 use tonic::Status;
 
@@ -26,15 +26,18 @@ const REVIEW_BYTES_MAX: usize = 512 << 10;
 
 impl RegionApi {
     /// Writes a decision on a region into the catalog, on the leader of its shard.
-    pub(crate) async fn decide(
+    pub(crate) async fn decide_here(
         &self,
         name: &str,
         decision: &Decision,
         call: &CallOptions,
-    ) -> Result<Region, Status> {
-        let _guard = self.decision_lock.lock().await;
+    ) -> Result<Option<pb::Region>, Status> {
+        let guard = self.decision_lock.lock().await;
         let region = self.gateway.catalog().decide(name, decision, call.deadline).await;
-        region.map_err(|error| catalog_error_status(self.gateway.topology(), error))
+        drop(guard);
+        let region =
+            region.map_err(|error| catalog_error_status(self.gateway.topology(), error))?;
+        Ok(Some(self.encode_region(&region, &self.local_links())))
     }
 
     /// The writes set aside for review in the shards that this node leads.
