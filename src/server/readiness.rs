@@ -40,13 +40,8 @@ pub(crate) fn add_checks(checks: &Checks, shards: &Shards, log: &RaftLog, timeou
     };
     checks.add("raft", Box::new(check));
     let all = shards.clone();
-    checks.add(
-        "replicas",
-        Box::new(move || match all.local_replicas().find_map(|it| it.group().failure()) {
-            None => Ok(()),
-            Some(failure) => Err(failure),
-        }),
-    );
+    let failure = move || all.local_replicas().find_map(|it| it.group().failure());
+    checks.add("replicas", Box::new(move || failure().map_or(Ok(()), Err)));
     let log = log.clone();
     checks.add(
         "log",

@@ -196,9 +196,7 @@ fn next_element(
                 assembly.add(&decode(&key)?, &record);
             }
         }
-        let expires_at = assembly.take_deadlines().of_part(&element.part);
-        let expires_at =
-            expires_at.map(|at| SystemTime::UNIX_EPOCH + Duration::from_millis(at.physical_ms()));
+        let expires_at = assembly.take_deadlines().of_part(&element.part).map(system_time);
         let Element { key, path, .. } = element;
         let field = path.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
         let value = match assembly.finish().pop() {

@@ -52,7 +52,7 @@ pub(crate) fn cpu_seconds() -> Option<f64> {
 }
 
 fn start_time() -> Option<f64> {
-    Some(boot_time()? + stat_seconds(19)?)
+    Some(value_in("/proc/stat", "btime ")?.parse::<f64>().ok()? + stat_seconds(19)?)
 }
 
 /// A field of `/proc/self/stat` in clock ticks. The first field after the process's name is 0.
@@ -63,23 +63,21 @@ fn stat_seconds(field: usize) -> Option<f64> {
     Some(field.parse::<f64>().ok()? / TICKS_PER_SECOND)
 }
 
-/// Seconds since the Unix epoch.
-fn boot_time() -> Option<f64> {
-    let stat = fs::read_to_string("/proc/stat").ok()?;
-    stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()
+/// What follows `name` in the first line of a file that starts with it.
+fn value_in(file: &str, name: &str) -> Option<String> {
+    let text = fs::read_to_string(file).ok()?;
+    Some(text.lines().find_map(|line| line.strip_prefix(name))?.trim().to_owned())
 }
 
 /// A field of `/proc/self/status`, converted from KiB.
 pub(crate) fn status_bytes(name: &str) -> Option<u64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let value = status.lines().find_map(|line| line.strip_prefix(name))?;
-    value.trim().strip_suffix(" kB")?.trim().parse::<u64>().ok().map(|kib| kib * 1024)
+    let value = value_in("/proc/self/status", name)?;
+    value.strip_suffix(" kB")?.trim().parse::<u64>().ok().map(|kib| kib * 1024)
 }
 
 /// A field of `/proc/self/io`.
 pub(crate) fn io_bytes(name: &str) -> Option<f64> {
-    let io = fs::read_to_string("/proc/self/io").ok()?;
-    io.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok()
+    value_in("/proc/self/io", name)?.parse().ok()
 }
 
 fn open_fds() -> Option<u64> {
@@ -89,7 +87,6 @@ fn open_fds() -> Option<u64> {
 }
 
 fn max_fds() -> Option<u64> {
-    let limits = fs::read_to_string("/proc/self/limits").ok()?;
-    let value = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
+    let value = value_in("/proc/self/limits", "Max open files")?;
     value.split_ascii_whitespace().next()?.parse().ok()
 }

@@ -22,7 +22,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use tombolo_core::{
-    Content, Dot, HybridTime, Rule, ShardId,
+    Rule, ShardId,
     access::Verb,
     catalog::Namespace,
     element::{self, Element},
@@ -47,7 +47,7 @@ use crate::{
     edge::{
         access::Allowed,
         ask::Answers,
-        convert::{encode_dot, encode_without_value, timestamp},
+        convert::{encode_data, encode_dot, encode_without_value, timestamp},
         gateway::{CallOptions, Gateway},
         hosts::Route,
         memory::reserved_response,
@@ -165,11 +165,16 @@ impl ConflictApi {
             .iter()
             .find(|version| version.dot == Some(encode_dot(entry.winner)))
             .cloned()
-            .unwrap_or_else(|| encode_version(topology, entry.winner, entry.winner_time, None));
-        let loser = &entry.loser;
+            .unwrap_or_else(|| encode_without_value(topology, entry.winner, entry.winner_time));
+        // As it was written, even if readers no longer see it.
+        let mut loser = encode_without_value(topology, entry.loser.dot, entry.loser.time);
+        if let Some(data) = entry.loser.content.data() {
+            loser.value = Some(encode_data(data.clone()));
+            loser.expire_time = entry.loser.content.expire().map(timestamp);
+        }
         let conflict = pb::Conflict {
             winner: Some(winner),
-            loser: Some(encode_version(topology, loser.dot, loser.time, Some(&loser.content))),
+            loser: Some(loser),
             ..encode_conflict(topology, &namespace, position, head)
         };
         Ok(Response::new(limit.apply(pb::GetConflictResponse {
@@ -205,8 +210,8 @@ fn encode_conflict(
     pb::Conflict {
         id: position.id.to_string(),
         namespace: namespace.name.clone(),
-        winner: Some(encode_version(topology, head.winner, head.winner_time, None)),
-        loser: Some(encode_version(topology, head.loser, head.loser_time, None)),
+        winner: Some(encode_without_value(topology, head.winner, head.winner_time)),
+        loser: Some(encode_without_value(topology, head.loser, head.loser_time)),
         resolve_time: Some(timestamp(position.recorded_at)),
         cause: encode_cause(head.cause).into(),
         loser_is_delete: head.is_delete,
@@ -215,21 +220,6 @@ fn encode_conflict(
         field_path: field_path(namespace.rule, &head.key),
         key: element::user_key(namespace.rule, &head.key),
     }
-}
-
-/// Encodes a version as it was written, even if readers no longer see it.
-fn encode_version(
-    topology: &Topology,
-    dot: Dot,
-    time: HybridTime,
-    content: Option<&Content>,
-) -> pb::Version {
-    let version = encode_without_value(topology, dot, time);
-    let Some(data) = content.and_then(Content::data) else { return version };
-    let expire = content.and_then(Content::expire);
-    let kind = Some(pb::value::Kind::Data(data.clone()));
-    let value = Some(pb::Value { kind, ..Default::default() });
-    pb::Version { value, expire_time: expire.map(timestamp), ..version }
 }
 
 /// The names of the fields that lead to an element of a map.

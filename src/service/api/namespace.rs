@@ -53,7 +53,7 @@ use crate::{
         methods::{ForwardedRequest, Leader},
         reason::Reason,
         replicated::{AwaitedWrites, pending_status},
-        status::{region_not_found, shard_error_status},
+        status::{invalid_namespace, region_not_found, shard_error_status},
         wrong_port::WrongPort,
     },
     values::Values,
@@ -120,19 +120,6 @@ impl NamespaceApi {
             return self.gateway.on_catalog_leader(call, message, local).await;
         }
         self.values.regions().call_catalog_home(message, call.deadline).await
-    }
-
-    /// Waits until this region's catalog has the change, so that the caller can use it here.
-    async fn wait_visible(
-        &self,
-        deadline: Instant,
-        is_visible: impl Fn(&Namespaces) -> bool,
-    ) -> Result<(), Status> {
-        let mut catalog = self.gateway.shards().catalog().subscribe();
-        let visible = catalog.wait_for(|namespaces| is_visible(namespaces));
-        let text = "the change succeeded, but is not replicated to this region yet";
-        let result = tokio::time::timeout_at(deadline, visible).await;
-        result.map(drop).map_err(|_| Reason::Deadline.status(text, &[]))
     }
 
     /// Waits until `count` other regions have a namespace.
@@ -296,7 +283,8 @@ impl NamespaceService for NamespaceApi {
             return Ok(Response::new(reply));
         }
         let id = NamespaceId(reply.namespace.as_ref().map_or(0, |created| created.id));
-        self.wait_visible(call.deadline, |catalog| catalog.with_id(id).is_some()).await?;
+        let mut catalog = self.gateway.shards().catalog().subscribe();
+        wait_visible(call.deadline, catalog.wait_for(|it| it.with_id(id).is_some())).await?;
         self.wait_for_regions(&requested.name, ack_regions, call).await?;
         Ok(Response::new(reply))
     }
@@ -369,8 +357,9 @@ impl NamespaceService for NamespaceApi {
         };
         let reply = self.change(call, &message, local).await?;
         // The name may already belong to a new namespace with another id.
-        let is_deleted = |catalog: &Namespaces| id(catalog).is_none_or(|id| Some(id) != deleted);
-        self.wait_visible(call.deadline, is_deleted).await?;
+        let is_deleted = |it: &Arc<Namespaces>| id(it).is_none_or(|id| Some(id) != deleted);
+        let mut catalog = self.gateway.shards().catalog().subscribe();
+        wait_visible(call.deadline, catalog.wait_for(is_deleted)).await?;
         Ok(Response::new(reply))
     }
 
@@ -453,12 +442,16 @@ impl NamespaceService for NamespaceApi {
     }
 }
 
+/// Waits until this region's catalog has the change, so that the caller can use it here.
+async fn wait_visible(deadline: Instant, visible: impl Future) -> Result<(), Status> {
+    let text = "the change succeeded, but is not replicated to this region yet";
+    let result = tokio::time::timeout_at(deadline, visible).await;
+    result.map(drop).map_err(|_| Reason::Deadline.status(text, &[]))
+}
+
 fn check_name(name: &str) -> Result<(), Status> {
     if !is_namespace_name(name) {
-        return Err(Reason::NamespaceInvalid.status(
-            format!("invalid namespace `{name}`: expected a-z, then up to 63 of a-z, 0-9, - and _"),
-            &[],
-        ));
+        return Err(invalid_namespace(name));
     }
     if RESERVED_NAMES.contains(&name) {
         return Err(

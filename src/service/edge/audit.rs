@@ -184,14 +184,9 @@ impl Auditor {
         }
     }
 
-    /// Records that a call was denied.
-    pub(crate) fn record_denial(
-        &self,
-        method: Option<&'static Method>,
-        origin: &Origin,
-        outcome: Outcome,
-    ) {
-        if let Some(log) = &self.log {
+    /// Records a call if it was denied.
+    fn record_denial(&self, method: Option<&Method>, origin: &Origin, outcome: Outcome) {
+        if let Some(log) = self.log.as_ref().filter(|_| outcome.is_denial()) {
             let name = method.map_or("other", |method| method.name);
             log.record_denial(outcome.complete(origin.event(name)));
         }
@@ -210,10 +205,7 @@ impl Auditor {
             return Box::pin(record.run(call, Outcome::of)).await?;
         }
         let result = call.await;
-        let outcome = Outcome::of(&result);
-        if outcome.is_denial() {
-            self.record_denial(method, origin, outcome);
-        }
+        self.record_denial(method, origin, Outcome::of(&result));
         result
     }
 
@@ -381,10 +373,7 @@ impl Unrecorded {
     fn check<R, E>(
         (call, response): (Self, Result<http::Response<R>, E>),
     ) -> Result<http::Response<R>, E> {
-        let outcome = Outcome::of(&outcome_of(&response));
-        if outcome.is_denial() {
-            call.auditor.record_denial(call.method, &call.origin, outcome);
-        }
+        call.auditor.record_denial(call.method, &call.origin, Outcome::of(&outcome_of(&response)));
         response
     }
 }

@@ -86,6 +86,10 @@ pub(crate) fn encode_without_value(topology: &Topology, dot: Dot, time: HybridTi
     }
 }
 
+pub(crate) fn encode_data(data: Bytes) -> pb::Value {
+    pb::Value { kind: Some(pb::value::Kind::Data(data)), ..Default::default() }
+}
+
 /// Encodes a sibling, even if it has expired; `None` for deletions.
 pub(crate) fn encode_version(topology: &Topology, sibling: &Sibling) -> Option<pb::Version> {
     let (kind, expire) = match &sibling.content {

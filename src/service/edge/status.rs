@@ -23,6 +23,12 @@ use crate::edge::{
 /// Longest token in a status. The size of response headers is limited.
 const TOKEN_BYTES_MAX: usize = 4 << 10;
 
+pub(crate) fn invalid_namespace(name: &str) -> Status {
+    let text =
+        format!("invalid namespace `{name}`: expected a-z, then up to 63 of a-z, 0-9, - and _");
+    Reason::NamespaceInvalid.status(text, &[])
+}
+
 /// The status if no region has this name.
 pub(crate) fn region_not_found(name: &str) -> Status {
     let text = format!("there is no region `{name}`");

@@ -149,7 +149,7 @@ impl HolderService for HolderApi {
         &self,
         request: Request<internal::DescribeRequest>,
     ) -> Result<Response<internal::DescribeResponse>, Status> {
-        let (caller, request) = self.admit(request)?;
-        self.respond(describe::serve(self.values.regions(), caller, request).await)
+        let (_, request) = self.admit(request)?;
+        self.respond(describe::serve(self.values.regions(), request).await)
     }
 }

@@ -21,7 +21,6 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn serve(
     regions: &RegionCalls,
-    _caller: Actor,
     request: Request<internal::DescribeRequest>,
 ) -> Result<internal::DescribeResponse, Status> {
     let deadline = regions.gateway.call_options(&request).deadline;

@@ -163,7 +163,10 @@ impl Values {
         let schema = match self.schemas.compiled.get(id) {
             Some(schema) => schema,
             // On the heap, because few requests get here.
-            None => Box::pin(self.load_schema(id, deadline)).await?,
+            None => {
+                let text = Box::pin(self.attachment(id, deadline)).await?;
+                Box::pin(self.compile_schema(&text, deadline)).await?
+            }
         };
         if schema.brief_verdict(values.iter().map(|(_, value)| value)) == Some(true) {
             return Ok(());
@@ -182,14 +185,6 @@ impl Values {
             }
             Err(error @ Error::Thread(_)) => Err(Reason::Internal.status(error.to_string(), &[])),
         }
-    }
-
-    async fn load_schema(
-        &self,
-        id: &AttachmentId,
-        deadline: Instant,
-    ) -> Result<Arc<Schema>, Status> {
-        self.compile_schema(&self.attachment(id, deadline).await?, deadline).await
     }
 
     /// Checks that all nodes of the cluster can enforce a new schema. Returns the warnings about it.

@@ -14,10 +14,12 @@ use tombolo_core::{
 use tombolo_proto::v1 as pb;
 use tonic::Status;
 
-use super::{NamespaceApi, attachments::Files, check_name, plan, policy};
+use super::{NamespaceApi, attachments::Files, check_name, plan, policy, wait_visible};
 use crate::edge::{
-    access::Caller, audit::note_namespace, convert::decode_request_id, gateway::CallOptions,
-    reason::Reason,
+    access::Caller,
+    audit::note_namespace,
+    convert::{decode_region, decode_request_id},
+    gateway::CallOptions,
 };
 
 /// The reason an update fails.
@@ -179,7 +181,7 @@ impl NamespaceApi {
         let change = &policy_change((&message.name, &message.etag), author, message.validate_only)?;
         let local = || async {
             let topology = self.gateway.topology();
-            let lost = policy::region_id(topology, &message.region)?;
+            let lost = decode_region(topology, &message.region)?;
             let heir = policy::optional_region(topology, &message.heir_region)?;
             let outcome =
                 self.gateway.catalog().reclaim_rights(change, (lost, heir), call.deadline);
@@ -240,8 +242,6 @@ impl NamespaceApi {
             let listed = view.namespaces.get(&NamespaceId(namespace.id));
             listed.is_some_and(|it| namespace.policy_version <= it.policy.version.number)
         });
-        let text = "the change succeeded, but is not replicated to this region yet";
-        let result = tokio::time::timeout_at(deadline, visible).await;
-        result.map(drop).map_err(|_| Reason::Deadline.status(text, &[]))
+        wait_visible(deadline, visible).await
     }
 }

@@ -16,19 +16,18 @@ use tombolo_shard::catalog::Topology;
 use tonic::Status;
 
 use super::{attachments, decode_hold, decode_rule, encode_hold};
-use crate::edge::{convert::decode_duration, reason::Reason, status::region_not_found};
+use crate::edge::{
+    convert::{decode_duration, decode_region},
+    reason::Reason,
+};
 
 pub(super) fn invalid(text: impl Into<String>) -> Status {
     Reason::PolicyInvalid.status(text, &[])
 }
 
-pub(super) fn region_id(topology: &Topology, name: &str) -> Result<RegionId, Status> {
-    topology.region_named(name).map(|region| region.id).ok_or_else(|| region_not_found(name))
-}
-
 /// The region in a field that may be empty.
 pub(super) fn optional_region(topology: &Topology, name: &str) -> Result<Option<RegionId>, Status> {
-    (!name.is_empty()).then(|| region_id(topology, name)).transpose()
+    (!name.is_empty()).then(|| decode_region(topology, name)).transpose()
 }
 
 pub(super) fn names(topology: &Topology, regions: &BTreeSet<RegionId>) -> Vec<String> {
@@ -145,7 +144,7 @@ pub(super) fn decode(
     };
     let mut homes = Homes::default();
     for home in writes.homes {
-        if homes.0.insert(home.prefix, region_id(topology, &home.region)?).is_some() {
+        if homes.0.insert(home.prefix, decode_region(topology, &home.region)?).is_some() {
             return Err(invalid("`homes` has the same prefix twice"));
         }
     }
@@ -168,7 +167,7 @@ fn decode_holders(
     }
     let mut regions = BTreeSet::new();
     for name in &holders.names {
-        if !regions.insert(region_id(topology, name)?) {
+        if !regions.insert(decode_region(topology, name)?) {
             return Err(invalid(format!("`regions` names `{name}` twice")));
         }
     }

@@ -12,6 +12,7 @@ use crate::edge::{
     audit::note_namespace,
     gateway::{CallOptions, Gateway},
     reason::Reason,
+    status::invalid_namespace,
 };
 
 impl Gateway {
@@ -59,12 +60,7 @@ impl Gateway {
             return found;
         }
         if !is_namespace_name(name) {
-            return Err(Reason::NamespaceInvalid.status(
-                format!(
-                    "invalid namespace `{name}`: expected a-z, then up to 63 of a-z, 0-9, - and _"
-                ),
-                &[],
-            ));
+            return Err(invalid_namespace(name));
         }
         // On the heap, because few requests get here.
         Box::pin(self.refresh_catalog(call.deadline)).await?;

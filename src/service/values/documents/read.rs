@@ -15,7 +15,7 @@ use tonic::Status;
 
 use crate::{
     edge::{
-        convert::{encode_without_value, timestamp},
+        convert::{encode_data, encode_without_value, timestamp},
         memory::{ReadMemory, record_bytes},
     },
     values::{Scope, Values, typed::ElementQuery},
@@ -73,15 +73,11 @@ fn read_one(
     }
 }
 
-fn data(text: Bytes) -> pb::Value {
-    pb::Value { kind: Some(pb::value::Kind::Data(text)), ..Default::default() }
-}
-
 impl Scope<'_> {
     /// A document as one version, with the dot of its latest write; `None` if it is absent.
     pub(crate) fn document_version(&self, nodes: &Nodes, keys_only: bool) -> Option<pb::Version> {
         let (time, dot) = nodes.latest()?;
-        let value = (!keys_only).then(|| data(nodes.document().to_text()));
+        let value = (!keys_only).then(|| encode_data(nodes.document().to_text()));
         let expire_time = nodes.deadline().map(timestamp);
         Some(pb::Version { value, expire_time, ..encode_without_value(self.topology, dot, time) })
     }
@@ -181,7 +177,7 @@ impl Values {
         let field = nodes.document().at(&path);
         let shown = document::shown(&record).filter(|_| !field.is_absent());
         let version = shown.map(|(held, _)| pb::Version {
-            value: Some(data(field.to_text())),
+            value: Some(encode_data(field.to_text())),
             ..encode_without_value(self.gateway.topology(), held.dot, held.time)
         });
         let context =

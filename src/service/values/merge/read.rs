@@ -10,7 +10,10 @@ use tombolo_proto::v1::{self as pb, MergeErrorReason};
 use tombolo_shard::Shard;
 
 use super::{Patience, Purpose, failure};
-use crate::{edge::gateway::halfway_to, values::Values};
+use crate::{
+    edge::{convert::encode_data, gateway::halfway_to},
+    values::Values,
+};
 
 /// A request starts no more calls this long after its first one.
 const TIME_MAX: Duration = Duration::from_secs(1);
@@ -53,9 +56,7 @@ impl<'a> ReadMerger<'a> {
             }
             Some(Ok(Output::Value(data))) => {
                 self.bytes += data.len();
-                let kind = Some(pb::value::Kind::Data(data));
-                let value = Some(pb::Value { kind, ..Default::default() });
-                result.merged = Some(pb::Merged { value, deleted: false });
+                result.merged = Some(pb::Merged { value: Some(encode_data(data)), deleted: false });
             }
         }
     }
