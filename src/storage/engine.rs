@@ -330,10 +330,8 @@ impl Store {
         }
         let mut keys = Keys::new(shard);
         let value = self.engine.db.get_pinned_opt(keys.meta(Meta::Applied), &options);
-        match value.map_err(|error| self.engine.error(Some(shard), &error))? {
-            Some(value) => Ok(Some(Position::from_bytes(shard, &value)?)),
-            None => Ok(None),
-        }
+        let value = value.map_err(|error| self.engine.error(Some(shard), &error))?;
+        value.map(|value| Position::from_bytes(shard, &value)).transpose()
     }
 
     /// Returns the free space of the store's file system.

@@ -399,25 +399,18 @@ impl Keys {
     }
 
     pub(crate) fn tree(&mut self, key: TreeKey) -> &[u8] {
-        self.start(Kind::Tree);
         match key {
-            TreeKey::Block(namespace, high) => {
-                self.buffer.extend_from_slice(&namespace.0.to_be_bytes());
-                self.buffer.extend_from_slice(&[0, high]);
-            }
+            TreeKey::Block(namespace, high) => self.in_namespace(Kind::Tree, namespace, &[0, high]),
             TreeKey::Changes(namespace, index) => {
-                self.buffer.extend_from_slice(&namespace.0.to_be_bytes());
-                self.buffer.push(1);
+                self.in_namespace(Kind::Tree, namespace, &[1]);
                 self.buffer.extend_from_slice(&index.to_be_bytes());
+                &self.buffer
             }
         }
-        &self.buffer
     }
 
     pub(crate) fn change(&mut self, namespace: NamespaceId, actor: Actor, seq: u64) -> &[u8] {
-        self.start(Kind::Change);
-        self.buffer.extend_from_slice(&namespace.0.to_be_bytes());
-        self.buffer.extend_from_slice(&actor.region.0.to_be_bytes());
+        self.in_namespace(Kind::Change, namespace, &actor.region.0.to_be_bytes());
         self.buffer.extend_from_slice(&actor.incarnation.to_be_bytes());
         self.buffer.extend_from_slice(&seq.to_be_bytes());
         &self.buffer

@@ -157,10 +157,7 @@ impl RequestChanges {
         let blocks = self.blocks.into_iter();
         let blocks = blocks.map(|(id, block)| (Kind::DedupBlock, id.first(), block.into_value()));
         for (kind, request, value) in alone.chain(blocks) {
-            match value {
-                Some(value) => batch.put(keys.dedup(kind, request), value),
-                None => batch.delete(keys.dedup(kind, request)),
-            }
+            batch.set(keys.dedup(kind, request), value);
         }
     }
 }

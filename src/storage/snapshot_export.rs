@@ -110,9 +110,7 @@ impl SnapshotExport {
     /// # Errors
     /// If the shard cannot be read.
     pub fn chunk(&mut self, number: u64) -> Result<Option<SnapshotChunk>, StorageError> {
-        let (reply, response) = sync_channel(1);
-        self.request(Request::Chunk(number, reply))?;
-        response.recv().map_err(|_| thread_exited(self.shard))?
+        self.request(|reply| Request::Chunk(number, reply))?
     }
 
     /// Returns the totals of all chunks. Reads the rest of the shard, if necessary.
@@ -120,14 +118,13 @@ impl SnapshotExport {
     /// # Errors
     /// If the shard cannot be read.
     pub fn totals(&mut self) -> Result<SnapshotTotals, StorageError> {
-        let (reply, response) = sync_channel(1);
-        self.request(Request::Totals(reply))?;
-        response.recv().map_err(|_| thread_exited(self.shard))?
+        self.request(Request::Totals)?
     }
 
-    fn request(&self, request: Request) -> Result<(), StorageError> {
-        let sent = self.requests.as_ref().map(|requests| requests.send(request));
-        if sent.is_some_and(|sent| sent.is_ok()) { Ok(()) } else { Err(thread_exited(self.shard)) }
+    fn request<T>(&self, new: impl FnOnce(SyncSender<T>) -> Request) -> Result<T, StorageError> {
+        let (reply, response) = sync_channel(1);
+        let sent = self.requests.as_ref().and_then(|requests| requests.send(new(reply)).ok());
+        sent.and_then(|()| response.recv().ok()).ok_or_else(|| thread_exited(self.shard))
     }
 }
 

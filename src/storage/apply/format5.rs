@@ -32,8 +32,7 @@ impl State for Run<'_> {
         region: RegionId,
         known: &BTreeMap<NamespaceId, VersionVector>,
     ) {
-        if let Err(error) = self.try_start_over(known, Some(region)) {
-            self.failure.get_or_insert(error);
-        }
+        let result = self.try_start_over(known, Some(region));
+        self.defer_error(result);
     }
 }

@@ -170,6 +170,11 @@ impl<'a> Run<'a> {
         self.erased.contains(&namespace)
     }
 
+    /// Keeps the first error of the methods that cannot return one. It ends the run after the command.
+    pub(super) fn defer_error<T>(&mut self, result: Result<T, StorageError>) -> Option<T> {
+        result.map_err(|error| self.failure.get_or_insert(error)).ok()
+    }
+
     /// Reads about a namespace from the shard's view, unless this run has erased it.
     pub(super) fn viewed<T: Default>(
         &self,
@@ -210,14 +215,10 @@ impl<'a> Run<'a> {
             changed.record = record;
             return;
         }
-        match self.stored_state(namespace, key) {
-            Ok(before) => {
-                let records = self.overlay.records.entry(namespace).or_default();
-                records.insert(key.clone(), ChangedRecord { before, record });
-            }
-            Err(error) => {
-                self.failure.get_or_insert(error);
-            }
+        let before = self.stored_state(namespace, key);
+        if let Some(before) = self.defer_error(before) {
+            let records = self.overlay.records.entry(namespace).or_default();
+            records.insert(key.clone(), ChangedRecord { before, record });
         }
     }
 
@@ -359,10 +360,7 @@ impl ShardState for Run<'_> {
         match self.overlay.annex.get(&(namespace, key)) {
             Some(changed) => changed.clone(),
             None if self.has_erased(namespace) => None,
-            None => self.shard.annex(namespace, key).unwrap_or_else(|error| {
-                self.failure.get_or_insert(error);
-                None
-            }),
+            None => self.defer_error(self.shard.annex(namespace, key)).flatten(),
         }
     }
 
@@ -498,9 +496,8 @@ impl ShardState for Run<'_> {
     }
 
     fn set_roster(&mut self, roster: Roster) {
-        if let Err(error) = self.delete_user_data_if_replaced(&roster) {
-            self.failure.get_or_insert(error);
-        }
+        let result = self.delete_user_data_if_replaced(&roster);
+        self.defer_error(result);
         self.roster = Some(Arc::new(roster));
     }
 
@@ -551,15 +548,13 @@ impl ShardState for Run<'_> {
     }
 
     fn erase(&mut self, namespace: NamespaceId, erasure: Erasure<'_>) {
-        if let Err(error) = self.try_erase(namespace, erasure) {
-            self.failure.get_or_insert(error);
-        }
+        let result = self.try_erase(namespace, erasure);
+        self.defer_error(result);
     }
 
     fn start_over(&mut self, known: &BTreeMap<NamespaceId, VersionVector>) {
-        if let Err(error) = self.try_start_over(known, None) {
-            self.failure.get_or_insert(error);
-        }
+        let result = self.try_start_over(known, None);
+        self.defer_error(result);
     }
 
     fn remove_reviewed(&mut self, namespace: NamespaceId, key: &Bytes, dot: Dot) {
@@ -599,33 +594,27 @@ impl ShardState for Run<'_> {
     }
 
     fn append_change(&mut self, namespace: NamespaceId, change: &Change) {
-        if let Err(error) = self.try_append(namespace, change) {
-            self.failure.get_or_insert(error);
-        }
+        let result = self.try_append(namespace, change);
+        self.defer_error(result);
     }
 
     fn trim_changes(&mut self, namespace: NamespaceId, upto: &VersionVector) {
-        if let Err(error) = self.try_trim(namespace, upto) {
-            self.failure.get_or_insert(error);
-        }
+        let result = self.try_trim(namespace, upto);
+        self.defer_error(result);
     }
 
     fn add_to_ledger(&mut self, namespace: NamespaceId, entry: LedgerEntry) {
         let (shard, is_empty) = (self.shard, self.has_erased(namespace));
-        match self.overlay.ledger.add(shard, is_empty, namespace, &entry) {
-            Ok(true) => self.tally.count_conflict(self.branch, &entry),
-            Ok(false) => {}
-            Err(error) => {
-                self.failure.get_or_insert(error);
-            }
+        let is_new = self.overlay.ledger.add(shard, is_empty, namespace, &entry);
+        if self.defer_error(is_new) == Some(true) {
+            self.tally.count_conflict(self.branch, &entry);
         }
     }
 
     fn remove_from_ledger(&mut self, namespace: NamespaceId, position: LedgerPosition) {
         let (shard, is_empty) = (self.shard, self.has_erased(namespace));
-        if let Err(error) = self.overlay.ledger.remove(shard, is_empty, namespace, position) {
-            self.failure.get_or_insert(error);
-        }
+        let result = self.overlay.ledger.remove(shard, is_empty, namespace, position);
+        self.defer_error(result);
     }
 
     fn review_in_ledger(
@@ -635,10 +624,8 @@ impl ShardState for Run<'_> {
         review: MarkChange,
     ) {
         let (shard, is_empty) = (self.shard, self.has_erased(namespace));
-        if let Err(error) = self.overlay.ledger.review(shard, is_empty, namespace, position, review)
-        {
-            self.failure.get_or_insert(error);
-        }
+        let result = self.overlay.ledger.review(shard, is_empty, namespace, position, review);
+        self.defer_error(result);
     }
 
     fn request_result(&self, request: RequestId) -> Result<Option<RequestResult>, StorageError> {
@@ -651,17 +638,13 @@ impl ShardState for Run<'_> {
 
     fn put_request_result(&mut self, request: RequestId, result: &RequestResult) {
         let (stored, marks, result) = (self.stored(), &mut self.applying.marks, result.to_bytes());
-        if let Err(error) =
-            self.overlay.requests.put(stored, marks, request, result, self.is_packed)
-        {
-            self.failure.get_or_insert(error);
-        }
+        let result = self.overlay.requests.put(stored, marks, request, result, self.is_packed);
+        self.defer_error(result);
     }
 
     fn remove_request_result(&mut self, request: RequestId) {
         let stored = self.stored();
-        if let Err(error) = self.overlay.requests.remove(stored, &self.applying.marks, request) {
-            self.failure.get_or_insert(error);
-        }
+        let result = self.overlay.requests.remove(stored, &self.applying.marks, request);
+        self.defer_error(result);
     }
 }

@@ -235,18 +235,12 @@ impl Run<'_> {
         }
         for (&(namespace, key), entry) in &self.overlay.annex {
             let key = self.keys.annex(namespace, key);
-            match entry {
-                Some(entry) => self.batch.put(key, entry.to_bytes()),
-                None => self.batch.delete(key),
-            }
+            self.batch.set(key, entry.as_ref().map(|it| it.to_bytes()));
         }
         self.put_staged();
         for (&namespace, recorded) in &self.policies {
             let key = self.keys.meta(Meta::Policy(namespace));
-            match recorded {
-                Some(recorded) => self.batch.put(key, encode_meta(&**recorded)),
-                None => self.batch.delete(key),
-            }
+            self.batch.set(key, recorded.as_deref().map(encode_meta));
         }
         if let Some(seal) = self.seal.as_deref().filter(|_| self.has_changed_seal) {
             self.batch.put(self.keys.meta(Meta::Seal), encode_meta(seal));
@@ -357,23 +351,13 @@ impl Run<'_> {
     fn put_staged(&mut self) {
         for (&namespace, staging) in &self.overlay.staging {
             let key = self.keys.meta(Meta::Staging(namespace));
-            match staging {
-                Some(staging) => self.batch.put(key, encode_meta(staging)),
-                None => self.batch.delete(key),
-            }
+            self.batch.set(key, staging.as_ref().map(encode_meta));
         }
         for (&namespace, changes) in &self.overlay.staged {
             for (key, diff) in &changes.keys {
-                match diff {
-                    Some(diff) => {
-                        self.batch.put(self.keys.staged(namespace, key), diff.to_bytes());
-                        self.batch.put(self.keys.staged_leaf(namespace, key), Bytes::new());
-                    }
-                    None => {
-                        self.batch.delete(self.keys.staged(namespace, key));
-                        self.batch.delete(self.keys.staged_leaf(namespace, key));
-                    }
-                }
+                let diff = diff.as_ref();
+                self.batch.set(self.keys.staged(namespace, key), diff.map(|it| it.to_bytes()));
+                self.batch.set(self.keys.staged_leaf(namespace, key), diff.map(|_| Bytes::new()));
             }
         }
     }
@@ -395,10 +379,7 @@ impl Run<'_> {
             changes.iter().for_each(|&(leaf, change)| tree.toggle(leaf, change));
             for high in pending_leaves.blocks() {
                 let key = self.keys.tree(TreeKey::Block(namespace, high));
-                match tree.block(high) {
-                    Some(block) => self.batch.put(key, encode_block(&block)),
-                    None => self.batch.delete(key),
-                }
+                self.batch.set(key, tree.block(high).as_ref().map(encode_block));
             }
             let from = self.keys.tree(TreeKey::Changes(namespace, 0)).to_vec();
             let to = self.keys.tree(TreeKey::Changes(namespace, index)).to_vec();

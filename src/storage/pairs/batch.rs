@@ -24,12 +24,17 @@ impl Batch {
         self.pairs.reserve(pairs);
     }
 
+    /// `None` deletes the key.
+    pub(crate) fn set(&mut self, key: &[u8], value: Option<Bytes>) {
+        self.pairs.push((Key::from_slice(key), value));
+    }
+
     pub(crate) fn put(&mut self, key: &[u8], value: Bytes) {
-        self.pairs.push((Key::from_slice(key), Some(value)));
+        self.set(key, Some(value));
     }
 
     pub(crate) fn delete(&mut self, key: &[u8]) {
-        self.pairs.push((Key::from_slice(key), None));
+        self.set(key, None);
     }
 
     pub(crate) fn delete_range(&mut self, range: Range<Vec<u8>>) {
