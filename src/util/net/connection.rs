@@ -16,7 +16,10 @@ use tokio::{
     time::{Instant, Sleep},
 };
 use tokio_rustls::TlsStream;
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio_util::{
+    either::Either,
+    sync::{CancellationToken, WaitForCancellationFutureOwned},
+};
 use tonic::{Extensions, transport::server::Connected};
 
 use crate::{limits::Slot, names::Principal, security::Open};
@@ -131,14 +134,11 @@ pub struct Connection {
     slot: Option<Slot>,
 }
 
-enum Io {
-    Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
-}
+type Io = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 impl Connection {
     pub(crate) fn plain(io: TcpStream, address: SocketAddr) -> Self {
-        Self::new(Io::Plain(io), Caller::new(address, None, false))
+        Self::new(Either::Left(io), Caller::new(address, None, false))
     }
 
     /// `open` is `None` if the peer has no certificate.
@@ -153,7 +153,7 @@ impl Connection {
             let end = Box::pin(open.end.clone().cancelled_owned());
             (open, end)
         });
-        Self { end, ..Self::new(Io::Tls(Box::new(io)), caller) }
+        Self { end, ..Self::new(Either::Right(Box::new(io)), caller) }
     }
 
     fn new(io: Io, caller: Caller) -> Self {
@@ -269,10 +269,7 @@ impl AsyncRead for Connection {
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, text)));
         }
         let filled = buffer.filled().len();
-        let read = match &mut this.io {
-            Io::Plain(io) => Pin::new(io).poll_read(context, buffer),
-            Io::Tls(io) => Pin::new(io).poll_read(context, buffer),
-        };
+        let read = Pin::new(&mut this.io).poll_read(context, buffer);
         let Some(deadline) = &mut this.deadline else { return read };
         if read.is_pending() {
             ready!(deadline.poll_end(context));
@@ -326,29 +323,20 @@ impl AsyncWrite for Connection {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.check_open(context)?;
-        let written = match &mut this.io {
-            Io::Plain(io) => Pin::new(io).poll_write(context, bytes),
-            Io::Tls(io) => Pin::new(io).poll_write(context, bytes),
-        };
+        let written = Pin::new(&mut this.io).poll_write(context, bytes);
         this.after_write(written)
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_cut(context)?;
-        match &mut this.io {
-            Io::Plain(io) => Pin::new(io).poll_flush(context),
-            Io::Tls(io) => Pin::new(io).poll_flush(context),
-        }
+        Pin::new(&mut this.io).poll_flush(context)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_cut(context)?;
-        match &mut this.io {
-            Io::Plain(io) => Pin::new(io).poll_shutdown(context),
-            Io::Tls(io) => Pin::new(io).poll_shutdown(context),
-        }
+        Pin::new(&mut this.io).poll_shutdown(context)
     }
 
     fn poll_write_vectored(
@@ -358,17 +346,11 @@ impl AsyncWrite for Connection {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.check_open(context)?;
-        let written = match &mut this.io {
-            Io::Plain(io) => Pin::new(io).poll_write_vectored(context, buffers),
-            Io::Tls(io) => Pin::new(io).poll_write_vectored(context, buffers),
-        };
+        let written = Pin::new(&mut this.io).poll_write_vectored(context, buffers);
         this.after_write(written)
     }
 
     fn is_write_vectored(&self) -> bool {
-        match &self.io {
-            Io::Plain(io) => io.is_write_vectored(),
-            Io::Tls(io) => io.is_write_vectored(),
-        }
+        self.io.is_write_vectored()
     }
 }
