@@ -1,12 +1,6 @@
 //! The handle to the log.
 
-use std::{
-    fmt, io,
-    path::PathBuf,
-    sync::{Arc, atomic::Ordering},
-    thread::JoinHandle,
-    time::Duration,
-};
+use std::{fmt, io, path::PathBuf, sync::Arc, thread::JoinHandle, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -106,7 +100,7 @@ impl AuditLog {
     /// Counts an event that is missing in the log, although the call that it describes has run.
     pub fn count_lost(&self) {
         self.0.shared.queue.lose();
-        self.counters().lost.fetch_add(1, Ordering::Relaxed);
+        self.counters().lost.inc();
     }
 
     /// The last line on disk. Where an intruder on this node cannot change it, it proves later that
@@ -128,7 +122,7 @@ impl AuditLog {
 
     fn push(&self, entry: Entry) {
         if !self.0.shared.queue.push(entry) {
-            self.counters().lost.fetch_add(1, Ordering::Relaxed);
+            self.counters().lost.inc();
         }
     }
 }

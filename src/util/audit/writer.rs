@@ -3,7 +3,7 @@
 use std::{
     io,
     path::PathBuf,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
 
@@ -81,8 +81,8 @@ impl Writer {
         let written = self.write(events);
         if let Err(error) = &written {
             self.lost += unconfirmed;
-            self.shared.counters.lost.fetch_add(unconfirmed, Ordering::Relaxed);
-            self.shared.counters.failures.fetch_add(1, Ordering::Relaxed);
+            self.shared.counters.lost.inc_by(unconfirmed);
+            self.shared.counters.failures.inc();
             if !self.is_failing {
                 tracing::error!(%error, dir = %self.dir.display(), "cannot write the audit log");
             }
@@ -120,8 +120,8 @@ impl Writer {
         }
         self.lost = 0;
         *self.shared.head.lock() = head;
-        self.shared.counters.lines.fetch_add(head.seq - old.seq, Ordering::Relaxed);
-        self.shared.counters.bytes.fetch_add(lines.len() as u64, Ordering::Relaxed);
+        self.shared.counters.lines.inc_by(head.seq - old.seq);
+        self.shared.counters.bytes.inc_by(lines.len() as u64);
         Ok(old.seq.saturating_add(1))
     }
 
