@@ -11,7 +11,7 @@ use crate::output::{Format, MessageJson, json, label, show_seconds, table, table
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::Write;
-use tombolo_client::{Client, Code, proto as v1};
+use tombolo_client::{Client, Code, Error, proto as v1};
 use tombolo_health::{
     Facts, PlacementFacts, forget_lost_leaders, is_encrypted, is_warning, lacks_leader,
     show::show_offset,
@@ -26,10 +26,9 @@ pub(crate) struct Status {
     regions: Vec<v1::Region>,
     links: Vec<v1::Link>,
     unreachable: Vec<String>,
-    /// Missing if the server's release has none, or the call has failed.
-    overview: Option<v1::GetOverviewResponse>,
-    /// That failure. It is a problem of its own, so that the rest of the status is still shown.
-    overview_error: Option<String>,
+    /// Missing if the server's release has none. A failure is listed as a problem, so that the rest of the
+    /// status is still shown.
+    overview: Option<Result<v1::GetOverviewResponse, Error>>,
     pub(crate) placement: Option<v1::GetPlacementResponse>,
 }
 
@@ -69,10 +68,6 @@ impl Status {
         unreachable.sort();
         unreachable.dedup();
         let (mut regions, links) = (regions.regions, links.links);
-        let error = overview.as_ref().err().filter(|it| it.code() != Code::Unimplemented);
-        let overview_error =
-            error.map(|it| format!("the state of the namespaces is unknown: {it}"));
-        let overview = overview.ok();
         // Unlike the links, the overview knows whether a region answers.
         for seen in overview.iter().flat_map(|it| &it.regions).filter_map(|it| it.region.as_ref()) {
             regions
@@ -80,22 +75,20 @@ impl Status {
                 .filter(|it| it.name == seen.name)
                 .for_each(|it| it.state = seen.state);
         }
-        Ok(Self {
-            cluster,
-            nodes,
-            shards,
-            regions,
-            links,
-            unreachable,
-            overview,
-            overview_error,
-            placement,
-        })
+        let overview = match overview {
+            Err(error) if error.code() == Code::Unimplemented => None,
+            reply => Some(reply),
+        };
+        Ok(Self { cluster, nodes, shards, regions, links, unreachable, overview, placement })
+    }
+
+    fn overview(&self) -> Option<&v1::GetOverviewResponse> {
+        self.overview.as_ref()?.as_ref().ok()
     }
 
     /// The server's list, which the console shows too. Without it, what the other replies reveal.
     fn all_problems(&self) -> Vec<v1::Problem> {
-        if let Some(overview) = &self.overview {
+        if let Some(overview) = self.overview() {
             return overview.problems.clone();
         }
         let Self { cluster, nodes, shards, regions, links, .. } = self;
@@ -107,16 +100,19 @@ impl Status {
 
     fn problems(&self) -> Vec<String> {
         let problems = self.all_problems().into_iter().filter(|it| self.makes_unhealthy(it));
-        problems.map(|it| it.text).chain(self.overview_error.clone()).collect()
+        let error = self.overview.as_ref().and_then(|it| it.as_ref().err());
+        let error = error.map(|it| format!("the state of the namespaces is unknown: {it}"));
+        problems.map(|it| it.text).chain(error).collect()
     }
 
-    /// What only another region reports about its nodes or links does not, so that regions are checked separately.
+    /// Whether a problem counts against this region. Warnings do not. Nor do problems that another region
+    /// reports about its own nodes or links: `ctl status` in that region counts them.
     fn makes_unhealthy(&self, problem: &v1::Problem) -> bool {
         let (own, subject) = (&self.cluster.region, problem.subject.clone().unwrap_or_default());
         let is_shared =
             !subject.namespace.is_empty() || tombolo_health::Code::SplitStalled.is_of(problem);
         let is_own =
-            self.overview.is_none() || [&problem.reporter_region, &subject.region].contains(&own);
+            self.overview().is_none() || [&problem.reporter_region, &subject.region].contains(&own);
         !is_warning(problem) && (is_own || is_shared)
     }
 
@@ -154,7 +150,7 @@ impl Status {
             "cluster {cluster_id}, region {region}, {shard_count} shards, version {version}: {summary}"
         );
         writeln!(out, "{}", printable(&title))?;
-        if let Some(split) = self.overview.as_ref().and_then(show_split) {
+        if let Some(split) = self.overview().and_then(show_split) {
             writeln!(out, "splitting: {}; see `tombolo ctl shards list`", printable(&split))?;
         }
         writeln!(out, "{}\n", printable(&summarize(&self.regions)))?;
@@ -389,7 +385,6 @@ mod tests {
             regions: vec![v1::Region { backups, ..Default::default() }],
             links: vec![v1::Link { last_error: text(), ..Default::default() }],
             overview: None,
-            overview_error: None,
             placement: None,
             unreachable: vec![text()],
         };
@@ -424,7 +419,7 @@ mod tests {
             problem("soon", v1::Severity::Warning),
             problem("elsewhere", v1::Severity::Error),
         ];
-        status.overview = Some(v1::GetOverviewResponse { problems, ..Default::default() });
+        status.overview = Some(Ok(v1::GetOverviewResponse { problems, ..Default::default() }));
         assert_eq!(status.problems(), ["paused"]);
         assert_eq!(status.warnings(), ["soon", "elsewhere"]);
     }
