@@ -1,12 +1,6 @@
 //! A zip file in memory that stays below a size.
 
-use std::{
-    io::{self, Cursor, Seek, SeekFrom, Write},
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-};
+use std::io::{self, Cursor, Write};
 
 use zip::{CompressionMethod, ZipWriter, write::SimpleFileOptions};
 
@@ -18,8 +12,7 @@ const NOTES_BYTES_MAX: usize = 256 << 10;
 
 /// The files of a bundle, and notes on what it lacks.
 pub(super) struct Bundle {
-    zip: ZipWriter<Measured>,
-    written: Arc<AtomicUsize>,
+    zip: ZipWriter<Cursor<Vec<u8>>>,
     /// What is not written yet: the index, the notes, and perhaps all of the last file.
     index_bytes: usize,
     last_file_bytes: usize,
@@ -29,10 +22,9 @@ pub(super) struct Bundle {
 
 impl Bundle {
     pub(super) fn new(bytes_max: usize) -> Self {
-        let written = Arc::default();
-        let zip = ZipWriter::new(Measured(Cursor::default(), Arc::clone(&written)));
+        let zip = ZipWriter::new(Cursor::default());
         let index_bytes = stored_bytes(NOTES, NOTES_BYTES_MAX);
-        Self { zip, written, index_bytes, last_file_bytes: 0, bytes_max, notes: Vec::new() }
+        Self { zip, index_bytes, last_file_bytes: 0, bytes_max, notes: Vec::new() }
     }
 
     /// Records that something is missing.
@@ -43,7 +35,8 @@ impl Bundle {
     /// Adds a file if there is room for it, and otherwise a note.
     pub(super) fn add(&mut self, name: &str, content: &[u8]) -> io::Result<()> {
         let bytes = stored_bytes(name, content.len());
-        let used = self.written.load(Ordering::Relaxed) + self.index_bytes + self.last_file_bytes;
+        let written = self.zip.get_ref().map_or(0, |buffer| buffer.get_ref().len());
+        let used = written + self.index_bytes + self.last_file_bytes;
         if self.bytes_max < used + bytes {
             self.note(format!("{name}: left out, because the bundle is full"));
             return Ok(());
@@ -60,7 +53,7 @@ impl Bundle {
         text.extend(self.notes.iter().map(|note| format!("{note}\n")));
         text.truncate(text.floor_char_boundary(NOTES_BYTES_MAX));
         self.write(NOTES, text.as_bytes())?;
-        Ok((self.zip.finish()?.0.into_inner(), self.notes))
+        Ok((self.zip.finish()?.into_inner(), self.notes))
     }
 
     fn write(&mut self, name: &str, content: &[u8]) -> io::Result<()> {
@@ -73,27 +66,6 @@ impl Bundle {
 /// The most that a file adds. Compression slightly enlarges random bytes.
 const fn stored_bytes(name: &str, length: usize) -> usize {
     HEADER_BYTES + name.len() + length + length / 100
-}
-
-/// A buffer that reports its length.
-struct Measured(Cursor<Vec<u8>>, Arc<AtomicUsize>);
-
-impl Write for Measured {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let count = self.0.write(bytes)?;
-        self.1.store(self.0.get_ref().len(), Ordering::Relaxed);
-        Ok(count)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-impl Seek for Measured {
-    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
-        self.0.seek(position)
-    }
 }
 
 #[cfg(test)]
