@@ -395,15 +395,13 @@ fn import_request(shard: ShardId) -> v1::ImportShardRequest {
 fn print(backups: &[(String, Summary)], format: Format, io: &mut Io) -> Result<(), Failure> {
     match format {
         Format::Json | Format::Jsonl => {
-            let rows: Vec<_> = backups.iter().map(row).collect();
-            json_list(&mut io.out, format, "backups", &rows)?;
+            json_list(&mut io.out, format, "backups", backups.iter().map(row))?;
         }
         Format::Table | Format::Raw => {
             let row = |(name, summary): &(String, Summary)| {
                 let Summary { region, complete_time, records, bytes, .. } = summary.clone();
                 let size = DecimalBytes(bytes).to_string();
                 [name.clone(), region, complete_time, records.to_string(), size]
-                    .map(|cell| printable(&cell).into_owned())
             };
             let header = ["NAME", "REGION", "COMPLETE", "RECORDS", "SIZE"];
             table(&mut io.out, header, backups.iter().map(row))?;

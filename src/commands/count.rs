@@ -3,10 +3,9 @@
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::output::{Format, json};
+use crate::output::{Format, json, object};
 use crate::read_level::{AtLevel as _, ReadLevel, parse_consistency};
 use crate::session_file::SessionOptions;
-use serde::Serialize;
 use std::io::Write;
 use std::ops::Bound;
 
@@ -38,11 +37,6 @@ pub struct Count {
     pub connection: Connection,
 }
 
-#[derive(Serialize)]
-struct CountJson {
-    count: String,
-}
-
 pub(crate) async fn count(args: &Count, io: &mut Io) -> Result<Exit, Failure> {
     let encoding = args.connection.key_encoding;
     let parse = |text: &Option<String>| text.as_deref().map(|it| encoding.parse(it)).transpose();
@@ -59,7 +53,7 @@ pub(crate) async fn count(args: &Count, io: &mut Io) -> Result<Exit, Failure> {
     session.save()?;
     match args.connection.output {
         Some(format @ (Format::Json | Format::Jsonl)) => {
-            json(&mut io.out, format, &CountJson { count })?;
+            json(&mut io.out, format, &object("count", count))?;
         }
         // Also in a pipe, so that `n=$(tombolo count)` works.
         Some(Format::Table | Format::Raw) | None => writeln!(io.out, "{count}")?,

@@ -512,7 +512,7 @@ fn print_namespaces(
                 size: size.as_ref().map(MessageJson::new),
                 ..namespace.into()
             });
-            json_list(out, format, "namespaces", &rows.collect::<Vec<_>>())
+            json_list(out, format, "namespaces", rows)
         }
         Format::Raw => namespaces.iter().try_for_each(|(it, _)| writeln!(out, "{}", it.name)),
         Format::Table => {
@@ -556,57 +556,47 @@ fn print_tombstones(
     format: Format,
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
-    match format {
-        Format::Json | Format::Jsonl => {
-            let rows: Vec<_> = tombstones.iter().map(MessageJson::new).collect();
-            json_list(out, format, "tombstones", &rows)
-        }
-        Format::Table | Format::Raw => {
-            let row = |it: &v1::Tombstones| {
-                let numbers = [it.shard.to_string(), it.node_id.to_string(), it.count.to_string()];
-                let [shard, node, count] = numbers;
-                [it.namespace.clone(), shard, node, count, it.waits_for_regions.join(",")]
-            };
-            let header = ["NAMESPACE", "SHARD", "NODE", "TOMBSTONES", "WAITING FOR"];
-            table(out, header, tombstones.iter().map(row))
-        }
+    if format.is_json() {
+        return json_list(out, format, "tombstones", tombstones.iter().map(MessageJson::new));
     }
+    let row = |it: &v1::Tombstones| {
+        let numbers = [it.shard.to_string(), it.node_id.to_string(), it.count.to_string()];
+        let [shard, node, count] = numbers;
+        [it.namespace.clone(), shard, node, count, it.waits_for_regions.join(",")]
+    };
+    let header = ["NAMESPACE", "SHARD", "NODE", "TOMBSTONES", "WAITING FOR"];
+    table(out, header, tombstones.iter().map(row))
 }
 
 fn print_links(links: &[v1::Link], format: Format, out: &mut dyn Write) -> std::io::Result<()> {
-    match format {
-        Format::Json | Format::Jsonl => {
-            let rows: Vec<_> = links.iter().map(LinkJson::from).collect();
-            json_list(out, format, "links", &rows)
-        }
-        Format::Table | Format::Raw => {
-            let row = |it: &v1::Link| {
-                [
-                    it.peer_region.clone(),
-                    it.namespace.clone(),
-                    it.shard.to_string(),
-                    it.node_id.to_string(),
-                    label(it.phase().as_str_name(), "LINK_PHASE_"),
-                    it.lag_events.to_string(),
-                    show_seconds(it.lag_seconds),
-                    it.unacknowledged_events.to_string(),
-                    show_progress(it),
-                    it.last_error.clone(),
-                ]
-            };
-            let header = [
-                "PEER",
-                "NAMESPACE",
-                "SHARD",
-                "NODE",
-                "PHASE",
-                "BEHIND",
-                "LAG",
-                "UNACKED",
-                "REPAIR",
-                "ERROR",
-            ];
-            table(out, header, links.iter().map(row))
-        }
+    if format.is_json() {
+        return json_list(out, format, "links", links.iter().map(LinkJson::from));
     }
+    let row = |it: &v1::Link| {
+        [
+            it.peer_region.clone(),
+            it.namespace.clone(),
+            it.shard.to_string(),
+            it.node_id.to_string(),
+            label(it.phase().as_str_name(), "LINK_PHASE_"),
+            it.lag_events.to_string(),
+            show_seconds(it.lag_seconds),
+            it.unacknowledged_events.to_string(),
+            show_progress(it),
+            it.last_error.clone(),
+        ]
+    };
+    let header = [
+        "PEER",
+        "NAMESPACE",
+        "SHARD",
+        "NODE",
+        "PHASE",
+        "BEHIND",
+        "LAG",
+        "UNACKED",
+        "REPAIR",
+        "ERROR",
+    ];
+    table(out, header, links.iter().map(row))
 }

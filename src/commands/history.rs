@@ -52,11 +52,11 @@ pub(crate) async fn history(args: &History, io: &mut Io) -> Result<Exit, Failure
     let limit = if args.limit == 0 { usize::MAX } else { args.limit };
     let history = keys.history(key).limit(limit).value_bytes_max(args.max_value_size).await?;
     let since = history.complete_since.and_then(|time| time.try_into().ok()).map(show_instant);
-    let writes = || history.writes.iter().map(WriteJson::new).collect::<Vec<_>>();
+    let writes = history.writes.iter().map(WriteJson::new);
     match format {
         Format::Json => {
             let whole = HistoryJson {
-                writes: writes(),
+                writes: writes.collect(),
                 complete: history.complete,
                 complete_since: since.clone(),
                 rule: history.rule().as_str_name(),
@@ -64,7 +64,7 @@ pub(crate) async fn history(args: &History, io: &mut Io) -> Result<Exit, Failure
             };
             json(&mut io.out, format, &whole)?;
         }
-        Format::Jsonl => json_list(&mut io.out, format, "writes", &writes())?,
+        Format::Jsonl => json_list(&mut io.out, format, "writes", writes)?,
         Format::Table | Format::Raw => {
             let header = ["TIME", "REGION", "DOT", "WRITE", "ELEMENT", "VALUE", "STATE"];
             table_with_optional(&mut io.out, header, history.writes.iter().map(row), &["ELEMENT"])?;

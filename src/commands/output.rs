@@ -21,6 +21,7 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
 use comfy_table::{Table, presets};
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::time::{Duration, SystemTime};
 use tombolo_client::{Dot, HybridTime, Revision, Value, Version, proto as v1};
@@ -46,6 +47,12 @@ pub enum Format {
     Jsonl,
     /// Raw bytes; get prints only the value
     Raw,
+}
+
+impl Format {
+    pub(crate) const fn is_json(self) -> bool {
+        matches!(self, Self::Json | Self::Jsonl)
+    }
 }
 
 /// The encoding of keys on the command line and in output.
@@ -400,14 +407,19 @@ pub(crate) fn json_list(
     out: &mut dyn Write,
     format: Format,
     name: &str,
-    items: &[impl Serialize],
+    items: impl IntoIterator<Item: Serialize>,
 ) -> std::io::Result<()> {
     match format {
-        Format::Json => json(out, format, &std::collections::BTreeMap::from([(name, items)])),
+        Format::Json => json(out, format, &object(name, Vec::from_iter(items))),
         Format::Jsonl | Format::Table | Format::Raw => {
-            items.iter().try_for_each(|item| json(out, format, item))
+            items.into_iter().try_for_each(|item| json(out, format, &item))
         }
     }
+}
+
+/// A JSON object with one member.
+pub(crate) fn object<T>(name: &str, value: T) -> BTreeMap<&str, T> {
+    BTreeMap::from([(name, value)])
 }
 
 /// Reports on standard error the nodes or shards that are missing from the output.

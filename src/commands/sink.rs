@@ -358,8 +358,7 @@ async fn status(args: &SinkStatus, io: &mut Io) -> Result<Exit, Failure> {
     }
     match args.connection.format(io) {
         format @ (Format::Json | Format::Jsonl) => {
-            let sinks: Vec<_> = sinks.iter().map(status_json).collect();
-            json_list(&mut io.out, format, "sinks", &sinks)?;
+            json_list(&mut io.out, format, "sinks", sinks.iter().map(status_json))?;
         }
         Format::Table | Format::Raw => {
             let header = [

@@ -3,9 +3,8 @@
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::output::{DotJson, Format, json, table};
+use crate::output::{DotJson, Format, json, object, table};
 use crate::session_file::SessionOptions;
-use serde::Serialize;
 use std::io::Write;
 use tombolo_client::{Dot, Error, TouchOutcome};
 
@@ -36,11 +35,6 @@ pub struct Touch {
     pub connection: Connection,
 }
 
-#[derive(Serialize)]
-struct TouchJson {
-    dot: DotJson,
-}
-
 pub(crate) async fn touch(args: &Touch, io: &mut Io) -> Result<Exit, Failure> {
     let encoding = args.connection.key_encoding;
     let key = encoding.parse(&args.key)?;
@@ -63,7 +57,9 @@ pub(crate) async fn touch(args: &Touch, io: &mut Io) -> Result<Exit, Failure> {
 
 fn print(dot: Dot, format: Format, io: &mut Io) -> Result<Exit, Failure> {
     match format {
-        Format::Json | Format::Jsonl => json(&mut io.out, format, &TouchJson { dot: dot.into() })?,
+        Format::Json | Format::Jsonl => {
+            json(&mut io.out, format, &object("dot", DotJson::from(dot)))?
+        }
         Format::Table => table(&mut io.out, ["DOT"], [[dot.to_string()]])?,
         Format::Raw => writeln!(io.out, "{dot}")?,
     }

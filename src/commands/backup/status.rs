@@ -131,9 +131,8 @@ pub(super) fn print(
     format: Format,
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
-    if let Format::Json | Format::Jsonl = format {
-        let rows: Vec<_> = regions.iter().map(RegionBackupsJson::from).collect();
-        return json_list(out, format, "regions", &rows);
+    if format.is_json() {
+        return json_list(out, format, "regions", regions.iter().map(RegionBackupsJson::from));
     }
     let row = |region: &v1::Region| {
         let v1::RegionBackups { complete, verified, failed } =
@@ -145,7 +144,6 @@ pub(super) fn print(
         let failure = failed.map(|it| format!("{}: {}", show_age(it.fail_time), it.problem));
         let (region, failure) = (region.name.clone(), failure.unwrap_or_default());
         [region, age, last.records.to_string(), size, last.place, verified, failure]
-            .map(|cell| printable(&cell).into_owned())
     };
     let header = ["REGION", "LAST BACKUP", "RECORDS", "SIZE", "PLACE", "VERIFIED", "FAILED"];
     table(out, header, regions.iter().map(row))

@@ -101,8 +101,7 @@ pub(super) async fn show(args: &ShowCert, io: &mut Io) -> Result<(), Failure> {
     match format {
         Format::Json | Format::Jsonl => {
             let row = |(file, it): &(PathBuf, Certificate)| CertificateJson::new(file, it);
-            let rows: Vec<_> = certificates.iter().map(row).collect();
-            json_list(&mut io.out, format, "certificates", &rows)?;
+            json_list(&mut io.out, format, "certificates", certificates.iter().map(row))?;
         }
         Format::Raw => {
             certificates.iter().try_for_each(|(_, it)| write!(io.out, "{}", it.pem))?;

@@ -419,7 +419,7 @@ fn print_users(users: &[v1::User], format: Format, out: &mut dyn Write) -> Resul
     match format {
         Format::Json | Format::Jsonl => {
             let rows = users.iter().map(|it| MessageJson::new(it).only("name roles disabled"));
-            json_list(out, format, "users", &rows.collect::<Vec<_>>())?;
+            json_list(out, format, "users", rows)?;
         }
         Format::Raw => users.iter().try_for_each(|user| writeln!(out, "{}", user.name))?,
         Format::Table => {
@@ -447,7 +447,7 @@ fn print_roles(roles: &[v1::Role], connection: &Connection, io: &mut Io) -> Resu
             let row =
                 |it: &'_ v1::Role| it.grants.iter().map(|grant| show_grant(grant, keys)).collect();
             let rows = roles.iter().map(|it| RoleJson { name: &it.name, grants: row(it) });
-            json_list(out, format, "roles", &rows.collect::<Vec<_>>())?;
+            json_list(out, format, "roles", rows)?;
         }
         Format::Raw => roles.iter().try_for_each(|role| writeln!(out, "{}", role.name))?,
         Format::Table => {
@@ -497,8 +497,8 @@ fn print_tokens(
     let out = &mut io.out;
     match format {
         Format::Json | Format::Jsonl => {
-            let rows: Vec<_> = tokens.iter().map(|it| TokenJson::new(it, None, keys)).collect();
-            json_list(out, format, "tokens", &rows)?;
+            let rows = tokens.iter().map(|it| TokenJson::new(it, None, keys));
+            json_list(out, format, "tokens", rows)?;
         }
         Format::Raw => tokens.iter().try_for_each(|token| writeln!(out, "{}", token.id))?,
         Format::Table => {

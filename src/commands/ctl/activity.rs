@@ -11,7 +11,7 @@ use tombolo_text::printable;
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::output::{Format, KeyJson, MessageJson, json, json_list};
+use crate::output::{KeyJson, MessageJson, json, json_list};
 use crate::since::parse_since;
 
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -114,7 +114,7 @@ pub(crate) async fn activity(command: &ActivityCommand, io: &mut Io) -> Result<E
 async fn print(command: &ActivityCommand, io: &mut Io) -> Result<Vec<v1::MissingNode>, Failure> {
     let connection = command.connection();
     let (admin, format) = (connection.connect(io, None).await?.0.admin(), connection.format(io));
-    let is_json = matches!(format, Format::Json | Format::Jsonl);
+    let is_json = format.is_json();
     match command {
         ActivityCommand::Top { history, .. } => {
             let request = v1::GetLoadRequest { include_history: *history, ..Default::default() };
@@ -137,7 +137,7 @@ async fn print(command: &ActivityCommand, io: &mut Io) -> Result<Vec<v1::Missing
                 samples: it.samples,
             });
             match is_json {
-                true => json_list(&mut io.out, format, "keys", &Vec::from_iter(rows))?,
+                true => json_list(&mut io.out, format, "keys", rows)?,
                 false => show::hot_keys(&reply, connection.key_encoding, &mut io.out)?,
             }
             Ok(reply.missing_nodes)
@@ -146,7 +146,7 @@ async fn print(command: &ActivityCommand, io: &mut Io) -> Result<Vec<v1::Missing
             let reply = admin.list_slow_requests(only.as_deref(), *limit).await?;
             let rows = reply.requests.iter().map(MessageJson::new);
             match is_json {
-                true => json_list(&mut io.out, format, "requests", &Vec::from_iter(rows))?,
+                true => json_list(&mut io.out, format, "requests", rows)?,
                 false => show::slow_requests(&reply.requests, &mut io.out)?,
             }
             if reply.threshold_seconds == 0.0 {
@@ -168,7 +168,7 @@ async fn print(command: &ActivityCommand, io: &mut Io) -> Result<Vec<v1::Missing
             let reply = admin.list_events(request).await?;
             let rows = reply.events.iter().map(MessageJson::new);
             match is_json {
-                true => json_list(&mut io.out, format, "events", &Vec::from_iter(rows))?,
+                true => json_list(&mut io.out, format, "events", rows)?,
                 false => show::events(&reply.events, &mut io.out)?,
             }
             if reply.more {

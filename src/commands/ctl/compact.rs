@@ -86,19 +86,13 @@ impl<'a> From<&'a v1::NodeCompaction> for NodeJson<'a> {
 }
 
 fn print(nodes: &[v1::NodeCompaction], format: Format, out: &mut dyn Write) -> std::io::Result<()> {
-    match format {
-        Format::Json | Format::Jsonl => {
-            let rows: Vec<_> = nodes.iter().map(NodeJson::from).collect();
-            json_list(out, format, "nodes", &rows)
-        }
-        Format::Table | Format::Raw => {
-            let row = |node: &v1::NodeCompaction| {
-                let [before, after, freed, free] =
-                    sizes(node)?.map(|it| DecimalBytes(it).to_string());
-                Some([node.node_id.to_string(), before, after, freed, free])
-            };
-            let header = ["NODE", "BEFORE", "AFTER", "FREED", "DISK FREE"];
-            table(out, header, nodes.iter().filter_map(row))
-        }
+    if format.is_json() {
+        return json_list(out, format, "nodes", nodes.iter().map(NodeJson::from));
     }
+    let row = |node: &v1::NodeCompaction| {
+        let [before, after, freed, free] = sizes(node)?.map(|it| DecimalBytes(it).to_string());
+        Some([node.node_id.to_string(), before, after, freed, free])
+    };
+    let header = ["NODE", "BEFORE", "AFTER", "FREED", "DISK FREE"];
+    table(out, header, nodes.iter().filter_map(row))
 }

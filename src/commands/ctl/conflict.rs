@@ -328,8 +328,8 @@ fn print_conflicts(
 ) -> std::io::Result<()> {
     match format {
         Format::Json | Format::Jsonl => {
-            let rows: Vec<_> = conflicts.iter().map(|it| ConflictJson::new(it, keys)).collect();
-            json_list(out, format, "conflicts", &rows)
+            let rows = conflicts.iter().map(|it| ConflictJson::new(it, keys));
+            json_list(out, format, "conflicts", rows)
         }
         Format::Raw => conflicts.iter().try_for_each(|it| writeln!(out, "{}", it.id)),
         Format::Table => {
@@ -522,7 +522,7 @@ fn print_open(
                 settle_time: it.settle_time.map(|time| show_timestamp(Some(time))),
                 merge_error: it.merge_error.as_ref().map(MessageJson::coarse),
             };
-            json_list(out, format, "conflicts", &conflicts.iter().map(row).collect::<Vec<_>>())
+            json_list(out, format, "conflicts", conflicts.iter().map(row))
         }
         Format::Raw => conflicts.iter().try_for_each(|it| writeln!(out, "{}", keys.show(&it.key))),
         Format::Table => {
@@ -568,47 +568,34 @@ fn print_stats(
 ) -> std::io::Result<()> {
     let reviewed =
         |it: &v1::ConflictStats| (it.reviewed_count > 0).then(|| it.reviewed_count.to_string());
-    match format {
-        Format::Json | Format::Jsonl => {
-            let row = |it: &v1::ConflictStats| StatsJson {
-                namespace: it.namespace.clone(),
-                winner_region: it.winner_region.clone(),
-                loser_region: it.loser_region.clone(),
-                cause: it.cause().as_str_name(),
-                count: it.count.to_string(),
-                bytes: it.bytes.to_string(),
-                oldest_time: show_timestamp(it.oldest_time),
-                newest_time: show_timestamp(it.newest_time),
-                reviewed_count: reviewed(it),
-            };
-            json_list(out, format, "stats", &stats.iter().map(row).collect::<Vec<_>>())
-        }
-        Format::Table | Format::Raw => {
-            let row = |it: &v1::ConflictStats| {
-                [
-                    it.namespace.clone(),
-                    it.winner_region.clone(),
-                    it.loser_region.clone(),
-                    label(it.cause().as_str_name(), "CONFLICT_CAUSE_"),
-                    it.count.to_string(),
-                    it.bytes.to_string(),
-                    show_timestamp(it.oldest_time),
-                    show_timestamp(it.newest_time),
-                    reviewed(it).unwrap_or_default(),
-                ]
-            };
-            let header = [
-                "NAMESPACE",
-                "WON",
-                "LOST",
-                "CAUSE",
-                "COUNT",
-                "BYTES",
-                "OLDEST",
-                "NEWEST",
-                "REVIEWED",
-            ];
-            table_with_optional(out, header, stats.iter().map(row), &["REVIEWED"])
-        }
+    if format.is_json() {
+        let row = |it: &v1::ConflictStats| StatsJson {
+            namespace: it.namespace.clone(),
+            winner_region: it.winner_region.clone(),
+            loser_region: it.loser_region.clone(),
+            cause: it.cause().as_str_name(),
+            count: it.count.to_string(),
+            bytes: it.bytes.to_string(),
+            oldest_time: show_timestamp(it.oldest_time),
+            newest_time: show_timestamp(it.newest_time),
+            reviewed_count: reviewed(it),
+        };
+        return json_list(out, format, "stats", stats.iter().map(row));
     }
+    let row = |it: &v1::ConflictStats| {
+        [
+            it.namespace.clone(),
+            it.winner_region.clone(),
+            it.loser_region.clone(),
+            label(it.cause().as_str_name(), "CONFLICT_CAUSE_"),
+            it.count.to_string(),
+            it.bytes.to_string(),
+            show_timestamp(it.oldest_time),
+            show_timestamp(it.newest_time),
+            reviewed(it).unwrap_or_default(),
+        ]
+    };
+    let header =
+        ["NAMESPACE", "WON", "LOST", "CAUSE", "COUNT", "BYTES", "OLDEST", "NEWEST", "REVIEWED"];
+    table_with_optional(out, header, stats.iter().map(row), &["REVIEWED"])
 }

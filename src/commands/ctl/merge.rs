@@ -218,8 +218,7 @@ fn print(
 ) -> std::io::Result<()> {
     match format {
         Format::Json | Format::Jsonl => {
-            let rows: Vec<_> = tried.iter().map(|it| it.json(keys)).collect();
-            json_list(out, format, "conflicts", &rows)
+            json_list(out, format, "conflicts", tried.iter().map(|it| it.json(keys)))
         }
         Format::Table => {
             let rows = tried.iter().flat_map(|it| it.rows(keys));

@@ -284,30 +284,27 @@ fn print_nodes<'a>(
         }
     };
     let rows: Vec<_> = nodes.iter().map(json).collect();
-    match format {
-        Format::Json | Format::Jsonl => json_list(out, format, "nodes", &rows),
-        Format::Table | Format::Raw => {
-            let row = |it: &NodeJson<'_>| {
-                let state = label(it.state, "NODE_STATE_");
-                let state = if it.leaving { format!("{state}, leaving") } else { state };
-                [
-                    it.node_id.clone(),
-                    it.client_address.to_owned(),
-                    it.raft_address.to_owned(),
-                    if it.drained { format!("{state}, drained") } else { state },
-                    it.shards_led.to_string(),
-                    it.shards_voting.to_string(),
-                    it.shards_learning.to_string(),
-                    it.replicas.to_string(),
-                    it.zone.to_owned(),
-                ]
-            };
-            let header = [
-                "NODE", "CLIENTS", "NODES", "STATE", "LEADS", "VOTES", "LEARNS", "REPLICAS", "ZONE",
-            ];
-            table_with_optional(out, header, rows.iter().map(row), &["ZONE"])
-        }
+    if format.is_json() {
+        return json_list(out, format, "nodes", &rows);
     }
+    let row = |it: &NodeJson<'_>| {
+        let state = label(it.state, "NODE_STATE_");
+        let state = if it.leaving { format!("{state}, leaving") } else { state };
+        [
+            it.node_id.clone(),
+            it.client_address.to_owned(),
+            it.raft_address.to_owned(),
+            if it.drained { format!("{state}, drained") } else { state },
+            it.shards_led.to_string(),
+            it.shards_voting.to_string(),
+            it.shards_learning.to_string(),
+            it.replicas.to_string(),
+            it.zone.to_owned(),
+        ]
+    };
+    let header =
+        ["NODE", "CLIENTS", "NODES", "STATE", "LEADS", "VOTES", "LEARNS", "REPLICAS", "ZONE"];
+    table_with_optional(out, header, rows.iter().map(row), &["ZONE"])
 }
 
 #[cfg(test)]

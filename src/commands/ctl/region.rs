@@ -13,8 +13,8 @@ use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{
-    Format, KeyEncoding, MessageJson, json, json_list, show_seconds, table, table_with_optional,
-    warn_unreachable,
+    Format, KeyEncoding, MessageJson, json, json_list, object, show_seconds, table,
+    table_with_optional, warn_unreachable,
 };
 
 #[derive(Clone, Debug, Subcommand)]
@@ -191,7 +191,7 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
             let labels = admin.label_region(request).await?;
             match connection.format(io) {
                 format @ (Format::Json | Format::Jsonl) => {
-                    json(&mut io.out, format, &BTreeMap::from([("labels", labels)]))?;
+                    json(&mut io.out, format, &object("labels", labels))?;
                 }
                 Format::Table | Format::Raw => {
                     writeln!(io.out, "{}", printable(&show_labels(labels)))?;
@@ -380,8 +380,7 @@ pub(crate) fn print_regions(
 ) -> std::io::Result<()> {
     match format {
         Format::Json | Format::Jsonl => {
-            let rows: Vec<_> = regions.iter().map(RegionJson::from).collect();
-            json_list(out, format, "regions", &rows)
+            json_list(out, format, "regions", regions.iter().map(RegionJson::from))
         }
         Format::Raw => regions.iter().try_for_each(|it| writeln!(out, "{}", it.name)),
         Format::Table => {

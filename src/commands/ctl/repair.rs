@@ -177,9 +177,8 @@ pub(crate) async fn at_risk(args: &AtRisk, io: &mut Io) -> Result<Exit, Failure>
     let (format, keys) = (args.connection.format(io), args.connection.key_encoding);
     match format {
         Format::Json | Format::Jsonl => {
-            let rows: Vec<_> =
-                reply.shards.iter().map(|it| at_risk_json(it, args.list, keys)).collect();
-            json_list(&mut io.out, format, "shards", &rows)?;
+            let rows = reply.shards.iter().map(|it| at_risk_json(it, args.list, keys));
+            json_list(&mut io.out, format, "shards", rows)?;
         }
         Format::Table | Format::Raw => {
             let row = |it: &v1::AtRisk| {

@@ -46,8 +46,7 @@ pub(crate) async fn tasks(args: &Tasks, io: &mut Io) -> Result<Exit, Failure> {
     }
     match args.connection.format(io) {
         format @ (Format::Json | Format::Jsonl) => {
-            let rows = Vec::from_iter(tasks.iter().map(MessageJson::new));
-            json_list(&mut io.out, format, "tasks", &rows)?;
+            json_list(&mut io.out, format, "tasks", tasks.iter().map(MessageJson::new))?;
         }
         Format::Table | Format::Raw => {
             let header = ["NODE", "TASK", "STATE", "LAST PASS", "LAST ERROR"];

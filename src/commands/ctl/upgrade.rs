@@ -139,7 +139,7 @@ impl Upgrade {
         is_after_finish: bool,
         out: &mut dyn Write,
     ) -> std::io::Result<()> {
-        if matches!(format, Format::Json | Format::Jsonl) {
+        if format.is_json() {
             return json(out, format, self);
         }
         let row = |node: &NodeJson| match node.version.as_str() {

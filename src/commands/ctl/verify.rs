@@ -277,28 +277,26 @@ fn compare(a: &v1::ShardSummary, b: &v1::ShardSummary) -> Row {
 }
 
 fn print(rows: &[Row], format: Format, out: &mut dyn Write) -> std::io::Result<()> {
-    match format {
-        Format::Json | Format::Jsonl => json_list(out, format, "shards", rows),
-        Format::Table | Format::Raw => {
-            let row = |it: &Row| {
-                let verdict = match it.verdict {
-                    Verdict::Equal => "equal",
-                    Verdict::Different => "DIFFERENT",
-                    Verdict::Moving => "moving",
-                };
-                let (root_a, root_b) = (it.one_root.clone(), it.other_root.clone());
-                [
-                    it.shard.to_string(),
-                    verdict.to_owned(),
-                    root_a,
-                    root_b,
-                    it.in_flight_keys.clone().unwrap_or_default(),
-                ]
-            };
-            let header = ["SHARD", "VERDICT", "ROOT A", "ROOT B", "KEYS IN FLIGHT"];
-            table_with_optional(out, header, rows.iter().map(row), &["KEYS IN FLIGHT"])
-        }
+    if format.is_json() {
+        return json_list(out, format, "shards", rows);
     }
+    let row = |it: &Row| {
+        let verdict = match it.verdict {
+            Verdict::Equal => "equal",
+            Verdict::Different => "DIFFERENT",
+            Verdict::Moving => "moving",
+        };
+        let (root_a, root_b) = (it.one_root.clone(), it.other_root.clone());
+        [
+            it.shard.to_string(),
+            verdict.to_owned(),
+            root_a,
+            root_b,
+            it.in_flight_keys.clone().unwrap_or_default(),
+        ]
+    };
+    let header = ["SHARD", "VERDICT", "ROOT A", "ROOT B", "KEYS IN FLIGHT"];
+    table_with_optional(out, header, rows.iter().map(row), &["KEYS IN FLIGHT"])
 }
 
 #[cfg(test)]

@@ -131,8 +131,8 @@ pub(crate) fn print_table(nodes: &[NodeKeys], out: &mut dyn Write) -> io::Result
 }
 
 pub(super) fn print(nodes: &[NodeKeys], format: Format, out: &mut dyn Write) -> io::Result<()> {
-    if matches!(format, Format::Json | Format::Jsonl) {
-        return json_list(out, format, "nodes", &Vec::from_iter(nodes.iter().map(NodeKeys::json)));
+    if format.is_json() {
+        return json_list(out, format, "nodes", nodes.iter().map(NodeKeys::json));
     }
     print_table(nodes, out)?;
     // The command's error repeats the problem that a reload has found.

@@ -53,7 +53,7 @@ struct OutcomeJson {
 impl Outcome {
     pub(super) fn print(&self, format: Format, out: &mut dyn Write) -> std::io::Result<()> {
         let Self { namespace, plan, is_dry_run } = self;
-        if matches!(format, Format::Json | Format::Jsonl) {
+        if format.is_json() {
             return json(out, format, &self.json());
         }
         let mut lines: Vec<_> =
@@ -132,7 +132,7 @@ pub(super) fn status(
     format: Format,
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
-    if matches!(format, Format::Json | Format::Jsonl) {
+    if format.is_json() {
         let region = |it: &v1::RegionProgress| {
             MessageJson::coarse(it)
                 .only("region version stage home open finished excluded waitsFor nodes")
@@ -200,14 +200,14 @@ pub(super) fn history(
     format: Format,
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
-    if matches!(format, Format::Json | Format::Jsonl) {
+    if format.is_json() {
         let row = |it: &v1::PolicyVersion| {
             let it =
                 v1::PolicyVersion { policy: it.policy.clone().map(with_defaults), ..it.clone() };
             MessageJson::coarse(&it)
                 .only("version epoch user region createTime comment policy hold failover")
         };
-        return json_list(out, format, "versions", &versions.iter().map(row).collect::<Vec<_>>());
+        return json_list(out, format, "versions", versions.iter().map(row));
     }
     let row = |it: &v1::PolicyVersion| {
         let policy = it.policy.clone().unwrap_or_default();
@@ -258,7 +258,7 @@ pub(super) fn late_writes(
     keys: KeyEncoding,
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
-    if matches!(format, Format::Json | Format::Jsonl) {
+    if format.is_json() {
         let row = |it: &v1::LateWrite| LateWriteJson {
             key: keys.json(&it.key),
             version: it.version.as_ref().map(version_json),
@@ -266,7 +266,7 @@ pub(super) fn late_writes(
             conflict_id: it.conflict_id.clone(),
             element: it.element.as_ref().map(element_json),
         };
-        return json_list(out, format, "writes", &writes.iter().map(row).collect::<Vec<_>>());
+        return json_list(out, format, "writes", writes.iter().map(row));
     }
     let row = |it: &v1::LateWrite| {
         let version = it.version.clone().unwrap_or_default();

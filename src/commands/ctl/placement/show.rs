@@ -18,7 +18,7 @@ pub(crate) fn print(
     all_shards: bool,
     out: &mut dyn Write,
 ) -> io::Result<()> {
-    if matches!(format, Format::Json | Format::Jsonl) {
+    if format.is_json() {
         return json(out, format, &MessageJson::new(placement));
     }
     writeln!(out, "{}\n", title(placement))?;

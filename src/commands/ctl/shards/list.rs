@@ -42,7 +42,7 @@ pub(super) async fn list(admin: &Admin, format: Format, io: &mut Io) -> Result<E
         tokio::try_join!(admin.cluster(), admin.placement(), admin.split_status())?;
     let (region, founding_shard_count) = (cluster.region.as_str(), cluster.founding_shard_count);
     let tree = ShardTree::new(founding_shard_count.try_into().unwrap_or(u16::MAX));
-    if matches!(format, Format::Json | Format::Jsonl) {
+    if format.is_json() {
         let shards = placement.shards.iter().map(|it| shard_json(tree, it)).collect();
         let split = MessageJson::new(&status);
         json(&mut io.out, format, &ListJson { region, founding_shard_count, shards, split })?;
