@@ -238,14 +238,20 @@ pub(crate) struct VersionJson {
     expire_time: Option<String>,
 }
 
+impl VersionJson {
+    /// Names a write, without its value.
+    pub(crate) fn new(dot: Dot, region: &str, time: HybridTime) -> Self {
+        let (dot, origin_region) = (dot.into(), region.to_owned());
+        let (write_time, hybrid_time) = (show_time(time), time.0.to_string());
+        Self { dot, value: None, origin_region, write_time, hybrid_time, expire_time: None }
+    }
+}
+
 pub(crate) fn versions_json(versions: &[Version], keys_only: bool) -> Vec<VersionJson> {
     let version = |it: &Version| VersionJson {
-        dot: it.dot.into(),
         value: (!keys_only).then(|| ValueJson::of_version(it)),
-        origin_region: it.origin_region.clone(),
-        write_time: show_time(it.time),
-        hybrid_time: it.time.0.to_string(),
         expire_time: it.expire_time.map(show_instant),
+        ..VersionJson::new(it.dot, &it.origin_region, it.time)
     };
     versions.iter().map(version).collect()
 }
@@ -257,14 +263,9 @@ pub(crate) fn version_json(it: &v1::Version) -> VersionJson {
         Some(_) | None => None,
     };
     let expire = it.expire_time.and_then(|time| SystemTime::try_from(time).ok());
-    VersionJson {
-        dot: Dot::from(it.dot.unwrap_or_default()).into(),
-        value,
-        origin_region: it.origin_region.clone(),
-        write_time: show_time(HybridTime(it.hybrid_time)),
-        hybrid_time: it.hybrid_time.to_string(),
-        expire_time: expire.map(show_instant),
-    }
+    let dot = it.dot.unwrap_or_default().into();
+    let write = VersionJson::new(dot, &it.origin_region, HybridTime(it.hybrid_time));
+    VersionJson { value, expire_time: expire.map(show_instant), ..write }
 }
 
 /// The wall-clock part of a hybrid time, in UTC.
@@ -318,16 +319,12 @@ pub(crate) fn value_text(version: &Version) -> String {
 
 /// Like [`value_text`], truncated for a table.
 pub(crate) fn show_version(version: &Version) -> String {
-    version.typed.as_ref().map_or_else(
-        || show_value(&version.value),
-        |value| {
-            let text = typed_text(value);
-            if text.chars().count() <= TABLE_VALUE_MAX {
-                return text;
-            }
-            format!("{}…", text.chars().take(TABLE_VALUE_MAX).collect::<String>())
-        },
-    )
+    let Some(value) = &version.typed else { return show_value(&version.value) };
+    let text = typed_text(value);
+    if text.chars().count() <= TABLE_VALUE_MAX {
+        return text;
+    }
+    format!("{}…", text.chars().take(TABLE_VALUE_MAX).collect::<String>())
 }
 
 /// Formats a typed value on one line: `7`, `on`, `{a, b}`, `{name: Ada, visits: 7}`.

@@ -583,18 +583,9 @@ struct EntryJson {
     key: KeyJson,
     versions: Vec<VersionJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    deletion: Option<DeletionJson>,
+    deletion: Option<VersionJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     element: Option<ElementJson>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct DeletionJson {
-    dot: DotJson,
-    origin_region: String,
-    write_time: String,
-    hybrid_time: String,
 }
 
 fn event_json(
@@ -610,12 +601,8 @@ fn event_json(
         WatchEvent::Entry { shard, entry, deletion, element } => {
             let key = encoding.json(&entry.key);
             let versions = versions_json(&entry.versions, false);
-            let deletion = deletion.as_ref().map(|it| DeletionJson {
-                dot: it.dot.into(),
-                origin_region: it.origin_region.clone(),
-                write_time: show_time(it.time),
-                hybrid_time: it.time.0.to_string(),
-            });
+            let deletion =
+                deletion.as_ref().map(|it| VersionJson::new(it.dot, &it.origin_region, it.time));
             let element = element.as_ref().map(element_json);
             let entry = EntryJson { key, versions, deletion, element };
             (*shard, BodyJson::SnapshotEntry(Box::new(entry)))

@@ -549,12 +549,8 @@ fn print_open(
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct StatsJson {
-    namespace: String,
-    winner_region: String,
-    loser_region: String,
-    cause: &'static str,
-    count: String,
-    bytes: String,
+    #[serde(flatten)]
+    stats: MessageJson,
     oldest_time: String,
     newest_time: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -570,12 +566,8 @@ fn print_stats(
         |it: &v1::ConflictStats| (it.reviewed_count > 0).then(|| it.reviewed_count.to_string());
     if format.is_json() {
         let row = |it: &v1::ConflictStats| StatsJson {
-            namespace: it.namespace.clone(),
-            winner_region: it.winner_region.clone(),
-            loser_region: it.loser_region.clone(),
-            cause: it.cause().as_str_name(),
-            count: it.count.to_string(),
-            bytes: it.bytes.to_string(),
+            stats: MessageJson::coarse(it)
+                .only("namespace winnerRegion loserRegion cause count bytes"),
             oldest_time: show_timestamp(it.oldest_time),
             newest_time: show_timestamp(it.newest_time),
             reviewed_count: reviewed(it),

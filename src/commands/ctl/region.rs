@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, io::Write};
 
 use clap::Subcommand;
 use serde::Serialize;
-use tombolo_client::{Client, proto as v1};
+use tombolo_client::{Client, Dot, proto as v1};
 use tombolo_health::show::show_state;
 use tombolo_text::printable;
 
@@ -341,11 +341,10 @@ async fn review(
 }
 
 fn review_json(it: &v1::Review, keys: KeyEncoding) -> ReviewJson {
-    let dot = it.dot.unwrap_or_default();
     ReviewJson {
         namespace: it.namespace.clone(),
         key: keys.show(&it.key),
-        dot: format!("{}.{}:{}", dot.region, dot.incarnation, dot.seq),
+        dot: Dot::from(it.dot.unwrap_or_default()).to_string(),
         is_delete: it.is_delete,
         data: keys.show(&it.data),
         added: it.added,

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use serde::Serialize;
-use tombolo_client::{Client, proto as v1};
+use tombolo_client::{Client, Dot, proto as v1};
 use tombolo_core::catalog::Namespace;
 
 use crate::connection::Connection;
@@ -14,7 +14,9 @@ use crate::ctl::verify::Verify;
 use crate::ctl::waiting::Waiting;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::output::{Format, KeyEncoding, json_list, show_seconds, table, warn_unreachable};
+use crate::output::{
+    Format, KeyEncoding, MessageJson, json_list, show_seconds, table, warn_unreachable,
+};
 
 /// Default of `--timeout` with `--wait`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -137,13 +139,9 @@ fn link_id(link: &v1::Link) -> (String, u32, u64) {
 }
 
 #[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct AtRiskJson<'a> {
-    namespace: &'a str,
-    shard: u32,
-    node_id: String,
-    count: String,
-    unheard_regions: &'a [String],
+struct AtRiskJson {
+    #[serde(flatten)]
+    shard: MessageJson,
     writes: Vec<WriteJson>,
 }
 
@@ -155,20 +153,14 @@ struct WriteJson {
     is_delete: bool,
 }
 
-fn at_risk_json(it: &v1::AtRisk, list: u32, keys: KeyEncoding) -> AtRiskJson<'_> {
+fn at_risk_json(it: &v1::AtRisk, list: u32, keys: KeyEncoding) -> AtRiskJson {
     let writes = it.writes.iter().take(list as usize).map(|write| WriteJson {
         key: keys.show(&write.key),
         dot: show_dots(write.dot.as_slice()),
         is_delete: write.is_delete,
     });
-    AtRiskJson {
-        namespace: &it.namespace,
-        shard: it.shard,
-        node_id: it.node_id.to_string(),
-        count: it.count.to_string(),
-        unheard_regions: &it.unheard_regions,
-        writes: writes.collect(),
-    }
+    let shard = MessageJson::new(it).only("namespace shard nodeId count unheardRegions");
+    AtRiskJson { shard, writes: writes.collect() }
 }
 
 pub(crate) async fn at_risk(args: &AtRisk, io: &mut Io) -> Result<Exit, Failure> {
@@ -269,6 +261,5 @@ pub(crate) fn show_progress(link: &v1::Link) -> String {
 }
 
 fn show_dots(dots: &[v1::Dot]) -> String {
-    let show = |dot: &v1::Dot| format!("{}.{}:{}", dot.region, dot.incarnation, dot.seq);
-    dots.iter().map(show).collect::<Vec<_>>().join(" ")
+    dots.iter().map(|&dot| Dot::from(dot).to_string()).collect::<Vec<_>>().join(" ")
 }

@@ -36,10 +36,8 @@ pub(crate) struct Status {
 #[serde(rename_all = "camelCase")]
 struct StatusJson {
     healthy: bool,
-    cluster_id: String,
-    region: String,
-    version: String,
-    shard_count: u32,
+    #[serde(flatten)]
+    cluster: MessageJson,
     nodes: Vec<MessageJson>,
     shards: Vec<MessageJson>,
     regions: Vec<RegionJson>,
@@ -278,10 +276,7 @@ impl Status {
         let problems = self.problems();
         StatusJson {
             healthy: problems.is_empty(),
-            cluster_id: self.cluster.cluster_id.clone(),
-            region: self.cluster.region.clone(),
-            version: self.cluster.version.clone(),
-            shard_count: self.cluster.shard_count,
+            cluster: MessageJson::new(&self.cluster).only("clusterId region version shardCount"),
             nodes: self.nodes.iter().map(node).collect(),
             shards: self.shards.iter().map(shard).collect(),
             regions: self.regions.iter().map(RegionJson::from).collect(),

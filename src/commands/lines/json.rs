@@ -1,7 +1,7 @@
 //! A record as a JSON object.
 
-use super::record::{Expiry, Record, parse_expires, parse_kind, show_time};
-use crate::output::{text_or_base64, unbase64};
+use super::record::{Expiry, Record, parse_expires, parse_kind};
+use crate::output::{show_instant, text_or_base64, unbase64};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
@@ -52,7 +52,7 @@ impl JsonLine {
             kind: record.kind.map(|kind| kind.name().to_owned()),
             value,
             value_b64,
-            expires: record.expires_at().map(show_time),
+            expires: record.expires_at().map(show_instant),
             ttl: None,
             siblings: record.siblings.iter().map(JsonSibling::of).collect(),
         }
@@ -74,7 +74,7 @@ impl JsonLine {
 impl JsonSibling {
     pub(super) fn of((value, expires_at): &(Bytes, Option<SystemTime>)) -> Self {
         let (value, value_b64) = text_or_base64(value);
-        Self { value, value_b64, expires: expires_at.map(show_time) }
+        Self { value, value_b64, expires: expires_at.map(show_instant) }
     }
 
     pub(super) fn into_value(self) -> Result<(Bytes, Option<SystemTime>), String> {

@@ -4,9 +4,6 @@ use bytes::Bytes;
 use std::time::{Duration, SystemTime};
 use tombolo_core::element::{self, Kind};
 
-/// The end of the year 9999, the last time that RFC 3339 can express.
-const TIME_MAX: Duration = Duration::from_millis(253_402_300_799_999);
-
 /// A key with its value, or with one element of its typed value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Record {
@@ -85,11 +82,6 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
         return Err("expected at least 1ms; leave it out for a value that does not expire".into());
     }
     Ok(ttl)
-}
-
-pub(super) fn show_time(time: SystemTime) -> String {
-    let time = time.clamp(SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH + TIME_MAX);
-    humantime::format_rfc3339_millis(time).to_string()
 }
 
 pub(super) fn parse_kind(text: &str) -> Result<Kind, String> {

@@ -5,8 +5,9 @@
 //! row is always one line of UTF-8, and an apostrophe or backslash in another program's file is data.
 
 use super::json::{JsonSibling, problem_of};
-use super::record::{Expiry, Record, parse_kind, show_time};
+use super::record::{Expiry, Record, parse_kind};
 use super::{escape, unescape_with};
+use crate::output::show_instant;
 use bytes::Bytes;
 use serde::Serialize;
 
@@ -23,7 +24,7 @@ const FORMULA_STARTS: [&str; 8] = ["=", "+", "-", "@", "＝", "＋", "－", "＠
 pub(super) fn write(record: &Record, line: &mut Vec<u8>) {
     let siblings: Vec<_> = record.siblings.iter().map(JsonSibling::of).collect();
     let (field, siblings) = (json_list(&record.field), json_list(&siblings));
-    let expires = record.expires_at().map(show_time).unwrap_or_default();
+    let expires = record.expires_at().map(show_instant).unwrap_or_default();
     let kind = record.kind.map_or("", |kind| kind.name());
     let cells =
         [&record.key[..], &record.value, expires.as_bytes(), kind.as_bytes(), &field, &siblings];

@@ -20,6 +20,7 @@ macro_rules! printed {
 
 printed! {
     BackgroundTask ClusterEvent GetLoadResponse GetSplitResponse NodeEncryption SlowCall
+    AtRisk ConflictStats GetClusterResponse PolicyPlan
     DataSize FailedBackup GetOverviewResponse GetPlacementResponse Link MergeError NamespacePolicy Node
     PolicyVersion Region Problem RegionChange RegionProgress Shard Tombstones Trial User VerifiedBackup
 }

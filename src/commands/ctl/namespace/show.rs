@@ -41,11 +41,8 @@ struct OutcomeJson {
     namespace: NamespaceJson,
     dry_run: bool,
     changed: bool,
-    steps: Vec<String>,
-    regions: Vec<MessageJson>,
-    warnings: Vec<String>,
-    needs_erase: bool,
-    needs_move_home: bool,
+    #[serde(flatten)]
+    plan: MessageJson,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     trials: Vec<MessageJson>,
 }
@@ -83,11 +80,8 @@ impl Outcome {
             namespace: (&self.namespace).into(),
             dry_run: self.is_dry_run,
             changed: !self.plan.steps.is_empty(),
-            steps: self.plan.steps.clone(),
-            regions: self.plan.regions.iter().map(MessageJson::coarse).collect(),
-            warnings: self.plan.warnings.clone(),
-            needs_erase: self.plan.needs_erase,
-            needs_move_home: self.plan.needs_move_home,
+            plan: MessageJson::coarse(&self.plan)
+                .only("steps regions warnings needsErase needsMoveHome"),
         }
     }
 }
