@@ -7,7 +7,6 @@ use crate::output::{Format, json, object};
 use crate::read_level::{AtLevel as _, ReadLevel, parse_consistency};
 use crate::session_file::SessionOptions;
 use std::io::Write;
-use std::ops::Bound;
 
 /// Counts keys
 ///
@@ -39,16 +38,11 @@ pub struct Count {
 
 pub(crate) async fn count(args: &Count, io: &mut Io) -> Result<Exit, Failure> {
     let encoding = args.connection.key_encoding;
-    let parse = |text: &Option<String>| text.as_deref().map(|it| encoding.parse(it)).transpose();
-    let prefix = parse(&args.prefix)?.unwrap_or_default();
-    let from = parse(&args.from)?.map_or(Bound::Unbounded, Bound::Included);
-    let to = parse(&args.to)?.map_or(Bound::Unbounded, Bound::Excluded);
+    let prefix = encoding.parse_optional(args.prefix.as_deref())?.unwrap_or_default();
+    let range = encoding.range(args.from.as_deref(), args.to.as_deref())?;
     let session = args.session.open()?;
     let (_client, keys) = args.connection.connect(io, None).await?;
-    let mut scan = session.apply_to(keys).scan().prefix(prefix).range((from, to));
-    if let Some(consistency) = args.consistency {
-        scan = scan.at_level(consistency);
-    }
+    let scan = session.apply_to(keys).scan().prefix(prefix).range(range).at_level(args.consistency);
     let count = scan.count().await?.to_string();
     session.save()?;
     match args.connection.output {

@@ -186,10 +186,7 @@ pub(crate) async fn put(args: &Put, io: &mut Io) -> Result<Exit, Failure> {
     let ttl = args.ttl.as_ref().map(|ttl| ttl.duration(io));
     let pending = args.write.begin(&args.connection, io).await?;
     let put = pending.keys.put(key, value).request_id(pending.id);
-    let mut put = put.ack_regions(args.write.ack_regions);
-    if let Some(context) = context {
-        put = put.context(context);
-    }
+    let mut put = put.ack_regions(args.write.ack_regions).context(context);
     if let Some(context) = &args.condition.if_unchanged {
         put = put.if_unchanged(context);
     }
@@ -206,12 +203,9 @@ pub(crate) async fn delete(args: &Delete, io: &mut Io) -> Result<Exit, Failure> 
     let context = optional_context(args.context_token.as_deref())?;
     let pending = args.write.begin(&args.connection, io).await?;
     let delete = pending.keys.delete(key).request_id(pending.id);
-    let mut delete = delete.ack_regions(args.write.ack_regions);
+    let mut delete = delete.ack_regions(args.write.ack_regions).context(context);
     if let Some(context) = &args.condition.if_unchanged {
         delete = delete.if_unchanged(context);
-    }
-    if let Some(context) = context {
-        delete = delete.context(context);
     }
     let format = args.connection.format(io);
     pending.finish(delete, io, |written, io| print_write_outcome(written, format, io)).await
@@ -340,10 +334,7 @@ async fn get_one(args: &Get, key: &str, io: &mut Io) -> Result<GetResult, Failur
     let format = args.connection.output.unwrap_or(default_format);
     let session = args.session.open()?;
     let (_client, keys) = args.connection.connect(io, None).await?;
-    let mut get = session.apply_to(keys).get(key);
-    if let Some(consistency) = args.consistency {
-        get = get.at_level(consistency);
-    }
+    let mut get = session.apply_to(keys).get(key).at_level(args.consistency);
     if let Some(FieldPath(path)) = &args.field {
         get = get.field(path);
     }
@@ -367,10 +358,7 @@ async fn get_many(args: &Get, keys: &[String], io: &mut Io) -> Result<Vec<GetRes
     let keys: Vec<Bytes> = keys.iter().map(|key| encoding.parse(key)).collect::<Result<_, _>>()?;
     let session = args.session.open()?;
     let (_client, keyspace) = args.connection.connect(io, None).await?;
-    let mut get = session.apply_to(keyspace).batch_get(keys);
-    if let Some(consistency) = args.consistency {
-        get = get.at_level(consistency);
-    }
+    let get = session.apply_to(keyspace).batch_get(keys).at_level(args.consistency);
     let results = get.merged().await?.into_iter().map(|it| (it.read, it.merged));
     let (results, merged): (Vec<_>, Vec<_>) = results.unzip();
     session.save()?;
@@ -546,21 +534,11 @@ struct EntryJson {
 pub(crate) async fn scan(args: &Scan, io: &mut Io) -> Result<Exit, Failure> {
     let encoding = args.connection.key_encoding;
     let format = args.connection.format(io);
-    let bound = |text: &Option<String>| match text {
-        Some(text) => encoding.parse(text).map(Some),
-        None => Ok(None),
-    };
     let session = args.session.open()?;
-    let prefix = bound(&args.prefix)?.unwrap_or_default();
-    let (from, to) = (bound(&args.from)?, bound(&args.to)?);
+    let prefix = encoding.parse_optional(args.prefix.as_deref())?.unwrap_or_default();
+    let range = encoding.range(args.from.as_deref(), args.to.as_deref())?;
     let (_client, keys) = args.connection.connect(io, None).await?;
-    let mut scan = session.apply_to(keys).scan().prefix(prefix).limit(args.limit);
-    scan = match (from, to) {
-        (Some(from), Some(to)) => scan.range(from..to),
-        (Some(from), None) => scan.range(from..),
-        (None, Some(to)) => scan.range(..to),
-        (None, None) => scan,
-    };
+    let mut scan = session.apply_to(keys).scan().prefix(prefix).range(range).limit(args.limit);
     if args.reverse {
         scan = scan.reverse();
     }
@@ -568,11 +546,7 @@ pub(crate) async fn scan(args: &Scan, io: &mut Io) -> Result<Exit, Failure> {
     if args.keys_only || format == Format::Raw {
         scan = scan.keys_only();
     }
-    if let Some(consistency) = args.consistency {
-        scan = scan.at_level(consistency);
-    }
-
-    let mut entries = scan.stream();
+    let mut entries = scan.at_level(args.consistency).stream();
     let mut printer = EntryPrinter::new(format, encoding, args.keys_only);
     while let Some(entry) = entries.try_next().await? {
         printer.print(&entry, None, io)?;

@@ -43,8 +43,8 @@ struct DeletedJson {
 pub(crate) async fn delete_prefix(args: &Delete, io: &mut Io) -> Result<Exit, Failure> {
     let Delete { many, write, connection, .. } = args;
     let encoding = connection.key_encoding;
-    let parse = |text: &Option<String>| text.as_deref().map(|it| encoding.parse(it)).transpose();
-    let (prefix, after) = (parse(&many.prefix)?, parse(&many.after)?);
+    let prefix = encoding.parse_optional(many.prefix.as_deref())?;
+    let after = encoding.parse_optional(many.after.as_deref())?;
     if !many.all && prefix.as_ref().is_none_or(Bytes::is_empty) {
         let text = "the prefix is empty or missing; --all deletes all keys of the namespace";
         return Err(Failure::Usage(text.to_owned()));

@@ -51,10 +51,7 @@ pub(crate) async fn mutate(args: &Mutate, io: &mut Io) -> Result<Exit, Failure> 
     }
     let pending = args.write.begin(&args.connection, io).await?;
     let mutate = pending.keys.mutate(key, operations).request_id(pending.id);
-    let mut mutate = mutate.ack_regions(args.write.ack_regions);
-    if let Some(context) = context {
-        mutate = mutate.context(context);
-    }
+    let mutate = mutate.ack_regions(args.write.ack_regions).context(context);
     let format = args.connection.format(io);
     pending.finish(mutate, io, |outcome, io| print(outcome, format, io)).await
 }

@@ -23,6 +23,7 @@ use comfy_table::{Table, presets};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::Write;
+use std::ops::Bound;
 use std::time::{Duration, SystemTime};
 use tombolo_client::{Dot, HybridTime, Revision, Value, Version, proto as v1};
 pub(crate) use tombolo_health::show::{label, show_seconds};
@@ -64,6 +65,8 @@ pub enum KeyEncoding {
     Base64,
 }
 
+pub(crate) type KeyRange = (Bound<Bytes>, Bound<Bytes>);
+
 impl KeyEncoding {
     /// Decodes a key from the command line.
     pub(crate) fn parse(self, text: &str) -> Result<Bytes, Failure> {
@@ -75,6 +78,16 @@ impl KeyEncoding {
             Self::Base64 => unbase64(text)
                 .map_err(|error| Failure::Usage(format!("key `{text}` is not base64: {error}"))),
         }
+    }
+
+    pub(crate) fn parse_optional(self, text: Option<&str>) -> Result<Option<Bytes>, Failure> {
+        text.map(|text| self.parse(text)).transpose()
+    }
+
+    /// Parses `--from` and `--to`.
+    pub(crate) fn range(self, from: Option<&str>, to: Option<&str>) -> Result<KeyRange, Failure> {
+        let from = self.parse_optional(from)?.map_or(Bound::Unbounded, Bound::Included);
+        Ok((from, self.parse_optional(to)?.map_or(Bound::Unbounded, Bound::Excluded)))
     }
 
     /// Encodes a key for a table or a message.

@@ -42,7 +42,7 @@ pub(crate) async fn patch(args: &Patch, io: &mut Io) -> Result<Exit, Failure> {
     let text = read_value(&args.patch, io)?;
     let pending = args.write.begin(&args.connection, io).await?;
     let patch = pending.keys.patch(key, text).request_id(pending.id);
-    let mut patch = patch.ack_regions(args.write.ack_regions).context(context.unwrap_or_default());
+    let mut patch = patch.ack_regions(args.write.ack_regions).context(context);
     if let Some(context) = &args.condition.if_unchanged {
         patch = patch.if_unchanged(context);
     }

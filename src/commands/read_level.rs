@@ -31,16 +31,17 @@ pub(crate) fn parse_consistency(text: &str) -> Result<ReadLevel, String> {
 
 /// A read of the client library.
 pub(crate) trait AtLevel {
-    fn at_level(self, level: ReadLevel) -> Self;
+    fn at_level(self, level: Option<ReadLevel>) -> Self;
 }
 
 macro_rules! at_level {
     ($($read:ty),*) => {$(
         impl AtLevel for $read {
-            fn at_level(self, level: ReadLevel) -> Self {
+            fn at_level(self, level: Option<ReadLevel>) -> Self {
                 match level {
-                    ReadLevel::Regional(consistency) => self.consistency(consistency),
-                    ReadLevel::Global => self.global(),
+                    Some(ReadLevel::Regional(consistency)) => self.consistency(consistency),
+                    Some(ReadLevel::Global) => self.global(),
+                    None => self,
                 }
             }
         }

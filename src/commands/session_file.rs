@@ -82,8 +82,7 @@ impl SavedSession {
     /// Writes the token back atomically.
     pub(crate) fn save(&self) -> Result<(), Failure> {
         let (Some(session), Some(path)) = (&self.session, &self.file) else { return Ok(()) };
-        replace_file(path, format!("{}\n", base64(&session.token())).as_bytes())
-            .map_err(|error| Failure::Other(format!("{}: {error}", path.display())))
+        save_token(path, &session.token())
     }
 
     /// Saves the session after a write. `printed` is the outcome of printing the write's result.
@@ -113,4 +112,9 @@ pub(crate) fn check_writable(path: &Path) -> Result<(), Failure> {
 /// data, and a partial one could not be read at all.
 pub(crate) fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
     tombolo_files::replace(path, content, Access::Default)
+}
+
+pub(crate) fn save_token(path: &Path, token: &[u8]) -> Result<(), Failure> {
+    replace_file(path, format!("{}\n", base64(token)).as_bytes())
+        .map_err(|error| Failure::Other(format!("{}: {error}", path.display())))
 }

@@ -230,11 +230,11 @@ pub(crate) async fn sink(command: &SinkCommand, io: &mut Io) -> Result<Exit, Fai
 
 async fn run(args: &RunSink, io: &mut Io) -> Result<Exit, Failure> {
     let (config, namespace) = args.connection.client_config(io, None)?;
-    let prefix = args.prefix.as_deref().map(|it| args.connection.key_encoding.parse(it));
+    let prefix = args.connection.key_encoding.parse_optional(args.prefix.as_deref())?;
     let options = Options {
         name: args.name.clone(),
         namespace,
-        prefix: prefix.transpose()?.unwrap_or_default(),
+        prefix: prefix.unwrap_or_default(),
         state_namespace: args.state_namespace.clone(),
         with_before: !args.no_before,
         batch_size: args.batch_size,

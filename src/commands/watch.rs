@@ -13,7 +13,7 @@ use crate::output::{
     DotJson, Format, KeyEncoding, KeyJson, VersionJson, base64, json, show_instant, show_time,
     show_value, show_version, text_or_base64, unbase64, versions_json,
 };
-use crate::session_file::{check_writable, replace_file};
+use crate::session_file::{check_writable, save_token};
 use bytes::Bytes;
 use consumer::Consumer;
 use futures::StreamExt;
@@ -24,8 +24,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tombolo_client::{
-    Change, ConcurrentWrites, Dot, Entry, Error, Keyspace, PreviousState, ResetReason, Token,
-    Version, WatchEvent, WatchItem, WatchStream, proto,
+    Change, ConcurrentWrites, Dot, Entry, Error, PreviousState, ResetReason, Token, Version,
+    WatchEvent, WatchItem, WatchStream, proto,
 };
 use tombolo_text::{SMALL_FILE_BYTES_MAX, parse_duration, printable, read_text};
 
@@ -101,11 +101,13 @@ pub struct Watch {
 
 pub(crate) async fn watch(args: &Watch, io: &mut Io) -> Result<Exit, Failure> {
     let args = &args.with_former_flag(io)?;
-    let range = args.range()?;
+    let encoding = args.connection.key_encoding;
+    let prefix = encoding.parse_optional(args.prefix.as_deref())?.unwrap_or_default();
+    let range = encoding.range(args.from.as_deref(), args.to.as_deref())?;
     let mut consumer = Consumer::new(&args.command)?;
     let token = args.token()?;
     let (_client, keys) = args.connection.connect(io, None).await?;
-    let stream = args.open(&keys, range, token.clone());
+    let stream = args.open(keys.watch().prefix(prefix).range(range), token.clone());
     let mut interrupt = std::mem::replace(&mut io.interrupt, Box::pin(std::future::pending()));
     let format = match consumer {
         Some(_) => args.connection.output.unwrap_or(Format::Jsonl),
@@ -202,25 +204,10 @@ impl Watch {
         Ok(token)
     }
 
-    fn range(&self) -> Result<KeyRange, Failure> {
-        let encoding = self.connection.key_encoding;
-        let key = |text: &Option<String>| text.as_deref().map(|it| encoding.parse(it)).transpose();
-        let prefix = key(&self.prefix)?.unwrap_or_default();
-        Ok(KeyRange { prefix, from: key(&self.from)?, to: key(&self.to)? })
-    }
-
-    fn open(&self, keys: &Keyspace, range: KeyRange, token: Option<Bytes>) -> WatchStream {
-        let mut watch = keys
-            .watch()
-            .prefix(range.prefix)
+    fn open(&self, watch: tombolo_client::Watch, token: Option<Bytes>) -> WatchStream {
+        let mut watch = watch
             .checkpoint_interval(self.checkpoint_interval)
             .give_up_after(self.connection.timeout.unwrap_or(Duration::MAX));
-        watch = match (range.from, range.to) {
-            (Some(from), Some(to)) => watch.range(from..to),
-            (Some(from), None) => watch.range(from..),
-            (None, Some(to)) => watch.range(..to),
-            (None, None) => watch,
-        };
         watch = match token {
             Some(token) => watch.resume(token),
             None if self.snapshot => watch.snapshot(),
@@ -240,13 +227,6 @@ impl Watch {
         }
         watch.origins(self.origin.iter()).stream()
     }
-}
-
-/// The keys to watch.
-struct KeyRange {
-    prefix: Bytes,
-    from: Option<Bytes>,
-    to: Option<Bytes>,
 }
 
 /// Delivers the events of a watch.
@@ -335,8 +315,7 @@ impl Follower<'_> {
             return Ok(());
         }
         if let Some(path) = &self.args.position_file {
-            write_token(path, &token)
-                .map_err(|error| Failure::Other(format!("{}: {error}", path.display())))?;
+            save_token(path, &token)?;
         }
         self.saved = token;
         Ok(())
@@ -381,10 +360,6 @@ impl Follower<'_> {
         }
         Ok(())
     }
-}
-
-fn write_token(path: &Path, token: &Bytes) -> std::io::Result<()> {
-    replace_file(path, format!("{}\n", base64(token)).as_bytes())
 }
 
 /// Formats an event for people. `is_split`: it is a reset that a split has caused.

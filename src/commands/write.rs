@@ -85,9 +85,9 @@ pub(crate) fn parse_context(text: &str) -> Result<Bytes, Failure> {
     unbase64(text).map_err(|error| Failure::Usage(format!("--context-token: {error}")))
 }
 
-/// Parses the `--context-token` of a write, if it is given.
-pub(crate) fn optional_context(text: Option<&str>) -> Result<Option<Bytes>, Failure> {
-    text.map(|text| require_context(parse_context(text)?)).transpose()
+/// Parses the `--context-token` of a write. Without one, the context is empty.
+pub(crate) fn optional_context(text: Option<&str>) -> Result<Bytes, Failure> {
+    text.map_or(Ok(Bytes::new()), |text| require_context(parse_context(text)?))
 }
 
 /// Rejects an empty context, which would replace all versions.

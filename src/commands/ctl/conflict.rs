@@ -19,7 +19,6 @@ use crate::output::{
 use crate::session_file::SessionOptions;
 use crate::since::parse_since;
 use crate::write::parse_context;
-use bytes::Bytes;
 use clap::Subcommand;
 use serde::Serialize;
 use std::io::Write;
@@ -153,10 +152,7 @@ impl ConflictCommand {
 pub(crate) async fn conflict(command: &ConflictCommand, io: &mut Io) -> Result<Exit, Failure> {
     let connection = command.connection();
     let keys = connection.key_encoding;
-    let parse_prefix = |prefix: &Option<String>| match prefix {
-        Some(prefix) => keys.parse(prefix),
-        None => Ok(Bytes::new()),
-    };
+    let parse_prefix = |prefix: &Option<String>| keys.parse(prefix.as_deref().unwrap_or_default());
     let (client, keyspace) = connection.connect(io, None).await?;
     let (conflicts, format) = (client.conflicts(keyspace.name()), connection.format(io));
     match command {

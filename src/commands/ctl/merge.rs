@@ -91,8 +91,8 @@ pub(crate) async fn merge(command: &MergeCommand, io: &mut Io) -> Result<Exit, F
 }
 
 async fn stored(args: &Try, io: &mut Io) -> Result<Vec<Case>, Failure> {
-    let prefix = args.key_prefix.as_deref().map(|it| args.connection.key_encoding.parse(it));
-    let prefix = prefix.transpose()?.unwrap_or_default();
+    let prefix = args.connection.key_encoding.parse_optional(args.key_prefix.as_deref())?;
+    let prefix = prefix.unwrap_or_default();
     let limit = if args.limit == 0 { usize::MAX } else { args.limit };
     let (client, keys) = args.connection.connect(io, None).await?;
     let conflicts = client.conflicts(keys.name());
@@ -111,8 +111,8 @@ fn given(args: &Try, io: &mut Io) -> Result<Case, Failure> {
             "--origins must name {count} regions, one for each value"
         )));
     }
-    let key = args.for_key.as_deref().map(|it| args.connection.key_encoding.parse(it));
-    let key = key.transpose()?.unwrap_or(Bytes::from_static(b"key"));
+    let key = args.connection.key_encoding.parse_optional(args.for_key.as_deref())?;
+    let key = key.unwrap_or(Bytes::from_static(b"key"));
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let mut inputs = Vec::with_capacity(count);
     for (index, value) in args.values.iter().enumerate() {

@@ -17,7 +17,8 @@ pub(super) fn read(
     start: Bytes,
     consistency: ReadLevel,
 ) -> BoxStream<'static, Result<StoredRecord, Failure>> {
-    let pages = keys.scan().prefix(prefix).range(start..).at_level(consistency).stream_pages();
+    let pages =
+        keys.scan().prefix(prefix).range(start..).at_level(Some(consistency)).stream_pages();
     let records = |page| records_of(page).map(|all| stream::iter(all.into_iter().map(Ok)));
     pages.map(move |page| records(page?)).try_flatten().boxed()
 }
