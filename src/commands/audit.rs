@@ -155,8 +155,7 @@ async fn stored_heads(dir: &Path, connection: &Connection, io: &Io) -> Result<Ve
     let read = tombolo_audit::read(dir, |line| node = Some(line.node));
     read.map_err(|error| failed(dir, &error))?;
     let node = node.ok_or_else(|| no_log(dir))?;
-    let (client, _) = connection.connect(io, None).await?;
-    let heads = client.admin().list_audit_heads(&*node).await?;
+    let heads = connection.admin(io).await?.list_audit_heads(&*node).await?;
     if heads.is_empty() {
         let text = format!("the database has no head of the audit log of node {node}");
         return Err(Failure::Other(text));

@@ -255,8 +255,7 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
             }
         }
         BackupCommand::Status { .. } => {
-            let (client, _) = connection.connect(io, None).await?;
-            let reply = client.admin().list_regions().await?;
+            let reply = connection.admin(io).await?.list_regions().await?;
             status::print(&reply.regions, connection.format(io), &mut io.out)?;
         }
         BackupCommand::Delete { place, name, .. } => {

@@ -16,8 +16,8 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tombolo_client::{
-    ChannelSecurity, Client, ClientConfig, Error, Keyspace, RegionEndpoints, Security, TlsFiles,
-    Token,
+    Admin, ChannelSecurity, Client, ClientConfig, Error, Keyspace, RegionEndpoints, Security,
+    TlsFiles, Token,
 };
 use tombolo_text::{SMALL_FILE_BYTES_MAX, printable};
 
@@ -79,6 +79,9 @@ pub struct Connection {
 struct Contexts {
     current: Option<String>,
     contexts: BTreeMap<String, Context>,
+    /// Where the file is.
+    #[serde(skip)]
+    path: PathBuf,
 }
 
 /// A connection in the contexts file. Relative paths begin at its directory, and `~` is the home
@@ -179,7 +182,7 @@ impl Connection {
             return read_contexts(io)?.named(name, io);
         }
         let contexts = read_contexts(io)?;
-        match contexts.file.current.clone() {
+        match contexts.current.clone() {
             Some(name) => contexts.named(&name, io),
             None => Ok(Context::of(vec![DEFAULT_ENDPOINT.into()])),
         }
@@ -195,6 +198,10 @@ impl Connection {
         let client = Client::connect(config).await.map_err(Failure::of_connecting)?;
         let keys = client.namespace(namespace);
         Ok((client, keys))
+    }
+
+    pub(crate) async fn admin(&self, io: &Io) -> Result<Admin, Failure> {
+        Ok(self.connect(io, None).await?.0.admin())
     }
 
     /// Like [`Self::connect`], but tries for at least `wait` during an outage.
@@ -289,16 +296,10 @@ fn group_by_region(list: Vec<String>) -> Result<(Vec<String>, Vec<RegionEndpoint
     }
 }
 
-/// The contexts file, and its path.
-struct ContextsFile {
-    file: Contexts,
-    path: PathBuf,
-}
-
-impl ContextsFile {
+impl Contexts {
     fn named(mut self, name: &str, io: &Io) -> Result<Context, Failure> {
-        let Some(mut context) = self.file.contexts.remove(name) else {
-            let names: Vec<&str> = self.file.contexts.keys().map(String::as_str).collect();
+        let Some(mut context) = self.contexts.remove(name) else {
+            let names: Vec<&str> = self.contexts.keys().map(String::as_str).collect();
             return Err(Failure::Usage(format!(
                 "no context `{name}` in {} (available: {})",
                 self.path.display(),
@@ -319,20 +320,20 @@ fn expand_home(path: &Path, io: &Io) -> PathBuf {
     tombolo_text::expand_home(path, io.env("HOME").map(Path::new))
 }
 
-fn read_contexts(io: &Io) -> Result<ContextsFile, Failure> {
+fn read_contexts(io: &Io) -> Result<Contexts, Failure> {
     let configured = io.env("TOMBOLO_CONTEXTS_FILE").map(|it| expand_home(Path::new(it), io));
     let default = || io.config_dir().map(|dir| dir.join("tombolo").join("contexts.toml"));
     let Some(path) = configured.clone().or_else(default) else {
-        return Ok(ContextsFile { file: Contexts::default(), path: "contexts.toml".into() });
+        return Ok(Contexts { path: "contexts.toml".into(), ..Contexts::default() });
     };
     let text = match tombolo_text::read_text(&path, SMALL_FILE_BYTES_MAX) {
         Ok(text) => text,
         Err(error) if error.is_not_found() && configured.is_none() => {
-            return Ok(ContextsFile { file: Contexts::default(), path });
+            return Ok(Contexts { path, ..Contexts::default() });
         }
         Err(error) => return Err(Failure::Usage(format!("{}: {error}", path.display()))),
     };
-    let file = toml::from_str(&text).map_err(|error: toml::de::Error| {
+    let file: Contexts = toml::from_str(&text).map_err(|error: toml::de::Error| {
         // Only the position: the lines after it quote the file, which may have a token.
         let report = error.to_string();
         let position = report.lines().next().filter(|_| error.span().is_some());
@@ -342,7 +343,7 @@ fn read_contexts(io: &Io) -> Result<ContextsFile, Failure> {
         let message = printable(error.message());
         Failure::Usage(format!("{}: {position}: {message}{hint}", path.display()))
     })?;
-    Ok(ContextsFile { file, path })
+    Ok(Contexts { path, ..file })
 }
 
 #[cfg(test)]

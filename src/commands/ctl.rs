@@ -335,30 +335,25 @@ pub(crate) async fn ctl(args: &Ctl, io: &mut Io) -> Result<Exit, Failure> {
         CtlCommand::AtRisk(args) => at_risk(args, io).await,
         CtlCommand::Compact(args) => compact(args, io).await,
         CtlCommand::Tombstones { only, connection } => {
-            let (client, _) = connection.connect(io, None).await?;
-            let reply = client.admin().list_tombstones(only.as_deref()).await?;
+            let reply = connection.admin(io).await?.list_tombstones(only.as_deref()).await?;
             print_tombstones(&reply.tombstones, connection.format(io), &mut io.out)?;
             warn_unreachable(&reply.unreachable, io)
         }
         CtlCommand::Link(LinkCommand::List { peer, connection }) => {
-            let (client, _) = connection.connect(io, None).await?;
-            let reply = client.admin().list_links(peer.as_deref()).await?;
+            let reply = connection.admin(io).await?.list_links(peer.as_deref()).await?;
             print_links(&reply.links, connection.format(io), &mut io.out)?;
             warn_unreachable(&reply.unreachable, io)
         }
         CtlCommand::Link(LinkCommand::Pause { peer, connection }) => {
-            let (client, _) = connection.connect(io, None).await?;
-            client.admin().pause_link(peer).await?;
+            connection.admin(io).await?.pause_link(peer).await?;
             Ok(Exit::Ok)
         }
         CtlCommand::Link(LinkCommand::Resume { peer, connection }) => {
-            let (client, _) = connection.connect(io, None).await?;
-            client.admin().resume_link(peer).await?;
+            connection.admin(io).await?.resume_link(peer).await?;
             Ok(Exit::Ok)
         }
         CtlCommand::Link(LinkCommand::Limit { peer, bytes_per_second, connection }) => {
-            let (client, _) = connection.connect(io, None).await?;
-            client.admin().limit_link(peer, *bytes_per_second).await?;
+            connection.admin(io).await?.limit_link(peer, *bytes_per_second).await?;
             Ok(Exit::Ok)
         }
         CtlCommand::Namespace(command) => namespace(command, io).await,
@@ -414,8 +409,7 @@ async fn namespace(command: &NamespaceCommand, io: &mut Io) -> Result<Exit, Fail
             print_namespaces(&rows, format, &mut io.out)?;
         }
         NamespaceCommand::Get { name, connection } => {
-            let (client, _) = connection.connect(io, None).await?;
-            let found = client.admin().get_namespace(name).await?;
+            let found = connection.admin(io).await?.get_namespace(name).await?;
             print_namespace(found, connection.format(io), io)?;
         }
         NamespaceCommand::Delete { name, wait, etag, yes, connection } => {

@@ -8,7 +8,7 @@ use crate::write::show_request_id;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
-use tombolo_client::{Error, PolicyRefusal, RegionEndpoints, RequestId};
+use tombolo_client::{Code, Error, PolicyRefusal, RegionEndpoints, RequestId};
 use tombolo_net::code_name;
 use tombolo_text::{ReadError, printable};
 
@@ -153,6 +153,14 @@ impl Failure {
         }
     }
 
+    /// Replaces the error of a server whose release lacks the method.
+    pub(crate) fn if_unimplemented(self, text: &str) -> Self {
+        match self {
+            Self::Remote(error) if error.code() == Code::Unimplemented => Self::Other(text.into()),
+            failure => failure,
+        }
+    }
+
     pub fn exit(&self) -> Exit {
         match self {
             Self::Usage(_) => Exit::Usage,
@@ -231,17 +239,7 @@ impl Failure {
             // The reason has its own JSON field.
             Self::OutcomeUnknown { error, .. } | Self::Remote(error) => message_of(error),
             Self::Client { place, error } => format!("{place}: {}", message_of(error)),
-            Self::Usage(_)
-            | Self::Absent(_)
-            | Self::CheckFailed(_)
-            | Self::Conflict { .. }
-            | Self::Unhealthy
-            | Self::Interrupted(_)
-            | Self::SessionNotSaved(_)
-            | Self::Unreachable(_)
-            | Self::Denied(_)
-            | Self::PipeClosed
-            | Self::Other(_) => self.to_string(),
+            _ => self.to_string(),
         };
         let message = message + &self.directions();
         Report { code, reason: reason.into(), message, details: self.details() }

@@ -266,13 +266,11 @@ async fn user(command: &UserCommand, io: &mut Io) -> Result<Exit, Failure> {
     let update = |name: &str| v1::UpdateUserRequest { name: name.to_owned(), ..Default::default() };
     let (request, connection) = match command {
         UserCommand::Create { name, roles, connection } => {
-            let (client, _) = connection.connect(io, None).await?;
-            let user = client.admin().create_user(name, roles.clone()).await?;
+            let user = connection.admin(io).await?.create_user(name, roles.clone()).await?;
             return print_users(&[user], connection.format(io), &mut io.out);
         }
         UserCommand::List { connection } => {
-            let (client, _) = connection.connect(io, None).await?;
-            let users = client.admin().list_users().await?;
+            let users = connection.admin(io).await?.list_users().await?;
             return print_users(&users, connection.format(io), &mut io.out);
         }
         UserCommand::Grant { name, roles, connection } => {
@@ -288,8 +286,7 @@ async fn user(command: &UserCommand, io: &mut Io) -> Result<Exit, Failure> {
             (v1::UpdateUserRequest { disabled: Some(false), ..update(name) }, connection)
         }
     };
-    let (client, _) = connection.connect(io, None).await?;
-    let user = client.admin().update_user(request).await?;
+    let user = connection.admin(io).await?.update_user(request).await?;
     if user.disabled && user.configured_admin {
         writeln!(
             io.err,
@@ -309,13 +306,11 @@ async fn role(command: &RoleCommand, io: &mut Io) -> Result<Exit, Failure> {
     let (request, connection) = match command {
         RoleCommand::Create { name, grants, connection } => {
             let grants = parse(grants, connection)?;
-            let (client, _) = connection.connect(io, None).await?;
-            let role = client.admin().create_role(name, grants).await?;
+            let role = connection.admin(io).await?.create_role(name, grants).await?;
             return print_roles(&[role], connection, io);
         }
         RoleCommand::List { connection } => {
-            let (client, _) = connection.connect(io, None).await?;
-            let roles = client.admin().list_roles().await?;
+            let roles = connection.admin(io).await?.list_roles().await?;
             return print_roles(&roles, connection, io);
         }
         RoleCommand::Grant { name, grants, connection } => {
@@ -363,18 +358,15 @@ async fn token(command: &TokenCommand, io: &mut Io) -> Result<Exit, Failure> {
             print_secret(&token, &secret, connection, io)
         }
         TokenCommand::Rotate { id, overlap, connection } => {
-            let (client, _) = connection.connect(io, None).await?;
-            let (token, secret) = client.admin().rotate_token(id, *overlap).await?;
+            let (token, secret) = connection.admin(io).await?.rotate_token(id, *overlap).await?;
             print_secret(&token, &secret, connection, io)
         }
         TokenCommand::List { user, connection } => {
-            let (client, _) = connection.connect(io, None).await?;
-            let tokens = client.admin().list_tokens(user.as_deref()).await?;
+            let tokens = connection.admin(io).await?.list_tokens(user.as_deref()).await?;
             print_tokens(&tokens, connection, io)
         }
         TokenCommand::Revoke { id, connection } => {
-            let (client, _) = connection.connect(io, None).await?;
-            let token = client.admin().revoke_token(id).await?;
+            let token = connection.admin(io).await?.revoke_token(id).await?;
             print_tokens(&[token], connection, io)
         }
     }

@@ -5,7 +5,7 @@ mod show;
 use std::{io::Write, time::SystemTime};
 
 use serde::Serialize;
-use tombolo_client::{Code, proto as v1};
+use tombolo_client::proto as v1;
 use tombolo_text::printable;
 
 use crate::connection::Connection;
@@ -99,13 +99,8 @@ struct HotKeyJson<'a> {
 }
 
 pub(crate) async fn activity(command: &ActivityCommand, io: &mut Io) -> Result<Exit, Failure> {
-    let missing = match print(command, io).await {
-        Err(Failure::Remote(error)) if error.code() == Code::Unimplemented => {
-            let text = "the contacted node runs a release before 0.4, which does not record this";
-            return Err(Failure::Other(text.to_owned()));
-        }
-        result => result?,
-    };
+    let text = "the contacted node runs a release before 0.4, which does not record this";
+    let missing = print(command, io).await.map_err(|it| it.if_unimplemented(text))?;
     missing.iter().try_for_each(|it| writeln!(io.err, "incomplete: {}", printable(&it.text)))?;
     Ok(Exit::Ok)
 }
@@ -113,7 +108,7 @@ pub(crate) async fn activity(command: &ActivityCommand, io: &mut Io) -> Result<E
 /// Returns the nodes whose part is missing.
 async fn print(command: &ActivityCommand, io: &mut Io) -> Result<Vec<v1::MissingNode>, Failure> {
     let connection = command.connection();
-    let (admin, format) = (connection.connect(io, None).await?.0.admin(), connection.format(io));
+    let (admin, format) = (connection.admin(io).await?, connection.format(io));
     let is_json = format.is_json();
     match command {
         ActivityCommand::Top { history, .. } => {

@@ -4,7 +4,7 @@ mod show;
 
 use std::time::Duration;
 
-use tombolo_client::{Admin, Code, Error, proto as v1};
+use tombolo_client::{Admin, Error, proto as v1};
 use tombolo_core::level;
 
 pub(super) use self::show::{NodeKeys, print_table};
@@ -77,8 +77,7 @@ impl EncryptionCommand {
 
 pub(crate) async fn encryption(command: &EncryptionCommand, io: &mut Io) -> Result<Exit, Failure> {
     let ChosenNodes { node, connection } = command.nodes();
-    let (client, _) = connection.connect(io, None).await?;
-    let admin = client.admin();
+    let admin = connection.admin(io).await?;
     let (mut nodes, wait) = match *command {
         EncryptionCommand::Status { wait, .. } => (read(&admin, *node).await?, wait),
         EncryptionCommand::Reload(_) => (changed(admin.reload_master_key(*node).await)?, false),
@@ -96,12 +95,8 @@ pub(crate) async fn encryption(command: &EncryptionCommand, io: &mut Io) -> Resu
 }
 
 fn changed(reply: Result<Vec<v1::NodeKeyChange>, Error>) -> Result<Vec<NodeKeys>, Failure> {
-    match reply {
-        Err(error) if error.code() == Code::Unimplemented => {
-            Err(Failure::Other(OLD_CONTACT.into()))
-        }
-        reply => Ok(reply?.into_iter().map(NodeKeys::from).collect()),
-    }
+    let changes = reply.map_err(|error| Failure::from(error).if_unimplemented(OLD_CONTACT))?;
+    Ok(changes.into_iter().map(NodeKeys::from).collect())
 }
 
 /// Whether a node reports its keys, but an older one has dropped them from the list.

@@ -98,8 +98,7 @@ impl NodeCommand {
 
 pub(crate) async fn node(command: &NodeCommand, io: &mut Io) -> Result<Exit, Failure> {
     let connection = command.connection();
-    let (client, _) = connection.connect(io, None).await?;
-    let admin = client.admin();
+    let admin = connection.admin(io).await?;
     let (goal, should_wait) = match *command {
         NodeCommand::List { .. } => {
             let (nodes, shards, placement) =

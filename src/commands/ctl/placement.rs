@@ -95,18 +95,13 @@ impl PlacementCommand {
 }
 
 pub(crate) async fn placement(command: &PlacementCommand, io: &mut Io) -> Result<Exit, Failure> {
-    match Box::pin(execute(command, io)).await {
-        Err(Failure::Remote(error)) if error.code() == Code::Unimplemented => {
-            let text = "the server's release has no placement: every node hosts every shard";
-            Err(Failure::Other(text.to_owned()))
-        }
-        result => result,
-    }
+    let text = "the server's release has no placement: every node hosts every shard";
+    Box::pin(execute(command, io)).await.map_err(|it| it.if_unimplemented(text))
 }
 
 async fn execute(command: &PlacementCommand, io: &mut Io) -> Result<Exit, Failure> {
     let connection = command.connection();
-    let admin = connection.connect(io, None).await?.0.admin();
+    let admin = connection.admin(io).await?;
     let goal = match *command {
         PlacementCommand::Status { wait, .. } => wait.then_some(Goal::Stable),
         PlacementCommand::Replicas { replicas, wait, .. } => {

@@ -164,8 +164,8 @@ fn at_risk_json(it: &v1::AtRisk, list: u32, keys: KeyEncoding) -> AtRiskJson {
 }
 
 pub(crate) async fn at_risk(args: &AtRisk, io: &mut Io) -> Result<Exit, Failure> {
-    let (client, _) = args.connection.connect(io, None).await?;
-    let reply = client.admin().list_at_risk(args.only.as_deref(), args.list.max(1)).await?;
+    let admin = args.connection.admin(io).await?;
+    let reply = admin.list_at_risk(args.only.as_deref(), args.list.max(1)).await?;
     let (format, keys) = (args.connection.format(io), args.connection.key_encoding);
     match format {
         Format::Json | Format::Jsonl => {

@@ -7,7 +7,7 @@ use std::{io::Write, time::Duration};
 
 use clap::Subcommand;
 use serde::Serialize;
-use tombolo_client::{Admin, Code, proto as v1};
+use tombolo_client::{Admin, proto as v1};
 
 pub(super) use self::show::counts;
 use super::{confirm::confirm_split, waiting::Waiting};
@@ -75,18 +75,13 @@ impl ShardsCommand {
 
 pub(crate) async fn shards(command: &ShardsCommand, io: &mut Io) -> Result<Exit, Failure> {
     let connection = command.connection();
-    let admin = connection.connect(io, None).await?.0.admin();
+    let admin = connection.admin(io).await?;
     let result = match command {
         ShardsCommand::List { .. } => Box::pin(list::list(&admin, connection.format(io), io)).await,
         ShardsCommand::Split(args) => Box::pin(split(&admin, args, io)).await,
     };
-    match result {
-        Err(Failure::Remote(error)) if error.code() == Code::Unimplemented => {
-            let text = "the server's release cannot split shards; `tombolo ctl status --shards` lists them";
-            Err(Failure::Other(text.to_owned()))
-        }
-        result => result,
-    }
+    let text = "the server's release cannot split shards; `tombolo ctl status --shards` lists them";
+    result.map_err(|it| it.if_unimplemented(text))
 }
 
 async fn split(admin: &Admin, args: &Split, io: &mut Io) -> Result<Exit, Failure> {

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use tombolo_client::{Code, proto as v1};
+use tombolo_client::proto as v1;
 use tombolo_text::printable;
 
 use crate::connection::Connection;
@@ -28,15 +28,10 @@ pub struct Tasks {
 }
 
 pub(crate) async fn tasks(args: &Tasks, io: &mut Io) -> Result<Exit, Failure> {
-    let (client, _) = args.connection.connect(io, None).await?;
+    let text = "the contacted node runs a release before 0.5, which lists no tasks";
+    let reply = args.connection.admin(io).await?.list_tasks().await;
     let v1::ListTasksResponse { mut tasks, mut missing_nodes, .. } =
-        match client.admin().list_tasks().await {
-            Err(error) if error.code() == Code::Unimplemented => {
-                let text = "the contacted node runs a release before 0.5, which lists no tasks";
-                return Err(Failure::Other(text.to_owned()));
-            }
-            reply => reply?,
-        };
+        reply.map_err(|error| Failure::from(error).if_unimplemented(text))?;
     if let Some(node) = args.node {
         tasks.retain(|it| it.node_id == node);
         missing_nodes.retain(|it| it.node_id == node);
