@@ -61,10 +61,6 @@ macro_rules! call_any {
 pub(crate) use call_any;
 
 impl Admin {
-    pub(crate) fn new(client: Client) -> Self {
-        Self { client }
-    }
-
     pub(crate) fn plan(&self, safety: Safety) -> Plan {
         let deadline = self.client.deadline(None);
         Plan { target: Target::AnyNode, safety, deadline, may_wait: safety != Safety::Idempotent }

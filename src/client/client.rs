@@ -129,7 +129,7 @@ impl Client {
     /// Administrative calls. See [`Admin`]. Of several regions, they use only the first; see
     /// [`region`](Self::region).
     pub fn admin(&self) -> Admin {
-        Admin::new(self.clone())
+        Admin { client: self.clone() }
     }
 
     /// Returns a new request id for one write. Every write generates its own; pass one explicitly,

@@ -10,7 +10,6 @@ use crate::regions::{Purpose, Trip};
 use crate::retry::Safety;
 use crate::router::Target;
 use crate::session::Session;
-use crate::transit::MeteredChannel;
 use crate::types::{Dot, HybridTime, IntoBytes, Revision, WriteOutcome};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -87,12 +86,12 @@ macro_rules! call_any {
         call_any!($conflicts, $conflicts.trip(None), $safety, $method, $request)
     };
     ($conflicts:expr, $trip:expr, $safety:expr, $method:ident, $request:expr) => {{
-        let service = $conflicts.service();
+        let bytes_max = $conflicts.client.inner.config.max_reply_bytes;
         $conflicts
             .client
             .call_on($trip, $conflicts.plan($safety), $request, |node, request| {
-                let mut service = service(node.channel);
-                async move { service.$method(request).await }
+                let service = ConflictServiceClient::new(node.channel);
+                async move { service.max_decoding_message_size(bytes_max).$method(request).await }
             })
             .await
     }};
@@ -399,13 +398,6 @@ impl Conflicts {
         let deadline = self.client.deadline(None);
         // The contacted node queries the leaders of all shards before it replies.
         Plan { target: Target::AnyNode, safety, deadline, may_wait: safety == Safety::Idempotent }
-    }
-
-    fn service(
-        &self,
-    ) -> impl Fn(MeteredChannel) -> ConflictServiceClient<MeteredChannel> + Send + 'static {
-        let reply_max = self.client.inner.config.max_reply_bytes;
-        move |channel| ConflictServiceClient::new(channel).max_decoding_message_size(reply_max)
     }
 }
 

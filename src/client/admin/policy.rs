@@ -9,7 +9,7 @@ use tombolo_proto::v1::{
 use tonic::Code;
 
 use super::{Admin, PAGE_SIZE, call_any};
-use crate::error::{Detail, Error, Result};
+use crate::error::{Error, Result};
 use crate::retry::Safety;
 
 /// The release level that has policies.
@@ -48,7 +48,7 @@ impl Admin {
             "namespace policies need release level {LEVEL} in all regions, but `{region}` does not \
              support them yet"
         );
-        Err(upgrade_needed(region, text))
+        Err(Error::refused("UPGRADE_NEEDED", text).with_metadata("regions", &region))
     }
 
     /// An earlier server would write the policy without the requirement.
@@ -65,7 +65,7 @@ impl Admin {
             "`require_encryption` needs release level {ENCRYPTION_LEVEL} in all regions, but \
              `{region}` has level {level}"
         );
-        Err(upgrade_needed(region, text))
+        Err(Error::refused("UPGRADE_NEEDED", text).with_metadata("regions", &region))
     }
 
     /// Writes the next version of a namespace's policy. Adds a request id if there is none.
@@ -239,11 +239,4 @@ impl Admin {
         let request = v1::RemoveRegionRequest { name: name.into(), abandon: true };
         Ok(call_any!(self, Safety::Idempotent, RegionServiceClient, remove_region, request)?.region)
     }
-}
-
-fn upgrade_needed(region: String, text: String) -> Error {
-    let mut detail = Detail::new(Code::FailedPrecondition, text);
-    detail.reason = Some("UPGRADE_NEEDED".to_owned());
-    detail.metadata.insert("regions".to_owned(), region);
-    Error::Precondition { detail }
 }
