@@ -19,6 +19,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
+use crate::latency::{LatencyError, parse_round_trip};
 use crate::network::{DirectedLinkStatus, Partition};
 
 /// Maximum size of a request or reply.
@@ -26,23 +27,26 @@ pub const MAX_LINE_BYTES: u64 = 1 << 20;
 
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
-/// A request to a running demo.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// A request to a running demo. The comments are the help of `tombolo demo`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, clap::Subcommand)]
 #[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Request {
     /// Return the state of nodes and network.
+    #[command(skip)]
     Status,
     /// Partition two regions from each other.
     Partition {
         a: String,
         b: String,
         #[serde(rename = "cut", default)]
+        #[command(flatten)]
         partition: Partition,
     },
     /// Partition one region from all others.
     Isolate {
         region: String,
         #[serde(rename = "cut", default)]
+        #[command(flatten)]
         partition: Partition,
     },
     /// End all partitions.
@@ -51,18 +55,28 @@ pub enum Request {
     Kill { node: String },
     /// Restart a node, and wait until it is ready.
     Restart { node: String },
-    /// Kill the running nodes in a zone of a region.
+    /// Kill all nodes in a zone of a region with SIGKILL.
     KillZone { region: String, zone: String },
-    /// Restart the nodes in a zone of a region, and wait until they are ready.
+    /// Restart all nodes in a zone of a region, and wait until they are ready.
     RestartZone { region: String, zone: String },
     /// Freeze a node with SIGSTOP.
     Pause { node: String },
-    /// Resume a node with SIGCONT.
+    /// Resume a frozen node.
     Resume { node: String },
     /// Set the round-trip time between two regions.
-    Latency { a: String, b: String, round_trip_ms: u64 },
+    Latency {
+        a: String,
+        b: String,
+        /// For example 80ms.
+        #[arg(id = "round_trip", value_name = "ROUND_TRIP", value_parser = parse_milliseconds)]
+        round_trip_ms: u64,
+    },
     /// Stop the demo.
     Stop,
+}
+
+fn parse_milliseconds(text: &str) -> Result<u64, LatencyError> {
+    Ok(u64::try_from(parse_round_trip(text)?.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// The reply to a request.

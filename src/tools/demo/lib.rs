@@ -54,7 +54,6 @@ use crate::control::{Reply, Request};
 use crate::demo::{Demo, DemoConfig, READY_TIMEOUT, prepare_data_dir};
 use crate::latency::Latencies;
 use crate::layout::{FIRST_PORT, LayoutOptions};
-use crate::network::Partition;
 use crate::registry::{Registry, RunningDemo, write_json};
 
 /// The shell's convention for a process ended by SIGINT.
@@ -133,67 +132,16 @@ enum DemoCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Partition two regions from each other.
-    Partition {
-        a: String,
-        b: String,
-        #[command(flatten)]
-        args: PartitionArgs,
-    },
-    /// Partition one region from all others.
-    Isolate {
-        region: String,
-        #[command(flatten)]
-        args: PartitionArgs,
-    },
-    /// End all partitions.
-    Heal,
-    /// Kill a node with SIGKILL.
-    Kill { node: String },
-    /// Restart a node, and wait until it is ready.
-    Restart { node: String },
-    /// Kill all nodes in a zone of a region with SIGKILL.
-    KillZone { region: String, zone: String },
-    /// Restart all nodes in a zone of a region, and wait until they are ready.
-    RestartZone { region: String, zone: String },
-    /// Freeze a node with SIGSTOP.
-    Pause { node: String },
-    /// Resume a frozen node.
-    Resume { node: String },
-    /// Set the round-trip time between two regions.
-    Latency {
-        a: String,
-        b: String,
-        /// For example 80ms.
-        #[arg(value_parser = latency::parse_round_trip)]
-        round_trip: Duration,
-    },
-    /// Stop the demo.
-    Stop,
+    #[command(flatten)]
+    Change(Request),
 }
 
-#[derive(Clone, Copy, Debug, Args)]
-struct PartitionArgs {
-    /// Block only traffic from the first region.
-    #[arg(long)]
-    one_way: bool,
-    /// Reset connections instead of dropping packets silently.
-    #[arg(long)]
-    reset: bool,
-}
-
-impl From<PartitionArgs> for Partition {
-    fn from(args: PartitionArgs) -> Self {
-        Self { one_way: args.one_way, reset: args.reset }
-    }
-}
-
-impl DemoCommand {
-    /// Whether the demo has the nodes, zones and regions that the command names.
+impl Request {
+    /// Whether the demo has the nodes, zones and regions that the request names.
     fn has_valid_names(&self, running: &RunningDemo) -> bool {
         let has_region = |name: &String| running.regions.iter().any(|it| it.name == *name);
         match self {
-            Self::Status { .. } | Self::Heal | Self::Stop => true,
+            Self::Status | Self::Heal | Self::Stop => true,
             Self::Partition { a, b, .. } | Self::Latency { a, b, .. } => {
                 a != b && has_region(a) && has_region(b)
             }
@@ -208,25 +156,13 @@ impl DemoCommand {
             | Self::Resume { node } => running.nodes.iter().any(|it| it.name == *node),
         }
     }
+}
 
+impl DemoCommand {
     fn request(&self) -> Request {
-        match self.clone() {
+        match self {
             Self::Status { .. } => Request::Status,
-            Self::Partition { a, b, args } => Request::Partition { a, b, partition: args.into() },
-            Self::Isolate { region, args } => Request::Isolate { region, partition: args.into() },
-            Self::Heal => Request::Heal,
-            Self::Kill { node } => Request::Kill { node },
-            Self::Restart { node } => Request::Restart { node },
-            Self::KillZone { region, zone } => Request::KillZone { region, zone },
-            Self::RestartZone { region, zone } => Request::RestartZone { region, zone },
-            Self::Pause { node } => Request::Pause { node },
-            Self::Resume { node } => Request::Resume { node },
-            Self::Latency { a, b, round_trip } => Request::Latency {
-                a,
-                b,
-                round_trip_ms: u64::try_from(round_trip.as_millis()).unwrap_or(u64::MAX),
-            },
-            Self::Stop => Request::Stop,
+            Self::Change(request) => request.clone(),
         }
     }
 }
@@ -344,9 +280,11 @@ async fn send_command(
             writeln!(out, "{}", serde_json::to_string_pretty(&status)?)?;
         }
         (Reply::Status(status), _) => write!(out, "{}", report::status(&status))?,
-        (Reply::Done { .. }, DemoCommand::Stop) => writeln!(out, "the demo has stopped")?,
+        (Reply::Done { .. }, DemoCommand::Change(Request::Stop)) => {
+            writeln!(out, "the demo has stopped")?
+        }
         (Reply::Done { message }, _) => writeln!(out, "{message}")?,
-        (Reply::Error { message }, _) if !command.has_valid_names(&running) => {
+        (Reply::Error { message }, _) if !command.request().has_valid_names(&running) => {
             writeln!(std::io::stderr(), "error: {}", tombolo_text::printable(&message))?;
             return Ok(ExitCode::from(USAGE));
         }
@@ -582,6 +520,7 @@ fn remove_stale(path: &Path) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::network::Partition;
     use clap::Parser;
 
     #[derive(Debug, Parser)]

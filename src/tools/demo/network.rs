@@ -32,13 +32,16 @@ pub struct Network {
 }
 
 /// How a partition blocks traffic.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
+#[group(skip)]
 pub struct Partition {
-    /// Block only traffic from the first region to the second.
+    /// Block only traffic from the first region.
     #[serde(default)]
+    #[arg(long)]
     pub one_way: bool,
-    /// Reset connections instead of dropping data silently.
+    /// Reset connections instead of dropping packets silently.
     #[serde(default)]
+    #[arg(long)]
     pub reset: bool,
 }
 
