@@ -162,8 +162,7 @@ struct Rehearsal<'a> {
 
 impl Rehearsal<'_> {
     async fn grow(&mut self) -> anyhow::Result<String> {
-        let port = free_ports(1)?;
-        self.start("a", port, None).await?;
+        self.start("a", free_ports(1)?, None).await?;
         let load = self.load(&["a"]).await?;
         if !self.skips_repair {
             self.start_two_more().await?;
@@ -176,8 +175,7 @@ impl Rehearsal<'_> {
         let load = self.load(&["a", "b", "c"]).await?;
         self.kill("c", "a machine is lost").await?;
         if !self.skips_repair {
-            let port = free_ports(1)?;
-            self.start("d", port, Some("a")).await?;
+            self.start("d", free_ports(1)?, Some("a")).await?;
             self.wait_for_nodes("the new node has not joined", |nodes| nodes.len() == 4).await?;
             self.run(&["ctl", "node", "replace", "3", "--by", "4", "--wait"]).await?;
         }
@@ -198,44 +196,36 @@ impl Rehearsal<'_> {
     }
 
     async fn restore(&mut self) -> anyhow::Result<String> {
-        let port = free_ports(1)?;
-        self.start("a", port, None).await?;
-        let load = self.load(&["a"]).await?;
-        tokio::time::sleep(PAUSE).await;
-        let before = load.finish().await?;
+        self.start("a", free_ports(1)?, None).await?;
+        let before = region_loss::write(&self.keys(&["a"]).await?, "before").await?;
         let place = self.root.join("backups").display().to_string();
         self.run(&["backup", "create", &place]).await?;
         self.run(&["backup", "verify", &place]).await?;
-        let load = self.load_as(&["a"], "after").await?;
-        tokio::time::sleep(PAUSE).await;
-        let after = load.finish().await?;
+        let after = region_loss::write(&self.keys(&["a"]).await?, "after").await?;
         self.kill("a", "all nodes are lost").await?;
         self.nodes.clear();
-        let port = free_ports(1)?;
-        self.start("b", port, None).await?;
+        self.start("b", free_ports(1)?, None).await?;
         if !self.skips_repair {
             self.run(&["backup", "restore", &place]).await?;
         }
         let keys = self.keys(&["b"]).await?;
-        check(&keys, &before.acknowledged).await?;
+        check(&keys, &before).await?;
         Ok(format!(
             "all {} writes before the backup are there; {} of the {} after it are lost",
-            before.acknowledged.len(),
-            missing(&keys, &after.acknowledged).await?.len(),
-            after.acknowledged.len()
+            before.len(),
+            missing(&keys, &after).await?.len(),
+            after.len()
         ))
     }
 
     async fn start_three(&mut self) -> anyhow::Result<()> {
-        let port = free_ports(1)?;
-        self.start("a", port, None).await?;
+        self.start("a", free_ports(1)?, None).await?;
         self.start_two_more().await
     }
 
     async fn start_two_more(&mut self) -> anyhow::Result<()> {
         for name in ["b", "c"] {
-            let port = free_ports(1)?;
-            self.start(name, port, Some("a")).await?;
+            self.start(name, free_ports(1)?, Some("a")).await?;
         }
         self.wait_for_voters().await
     }
@@ -347,11 +337,7 @@ impl Rehearsal<'_> {
     }
 
     async fn load(&self, names: &[&str]) -> anyhow::Result<Load> {
-        self.load_as(names, "before").await
-    }
-
-    async fn load_as(&self, names: &[&str], prefix: &str) -> anyhow::Result<Load> {
-        Ok(Load::start(&self.keys(names).await?, prefix, WRITERS))
+        Ok(Load::start(&self.keys(names).await?, "before", WRITERS))
     }
 
     /// Waits until the nodes of the region are as expected; otherwise fails with `problem`.

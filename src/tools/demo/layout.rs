@@ -608,22 +608,17 @@ fn check_names(kind: &str, names: &[String]) -> Result<(), LayoutError> {
 #[derive(Serialize)]
 struct NodeConfig<'a> {
     cluster_id: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
     cluster_key_file: Option<&'a Path>,
     region: &'a str,
     node_id: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
     zone: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     join_at: Option<SocketAddr>,
     data_dir: PathBuf,
     shards: u16,
     join: bool,
     insecure: bool,
     listen: Addresses,
-    #[serde(skip_serializing_if = "Option::is_none")]
     tls: Option<TlsSection>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     access: Option<BTreeMap<&'static str, [&'static str; 1]>>,
     nodes: Vec<NodeEntry>,
     regions: Vec<RegionEntry>,

@@ -133,7 +133,6 @@ impl Fleet {
     pub fn new(specs: Vec<ProcessSpec>) -> io::Result<Self> {
         let spawner = Arc::new(Spawner::new()?);
         let (report, crashes) = watch::channel(Vec::new());
-        let report = Arc::new(report);
         let processes = specs.into_iter().map(|spec| {
             let (actions, incoming) = mpsc::channel(8);
             let (publish, state) = watch::channel(State::Down);
@@ -142,7 +141,7 @@ impl Fleet {
                 spec,
                 spawner: Arc::clone(&spawner),
                 publish,
-                report: Arc::clone(&report),
+                report: report.clone(),
                 child: None,
             };
             tokio::spawn(supervisor.run(incoming));
@@ -257,7 +256,7 @@ struct Supervisor {
     spec: ProcessSpec,
     spawner: Arc<Spawner>,
     publish: watch::Sender<State>,
-    report: Arc<watch::Sender<Vec<Crash>>>,
+    report: watch::Sender<Vec<Crash>>,
     child: Option<Child>,
 }
 
@@ -311,30 +310,20 @@ impl Supervisor {
                 }
                 self.reap().await
             }
-            (Action::Start | Action::Pause, state @ (State::Up { .. } | State::Paused { .. }))
-            | (Action::Resume, state @ State::Up { .. })
-            | (
-                Action::Kill | Action::Pause | Action::Resume | Action::Stop(_),
-                state @ (State::Down | State::Crashed { .. }),
-            ) => {
+            (_, state) => {
                 Err(ProcessError::WrongState { name: self.spec.name.clone(), state: state.name() })
             }
         }
     }
 
     async fn start(&mut self) -> Result<(), ProcessError> {
-        let child = match open_log(&self.spec.log) {
-            Ok((out, err)) => {
-                let mut command = Command::new(&self.spec.program);
-                if let Some(threads) = self.spec.worker_threads {
-                    command.env("TOKIO_WORKER_THREADS", threads.to_string());
-                }
-                command.args(&self.spec.arguments).stdin(Stdio::null()).stdout(out).stderr(err);
-                self.spawner.spawn(command).await
-            }
-            Err(error) => Err(error),
-        };
-        let child = child.map_err(|source| self.system(source))?;
+        let (out, err) = open_log(&self.spec.log).map_err(|source| self.system(source))?;
+        let mut command = Command::new(&self.spec.program);
+        if let Some(threads) = self.spec.worker_threads {
+            command.env("TOKIO_WORKER_THREADS", threads.to_string());
+        }
+        command.args(&self.spec.arguments).stdin(Stdio::null()).stdout(out).stderr(err);
+        let child = self.spawner.spawn(command).await.map_err(|source| self.system(source))?;
         if let Some(pid) = child.id() {
             self.publish.send_replace(State::Up { pid });
         }

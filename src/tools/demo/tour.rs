@@ -37,8 +37,10 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(180);
 struct Step<C> {
     title: &'static str,
     /// Returns a description of what was verified.
-    run: for<'c> fn(&'c mut C) -> LocalBoxFuture<'c, anyhow::Result<String>>,
+    run: Run<C>,
 }
+
+type Run<C> = for<'c> fn(&'c mut C) -> LocalBoxFuture<'c, anyhow::Result<String>>;
 
 /// The result of a tour.
 #[derive(Debug)]
@@ -61,9 +63,11 @@ impl Outcome {
 }
 
 /// Runs steps until one fails, and prints a line for each.
+/// A step also fails if `check` fails after it.
 async fn run_steps<C>(
     steps: &[Step<C>],
     context: &mut C,
+    check: fn(&C) -> anyhow::Result<()>,
     out: &mut (dyn Write + Send),
 ) -> io::Result<Outcome> {
     let start = Instant::now();
@@ -77,7 +81,7 @@ async fn run_steps<C>(
             .await
             .unwrap_or_else(|_| Err(anyhow::anyhow!("not finished after {STEP_TIMEOUT:?}")));
         let seconds = step_start.elapsed().as_secs_f64();
-        match result {
+        match result.and_then(|verified| check(context).map(|()| verified)) {
             Ok(verified) => {
                 let verified = verified.replace('\n', "\n        ");
                 writeln!(out, "ok ({seconds:.1} s)\n        {verified}")?;
@@ -198,7 +202,7 @@ pub async fn run(
         grown: None,
     };
     let steps = steps::all(&tour.demo.layout().shape);
-    let outcome = run_steps(&steps, &mut tour, out).await?;
+    let outcome = run_steps(&steps, &mut tour, Tour::check_no_crash, out).await?;
     if outcome.is_success() {
         writeln!(
             out,
@@ -254,7 +258,7 @@ mod tests {
         ];
         let (mut executed, mut out) = (Vec::new(), Vec::new());
 
-        let outcome = run_steps(&steps, &mut executed, &mut out).await.unwrap();
+        let outcome = run_steps(&steps, &mut executed, |_| Ok(()), &mut out).await.unwrap();
 
         assert!(outcome.is_success());
         assert_eq!(executed, [1, 2]);
@@ -284,7 +288,7 @@ mod tests {
         ];
         let (mut executed, mut out) = (Vec::new(), Vec::new());
 
-        let outcome = run_steps(&steps, &mut executed, &mut out).await.unwrap();
+        let outcome = run_steps(&steps, &mut executed, |_| Ok(()), &mut out).await.unwrap();
 
         assert!(!outcome.is_success());
         assert_eq!(executed, [1]);
@@ -298,7 +302,8 @@ mod tests {
     async fn a_step_that_hangs_fails() {
         let steps = [step("hang", |_| Box::pin(std::future::pending()))];
 
-        let outcome = run_steps(&steps, &mut Vec::new(), &mut Vec::new()).await.unwrap();
+        let outcome =
+            run_steps(&steps, &mut Vec::new(), |_| Ok(()), &mut Vec::new()).await.unwrap();
 
         assert!(outcome.failed.unwrap().1.to_string().contains("not finished"));
     }

@@ -21,10 +21,7 @@ impl Rehearsal<'_> {
         // Allows for what real programs write and delete in the meantime.
         let reserve = format!("storage.reserve_bytes={}", free_bytes - FILE_BYTES / 2);
 
-        let port = super::free_ports(1)?;
-        let listen = format!("127.0.0.1:{port}");
-        self.start_with("a", port, &["--listen", &listen, "--set", &reserve].map(str::to_owned))
-            .await?;
+        self.start_with_flags("a", super::free_ports(1)?, None, &["--set", &reserve]).await?;
         let load = self.load(&["a"]).await?;
         tokio::time::sleep(PAUSE).await;
 

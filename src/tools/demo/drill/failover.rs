@@ -6,21 +6,14 @@ use anyhow::{Context as _, ensure};
 use tombolo_client::{Keyspace, Session};
 
 use super::{Rehearsal, TIMEOUT, check, region_loss::write, wait_for_writes};
-use crate::{
-    latency::Latencies,
-    network::{Network, Partition},
-};
+use crate::network::Partition;
 
 const NAMESPACE: &str = "orders";
 const POLICY: &str = "name = \"orders\"\nregions = \"all\"\nwrites = { home = \"us\" }\n";
 
 impl Rehearsal<'_> {
     pub(super) async fn fail_over(&mut self) -> anyhow::Result<String> {
-        let names = ["us", "eu"].map(str::to_owned);
-        let network = Network::new(&names, &Latencies::default());
-        let [us_node, eu_node] = self.plan_regions(&names, &network).await?;
-        self.start_region(&us_node, &[]).await?;
-        self.start_region(&eu_node, &[]).await?;
+        let (network, [us_node, eu_node]) = self.start_regions().await?;
         let (in_us, in_eu) = (us_node.client.to_string(), eu_node.client.to_string());
         let file = self.root.join("orders.toml").display().to_string();
         std::fs::write(&file, POLICY)?;

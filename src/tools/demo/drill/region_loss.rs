@@ -18,11 +18,7 @@ use crate::{
 
 impl Rehearsal<'_> {
     pub(super) async fn lose_region(&mut self) -> anyhow::Result<String> {
-        let names = ["us", "eu"].map(str::to_owned);
-        let network = Network::new(&names, &Latencies::default());
-        let [us_node, eu_node] = self.plan_regions(&names, &network).await?;
-        self.start_region(&us_node, &[]).await?;
-        self.start_region(&eu_node, &[]).await?;
+        let (network, [us_node, eu_node]) = self.start_regions().await?;
         let us = self.session_in("us").await?;
         let load = Load::start(&us, "us", WRITERS);
 
@@ -70,12 +66,10 @@ impl Rehearsal<'_> {
         Ok(())
     }
 
-    /// Writes the configuration of two regions with one node each.
-    pub(super) async fn plan_regions(
-        &mut self,
-        names: &[String],
-        network: &Network,
-    ) -> anyhow::Result<[NodePlan; 2]> {
+    /// Starts the regions `us` and `eu`, with one node each.
+    pub(super) async fn start_regions(&mut self) -> anyhow::Result<(Network, [NodePlan; 2])> {
+        let names = ["us", "eu"].map(str::to_owned);
+        let network = Network::new(&names, &Latencies::default());
         let options = LayoutOptions {
             base_port: Some(super::free_ports(2)?),
             regions: Some(names.to_vec()),
@@ -91,15 +85,13 @@ impl Rehearsal<'_> {
             proxies.insert((from.region.clone(), to.region.clone()), vec![address]);
         }
         layout.write_configs(&proxies)?;
-        Ok([a.clone(), b.clone()])
+        self.start_region(a, &[]).await?;
+        self.start_region(b, &[]).await?;
+        Ok((network, [a.clone(), b.clone()]))
     }
 
     /// Starts the only node of a region, under the region's name.
-    pub(super) async fn start_region(
-        &mut self,
-        node: &NodePlan,
-        more: &[&str],
-    ) -> anyhow::Result<()> {
+    async fn start_region(&mut self, node: &NodePlan, more: &[&str]) -> anyhow::Result<()> {
         let config = node.config_path().display().to_string();
         let arguments = ["--config", &config].into_iter().chain(more.iter().copied());
         let arguments: Vec<_> = arguments.map(str::to_owned).collect();

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use tombolo_client::{Client, ClientConfig, Code, Error, Token, proto};
+use tombolo_client::{Client, Code, Error, Token, proto};
 
-use super::observe::{CONVERGENCE_TIMEOUT, eventually};
+use super::observe::eventually;
 use super::{Site, Tour};
 
 /// Limit on the time until a region has a new token, or its revocation.
@@ -27,7 +27,7 @@ pub(super) async fn refuse_without_grant(tour: &mut Tour) -> anyhow::Result<Stri
     let (token, secret) = admin.create_token(&user, None, Vec::new()).await?;
 
     for site in &tour.sites {
-        let keys = connect(tour, site, &secret).await?.namespace("default");
+        let keys = connect(site, &secret).await?.namespace("default");
         // The node that answers may get the token and its grant later than the one that connected.
         let read = || async { keys.get(&granted).await.map_err(|error| error.to_string()) };
         ensure!(eventually(ARRIVAL_TIMEOUT, read).await?.value().is_some(), "{granted} is missing");
@@ -47,11 +47,10 @@ pub(super) async fn refuse_without_grant(tour: &mut Tour) -> anyhow::Result<Stri
     admin.revoke_token(&token.id).await?;
     let start = Instant::now();
     for site in &tour.sites {
-        while try_connect(tour, site, &secret).await.is_ok() {
+        while try_connect(site, &secret).await.is_ok() {
             ensure!(start.elapsed() < ARRIVAL_TIMEOUT, "{} still accepts it", site.region);
         }
     }
-    tour.check_no_crash()?;
     Ok(format!(
         "{} regions let it read one key, and refused another one and a write; {} ms after it was \
          revoked, all refused its token",
@@ -61,10 +60,10 @@ pub(super) async fn refuse_without_grant(tour: &mut Tour) -> anyhow::Result<Stri
 }
 
 /// Connects with a token, as soon as the region has it.
-async fn connect(tour: &Tour, site: &Site, secret: &str) -> anyhow::Result<Client> {
+async fn connect(site: &Site, secret: &str) -> anyhow::Result<Client> {
     let start = Instant::now();
     loop {
-        match try_connect(tour, site, secret).await {
+        match try_connect(site, secret).await {
             Err(error) if start.elapsed() > ARRIVAL_TIMEOUT => return Err(error.into()),
             Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
             Ok(client) => return Ok(client),
@@ -72,14 +71,6 @@ async fn connect(tour: &Tour, site: &Site, secret: &str) -> anyhow::Result<Clien
     }
 }
 
-async fn try_connect(tour: &Tour, site: &Site, secret: &str) -> Result<Client, Error> {
-    let layout = tour.demo.layout();
-    let config = ClientConfig {
-        endpoints: layout.nodes_of(&site.region).map(|node| node.client.to_string()).collect(),
-        security: layout.security(&site.region),
-        token: Some(Token::new(secret)),
-        deadline: CONVERGENCE_TIMEOUT,
-        ..ClientConfig::default()
-    };
-    Client::connect(config).await
+async fn try_connect(site: &Site, secret: &str) -> Result<Client, Error> {
+    site.client.reconnect(|config| config.token = Some(Token::new(secret))).await
 }

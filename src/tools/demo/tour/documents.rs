@@ -36,7 +36,6 @@ pub(super) async fn merge_edits(tour: &mut Tour) -> anyhow::Result<String> {
         let lost = site.client.conflicts(name.clone()).list(&ConflictFilter::default(), 1).await?;
         ensure!(lost.rows.is_empty(), "{} has dropped a value", site.region);
     }
-    tour.check_no_crash()?;
     Ok(format!(
         "{} put the document with a new phone, and {} patched the city; all return {MERGED}",
         first.region, second.region

@@ -24,7 +24,6 @@ pub(super) async fn search_without_key(tour: &mut Tour) -> anyhow::Result<String
         let found = files_with(&node.directory, None, &[&secret])?;
         ensure!(found.is_empty(), "the value is readable in {found:?}");
     }
-    tour.check_no_crash()?;
     Ok(format!(
         "with the nodes' keys, a search finds the value in the files of every region; without them, \
          in no file of the {} nodes",

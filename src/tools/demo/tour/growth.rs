@@ -83,7 +83,6 @@ pub(super) async fn lose_zone(tour: &mut Tour) -> anyhow::Result<String> {
     ensure!(crash.is_none(), "{}", crash.unwrap_or_default());
     demo.fleet().kill_all().await?;
     std::fs::remove_dir_all(&demo.layout().data_dir)?;
-    tour.check_no_crash()?;
     Ok(format!(
         "killed zone {zone} ({}); longest pause of a writer {:.1} s; reads and a scan found all {} \
          acknowledged writes in the other zones",

@@ -41,7 +41,6 @@ pub(super) async fn keep_in_one_region(tour: &mut Tour) -> anyhow::Result<String
     let refusal = first.client.namespace(name).get("address").await.err();
     let reason = refusal.as_ref().and_then(Error::reason);
     ensure!(reason == Some("NOT_HOLDER"), "{} returns {refusal:?}", first.region);
-    tour.check_no_crash()?;
     Ok(format!(
         "the value is in the files of {}, and in none of the other regions; {} answers NOT_HOLDER",
         holder.region, first.region
@@ -92,7 +91,6 @@ pub(super) async fn sell_seat_once(tour: &mut Tour) -> anyhow::Result<String> {
         successor.region
     );
     tour.partitions += 1;
-    tour.check_no_crash()?;
     Ok(verified)
 }
 
@@ -144,7 +142,6 @@ pub(super) async fn never_oversell(tour: &mut Tour) -> anyhow::Result<String> {
         first.region
     );
     tour.partitions += 1;
-    tour.check_no_crash()?;
     Ok(verified)
 }
 
@@ -162,10 +159,8 @@ pub(super) async fn create(
 ) -> anyhow::Result<()> {
     let (name, rule, policy) = (name.to_owned(), rule.into(), Some(policy));
     let namespace = proto::Namespace { name: name.clone(), rule, policy, ..Default::default() };
-    let request =
-        proto::CreateNamespaceRequest { namespace: Some(namespace), ..Default::default() };
     let admin = first_two(tour)?.0.client.admin();
-    admin.create_with(request).await.with_context(|| format!("creating namespace {name}"))?;
+    admin.create(namespace, 0).await.with_context(|| format!("creating namespace {name}"))?;
     wait_until_finished(tour, &name).await
 }
 

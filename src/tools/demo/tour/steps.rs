@@ -21,7 +21,7 @@ use super::observe::{
     wait_for_values,
 };
 use super::policies::{keep_in_one_region, never_oversell, sell_seat_once};
-use super::{Site, Step, Tour};
+use super::{Run, Site, Step, Tour};
 use crate::demo::READY_TIMEOUT;
 use crate::extra_region::ExtraRegion;
 use crate::layout::{CHANGE_LOG_BYTES, Shape};
@@ -40,12 +40,7 @@ const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The steps of a tour. Access control and encrypted files add one each.
 pub(super) fn all(shape: &Shape) -> Vec<Step<Tour>> {
-    fn step(
-        title: &'static str,
-        run: for<'c> fn(
-            &'c mut Tour,
-        ) -> futures::future::LocalBoxFuture<'c, anyhow::Result<String>>,
-    ) -> Step<Tour> {
+    fn step(title: &'static str, run: Run<Tour>) -> Step<Tour> {
         Step { title, run }
     }
     let mut steps = vec![
@@ -123,7 +118,6 @@ async fn replicate_write(tour: &mut Tour) -> anyhow::Result<String> {
         wait_for_values(site, &Tour::default_keys(site), &key, &["hello"]).await?;
         read_times.push(format!("{} after {} ms", site.region, start.elapsed().as_millis()));
     }
-    tour.check_no_crash()?;
     Ok(format!(
         "written in {} in {} ms; read in {}",
         home.region,
@@ -159,7 +153,6 @@ async fn read_own_writes(tour: &mut Tour) -> anyhow::Result<String> {
             );
         }
     }
-    tour.check_no_crash()?;
     Ok(format!(
         "{} first reads in other regions returned the write; slowest {} ms",
         ROUNDS * others.len(),
@@ -172,9 +165,7 @@ async fn keep_siblings(tour: &mut Tour) -> anyhow::Result<String> {
     let key = tour.key("cart");
     let (home, _) = home_and_others(tour)?;
     tour.sibling_keys(home).put(&key, "empty").await?;
-    for site in &tour.sites {
-        wait_for_values(site, &tour.sibling_keys(site), &key, &["empty"]).await?;
-    }
+    wait_everywhere(tour, &tour.siblings_namespace, &key, &["empty"]).await?;
 
     tour.partition_all();
     let slowest = write_in_two_regions(tour, &key, true).await?;
@@ -193,17 +184,12 @@ async fn keep_siblings(tour: &mut Tour) -> anyhow::Result<String> {
 
     tour.heal();
     let values = [value_of(&tour.sites[0]), value_of(&tour.sites[1])];
-    for site in &tour.sites {
-        wait_for_values(site, &tour.sibling_keys(site), &key, &[&values[0], &values[1]]).await?;
-    }
+    wait_everywhere(tour, &tour.siblings_namespace, &key, &[&values[0], &values[1]]).await?;
 
     let resolver = tour.sites.last().context("no region")?;
     let both = tour.sibling_keys(resolver).get(&key).await?;
     tour.sibling_keys(resolver).put(&key, "both").context(&both.context).await?;
-    for site in &tour.sites {
-        wait_for_values(site, &tour.sibling_keys(site), &key, &["both"]).await?;
-    }
-    tour.check_no_crash()?;
+    wait_everywhere(tour, &tour.siblings_namespace, &key, &["both"]).await?;
     Ok(format!(
         "both writes acknowledged within {} ms during the partition; after healing, {} regions \
          return both versions; one write with their context, in {}, resolved them in all regions",
@@ -246,7 +232,6 @@ async fn keep_last_write(tour: &mut Tour) -> anyhow::Result<String> {
     })
     .await?;
     ensure!(candidates.contains(&winner), "the winner {winner:?} was never written");
-    tour.check_no_crash()?;
     Ok(format!(
         "both writes acknowledged within {} ms during the partition; after healing, {} regions \
          return {winner:?}",
@@ -278,7 +263,7 @@ async fn restore_loser(tour: &mut Tour) -> anyhow::Result<String> {
     let id = &ids[0];
     ensure!(ids.iter().all(|other| other == id), "the regions have different ids for it: {ids:?}");
 
-    let (home, others) = home_and_others(tour)?;
+    let (home, _) = home_and_others(tour)?;
     let ledger = home.client.conflicts("default");
     let shown = ledger.get(id).await?;
     let loser =
@@ -288,11 +273,7 @@ async fn restore_loser(tour: &mut Tour) -> anyhow::Result<String> {
         other => bail!("the loser of {id} is not plain data: {other:?}"),
     };
     ledger.restore(id, shown.context).await?;
-    wait_for_values(home, &Tour::default_keys(home), &key, &[&lost]).await?;
-    for site in others {
-        wait_for_values(site, &Tour::default_keys(site), &key, &[&lost]).await?;
-    }
-    tour.check_no_crash()?;
+    wait_everywhere(tour, "default", &key, &[&lost]).await?;
     Ok(format!(
         "conflict {id} in {} regions; after the restore in {}, all return {lost:?}",
         ids.len(),
@@ -346,7 +327,6 @@ async fn count_in_partitions(tour: &mut Tour) -> anyhow::Result<String> {
     tour.heal();
     wait_for_sum(7 * (regions - 1)).await?;
     tour.partitions += 2;
-    tour.check_no_crash()?;
     Ok(format!(
         "{ADDITIONS} additions in each of {regions} partitioned regions result in {}; after a \
          reset in {}, only concurrent ones remain: {} in all regions",
@@ -362,9 +342,7 @@ async fn delete_in_partition(tour: &mut Tour) -> anyhow::Result<String> {
     let home = home.clone();
     let others = others.to_vec();
     Tour::default_keys(&home).put(&key, "still here").await?;
-    for site in &tour.sites {
-        wait_for_values(site, &Tour::default_keys(site), &key, &["still here"]).await?;
-    }
+    wait_everywhere(tour, "default", &key, &["still here"]).await?;
 
     tour.partition_all();
     Tour::default_keys(&home).delete(&key).await?;
@@ -381,9 +359,7 @@ async fn delete_in_partition(tour: &mut Tour) -> anyhow::Result<String> {
     }
 
     tour.heal();
-    for site in &tour.sites {
-        wait_for_values(site, &Tour::default_keys(site), &key, &[]).await?;
-    }
+    wait_everywhere(tour, "default", &key, &[]).await?;
     for site in &tour.sites {
         for other in &others {
             let other_key = tour.key(&format!("other-{}", other.region));
@@ -398,7 +374,6 @@ async fn delete_in_partition(tour: &mut Tour) -> anyhow::Result<String> {
         );
     }
     tour.deleted.push(key);
-    tour.check_no_crash()?;
     Ok(format!(
         "deleted in {} while {} regions still had it; deleted in all regions after healing",
         home.region,
@@ -478,7 +453,6 @@ async fn repair_isolated_region(tour: &mut Tour) -> anyhow::Result<String> {
     let (home, isolated) = (home.region.clone(), isolated.region.clone());
     tour.partitions += 1;
     tour.deleted.push(deleted);
-    tour.check_no_crash()?;
     Ok(format!(
         "{home} wrote {WRITES} values and trimmed its change log while {isolated} was isolated; a \
          repair copied them {:.1} s after healing; a deleted key stayed deleted, and a write that \
@@ -522,7 +496,6 @@ async fn commit_atomically(tour: &mut Tour) -> anyhow::Result<String> {
             }
         }
     }
-    tour.check_no_crash()?;
     Ok(format!(
         "{COMMITS} commits of {PARTS} keys; whenever one key of a commit was visible, all were"
     ))
@@ -551,7 +524,6 @@ async fn kill_leader(tour: &mut Tour) -> anyhow::Result<String> {
     }
     let writes = report.acknowledged.len();
     tour.acknowledged.extend(report.acknowledged);
-    tour.check_no_crash()?;
     Ok(format!(
         "killed {victim}, leader of {led} shards; longest pause of a writer {:.1} s; all resumed \
          within {:.1} s; {writes} acknowledged writes found in every region, {} not acknowledged",
@@ -614,7 +586,6 @@ async fn kill_all_nodes(tour: &mut Tour) -> anyhow::Result<String> {
     for site in &tour.sites {
         wait_for_all(site, &Tour::default_keys(site), &tour.acknowledged).await?;
     }
-    tour.check_no_crash()?;
     Ok(format!(
         "{} processes ready again after {:.1} s; {writes} writes acknowledged just before, and \
          all earlier ones, found in every region",
@@ -651,7 +622,6 @@ async fn compare_regions(tour: &mut Tour) -> anyhow::Result<String> {
         }
     }
     tour.keys_compared = compared;
-    tour.check_no_crash()?;
     Ok(format!(
         "{compared} keys of 2 namespaces have the same versions in {} regions; the deleted key is \
          still deleted",
@@ -718,7 +688,6 @@ async fn add_region(tour: &mut Tour) -> anyhow::Result<String> {
         std::fs::remove_dir_all(&directory).ok();
     }
     tour.acknowledged.extend(report.acknowledged);
-    tour.check_no_crash()?;
     Ok(format!(
         "{name} had all {compared} keys and accepted writes {:.1} s after it was added, while {} \
          kept writing; then it was removed",
@@ -729,6 +698,18 @@ async fn add_region(tour: &mut Tour) -> anyhow::Result<String> {
 
 fn home_and_others(tour: &Tour) -> anyhow::Result<(&Site, &[Site])> {
     tour.sites.split_first().filter(|(_, others)| !others.is_empty()).context("too few regions")
+}
+
+async fn wait_everywhere(
+    tour: &Tour,
+    name: &str,
+    key: &str,
+    values: &[&str],
+) -> anyhow::Result<()> {
+    for site in &tour.sites {
+        wait_for_values(site, &site.client.namespace(name), key, values).await?;
+    }
+    Ok(())
 }
 
 /// A value that differs between regions.
