@@ -335,7 +335,7 @@ async fn verify(backup: &Backup<'_>, summary: &Summary, io: &mut Io) -> Result<(
                 verifier.add(message?).map_err(failed)?;
             }
         }
-        for (namespace, count) in verifier.finish().map_err(failed)?.records {
+        for (namespace, count) in verifier.finish().map_err(failed)? {
             *records.entry(namespace).or_default() += count;
         }
     }

@@ -27,7 +27,7 @@ use std::time::SystemTime;
 use tombolo_net::{Principal, USER_LABEL};
 
 use crate::authority::{OWNER_LIFETIME, label_of};
-use crate::files::{Access, PreparedFile, read, read_if_exists};
+use crate::files::{Access, PreparedFile, read_if_exists};
 use crate::host::{self, Host};
 use crate::{Authority, Certificate, Error, Identity, Root};
 
@@ -96,7 +96,7 @@ impl Directory {
     /// Opens a directory that [`Directory::create`] created.
     pub fn open(path: &Path) -> Result<Self, Error> {
         let bundle = path.join(BUNDLE);
-        let roots = parse(&bundle, &read(&bundle)?)?;
+        let roots = read_certificates(&bundle)?;
         let domain = roots.iter().find_map(|root| match &root.names[..] {
             [Host::Name(domain)] if root.is_authority => Some(domain.clone()),
             _ => None,
@@ -149,8 +149,7 @@ impl Directory {
 
     /// The certificate of an owner, followed by that of its CA.
     fn chain(&self, owner: &Principal) -> Result<Vec<Certificate>, Error> {
-        let path = self.owner_path(owner, "crt");
-        parse(&path, &read(&path)?)
+        read_certificates(&self.owner_path(owner, "crt"))
     }
 
     /// Issues new certificates.
@@ -373,8 +372,7 @@ impl Directory {
     }
 
     fn roots(&self) -> Result<Vec<Certificate>, Error> {
-        let path = self.roots_path();
-        parse(&path, &read(&path)?)
+        read_certificates(&self.roots_path())
     }
 
     fn write_roots(&self, roots: &[Certificate]) -> Result<(), Error> {
@@ -403,6 +401,7 @@ fn authority_file(label: &str) -> String {
     }
 }
 
-fn parse(path: &Path, text: &str) -> Result<Vec<Certificate>, Error> {
-    Certificate::parse_all(text).map_err(|reason| Error::file(path, reason))
+fn read_certificates(path: &Path) -> Result<Vec<Certificate>, Error> {
+    let text = read_if_exists(path)?.ok_or_else(|| Error::file(path, "there is no such file"))?;
+    Certificate::parse_all(&text).map_err(|reason| Error::file(path, reason))
 }

@@ -36,10 +36,6 @@ impl PreparedFile {
     }
 }
 
-pub(crate) fn read(path: &Path) -> Result<String, Error> {
-    read_if_exists(path)?.ok_or_else(|| Error::file(path, "there is no such file"))
-}
-
 pub(crate) fn read_if_exists(path: &Path) -> Result<Option<String>, Error> {
     match tombolo_text::read_pem(path) {
         Ok(text) => Ok(Some(text)),

@@ -50,7 +50,7 @@ pub use retention::{complete_backups, delete_backup, delete_old};
 pub use store::{Notes, StoreError};
 pub use target::Target;
 pub use values::{Restored, Values};
-pub use verify::{Verified, Verifier};
+pub use verify::Verifier;
 
 /// The reason a backup cannot be written or read.
 #[derive(Debug, thiserror::Error)]

@@ -46,7 +46,7 @@ pub enum Restored {
 /// Extracts the values of a namespace from the messages of a shard.
 ///
 /// For a namespace of maps or bounded counters, all messages go to [`survey`](Self::survey) first.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Values {
     name: String,
     /// The rule and frontier of the namespace, while its records follow.
@@ -65,17 +65,7 @@ pub struct Values {
 
 impl Values {
     pub fn new(name: &str) -> Self {
-        let (name, fields) = (name.to_owned(), Fields::default());
-        Self {
-            name,
-            cut: None,
-            fields,
-            surplus: Surplus::default(),
-            counter: None,
-            document: None,
-            conflicts: 0,
-            rule: None,
-        }
+        Self { name: name.to_owned(), ..Self::default() }
     }
 
     /// Looks for fields with several types, and for duplicated restocks. Returns only differences.

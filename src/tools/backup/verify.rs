@@ -20,14 +20,8 @@ use crate::is_missing;
 #[derive(Debug, Default)]
 pub struct Verifier {
     namespace: Option<Namespace>,
-    verified: Verified,
-}
-
-/// What was found.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Verified {
     /// Records with a value, by namespace.
-    pub records: BTreeMap<String, u64>,
+    records: BTreeMap<String, u64>,
 }
 
 #[derive(Debug)]
@@ -65,9 +59,9 @@ impl Verifier {
     ///
     /// # Errors
     /// The problem.
-    pub fn finish(mut self) -> Result<Verified, String> {
+    pub fn finish(mut self) -> Result<BTreeMap<String, u64>, String> {
         self.finish_namespace()?;
-        Ok(self.verified)
+        Ok(self.records)
     }
 
     fn finish_namespace(&mut self) -> Result<(), String> {
@@ -80,7 +74,7 @@ impl Verifier {
                 "the restored data of namespace `{name}` differs from the region's"
             ));
         }
-        self.verified.records.insert(name, records);
+        self.records.insert(name, records);
         Ok(())
     }
 }
