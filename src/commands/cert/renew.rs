@@ -112,14 +112,18 @@ fn rotate(
                  When every node and client has this file, run: tombolo cert renew --ca=switch"
             )?;
         }
-        (RotationStep::Switch, Rotation::Added) => {
-            let owners: Vec<Principal> = directory.certificates()?.into_keys().collect();
+        (RotationStep::Switch, _) if rotation == Rotation::Added || !below_old_root.is_empty() => {
+            let owners: Vec<Principal> = match rotation {
+                Rotation::Added => directory.certificates()?.into_keys().collect(),
+                Rotation::None | Rotation::Switched => below_old_root,
+            };
             directory.switch_root()?;
-            print_switched(directory, path, &owners, io)?;
-        }
-        (RotationStep::Switch, Rotation::Switched) if !below_old_root.is_empty() => {
-            directory.switch_root()?;
-            print_switched(directory, path, &below_old_root, io)?;
+            print_files(directory, path, false, &owners, &mut io.out)?;
+            writeln!(
+                io.out,
+                "\nThe new root has issued these certificates.\n\
+                 When every node and client has its files, run: tombolo cert renew --ca=finish"
+            )?;
         }
         (RotationStep::Finish, Rotation::Switched) if below_old_root.is_empty() => {
             directory.remove_old_root()?;
@@ -149,20 +153,5 @@ fn rotate(
             )));
         }
     }
-    Ok(())
-}
-
-fn print_switched(
-    directory: &Directory,
-    path: &Path,
-    owners: &[Principal],
-    io: &mut Io,
-) -> Result<(), Failure> {
-    print_files(directory, path, false, owners, &mut io.out)?;
-    writeln!(
-        io.out,
-        "\nThe new root has issued these certificates.\n\
-         When every node and client has its files, run: tombolo cert renew --ca=finish"
-    )?;
     Ok(())
 }
