@@ -25,6 +25,7 @@ use tombolo_core::ShardId;
 use tombolo_raftlog::RaftLog;
 use tombolo_sabotage::Bug;
 use tombolo_storage::{ReceivedSnapshot, ShardStore, Store};
+use tombolo_tasks::{Failure, Pass};
 use tonic::Status;
 
 use crate::config::ConsensusConfig;
@@ -166,10 +167,13 @@ struct Problems {
 }
 
 impl Problems {
-    /// Logs a problem, unless it is the last one again.
-    fn log(&mut self, shard: ShardId, node: Option<u64>, problem: &str) {
+    /// Records a problem as the task's last error, and logs it unless it is the last one again.
+    fn report(&mut self, pass: &Pass<'_>, shard: ShardId, node: Option<u64>, problem: &str) {
+        let source = node.map_or("this node's own files".to_owned(), |it| format!("node {it}"));
+        // The status already reports a replica without its data.
+        let failure = Failure::new(format_args!("{source}: {problem}")).expected_if(true);
+        pass.fail_in(shard, "restore the data", &failure);
         if self.last.insert(node, problem.to_owned()).as_deref() != Some(problem) {
-            let source = node.map_or("this node's own files".to_owned(), |it| format!("node {it}"));
             if self.are_expected {
                 tracing::info!(%shard, source, problem, "waiting for the shard's data");
             } else {
@@ -198,26 +202,31 @@ impl Rebuilder {
 
     /// Returns when the data of the replica is complete.
     pub(crate) async fn run(self: Arc<Self>, group: Group) {
+        if !group.rebuild().is_running() {
+            return;
+        }
         let mut problems =
             Problems { last: BTreeMap::new(), are_expected: !is_in_use(group.log()) };
-        let mut may_salvage = true;
-        while group.rebuild().is_running() {
+        let (mut worker, mut may_salvage) = (group.tasks().worker("rebuild"), true);
+        while let Some(mut pass) = worker.next_pass().await
+            && group.rebuild().is_running()
+        {
             // The node's own files come first, because other nodes may be waiting for them.
             if may_salvage {
                 match self.salvage(&group).await {
                     Ok(true) => return,
                     Ok(false) => may_salvage = false,
-                    Err(status) => problems.log(group.shard(), None, status.message()),
+                    Err(status) => problems.report(&pass, group.shard(), None, status.message()),
                 }
             }
             if !may_salvage && self.transport.nodes().is_empty() {
                 let problem = "they lack the data, and no other node is known; if the region has \
                                others and this does not end, restart this one with --join and the \
                                Raft address of another";
-                problems.log(group.shard(), None, problem);
+                problems.report(&pass, group.shard(), None, problem);
             }
-            let pause = self.restore_from_other_nodes(&group, &mut problems).await;
-            tokio::time::sleep(pause).await;
+            let pause = self.restore_from_other_nodes(&group, &pass, &mut problems).await;
+            pass.pause_for(pause);
         }
     }
 
@@ -225,13 +234,18 @@ impl Rebuilder {
     ///
     /// If there is a leader, it is the only source. It alone knows whether it will send a snapshot
     /// for the log anyway, and a transfer resumes only with the same node.
-    async fn restore_from_other_nodes(&self, group: &Group, problems: &mut Problems) -> Duration {
+    async fn restore_from_other_nodes(
+        &self,
+        group: &Group,
+        pass: &Pass<'_>,
+        problems: &mut Problems,
+    ) -> Duration {
         let (shard, replica) = (group.shard(), group.replica());
         if replica.contact.within(SILENCE_MAX) {
             let _permit = self.from_leaders.acquire().await;
             let leader = replica.newest_vote().leader_id.node_id;
             if let Err(status) = self.fetch(group, leader).await {
-                problems.log(shard, Some(leader), status.message());
+                problems.report(pass, shard, Some(leader), status.message());
             }
             return RETRY_INTERVAL;
         }
@@ -243,7 +257,7 @@ impl Rebuilder {
         for node in self.transport.nodes() {
             match self.fetch(group, node).await {
                 Ok(()) => break,
-                Err(status) => problems.log(shard, Some(node), status.message()),
+                Err(status) => problems.report(pass, shard, Some(node), status.message()),
             }
         }
         RETRY_INTERVAL

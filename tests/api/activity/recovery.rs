@@ -6,7 +6,7 @@ use tempfile::TempDir;
 use tombolo_proto::v1::{self as pb, activity_service_client::ActivityServiceClient};
 use tombolo_testing::{Cluster, TestNode, channel, wait_until};
 
-/// Waits until `node` has the part of every node in all four lists. Returns the hot keys.
+/// Waits until `node` has the part of every node in all five lists. Returns the hot keys.
 async fn hot_keys_with_all_parts(node: &TestNode) -> Vec<pb::HotKey> {
     let (mut api, mut keys) = (ActivityServiceClient::new(channel(node).await), Vec::new());
     wait_until("no node is missing", async || {
@@ -16,7 +16,11 @@ async fn hot_keys_with_all_parts(node: &TestNode) -> Vec<pb::HotKey> {
         let events = api.list_events(pb::ListEventsRequest::default()).await.unwrap().into_inner();
         keys = hot.keys;
         let slow = slow.into_inner().missing_nodes;
-        [load.missing_nodes, hot.missing_nodes, slow, events.missing_nodes].concat().is_empty()
+        let tasks = api.list_tasks(pb::ListTasksRequest::default()).await.unwrap().into_inner();
+        [load.missing_nodes, hot.missing_nodes, slow, events.missing_nodes, tasks.missing_nodes]
+            .concat()
+            .is_empty()
+            && tasks.tasks.iter().all(|it| it.failing_seconds.is_none())
     })
     .await;
     keys
@@ -62,6 +66,11 @@ async fn a_node_reports_its_activity_during_and_after_its_rebuild() {
         hot_keys_with_all_parts(node).await;
     }
     assert!(cluster.nodes[2].running().shards().catalog_shard().check_not_rebuilding().is_err());
+    wait_until("only node 3 has the task of a rebuild", async || {
+        let tasks = us.admin().list_tasks().await.unwrap().tasks;
+        tasks.iter().filter(|it| it.name == "rebuild").map(|it| it.node_id).eq([3])
+    })
+    .await;
 
     suspend(&cluster, false);
     cluster.wait_ready().await;
