@@ -6,7 +6,7 @@ use std::sync::atomic::{self, AtomicBool};
 use std::time::{Duration, Instant};
 
 use futures::{FutureExt, StreamExt, stream};
-use openraft::errors::{Fatal, RaftError};
+use openraft::errors::RaftError;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult,
     TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
@@ -196,7 +196,7 @@ impl Server {
         vote.leadership_transfer = request.leadership_transfer;
         let answer: Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> =
             if pre_vote { raft.pre_vote(vote).await } else { raft.vote(vote).await };
-        let answer = answer.map_err(|error| stopped(&error))?;
+        let answer = answer.map_err(stopped)?;
         self.faults.check(from)?;
         Ok(Response::new(pb::VoteResponse {
             vote: Some(vote_to_wire(&answer.vote)),
@@ -220,7 +220,7 @@ async fn append(
     // The newest entry that this replica has acknowledged to the leader.
     let previous = request.prev_log_id;
     let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-    let answer = replica.raft().append_entries(request).await.map_err(|error| stopped(&error))?;
+    let answer = replica.raft().append_entries(request).await.map_err(stopped)?;
     let result: StreamAppendResult<TypeConfig> = match answer {
         AppendEntriesResponse::Success => Ok(last),
         AppendEntriesResponse::PartialSuccess(upto) => Ok(upto),
@@ -331,7 +331,7 @@ impl RaftService for Server {
             request.last.map(log_id_from_wire),
         );
         let answer = replica.raft().handle_transfer_leader(transfer).await;
-        let answer = answer.map_err(|fatal| fatal_status(&fatal))?;
+        let answer = answer.map_err(stopped)?;
         let refusal = match answer {
             Ok(()) => None,
             Err(TransferLeaderError::VoteChanged { actual, .. }) => {
@@ -362,16 +362,14 @@ impl RaftService for Server {
         request: Request<Streaming<pb::SnapshotChunk>>,
     ) -> Result<Response<pb::InstallSnapshotResponse>, Status> {
         let (_, extensions, mut chunks) = request.into_parts();
-        let first = chunks.message().await?;
-        let first =
-            first.ok_or_else(|| Status::invalid_argument("the snapshot stream is empty"))?;
+        let first = first_message(&mut chunks).await?;
         let from = self.accept(&extensions, first.identity.as_ref())?;
         let replica = self.replica(first.group)?;
         let is_partitioned = || self.faults.is_partitioned(from);
         let received = self.receiver.receive(&replica, first, chunks, is_partitioned);
         let (vote, snapshot) = received.await?;
         let installed = replica.install(vote, snapshot).await;
-        let installed = installed.map_err(|fatal| fatal_status(&fatal))?;
+        let installed = installed.map_err(stopped)?;
         self.faults.check(from)?;
         Ok(Response::new(pb::InstallSnapshotResponse { vote: Some(vote_to_wire(&installed.vote)) }))
     }
@@ -448,12 +446,8 @@ fn required<T>(field: Option<T>, name: &str) -> Result<T, Status> {
     field.ok_or_else(|| Status::invalid_argument(format!("missing field `{name}`")))
 }
 
-fn stopped(error: &RaftError<TypeConfig>) -> Status {
+fn stopped(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("the replica has stopped: {error}"))
-}
-
-fn fatal_status(fatal: &Fatal<TypeConfig>) -> Status {
-    Status::unavailable(format!("the replica has stopped: {fatal}"))
 }
 
 #[cfg(test)]
