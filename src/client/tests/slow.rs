@@ -6,6 +6,7 @@ use tombolo_client::{Client, ClientConfig, Keyspace};
 use tombolo_testing::fake::stuck::Switch;
 use tombolo_testing::fake::watch::response;
 use tombolo_testing::fake::{Fault, Region};
+use tombolo_testing::wait_until;
 
 /// 2 Mbit/s.
 const BYTES_PER_SECOND: u32 = 250_000;
@@ -34,7 +35,7 @@ async fn a_large_reply_and_the_calls_behind_it_need_one_attempt() {
     let (region, _switch, keys) = region(1, 60).await;
     region.put("default", "k", value(4));
     let behind = async {
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        wait_until("the reply is on its way", async || !region.calls("get").is_empty()).await;
         keys.put("small", "v").await
     };
     tokio::try_join!(keys.get("k").into_future(), behind).expect("replies");
@@ -80,7 +81,7 @@ async fn a_node_that_stops_during_a_transfer_is_left() {
             }
         };
         let stop = async {
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            wait_until("a part is transferred", async || value(1).len() <= switch.bytes()).await;
             switch.stop();
         };
         tokio::join!(call, stop).0.expect("served by another node");
