@@ -11,7 +11,8 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tombolo_encryption::{KeySource, Keyring};
 use tombolo_testing::{
-    Invocation, KeyFile, SMALL_FILES, Server, key_argument, server_ports, tombolo, wait_until,
+    Certificates, Cluster, Invocation, KeyFile, SMALL_FILES, Server, encrypted, key_argument,
+    server_ports, tombolo, wait_until,
 };
 
 use crate::processes::everyday::terminal_session;
@@ -204,6 +205,30 @@ async fn a_node_returns_to_a_former_key_on_request_if_the_new_one_is_lost() {
     assert_eq!(needed(), file.current_id().unwrap());
     server.kill().await;
     on(&server.data_dir, "config cluster-key").arg(key_argument(&server.data_dir)).run().succeeds();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_administrator_returns_a_secure_node_to_a_former_key() {
+    let certificates = Certificates::new();
+    let cluster = Cluster::start_configured(&[("us", 1)], 1, |config| {
+        certificates.protect(config);
+        encrypted(config);
+    })
+    .await;
+    let reload = |user| certificates.command_of(&cluster, "us", user, "ctl encryption reload");
+    let (file, dir) = (cluster.nodes[0].key_file(), &cluster.nodes[0].config.data_dir);
+    let needed = || Keyring::needed_master_key(dir).unwrap().unwrap().to_string();
+    let (old, old_id) = (fs::read(&file.0).unwrap(), needed());
+    file.add_key().unwrap();
+    let new_id = file.current_id().unwrap();
+    reload("admin").await.succeeds();
+    fs::write(&file.0, old).unwrap();
+
+    reload("stranger").await.fails(7, "");
+    assert_eq!(needed(), new_id);
+    reload("admin").await.succeeds();
+    assert_eq!(needed(), old_id);
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

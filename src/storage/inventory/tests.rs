@@ -140,6 +140,32 @@ fn a_drop_removes_its_table_files_and_returns_their_space_one_by_one() {
     assert!(!store.holds_files());
 }
 
+/// A rebuilt or moved replica has such files.
+#[test]
+fn a_drop_removes_the_table_files_that_came_with_a_snapshot() {
+    let ((_dir, store, shard), (_source_dir, source_store, source)) = (fresh(), fresh());
+    let ids = [ShardId(SHARD.0 - 1), ShardId(SHARD.0 + 1)];
+    let neighbors = ids.map(|id| store.shard(id).unwrap());
+    for target in neighbors.iter().chain([&shard]) {
+        let source = source_store.shard(target.id()).unwrap();
+        fill_levels(&source_store, &source);
+        target.install(copy_of(&source, &store)).unwrap();
+    }
+    let kept = neighbors.each_ref().map(dump);
+
+    store.drop_shard(SHARD).unwrap();
+
+    assert!(store.release_file() > Some(100_000));
+    let copy = crashed(&store);
+    for store in [&store, &open(copy.path()).0] {
+        let returned = store.shard(SHARD).unwrap();
+        assert_eq!(dump(&returned), empty());
+        returned.install(copy_of(&source, store)).unwrap();
+        assert_eq!(dump(&returned), dump(&source));
+        assert_eq!(ids.map(|id| dump(&store.shard(id).unwrap())), kept);
+    }
+}
+
 #[test]
 fn compactions_continue_after_a_drop_and_bring_nothing_back() {
     let (_dir, store, shard) = fresh();

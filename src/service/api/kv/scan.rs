@@ -18,6 +18,7 @@ use futures::{Stream, StreamExt, future, stream};
 use prost::Message;
 use tokio::{
     sync::mpsc,
+    task::JoinHandle,
     time::{Instant, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
@@ -174,13 +175,9 @@ impl Scan {
             let _permits = permits;
             self.run(responses).await
         });
-        // A scan that stalls or fails ends with an error, so that the client does not consider it
-        // complete.
-        let error = stream::once(task).filter_map(|end| {
-            let failed = || Err(Reason::Internal.status("the scan has failed", &[]));
-            future::ready(end.ok().flatten().unwrap_or_else(failed).err().map(Err))
-        });
-        ReceiverStream::new(receiver).map(|(response, _)| Ok(response)).chain(error)
+        ReceiverStream::new(receiver)
+            .map(|(response, _)| Ok(response))
+            .chain(error_of(task).map(Err))
     }
 
     async fn run(
@@ -490,6 +487,14 @@ fn hash_of(message: &pb::ScanRequest) -> u32 {
     hasher.finalize()
 }
 
+/// A scan that stalls or fails ends with an error, so that the client does not consider it complete.
+fn error_of(task: JoinHandle<Option<Result<(), Status>>>) -> impl Stream<Item = Status> {
+    stream::once(task).filter_map(|end| {
+        let failed = || Err(Reason::Internal.status("the scan has failed", &[]));
+        future::ready(end.ok().flatten().unwrap_or_else(failed).err())
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -532,6 +537,15 @@ mod tests {
             };
             assert_eq!(range(&message), Some(expected));
         }
+    }
+
+    #[tokio::test]
+    async fn a_scan_whose_task_panics_does_not_end_like_a_complete_one() {
+        let tasks = tombolo_tasks::Tasks::default();
+        let reasons = |task| error_of(task).map(|it| Reason::of(&it)).collect::<Vec<_>>();
+        assert_eq!(reasons(tasks.spawn_for_request("scan", async { Ok(()) })).await, []);
+        let panicked = tasks.spawn_for_request("scan", async { panic!("a fault") });
+        assert_eq!(reasons(panicked).await, [Some(Reason::Internal)]);
     }
 
     #[test]
