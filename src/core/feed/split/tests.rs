@@ -174,7 +174,8 @@ fn run(seed: u64, mutant: Option<Mutant>) -> Result<(), &'static str> {
 
 #[test]
 fn a_receiver_removes_exactly_the_deleted_keys() {
-    for seed in 0..HISTORIES {
+    let is_full_size = std::env::var_os("TOMBOLO_FULL_SIZE").is_some();
+    for seed in 0..if is_full_size { HISTORIES } else { HISTORIES / 10 } {
         assert_eq!(run(seed, None), Ok(()), "seed {seed}");
     }
 }
