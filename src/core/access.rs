@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::{
-    codec::{fields, scalar},
+    codec::{fields, variants},
     element::prefix_end,
     id::NamespaceId,
 };
@@ -77,23 +77,9 @@ impl Verb {
             Self::Observe => matches!(other, Self::Observe),
         }
     }
-
-    const fn to_byte(self) -> u8 {
-        match self {
-            Self::Read => 1,
-            Self::Write => 2,
-            Self::Observe => 3,
-            Self::Operate => 4,
-            Self::Admin => 5,
-        }
-    }
 }
 
-scalar!(Verb, 1, |writer, it| writer.u8(it.to_byte()), |reader| {
-    let byte = reader.u8()?;
-    let verb = Self::ALL.into_iter().find(|verb| verb.to_byte() == byte);
-    verb.ok_or_else(|| reader.invalid(u64::from(byte)))
-});
+variants!(Verb { 1 = Read, 2 = Write, 3 = Observe, 4 = Operate, 5 = Admin });
 
 /// Allows one verb.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -40,10 +40,7 @@ pub enum AnnexEntry {
 impl AnnexEntry {
     /// The encoding, with its format version.
     pub fn to_bytes(&self) -> Bytes {
-        Writer::exact(|writer| {
-            writer.u8(ENTRY_VERSION);
-            self.encode(writer);
-        })
+        Writer::versioned(ENTRY_VERSION, self)
     }
 
     /// Decodes the output of [`to_bytes`](Self::to_bytes).

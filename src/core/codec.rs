@@ -12,8 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf, Bytes};
 
-use crate::members::Members;
-
 /// The reason bytes could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
@@ -64,6 +62,14 @@ impl Writer {
         let mut writer = Self::with_capacity(Self::measure(&write));
         write(&mut writer);
         writer.finish()
+    }
+
+    /// Encodes `value` after a version byte, as [`Reader::read_all`] expects it.
+    pub(crate) fn versioned(version: u8, value: &impl Codec) -> Bytes {
+        Self::exact(|writer| {
+            writer.u8(version);
+            value.encode(writer);
+        })
     }
 
     /// One byte.
@@ -471,18 +477,6 @@ impl Codec for String {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let bytes = reader.bytes()?;
         Self::from_utf8(bytes.to_vec()).map_err(|_| reader.invalid(0))
-    }
-}
-
-impl Codec for Members {
-    const BYTES_MIN: usize = 1;
-
-    fn encode(&self, writer: &mut Writer) {
-        self.encode(writer);
-    }
-
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Self::decode(reader)
     }
 }
 

@@ -31,7 +31,7 @@ mod trust;
 use std::collections::BTreeMap;
 
 use crate::{
-    codec::{DecodeError, Reader, Writer},
+    codec::{Codec, DecodeError, Reader, Writer},
     id::{Actor, RegionId},
 };
 
@@ -208,8 +208,12 @@ impl Members {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
+}
 
-    pub fn encode(&self, writer: &mut Writer) {
+impl Codec for Members {
+    const BYTES_MIN: usize = 1;
+
+    fn encode(&self, writer: &mut Writer) {
         writer.count(self.0.len());
         for (&region, &member) in &self.0 {
             writer.varint(u64::from(region.0));
@@ -221,7 +225,7 @@ impl Members {
     ///
     /// # Errors
     /// If the bytes are not a valid encoding, or the regions are out of order.
-    pub fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let count = reader.count(3)?;
         if count > MEMBERS_MAX {
             let (what, actual, limit) = ("members", count as u64, MEMBERS_MAX as u64);

@@ -8,7 +8,7 @@ use std::{
     str::FromStr,
 };
 
-use crate::codec::{Codec, DecodeError, Reader, Writer};
+use crate::codec::{Codec, DecodeError, Reader, Writer, scalar};
 
 /// The format, and what scanners for leaked secrets search for.
 const MARK: &str = "tbl1_";
@@ -90,17 +90,7 @@ fn parse_hex(digits: &str) -> Option<u64> {
     u64::from_str_radix(digits, 16).ok().filter(|_| digits.bytes().all(is_digit))
 }
 
-impl Codec for TokenId {
-    const BYTES_MIN: usize = 8;
-
-    fn encode(&self, writer: &mut Writer) {
-        writer.fixed64(self.0);
-    }
-
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        reader.fixed64().map(Self)
-    }
-}
+scalar!(TokenId, 8, |writer, it| writer.fixed64(it.0), |reader| Ok(Self(reader.fixed64()?)));
 
 impl Codec for SecretHash {
     const BYTES_MIN: usize = blake3::OUT_LEN;

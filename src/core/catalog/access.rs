@@ -69,10 +69,7 @@ pub fn access_keys<T: Entry>() -> Range<Bytes> {
 
 /// Encodes an entry, with its format version.
 pub fn access_bytes<T: Entry>(entry: &T) -> Bytes {
-    let mut writer = Writer::default();
-    writer.u8(VERSION);
-    entry.encode(&mut writer);
-    writer.finish()
+    Writer::versioned(VERSION, entry)
 }
 
 /// Decodes and merges the concurrent versions of an entry; `None` if there are none.

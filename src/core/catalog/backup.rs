@@ -93,10 +93,7 @@ impl RegionBackups {
 
     /// The encoding, with its format version.
     pub fn to_bytes(&self) -> Bytes {
-        let mut writer = Writer::default();
-        writer.u8(VERSION);
-        self.encode(&mut writer);
-        writer.finish()
+        Writer::versioned(VERSION, self)
     }
 
     /// Decodes the output of [`to_bytes`](Self::to_bytes).

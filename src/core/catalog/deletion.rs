@@ -35,10 +35,7 @@ impl Deletion {
 
     /// The encoding, with its format version.
     pub fn to_bytes(&self) -> Bytes {
-        Writer::exact(|writer| {
-            writer.u8(VERSION);
-            self.encode(writer);
-        })
+        Writer::versioned(VERSION, self)
     }
 
     /// Decodes the output of [`to_bytes`](Self::to_bytes).

@@ -52,11 +52,7 @@ pub trait PolicyEntry: Codec {
     fn to_entry(&self, key: &TokenKey) -> Bytes {
         let content = Writer::exact(|writer| self.encode(writer));
         let signature = sign_policy(key, Self::KIND, &content);
-        Writer::exact(|writer| {
-            writer.u8(ENTRY_VERSION);
-            writer.bytes(&content);
-            writer.bytes(&signature);
-        })
+        Writer::versioned(ENTRY_VERSION, &(content, signature))
     }
 
     /// Decodes the output of [`to_entry`](Self::to_entry). Also returns whether it is authenticated with
@@ -136,10 +132,7 @@ impl RegionLabels {
 
     /// The encoding, with its format version.
     pub fn to_bytes(&self) -> Bytes {
-        Writer::exact(|writer| {
-            writer.u8(ENTRY_VERSION);
-            self.encode(writer);
-        })
+        Writer::versioned(ENTRY_VERSION, self)
     }
 
     /// Decodes the output of [`to_bytes`](Self::to_bytes).

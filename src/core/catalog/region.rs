@@ -64,8 +64,7 @@ impl Region {
         writer.u8(REGION_VERSION);
         writer.varint(u64::from(self.id.0));
         writer.bytes(self.name.as_bytes());
-        writer.count(self.link_addresses.len());
-        self.link_addresses.iter().for_each(|address| writer.bytes(address.as_bytes()));
+        self.link_addresses.encode(&mut writer);
         self.member().encode(&mut writer);
         writer.bytes(&self.decision);
         writer.finish()
@@ -83,9 +82,7 @@ impl Region {
         }
         let id = RegionId(reader.u16()?);
         let name = String::decode(&mut reader)?;
-        let count = reader.count(1)?;
-        let link_addresses = (0..count).map(|_| String::decode(&mut reader));
-        let link_addresses = link_addresses.collect::<Result<_, _>>()?;
+        let link_addresses = Vec::decode(&mut reader)?;
         let decided = Some(Member::decode(&mut reader)?);
         let decision = if is_signed { reader.bytes()? } else { Bytes::new() };
         reader.finish()?;

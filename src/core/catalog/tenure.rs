@@ -53,11 +53,7 @@ impl Tenure {
     /// The encoding, with its format version and its signature.
     pub fn to_entry(&self, key: &TokenKey) -> Bytes {
         let signature = sign_policy(key, KIND, &self.content());
-        Writer::exact(|writer| {
-            writer.u8(VERSION);
-            self.encode(writer);
-            writer.bytes(&signature);
-        })
+        Writer::versioned(VERSION, &(*self, signature))
     }
 
     /// Decodes the output of [`to_entry`](Self::to_entry). Also returns whether it is authenticated with
