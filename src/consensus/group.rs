@@ -205,14 +205,10 @@ impl Replica {
 }
 
 /// Collects failures of the node's components.
-#[derive(Clone, Debug)]
-pub(crate) struct Failures(Arc<watch::Sender<Option<String>>>);
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Failures(watch::Sender<Option<String>>);
 
 impl Failures {
-    pub(crate) fn new() -> Self {
-        Self(Arc::new(watch::Sender::new(None)))
-    }
-
     /// Keeps only the first failure, since later ones are usually its consequences.
     pub(crate) fn report(&self, failure: String) {
         tracing::error!(%failure, "consensus failed");
@@ -264,11 +260,9 @@ impl std::fmt::Debug for Group {
     }
 }
 
-struct CoreProposer(Arc<Cores>);
-
-impl Proposer for CoreProposer {
+impl Proposer for Cores {
     fn write(&self, command: Command, responder: WriteResponder) -> Submission {
-        let raft = self.0.current().clone();
+        let raft = self.current().clone();
         Box::pin(
             async move { raft.client_write_ff(command, Some(responder)).await.map_err(|_| ()) },
         )
@@ -366,10 +360,7 @@ impl Group {
             inner: Arc::new(Inner {
                 shard,
                 node,
-                proposals: batcher.add(
-                    Arc::new(CoreProposer(replica.cores.clone())),
-                    replica.log.max_entry_bytes(),
-                ),
+                proposals: batcher.add(replica.cores.clone(), replica.log.max_entry_bytes()),
                 reads: Arc::new(reads),
                 replica,
                 node_log,
@@ -536,10 +527,6 @@ impl Group {
     /// so already; if not, the leader may still hold an announcement ([`Self::announce`]).
     pub fn expect_entries(&self) -> bool {
         self.inner.replica.commits.expect()
-    }
-
-    pub(crate) fn deferred_commits(&self) -> u64 {
-        self.inner.replica.commits.deferred()
     }
 
     /// Makes this leader tell its followers without delay that `index` is committed.
@@ -819,13 +806,9 @@ impl Group {
     pub(crate) fn ready_followers(&self, lag_max: u64) -> Vec<NodeId> {
         let metrics = self.metrics();
         let Some(last) = metrics.last_log else { return vec![] };
-        let is_fresh = |voter: &u64| {
-            let age = metrics.acked_millis.get(voter).copied().flatten();
-            age.is_some_and(|age| u128::from(age) < SILENCE_MAX.as_millis())
-        };
         let followers = metrics.voters.iter().copied().filter(|voter| *voter != self.inner.node.0);
         let mut ready: Vec<(u64, NodeId)> = followers
-            .filter(is_fresh)
+            .filter(|voter| metrics.has_acked_within(*voter, SILENCE_MAX))
             .filter_map(|voter| Some((metrics.matched.get(&voter).copied().flatten()?, voter)))
             .map(|(matched, voter)| (last.saturating_sub(matched), NodeId(voter)))
             .filter(|(lag, _)| *lag < lag_max)

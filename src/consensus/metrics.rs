@@ -64,6 +64,11 @@ pub struct GroupMetrics {
 }
 
 impl GroupMetrics {
+    pub(crate) fn has_acked_within(&self, node: u64, span: Duration) -> bool {
+        let age = self.acked_millis.get(&node).copied().flatten();
+        age.is_some_and(|age| u128::from(age) < span.as_millis())
+    }
+
     fn commit_lag(&self) -> u64 {
         self.committed.unwrap_or(0).saturating_sub(self.applied.unwrap_or(0))
     }
@@ -113,7 +118,7 @@ impl Collector for Consensus {
         out.each(["shard"], groups).counter(
             "tombolo_raft_deferred_commits_total",
             "Appends after which this node, as a busy follower, postponed applying",
-            |group| group.deferred_commits(),
+            |group| group.replica().commits.deferred(),
         )?;
         Ok(())
     }

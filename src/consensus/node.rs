@@ -202,7 +202,7 @@ impl Consensus {
         store: Store,
     ) -> Result<Self, StartError> {
         check(&config)?;
-        let (failures, helpers) = (Failures::new(), config.tasks.group());
+        let (failures, helpers) = (Failures::default(), config.tasks.group());
         let report = failures.clone();
         log.on_failure(Box::new(move |problem| report.report(format!("the Raft log: {problem}"))));
 
@@ -560,10 +560,7 @@ impl Consensus {
 
     /// Partitions this node from exactly these peers, in both directions.
     pub fn partition_from(&self, peers: &[NodeId]) {
-        self.inner
-            .server
-            .faults
-            .partition(peers.iter().map(|peer| peer.0).collect::<BTreeSet<u64>>());
+        self.inner.server.faults.partition(peers.iter().map(|peer| peer.0).collect());
     }
 
     /// Delays the answers to appends that this peer sends from now on.

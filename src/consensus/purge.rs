@@ -40,7 +40,7 @@ const CATCH_UP_FACTOR: u64 = 4;
 /// log.
 const CATCH_UP_DISK_PART: u64 = 4;
 /// Maximum age of the last response of a responsive follower.
-const RECENT_MILLIS: u64 = 10_000;
+const RECENT: Duration = Duration::from_secs(10);
 
 /// Flushes and purges the open groups.
 pub(crate) struct PurgeDriver {
@@ -101,7 +101,7 @@ impl PurgeDriver {
 
     /// Returns how much log each group may retain; `None` if no group has to purge.
     fn bounds(&self, groups: &[Group]) -> Option<Bounds> {
-        let sizes: Vec<u64> = groups.iter().map(log_bytes).collect();
+        let sizes: Vec<u64> = groups.iter().map(Group::log_bytes).collect();
         let total: u64 = sizes.iter().sum();
         if total < self.retain_bytes.saturating_add(self.step_bytes) {
             return None;
@@ -156,7 +156,7 @@ impl Group {
 
     /// The size of the entries that this replica retains.
     pub fn log_bytes(&self) -> u64 {
-        log_bytes(self)
+        self.log().bytes_after(self.log().state().purged.map_or(0, |purged| purged.index))
     }
 
     /// Whether this is the leader, and a responsive follower lacks the entry at `index`.
@@ -206,10 +206,6 @@ struct Bounds {
     usual: u64,
     /// The limit while a follower is catching up.
     catch_up: u64,
-}
-
-fn log_bytes(group: &Group) -> u64 {
-    group.log().bytes_after(group.log().state().purged.map_or(0, |purged| purged.index))
 }
 
 /// Purges in two steps, on consecutive wake-ups: first openraft records the flushed position as a
@@ -272,18 +268,14 @@ fn slowest_responsive_follower(metrics: &GroupMetrics) -> Option<u64> {
     if !metrics.is_leader {
         return None;
     }
-    let recent = |peer: &u64| {
-        let age = metrics.acked_millis.get(peer).copied().flatten();
-        age.is_some_and(|age| age < RECENT_MILLIS)
-    };
+    let recent = |peer: &u64| metrics.has_acked_within(*peer, RECENT);
     let followers = metrics.matched.iter().filter(|(peer, _)| recent(peer));
     followers.map(|(_, matched)| matched.unwrap_or(0)).min()
 }
 
 /// Returns the last index in `low..=high` for which `holds` is true, by binary search; `low` if
 /// there is none.
-fn last_index_with(low: u64, high: u64, holds: impl Fn(u64) -> bool) -> u64 {
-    let (mut low, mut high) = (low, high);
+fn last_index_with(mut low: u64, mut high: u64, holds: impl Fn(u64) -> bool) -> u64 {
     while low < high {
         let middle = low + (high - low).div_ceil(2);
         if holds(middle) {

@@ -91,9 +91,7 @@ impl Quarantine {
 
     fn ends_after(&self, now: Instant) -> Option<Instant> {
         let mut until = self.until.lock();
-        if until.is_some_and(|until| until <= now) {
-            *until = None;
-        }
+        until.take_if(|until| *until <= now);
         *until
     }
 

@@ -36,27 +36,15 @@ pub(crate) enum SnapshotData {
 
 /// A pinned snapshot, shared by all its transfers.
 pub(crate) struct Outgoing {
-    id: String,
-    meta: SnapshotMeta,
-    disk_bytes: u64,
+    pub(crate) id: String,
+    pub(crate) meta: SnapshotMeta,
+    /// The approximate size on disk.
+    pub(crate) disk_bytes: u64,
     last_used: Mutex<Instant>,
     export: Mutex<SnapshotExport>,
 }
 
 impl Outgoing {
-    pub(crate) fn id(&self) -> &str {
-        &self.id
-    }
-
-    pub(crate) fn meta(&self) -> &SnapshotMeta {
-        &self.meta
-    }
-
-    /// Returns the approximate size on disk.
-    pub(crate) fn disk_bytes(&self) -> u64 {
-        self.disk_bytes
-    }
-
     /// Reads one chunk; `None` after the last. Blocks on disk I/O.
     pub(crate) fn chunk(&self, number: u64) -> Result<Option<SnapshotChunk>, io::Error> {
         *self.last_used.lock() = Instant::now();

@@ -25,7 +25,7 @@ use futures::{FutureExt, Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::watch;
-use tombolo_core::{ShardId, command::level_of_batch, level::outdated};
+use tombolo_core::{command::level_of_batch, level::outdated};
 use tombolo_storage::{ApplyEntry, ApplyPayload, ShardStore, Store};
 
 use crate::log_store::until_synced;
@@ -198,7 +198,6 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> CompactionPoint {
         CompactionPoint {
-            shard: self.data.id(),
             store: self.store.clone(),
             data: self.data.clone(),
             log: self.log.clone(),
@@ -240,7 +239,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (snapshots, data) = (self.snapshots.clone(), self.data.clone());
         let outgoing = run_in_background(move || snapshots.reaching(purged, &data)).await?;
         Ok(Some(Snapshot {
-            meta: outgoing.meta().clone(),
+            meta: outgoing.meta.clone(),
             snapshot: SnapshotData::Outgoing(outgoing),
         }))
     }
@@ -251,7 +250,6 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 /// The store itself is the snapshot, so nothing is copied. The position is the last *flushed* one:
 /// entries that are only applied are in memory, and must be replayed from the log after a crash.
 pub(crate) struct CompactionPoint {
-    shard: ShardId,
     store: Store,
     data: ShardStore,
     log: tombolo_raftlog::Group,
@@ -268,7 +266,7 @@ impl RaftSnapshotBuilder<TypeConfig> for CompactionPoint {
                 snapshot: SnapshotData::CompactionPoint,
             });
         }
-        let (store, shard) = (self.store.clone(), self.shard);
+        let (store, shard) = (self.store.clone(), self.data.id());
         let durable = run_blocking(move || store.durable_position(shard)).await?;
         let membership = self
             .data

@@ -304,9 +304,7 @@ impl Steward {
     }
 
     fn responds(&self, metrics: &GroupMetrics, node: u64) -> bool {
-        let age = metrics.acked_millis.get(&node).copied().flatten();
-        age.is_some_and(|age| u128::from(age) < SILENCE_MAX.as_millis())
-            || self.group.node().0 == node
+        metrics.has_acked_within(node, SILENCE_MAX) || self.group.node().0 == node
     }
 
     /// Checks that a majority would respond during and after the change, and that the logs of the

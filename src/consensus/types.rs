@@ -296,10 +296,10 @@ pub(crate) fn entry_from_wire(entry: pb::Entry) -> Result<Entry, io::Error> {
 }
 
 pub(crate) fn meta_to_wire(outgoing: &Outgoing) -> pb::SnapshotMeta {
-    let meta = outgoing.meta();
+    let meta = &outgoing.meta;
     pb::SnapshotMeta {
-        snapshot_id: outgoing.id().to_owned(),
-        disk_bytes: outgoing.disk_bytes(),
+        snapshot_id: outgoing.id.clone(),
+        disk_bytes: outgoing.disk_bytes,
         last: meta.last_log_id.as_ref().map(log_id_to_wire),
         membership: encode_membership(meta.last_membership.membership()),
         membership_at: meta.last_membership.log_id().as_ref().map(log_id_to_wire),

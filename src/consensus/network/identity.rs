@@ -81,14 +81,12 @@ impl From<IdentityError> for Status {
             IdentityError::NotStored { .. } => Self::internal(error.to_string()),
         };
         let reason = match error {
-            IdentityError::OtherDirectory { .. } => Some("1"),
-            IdentityError::Removed(_) => Some(REMOVED),
-            _ => None,
+            IdentityError::OtherDirectory { .. } => "1",
+            IdentityError::Removed(_) => REMOVED,
+            _ => return status,
         };
-        if let Some(reason) = reason {
-            let reason = tonic::metadata::MetadataValue::from_static(reason);
-            status.metadata_mut().insert(NEEDS_NEW_ID, reason);
-        }
+        let reason = tonic::metadata::MetadataValue::from_static(reason);
+        status.metadata_mut().insert(NEEDS_NEW_ID, reason);
         status
     }
 }

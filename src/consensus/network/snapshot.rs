@@ -136,7 +136,7 @@ impl Transport {
             .map_err(|_| Status::unavailable("it already sends the maximum number of snapshots"))?;
         let (snapshots, data) = (replica.snapshots.clone(), replica.data.clone());
         let outgoing = in_background(move || snapshots.reaching(begins, &data)).await?;
-        let is_known = request.snapshot_id == outgoing.id();
+        let is_known = request.snapshot_id == outgoing.id;
         let first = if is_known { request.next_chunk } else { 0 };
         let header = pb::SnapshotChunk {
             group: request.group,
@@ -183,9 +183,7 @@ impl Transport {
                 tokio::time::timeout(timeout, chunks.message()).await.map_err(timed_out)??;
             let chunk =
                 chunk.ok_or_else(|| Status::aborted("the transfer ended before its last chunk"))?;
-            if self.faults.is_partitioned(node) {
-                return Err(Status::unavailable("partitioned"));
-            }
+            self.faults.check(node)?;
             if let Some(meta) = &chunk.meta
                 && partial.as_ref().is_none_or(|partial| partial.id != meta.snapshot_id)
             {
