@@ -186,6 +186,18 @@ settings! {
     }
 }
 
+impl Listen {
+    /// Each address with its key.
+    pub(crate) fn ports(&self) -> [(&'static str, &str); 4] {
+        [
+            ("listen.client", &self.client),
+            ("listen.raft", &self.raft),
+            ("listen.link", &self.link),
+            ("listen.http", &self.http),
+        ]
+    }
+}
+
 impl Config {
     /// This node's entry in [`Config::nodes`].
     ///

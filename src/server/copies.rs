@@ -11,17 +11,13 @@ use tombolo_storage::{KeptCopy, StorageError, Store};
 /// Removes copies of old data.
 #[derive(Clone)]
 pub(crate) struct CopyRetention {
-    store: Store,
-    shards: Shards,
+    pub(crate) store: Store,
+    pub(crate) shards: Shards,
     /// All copies are removed if the disk has less free space than this.
-    reserve_bytes: u64,
+    pub(crate) reserve_bytes: u64,
 }
 
 impl CopyRetention {
-    pub(crate) fn new(store: Store, shards: Shards, reserve_bytes: u64) -> Self {
-        Self { store, shards, reserve_bytes }
-    }
-
     /// Removes copies that are no longer needed, or all if the disk is nearly full. Logs the copies
     /// that it keeps if `logs_kept`. Blocks.
     ///

@@ -26,14 +26,7 @@ pub(crate) fn exposed_ports(config: &Config) -> Vec<(&'static str, &str)> {
     if config.insecure || config.tls.is_required() {
         return Vec::new();
     }
-    let listen = &config.listen;
-    let ports = [
-        ("listen.client", listen.client.as_str()),
-        ("listen.raft", listen.raft.as_str()),
-        ("listen.link", listen.link.as_str()),
-        ("listen.http", listen.http.as_str()),
-    ];
-    ports.into_iter().filter(|(_, address)| !is_loopback(address)).collect()
+    config.listen.ports().into_iter().filter(|(_, address)| !is_loopback(address)).collect()
 }
 
 /// Records the permission durably, and warns if the node uses it. Call it before the store is upgraded.

@@ -147,10 +147,7 @@ pub fn parse_filter(directives: &str) -> Result<EnvFilter, TelemetryError> {
         if directives.contains(['[', '{']) {
             break;
         }
-        let level = match directive.split_once('=') {
-            Some((_, level)) => level,
-            None => directive,
-        };
+        let level = directive.split_once('=').map_or(directive, |(_, level)| level);
         if level.trim().parse::<LevelFilter>().is_err() {
             let problem = "expected off, error, warn, info, debug, trace or target=level";
             return Err(invalid(directive, problem.into()));

@@ -224,17 +224,11 @@ fn check_members(config: &Config, report: &mut Report<'_>) {
         }),
         "list each link address once, in the region of its node",
     );
-    let listen = &config.listen;
+    let ports = config.listen.ports().into_iter();
     report.add_duplicates(
-        [
-            ("listen.client", &listen.client),
-            ("listen.raft", &listen.raft),
-            ("listen.link", &listen.link),
-            ("listen.http", &listen.http),
-        ]
-        .into_iter()
-        .filter(|(_, address)| !address.ends_with(":0"))
-        .map(|(key, address)| (key.to_owned(), address.clone())),
+        ports
+            .filter(|(_, address)| !address.ends_with(":0"))
+            .map(|(key, address)| (key.to_owned(), address.to_owned())),
         "bind each service to its own port",
     );
 }

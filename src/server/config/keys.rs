@@ -50,10 +50,7 @@ pub(super) fn nearest(unknown: &str) -> Option<&'static str> {
         .min()
         .filter(|(distance, path)| *distance <= (path.len() / 3).clamp(1, 4))
         .map(|(_, path)| path);
-    match by_edits {
-        Some(path) => Some(path),
-        None => by_leaf,
-    }
+    by_edits.or(by_leaf)
 }
 
 /// Levenshtein distance in bytes. Only the first 128 bytes of `b` count, which limits the time.

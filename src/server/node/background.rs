@@ -28,8 +28,8 @@ impl Node {
         let (policies, erasure_stop) = (self.control.policies.clone(), stop());
         tasks.spawn("erasure", async move { policies.purges.run(erasure_stop).await });
         let (store, headroom) = (self.store.clone(), Arc::clone(&data.headroom));
-        let copies =
-            CopyRetention::new(store.clone(), shards.clone(), config.storage.reserve_bytes);
+        let reserve_bytes = config.storage.reserve_bytes;
+        let copies = CopyRetention { store: store.clone(), shards: shards.clone(), reserve_bytes };
         let worker = tasks.worker("disk").until(stop());
         tasks.spawn("disk", directory::watch_disk(store, headroom, copies, worker));
     }
