@@ -121,9 +121,7 @@ impl EvictionOrder {
 
 fn evict_placed(cell: &GroupCell, cache: &Cache, last: u64) {
     let mut data = cell.data.lock();
-    let placed = match data.tail.first() {
-        Some(first) => data.first_pending(first),
-        None => return,
-    };
+    let Some(first) = data.tail.first() else { return };
+    let placed = data.first_pending(first);
     data.tail.purge(cache, placed.min(last.saturating_add(1)));
 }
