@@ -11,7 +11,7 @@ mod encryption;
 pub mod fake;
 mod fill;
 mod home;
-mod log;
+pub mod log;
 mod placement;
 mod ports;
 mod program;

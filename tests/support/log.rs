@@ -3,7 +3,7 @@
 use tracing_subscriber::EnvFilter;
 
 /// Adds the messages that `TOMBOLO_TEST_LOG` selects to the output of the test.
-pub(crate) fn start_if_wanted() {
+pub fn start_if_wanted() {
     let Ok(directives) = std::env::var("TOMBOLO_TEST_LOG") else { return };
     let filter = EnvFilter::try_new(directives).expect("a filter in TOMBOLO_TEST_LOG");
     // Fails for all but the first node.

@@ -140,9 +140,11 @@ async fn a_kill_before_a_snapshot_replaces_a_conflicting_tail_loses_no_acknowled
     let is_truncated = |_: &Node| (log.durable() < tail).then_some(());
     cluster.node(old).until("the tail is not truncated", is_truncated).await;
     let kept = log.log_id(acknowledged.index);
-    copy_dir(&directory.join("log"), image.path());
-    // The leader must not learn of what the image lacks.
+    // Before the copy: no leader, not even the catalog's, may learn of an entry that the image lacks.
     cluster.node(old).consensus().partition_from(&cluster.others::<Vec<_>>(old));
+    // `durable` falls before the truncation is written.
+    cluster.node(old).sync_log();
+    copy_dir(&directory.join("log"), image.path());
     drop(suspended);
     assert_eq!(kept, Some(acknowledged));
 

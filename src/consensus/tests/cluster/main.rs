@@ -771,6 +771,7 @@ async fn a_leader_that_restarts_with_a_disk_of_the_same_term_is_detected_by_its_
     let leader = cluster.permanent_leader().await;
     cluster.put("key", b"1").await;
     let old_disk = tempfile::tempdir().unwrap();
+    cluster.node(leader).sync_log();
     copy_dir(&cluster.node(leader).directory, old_disk.path());
     let second = Some(cluster.put("key", b"2").await.log_id);
     // The followers alone can commit it.

@@ -68,6 +68,7 @@ impl Cluster {
         founders: u64,
         change: impl Fn(&mut ConsensusConfig) + 'static,
     ) -> Self {
+        tombolo_testing::log::start_if_wanted();
         let root = tempfile::tempdir().unwrap();
         let addresses = (0..founders).map(|_| free_ports(1)).collect();
         let mut cluster = Self {
@@ -302,7 +303,8 @@ impl Cluster {
             let mut applied = node.group().applied();
             let reached = applied.wait_for(|applied| index <= *applied);
             let reached = tokio::time::timeout(TIMEOUT, reached).await;
-            assert!(matches!(reached, Ok(Ok(_))), "node {} did not apply {index}", node.id);
+            let (id, states) = (node.id, || String::from_iter(self.running().map(Node::state)));
+            assert!(matches!(reached, Ok(Ok(_))), "node {id} did not apply {index}{}", states());
         }
     }
 }
@@ -326,6 +328,13 @@ impl Node {
         &self.running.as_ref().unwrap().log
     }
 
+    /// Waits for the log's pending writes, of which a copy of its files could get only a part.
+    pub(crate) fn sync_log(&self) {
+        let (done, synced) = std::sync::mpsc::channel();
+        self.log().group(0).append(Vec::new(), Box::new(move |it| drop(done.send(it)))).unwrap();
+        synced.recv_timeout(TIMEOUT).unwrap().unwrap();
+    }
+
     /// Shard 0.
     pub(crate) fn group(&self) -> &Group {
         self.running.as_ref().unwrap().group.as_ref().unwrap()
@@ -333,6 +342,15 @@ impl Node {
 
     pub(crate) fn store(&self) -> &Store {
         &self.running.as_ref().unwrap().store
+    }
+
+    /// Describes the replica of shard 0 in a new line, for the message of a failed test.
+    fn state(&self) -> String {
+        let (group, failure) = (self.group(), self.consensus().failures().borrow().clone());
+        let errors =
+            Vec::from_iter(group.tasks().reports().into_iter().flat_map(|it| it.last_error));
+        let (id, log, metrics) = (self.id, self.log().group(0).state(), group.metrics());
+        format!("\nnode {id}: {metrics:?}, {log:?}, failure: {failure:?}, last errors: {errors:?}")
     }
 
     /// Opens shard 0 again.
