@@ -140,7 +140,8 @@ fn a_drop_removes_its_table_files_and_returns_their_space_one_by_one() {
     assert!(!store.holds_files());
 }
 
-/// A rebuilt or moved replica has such files.
+/// A rebuilt or moved replica has such files. The last one is left to compactions, because its range
+/// tombstone ends at the first key of the next shard.
 #[test]
 fn a_drop_removes_the_table_files_that_came_with_a_snapshot() {
     let ((_dir, store, shard), (_source_dir, source_store, source)) = (fresh(), fresh());
@@ -149,6 +150,9 @@ fn a_drop_removes_the_table_files_that_came_with_a_snapshot() {
     for target in neighbors.iter().chain([&shard]) {
         let source = source_store.shard(target.id()).unwrap();
         fill_levels(&source_store, &source);
+        // An interrupted transfer closes its file, as a large one does.
+        let chunk = source.export().unwrap().chunk(0).unwrap().unwrap();
+        store.begin_install(target.id(), "copy").unwrap().write(0, &chunk.data, chunk.crc).unwrap();
         target.install(copy_of(&source, &store)).unwrap();
     }
     let kept = neighbors.each_ref().map(dump);
