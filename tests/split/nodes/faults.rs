@@ -2,8 +2,16 @@
 
 use std::time::Duration;
 
-use tombolo_core::ShardId;
-use tombolo_testing::{Cluster, SplitStep, TestNode, in_time, quick_elections};
+use tokio::time::Instant;
+use tombolo_core::{
+    Content, NamespaceId, ShardId,
+    catalog::Namespace,
+    command::{Operation, Write},
+};
+use tombolo_shard::catalog::Namespaces;
+use tombolo_testing::{
+    Cluster, SplitStep, TIMEOUT, TestNode, in_time, quick_elections, wait_until,
+};
 
 use super::{US, equal_roots, fill};
 
@@ -135,5 +143,34 @@ async fn a_leader_of_a_child_fails_with_a_disk_from_before_the_split() {
     let failure = in_time("the node fails", node.failed()).await;
     assert!(failure.contains("Raft log"), "{failure}");
     node.stop(config).await;
+    cluster.stop().await;
+}
+
+/// Other regions would seal, and their links would wait for this one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_is_not_prepared_while_its_catalog_lacks_a_namespace_of_the_shard() {
+    let (cluster, _) = filled(1, 1).await;
+    cluster.suspend_splits_before(US, Some(SplitStep::Seal));
+    cluster.begin_split(2).await;
+    let shards = cluster.nodes[0].running().shards();
+    let shard = shards.catalog_shard();
+    wait_until("it is prepared", async || shard.is_prepared()).await;
+
+    let (id, name) = (NamespaceId(5000), "unlisted".to_owned());
+    let unlisted = Namespace { id, name, ..Namespace::default_namespace() };
+    let content = Content::value(bytes::Bytes::from("v"));
+    let operations = vec![Operation { key: "key".into(), content, context: None }];
+    let write = Write { operations, ..Write::new(&unlisted) };
+    shard.write(&write, Instant::now() + TIMEOUT).await.unwrap();
+    wait_until("it is not prepared, although its copy is complete", async || {
+        !shard.is_prepared() && shard.store().preparation().is_some_and(|it| it.is_complete)
+    })
+    .await;
+
+    wait_until("it is prepared again", async || {
+        shards.catalog().publish(Namespaces::new([unlisted.clone()]));
+        shard.is_prepared()
+    })
+    .await;
     cluster.stop().await;
 }
