@@ -55,7 +55,7 @@ impl Verifier {
         Ok(())
     }
 
-    /// Checks that everything was there.
+    /// Checks that everything was there. Returns the number of records with a value, by namespace.
     ///
     /// # Errors
     /// The problem.
