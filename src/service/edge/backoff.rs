@@ -115,7 +115,8 @@ mod tests {
             begun.elapsed().as_millis()
         };
         let (mut waited, first) = (0, 15..=20);
-        for _ in 0..40 {
+        // With the shortest jitter every time, 47 pauses reach the limit.
+        for _ in 0..50 {
             let (bound, pause) = ((waited / 8).clamp(20, 500), pause().await);
             // Timers round up to milliseconds.
             assert!((bound * 3 / 4..=bound + 1).contains(&pause), "{pause} after {waited}");
