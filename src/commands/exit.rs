@@ -239,7 +239,17 @@ impl Failure {
             // The reason has its own JSON field.
             Self::OutcomeUnknown { error, .. } | Self::Remote(error) => message_of(error),
             Self::Client { place, error } => format!("{place}: {}", message_of(error)),
-            _ => self.to_string(),
+            Self::Usage(_)
+            | Self::Absent(_)
+            | Self::CheckFailed(_)
+            | Self::Conflict { .. }
+            | Self::Unhealthy
+            | Self::Interrupted(_)
+            | Self::SessionNotSaved(_)
+            | Self::Unreachable(_)
+            | Self::Denied(_)
+            | Self::PipeClosed
+            | Self::Other(_) => self.to_string(),
         };
         let message = message + &self.directions();
         Report { code, reason: reason.into(), message, details: self.details() }

@@ -55,7 +55,7 @@ use crate::{
     error::{Refusal, WriteAttempt},
     request::{Input, Options},
     request_id::RequestIds,
-    routes::Route,
+    routes::{Match, Route},
 };
 
 type Grpc = BoxCloneSyncService<http::Request<GrpcBody>, http::Response<GrpcBody>, Infallible>;
@@ -157,9 +157,9 @@ impl Shared {
             return files::respond(&request);
         }
         let route = match routes::find(request.method(), path) {
-            Ok(route) => route,
-            Err(methods) if !methods.is_empty() => return error::method_not_allowed(&methods),
-            Err(_) => {
+            Match::Route(route) => route,
+            Match::OtherMethods(methods) => return error::method_not_allowed(&methods),
+            Match::Nothing => {
                 let text = format!("there is no such route; {} has all", files::OPENAPI);
                 return error::response(&Refusal::RouteNotFound.status(text), None);
             }

@@ -75,12 +75,23 @@ pub(crate) fn all() -> &'static [Route] {
     &ROUTES
 }
 
-/// Fails with the methods for which the path has routes, if any.
-pub(crate) fn find(method: &Method, path: &str) -> Result<&'static Route, Vec<Method>> {
+pub(crate) enum Match {
+    Route(&'static Route),
+    /// The path has routes only for these.
+    OtherMethods(Vec<Method>),
+    Nothing,
+}
+
+pub(crate) fn find(method: &Method, path: &str) -> Match {
     let method = if method == Method::HEAD { &Method::GET } else { method };
     let has_path = |route: &&Route| route.arguments(path).is_some();
-    let route = all().iter().filter(|route| route.method == method).find(has_path);
-    route.ok_or_else(|| all().iter().filter(has_path).map(|route| route.method.clone()).collect())
+    if let Some(route) = all().iter().filter(|route| route.method == method).find(has_path) {
+        return Match::Route(route);
+    }
+    match all().iter().filter(has_path).map(|route| route.method.clone()).collect::<Vec<_>>() {
+        methods if methods.is_empty() => Match::Nothing,
+        methods => Match::OtherMethods(methods),
+    }
 }
 
 impl Route {
@@ -190,7 +201,7 @@ mod tests {
     fn no_route_hides_another_and_parameters_are_fields() {
         for route in all() {
             let path = route.template().replace(['{', '}'], "");
-            let Ok(found) = find(&route.method, &path) else { panic!("{path}") };
+            let Match::Route(found) = find(&route.method, &path) else { panic!("{path}") };
             assert_eq!(found.uri, route.uri);
             let mut message = DynamicMessage::new(route.rpc.input());
             for (field, _) in route.arguments(&path).unwrap() {
@@ -210,8 +221,8 @@ mod tests {
     #[test]
     fn a_key_is_the_rest_of_the_path() {
         let key = |method, path| match find(&method, path) {
-            Ok(route) => Some((route.rpc.name(), route.arguments(path)?.last()?.1)),
-            Err(_) => None,
+            Match::Route(route) => Some((route.rpc.name(), route.arguments(path)?.last()?.1)),
+            Match::OtherMethods(_) | Match::Nothing => None,
         };
         assert_eq!(key(Method::GET, "/v1/kv/n/a//b:mutate"), Some(("Get", "a//b:mutate")));
         assert_eq!(key(Method::POST, "/v1/kv/n/a:b:mutate"), Some(("Mutate", "a:b")));

@@ -27,6 +27,15 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node that has answered within this time gets a call without a ping.
 const ALIVE_TIME: Duration = Duration::from_secs(2);
 
+/// Which node of a region executes a call.
+#[derive(Clone, Copy)]
+enum Callee {
+    /// The leader of a shard. The other nodes refuse, and name it. The one that has last answered is tried first.
+    Leader(ShardId),
+    /// Any node of the catalog's home. It forwards the call to its leader, so its errors are final.
+    CatalogHome,
+}
+
 /// The outcome of a call to one node.
 enum Attempt<R> {
     /// The address cannot be used.
@@ -56,7 +65,7 @@ impl RegionCalls {
     {
         let peer = self.gateway.topology().region(region);
         let peer = peer.ok_or_else(|| region_not_found(&region.to_string()))?;
-        self.call((&peer, Some(shard)), message, safety, deadline, send).await
+        self.call((&peer, Callee::Leader(shard)), message, safety, deadline, send).await
     }
 
     /// Sends a client's request to the catalog's home, which is another region. Has the errors of
@@ -72,16 +81,13 @@ impl RegionCalls {
         })?;
         let send =
             |channel, request: Request<M>| forward::send(channel, request).map_ok(Response::new);
-        self.call((&home, None), message, message.retry_safety(), deadline, send).await
+        self.call((&home, Callee::CatalogHome), message, message.retry_safety(), deadline, send)
+            .await
     }
 
-    /// With a shard, its leader executes the call. The other nodes refuse, and name it. The one that has
-    /// last answered is tried first.
-    ///
-    /// Without one, any node of the catalog's home forwards the call to its leader, so its errors are final.
     async fn call<M: Clone, R, F>(
         &self,
-        (peer, shard): (&Region, Option<ShardId>),
+        (peer, callee): (&Region, Callee),
         message: &M,
         safety: RetrySafety,
         deadline: Instant,
@@ -90,7 +96,10 @@ impl RegionCalls {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let leader = shard.map(|shard| (peer.id, shard));
+        let leader = match callee {
+            Callee::Leader(shard) => Some((peer.id, shard)),
+            Callee::CatalogHome => None,
+        };
         let stage = leader.map(|_| tombolo_trace::enter(Stage::OtherRegion));
         let last = leader.and_then(|leader| self.answered.lock().get(&leader).cloned());
         let alive = last.clone().filter(|(_, at)| at.elapsed() < ALIVE_TIME).map(|it| it.0);

@@ -310,7 +310,12 @@ impl Supervisor {
                 }
                 self.reap().await
             }
-            (_, state) => {
+            (Action::Start | Action::Pause, state @ (State::Up { .. } | State::Paused { .. }))
+            | (Action::Resume, state @ State::Up { .. })
+            | (
+                Action::Kill | Action::Pause | Action::Resume | Action::Stop(_),
+                state @ (State::Down | State::Crashed { .. }),
+            ) => {
                 Err(ProcessError::WrongState { name: self.spec.name.clone(), state: state.name() })
             }
         }
