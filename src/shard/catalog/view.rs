@@ -167,12 +167,20 @@ fn read_changed<E>(
 ) -> Result<(), E> {
     // From before the records are read, so that later changes are not missed. The frontier alone
     // would not show a repair.
-    let summary = Some(store.summary(namespace)).filter(|summary| summary.is_exact);
-    if summary.is_none() || *last != summary {
+    if let Some(summary) = unread_summary(store, namespace, last.as_ref()) {
         read()?;
-        *last = summary;
+        *last = summary.is_exact.then_some(summary);
     }
     Ok(())
+}
+
+/// The present summary of a namespace, unless it is that of the `last` reading.
+fn unread_summary(
+    store: &ShardStore,
+    namespace: NamespaceId,
+    last: Option<&Summary>,
+) -> Option<Summary> {
+    Some(store.summary(namespace)).filter(|present| last != Some(present))
 }
 
 impl Shards {
@@ -243,8 +251,8 @@ impl Shards {
 async fn catalog_outdated(shards: &Shards, applied: &mut watch::Receiver<u64>) {
     let is_current = || {
         let (last, store) = (shards.catalog().read.lock(), shards.catalog_shard().store());
-        last.catalog == Some(store.summary(NamespaceId::CATALOG))
-            && last.access == Some(store.summary(NamespaceId::ACCESS))
+        unread_summary(store, NamespaceId::CATALOG, last.catalog.as_ref()).is_none()
+            && unread_summary(store, NamespaceId::ACCESS, last.access.as_ref()).is_none()
     };
     while applied.changed().await.is_ok() && is_current() {}
 }
