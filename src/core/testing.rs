@@ -580,3 +580,9 @@ impl ShardState for MemoryState {
         self.requests.remove(&request);
     }
 }
+
+/// As `sized` of the tests' support, which would link the server.
+#[cfg(test)]
+pub(crate) fn sized<T>(small: T, full: T) -> T {
+    if std::env::var_os("TOMBOLO_FULL_SIZE").is_some() { full } else { small }
+}

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use self::region::{CATALOG, MINUTE, Random, Region, SHARD_BYTES};
 use super::*;
-use crate::level::PACKED;
+use crate::{level::PACKED, testing::sized};
 
 const ONE: ShardId = ShardId(1);
 
@@ -64,9 +64,7 @@ fn small_regions_end_even_and_still_after_random_changes() {
 
 #[test]
 fn a_large_region_ends_even_and_still_after_random_changes() {
-    // As `sized` of the tests' support, which would link the server.
-    let is_full_size = std::env::var_os("TOMBOLO_FULL_SIZE").is_some();
-    let (nodes, shards) = if is_full_size { (300, 768) } else { (30, 96) };
+    let (nodes, shards) = sized((30, 96), (300, 768));
     for seed in 0..2 {
         random_history(seed, nodes, shards);
     }

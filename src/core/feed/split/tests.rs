@@ -8,6 +8,7 @@ use super::*;
 use crate::{
     id::NamespaceId,
     split::ShardTree,
+    testing::sized,
     token::{ResumeToken, TokenKey},
 };
 
@@ -174,8 +175,7 @@ fn run(seed: u64, mutant: Option<Mutant>) -> Result<(), &'static str> {
 
 #[test]
 fn a_receiver_removes_exactly_the_deleted_keys() {
-    let is_full_size = std::env::var_os("TOMBOLO_FULL_SIZE").is_some();
-    for seed in 0..if is_full_size { HISTORIES } else { HISTORIES / 10 } {
+    for seed in 0..sized(HISTORIES / 10, HISTORIES) {
         assert_eq!(run(seed, None), Ok(()), "seed {seed}");
     }
 }
