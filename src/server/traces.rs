@@ -70,8 +70,8 @@ impl Traces {
         let metrics = TraceMetrics { tracer: tracer.clone(), exported: Arc::clone(&exported) };
         let resource = encode::resource(config);
         let exporter = Exporter { channel, endpoint, security, resource, tracer, exported };
-        let stop = CancellationToken::new();
-        let task = tasks.spawn("trace export", exporter.run(queue, stop.clone()));
+        let (worker, stop) = (tasks.worker("trace export"), CancellationToken::new());
+        let task = tasks.spawn("trace export", exporter.run(queue, worker, stop.clone()));
         Ok(Self { metrics, exporter: Some((task, stop.drop_guard())) })
     }
 

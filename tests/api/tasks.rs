@@ -3,7 +3,7 @@
 use std::fs;
 
 use tokio::net::TcpListener;
-use tombolo_testing::{Cluster, metrics, wait_until};
+use tombolo_testing::{Cluster, free_address, metrics, wait_until};
 use tonic::transport::{Server, server::TcpIncoming};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -50,6 +50,32 @@ async fn a_step_that_keeps_failing_is_a_problem_until_it_recovers() {
     })
     .await;
     assert!(metrics(&cluster.nodes[1]).await.contains(&format!("{series} 0")));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unreachable_region_or_receiver_of_traces_is_the_last_error_of_a_task() {
+    let receiver = free_address();
+    let mut cluster = Cluster::start_configured(&[("us", 1), ("eu", 1)], 1, |config| {
+        config.tracing.endpoint = Some(receiver.clone());
+        config.tracing.sample_one_in = 1;
+    })
+    .await;
+    let client = cluster.client("us").await;
+    client.namespace("default").put("key", "value").await.unwrap();
+    cluster.node("eu").stop().await;
+
+    let errors = [
+        ("pullers", "cannot pull in shard 0: region `eu`: "),
+        ("trace export", "cannot export spans: "),
+    ];
+    for (name, error) in errors {
+        wait_until(name, async || {
+            let tasks = client.admin().list_tasks().await.unwrap().tasks;
+            tasks.iter().any(|it| it.name == name && it.last_error.starts_with(error))
+        })
+        .await;
+    }
     cluster.stop().await;
 }
 

@@ -17,6 +17,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tombolo_net::{ChannelConfig, ChannelError, ChannelSecurity};
+use tombolo_tasks::{Failure, Worker};
 use tombolo_trace::{Span, Tracer};
 use tonic::{Code, Status, transport::Channel};
 
@@ -61,7 +62,12 @@ pub(super) fn open(endpoint: &str, security: &ChannelSecurity) -> Result<Channel
 
 impl Exporter {
     /// Exports spans until `stop` fires, and then the queued ones, if that is quick.
-    pub(super) async fn run(mut self, mut spans: mpsc::Receiver<Span>, stop: CancellationToken) {
+    pub(super) async fn run(
+        mut self,
+        mut spans: mpsc::Receiver<Span>,
+        mut worker: Worker,
+        stop: CancellationToken,
+    ) {
         let mut batch = Vec::new();
         let export = async {
             let mut warning = Warning::default();
@@ -75,8 +81,12 @@ impl Exporter {
                 if batch.is_empty() {
                     break;
                 }
+                let pass = worker.begin_pass();
                 let result = self.export(&batch).await;
                 batch.clear();
+                // Expected: lost spans have their own warning, and do not make a region unhealthy.
+                let failure = |cause| Failure::new(cause).expected_if(true);
+                pass.check("export spans", result.as_ref().map_err(failure));
                 warning.update(&self, result.err());
             }
         };
