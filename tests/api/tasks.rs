@@ -92,6 +92,11 @@ async fn tasks_are_listed_without_a_quorum_and_the_other_nodes_are_named() {
     })
     .await;
 
+    let page = include_str!("../../docs/reference/tasks.md");
+    for task in admin.list_tasks().await.unwrap().tasks {
+        assert!(page.contains(&format!("`{}`", task.name)), "tasks.md lacks `{}`", task.name);
+    }
+
     // One node is frozen, and another lacks the call, like an earlier release.
     let mut ports = Vec::new();
     for node in &mut cluster.nodes[..2] {
