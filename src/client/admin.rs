@@ -251,7 +251,7 @@ impl Admin {
     ///
     /// # Errors
     /// [`Error::Precondition`] while another region joins, or outside the catalog's home region;
-    /// otherwise as any write. Idempotent.
+    /// otherwise as any write. Idempotent while the region joins; an active region is refused.
     pub async fn add_region(
         &self,
         name: impl Into<String>,
