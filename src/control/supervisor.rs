@@ -20,6 +20,7 @@ use tombolo_consensus::{Consensus, LeaderAnswer, StartError};
 use tombolo_core::ShardId;
 use tombolo_shard::{Role, Shards};
 use tombolo_storage::Store;
+use tombolo_tasks::{Failure, Pass};
 
 use crate::split::{SplitStep, Splits, Splitter};
 
@@ -152,8 +153,9 @@ impl Supervisor {
             && let Some(mut pass) = worker.next_pass().await
             && is_due()
         {
-            let Some(answer) = self.close_unless_member(id).await? else { continue };
-            if pass.check_in(id, "drop the replica", self.delete(id, answer).await).is_none() {
+            let Some(answer) = self.close_unless_member(id, &pass).await? else { continue };
+            if pass.check_in(id, "drop the replica", self.delete(id, answer, &pass).await).is_none()
+            {
                 pass.pause_for(FAILURE_PAUSE);
             }
         }
@@ -161,10 +163,14 @@ impl Supervisor {
     }
 
     /// Returns the answer that allows a drop, if there is one. The replica is then closed.
-    async fn close_unless_member(&self, id: ShardId) -> Result<Option<LeaderAnswer>, StartError> {
+    async fn close_unless_member(
+        &self,
+        id: ShardId,
+        pass: &Pass<'_>,
+    ) -> Result<Option<LeaderAnswer>, StartError> {
         let was_open = self.shards.replica(id).is_ok();
         if was_open {
-            if self.ask_leader(id).await.is_none_or(|it| it.is_member) {
+            if self.ask_leader(id, pass).await.is_none_or(|it| it.is_member) {
                 return Ok(None);
             }
             self.begin(DropStep::Close).await;
@@ -172,7 +178,7 @@ impl Supervisor {
             self.consensus.close(id).await;
         }
         self.begin(DropStep::AskAgain).await;
-        match self.ask_leader(id).await {
+        match self.ask_leader(id, pass).await {
             Some(answer) if !answer.is_member && self.is_unassigned(id) => return Ok(Some(answer)),
             // An earlier answer has allowed this drop.
             None if !was_open && deleted_shards(&self.store).contains(&id) => {}
@@ -182,7 +188,12 @@ impl Supervisor {
     }
 
     /// Deletes the data of a closed replica, and then its log entries, unless the shard returns first.
-    async fn delete(&self, id: ShardId, mut answer: LeaderAnswer) -> io::Result<()> {
+    async fn delete(
+        &self,
+        id: ShardId,
+        mut answer: LeaderAnswer,
+        pass: &Pass<'_>,
+    ) -> io::Result<()> {
         self.begin(DropStep::DeleteData).await;
         tracing::info!(target: LOG_TARGET, shard = %id, leader = %answer.leader, "a replica has moved: deleting its data");
         let store = self.store.clone();
@@ -194,7 +205,7 @@ impl Supervisor {
             if !self.is_unassigned(id) {
                 return Ok(());
             }
-            answer = self.ask_leader(id).await.unwrap_or(answer);
+            answer = self.ask_leader(id, pass).await.unwrap_or(answer);
         }
         tracing::info!(target: LOG_TARGET, shard = %id, "dropped a replica");
         Ok(())
@@ -230,9 +241,10 @@ impl Supervisor {
         Ok(())
     }
 
-    async fn ask_leader(&self, id: ShardId) -> Option<LeaderAnswer> {
+    async fn ask_leader(&self, id: ShardId, pass: &Pass<'_>) -> Option<LeaderAnswer> {
         let answer = self.consensus.ask_leader(id).await;
-        answer.inspect_err(|error| tracing::debug!(target: LOG_TARGET, shard = %id, %error, "a drop must wait")).ok()
+        // Expected: the status reports a shard without a leader.
+        pass.check_in(id, "ask the leader", answer.map_err(|it| Failure::new(it).expected_if(true)))
     }
 
     async fn begin(&self, step: DropStep) {
