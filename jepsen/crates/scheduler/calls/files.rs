@@ -1,0 +1,249 @@
+//! Calls on regular files and directories. The kernel executes them, and a host's disk (`disk.rs`)
+//! records how to undo those that change it.
+
+use std::{
+    ffi::OsString,
+    fs::{self, File},
+    io::Seek,
+    os::{
+        fd::AsRawFd,
+        unix::{ffi::OsStringExt, fs::MetadataExt},
+    },
+    path::{Path, PathBuf},
+    time::{Duration, UNIX_EPOCH},
+};
+
+use nix::{errno::Errno, fcntl::OFlag};
+use rand::Rng;
+use syscalls::Sysno;
+
+use super::{Call, DONE, Failure, Outcome, Step, returning, streams::flags_of, wait};
+use crate::{
+    disk::{BLOCK_BYTES, DEFAULT_CAPACITY, Disk, FileOperation, NameChange, Removed},
+    threads::Cause,
+    tracee::int,
+};
+
+const WORKING_DIRECTORY: u64 = (libc::AT_FDCWD as i64).cast_unsigned();
+/// How often a thread tries to get the lock of a file.
+const LOCK_INTERVAL: Duration = Duration::from_millis(1);
+/// The rest of `/proc` and `/sys` describes the real machine, and is hidden.
+const VISIBLE: [&str; 3] = ["/proc/self/maps", "/proc/self/exe", "/proc/self/fd"];
+/// The magic number of ext4.
+const FILE_SYSTEM: u64 = 0xef53;
+
+impl Call<'_> {
+    /// The directory and the address of the call's first or second path, and the argument after them.
+    fn path_arguments(&self, index: usize) -> (u64, u64, u64) {
+        let is_relative =
+            self.name().is_some_and(|it| it.name().trim_end_matches('2').ends_with("at"));
+        match (is_relative, self.arguments) {
+            (true, [_, directory, path, ..]) if self.is(Sysno::symlinkat) => (directory, path, 0),
+            (true, it) => (it[2 * index], it[2 * index + 1], it[2 * index + 2]),
+            (false, it) => (WORKING_DIRECTORY, it[index], it[index + 1]),
+        }
+    }
+
+    fn given_path(&self, index: usize) -> Outcome<PathBuf> {
+        Ok(OsString::from_vec(self.tracee().read_string(self.path_arguments(index).1)?).into())
+    }
+
+    /// The absolute form of the call's first or second path, if it is on the host's disk.
+    fn path_on_disk(&mut self, index: usize) -> Outcome<Option<PathBuf>> {
+        let (tid, directory) = (self.tracee().tid, int(self.path_arguments(index).0));
+        let base = match directory {
+            libc::AT_FDCWD => format!("/proc/{tid}/cwd"),
+            _ => format!("/proc/{tid}/fd/{directory}"),
+        };
+        let path = Path::new(&base).join(self.given_path(index)?);
+        // The last part need not exist.
+        let resolve = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
+        Ok(self.disk().and_then(|disk| resolve().filter(|it| disk.contains(it))))
+    }
+
+    fn is_on_disk(&mut self, file: &File) -> bool {
+        self.disk().is_some_and(|disk| path_of(file).is_some_and(|it| disk.contains(&it)))
+    }
+
+    /// Lets the disk's faults strike before an operation.
+    fn begin(&mut self, operation: FileOperation) -> Outcome<&mut Disk> {
+        let host = self.host();
+        if self.disk().is_some_and(|it| it.faults.count_operation()) {
+            self.world.cut_power(host)?;
+            return Err(Errno::EIO.into());
+        }
+        let disk = self.disk().filter(|it| !it.faults.failing.contains(&operation));
+        Ok(disk.ok_or(Errno::EIO)?)
+    }
+
+    /// Gives a file the virtual time, unless it is out of reach.
+    fn touch(&self, file: &File) {
+        let _ = file.set_modified(UNIX_EPOCH + self.wall_clock());
+    }
+
+    /// Executes a call that changes a directory.
+    fn change_name(&mut self, change: NameChange) -> Outcome {
+        self.begin(FileOperation::Name)?;
+        let result = self.execute()?;
+        let created = if let NameChange::Created(path) = &change { Some(&**path) } else { None };
+        for path in change.directories().chain(created.filter(|it| !it.is_symlink())) {
+            File::open(path).iter().for_each(|it| self.touch(it));
+        }
+        self.disk().ok_or(Errno::EIO)?.record_name(change);
+        returning(result)
+    }
+
+    /// Executes a call that writes the range `start..end` of a file, or cuts it off.
+    fn change_data(&mut self, file: &File, start: u64, end: Option<u64>) -> Outcome<u64> {
+        let disk = self.begin(FileOperation::Write)?;
+        if disk.room_for(file)? < end.unwrap_or(start) {
+            return Err(Errno::ENOSPC.into());
+        }
+        disk.record_data(file, start, end)?;
+        let result = self.execute()?;
+        self.touch(file);
+        Ok(result)
+    }
+}
+
+fn path_of(file: &File) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()
+}
+
+fn inode_at(path: &Path) -> Option<u64> {
+    fs::symlink_metadata(path).ok().map(|it| it.ino())
+}
+
+pub(super) fn open(call: &mut Call<'_>) -> Outcome {
+    let (given, flags) = (call.given_path(0)?, int(call.path_arguments(0).2));
+    let is_below = |roots: &[&str]| roots.iter().any(|it| given.starts_with(it));
+    if is_below(&["/proc", "/sys"]) && !is_below(&VISIBLE) {
+        return Err(Errno::ENOENT.into());
+    }
+    if flags & (libc::O_CREAT | libc::O_TRUNC) == 0 {
+        return Ok(Step::Continue);
+    }
+    let Some(path) = call.path_on_disk(0)? else { return Ok(Step::Continue) };
+    match fs::metadata(&path) {
+        Err(_) if flags & libc::O_CREAT != 0 => call.change_name(NameChange::Created(path)),
+        Ok(it) if it.is_file() && flags & (libc::O_TRUNC | libc::O_EXCL) == libc::O_TRUNC => {
+            returning(call.change_data(&File::open(path)?, 0, None)?)
+        }
+        _ => Ok(Step::Continue),
+    }
+}
+
+pub(super) fn create(call: &mut Call<'_>) -> Outcome {
+    let is_link = !call.is(Sysno::mkdir) && !call.is(Sysno::mkdirat);
+    match call.path_on_disk(is_link.into())? {
+        Some(path) if inode_at(&path).is_none() => call.change_name(NameChange::Created(path)),
+        _ => Ok(Step::Continue),
+    }
+}
+
+pub(super) fn remove(call: &mut Call<'_>) -> Outcome {
+    let Some(path) = call.path_on_disk(0)? else { return Ok(Step::Continue) };
+    let Some(removed) = Removed::keep(&path)? else { return Ok(Step::Continue) };
+    call.change_name(NameChange::Removed(path, removed))
+}
+
+pub(super) fn rename(call: &mut Call<'_>) -> Outcome {
+    if call.is(Sysno::renameat2) && call.arguments[4] & u64::from(libc::RENAME_EXCHANGE) != 0 {
+        return Err(Errno::EINVAL.into());
+    }
+    match (call.path_on_disk(0)?, call.path_on_disk(1)?) {
+        // Between two names of one file, the kernel does nothing.
+        (Some(from), Some(to)) if inode_at(&from) != inode_at(&to) => {
+            call.change_name(NameChange::Renamed { replaced: Removed::keep(&to)?, from, to })
+        }
+        (Some(_), None) | (None, Some(_)) => Err(Errno::EXDEV.into()),
+        _ => Ok(Step::Continue),
+    }
+}
+
+pub(super) fn read(call: &mut Call<'_>, file: &File) -> Outcome {
+    let can_fail = call.disk().is_some_and(|it| it.faults.failing.contains(&FileOperation::Read));
+    if can_fail && call.is_on_disk(file) { Err(Errno::EIO.into()) } else { Ok(Step::Continue) }
+}
+
+pub(super) fn write(call: &mut Call<'_>, mut file: &File, length: u64) -> Outcome {
+    if !call.is_on_disk(file) {
+        return Ok(Step::Continue);
+    }
+    let flags = flags_of(file)?;
+    let start = if flags.contains(OFlag::O_APPEND) {
+        file.metadata()?.len()
+    } else if call.is(Sysno::pwrite64) || call.is(Sysno::pwritev) {
+        call.arguments[3]
+    } else {
+        file.stream_position()?
+    };
+    let written = call.change_data(file, start, Some(start.saturating_add(length)))?;
+    if flags.contains(OFlag::O_DSYNC) { sync_file(call, file, written) } else { returning(written) }
+}
+
+pub(super) fn resize(call: &mut Call<'_>) -> Outcome {
+    let [descriptor, second, offset, length, ..] = call.arguments;
+    let file = call.file(descriptor)?;
+    if !call.is_on_disk(&file) {
+        return Ok(Step::Continue);
+    }
+    let size = file.metadata()?.len();
+    let (start, end) = match int(second) {
+        _ if call.is(Sysno::ftruncate) => (second, None),
+        0 => (size, Some(size.max(offset.saturating_add(length)))),
+        // The disk counts the length of files, and not their blocks.
+        libc::FALLOC_FL_KEEP_SIZE => return DONE,
+        _ => return Err(Errno::EOPNOTSUPP.into()),
+    };
+    returning(call.change_data(&file, start, end)?)
+}
+
+pub(super) fn sync(call: &mut Call<'_>) -> Outcome {
+    let file = call.file(call.arguments[0])?;
+    if call.is_on_disk(&file) { sync_file(call, &file, 0) } else { DONE }
+}
+
+/// Makes the changes so far durable after the time of a sync, and then returns `result`.
+fn sync_file(call: &mut Call<'_>, file: &File, result: u64) -> Outcome {
+    let metadata = file.metadata()?;
+    let disk = call.begin(FileOperation::Sync)?;
+    let (changes, time) = (disk.changes(), disk.faults.sync_time.clone());
+    let deadline = call.world.now + call.world.rng.random_range(time);
+    wait(Cause::Disk, Some(deadline), move |call, _| {
+        if let Some(disk) = call.disk().filter(|it| !it.faults.ignores_syncs) {
+            let sync = if metadata.is_dir() { Disk::sync_names } else { Disk::sync_data };
+            sync(disk, metadata.ino(), changes);
+        }
+        returning(result)
+    })
+}
+
+/// Writes a `statfs`. Files outside the disk are on an empty one.
+pub(super) fn space(call: &mut Call<'_>) -> Outcome {
+    call.execute()?;
+    let is_on_disk = if call.is(Sysno::statfs) {
+        let path = Path::new(&format!("/proc/{}/cwd", call.tracee().tid)).join(call.given_path(0)?);
+        path.canonicalize().is_ok_and(|path| call.disk().is_some_and(|it| it.contains(&path)))
+    } else {
+        call.is_on_disk(&call.file(call.arguments[0])?)
+    };
+    let (total, free) = match call.disk().filter(|_| is_on_disk) {
+        Some(disk) => (disk.faults.capacity, disk.free_bytes()?),
+        None => (DEFAULT_CAPACITY, DEFAULT_CAPACITY),
+    };
+    let [total, free] = [total, free].map(|it| it / BLOCK_BYTES);
+    let words = [FILE_SYSTEM, BLOCK_BYTES, total, free, free, total, free, 0, 255, BLOCK_BYTES];
+    call.tracee().write_words(call.arguments[1], &words)?;
+    DONE
+}
+
+pub(super) fn lock(call: &mut Call<'_>) -> Outcome {
+    let [descriptor, operation, ..] = call.arguments;
+    match call.execute_with([descriptor, operation | libc::LOCK_NB as u64, 0, 0, 0, 0]) {
+        Err(Failure::Guest(Errno::EAGAIN)) if int(operation) & libc::LOCK_NB == 0 => {
+            wait(Cause::Nothing, Some(call.deadline_in(LOCK_INTERVAL)), |_, _| Ok(Step::Restart))
+        }
+        result => returning(result?),
+    }
+}

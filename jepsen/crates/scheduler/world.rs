@@ -1,0 +1,220 @@
+//! What a test does with a world: it starts programs, lets time pass, and causes faults.
+
+use std::{
+    ops::RangeInclusive,
+    path::Path,
+    process::{Command, ExitStatus},
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use nix::{
+    sched::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity},
+    sys::{
+        resource::{Resource, getrlimit, setrlimit},
+        signal::Signal,
+    },
+    unistd::Pid,
+};
+use rand::{SeedableRng, rngs::StdRng};
+
+use crate::{
+    clock::{EPOCH, Vdso},
+    disk::{Disk, DiskFaults},
+    error::{Error, Result},
+    filter,
+    network::Network,
+    threads::{Process, Threads},
+    trace::Trace,
+    tracee::Tracee,
+    watchdog::Watchdog,
+};
+
+const THIS_THREAD: Pid = Pid::from_raw(0);
+
+/// A machine in a [`World`]. It has a wall clock, links to the other hosts, and perhaps a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Host(usize);
+
+pub(crate) struct HostState {
+    /// What its wall clock would have shown at the start of the world.
+    wall_clock_start: Duration,
+    pub(crate) disk: Option<Disk>,
+}
+
+/// Programs that share a virtual clock and a network. Dropping it kills them.
+///
+/// A process has one world at a time: [`new`](Self::new) waits for the end of the previous one. The world's
+/// thread must have no other child process while guests run.
+pub struct World {
+    pub(crate) now: Duration,
+    pub(crate) rng: StdRng,
+    hosts: Vec<HostState>,
+    pub(crate) threads: Threads,
+    pub(crate) network: Network,
+    pub(crate) trace: Trace,
+    pub(crate) vdso: Vdso,
+    pub(crate) watchdog: Watchdog,
+    /// The processors that the thread could use before.
+    processors: CpuSet,
+    /// It also keeps the world on its thread, which alone can trace the guests.
+    _turn: MutexGuard<'static, ()>,
+}
+
+impl World {
+    pub fn new(seed: u64) -> Result<Self> {
+        // While another world starts a program, that has copies of this one's sockets, and delays their end.
+        static TURN: Mutex<()> = Mutex::new(());
+        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rng = StdRng::seed_from_u64(seed);
+        // The scheduler has two sockets for each connection, and each file with unsynced changes.
+        let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
+        setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
+        let world = Self {
+            now: Duration::ZERO,
+            network: Network::new(StdRng::from_rng(&mut rng))?,
+            rng,
+            hosts: Vec::new(),
+            threads: Threads::default(),
+            trace: Trace::default(),
+            vdso: Vdso::inspect()?,
+            watchdog: Watchdog::start(),
+            processors: sched_getaffinity(THIS_THREAD)?,
+            _turn: turn,
+        };
+        // Guests inherit this. A switch on one processor is several times faster than waking another.
+        let mut processor = CpuSet::new();
+        processor.set(sched_getcpu()?)?;
+        sched_setaffinity(THIS_THREAD, &processor)?;
+        Ok(world)
+    }
+
+    /// The virtual time since the start.
+    pub const fn now(&self) -> Duration {
+        self.now
+    }
+
+    pub const fn trace(&self) -> &Trace {
+        &self.trace
+    }
+
+    /// Keeps the events of the trace in memory from now on, and not only their hash.
+    pub fn keep_events(&mut self) {
+        self.trace.keep_events();
+    }
+
+    pub fn add_host(&mut self) -> Host {
+        self.hosts.push(HostState { wall_clock_start: EPOCH, disk: None });
+        Host(self.hosts.len() - 1)
+    }
+
+    pub(crate) fn host(&mut self, host: Host) -> &mut HostState {
+        &mut self.hosts[host.0]
+    }
+
+    /// Starts a program, and its host if that has lost its power. Its input and output must not be a
+    /// terminal or a pipe to the outside, which would be ready at real times.
+    pub fn spawn(&mut self, host: Host, command: Command) -> Result<Process> {
+        let mut tracee = Tracee::spawn(command)?;
+        let patch = self.vdso.patch(&tracee, self.wall_clock_start(host))?;
+        filter::install(&mut tracee, patch.gate())?;
+        let process = self.add_process(tracee.tid, host, None, patch)?;
+        self.threads.add_thread(process, tracee);
+        self.network.set_up(host, true, self.now)?;
+        Ok(process)
+    }
+
+    pub fn run_for(&mut self, time: Duration) -> Result<()> {
+        self.run(self.now + time, |_| false)
+    }
+
+    /// Runs until a process has ended, for at most `limit`.
+    pub fn wait(&mut self, process: Process, limit: Duration) -> Result<ExitStatus> {
+        self.run(self.now + limit, |world| world.status(process).is_some())?;
+        self.status(process).ok_or(Error::TimedOut(limit))
+    }
+
+    /// `None` until the process has ended.
+    pub fn status(&self, process: Process) -> Option<ExitStatus> {
+        self.threads.process(process).status
+    }
+
+    pub(crate) fn wall_clock_start(&self, host: Host) -> Duration {
+        self.hosts[host.0].wall_clock_start
+    }
+
+    /// Makes a host's wall clock wrong by this many milliseconds. Its monotonic clock stays correct.
+    pub fn set_clock_offset(&mut self, host: Host, millis: i64) -> Result<()> {
+        let offset = Duration::from_millis(millis.unsigned_abs());
+        let start = if millis < 0 { EPOCH.saturating_sub(offset) } else { EPOCH + offset };
+        self.host(host).wall_clock_start = start;
+        for process in self.threads.living(|it| it.host == host) {
+            if let Some(tracee) = self.threads.tracee_in(process) {
+                self.threads.process(process).patch.set_wall_clock(tracee, start)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sets the range from which the delay of each packet in one direction is drawn.
+    pub fn set_delay(&mut self, from: Host, to: Host, delay: RangeInclusive<Duration>) {
+        self.network.set_delay(from, to, delay);
+    }
+
+    /// Holds back all packets in one direction, until [`heal`](Self::heal).
+    pub fn cut(&mut self, from: Host, to: Host) {
+        self.network.cut(from, to);
+    }
+
+    /// Cuts both directions between two groups of hosts.
+    pub fn partition(&mut self, side: &[Host], other_side: &[Host]) {
+        for (&one, &other) in side.iter().flat_map(|it| other_side.iter().map(move |x| (it, x))) {
+            self.cut(one, other);
+            self.cut(other, one);
+        }
+    }
+
+    pub fn heal(&mut self) -> Result<()> {
+        Ok(self.network.heal(self.now)?)
+    }
+
+    /// Ends the connections between a host and all others, and discards their packets.
+    pub fn reset_connections(&mut self, host: Host) {
+        self.network.reset(host);
+    }
+
+    /// Makes an existing directory the disk of a host. All that it contains now is durable.
+    pub fn mount(&mut self, host: Host, directory: &Path) -> Result<()> {
+        let disk = Disk::new(directory.canonicalize()?, StdRng::from_rng(&mut self.rng));
+        self.host(host).disk = Some(disk);
+        Ok(())
+    }
+
+    /// # Panics
+    /// If the host has no disk.
+    pub fn disk_faults(&mut self, host: Host) -> &mut DiskFaults {
+        &mut self.host(host).disk.as_mut().expect("a host with a disk").faults
+    }
+
+    /// Kills the processes of a host without a word to their peers, and undoes a random part of what
+    /// its disk has not synced.
+    pub fn cut_power(&mut self, host: Host) -> Result<()> {
+        self.network.set_up(host, false, self.now)?;
+        for process in self.threads.living(|it| it.host == host) {
+            self.signal(process, Signal::SIGKILL)?;
+        }
+        if let Some(disk) = &mut self.hosts[host.0].disk {
+            disk.lose_power()?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        for process in self.threads.living(|_| true) {
+            let _ = self.signal(process, Signal::SIGKILL);
+        }
+        let _ = sched_setaffinity(THIS_THREAD, &self.processors);
+    }
+}
