@@ -17,3 +17,4 @@ mod processes;
 mod released;
 mod split;
 mod values;
+mod virtual_time;
