@@ -8,6 +8,7 @@ mod disks;
 mod network;
 mod processes;
 mod replay;
+mod runner;
 mod time;
 
 use std::{
