@@ -114,8 +114,6 @@ counts! {
     fences,
     /// Regions that started over.
     start_overs,
-    /// Regions that an operator made start over, because they knew no active peer.
-    manual_start_overs,
     /// Peers' claims, without an operator's decision, that a region has to start over.
     false_claims,
     /// Values that were set aside for review.

@@ -209,12 +209,15 @@ impl Mismatch {
 
 impl Handshake {
     /// The members that a joining region must record. Until it has copied the catalog, its peers
-    /// are its only source for them. The same holds for a regressed region whose peer has returned.
+    /// are its only source for them. The same holds if a peer has returned, and this region no longer
+    /// gets the catalog, because it has regressed or the peer has a later decision on it.
     pub fn missing_members(&self) -> Result<Option<Members>, Mismatch> {
         let others = self.peer_members.iter().filter(|(id, _)| *id != self.region).collect();
         let is_active = self.peer_state() == MemberState::Active;
-        let needs_them = (self.own.state.is_joining() && is_active)
-            || (self.own.state == MemberState::Regressed && self.has_peer_returned());
+        let is_outdated = self.peer_members.recorded(self.region).is_some_and(|it| self.own < it);
+        let is_cut_off = self.own.state != MemberState::Active || is_outdated;
+        let needs_them =
+            (self.own.state.is_joining() && is_active) || (is_cut_off && self.has_peer_returned());
         if !needs_them || self.members.covers(&others) {
             return Ok(None);
         }
@@ -241,8 +244,9 @@ impl Handshake {
             None if own.state.is_joining() => return Err(Mismatch::NotAdmitted),
             _ => return self.check_data().map(|()| NextStep::Pull),
         };
-        // If each of two regions has recorded that the other must start over, neither does.
-        if peer != MemberState::Active {
+        // If each of two regions has recorded that the other must start over, neither does. A peer that
+        // has returned since is beyond what this region has recorded, and will not follow it.
+        if peer != MemberState::Active && !self.has_peer_returned() {
             return Err(Mismatch::PeerNotActive { peer, own: recorded.state });
         }
         self.check_authenticated([(self.region, recorded)])?;
@@ -448,6 +452,13 @@ mod tests {
         let from_fenced = Handshake { members, ..joining };
         let rejected = Err(Mismatch::PeerNotActive { peer: Fenced, own: Joining });
         assert_eq!(from_fenced.next_step(), rejected);
+        let peer_members: Members =
+            [(B, member(2, Active)), (C, member(2, Joining))].into_iter().collect();
+        let unproven = Handshake { peer_members: peer_members.clone(), ..from_fenced };
+        assert_eq!(unproven.next_step(), rejected);
+        assert_eq!(unproven.missing_members(), Ok(None));
+        let proven = Handshake { authenticated: peer_members, ..unproven };
+        assert!(starts_over(&proven) && proven.missing_members().is_ok_and(|it| it.is_some()));
         let not_admitted = handshake(member(1, Joining), None).next_step();
         assert_eq!(not_admitted, Err(Mismatch::NotAdmitted));
         assert_eq!(handshake(active, None).next_step(), Ok(NextStep::Pull));

@@ -12,16 +12,15 @@ use super::{PullError, Puller, broken};
 use crate::config::{CONNECT_TIMEOUT, INGEST_TIMEOUT};
 
 impl Puller {
-    /// Runs until this node has compared the shard with the peer once, or `shutdown` fires.
+    /// Runs until this node has compared the shard with the peer once, or `shutdown` fires. It keeps
+    /// asking a fenced peer, because this region may not hear of its return from any other.
     pub(crate) async fn compare_if_not_pulled(self, shutdown: CancellationToken) {
         let (shard, peer) = (&self.shard, self.peer.id);
         let is_fenced = shard.store().members().get(peer).state == MemberState::Fenced;
-        // A regressed region must learn of the peer's return, to be recovered from it.
-        let awaits_return = || is_fenced && shard.check_not_regressed().is_err();
         let compare = async {
             let mut backoff = Backoff::new(self.config.retry_min, self.config.retry_max);
             let mut is_unanswered = false;
-            while is_unanswered || !shard.has_contact(peer) || awaits_return() {
+            while is_unanswered || !shard.has_contact(peer) || is_fenced {
                 is_unanswered = false;
                 if is_fenced || self.setting().paused {
                     is_unanswered = !self.compare_with_any_node().await;
@@ -70,7 +69,7 @@ impl Puller {
         {
             return Err(self.mismatch(&lost));
         }
-        if own.state == MemberState::Regressed
+        if self.shard.store().members().get(self.peer.id).state != MemberState::Active
             && let Ok(Some(others)) = contact.handshake.missing_members()
         {
             self.shard.record_members(others, Instant::now() + INGEST_TIMEOUT).await?;

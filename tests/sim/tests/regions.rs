@@ -485,7 +485,7 @@ fn a_returning_region_repairs_again_after_another_region_is_fenced() {
 /// The first region is fenced while it is recovered together with the second, so it never hears that the
 /// second has finished. The third is then recovered, too, and waits for the first.
 #[test]
-fn a_returning_region_that_knows_no_active_peer_needs_an_operator() {
+fn a_returning_region_that_knows_no_active_peer_follows_one_that_has_returned() {
     let history = history_of(
         3,
         &[
@@ -498,5 +498,5 @@ fn a_returning_region_that_knows_no_active_peer_needs_an_operator() {
         ]
         .concat(),
     );
-    assert_eq!(run_history(&history, None).unwrap().manual_start_overs, 1);
+    assert_eq!(run_history(&history, None).unwrap().start_overs, 1);
 }

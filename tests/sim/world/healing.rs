@@ -23,10 +23,7 @@ impl World {
         while !self.has_converged() {
             rounds += 1;
             if rounds > ROUNDS_MAX {
-                if 0 < self.counts.manual_start_overs || !self.start_over_manually() {
-                    return Err((Invariant::Convergence, self.describe_differences()));
-                }
-                rounds = 0;
+                return Err((Invariant::Convergence, self.describe_differences()));
             }
             self.round()?;
         }

@@ -15,9 +15,7 @@ use tombolo_core::{
     command::StartOver,
     execute,
     invariant::Invariant,
-    members::{
-        Cluster, CopySources, Decision, Handshake, Histories, Mismatch, NextStep, joins_beside,
-    },
+    members::{Cluster, CopySources, Decision, Handshake, Histories, NextStep, joins_beside},
 };
 
 use crate::{
@@ -295,22 +293,6 @@ impl World {
         if let Some((other, local)) = (0..self.regions.len()).find_map(requirement) {
             self.start_over(at, other, local);
         }
-    }
-
-    /// An operator follows the advice of [`Mismatch::PeerNotActive`] for a region that was added again.
-    /// Returns whether there is one.
-    pub(super) fn start_over_manually(&mut self) -> bool {
-        let is_stuck = |&(at, other): &(usize, usize)| {
-            let peer = &self.regions[other];
-            let step = self.handshake(at, other, peer.members().clone()).next_step();
-            peer.is_active()
-                && self.participates(peer)
-                && matches!(step, Err(Mismatch::PeerNotActive { own: MemberState::Joining, .. }))
-        };
-        let Some((at, other)) = self.pairs().into_iter().find(is_stuck) else { return false };
-        self.counts.manual_start_overs += 1;
-        self.start_over(at, other, self.regions[other].members().actor(self.regions[at].id));
-        true
     }
 
     /// A peer claims that a region has to start over, without an operator's decision.
