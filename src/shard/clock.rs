@@ -39,6 +39,8 @@ const READ_US_MAX: u64 = 200;
 const READ_ATTEMPTS: u32 = 8;
 /// A region's clock counts as corrected if no timestamp was rejected for this long.
 const CORRECTED_AFTER: Duration = Duration::from_secs(10);
+/// The same if this node gets no timestamps of that region, because it is idle or other nodes pull from it.
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
 
 /// A node's clock, shared by its shards.
 #[derive(Debug)]
@@ -117,7 +119,8 @@ pub struct RegionClock {
     pub rejected: u64,
     /// How far the last of them was ahead; 0 once the clock is corrected.
     pub ahead_ms: u64,
-    rejected_at: Option<Instant>,
+    /// When the last of them arrived, and its wall time.
+    last: Option<(Instant, u64)>,
 }
 
 /// A change in the state of another region's clock.
@@ -231,7 +234,7 @@ impl Clock {
                 Ok(()) => {
                     if let Some(clock) = regions.get_mut(&region)
                         && clock.ahead_ms > 0
-                        && clock.rejected_at.is_none_or(|at| at.elapsed() > CORRECTED_AFTER)
+                        && clock.last.is_none_or(|(at, _)| at.elapsed() > CORRECTED_AFTER)
                     {
                         clock.ahead_ms = 0;
                         changes.push((region, RegionClockChange::Corrected));
@@ -244,7 +247,7 @@ impl Clock {
                     }
                     clock.rejected = clock.rejected.saturating_add(1);
                     clock.ahead_ms = error.ahead_ms;
-                    clock.rejected_at = Some(Instant::now());
+                    clock.last = Some((Instant::now(), time.physical_ms()));
                 }
             }
         }
@@ -321,7 +324,18 @@ impl Clock {
 
     /// The clocks of other regions that have been too far ahead.
     pub fn regions(&self) -> BTreeMap<RegionId, RegionClock> {
-        self.regions.lock().clone()
+        let (wall_ms, mut regions) = (self.majority_ms(), self.regions.lock());
+        for clock in regions.values_mut() {
+            // It may have been this clock that was wrong.
+            let is_over = clock.last.is_some_and(|(at, then_ms)| {
+                let theirs_ms = u128::from(then_ms) + at.elapsed().as_millis();
+                theirs_ms <= u128::from(wall_ms + self.bound_ms) || FORGOTTEN_AFTER < at.elapsed()
+            });
+            if is_over {
+                clock.ahead_ms = 0;
+            }
+        }
+        regions.clone()
     }
 
     pub(crate) fn count_refused_write(&self) {
@@ -548,6 +562,16 @@ mod tests {
         assert!(clock.observe([(RegionId(3), slightly_ahead)]).is_empty());
         assert!(slightly_ahead < clock.next_timestamp().unwrap());
         assert!(!clock.regions().contains_key(&RegionId(3)));
+    }
+
+    #[test]
+    fn another_region_is_no_longer_ahead_once_this_clock_is_corrected() {
+        let clock = Clock::new(NodeId(1), 1, BOUND);
+        clock.set_offset_ms(-HOURS_MS);
+        clock.observe([(EU, HybridTime::new(system_ms(), 0).unwrap())]);
+        assert!(clock.regions()[&EU].ahead_ms > 0);
+        clock.set_offset_ms(0);
+        assert_eq!((clock.regions()[&EU].ahead_ms, clock.regions()[&EU].rejected), (0, 1));
     }
 
     #[test]
