@@ -15,11 +15,12 @@ use std::{
 };
 
 use tombolo_consensus::{Group, NotReadyReason};
+use tombolo_control::Control;
 use tombolo_core::roster::Roster;
 use tombolo_core::{NodeId, ShardId};
 use tombolo_raftlog::RaftLog;
 use tombolo_service::http::Checks;
-use tombolo_shard::{Role, Shard, Shards};
+use tombolo_shard::{Role, Shard, Shards, catalog::Node};
 use tombolo_tasks::{Tasks, Worker};
 
 /// How often the gRPC health service is updated.
@@ -112,6 +113,22 @@ pub(crate) fn add_data_check(checks: &Checks, shards: Shards) {
         }
     };
     checks.add("data", Box::new(check));
+}
+
+/// Adds a check that fails until a new region has its first roster. Before that, it has the first release
+/// level, and refuses most features. A region does not wait for this if one of its nodes is silent.
+pub(crate) fn add_founding_check(checks: &Checks, control: Control) {
+    let has_passed = AtomicBool::new(false);
+    let check = move || {
+        let is_silent = |node: &Node| control.placement.silence_of(node.id).is_some();
+        let nodes = control.shards.topology().nodes();
+        let passes = control.shards.roster().version > 0 || nodes.iter().any(is_silent);
+        if has_passed.fetch_or(passes, Ordering::Relaxed) || passes {
+            return Ok(());
+        }
+        Err("the region has not recorded its nodes and its release level yet".to_owned())
+    };
+    checks.add("founding", Box::new(check));
 }
 
 fn check_votes(

@@ -119,6 +119,8 @@ impl PeerMonitor {
     /// Runs until `shutdown` fires.
     pub async fn run(mut self, shutdown: CancellationToken) {
         let worker = self.gateway.shards().tasks().worker("peer monitor").every(INTERVAL);
+        // The first leader creates the roster.
+        let worker = worker.waking_on(self.gateway.shards().catalog_shard().group().leadership());
         let mut worker = worker.waking_on(self.clock().watch_state()).until(shutdown);
         while let Some(mut pass) = worker.next_pass().await {
             let results = self.probe_all().await;
