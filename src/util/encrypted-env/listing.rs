@@ -131,5 +131,8 @@ fn join_links(files: impl IntoIterator<Item = ListedFile>) -> Vec<ListedFile> {
         let entry = joined.entry((file.data_key, file.inode));
         entry.and_modify(|first| first.paths.extend_from_slice(&file.paths)).or_insert(file);
     }
-    joined.into_values().collect()
+    // Inode numbers would give every run another order.
+    let mut files = Vec::from_iter(joined.into_values());
+    files.sort_by(|one, other| (one.data_key, &one.paths).cmp(&(other.data_key, &other.paths)));
+    files
 }
