@@ -326,10 +326,11 @@ groups:
           runbook: docs/operate/runbooks/damage.md
 
       # One region's backup suffices, unless a namespace's policy keeps it out of that region.
+      # Only one node reports a backup, so the range bridges its missed scrapes.
       - alert: TomboloBackupTooOld
         expr: |
           count by (cluster) (tombolo_build_info)
-          unless min by (cluster) (tombolo_backup_age_seconds) <= 36 * 3600
+          unless min by (cluster) (last_over_time(tombolo_backup_age_seconds[10m])) <= 36 * 3600
         for: 1h
         labels: { severity: warning }
         annotations:
