@@ -4,19 +4,32 @@ use std::{
     collections::BTreeMap,
     fmt::Write,
     fs::{self, File},
+    path::PathBuf,
     process::{Command, Stdio},
     time::Duration,
 };
 
 use tempfile::TempDir;
 use tombolo_scheduler::{Host, Process, Signal, Trace, World};
+use tombolo_testing::SMALL_FILES;
 
 const PORTS: [&str; 4] = ["client", "raft", "link", "http"];
-const FOUNDERS: usize = 3;
 /// No command may take longer.
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(120);
-/// Smaller files than the defaults, because they are written in full at the start.
-const SMALL_FILES: &str = "--set storage.ballast_bytes=0 --set raft_log.segment_bytes=18874368";
+
+#[derive(Clone, Copy)]
+pub(super) struct Shape {
+    pub(super) regions: &'static [&'static str],
+    /// In each region.
+    pub(super) nodes: usize,
+    pub(super) shards: usize,
+    /// The nodes take turns in these.
+    pub(super) zones: &'static [&'static str],
+    pub(super) is_encrypted: bool,
+}
+
+pub(super) const THREE_NODES: Shape =
+    Shape { regions: &["us"], nodes: 3, shards: 3, zones: &[], is_encrypted: false };
 
 pub(super) struct Node {
     pub(super) name: String,
@@ -29,7 +42,7 @@ pub(super) struct Node {
 pub(super) struct Cluster {
     pub(super) world: World,
     pub(super) nodes: Vec<Node>,
-    regions: &'static [&'static str],
+    shape: Shape,
     /// Where commands run.
     client: Host,
     commands: BTreeMap<Process, String>,
@@ -39,33 +52,33 @@ pub(super) struct Cluster {
 
 /// The address of a node's port, by its place in [`PORTS`].
 pub(super) fn address(region: usize, node: usize, port: usize) -> String {
-    format!("127.0.0.1:{}", 7000 + 100 * region + 10 * node + port)
+    format!("127.0.0.1:{}", 7000 + 1000 * region + 10 * node + port)
 }
 
-fn addresses(region: usize, port: usize) -> Vec<String> {
-    (1..=FOUNDERS).map(|node| address(region, node, port)).collect()
+impl Shape {
+    /// Of up to three nodes.
+    fn addresses(self, region: usize, port: usize) -> Vec<String> {
+        (1..=self.nodes.min(3)).map(|node| address(region, node, port)).collect()
+    }
 }
 
-pub(super) fn endpoints(region: usize) -> String {
-    addresses(region, 0).join(",")
-}
-
-fn configuration(regions: &[&str], region: usize, node: usize) -> String {
+fn configuration(shape: Shape, region: usize, node: usize) -> String {
+    let Shape { regions, shards, .. } = shape;
     let ports = |node| {
         let line = |(port, name)| format!("{name} = \"{}\"\n", address(region, node, port));
         String::from_iter(PORTS.into_iter().enumerate().map(line))
     };
     let name = regions[region];
     let mut text = format!(
-        "cluster_id = \"virtual\"\ncluster_key = \"a secret of the whole cluster\"\nshards = 3\n\
+        "cluster_id = \"virtual\"\ncluster_key = \"a secret of the whole cluster\"\nshards = {shards}\n\
          region = \"{name}\"\nnode_id = {node}\n[listen]\n{}",
         ports(node)
     );
-    for id in 1..=FOUNDERS {
+    for id in 1..=shape.nodes {
         write!(text, "[[nodes]]\nid = {id}\n{}", ports(id)).unwrap();
     }
     for (index, name) in regions.iter().enumerate() {
-        let (number, links) = (index + 1, addresses(index, 2));
+        let (number, links) = (index + 1, shape.addresses(index, 2));
         writeln!(text, "[[regions]]\nname = {name:?}\nnumber = {number}\nlink = {links:?}")
             .unwrap();
     }
@@ -73,33 +86,53 @@ fn configuration(regions: &[&str], region: usize, node: usize) -> String {
 }
 
 impl Cluster {
-    /// Starts three nodes in each region, and waits until they are healthy.
-    pub(super) fn start(seed: u64, regions: &'static [&'static str]) -> Self {
-        eprintln!("seed {seed}");
+    /// Waits until all regions are healthy.
+    pub(super) fn start(seed: u64, shape: Shape) -> Self {
         let (mut world, directory) = (World::new(seed).unwrap(), TempDir::new().unwrap());
-        world.keep_events();
+        if shape.nodes < 10 {
+            world.keep_events();
+        }
         fs::write(directory.path().join("contexts.toml"), "").unwrap();
         let (client, nodes, commands) = (world.add_host(), Vec::new(), BTreeMap::new());
         let backups = directory.path().join("backups");
         fs::create_dir(&backups).unwrap();
         world.mount(client, &backups).unwrap();
-        let mut cluster = Self { world, nodes, regions, client, commands, directory };
-        for (region, node) in (0..regions.len()).flat_map(|it| (1..=FOUNDERS).map(move |n| (it, n)))
-        {
-            let name = format!("{}-{node}", regions[region]);
-            let file = cluster.directory.path().join(format!("{name}.toml"));
-            fs::write(file, configuration(regions, region, node)).unwrap();
-            cluster.add_node(&name, &format!("--config {name}.toml"));
+        let mut cluster = Self { world, nodes, shape, client, commands, directory };
+        for (region, region_name) in shape.regions.iter().enumerate() {
+            let mut zones = shape.zones.iter().cycle();
+            for node in 1..=shape.nodes {
+                let name = format!("{region_name}-{node}");
+                fs::write(
+                    cluster.path(&format!("{name}.toml")),
+                    configuration(shape, region, node),
+                )
+                .unwrap();
+                let mut arguments = format!("--config {name}.toml");
+                arguments.extend(zones.next().map(|zone| format!(" --zone {zone}")));
+                if shape.is_encrypted {
+                    cluster.run(&format!("key create {name}.key"));
+                    arguments += &format!(" --set storage.key_file={name}.key");
+                }
+                cluster.add_node(&name, &arguments);
+            }
         }
         cluster.wait_until_healthy();
         cluster
     }
 
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    pub(super) fn endpoints(&self, region: usize) -> String {
+        self.shape.addresses(region, 0).join(",")
+    }
+
     pub(super) fn add_node(&mut self, name: &str, arguments: &str) {
-        let (host, disk) = (self.world.add_host(), self.directory.path().join(name));
+        let (host, disk) = (self.world.add_host(), self.path(name));
         fs::create_dir(&disk).unwrap();
         self.world.mount(host, &disk).unwrap();
-        let line = format!("server {arguments} --data-dir {name}/data {SMALL_FILES}");
+        let line = format!("server {arguments} --data-dir {name}/data {}", SMALL_FILES.join(" "));
         let process = self.spawn(host, name, &line);
         self.nodes.push(Node { name: name.to_owned(), host, process, line });
     }
@@ -112,12 +145,19 @@ impl Cluster {
         self.nodes[index].process = self.spawn(*host, &name.clone(), &line.clone());
     }
 
+    pub(super) fn cut_all_power(&mut self) {
+        for index in 0..self.nodes.len() {
+            self.world.cut_power(self.nodes[index].host).unwrap();
+            self.restart(index);
+        }
+    }
+
     pub(super) fn signal(&mut self, index: usize, signal: Signal) {
         self.world.signal(self.nodes[index].process, signal).unwrap();
     }
 
     fn spawn(&mut self, host: Host, log: &str, line: &str) -> Process {
-        let log = self.directory.path().join(format!("{log}.log"));
+        let log = self.path(&format!("{log}.log"));
         let log = File::options().create(true).append(true).open(log).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
         command.args(line.split(' ')).current_dir(self.directory.path());
@@ -126,8 +166,8 @@ impl Cluster {
         self.world.spawn(host, command).unwrap()
     }
 
-    fn output(&self, log: &str) -> String {
-        fs::read_to_string(self.directory.path().join(format!("{log}.log"))).unwrap()
+    pub(super) fn output(&self, log: &str) -> String {
+        fs::read_to_string(self.path(&format!("{log}.log"))).unwrap()
     }
 
     /// Starts a command.
@@ -162,8 +202,8 @@ impl Cluster {
     pub(super) fn wait_until_healthy(&mut self) {
         let deadline = self.world.now() + Duration::from_secs(30);
         self.sleep(2000);
-        for region in 0..self.regions.len() {
-            let line = format!("ctl status --fail -o table -e {}", endpoints(region));
+        for region in 0..self.shape.regions.len() {
+            let line = format!("ctl status --fail -o table -e {}", self.endpoints(region));
             while let Err(status) = self.try_run(&line) {
                 assert!(self.world.now() < deadline, "{status}");
                 self.sleep(2000);

@@ -3,15 +3,19 @@
 #![cfg(all(target_os = "linux", target_arch = "x86_64"))]
 
 mod cluster;
+mod histories;
+mod scale;
+mod sweeps;
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tombolo_scheduler::{Signal, Trace};
 use tombolo_testing::seed;
 
-use self::cluster::{Cluster, address, endpoints};
+use self::cluster::{Cluster, Shape, THREE_NODES, address};
 
 /// Runs a history twice, and compares every event and every line of output.
 fn check_replay(history: fn(u64) -> (Trace, Vec<String>)) {
+    eprintln!("seed {}", seed());
     let ((trace, logs), (second_trace, second_logs)) = (history(seed()), history(seed()));
     assert_eq!(trace.difference(&second_trace), None);
     for (log, second_log) in logs.iter().zip(&second_logs) {
@@ -19,31 +23,28 @@ fn check_replay(history: fn(u64) -> (Trace, Vec<String>)) {
     }
 }
 
-fn cut_all_power(cluster: &mut Cluster) {
-    for index in 0..cluster.nodes.len() {
-        cluster.world.cut_power(cluster.nodes[index].host).unwrap();
-        cluster.restart(index);
-    }
-}
-
 fn count(cluster: &mut Cluster, region: usize) -> String {
-    cluster.run(&format!("count acknowledged -o raw --timeout 30s -e {}", endpoints(region)))
+    cluster
+        .run(&format!("count acknowledged -o raw --timeout 30s -e {}", cluster.endpoints(region)))
 }
 
 fn put(cluster: &mut Cluster, region: usize, number: usize) {
-    cluster.run(&format!("put acknowledged-{number} value --timeout 30s -e {}", endpoints(region)));
+    cluster.run(&format!(
+        "put acknowledged-{number} value --timeout 30s -e {}",
+        cluster.endpoints(region)
+    ));
 }
 
-fn load(region: usize, seconds: u32) -> String {
+fn load(endpoints: &str, seconds: u32) -> String {
     let options = "--target library --clients 4 --rate 5 --keys 50 --seed 1 -o json";
-    format!("bench {options} --seconds {seconds} --endpoints {}", endpoints(region))
+    format!("bench {options} --seconds {seconds} --endpoints {endpoints}")
 }
 
 fn power_cuts(seed: u64) -> (Trace, Vec<String>) {
-    let mut cluster = Cluster::start(seed, &["us"]);
+    let mut cluster = Cluster::start(seed, THREE_NODES);
     for number in 0..3 {
         put(&mut cluster, 0, number);
-        cut_all_power(&mut cluster);
+        cluster.cut_all_power();
     }
     assert_eq!(count(&mut cluster, 0), "3\n");
     cluster.finish()
@@ -57,15 +58,15 @@ fn acknowledged_writes_survive_power_cuts_of_all_nodes_and_the_run_replays() {
 /// Shows that the test above can fail.
 #[test]
 fn disks_that_ignore_syncs_lose_acknowledged_writes() {
-    let mut cluster = Cluster::start(seed(), &["us"]);
+    let mut cluster = Cluster::start(seed(), THREE_NODES);
     for node in &cluster.nodes {
         cluster.world.disk_faults(node.host).ignores_syncs = true;
     }
-    let line = format!("count acknowledged -o raw --timeout 30s -e {}", endpoints(0));
+    let line = format!("count acknowledged -o raw --timeout 30s -e {}", cluster.endpoints(0));
     // A power cut can spare any unsynced write, but not every time.
     let loses = |round: usize| {
         (0..3).for_each(|number| put(&mut cluster, 0, 3 * round + number));
-        cut_all_power(&mut cluster);
+        cluster.cut_all_power();
         let counted = cluster.try_run(&line).map(|it| it.trim().parse::<usize>().unwrap());
         // A node exits if it finds that its log has lost entries.
         cluster.nodes.iter().any(|it| cluster.world.status(it.process).is_some())
@@ -91,16 +92,19 @@ fn fault(cluster: &mut Cluster, rng: &mut StdRng) {
     }
     cluster.sleep(millis);
     match kind {
-        0 | 1 => cluster.world.heal().unwrap(),
+        0 | 1 => cluster.world.heal(),
         2 => cluster.signal(victim, Signal::SIGCONT),
         _ => cluster.restart(victim),
     }
 }
 
 fn growth_under_faults(seed: u64) -> (Trace, Vec<String>) {
-    let (mut cluster, mut rng) = (Cluster::start(seed, &["us", "eu"]), StdRng::seed_from_u64(seed));
-    let [us, eu] = [0, 1].map(endpoints);
-    let loads = [0, 1].map(|region| cluster.begin(&load(region, 40)));
+    let (mut cluster, mut rng) = (
+        Cluster::start(seed, Shape { regions: &["us", "eu"], ..THREE_NODES }),
+        StdRng::seed_from_u64(seed),
+    );
+    let [us, eu] = [0, 1].map(|region| cluster.endpoints(region));
+    let loads = [&us, &eu].map(|region| cluster.begin(&load(region, 40)));
     let (listen, known) = (address(0, 4, 0), address(0, 1, 1));
     cluster.add_node("us-4", &format!("--listen {listen} --join {known}"));
     cluster.sleep(rng.random_range(3000..6000));

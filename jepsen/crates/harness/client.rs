@@ -228,7 +228,7 @@ impl Client {
         self.mutate(namespace, key, v1::operation::Action::CounterAdd(amount), id).await
     }
 
-    /// Applies one operation to a typed value or a document.
+    /// Applies one action to a whole typed value or document.
     pub(crate) async fn mutate(
         &self,
         namespace: &str,
@@ -236,10 +236,21 @@ impl Client {
         action: v1::operation::Action,
         id: Option<v1::RequestId>,
     ) -> Result<WriteResult, Failure> {
+        let operation = v1::Operation { action: Some(action), ..Default::default() };
+        self.apply(namespace, key, operation, id).await
+    }
+
+    pub(crate) async fn apply(
+        &self,
+        namespace: &str,
+        key: &str,
+        operation: v1::Operation,
+        id: Option<v1::RequestId>,
+    ) -> Result<WriteResult, Failure> {
         let request = v1::MutateRequest {
             namespace: namespace.into(),
             key: Bytes::copy_from_slice(key.as_bytes()),
-            operations: vec![v1::Operation { action: Some(action), ..Default::default() }],
+            operations: vec![operation],
             request_id: id,
             ..Default::default()
         };

@@ -1,4 +1,4 @@
-//! A node's wall clock, which a preloaded library shifts as a file specifies.
+//! A node's wall clock, which a preloaded library shifts as a file specifies, or else the scheduler.
 //!
 //! Not here: the library (`tombolo-jepsen-clockshim`).
 
@@ -7,7 +7,10 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio_util::task::AbortOnDropHandle;
+use tombolo_guest::{Host, set_clock_offset};
 
 const LIBRARY: &str = "libclockshim.so";
 const FILE: &str = "clock";
@@ -16,21 +19,26 @@ const OFFSET_AT: u64 = 0;
 const DRIFT_START_AT: u64 = 8;
 const DRIFT_AT: u64 = 16;
 const FILE_BYTES: u64 = 24;
+/// The interval at which a drifting clock is set in virtual time.
+const DRIFT_STEP_MS: u16 = 50;
 
 /// The clock of a node.
 #[derive(Debug)]
-pub(crate) struct Clock {
-    path: PathBuf,
-    file: File,
+pub(crate) enum Clock {
+    Shimmed { path: PathBuf, file: File },
+    Virtual { host: Host, drifting: Mutex<Option<AbortOnDropHandle<()>>> },
 }
 
 impl Clock {
     /// Creates the clock of a node, in the node's directory. Initially, it is correct.
-    pub(crate) fn create(node: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn create(node: &Path, host: Option<Host>) -> anyhow::Result<Self> {
+        if let Some(host) = host {
+            return Ok(Self::Virtual { host, drifting: Mutex::default() });
+        }
         let path = node.join(FILE);
         let file = File::create_new(&path).with_context(|| path.display().to_string())?;
         file.set_len(FILE_BYTES)?;
-        Ok(Self { path, file })
+        Ok(Self::Shimmed { path, file })
     }
 
     /// Wraps a command in `env`, which preloads the library, so that the program uses this clock.
@@ -39,9 +47,10 @@ impl Clock {
         program: &Path,
         arguments: Vec<String>,
     ) -> anyhow::Result<(PathBuf, Vec<String>)> {
+        let Self::Shimmed { path, .. } = self else { return Ok((program.to_owned(), arguments)) };
         let mut all = vec![
             format!("LD_PRELOAD={}", library()?.display()),
-            format!("CLOCKSHIM_FILE={}", self.path.display()),
+            format!("CLOCKSHIM_FILE={}", path.display()),
             program.display().to_string(),
         ];
         all.extend(arguments);
@@ -50,19 +59,40 @@ impl Clock {
 
     /// Sets the clock ahead by this many milliseconds.
     pub(crate) fn jump(&self, ahead_ms: i64) -> anyhow::Result<()> {
-        self.write(OFFSET_AT, ahead_ms * 1_000_000)
+        match self {
+            Self::Shimmed { file, .. } => write(file, OFFSET_AT, ahead_ms * 1_000_000),
+            Self::Virtual { host, .. } => Ok(set_clock_offset(*host, ahead_ms)?),
+        }
     }
 
     /// Makes the clock gain this many microseconds per second from now on.
     pub(crate) fn drift(&self, ppm: i64) -> anyhow::Result<()> {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
-        self.write(DRIFT_AT, 0)?;
-        self.write(DRIFT_START_AT, i64::try_from(now.as_nanos())?)?;
-        self.write(DRIFT_AT, ppm)
+        match self {
+            Self::Shimmed { file, .. } => {
+                let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
+                write(file, DRIFT_AT, 0)?;
+                write(file, DRIFT_START_AT, i64::try_from(now.as_nanos())?)?;
+                write(file, DRIFT_AT, ppm)
+            }
+            Self::Virtual { host, drifting } => {
+                let task =
+                    (ppm != 0).then(|| AbortOnDropHandle::new(tokio::spawn(drift(*host, ppm))));
+                *drifting.lock().unwrap_or_else(PoisonError::into_inner) = task;
+                self.jump(0)
+            }
+        }
     }
+}
 
-    fn write(&self, position: u64, number: i64) -> anyhow::Result<()> {
-        Ok(self.file.write_all_at(&number.to_ne_bytes(), position)?)
+fn write(file: &File, position: u64, number: i64) -> anyhow::Result<()> {
+    Ok(file.write_all_at(&number.to_ne_bytes(), position)?)
+}
+
+async fn drift(host: Host, ppm: i64) {
+    let mut elapsed_ms = 0;
+    while set_clock_offset(host, elapsed_ms * ppm / 1_000_000).is_ok() {
+        tokio::time::sleep(Duration::from_millis(DRIFT_STEP_MS.into())).await;
+        elapsed_ms += i64::from(DRIFT_STEP_MS);
     }
 }
 
@@ -78,7 +108,7 @@ pub(crate) fn unsupported_reason() -> Option<String> {
     const HOUR: Duration = Duration::from_secs(3600);
     let try_clock = || -> anyhow::Result<()> {
         let dir = tempfile::tempdir()?;
-        let clock = Clock::create(dir.path())?;
+        let clock = Clock::create(dir.path(), None)?;
         clock.jump(i64::try_from(HOUR.as_millis())?)?;
         let (program, arguments) = clock.preload(Path::new("date"), vec!["+%s".into()])?;
         let output = Command::new(program).args(arguments).output().context("date")?;

@@ -1,19 +1,22 @@
 //! The nodes of a run: their processes, and queries of their state.
 //!
-//! Modules: `members` (nodes that start a region or join one), `commands` (the command line),
+//! Modules: `members` (nodes that start a region or join one), `commands` (the command line), `access` (tokens),
 //! `placement` (the hosts of shards), `splits`, `keys` (of encrypted nodes).
 
+mod access;
 mod commands;
 mod keys;
 mod members;
 mod placement;
 mod splits;
 
+pub(crate) use self::access::Token;
 use self::members::NodeIds;
 use crate::client::Client;
 use crate::client_thread::ClientThread;
 use crate::clock::Clock;
 use crate::disk::Disk;
+use crate::generated::installed_program;
 use crate::net::Net;
 use crate::plan::Plan;
 use anyhow::{Context, bail};
@@ -64,22 +67,26 @@ impl Cluster {
     /// Starts all nodes, and waits until they are ready. If the plan has a past, it starts none.
     pub(crate) async fn start(plan: &Plan, dir: &Path) -> anyhow::Result<Self> {
         let (net, mut layout, proxies) = Net::build(plan, dir).await?;
-        if plan.past {
+        if plan.has_grants() {
             // With certificates, this turns on access control.
             layout.cluster_key_file = Some(create_cluster_key(dir)?);
         }
-        if plan.past || plan.nemesis.needs_certificates() {
+        if plan.has_grants() || plan.nemesis.needs_certificates() {
             layout.encrypt()?;
         }
-        layout.shape.encrypts_files = plan.past || plan.nemesis.needs_keys();
+        layout.shape.encrypts_files = plan.encrypts_files();
         layout.write_configs(&proxies)?;
         let (mut disks, mut clocks) = (BTreeMap::new(), BTreeMap::new());
         for node in &layout.nodes {
-            if plan.nemesis.needs_disks() {
-                disks.insert(node.name.clone(), Disk::create(&node.directory)?);
+            let host = net.host(&node.name);
+            if host.is_some() || plan.nemesis.needs_disks() {
+                disks.insert(node.name.clone(), Disk::create(&node.directory, host)?);
             }
-            if plan.nemesis.needs_clocks() {
-                clocks.insert(node.name.clone(), Clock::create(&node.directory)?);
+            if host.is_some() || plan.nemesis.needs_clocks() {
+                clocks.insert(node.name.clone(), Clock::create(&node.directory, host)?);
+            }
+            if let Some(script) = &plan.script {
+                script.prepare(plan, node)?;
             }
         }
         let mut client_threads = BTreeMap::new();
@@ -113,11 +120,6 @@ impl Cluster {
             }
         }
         Ok(cluster)
-    }
-
-    /// Makes all later clients read and write with this token.
-    pub(crate) fn set_access_token(&self, secret: String) {
-        self.access_token.get_or_init(|| secret);
     }
 
     /// The names of the nodes that have a process.
@@ -175,10 +177,19 @@ impl Cluster {
 
     /// Connects the client library to a region. Use it on the thread of that region's clients.
     pub(crate) async fn library(&self, region: &str) -> anyhow::Result<tombolo_client::Client> {
+        self.library_with(region, self.access_token.get()).await
+    }
+
+    /// As [`Self::library`]. Without a token, it is an administrator.
+    pub(crate) async fn library_with(
+        &self,
+        region: &str,
+        token: Option<&String>,
+    ) -> anyhow::Result<tombolo_client::Client> {
         let config = tombolo_client::ClientConfig {
             endpoints: self.layout.nodes_of(region).map(|node| node.client.to_string()).collect(),
             security: self.layout.security(region),
-            token: self.access_token.get().map(|secret| tombolo_client::Token::new(secret)),
+            token: token.map(|secret| tombolo_client::Token::new(secret)),
             ..Default::default()
         };
         Ok(self
@@ -282,11 +293,14 @@ impl Cluster {
         let crashes = crashes.context("the fleet has been dropped")?;
         let found = self.unexpected_exits(&crashes).find(|(_, crash)| crash.name == name);
         let (index, crash) = found.context("the recorded exit is missing")?;
-        let mut lines = crash.log_tail.lines().rev();
+        let mut lines = crash.log_tail.lines().rev().chain([&*crash.exit_status]);
         let reason = lines.find(|line| causes.iter().any(|cause| line.contains(cause)));
         let Some(reason) = reason else {
-            let causes = causes.join(" or ");
-            bail!("{name} exited ({}) without reporting {causes}", crash.exit_status);
+            let (status, last) = (&crash.exit_status, crash.log_tail.lines().next_back());
+            bail!(
+                "{name} exited ({status}) with `{}`, and none of {causes:?}",
+                last.unwrap_or_default()
+            );
         };
         self.expected_exits.lock().unwrap_or_else(PoisonError::into_inner).insert(index);
         Ok(reason.trim().to_owned())
@@ -330,7 +344,7 @@ impl Cluster {
     /// Stops all nodes, with SIGKILL after `grace`, and unmounts their disks.
     pub(crate) async fn stop(&self, grace: Duration) {
         self.fleet.stop(grace).await;
-        self.disks.values().for_each(Disk::unmount);
+        self.disks.values().for_each(|disk| disk.device.unmount());
     }
 }
 
@@ -342,7 +356,7 @@ fn create_cluster_key(dir: &Path) -> anyhow::Result<PathBuf> {
     Ok(path)
 }
 
-/// Returns the command that runs a node, in its namespace if it has one.
+/// Returns the command that runs a node, in its namespace or on its host if it has one.
 fn process_spec(
     plan: &Plan,
     net: &Net,
@@ -352,10 +366,17 @@ fn process_spec(
     let mut server: Vec<String> =
         vec!["server".into(), "--config".into(), node.config_path().display().to_string()];
     server.extend(plan.server_arguments());
-    let (program, server) = match clock {
-        Some(clock) => clock.preload(&plan.program, server)?,
-        None => (plan.program.clone(), server),
+    let program =
+        if plan.script.is_some() { installed_program(node) } else { plan.program.clone() };
+    let (mut program, mut server) = match clock {
+        Some(clock) => clock.preload(&program, server)?,
+        None => (program, server),
     };
+    if let Some(host) = net.host(&node.name) {
+        let variable = format!("{}={host}", tombolo_guest::HOST_VARIABLE);
+        server.splice(..0, [variable, program.display().to_string()]);
+        program = "/usr/bin/env".into();
+    }
     let (program, arguments) = command(net.node_netns(&node.name), &program, server)?;
     Ok(ProcessSpec {
         name: node.name.clone(),

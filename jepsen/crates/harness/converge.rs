@@ -9,6 +9,7 @@ use crate::recorder::{Operation, Recorder};
 use crate::report::Violation;
 use crate::workload::counter::additions;
 use crate::workload::documents::document_of;
+use crate::workload::members::elements;
 use crate::workload::register::{read, single_value, strongest_consistency};
 use crate::workload::set::parse_key;
 use crate::workload::{NAMESPACE, Worker};
@@ -139,6 +140,7 @@ async fn read_all_contents(
 
 async fn read_contents(client: &Client, workload: Workload) -> Result<Contents, String> {
     let values = workload.has_registers()
+        || workload.has_members()
         || matches!(workload, Workload::Typed | Workload::Stock | Workload::Documents);
     let scanned = client.scan(NAMESPACE, "", Consistency::Local, !values, SCAN_TIMEOUT).await;
     let scanned = scanned.map_err(|failure| failure.message().to_owned())?;
@@ -146,6 +148,7 @@ async fn read_contents(client: &Client, workload: Workload) -> Result<Contents, 
     for result in scanned.results {
         let value = match workload {
             Workload::Documents => document_of(&result.versions),
+            Workload::Members | Workload::Fields => json!(elements(&result.versions)),
             _ if values => {
                 json!(single_value(&result.versions).map_err(|it| it.message().to_owned())?)
             }
@@ -187,6 +190,8 @@ fn record(
             | Workload::Delete
             | Workload::Sessions
             | Workload::Typed
+            | Workload::Members
+            | Workload::Fields
             | Workload::Residency => json!([]),
         };
         let mut values_by_key: BTreeMap<String, Value> =
@@ -198,6 +203,8 @@ fn record(
                 | Workload::Stock
                 | Workload::Sink
                 | Workload::Documents
+                | Workload::Members
+                | Workload::Fields
                 | Workload::Lock => {
                     values_by_key.insert(key.clone(), value.clone());
                 }
@@ -227,7 +234,7 @@ fn record(
 
 /// Compares the first holder with each of the others, using `ctl verify`.
 async fn verify_all(plan: &Plan, cluster: &Cluster) -> anyhow::Result<Vec<(String, bool, String)>> {
-    let regions = plan.holders();
+    let regions = if plan.lists_holders() { plan.holders() } else { plan.region_names() };
     let mut verified = Vec::new();
     for other in regions.iter().skip(1) {
         let contexts_file = cluster.layout.contexts_file();

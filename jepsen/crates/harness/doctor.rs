@@ -15,7 +15,10 @@ pub(crate) fn network() -> (NetworkKind, Option<String>) {
 }
 
 /// Returns the reason why this machine does not support a fault, if any.
-pub(crate) fn unsupported_reason(nemesis: Nemesis) -> Option<String> {
+pub(crate) fn unsupported_reason(network: NetworkKind, nemesis: Nemesis) -> Option<String> {
+    if network == NetworkKind::Virtual {
+        return None;
+    }
     let disks = nemesis.needs_disks().then(disk::unsupported_reason).flatten();
     disks.or_else(|| nemesis.needs_clocks().then(clock::unsupported_reason).flatten())
 }

@@ -4,6 +4,8 @@
 //! one server process per node, each in its own network namespace, and forwards the packets between
 //! them. Clients record their operations and the results, which checkers then verify.
 //!
+//! In virtual time, each run has a process of its own, and the scheduler provides network, disks and clocks.
+//!
 //! Invariants:
 //! * Clients attempt each operation once, except those of locks, which use the client library.
 //! * A run is `valid` only if every fault had a proven effect, and every checker has finished.
@@ -13,11 +15,13 @@
 //! Modules: `plan` and `suite` define the runs; `cluster`, `net`, `disk` and `clock` provide the
 //! nodes and their environment; `client`, `client_thread`, `recorder` and `workload` run the
 //! operations; `past` gives a cluster a history; `nemesis` injects faults; `converge` waits until all
-//! nodes have the same data; `runner` executes a run; `report` and `summary` format the results;
+//! nodes have the same data; `generated` overlaps an operator's commands with faults; `runner` executes a run, and
+//! `batch` a list of them; `report` and `summary` format the results;
 //! `sinks` runs sinks and their receivers; `doctor` checks the machine.
 //!
 //! Not here: the checkers (`tombolo-jepsen-check`).
 
+mod batch;
 mod client;
 mod client_thread;
 mod clock;
@@ -25,6 +29,7 @@ mod cluster;
 mod converge;
 mod disk;
 mod doctor;
+mod generated;
 mod nemesis;
 mod net;
 mod past;
@@ -38,17 +43,16 @@ mod suite;
 mod summary;
 mod workload;
 
+use crate::batch::Batch;
 use crate::plan::{Nemesis, NetworkKind, Plan, Rule, Sabotage, Workload, cli_name};
-use crate::report::{RunReport, verdict_name};
-use crate::summary::Summary;
+use crate::report::verdict_name;
 use anyhow::Context;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use std::io::Write;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
-use tokio::signal::unix::{SignalKind, signal};
 use tombolo_jepsen_check::Verdict;
 
 const INVALID: u8 = 1;
@@ -118,6 +122,25 @@ enum Command {
         #[arg(long, value_parser = humantime::parse_duration, default_value = "2h")]
         budget: Duration,
     },
+    /// Execute generated histories in virtual time, with consecutive seeds, and shrink those that fail.
+    Generate {
+        #[command(flatten)]
+        common: Common,
+        /// The number of seeds [default: 1, or as many as fit into --minutes].
+        #[arg(long, value_name = "NUMBER")]
+        runs: Option<usize>,
+        /// Begin no history after this time.
+        #[arg(long, value_name = "NUMBER")]
+        minutes: Option<u32>,
+        /// The program of the last release. In half of the histories, some nodes run it.
+        #[arg(long, value_name = "FILE")]
+        old_server: Option<PathBuf>,
+        /// Do not shrink.
+        #[arg(long)]
+        keep_whole: bool,
+    },
+    /// Execute an earlier run again, in its directory.
+    Replay { dir: PathBuf },
     /// Check the history of an earlier run again.
     Check { dir: PathBuf },
     /// Execute a program in a network namespace.
@@ -168,6 +191,9 @@ struct Common {
     /// Network type [default: namespaces if possible].
     #[arg(long, value_enum)]
     network: Option<NetworkKind>,
+    /// In virtual time, repeat each run, and require the same events.
+    #[arg(long)]
+    twice: bool,
 }
 
 impl Common {
@@ -181,8 +207,8 @@ impl Common {
 
     /// Returns a plan with the common settings, and defaults for all others.
     fn plan(&self, out: &mut dyn Write) -> anyhow::Result<Plan> {
-        let (best, unsupported_reason) = doctor::network();
-        let network = self.network.unwrap_or(best);
+        let (network, unsupported_reason) =
+            self.network.map_or_else(doctor::network, |it| (it, None));
         if network == NetworkKind::LoopbackProxy {
             let reason = unsupported_reason.unwrap_or_else(|| "requested".into());
             writeln!(out, "network: loopback proxy, no faults within regions ({reason})")?;
@@ -202,29 +228,34 @@ impl Common {
             short_log: self.short_log,
             past: self.past,
             busy: false,
+            script: None,
             program: self.program()?,
         })
     }
 
-    fn out_dir(&self) -> anyhow::Result<PathBuf> {
-        match &self.out {
-            Some(out) => Ok(out.clone()),
+    fn batch(&self) -> anyhow::Result<Batch> {
+        let dir = match &self.out {
+            Some(out) => out.clone(),
             // Kept, because it contains the files of failed runs.
-            None => Ok(tempfile::Builder::new().prefix("jepsen-").tempdir()?.keep()),
-        }
+            None => tempfile::Builder::new().prefix("jepsen-").tempdir()?.keep(),
+        };
+        Ok(Batch { dir, is_verbose: false, is_twice: self.twice, shrinks: false })
     }
 }
 
 fn main() -> ExitCode {
     let command = Cli::parse().command;
-    let starts_nodes = match command {
-        Command::Doctor { .. }
-        | Command::Run { .. }
-        | Command::Suite { .. }
-        | Command::Nightly { .. } => true,
-        Command::Check { .. } | Command::Enter { .. } => false,
+    let needs_mounts = match &command {
+        Command::Doctor { common }
+        | Command::Run { common, .. }
+        | Command::Suite { common, .. }
+        | Command::Nightly { common, .. } => common.network != Some(NetworkKind::Virtual),
+        Command::Replay { dir } => {
+            runner::read_plan(dir).is_ok_and(|it| it.network != NetworkKind::Virtual)
+        }
+        Command::Generate { .. } | Command::Check { .. } | Command::Enter { .. } => false,
     };
-    let mounts = if starts_nodes { disk::enter_mount_namespace() } else { Ok(()) };
+    let mounts = if needs_mounts { disk::enter_mount_namespace() } else { Ok(()) };
     match mounts.and_then(|()| execute(command)) {
         Ok(code) => code,
         Err(error) => {
@@ -248,7 +279,7 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
             let regions = usize::from(regions);
             let plan =
                 Plan { workload, nemesis, regions, nodes, secs, rule, sabotage, busy, ..base };
-            run_all([plan], &common.out_dir()?, true, &mut out)
+            Batch { is_verbose: true, ..common.batch()? }.run([plan], &mut out)
         }
         Command::Suite { suite, runs, common } => {
             let base = common.plan(&mut out)?;
@@ -260,7 +291,7 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
                 Suite::Split => suite::split(&base).take(runs.unwrap_or(SEEDS)).collect(),
                 Suite::Past => suite::past(&base).take(runs.unwrap_or(SEEDS)).collect(),
             };
-            run_all(plans, &common.out_dir()?, false, &mut out)
+            common.batch()?.run(plans, &mut out)
         }
         Command::Nightly { common, budget } => {
             let deadline = Instant::now() + budget;
@@ -269,15 +300,30 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
             let is_in_time = |plan: &Plan| Instant::now() + plan.estimated_duration() <= deadline;
             let mut nemeses = Vec::new();
             for &nemesis in Nemesis::value_variants() {
-                match doctor::unsupported_reason(nemesis) {
+                match doctor::unsupported_reason(base.network, nemesis) {
                     Some(reason) => writeln!(out, "without {}: {reason}", cli_name(nemesis))?,
                     None => nemeses.push(nemesis),
                 }
             }
             let plans = suite::nightly(&base, &nemeses);
             let plans = plans.filter(|plan| plan.unsupported_reason().is_none());
-            run_all(plans.take_while(is_in_time), &common.out_dir()?, false, &mut out)
+            common.batch()?.run(plans.take_while(is_in_time), &mut out)
         }
+        Command::Generate { mut common, runs, minutes, old_server, keep_whole } => {
+            common.network = Some(NetworkKind::Virtual);
+            let (base, started) = (common.plan(&mut out)?, Instant::now());
+            let old =
+                old_server.map(|it| it.canonicalize().with_context(|| it.display().to_string()));
+            let old = old.transpose()?;
+            let runs = runs.unwrap_or(if minutes.is_some() { usize::MAX } else { 1 });
+            let is_in_time =
+                |_: &u64| minutes.is_none_or(|it| started.elapsed() < Duration::from_secs(60) * it);
+            let seeds = (base.seed..=u64::MAX).take(runs).take_while(is_in_time);
+            let plans = seeds.map(|seed| generated::plan(&base, seed, old.as_deref()));
+            Batch { is_verbose: runs == 1, shrinks: !keep_whole, ..common.batch()? }
+                .run(plans, &mut out)
+        }
+        Command::Replay { dir } => batch::replay(&dir, &mut out),
         Command::Check { dir } => {
             let (plan, report) = runner::check_again(&dir)?;
             writeln!(out, "{}  {}", verdict_name(report.verdict), plan.name())?;
@@ -307,67 +353,5 @@ fn exit_code(verdict: Verdict) -> ExitCode {
         Verdict::Valid => ExitCode::SUCCESS,
         Verdict::Invalid => ExitCode::from(INVALID),
         Verdict::Unknown => ExitCode::from(UNKNOWN),
-    }
-}
-
-/// Executes runs sequentially, and continues after failures.
-fn run_all(
-    plans: impl IntoIterator<Item = Plan>,
-    dir: &Path,
-    verbose: bool,
-    out: &mut dyn Write,
-) -> anyhow::Result<ExitCode> {
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let started = Instant::now();
-    std::fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
-    let mut summary = Summary::new(dir);
-    writeln!(out, "files: {}", dir.display())?;
-    for plan in plans {
-        let started = Instant::now();
-        let reason = plan.unsupported_reason().map(str::to_owned);
-        if let Some(reason) = reason.or_else(|| doctor::unsupported_reason(plan.nemesis)) {
-            writeln!(
-                out,
-                "SKIPPED  {}: {reason}; the verdict of the suite is unknown",
-                plan.name()
-            )?;
-            summary.add_unknown(&plan, started.elapsed(), format!("skipped: {reason}"))?;
-            continue;
-        }
-        let dir = dir.join(plan.name());
-        if dir.exists() {
-            std::fs::remove_dir_all(&dir).with_context(|| dir.display().to_string())?;
-        }
-        match runtime.block_on(run_interruptibly(&plan, &dir)) {
-            Ok(None) => return Ok(ExitCode::from(INTERRUPTED)),
-            Ok(Some(report)) => {
-                let brief = report.accepted() == Verdict::Valid && !verbose;
-                let text = if brief { report.summary() } else { report.text() };
-                writeln!(out, "{}", text.trim_end())?;
-                summary.add(&report, started.elapsed())?;
-            }
-            Err(error) => {
-                let reason = format!("the run was aborted: {error:#}");
-                writeln!(out, "UNKNOWN  {}: {reason}", plan.name())?;
-                summary.add_unknown(&plan, started.elapsed(), reason)?;
-            }
-        }
-        out.flush()?;
-    }
-    let (count, worst) = (summary.count(), summary.worst());
-    writeln!(out, "{}: {count} runs in {} s", verdict_name(worst), started.elapsed().as_secs())?;
-    Ok(exit_code(worst))
-}
-
-/// Executes a run. Returns `None` if a signal interrupts it. Always cleans up.
-async fn run_interruptibly(plan: &Plan, dir: &Path) -> anyhow::Result<Option<RunReport>> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    // Dropping a run drops its cluster, which kills its processes.
-    tokio::select! {
-        report = runner::run(plan, dir) => Ok(Some(report?)),
-        _ = interrupt.recv() => Ok(None),
-        _ = terminate.recv() => Ok(None),
     }
 }

@@ -25,6 +25,9 @@ mod schedule;
 mod split;
 mod zones;
 
+pub(crate) use self::certificates::LOAD_TIME;
+pub(crate) use self::disks::{DAMAGE, IO_ERROR, NO_SPACE};
+pub(crate) use self::links::{LOSSY, SLOW};
 use self::schedule::{Fault, Schedule};
 use crate::cluster::Cluster;
 use crate::disk::Damage;
@@ -147,7 +150,7 @@ impl FaultInjector {
         }))
         .await;
         // Heals and restores even after an error.
-        self.cluster.net.heal();
+        self.cluster.net.heal()?;
         let mut outcome =
             self.restore().await.context(Violation("a node is not ready after a fault"));
         for (fault, (result, effect)) in faults.iter().zip(results) {

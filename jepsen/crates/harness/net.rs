@@ -1,13 +1,17 @@
 //! The network of a run: partitions and impairments, and the counters that prove their effect.
 
+mod hosts;
+
+use self::hosts::Hosts;
 use crate::plan::{NetworkKind, Plan, Workload};
 use anyhow::{Context, bail};
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use tombolo_demo::latency::Latencies;
 use tombolo_demo::layout::{Layout, LayoutOptions, NodePlan, Proxies, Shape};
 use tombolo_demo::network::{Network, Partition};
+use tombolo_guest::Host;
 use tombolo_jepsen_netsim::{CapturedStream, Counters, HostId, Impairment, Namespace, Switch};
 
 /// The last byte of the clients' address in each region.
@@ -24,6 +28,7 @@ pub(crate) enum Net {
         clients: BTreeMap<String, HostId>,
     },
     Proxies(Network),
+    Virtual(Hosts),
 }
 
 /// The direction, relative to a node, in which packets are dropped.
@@ -40,41 +45,28 @@ impl Net {
         match plan.network {
             NetworkKind::Namespaces => Self::namespaces(plan, dir),
             NetworkKind::LoopbackProxy => Self::proxies(plan, dir).await,
+            NetworkKind::Virtual => {
+                let (layout, direct) = direct_layout(plan, dir)?;
+                Ok((Self::Virtual(Hosts::create(plan, &layout)?), layout, direct))
+            }
         }
     }
 
     fn namespaces(plan: &Plan, dir: &Path) -> anyhow::Result<(Self, Layout, Proxies)> {
-        let shape = Shape {
-            cluster_id: "jepsen".into(),
-            regions: plan.region_names(),
-            nodes: plan.nodes,
-            peer_nodes: None,
-            zones: plan.zones(),
-            shards: plan.shards,
-            base_port: FIRST_PORT,
-            secure: false,
-            encrypts_files: false,
-        };
-        let mut layout = Layout::plan(dir, shape);
+        let (layout, direct) = direct_layout(plan, dir)?;
         let mut namespaces = Vec::new();
         let mut host = |address: Ipv4Addr| -> anyhow::Result<HostId> {
             namespaces.push(Namespace::new(address).context("a network namespace")?);
             Ok(HostId(namespaces.len() - 1))
         };
-        let numbers: BTreeMap<String, u8> = layout.shape.regions.iter().cloned().zip(1..).collect();
         let mut nodes = BTreeMap::new();
-        for node in &mut layout.nodes {
-            let address = Ipv4Addr::new(10, 77, numbers[&node.region], u8::try_from(node.node_id)?);
-            let with_port = |port| SocketAddr::from((address, port));
-            node.client = with_port(FIRST_PORT);
-            node.raft = with_port(FIRST_PORT + 1);
-            node.link = with_port(FIRST_PORT + 2);
-            node.http = with_port(FIRST_PORT + 3);
+        for node in &layout.nodes {
+            let IpAddr::V4(address) = node.client.ip() else { bail!("{} has no IPv4", node.name) };
             nodes.insert(node.name.clone(), host(address)?);
         }
         let mut clients = BTreeMap::new();
-        for (region, number) in &numbers {
-            clients.insert(region.clone(), host(Ipv4Addr::new(10, 77, *number, CLIENTS))?);
+        for (region, number) in layout.shape.regions.iter().zip(1..) {
+            clients.insert(region.clone(), host(Ipv4Addr::new(10, 77, number, CLIENTS))?);
         }
         let switch = Switch::start(namespaces)?;
         // The region of each host.
@@ -94,13 +86,6 @@ impl Net {
             for from in &layout.nodes {
                 let others = layout.nodes.iter().filter(|to| to.region != from.region);
                 others.for_each(|to| switch.capture().watch(address(from), address(to)));
-            }
-        }
-        let mut direct = Proxies::new();
-        for from in &layout.shape.regions {
-            for node in layout.nodes.iter().filter(|node| node.region != *from) {
-                let pair = (from.clone(), node.region.clone());
-                direct.entry(pair).or_default().push(node.link);
             }
         }
         Ok((Self::Namespaces { switch, nodes, clients }, layout, direct))
@@ -133,8 +118,14 @@ impl Net {
             Self::Namespaces { switch, nodes, .. } => {
                 Some(switch.namespace(*nodes.get(node)?).path().into())
             }
-            Self::Proxies(_) => None,
+            Self::Proxies(_) | Self::Virtual(_) => None,
         }
+    }
+
+    /// Returns the host of a node in virtual time.
+    pub(crate) fn host(&self, node: &str) -> Option<Host> {
+        let Self::Virtual(hosts) = self else { return None };
+        hosts.of(node).ok()
     }
 
     /// Returns the network namespace of a region's clients, if they have one.
@@ -143,7 +134,7 @@ impl Net {
             Self::Namespaces { switch, clients, .. } => {
                 Some(switch.namespace(*clients.get(region)?).path().into())
             }
-            Self::Proxies(_) => None,
+            Self::Proxies(_) | Self::Virtual(_) => None,
         }
     }
 
@@ -172,18 +163,22 @@ impl Net {
         direction: Direction,
         is_blocked: bool,
     ) -> anyhow::Result<()> {
-        let Self::Namespaces { switch, nodes, .. } = self else {
-            bail!("the loopback proxy cannot partition individual nodes");
+        let block = |from: &str, to: &str| match self {
+            Self::Namespaces { switch, nodes, .. } => {
+                let pair = nodes.get(from).zip(nodes.get(to));
+                let (from, to) = pair.with_context(|| format!("no node {from} or {to}"))?;
+                switch.links().set_blocked(*from, *to, is_blocked);
+                Ok(())
+            }
+            Self::Virtual(hosts) => hosts.change(from, to, |link| link.is_cut = is_blocked),
+            Self::Proxies(_) => bail!("the loopback proxy cannot partition individual nodes"),
         };
         for other in others {
-            let (Some(node), Some(other)) = (nodes.get(node), nodes.get(other)) else {
-                bail!("no node {node} or {other}");
-            };
             if direction != Direction::Inbound {
-                switch.links().set_blocked(*node, *other, is_blocked);
+                block(node, other)?;
             }
             if direction != Direction::Outbound {
-                switch.links().set_blocked(*other, *node, is_blocked);
+                block(other, node)?;
             }
         }
         Ok(())
@@ -197,7 +192,7 @@ impl Net {
         b: &str,
     ) -> anyhow::Result<()> {
         match self {
-            Self::Namespaces { .. } => {
+            Self::Namespaces { .. } | Self::Virtual(_) => {
                 let others: Vec<String> =
                     layout.nodes_of(b).map(|node| node.name.clone()).collect();
                 for node in layout.nodes_of(a) {
@@ -210,11 +205,13 @@ impl Net {
     }
 
     /// Ends all partitions and impairments.
-    pub(crate) fn heal(&self) {
+    pub(crate) fn heal(&self) -> anyhow::Result<()> {
         match self {
             Self::Namespaces { switch, .. } => switch.links().heal(),
             Self::Proxies(network) => network.heal(),
+            Self::Virtual(hosts) => hosts.heal()?,
         }
+        Ok(())
     }
 
     /// Impairs the traffic between two nodes.
@@ -222,6 +219,13 @@ impl Net {
     /// # Errors
     /// If the network does not support it.
     pub(crate) fn impair(&self, a: &str, b: &str, impairment: Impairment) -> anyhow::Result<()> {
+        if let Self::Virtual(hosts) = self {
+            let Impairment { delay, jitter, loss, .. } = impairment;
+            let slowness = (!delay.is_zero()).then(|| delay..=delay + jitter);
+            return [(a, b), (b, a)].into_iter().try_for_each(|(from, to)| {
+                hosts.change(from, to, |it| (it.slowness, it.loss) = (slowness.clone(), loss))
+            });
+        }
         let Self::Namespaces { switch, nodes, .. } = self else {
             bail!("the loopback proxy cannot impair packets");
         };
@@ -232,17 +236,19 @@ impl Net {
     }
 
     /// Returns the recorded streams between regions; `None` if the network cannot record.
-    pub(crate) fn captured(&self) -> Option<Vec<CapturedStream>> {
-        match self {
+    pub(crate) fn captured(&self) -> anyhow::Result<Option<Vec<CapturedStream>>> {
+        Ok(match self {
             Self::Namespaces { switch, .. } => Some(switch.capture().streams()),
+            Self::Virtual(hosts) => Some(hosts.captured()?),
             Self::Proxies(_) => None,
-        }
+        })
     }
 
     /// Returns the packet counters since the start; `None` if the network has none.
     pub(crate) fn counters(&self) -> Option<Counters> {
         match self {
             Self::Namespaces { switch, .. } => Some(switch.links().total()),
+            Self::Virtual(hosts) => hosts.counters(None).ok(),
             Self::Proxies(_) => None,
         }
     }
@@ -264,6 +270,12 @@ impl Net {
                 }
                 bytes
             }
+            Self::Virtual(hosts) => {
+                let pairs =
+                    layout.nodes_of(a).flat_map(|it| layout.nodes_of(b).map(move |to| (it, to)));
+                let links = pairs.flat_map(|(a, b)| [(&*a.name, &*b.name), (&*b.name, &*a.name)]);
+                links.flat_map(|it| hosts.counters(Some(it))).map(|it| it.forwarded_bytes).sum()
+            }
             Self::Proxies(network) => {
                 let status = network.status().into_iter();
                 let connects =
@@ -275,25 +287,20 @@ impl Net {
 
     /// Returns the total packet counters, for the report.
     pub(crate) fn statistics(&self) -> BTreeMap<String, f64> {
-        match self {
-            Self::Namespaces { switch, .. } => {
-                let total = switch.links().total();
-                #[expect(clippy::cast_precision_loss, reason = "statistics are approximate")]
-                let approximate = |count: u64| count as f64;
-                [
-                    ("packets_passed", approximate(total.forwarded)),
-                    ("packets_cut", approximate(total.dropped_by_partition)),
-                    ("packets_delayed", approximate(total.delayed)),
-                    ("packets_lost", approximate(total.lost)),
-                    ("packets_duplicated", approximate(total.duplicated)),
-                    ("packets_overtaken", approximate(total.reordered)),
-                    ("packets_overflowed", approximate(total.dropped_queue_full)),
-                ]
-                .map(|(name, value)| (name.to_owned(), value))
-                .into()
-            }
-            Self::Proxies(_) => BTreeMap::new(),
-        }
+        let Some(total) = self.counters() else { return BTreeMap::new() };
+        #[expect(clippy::cast_precision_loss, reason = "statistics are approximate")]
+        let approximate = |count: u64| count as f64;
+        [
+            ("packets_passed", approximate(total.forwarded)),
+            ("packets_cut", approximate(total.dropped_by_partition)),
+            ("packets_delayed", approximate(total.delayed)),
+            ("packets_lost", approximate(total.lost)),
+            ("packets_duplicated", approximate(total.duplicated)),
+            ("packets_overtaken", approximate(total.reordered)),
+            ("packets_overflowed", approximate(total.dropped_queue_full)),
+        ]
+        .map(|(name, value)| (name.to_owned(), value))
+        .into()
     }
 
     /// Returns the reason why the network is not working, if any.
@@ -302,9 +309,42 @@ impl Net {
             Self::Namespaces { switch, .. } if !switch.is_running() => {
                 Some("the switch has stopped".into())
             }
-            Self::Namespaces { .. } | Self::Proxies(_) => None,
+            Self::Namespaces { .. } | Self::Proxies(_) | Self::Virtual(_) => None,
         }
     }
+}
+
+/// Gives each node an address of its own, at which the other regions reach it without a proxy.
+fn direct_layout(plan: &Plan, dir: &Path) -> anyhow::Result<(Layout, Proxies)> {
+    let shape = Shape {
+        cluster_id: "jepsen".into(),
+        regions: plan.region_names(),
+        nodes: plan.nodes,
+        peer_nodes: plan.script.as_ref().map(|it| it.peer_nodes),
+        zones: plan.zones(),
+        shards: plan.shards,
+        base_port: FIRST_PORT,
+        secure: false,
+        encrypts_files: false,
+    };
+    let mut layout = Layout::plan(dir, shape);
+    let numbers: BTreeMap<String, u8> = layout.shape.regions.iter().cloned().zip(1..).collect();
+    for node in &mut layout.nodes {
+        let address = Ipv4Addr::new(10, 77, numbers[&node.region], u8::try_from(node.node_id)?);
+        let with_port = |port| SocketAddr::from((address, port));
+        node.client = with_port(FIRST_PORT);
+        node.raft = with_port(FIRST_PORT + 1);
+        node.link = with_port(FIRST_PORT + 2);
+        node.http = with_port(FIRST_PORT + 3);
+    }
+    let mut direct = Proxies::new();
+    for from in &layout.shape.regions {
+        for node in layout.nodes.iter().filter(|node| node.region != *from) {
+            let pair = (from.clone(), node.region.clone());
+            direct.entry(pair).or_default().push(node.link);
+        }
+    }
+    Ok((layout, direct))
 }
 
 /// Returns all other nodes.

@@ -18,12 +18,11 @@ mod restores;
 
 use self::chapters::{Chapter, chapters};
 use self::data::{COUNTERS, Expected, VALUES};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Token};
 use crate::plan::Plan;
 use crate::recorder::Recorder;
-use crate::report::Violation;
-use anyhow::{Context, anyhow, bail};
-use serde_json::{Value, json};
+use anyhow::{Context, bail};
+use serde_json::json;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,8 +31,6 @@ use tokio::time::{Instant, sleep};
 /// Time limit until logs are purged, nodes have the expected data, or regions are healthy.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The user whose tokens the clients have.
-const USER: &str = "app";
 /// The part of a log line with which a replica reports a purge; the shard follows.
 const PURGED: &str = "purging the log";
 
@@ -83,25 +80,7 @@ impl Past {
     /// Waits until every node has the data of the past, and every region reports that it is healthy.
     pub(crate) async fn check(&self) -> anyhow::Result<()> {
         self.wait_for_expected().await?;
-        let deadline = Instant::now() + TIMEOUT;
-        for region in &self.regions {
-            let arguments = ["ctl", "status", "--fail", "-o", "json"];
-            loop {
-                let status = self.cluster.try_run(self.host(region)?, &arguments).await?;
-                if status.status.success() {
-                    break;
-                }
-                if Instant::now() > deadline {
-                    let said = [status.stderr, status.stdout].concat();
-                    let said = String::from_utf8_lossy(&said);
-                    let said: Vec<&str> = said.split_whitespace().collect();
-                    let violation = Violation("a region is not healthy");
-                    return Err(anyhow!("{region}: {}", said.join(" ")).context(violation));
-                }
-                sleep(POLL_INTERVAL).await;
-            }
-        }
-        Ok(())
+        self.cluster.wait_until_healthy().await
     }
 
     /// The name of a region's first host, on which a node runs as long as the region exists.
@@ -144,21 +123,9 @@ impl Past {
         if !plan.workload.has_policy() {
             crate::workload::create_namespace(plan, &cluster, &[home]).await?;
         }
-        cluster
-            .run(home, &["ctl", "access", "role", "create", "data", "read:*", "write:*"])
-            .await?;
-        cluster.run(home, &["ctl", "access", "user", "create", USER, "--role", "data"]).await?;
-        cluster.set_access_token(self.create_token().await?.secret);
-        self.expected.doomed_token = Some(self.create_token().await?);
+        cluster.admit_clients(home).await?;
+        self.expected.doomed_token = Some(cluster.create_token(home).await?);
         Ok(format!("start {home} alone, with TLS and access control"))
-    }
-
-    async fn create_token(&self) -> anyhow::Result<Token> {
-        let arguments = ["ctl", "access", "token", "create", USER, "-o", "json"];
-        let token: Value =
-            serde_json::from_slice(&self.cluster.run(self.home()?, &arguments).await?)?;
-        let field = |name: &str| token[name].as_str().map(str::to_owned).context("not a token");
-        Ok(Token { id: field("id")?, secret: field("secret")? })
     }
 
     /// Revokes a token that is valid in the backup.
@@ -271,13 +238,6 @@ impl Past {
         }
         Ok(format!("purge the logs of {} nodes", nodes.len()))
     }
-}
-
-/// An access token.
-#[derive(Clone, Debug)]
-struct Token {
-    id: String,
-    secret: String,
 }
 
 /// The number of shards whose purge this part of a node's log reports.

@@ -1,5 +1,6 @@
 //! The parameters of a run: plain data, written to `test.json` next to the history.
 
+use crate::generated::Script;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
@@ -20,6 +21,13 @@ const SHORT_LOG: [&str; 8] = [
     "limits.max_value_bytes=65536",
     "limits.max_message_bytes=262144",
     "replication.max_batch_bytes=262144",
+];
+
+/// The layout's longer timeouts are for a busy machine.
+const PRODUCTION_ELECTIONS: [&str; 3] = [
+    "raft.heartbeat_interval=200ms",
+    "raft.election_timeout_min=800ms",
+    "raft.election_timeout_max=1200ms",
 ];
 
 /// A region has zones if each of them gets two nodes.
@@ -46,6 +54,10 @@ pub(crate) enum Workload {
     Sessions,
     /// Adds to counters in all regions. The sum shows which additions it contains.
     Typed,
+    /// Like `delete`, with the elements of values of the type `set`.
+    Members,
+    /// Like `delete`, with the fields of maps: registers, flags, maxima and minima.
+    Fields,
     /// Like `register`, but all regions use the same keys, while their home moves.
     Home,
     /// Sells from bounded counters in all regions.
@@ -69,6 +81,11 @@ impl Workload {
     /// Whether its namespace has a home, which moves during the run.
     pub(crate) fn has_home(self) -> bool {
         matches!(self, Self::Home | Self::Lock)
+    }
+
+    /// Whether its sets are typed values.
+    pub(crate) fn has_members(self) -> bool {
+        matches!(self, Self::Members | Self::Fields)
     }
 
     /// Whether its clients are those of `register`.
@@ -247,6 +264,8 @@ pub(crate) enum NetworkKind {
     /// Loopback, with a proxy for every link between regions. It cannot inject faults within a
     /// region.
     LoopbackProxy,
+    /// Virtual time, with modelled links, disks and clocks. A seed replays, and needs no root.
+    Virtual,
 }
 
 /// The parameters of one run.
@@ -275,6 +294,9 @@ pub(crate) struct Plan {
     /// Clients write so fast that followers apply lazily (`crate::workload::busy`).
     #[serde(default)]
     pub(crate) busy: bool,
+    /// What happens in a generated history, instead of a nemesis.
+    #[serde(default)]
+    pub(crate) script: Option<Script>,
     /// The server's executable.
     pub(crate) program: PathBuf,
 }
@@ -284,17 +306,43 @@ impl Plan {
         REGIONS.iter().take(self.regions).map(|name| (*name).to_owned()).collect()
     }
 
-    /// The regions that hold the namespace. Only they have clients.
+    /// The regions that have clients, and always hold the namespace.
     pub(crate) fn holders(&self) -> Vec<String> {
         let mut regions = self.region_names();
-        regions.truncate(self.regions - usize::from(self.workload == Workload::Residency));
+        regions.truncate(self.regions - usize::from(self.has_spare()));
         regions
+    }
+
+    /// The number of nodes in the region at a position.
+    pub(crate) fn nodes_in(&self, region: usize) -> u16 {
+        self.script.as_ref().filter(|_| region > 0).map_or(self.nodes, |it| it.peer_nodes)
+    }
+
+    /// Whether the last region has no clients.
+    pub(crate) fn has_spare(&self) -> bool {
+        self.workload == Workload::Residency || self.script.as_ref().is_some_and(|it| it.has_spare)
+    }
+
+    /// Whether the namespace's policy lists the regions with clients. Otherwise, all regions have a copy.
+    pub(crate) fn lists_holders(&self) -> bool {
+        self.workload == Workload::Residency || self.workload.has_home()
+    }
+
+    /// Whether the cluster has TLS and access control.
+    pub(crate) fn has_grants(&self) -> bool {
+        self.past || self.script.as_ref().is_some_and(|it| it.has_grants)
+    }
+
+    pub(crate) fn encrypts_files(&self) -> bool {
+        self.past
+            || self.nemesis.needs_keys()
+            || self.script.as_ref().is_some_and(|it| it.encrypts_files)
     }
 
     /// Whether the node with this id encrypts its files. In three of four pasts, one of the first three
     /// nodes of each region does not, but its replacement does.
     pub(crate) fn encrypts(&self, node_id: u64) -> bool {
-        if self.past { node_id != self.seed % 4 } else { self.nemesis.needs_keys() }
+        if self.past { node_id != self.seed % 4 } else { self.encrypts_files() }
     }
 
     pub(crate) fn has_zones(&self) -> bool {
@@ -324,7 +372,9 @@ impl Plan {
             (false, true) => "-short-log",
             (false, false) => "",
         };
-        let (workload, nemesis) = (cli_name(*workload), cli_name(*nemesis));
+        let workload = cli_name(*workload);
+        let nemesis =
+            if self.script.is_some() { "generated".to_owned() } else { cli_name(*nemesis) };
         let busy = if self.busy { "-busy" } else { "" };
         format!("{workload}-{nemesis}{suffix}{busy}{log}-{regions}x{nodes}-seed{seed}")
     }
@@ -345,7 +395,7 @@ impl Plan {
         let can_grow = self.nodes == 3 || self.has_zones();
         if self.past && (self.network == NetworkKind::LoopbackProxy || !can_grow) {
             return Some(
-                "a past needs network namespaces, and three or at least six nodes in each region",
+                "a past needs namespaces or virtual time, and three or at least six nodes in each region",
             );
         }
         if self.nemesis == Nemesis::All && !(self.past && self.regions > 1) {
@@ -389,7 +439,11 @@ impl Plan {
     pub(crate) fn change_log_bytes(&self) -> u64 {
         match self.workload {
             // Additions are small; `value_bytes` does not apply.
-            Workload::Typed | Workload::Stock | Workload::Documents => 4 << 10,
+            Workload::Typed
+            | Workload::Members
+            | Workload::Fields
+            | Workload::Stock
+            | Workload::Documents => 4 << 10,
             Workload::Register
             | Workload::GSet
             | Workload::Delete
@@ -420,7 +474,7 @@ impl Plan {
         if self.short_log || self.past {
             settings.extend(SHORT_LOG.map(str::to_owned));
         }
-        if self.past {
+        if self.has_grants() {
             // No configuration lists the nodes that join later.
             settings.push("replication.learn_addresses=true".to_owned());
         }
@@ -430,11 +484,16 @@ impl Plan {
                 ["storage.flush_interval=1s", "storage.scrub_interval=2s"].map(str::to_owned),
             );
         }
+        if self.network == NetworkKind::Virtual {
+            settings.extend(PRODUCTION_ELECTIONS.map(str::to_owned));
+        }
+        settings.extend(self.script.iter().flat_map(|_| Script::SETTINGS.map(str::to_owned)));
         settings.into_iter().flat_map(|setting| ["--set".to_owned(), setting]).collect()
     }
 
     fn has_small_change_log(&self) -> bool {
         matches!(self.nemesis, Nemesis::LongIsolation | Nemesis::RepairKill | Nemesis::All)
+            || self.script.is_some() && self.short_log
     }
 
     /// A plan for tests, which change the fields that matter to them.
@@ -455,6 +514,7 @@ impl Plan {
             short_log: false,
             past: false,
             busy: false,
+            script: None,
             program: "tombolo".into(),
         }
     }

@@ -48,6 +48,9 @@ pub(crate) struct RunReport {
     pub(crate) network: BTreeMap<String, f64>,
     /// The longest time for which this process was not scheduled.
     pub(crate) starved_ms: u64,
+    /// In virtual time, the number and the hash of all events.
+    #[serde(default)]
+    pub(crate) trace: Option<String>,
 }
 
 impl RunReport {
@@ -135,7 +138,10 @@ impl RunReport {
             let verdict = if *equal { "equal" } else { "NOT EQUAL" };
             line(format_args!("ctl verify {pair}: {verdict} ({message})"));
         }
-        line(format_args!("longest pause of this process: {} ms", self.starved_ms));
+        match &self.trace {
+            Some(trace) => line(format_args!("virtual time: {trace}")),
+            None => line(format_args!("longest pause of this process: {} ms", self.starved_ms)),
+        }
         text
     }
 }

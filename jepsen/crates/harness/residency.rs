@@ -32,7 +32,7 @@ pub(crate) struct Sightings {
 /// Searches a cluster whose disks are mounted.
 pub(crate) fn search(cluster: &Cluster) -> anyhow::Result<Sightings> {
     let mut found = Sightings::default();
-    let captured = cluster.net.captured().filter(|_| cluster.layout.certificates.is_none());
+    let captured = cluster.net.captured()?.filter(|_| cluster.layout.certificates.is_none());
     for node in &cluster.layout.nodes {
         found.files.entry(node.region.clone()).or_default().extend(files_with(&node.directory)?);
         let Some(captured) = &captured else { continue };

@@ -4,9 +4,10 @@
 use crate::client::{PERMISSION_DENIED, UNAUTHENTICATED};
 use crate::cluster::Cluster;
 use crate::converge::{Convergence, converge};
+use crate::generated;
 use crate::nemesis::{FaultInjector, Injection};
 use crate::past::Past;
-use crate::plan::{Nemesis, Plan, Sabotage, Workload};
+use crate::plan::{Nemesis, NetworkKind, Plan, Sabotage, Workload};
 use crate::recorder::Recorder;
 use crate::report::{RunReport, Tally, Violation, tally};
 use crate::residency::{self, Sightings};
@@ -33,7 +34,8 @@ use tombolo_jepsen_history::History;
 use tombolo_proto::v1;
 
 const HISTORY: &str = "history.jsonl";
-const PLAN: &str = "test.json";
+pub(crate) const PLAN: &str = "test.json";
+pub(crate) const REPORT: &str = "report.json";
 const NODES: &str = "nodes";
 /// Timeout for the clients' last operations.
 const CLIENTS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,6 +55,10 @@ const OK_EACH_MIN: usize = 10;
 pub(crate) async fn run(plan: &Plan, dir: &Path) -> anyhow::Result<RunReport> {
     std::fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
     let dir = dir.canonicalize()?;
+    if plan.network == NetworkKind::Virtual {
+        // Files outside a disk would have real times.
+        tombolo_guest::mount(tombolo_guest::add_host()?, &dir)?;
+    }
     std::fs::write(dir.join(PLAN), serde_json::to_vec_pretty(plan)?)?;
     let recorder = Arc::new(Recorder::create(&dir.join(HISTORY))?);
     let nodes = dir.join(NODES);
@@ -78,13 +84,15 @@ pub(crate) async fn run(plan: &Plan, dir: &Path) -> anyhow::Result<RunReport> {
         tallies: tally(&ops),
         network: cluster.net.statistics(),
         starved_ms,
+        trace: tombolo_guest::trace().ok(),
     };
     add_crashes(&mut report, &cluster);
     if let Some(sightings) = sightings {
         sightings.judge(&mut report);
     }
     let moves = history.events.iter().filter(|event| event.f == MOVE).count();
-    if plan.workload.has_home() && moves < MOVES_MIN {
+    // An operator's commands may keep the home from moving.
+    if plan.workload.has_home() && plan.script.is_none() && moves < MOVES_MIN {
         report.worsen(Verdict::Unknown, format!("the home moved only {moves} times"));
     }
     for region in plan.holders().iter().filter(|_| plan.busy) {
@@ -102,7 +110,7 @@ pub(crate) async fn run(plan: &Plan, dir: &Path) -> anyhow::Result<RunReport> {
             report.worsen(verdict, format!("the run was aborted: {error:#}"));
         }
     }
-    std::fs::write(dir.join("report.json"), serde_json::to_vec_pretty(&report)?)?;
+    std::fs::write(dir.join(REPORT), serde_json::to_vec_pretty(&report)?)?;
     std::fs::write(dir.join("report.txt"), report.text())?;
     if report.verdict == Verdict::Valid {
         // Only kept for runs that are not valid.
@@ -113,14 +121,18 @@ pub(crate) async fn run(plan: &Plan, dir: &Path) -> anyhow::Result<RunReport> {
 
 /// Checks the history of an earlier run again.
 pub(crate) fn check_again(dir: &Path) -> anyhow::Result<(Plan, Report)> {
-    let plan: Plan = serde_json::from_reader(BufReader::new(open(&dir.join(PLAN))?))?;
+    let plan = read_plan(dir)?;
     let history = tombolo_jepsen_history::read(BufReader::new(open(&dir.join(HISTORY))?))?;
     let mut names = Vec::new();
-    for region in plan.holders() {
-        names.extend((1..=plan.nodes).map(|number| format!("{region}-{number}")));
+    for (position, region) in plan.holders().into_iter().enumerate() {
+        names.extend((1..=plan.nodes_in(position)).map(|number| format!("{region}-{number}")));
     }
     let report = check(&plan, &history, &names);
     Ok((plan, report))
+}
+
+pub(crate) fn read_plan(dir: &Path) -> anyhow::Result<Plan> {
+    Ok(serde_json::from_reader(BufReader::new(open(&dir.join(PLAN))?))?)
 }
 
 fn open(path: &Path) -> anyhow::Result<File> {
@@ -130,9 +142,12 @@ fn open(path: &Path) -> anyhow::Result<File> {
 fn check(plan: &Plan, history: &History, nodes: &[String]) -> Report {
     match plan.workload {
         Workload::Register | Workload::Home => check_registers(history, nodes, STEPS_MAX),
-        Workload::GSet | Workload::Delete | Workload::Typed | Workload::Residency => {
-            check_sets(history, nodes)
-        }
+        Workload::GSet
+        | Workload::Delete
+        | Workload::Typed
+        | Workload::Members
+        | Workload::Fields
+        | Workload::Residency => check_sets(history, nodes),
         Workload::Stock => check_stock(history, nodes),
         Workload::Sessions => check_sessions(history, nodes),
         Workload::Lock => check_locks(history),
@@ -166,6 +181,8 @@ async fn run_workload(
     let mut past = None;
     if plan.past {
         past = Some(Past::live(plan, cluster, recorder, &mut observed.past).await?);
+    } else if plan.has_grants() {
+        cluster.admit_clients(&cluster.layout.nodes[0].name).await?;
     }
     workload::create_namespace(plan, cluster, &cluster.running_nodes()).await?;
     let starved_ms = Arc::new(AtomicU64::new(0));
@@ -179,6 +196,9 @@ async fn run_workload(
     let clients = workload::start(plan, cluster, recorder, &stop).await?;
     let stop_clients = stop.drop_guard();
     let until = Instant::now() + Duration::from_secs(plan.secs);
+    if let Some(script) = &plan.script {
+        generated::perform(script, cluster, recorder, &mut observed.injections).await?;
+    }
     FaultInjector::new(plan, cluster, recorder).run(until, &mut observed.injections).await?;
     drop(stop_clients);
     for client in clients {
@@ -197,6 +217,9 @@ async fn run_workload(
         (plan.workload == Workload::Residency).then(|| residency::search(cluster)).transpose()?;
     if let Some(past) = past {
         past.check().await?;
+    }
+    if plan.script.is_some() {
+        generated::check_rest(cluster).await?;
     }
     Ok(())
 }
@@ -309,7 +332,9 @@ fn add_observations(
 /// bridge must relay changes.
 fn check_regions(report: &mut RunReport, ops: &[Op]) {
     use Nemesis::{Bridge, Isolation, LongIsolation, None as Nothing};
-    if !matches!(report.plan.nemesis, Nothing | Isolation | Bridge | LongIsolation) {
+    let is_disturbed = report.plan.script.as_ref().is_some_and(generated::Script::stops_nodes);
+    if is_disturbed || !matches!(report.plan.nemesis, Nothing | Isolation | Bridge | LongIsolation)
+    {
         return;
     }
     // After a session has left an isolated region, its reads must wait for its writes there. A home
@@ -379,7 +404,9 @@ fn find_shortages(plan: &Plan, regions: &[String], ops: &[Op]) -> Vec<String> {
         Workload::Documents => &["put", "patch", "delete", "read"],
         Workload::Register | Workload::Home | Workload::Sink => &["read", "write", "cas", "delete"],
         Workload::GSet | Workload::Sessions | Workload::Typed => &["add", "read"],
-        Workload::Delete | Workload::Residency => &["add", "remove", "read"],
+        Workload::Delete | Workload::Members | Workload::Fields | Workload::Residency => {
+            &["add", "remove", "read"]
+        }
     };
     let mut counts: BTreeMap<(&str, &str), usize> = BTreeMap::new();
     let succeeded = ops.iter().filter(|op| op.outcome == Outcome::Ok && op.f != "final");
@@ -391,7 +418,8 @@ fn find_shortages(plan: &Plan, regions: &[String], ops: &[Op]) -> Vec<String> {
     for region in regions {
         for kind in kinds {
             let count = counts.get(&(region.as_str(), *kind)).copied().unwrap_or(0);
-            if count < OK_EACH_MIN {
+            // A generated history is short, and its faults may stop a region for half of it.
+            if count < OK_EACH_MIN && plan.script.is_none() {
                 reasons.insert(format!("only {count} `{kind}` operations succeeded in {region}"));
             }
         }

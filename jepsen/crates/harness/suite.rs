@@ -28,8 +28,8 @@ const QUICK: [QuickRun; 33] = [
     (Workload::Register, Nemesis::PowerLoss, 2, 3, 18),
     (Workload::Register, Nemesis::RegionPowerLoss, 2, 3, 16),
     (Workload::GSet, Nemesis::RegionPowerLoss, 2, 3, 14),
-    (Workload::Typed, Nemesis::DiskError, 2, 3, 14),
-    (Workload::Delete, Nemesis::DiskFull, 2, 3, 12),
+    (Workload::Members, Nemesis::DiskError, 2, 3, 14),
+    (Workload::Fields, Nemesis::DiskFull, 2, 3, 12),
     (Workload::Register, Nemesis::BitFlip, 1, 3, 20),
     (Workload::Register, Nemesis::OldImage, 1, 3, 18),
     (Workload::Register, Nemesis::ClockJump, 2, 3, 17),
@@ -86,6 +86,8 @@ pub(crate) fn quick(base: &Plan) -> Vec<Plan> {
             let rule = match workload {
                 Workload::Register
                 | Workload::Typed
+                | Workload::Members
+                | Workload::Fields
                 | Workload::Home
                 | Workload::Stock
                 | Workload::Lock

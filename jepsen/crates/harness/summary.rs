@@ -1,6 +1,7 @@
 //! The summary of a list of runs, in Markdown. It is rewritten after each run, so that it is up to
 //! date if the list is interrupted.
 
+use crate::generated::Overlaps;
 use crate::plan::Plan;
 use crate::report::{RunReport, verdict_name};
 use anyhow::Context;
@@ -18,6 +19,7 @@ const REASONS_MAX: usize = 3;
 pub(crate) struct Summary {
     path: PathBuf,
     rows: Vec<Row>,
+    pub(crate) overlaps: Overlaps,
 }
 
 #[derive(Debug)]
@@ -30,11 +32,12 @@ struct Row {
 
 impl Summary {
     pub(crate) fn new(dir: &Path) -> Self {
-        Self { path: dir.join(FILE), rows: Vec::new() }
+        Self { path: dir.join(FILE), rows: Vec::new(), overlaps: Overlaps::default() }
     }
 
     /// Adds a completed run.
     pub(crate) fn add(&mut self, report: &RunReport, duration: Duration) -> anyhow::Result<()> {
+        self.overlaps.add(report);
         let findings = report.check.findings.iter();
         let findings = findings.map(|finding| format!("{:?}: {}", finding.kind, finding.text));
         let reasons = match report.accepted() {
@@ -89,6 +92,6 @@ impl Summary {
             // Writing to a string cannot fail.
             writeln!(text, "| {verdict} | {name} | {secs} | {reasons} |").ok();
         }
-        text
+        format!("{text}\n{}", self.overlaps)
     }
 }

@@ -11,6 +11,7 @@ pub(crate) mod busy;
 pub(crate) mod counter;
 pub(crate) mod documents;
 mod lock;
+pub(crate) mod members;
 pub(crate) mod moves;
 pub(crate) mod register;
 mod sessions;
@@ -36,6 +37,8 @@ use tombolo_proto::v1;
 
 /// Operations per second of all clients, well below the capacity of two cores.
 const RATE: u64 = 200;
+/// The same in generated histories, which should rather be many than long.
+const GENERATED_RATE: u64 = 50;
 
 /// The namespace of a run.
 pub(crate) const NAMESPACE: &str = "jepsen";
@@ -52,6 +55,8 @@ pub(crate) async fn create_namespace(
 ) -> anyhow::Result<()> {
     let rule = match (plan.workload, plan.rule) {
         (Workload::Typed, _) => v1::Rule::Counter,
+        (Workload::Members, _) => v1::Rule::Set,
+        (Workload::Fields, _) => v1::Rule::Map,
         (Workload::Stock, _) => v1::Rule::Bounded,
         (Workload::Documents, _) => v1::Rule::Json,
         (Workload::Lock | Workload::Sink, _) | (_, Rule::Lww) => v1::Rule::Lww,
@@ -107,11 +112,15 @@ pub(crate) async fn start(
     stop: &CancellationToken,
 ) -> anyhow::Result<Vec<JoinHandle<()>>> {
     let mut tasks = Vec::new();
-    let registers = register::Shared::new(&cluster.layout.shape.regions, plan);
+    let registers = register::Shared::new(&plan.holders(), plan);
     let sets = set::Shared::new(&cluster.layout.shape.regions, plan);
     let (sessions, counters) = (sessions::Shared::new(plan), Arc::default());
     let document_writes = Arc::default();
-    let rate = if plan.busy { busy::RATE } else { RATE };
+    let rate = match plan.script {
+        Some(_) => GENERATED_RATE,
+        None if plan.busy => busy::RATE,
+        None => RATE,
+    };
     let roles = [Role::ReadWrite, Role::ReadOnly];
     let client_count = (cluster.holding_nodes().count() * roles.len()) as u64;
     let mean_interval = Duration::from_millis(1000 * client_count / rate);
@@ -126,9 +135,11 @@ pub(crate) async fn start(
             Workload::Register | Workload::Home | Workload::Sink => {
                 thread.spawn(register::run(worker, role, pace, Arc::clone(&registers)))
             }
-            Workload::GSet | Workload::Delete | Workload::Residency => {
-                thread.spawn(set::run(worker, role, pace, Arc::clone(&sets)))
-            }
+            Workload::GSet
+            | Workload::Delete
+            | Workload::Residency
+            | Workload::Members
+            | Workload::Fields => thread.spawn(set::run(worker, role, pace, Arc::clone(&sets))),
             Workload::Sessions => {
                 thread.spawn(sessions::run(worker, role, pace, Arc::clone(&sessions)))
             }

@@ -3,6 +3,7 @@
 mod files;
 mod machine;
 mod processes;
+mod requests;
 mod sockets;
 mod streams;
 mod waits;
@@ -12,15 +13,15 @@ use std::{fs::File, io, time::Duration};
 use nix::errno::Errno;
 use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 use syscalls::Sysno;
+use tombolo_guest::Host;
 
 use crate::{
-    disk::Disk,
     error::Error,
     threads::{Cause, ProcessState, Thread, Wait},
     trace::Event,
     tracee::{Tracee, int, size},
     watchdog::name_of,
-    world::{Host, World},
+    world::World,
 };
 
 /// What a thread does after its call was handled.
@@ -64,10 +65,15 @@ pub(crate) struct Call<'a> {
 
 pub(crate) fn handle(call: &mut Call<'_>) -> Outcome {
     use Sysno::*;
+    if !call.depends_on_machine() {
+        call.record(0);
+    }
     let Some(name) = call.name() else {
-        return Err(call.unknown(format!("the system call {}", call.tracee().number())));
+        return match call.tracee().number() {
+            tombolo_guest::CALL => requests::answer(call),
+            number => Err(call.unknown(format!("the system call {number}"))),
+        };
     };
-    call.record(0);
     match name {
         futex => waits::futex(call),
         nanosleep | clock_nanosleep | sched_yield => waits::sleep(call),
@@ -90,6 +96,8 @@ pub(crate) fn handle(call: &mut Call<'_>) -> Outcome {
         fsync | fdatasync => files::sync(call),
         statfs | fstatfs => files::space(call),
         flock => files::lock(call),
+        getdents64 => machine::list(call),
+        stat | newfstatat => machine::find_file(call),
 
         clone | fork | vfork => processes::create(call),
         exit | execve => processes::leave(call),
@@ -128,6 +136,13 @@ impl<'a> Call<'a> {
         }
     }
 
+    /// Whether another machine could have more or fewer of these calls, because its C library differs, or
+    /// looks elsewhere for libraries. They are no events, and take neither time nor a random number.
+    pub(crate) fn depends_on_machine(&self) -> bool {
+        let is_starting = self.world.threads.process(self.thread.process).threads.len() == 1;
+        self.is(Sysno::stat) || self.is(Sysno::newfstatat) || is_starting && self.is(Sysno::openat)
+    }
+
     fn name(&self) -> Option<Sysno> {
         Sysno::new(size(self.tracee().number().cast_unsigned()))
     }
@@ -146,10 +161,6 @@ impl<'a> Call<'a> {
 
     fn host(&self) -> Host {
         self.world.threads.process(self.thread.process).host
-    }
-
-    fn disk(&mut self) -> Option<&mut Disk> {
-        self.world.host(self.host()).disk.as_mut()
     }
 
     fn wall_clock(&self) -> Duration {

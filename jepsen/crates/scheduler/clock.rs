@@ -30,6 +30,8 @@ const READING_NANOS: u64 = 20;
 const CODE_BYTES: usize = 256;
 /// The code begins with the wall clock's offset, which these entries follow at this distance.
 const ENTRY_BYTES: u64 = 16;
+/// The code is followed by a variable for the program's environment.
+const VARIABLE_AT: u64 = 208;
 const FUNCTIONS: [&CStr; 5] = [
     c"__vdso_gettimeofday",
     c"__vdso_time",
@@ -85,10 +87,14 @@ global_asm!(
     "6:",
     ".endr",
     "   ret",
+    // Hides the instruction `rdrand` from AWS-LC and OpenSSL.
+    ".org 2b + {variable_at}",
+    ".asciz \"OPENSSL_ia32cap=~0x4000000000000000\"",
     ".balign {code_bytes}",
     ".popsection",
     code_bytes = const CODE_BYTES,
     entry_bytes = const ENTRY_BYTES,
+    variable_at = const VARIABLE_AT,
     gettimeofday = const libc::SYS_gettimeofday,
     time = const libc::SYS_time,
     enosys = const libc::ENOSYS,
@@ -159,6 +165,11 @@ impl Patch {
     /// The address of an instruction `syscall`.
     pub(crate) const fn gate(self) -> u64 {
         self.0 + 8
+    }
+
+    /// The address of a C string that belongs into the environment.
+    pub(crate) const fn variable(self) -> u64 {
+        self.0 + VARIABLE_AT
     }
 
     /// Sets what the wall clock would have shown at the start of the world.

@@ -12,53 +12,17 @@ use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     fs::{self, File},
     io,
-    ops::RangeInclusive,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use rand::{Rng, rngs::StdRng};
+use tombolo_guest::DiskFaults;
 
 use self::data::UnsyncedFile;
 pub(crate) use self::names::{NameChange, Removed};
 
 pub(crate) const BLOCK_BYTES: u64 = 4096;
-pub(crate) const DEFAULT_CAPACITY: u64 = 1 << 40;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum FileOperation {
-    Read,
-    /// Also a change of a file's length.
-    Write,
-    Sync,
-    /// A file or directory is created, renamed or removed.
-    Name,
-}
-
-/// How a disk behaves. A test may change this at any time.
-#[derive(Clone, Debug)]
-pub struct DiskFaults {
-    /// Writes that need more bytes fail with `ENOSPC`.
-    pub capacity: u64,
-    pub sync_time: RangeInclusive<Duration>,
-    /// Syncs succeed, but make nothing durable.
-    pub ignores_syncs: bool,
-    /// These fail with `EIO`.
-    pub failing: BTreeSet<FileOperation>,
-    /// The number of further operations, apart from reads, after which the host loses its power at the
-    /// next one. It then becomes `None`.
-    pub operations_until_power_cut: Option<u64>,
-}
-
-impl DiskFaults {
-    /// Counts an operation, and returns whether the power is cut before it.
-    pub(crate) fn count_operation(&mut self) -> bool {
-        let left = self.operations_until_power_cut;
-        self.operations_until_power_cut = left.and_then(|it| it.checked_sub(1));
-        left == Some(0)
-    }
-}
 
 pub(crate) struct Disk {
     root: PathBuf,
@@ -81,18 +45,20 @@ struct UnsyncedName {
 
 impl Disk {
     pub(crate) fn new(root: PathBuf, rng: StdRng) -> Self {
-        let faults = DiskFaults {
-            capacity: DEFAULT_CAPACITY,
-            sync_time: Duration::from_micros(400)..=Duration::from_millis(2),
-            ignores_syncs: false,
-            failing: BTreeSet::new(),
-            operations_until_power_cut: None,
-        };
+        let faults = DiskFaults::default();
         Self { root, faults, changes: 0, files: BTreeMap::new(), names: Vec::new(), rng }
     }
 
-    pub(crate) fn contains(&self, path: &Path) -> bool {
-        path.starts_with(&self.root)
+    /// The length of the disk's own path, if the disk contains `path`.
+    pub(crate) fn depth_at(&self, path: &Path) -> Option<usize> {
+        path.starts_with(&self.root).then(|| self.root.as_os_str().len())
+    }
+
+    /// Counts an operation, and returns whether the power is cut before it.
+    pub(crate) fn count_operation(&mut self) -> bool {
+        let left = self.faults.operations_until_power_cut;
+        self.faults.operations_until_power_cut = left.and_then(|it| it.checked_sub(1));
+        left == Some(0)
     }
 
     pub(crate) const fn changes(&self) -> u64 {
@@ -105,13 +71,13 @@ impl Disk {
         Ok(self.faults.capacity.saturating_sub(sizes.values().sum()))
     }
 
-    /// The length to which a file can grow.
-    pub(crate) fn room_for(&self, file: &File) -> io::Result<u64> {
+    pub(crate) fn has_room(&self, file: &File, length: u64) -> io::Result<bool> {
         // Spares a walk through the directory at each write.
-        if self.faults.capacity == DEFAULT_CAPACITY {
-            return Ok(DEFAULT_CAPACITY);
+        if self.faults.capacity == DiskFaults::default().capacity {
+            return Ok(length <= self.faults.capacity);
         }
-        Ok(file.metadata()?.len().next_multiple_of(BLOCK_BYTES) + self.free_bytes()?)
+        let allocated = file.metadata()?.len().next_multiple_of(BLOCK_BYTES);
+        Ok(length <= allocated || length <= allocated + self.free_bytes()?)
     }
 
     /// Records that `start..end` of a file is about to be written, or that it will end at `start`.

@@ -15,6 +15,8 @@ pub enum Error {
     Blocked { thread: String, call: String },
     #[error("{thread} has computed for {:?} without a system call", crate::watchdog::SPIN_MAX)]
     Spinning { thread: String },
+    #[error("a program should start on the host `{0}`, which does not exist")]
+    UnknownHost(String),
     #[error("the process still runs after {0:?} of virtual time")]
     TimedOut(Duration),
     #[error("the virtual clock ends after {:?}", crate::clock::END)]

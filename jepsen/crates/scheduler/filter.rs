@@ -23,8 +23,8 @@ const HARMLESS: &[Sysno] = &[
     close, close_range, dup, dup2, dup3, epoll_create1, epoll_ctl, eventfd2, fcntl, ioctl, listen,
     lseek, memfd_create, pipe, pipe2, shutdown, socketpair,
     // Metadata of files
-    access, chdir, chmod, faccessat, faccessat2, fadvise64, fchdir, fchmod, fchmodat, fchown, fstat,
-    getcwd, getdents64, lstat, newfstatat, readahead, readlink, readlinkat, stat, statx, utimensat,
+    access, chdir, chmod, faccessat, faccessat2, fadvise64, fchdir, fchmod, fchmodat, fchown,
+    fchownat, fstat, getcwd, lstat, readahead, readlink, readlinkat, statx, utimensat,
 ];
 
 /// Installs the filter in a new program, with the instruction `syscall` at `gate`. Children inherit it.

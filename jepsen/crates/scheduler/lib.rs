@@ -24,7 +24,8 @@
 //! * A guest opens no real network connection.
 //! * A call that is neither handled nor known to be harmless ends the run with its name.
 //!
-//! Not here: workloads and checkers. `docs/internals/virtual-time.md` has the model and its limits.
+//! Not here: workloads and checkers, and the faults that a guest asks for (`tombolo-guest`).
+//! `docs/internals/virtual-time.md` has the model and its limits.
 
 #![cfg(all(target_os = "linux", target_arch = "x86_64"))]
 
@@ -34,6 +35,7 @@ mod disk;
 mod error;
 mod filter;
 mod network;
+mod program;
 mod run;
 mod threads;
 mod trace;
@@ -41,9 +43,9 @@ mod tracee;
 mod watchdog;
 mod world;
 
-pub use disk::{DiskFaults, FileOperation};
 pub use error::{Error, Result};
 pub use nix::sys::signal::Signal;
 pub use threads::Process;
+pub use tombolo_guest::{DiskFaults, FileOperation, Host, Link, Traffic};
 pub use trace::Trace;
-pub use world::{Host, World};
+pub use world::World;

@@ -10,7 +10,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Display,
     fs::File,
-    io,
+    io::{self, Write},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     ops::RangeInclusive,
     os::{
@@ -30,12 +30,12 @@ use nix::{
     },
 };
 use rand::{Rng, rngs::StdRng};
+use tombolo_guest::{Host, Link, Traffic};
 
 use self::connection::{Connection, PACKET_BYTES_MAX};
-use crate::world::Host;
 
-const DEFAULT_DELAY: RangeInclusive<Duration> =
-    Duration::from_micros(50)..=Duration::from_micros(500);
+/// TCP's shortest timeout in Linux.
+const RETRANSMISSION_DELAY: Duration = Duration::from_millis(200);
 const EPHEMERAL_PORTS: RangeInclusive<u16> = 49152..=u16::MAX;
 
 pub(crate) struct Network {
@@ -58,8 +58,8 @@ struct Links {
     /// Reports the connections that guests have used.
     epoll: Epoll,
     rng: StdRng,
-    delays: BTreeMap<(Host, Host), RangeInclusive<Duration>>,
-    cuts: BTreeSet<(Host, Host)>,
+    /// By sender and receiver.
+    directed: BTreeMap<(Host, Host), (Link, Traffic)>,
     down: BTreeSet<Host>,
     /// For reading one packet.
     buffer: Vec<u8>,
@@ -72,17 +72,9 @@ impl Network {
         let world = format!("tombolo-{}-{number}", std::process::id());
         let entrance = UnixListener::bind_addr(&net::SocketAddr::from_abstract_name(&world)?)?;
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
-        let (delays, cuts, down) = Default::default();
+        let (directed, down) = Default::default();
         Ok(Self {
-            links: Links {
-                world,
-                epoll,
-                rng,
-                delays,
-                cuts,
-                down,
-                buffer: vec![0; PACKET_BYTES_MAX],
-            },
+            links: Links { world, epoll, rng, directed, down, buffer: vec![0; PACKET_BYTES_MAX] },
             entrance,
             owners: BTreeMap::new(),
             last_port: u16::MAX,
@@ -135,9 +127,14 @@ impl Network {
             SocketAddr::V4(_) => (Ipv4Addr::LOCALHOST.into(), Ipv4Addr::UNSPECIFIED.into()),
             SocketAddr::V6(_) => (Ipv6Addr::LOCALHOST.into(), Ipv6Addr::UNSPECIFIED.into()),
         };
+        let is_own = |(at, owner): &(&SocketAddr, &Host)| {
+            **owner == host && at.is_ipv4() == server.is_ipv4() && at.ip() != any
+        };
+        let own = self.owners.iter().find(is_own).filter(|_| !server.ip().is_loopback());
+        let own = SocketAddr::new(own.map_or(loopback, |(at, _)| at.ip()), 0);
         let client = match local_address(socket) {
             Some(bound) => bound,
-            None => self.name(socket, SocketAddr::new(loopback, 0), Some(server))?,
+            None => self.name(socket, own, Some(server))?,
         };
         let listeners = [server, SocketAddr::new(any, server.port())];
         let listener = listeners.into_iter().find_map(|it| Some((*self.owners.get(&it)?, it)));
@@ -188,31 +185,50 @@ impl Network {
         self.arrivals.first().map(|&(time, _)| time)
     }
 
-    pub(crate) fn set_delay(&mut self, from: Host, to: Host, delay: RangeInclusive<Duration>) {
-        self.links.delays.insert((from, to), delay);
+    pub(crate) fn link(&mut self, from: Host, to: Host) -> &Link {
+        &self.links.between(from, to).0
     }
 
-    pub(crate) fn cut(&mut self, from: Host, to: Host) {
-        self.links.cuts.insert((from, to));
+    pub(crate) fn change_link(
+        &mut self,
+        from: Host,
+        to: Host,
+        now: Duration,
+        change: impl FnOnce(&mut Link),
+    ) {
+        let (link, _) = self.links.between(from, to);
+        let was_cut = link.is_cut;
+        change(link);
+        if was_cut && !link.is_cut {
+            self.retry_all(now);
+        }
     }
 
-    pub(crate) fn heal(&mut self, now: Duration) -> io::Result<()> {
-        self.links.cuts.clear();
-        self.advance_all(now)
+    pub(crate) fn heal(&mut self, now: Duration) {
+        self.links.directed.values_mut().for_each(|(link, _)| link.is_cut = false);
+        self.retry_all(now);
+    }
+
+    pub(crate) fn traffic(&self, condition: impl Fn(Host, Host) -> bool) -> Traffic {
+        let links = self.links.directed.iter().filter(|((from, to), _)| condition(*from, *to));
+        links.map(|(_, (_, traffic))| *traffic).sum()
+    }
+
+    pub(crate) fn turn_on(&mut self, host: Host, now: Duration) {
+        if self.links.down.remove(&host) {
+            self.retry_all(now);
+        }
     }
 
     /// A host that is down forgets its connections, and answers nothing.
-    pub(crate) fn set_up(&mut self, host: Host, is_up: bool, now: Duration) -> io::Result<()> {
-        if is_up {
-            return if self.links.down.remove(&host) { self.advance_all(now) } else { Ok(()) };
-        }
+    pub(crate) fn turn_off(&mut self, host: Host) {
         self.links.down.insert(host);
         self.connections.values_mut().for_each(|it| it.forget_at(host));
-        Ok(())
     }
 
-    fn advance_all(&mut self, now: Duration) -> io::Result<()> {
-        self.advance_each(Vec::from_iter(self.connections.keys().copied()), now)
+    /// Delivers the packets that were held back, if they can pass now.
+    fn retry_all(&mut self, now: Duration) {
+        self.arrivals.extend(self.connections.keys().map(|&id| (now, id)));
     }
 
     pub(crate) fn reset(&mut self, host: Host) {
@@ -246,12 +262,34 @@ impl Links {
         }
     }
 
-    fn draw_delay(&mut self, from: Host, to: Host) -> Duration {
-        self.rng.random_range(self.delays.get(&(from, to)).cloned().unwrap_or(DEFAULT_DELAY))
+    fn between(&mut self, from: Host, to: Host) -> &mut (Link, Traffic) {
+        self.directed.entry((from, to)).or_default()
     }
 
-    fn is_open(&self, from: Host, to: Host) -> bool {
-        !self.cuts.contains(&(from, to)) && !self.down.contains(&to)
+    /// Counts a packet, and draws its delay.
+    fn send(&mut self, from: Host, to: Host) -> Duration {
+        let (link, traffic) = self.directed.entry((from, to)).or_default();
+        let is_lost = 0.0 < link.loss && self.rng.random::<f64>() < link.loss;
+        traffic.packets += 1;
+        traffic.held += u64::from(link.is_cut);
+        traffic.lost += u64::from(is_lost);
+        traffic.slowed += u64::from(link.slowness.is_some());
+        let ranges = link.slowness.iter().chain([&link.delay]).cloned();
+        ranges.map(|it| self.rng.random_range(it)).sum::<Duration>()
+            + RETRANSMISSION_DELAY * is_lost.into()
+    }
+
+    /// Counts and records the bytes that a connection has delivered.
+    fn deliver(&mut self, from: Host, to: Host, id: u64, bytes: &[u8]) -> io::Result<()> {
+        let (link, traffic) = self.between(from, to);
+        traffic.delivered_bytes += bytes.len() as u64;
+        let Some(directory) = &link.recording else { return Ok(()) };
+        let path = directory.join(format!("{from}-{to}-{id}"));
+        File::options().create(true).append(true).open(path)?.write_all(bytes)
+    }
+
+    fn is_open(&mut self, from: Host, to: Host) -> bool {
+        !self.between(from, to).0.is_cut && !self.down.contains(&to)
     }
 }
 

@@ -8,6 +8,7 @@ use nix::{
 };
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use rustix::process::{PidfdFlags, pidfd_open};
+use tombolo_guest::Host;
 
 use crate::{
     calls::{self, Call, Step, Wake},
@@ -15,7 +16,7 @@ use crate::{
     error::{Error, Result},
     threads::{Cause, Process, ProcessState, Thread},
     tracee::{Stop, killed_by, reap},
-    world::{Host, World},
+    world::World,
 };
 
 /// The virtual time of a trapped call, so that time passes while threads only make calls.
@@ -72,11 +73,13 @@ impl World {
             if !self.run_to_call(&mut thread)? {
                 break;
             }
-            self.now += CALL_TIME;
-            if self.rng.random_ratio(1, PREEMPTION_ONE_IN) {
-                thread.next = Some((Box::new(|call, _| calls::handle(call)), Wake::Event));
-                self.threads.set_ready(thread);
-                break;
+            if !Call::new(self, &mut thread).depends_on_machine() {
+                self.now += CALL_TIME;
+                if self.rng.random_ratio(1, PREEMPTION_ONE_IN) {
+                    thread.next = Some((Box::new(|call, _| calls::handle(call)), Wake::Event));
+                    self.threads.set_ready(thread);
+                    break;
+                }
             }
             step = Call::new(self, &mut thread).finish(calls::handle)?;
         }
@@ -99,9 +102,10 @@ impl World {
                     signal = Some(it);
                 }
                 Stop::Executed => {
-                    let start = self.wall_clock_start(self.threads.process(process).host);
-                    self.threads.process_mut(process).patch =
-                        self.vdso.patch(&thread.tracee, start)?;
+                    let host = self.threads.process(process).host;
+                    let prepared = self.prepare_program(&mut thread.tracee, host)?;
+                    let state = self.threads.process_mut(process);
+                    (state.host, state.patch) = prepared;
                     self.release_parent(process);
                 }
                 Stop::Ended(status) => return self.end_process(process, status).map(|()| false),

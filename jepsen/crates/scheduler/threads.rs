@@ -14,12 +14,12 @@ use nix::{
     unistd::Pid,
 };
 use rand::{Rng, rngs::StdRng};
+use tombolo_guest::Host;
 
 use crate::{
     calls::{Continuation, Wake},
     clock::Patch,
     tracee::Tracee,
-    world::Host,
 };
 
 /// Guests see ids above every real one, so an id that has escaped translation names no process.
@@ -67,7 +67,7 @@ pub(crate) struct Thread {
     pub(crate) id: ThreadId,
     pub(crate) process: Process,
     pub(crate) tracee: Tracee,
-    /// How its present call goes on, if that has had to wait.
+    /// How its present call continues, if that has had to wait.
     pub(crate) next: Option<(Continuation, Wake)>,
 }
 

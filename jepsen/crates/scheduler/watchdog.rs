@@ -107,6 +107,10 @@ fn state_of(tid: Pid) -> Option<(bool, Duration)> {
     Some((fields[0] == "S", TICK * ticks))
 }
 
+pub(crate) fn cpu_time(tid: Pid) -> Option<Duration> {
+    state_of(tid).map(|(_, time)| time)
+}
+
 fn present_call(tid: Pid) -> String {
     let number = read(tid, "syscall").split(' ').next().and_then(|it| it.parse().ok());
     number.and_then(Sysno::new).map_or("an unknown call", |it| it.name()).to_owned()

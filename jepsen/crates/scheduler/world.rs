@@ -1,7 +1,6 @@
 //! What a test does with a world: it starts programs, lets time pass, and causes faults.
 
 use std::{
-    ops::RangeInclusive,
     path::Path,
     process::{Command, ExitStatus},
     sync::{Mutex, MutexGuard, PoisonError},
@@ -17,29 +16,26 @@ use nix::{
     unistd::Pid,
 };
 use rand::{SeedableRng, rngs::StdRng};
+use tombolo_guest::{DiskFaults, Host, Link, Traffic};
 
 use crate::{
     clock::{EPOCH, Vdso},
-    disk::{Disk, DiskFaults},
+    disk::Disk,
     error::{Error, Result},
     filter,
     network::Network,
     threads::{Process, Threads},
     trace::Trace,
     tracee::Tracee,
-    watchdog::Watchdog,
+    watchdog::{self, Watchdog},
 };
 
 const THIS_THREAD: Pid = Pid::from_raw(0);
 
-/// A machine in a [`World`]. It has a wall clock, links to the other hosts, and perhaps a disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Host(usize);
-
 pub(crate) struct HostState {
     /// What its wall clock would have shown at the start of the world.
     wall_clock_start: Duration,
-    pub(crate) disk: Option<Disk>,
+    disk: Option<Disk>,
 }
 
 /// Programs that share a virtual clock and a network. Dropping it kills them.
@@ -108,19 +104,29 @@ impl World {
         Host(self.hosts.len() - 1)
     }
 
-    pub(crate) fn host(&mut self, host: Host) -> &mut HostState {
-        &mut self.hosts[host.0]
+    pub(crate) fn has_host(&self, host: Host) -> bool {
+        host.0 < self.hosts.len()
+    }
+
+    pub(crate) fn disk(&mut self, host: Host) -> Option<&mut Disk> {
+        self.hosts[host.0].disk.as_mut()
+    }
+
+    /// The host whose disk has a file. A disk can be mounted within another.
+    pub(crate) fn owner_of(&self, path: &Path) -> Option<Host> {
+        let depths = self.hosts.iter().map(|it| it.disk.as_ref()?.depth_at(path));
+        let (_, index) = depths.zip(0..).filter(|(depth, _)| depth.is_some()).max()?;
+        Some(Host(index))
     }
 
     /// Starts a program, and its host if that has lost its power. Its input and output must not be a
     /// terminal or a pipe to the outside, which would be ready at real times.
     pub fn spawn(&mut self, host: Host, command: Command) -> Result<Process> {
         let mut tracee = Tracee::spawn(command)?;
-        let patch = self.vdso.patch(&tracee, self.wall_clock_start(host))?;
+        let (host, patch) = self.prepare_program(&mut tracee, host)?;
         filter::install(&mut tracee, patch.gate())?;
         let process = self.add_process(tracee.tid, host, None, patch)?;
         self.threads.add_thread(process, tracee);
-        self.network.set_up(host, true, self.now)?;
         Ok(process)
     }
 
@@ -139,6 +145,12 @@ impl World {
         self.threads.process(process).status
     }
 
+    /// The real CPU time of a running process. It differs between runs.
+    pub fn cpu_time(&self, process: Process) -> Duration {
+        let threads = self.threads.process(process).threads.values();
+        threads.filter_map(|&tid| watchdog::cpu_time(tid)).sum()
+    }
+
     pub(crate) fn wall_clock_start(&self, host: Host) -> Duration {
         self.hosts[host.0].wall_clock_start
     }
@@ -147,7 +159,7 @@ impl World {
     pub fn set_clock_offset(&mut self, host: Host, millis: i64) -> Result<()> {
         let offset = Duration::from_millis(millis.unsigned_abs());
         let start = if millis < 0 { EPOCH.saturating_sub(offset) } else { EPOCH + offset };
-        self.host(host).wall_clock_start = start;
+        self.hosts[host.0].wall_clock_start = start;
         for process in self.threads.living(|it| it.host == host) {
             if let Some(tracee) = self.threads.tracee_in(process) {
                 self.threads.process(process).patch.set_wall_clock(tracee, start)?;
@@ -156,26 +168,26 @@ impl World {
         Ok(())
     }
 
-    /// Sets the range from which the delay of each packet in one direction is drawn.
-    pub fn set_delay(&mut self, from: Host, to: Host, delay: RangeInclusive<Duration>) {
-        self.network.set_delay(from, to, delay);
-    }
-
-    /// Holds back all packets in one direction, until [`heal`](Self::heal).
-    pub fn cut(&mut self, from: Host, to: Host) {
-        self.network.cut(from, to);
+    pub fn change_link(&mut self, from: Host, to: Host, change: impl FnOnce(&mut Link)) {
+        self.network.change_link(from, to, self.now, change);
     }
 
     /// Cuts both directions between two groups of hosts.
     pub fn partition(&mut self, side: &[Host], other_side: &[Host]) {
         for (&one, &other) in side.iter().flat_map(|it| other_side.iter().map(move |x| (it, x))) {
-            self.cut(one, other);
-            self.cut(other, one);
+            self.change_link(one, other, |it| it.is_cut = true);
+            self.change_link(other, one, |it| it.is_cut = true);
         }
     }
 
-    pub fn heal(&mut self) -> Result<()> {
-        Ok(self.network.heal(self.now)?)
+    /// Ends all cuts.
+    pub fn heal(&mut self) {
+        self.network.heal(self.now);
+    }
+
+    /// The sum of the links whose sender and receiver meet a condition.
+    pub fn traffic(&self, condition: impl Fn(Host, Host) -> bool) -> Traffic {
+        self.network.traffic(condition)
     }
 
     /// Ends the connections between a host and all others, and discards their packets.
@@ -183,27 +195,28 @@ impl World {
         self.network.reset(host);
     }
 
-    /// Makes an existing directory the disk of a host. All that it contains now is durable.
+    /// Makes an existing directory the disk of a host. All that it contains now is durable, and it has no
+    /// faults. The programs of every host can use it.
     pub fn mount(&mut self, host: Host, directory: &Path) -> Result<()> {
         let disk = Disk::new(directory.canonicalize()?, StdRng::from_rng(&mut self.rng));
-        self.host(host).disk = Some(disk);
+        self.hosts[host.0].disk = Some(disk);
         Ok(())
     }
 
     /// # Panics
     /// If the host has no disk.
     pub fn disk_faults(&mut self, host: Host) -> &mut DiskFaults {
-        &mut self.host(host).disk.as_mut().expect("a host with a disk").faults
+        &mut self.disk(host).expect("a host with a disk").faults
     }
 
     /// Kills the processes of a host without a word to their peers, and undoes a random part of what
     /// its disk has not synced.
     pub fn cut_power(&mut self, host: Host) -> Result<()> {
-        self.network.set_up(host, false, self.now)?;
+        self.network.turn_off(host);
         for process in self.threads.living(|it| it.host == host) {
             self.signal(process, Signal::SIGKILL)?;
         }
-        if let Some(disk) = &mut self.hosts[host.0].disk {
+        if let Some(disk) = self.disk(host) {
             disk.lose_power()?;
         }
         Ok(())

@@ -1,15 +1,18 @@
 //! Runs the command line against a node, as an administrator.
 
 use super::{Cluster, command};
-use anyhow::{Context, bail};
+use crate::report::Violation;
+use anyhow::{Context, anyhow, bail};
 use std::path::PathBuf;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 use tokio::process::Command;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 /// Time limit for a command, also for one that waits until a region has copied its data.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
+const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Cluster {
     /// Runs a command that must succeed, and returns its standard output.
@@ -35,6 +38,29 @@ impl Cluster {
             all.extend([option.to_owned(), value]);
         }
         command(self.net.client_netns(region), &self.plan.program, all)
+    }
+
+    /// Waits until every region reports that it is healthy.
+    pub(crate) async fn wait_until_healthy(&self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + HEALTH_TIMEOUT;
+        for region in &self.layout.shape.regions {
+            let arguments = ["ctl", "status", "--fail", "-o", "json"];
+            loop {
+                let status = self.try_run(&self.first_host(region)?.name, &arguments).await?;
+                if status.status.success() {
+                    break;
+                }
+                if Instant::now() > deadline {
+                    let printed = serde_json::from_slice::<serde_json::Value>(&status.stdout);
+                    let errors = String::from_utf8_lossy(&status.stderr).trim().to_owned();
+                    let said = printed.map_or(errors, |it| it["problems"].to_string());
+                    let violation = Violation("a region is not healthy");
+                    return Err(anyhow!("{region}: {said}").context(violation));
+                }
+                sleep(HEALTH_INTERVAL).await;
+            }
+        }
+        Ok(())
     }
 
     /// Runs a command that may fail.

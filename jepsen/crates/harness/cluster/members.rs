@@ -92,9 +92,18 @@ impl Cluster {
         let node = self.with_next_id(host)?;
         self.ids().by_host.insert(node.name.clone(), node.node_id);
         // In a configured cluster, the operator keeps the file, and the region overrides its id.
-        let config = if self.plan.past { self.bare_config(&node)? } else { self.config(host)? };
+        let config =
+            if self.plan.has_grants() { self.bare_config(&node)? } else { self.config(host)? };
         self.write_joining(&node, config, contact)?;
         Ok(self.fleet.start(&node.name).await?)
+    }
+
+    /// Lets the node on a host join its cluster at its next start, without data.
+    pub(crate) fn configure_return(&self, host: &str) -> anyhow::Result<()> {
+        let node = self.node(host)?;
+        let mut config = self.config(node)?;
+        config.insert("join".into(), Value::Boolean(true));
+        Ok(fs::write(node.config_path(), config.to_string())?)
     }
 
     /// Starts a second node on a host, and lets it join the region of `contact`. Returns its id, and

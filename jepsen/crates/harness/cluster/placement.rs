@@ -18,7 +18,7 @@ impl Cluster {
         names.find(|name| self.node_id(name) == id).with_context(|| format!("no node {id}"))
     }
 
-    async fn placement(&self, asked: &str) -> anyhow::Result<Placement> {
+    pub(crate) async fn placement(&self, asked: &str) -> anyhow::Result<Placement> {
         let client = self.administrator(asked).await?;
         let reply =
             self.client_thread(&client.region)?.run(async move { client.placement().await });

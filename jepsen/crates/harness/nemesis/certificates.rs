@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// Time for all processes to load changed certificates. The nodes look for them every second.
-const LOAD_TIME: Duration = Duration::from_secs(3);
+pub(crate) const LOAD_TIME: Duration = Duration::from_secs(3);
 const EXPIRY: &str = "tombolo_tls_certificate_expiry_timestamp_seconds";
 
 impl FaultInjector {

@@ -1,6 +1,6 @@
 //! Disk faults: power loss, I/O errors, no space, slow and hanging writes, corruption, old images.
 
-use super::intra_region::thread_states;
+use super::intra_region::is_suspended;
 use super::{Effect, FaultInjector, POLL_INTERVAL};
 use crate::disk::Damage;
 use anyhow::bail;
@@ -23,6 +23,8 @@ const REJECTION_PAUSE: Duration = Duration::from_secs(1);
 const STOP_DURATION: Duration = Duration::from_secs(3);
 /// Timeout for writes to be accepted after space was freed.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a slow disk stalls each time.
+const STALL: Duration = Duration::from_millis(200);
 /// Longer than any sync on a healthy disk.
 const SLOW_SYNC: Duration = Duration::from_millis(150);
 /// Maximum number of starts until a node has recovered from a damaged table.
@@ -32,7 +34,10 @@ const SCRUB_TIMEOUT: Duration = Duration::from_secs(6);
 /// Part of the message with which a node rejects an old disk image.
 const OLD_IMAGE: [&str; 1] = ["lost acknowledged data"];
 /// Parts of the messages with which a node reports damage.
-const DAMAGE: [&str; 2] = ["damaged", "orruption"];
+pub(crate) const DAMAGE: [&str; 2] = ["damaged", "orruption"];
+/// The same for a disk that fails, and for one that is full.
+pub(crate) const IO_ERROR: [&str; 2] = ["Input/output error", "os error 5"];
+pub(crate) const NO_SPACE: [&str; 2] = ["No space left on device", "os error 28"];
 
 impl FaultInjector {
     /// Cuts the power of a node. [`FaultInjector::run`] restarts it.
@@ -74,13 +79,13 @@ impl FaultInjector {
             self.wait_until_suspended(node).await?;
         }
         for node in nodes {
-            self.cluster.disk(node)?.shut_down()?;
+            self.cluster.disk(node)?.device.shut_down()?;
         }
         for node in nodes {
             self.cluster.fleet.kill(node).await?;
         }
         for node in nodes {
-            self.cluster.disk(node)?.remount()?;
+            self.cluster.disk(node)?.device.remount()?;
         }
         effect.add(true, format!("the unsynced data of {} is lost", nodes.join(" and ")));
         Ok(())
@@ -97,10 +102,10 @@ impl FaultInjector {
         self.recorder.record_fault("disk-error", json!(node));
         fleet.pause(&node).await?;
         self.wait_until_suspended(&node).await?;
-        disk.shut_down()?;
+        disk.device.shut_down()?;
         fleet.resume(&node).await?;
-        self.expect_exit(&node, &["Input/output error", "os error 5"], effect).await?;
-        disk.remount()?;
+        self.expect_exit(&node, &IO_ERROR, effect).await?;
+        disk.device.remount()?;
         Ok(format!("fail the disk of {node}"))
     }
 
@@ -116,7 +121,7 @@ impl FaultInjector {
         let rejections = || self.recorder.error_count(DISK_FULL);
         let rejections_before = rejections();
         self.recorder.record_fault("disk-full", json!(node));
-        let filler = self.cluster.disk(&node)?.fill(free_bytes)?;
+        let filler = self.cluster.disk(&node)?.device.fill(free_bytes)?;
         sleep(duration).await;
         let mut count = rejections();
         let new = count - rejections_before;
@@ -140,7 +145,7 @@ impl FaultInjector {
         effect.evidence.push(format!("writes were accepted {ms} ms after space was freed"));
         // A flush that found no space ends the node, which takes some time.
         if !self.runs_for(&node, STOP_DURATION).await? {
-            self.expect_exit(&node, &["No space left on device", "os error 28"], effect).await?;
+            self.expect_exit(&node, &NO_SPACE, effect).await?;
         }
         Ok(format!("leave {free_bytes} bytes on the disk of {node}"))
     }
@@ -155,7 +160,8 @@ impl FaultInjector {
         let (node, leaders) = self.victim(region).await?;
         self.recorder.record_fault("disk-hang", json!(node));
         let started = Instant::now();
-        let hanging = self.cluster.disk(&node)?.hang("60", "0")?;
+        let hanging =
+            self.cluster.disk(&node)?.device.hang(Duration::from_secs(60), Duration::ZERO)?;
         self.await_new_leaders(region, &node, &leaders, effect).await;
         let (cluster, name) = (Arc::clone(&self.cluster), node.clone());
         sleep((started + duration).saturating_duration_since(Instant::now() + 2 * SLOW_SYNC)).await;
@@ -177,7 +183,7 @@ impl FaultInjector {
         let (node, _) = self.victim(region).await?;
         self.recorder.record_fault("disk-slow", json!(node));
         let started = Instant::now();
-        let slow = self.cluster.disk(&node)?.hang("0.2", "0.02")?;
+        let slow = self.cluster.disk(&node)?.device.hang(STALL, STALL / 10)?;
         let (mut syncs, mut longest) = (0, Duration::ZERO);
         while started.elapsed() < duration {
             let cluster = Arc::clone(&self.cluster);
@@ -257,17 +263,17 @@ impl FaultInjector {
         let (disk, fleet) = (self.cluster.disk(&node)?, &self.cluster.fleet);
         self.recorder.record_fault("old-image", json!(node));
         fleet.kill(&node).await?;
-        disk.create_copy()?;
+        disk.device.create_copy()?;
         fleet.start(&node).await?;
         self.cluster.wait_ready(&node).await?;
         sleep(duration).await;
         fleet.kill(&node).await?;
-        disk.swap_with_copy()?;
+        disk.device.swap_with_copy()?;
         for _ in 0..2 {
             fleet.start(&node).await?;
             self.expect_exit(&node, &OLD_IMAGE, effect).await?;
         }
-        disk.swap_with_copy()?;
+        disk.device.swap_with_copy()?;
         fleet.start(&node).await?;
         Ok(format!("restart {node} with its disk from {} s earlier", duration.as_secs()))
     }
@@ -311,7 +317,7 @@ impl FaultInjector {
             let Some(pid) = self.cluster.fleet.state(node)?.pid() else {
                 bail!("{node} has exited")
             };
-            if thread_states(pid)?.iter().all(|state| state.starts_with('T')) {
+            if is_suspended(pid)? {
                 return Ok(());
             }
             if Instant::now() > deadline {

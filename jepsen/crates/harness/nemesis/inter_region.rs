@@ -82,7 +82,7 @@ impl FaultInjector {
         effect.evidence.append(&mut isolation.evidence);
         effect.partitioned = isolation.partitioned;
         // Repairs require a connection.
-        self.cluster.net.heal();
+        self.cluster.net.heal()?;
         let deadline = Instant::now() + REPAIR_TIMEOUT;
         let mut is_repairing = false;
         // The counters only increase after a repair, which is too late for `kill`.

@@ -78,12 +78,9 @@ impl FaultInjector {
         self.await_new_leaders(region, &node, &leaders, effect).await;
         sleep((paused + duration).saturating_duration_since(Instant::now())).await;
         // Checked last, because a signal takes effect with a delay.
-        let states = thread_states(pid)?;
-        let stopped = states.iter().filter(|state| state.starts_with('T')).count();
-        effect.proven &= stopped == states.len();
-        effect
-            .evidence
-            .push(format!("{stopped} of {} threads of process {pid} are stopped", states.len()));
+        let is_suspended = is_suspended(pid)?;
+        effect.proven &= is_suspended;
+        effect.evidence.push(format!("all threads of process {pid} are stopped: {is_suspended}"));
         Ok(format!("pause {node}"))
     }
 
@@ -167,14 +164,18 @@ impl FaultInjector {
     }
 }
 
-/// Returns the states of a process's threads, as reported by the kernel. `T` means stopped.
-pub(super) fn thread_states(pid: u32) -> anyhow::Result<Vec<String>> {
-    let mut states = Vec::new();
+/// Whether all threads of a process are stopped.
+pub(super) fn is_suspended(pid: u32) -> anyhow::Result<bool> {
+    if tombolo_guest::is_virtual() {
+        return Ok(tombolo_guest::is_paused(pid)? == Some(true));
+    }
     for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
         // The thread may have ended in the meantime.
         let Ok(status) = std::fs::read_to_string(thread?.path().join("status")) else { continue };
         let state = status.lines().find_map(|line| line.strip_prefix("State:"));
-        states.push(state.context("a thread without a state")?.trim().to_owned());
+        if !state.context("a thread without a state")?.trim().starts_with('T') {
+            return Ok(false);
+        }
     }
-    Ok(states)
+    Ok(true)
 }

@@ -8,14 +8,14 @@ use tokio::time::sleep;
 use tombolo_jepsen_netsim::{Counters, Impairment};
 
 /// Much slower than usual within a region, but shorter than a heartbeat interval.
-const SLOW: Impairment = Impairment {
+pub(crate) const SLOW: Impairment = Impairment {
     delay: Duration::from_millis(50),
     jitter: Duration::from_millis(100),
     loss: 0.0,
     duplication: 0.0,
     reordering: 0.0,
 };
-const LOSSY: Impairment = Impairment {
+pub(crate) const LOSSY: Impairment = Impairment {
     delay: Duration::ZERO,
     jitter: Duration::ZERO,
     loss: 0.05,
@@ -49,7 +49,8 @@ impl FaultInjector {
         let (scope, counters) = self.impair(region, round, LOSSY, duration).await?;
         let Counters { lost, duplicated, reordered, .. } = counters;
         effect.add(
-            lost > 0 && duplicated > 0 && reordered > 0,
+            // Virtual time has no packets below TCP.
+            lost > 0 && (tombolo_guest::is_virtual() || duplicated > 0 && reordered > 0),
             format!("{lost} packets were lost, {duplicated} duplicated, {reordered} reordered"),
         );
         Ok(format!("lossy links {scope}"))

@@ -43,7 +43,7 @@ impl FaultInjector {
             FAULTS.into_iter().filter(|it| *it != Nemesis::Isolation || self.plan.regions > 1);
         let nemesis = possible.choose(&mut self.rng).context("no fault")?;
         let other = Box::pin(self.inject(Fault { nemesis, ..fault }, effect)).await?;
-        self.cluster.net.heal();
+        self.cluster.net.heal()?;
         self.restore().await.context(Violation("a node is not ready after a fault"))?;
 
         self.cluster.finish_split(&deciding, count).await?;

@@ -19,7 +19,7 @@ pub(crate) const MOVES_MIN: usize = 3;
 /// Runs until `stop` is cancelled. During a fault, the command may fail, or find an earlier move
 /// unfinished; it is then tried on another node.
 pub(crate) async fn run(cluster: Arc<Cluster>, recorder: Arc<Recorder>, stop: CancellationToken) {
-    let regions = &cluster.layout.shape.regions;
+    let regions = cluster.plan.holders();
     let moves = async {
         let mut homes = regions.iter().cycle().skip(1).peekable();
         for node in cluster.layout.nodes_of(&regions[0]).collect::<Vec<_>>().iter().cycle() {

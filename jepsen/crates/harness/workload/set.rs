@@ -5,8 +5,8 @@
 //! Clients add each element once, in a single attempt, and remove it at most once. So an element
 //! that appears twice, vanishes or reappears indicates a bug in the database.
 
-use super::{NAMESPACE, Pace, Role, Worker, encode};
-use crate::client::Consistency;
+use super::{NAMESPACE, Pace, Role, Worker, encode, members};
+use crate::client::{Client, Consistency, Failure};
 use crate::plan::{Plan, Workload};
 use crate::recorder::Operation;
 use crate::residency::MARKER;
@@ -38,6 +38,8 @@ struct ReadElement {
 #[derive(Debug)]
 pub(crate) struct Shared {
     removes: bool,
+    /// The workload, if it keeps its sets in [typed values](members).
+    typed: Option<Workload>,
     /// The end of every key and value.
     marker: &'static str,
     value_bytes: usize,
@@ -51,7 +53,8 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) fn new(regions: &[String], plan: &Plan) -> Arc<Self> {
         Arc::new(Self {
-            removes: matches!(plan.workload, Workload::Delete | Workload::Residency),
+            removes: plan.workload != Workload::GSet,
+            typed: plan.workload.has_members().then_some(plan.workload),
             marker: if plan.workload == Workload::Residency { MARKER } else { "" },
             value_bytes: plan.value_bytes(),
             next_element: AtomicU64::new(0),
@@ -125,6 +128,11 @@ async fn add(worker: &mut Worker, shared: &Shared) {
     let operation = Operation { f: "add", key: set_name(set), value: json!(element) };
     worker.record_call(&operation);
     let id = worker.next_id();
+    if let Some(typed) = shared.typed {
+        let addition = members::addition(typed, element);
+        let outcome = worker.client.apply(NAMESPACE, &operation.key, addition, Some(id)).await;
+        return worker.record_write(&operation, outcome);
+    }
     let value = [&encode(element, shared.value_bytes), shared.marker.as_bytes()].concat();
     let key = key(set, element) + shared.marker;
     let outcome = worker.client.put(NAMESPACE, &key, value.into(), id).await;
@@ -137,6 +145,11 @@ async fn remove(worker: &mut Worker, shared: &Shared) {
     let operation = Operation { f: "remove", key: set_name(read.set), value: json!(read.element) };
     worker.record_call(&operation);
     let id = worker.next_id();
+    if let Some(typed) = shared.typed {
+        let removal = members::removal(typed, read.element);
+        let outcome = worker.client.apply(NAMESPACE, &operation.key, removal, Some(id)).await;
+        return worker.record_write(&operation, outcome);
+    }
     // Deletes either the versions that were read, or the region's current ones.
     let context = if worker.rng.random() { read.context } else { Bytes::new() };
     let key = key(read.set, read.element) + shared.marker;
@@ -154,22 +167,28 @@ async fn read(worker: &mut Worker, shared: &Shared) {
     };
     let operation = Operation { f: "read", key: set_name(set), value: Value::Null };
     worker.record_call(&operation);
-    let prefix = format!("{}/", set_name(set));
-    let client = &worker.client;
-    match client.scan(NAMESPACE, &prefix, Consistency::Linearizable, true, SCAN_TIMEOUT).await {
-        Ok(scanned) => {
-            let read: Vec<ReadElement> = scanned
-                .results
-                .into_iter()
-                .map(|result| {
-                    let (_, element) = parse_key(&result.key);
-                    ReadElement { set, element, context: result.context }
-                })
-                .collect();
+    match read_set(&worker.client, set, shared).await {
+        Ok(read) => {
             let elements: Vec<u64> = read.iter().map(|read| read.element).collect();
             worker.record_read(&operation, json!(elements), None);
             shared.set_removable(&worker.client.region, read);
         }
         Err(failure) => worker.record_failed_read(&operation, &failure),
     }
+}
+
+async fn read_set(client: &Client, set: u64, shared: &Shared) -> Result<Vec<ReadElement>, Failure> {
+    if shared.typed.is_some() {
+        let got = client.get(NAMESPACE, &set_name(set), Consistency::Linearizable).await?;
+        let elements = members::elements(&got.versions).into_iter();
+        return Ok(elements
+            .map(|element| ReadElement { set, element, context: Bytes::new() })
+            .collect());
+    }
+    let prefix = format!("{}/", set_name(set));
+    let scanned = client.scan(NAMESPACE, &prefix, Consistency::Linearizable, true, SCAN_TIMEOUT);
+    let results = scanned.await?.results.into_iter();
+    Ok(results
+        .map(|it| ReadElement { set, element: parse_key(&it.key).1, context: it.context })
+        .collect())
 }

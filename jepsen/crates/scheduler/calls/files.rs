@@ -1,4 +1,4 @@
-//! Calls on regular files and directories. The kernel executes them, and a host's disk (`disk.rs`)
+//! Calls on regular files and directories. The kernel executes them, and their disk (`disk.rs`)
 //! records how to undo those that change it.
 
 use std::{
@@ -16,17 +16,18 @@ use std::{
 use nix::{errno::Errno, fcntl::OFlag};
 use rand::Rng;
 use syscalls::Sysno;
+use tombolo_guest::{DiskFaults, FileOperation, Host};
 
-use super::{Call, DONE, Failure, Outcome, Step, returning, streams::flags_of, wait};
+use super::{Call, DONE, Failure, Outcome, Step, machine, returning, streams::flags_of, wait};
 use crate::{
-    disk::{BLOCK_BYTES, DEFAULT_CAPACITY, Disk, FileOperation, NameChange, Removed},
+    disk::{BLOCK_BYTES, Disk, NameChange, Removed},
     threads::Cause,
     tracee::int,
 };
 
 const WORKING_DIRECTORY: u64 = (libc::AT_FDCWD as i64).cast_unsigned();
-/// How often a thread tries to get the lock of a file.
-const LOCK_INTERVAL: Duration = Duration::from_millis(1);
+/// How often a thread tries to get the lock of a file, or looks at a hanging disk.
+const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 /// The rest of `/proc` and `/sys` describes the real machine, and is hidden.
 const VISIBLE: [&str; 3] = ["/proc/self/maps", "/proc/self/exe", "/proc/self/fd"];
 /// The magic number of ext4.
@@ -44,12 +45,12 @@ impl Call<'_> {
         }
     }
 
-    fn given_path(&self, index: usize) -> Outcome<PathBuf> {
+    pub(super) fn given_path(&self, index: usize) -> Outcome<PathBuf> {
         Ok(OsString::from_vec(self.tracee().read_string(self.path_arguments(index).1)?).into())
     }
 
-    /// The absolute form of the call's first or second path, if it is on the host's disk.
-    fn path_on_disk(&mut self, index: usize) -> Outcome<Option<PathBuf>> {
+    /// The host whose disk has the call's first or second path, and the absolute form of that path.
+    fn path_on_disk(&self, index: usize) -> Outcome<Option<(Host, PathBuf)>> {
         let (tid, directory) = (self.tracee().tid, int(self.path_arguments(index).0));
         let base = match directory {
             libc::AT_FDCWD => format!("/proc/{tid}/cwd"),
@@ -58,22 +59,25 @@ impl Call<'_> {
         let path = Path::new(&base).join(self.given_path(index)?);
         // The last part need not exist.
         let resolve = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
-        Ok(self.disk().and_then(|disk| resolve().filter(|it| disk.contains(it))))
+        Ok(resolve().and_then(|it| Some((self.world.owner_of(&it)?, it))))
     }
 
-    fn is_on_disk(&mut self, file: &File) -> bool {
-        self.disk().is_some_and(|disk| path_of(file).is_some_and(|it| disk.contains(&it)))
+    fn owner_of(&self, file: &File) -> Option<Host> {
+        self.world.owner_of(&fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()?)
+    }
+
+    fn disk(&mut self, owner: Host) -> Outcome<&mut Disk> {
+        Ok(self.world.disk(owner).ok_or(Errno::EIO)?)
     }
 
     /// Lets the disk's faults strike before an operation.
-    fn begin(&mut self, operation: FileOperation) -> Outcome<&mut Disk> {
-        let host = self.host();
-        if self.disk().is_some_and(|it| it.faults.count_operation()) {
-            self.world.cut_power(host)?;
+    fn begin(&mut self, owner: Host, operation: FileOperation) -> Outcome<&mut Disk> {
+        if operation != FileOperation::Read && self.disk(owner)?.count_operation() {
+            self.world.cut_power(owner)?;
             return Err(Errno::EIO.into());
         }
-        let disk = self.disk().filter(|it| !it.faults.failing.contains(&operation));
-        Ok(disk.ok_or(Errno::EIO)?)
+        let disk = self.disk(owner)?;
+        if disk.faults.failing.contains(&operation) { Err(Errno::EIO.into()) } else { Ok(disk) }
     }
 
     /// Gives a file the virtual time, unless it is out of reach.
@@ -82,21 +86,27 @@ impl Call<'_> {
     }
 
     /// Executes a call that changes a directory.
-    fn change_name(&mut self, change: NameChange) -> Outcome {
-        self.begin(FileOperation::Name)?;
+    fn change_name(&mut self, owner: Host, change: NameChange) -> Outcome {
+        self.begin(owner, FileOperation::Name)?;
         let result = self.execute()?;
         let created = if let NameChange::Created(path) = &change { Some(&**path) } else { None };
         for path in change.directories().chain(created.filter(|it| !it.is_symlink())) {
             File::open(path).iter().for_each(|it| self.touch(it));
         }
-        self.disk().ok_or(Errno::EIO)?.record_name(change);
+        self.disk(owner)?.record_name(change);
         returning(result)
     }
 
     /// Executes a call that writes the range `start..end` of a file, or cuts it off.
-    fn change_data(&mut self, file: &File, start: u64, end: Option<u64>) -> Outcome<u64> {
-        let disk = self.begin(FileOperation::Write)?;
-        if disk.room_for(file)? < end.unwrap_or(start) {
+    fn change_data(
+        &mut self,
+        owner: Host,
+        file: &File,
+        start: u64,
+        end: Option<u64>,
+    ) -> Outcome<u64> {
+        let disk = self.begin(owner, FileOperation::Write)?;
+        if !disk.has_room(file, end.unwrap_or(start))? {
             return Err(Errno::ENOSPC.into());
         }
         disk.record_data(file, start, end)?;
@@ -104,10 +114,6 @@ impl Call<'_> {
         self.touch(file);
         Ok(result)
     }
-}
-
-fn path_of(file: &File) -> Option<PathBuf> {
-    fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()
 }
 
 fn inode_at(path: &Path) -> Option<u64> {
@@ -121,13 +127,13 @@ pub(super) fn open(call: &mut Call<'_>) -> Outcome {
         return Err(Errno::ENOENT.into());
     }
     if flags & (libc::O_CREAT | libc::O_TRUNC) == 0 {
-        return Ok(Step::Continue);
+        return machine::find_file(call);
     }
-    let Some(path) = call.path_on_disk(0)? else { return Ok(Step::Continue) };
+    let Some((owner, path)) = call.path_on_disk(0)? else { return Ok(Step::Continue) };
     match fs::metadata(&path) {
-        Err(_) if flags & libc::O_CREAT != 0 => call.change_name(NameChange::Created(path)),
+        Err(_) if flags & libc::O_CREAT != 0 => call.change_name(owner, NameChange::Created(path)),
         Ok(it) if it.is_file() && flags & (libc::O_TRUNC | libc::O_EXCL) == libc::O_TRUNC => {
-            returning(call.change_data(&File::open(path)?, 0, None)?)
+            returning(call.change_data(owner, &File::open(path)?, 0, None)?)
         }
         _ => Ok(Step::Continue),
     }
@@ -136,15 +142,17 @@ pub(super) fn open(call: &mut Call<'_>) -> Outcome {
 pub(super) fn create(call: &mut Call<'_>) -> Outcome {
     let is_link = !call.is(Sysno::mkdir) && !call.is(Sysno::mkdirat);
     match call.path_on_disk(is_link.into())? {
-        Some(path) if inode_at(&path).is_none() => call.change_name(NameChange::Created(path)),
+        Some((owner, path)) if inode_at(&path).is_none() => {
+            call.change_name(owner, NameChange::Created(path))
+        }
         _ => Ok(Step::Continue),
     }
 }
 
 pub(super) fn remove(call: &mut Call<'_>) -> Outcome {
-    let Some(path) = call.path_on_disk(0)? else { return Ok(Step::Continue) };
+    let Some((owner, path)) = call.path_on_disk(0)? else { return Ok(Step::Continue) };
     let Some(removed) = Removed::keep(&path)? else { return Ok(Step::Continue) };
-    call.change_name(NameChange::Removed(path, removed))
+    call.change_name(owner, NameChange::Removed(path, removed))
 }
 
 pub(super) fn rename(call: &mut Call<'_>) -> Outcome {
@@ -152,24 +160,27 @@ pub(super) fn rename(call: &mut Call<'_>) -> Outcome {
         return Err(Errno::EINVAL.into());
     }
     match (call.path_on_disk(0)?, call.path_on_disk(1)?) {
-        // Between two names of one file, the kernel does nothing.
-        (Some(from), Some(to)) if inode_at(&from) != inode_at(&to) => {
-            call.change_name(NameChange::Renamed { replaced: Removed::keep(&to)?, from, to })
+        (None, None) => Ok(Step::Continue),
+        (Some((owner, from)), Some((other, to))) if owner == other => {
+            // Between two names of one file, the kernel does nothing.
+            if inode_at(&from) == inode_at(&to) {
+                return Ok(Step::Continue);
+            }
+            call.change_name(owner, NameChange::Renamed { replaced: Removed::keep(&to)?, from, to })
         }
-        (Some(_), None) | (None, Some(_)) => Err(Errno::EXDEV.into()),
-        _ => Ok(Step::Continue),
+        _ => Err(Errno::EXDEV.into()),
     }
 }
 
 pub(super) fn read(call: &mut Call<'_>, file: &File) -> Outcome {
-    let can_fail = call.disk().is_some_and(|it| it.faults.failing.contains(&FileOperation::Read));
-    if can_fail && call.is_on_disk(file) { Err(Errno::EIO.into()) } else { Ok(Step::Continue) }
+    if let Some(owner) = call.owner_of(file) {
+        call.begin(owner, FileOperation::Read)?;
+    }
+    Ok(Step::Continue)
 }
 
 pub(super) fn write(call: &mut Call<'_>, mut file: &File, length: u64) -> Outcome {
-    if !call.is_on_disk(file) {
-        return Ok(Step::Continue);
-    }
+    let Some(owner) = call.owner_of(file) else { return Ok(Step::Continue) };
     let flags = flags_of(file)?;
     let start = if flags.contains(OFlag::O_APPEND) {
         file.metadata()?.len()
@@ -178,16 +189,18 @@ pub(super) fn write(call: &mut Call<'_>, mut file: &File, length: u64) -> Outcom
     } else {
         file.stream_position()?
     };
-    let written = call.change_data(file, start, Some(start.saturating_add(length)))?;
-    if flags.contains(OFlag::O_DSYNC) { sync_file(call, file, written) } else { returning(written) }
+    let written = call.change_data(owner, file, start, Some(start.saturating_add(length)))?;
+    if flags.contains(OFlag::O_DSYNC) {
+        sync_file(call, owner, file, written)
+    } else {
+        returning(written)
+    }
 }
 
 pub(super) fn resize(call: &mut Call<'_>) -> Outcome {
     let [descriptor, second, offset, length, ..] = call.arguments;
     let file = call.file(descriptor)?;
-    if !call.is_on_disk(&file) {
-        return Ok(Step::Continue);
-    }
+    let Some(owner) = call.owner_of(&file) else { return Ok(Step::Continue) };
     let size = file.metadata()?.len();
     let (start, end) = match int(second) {
         _ if call.is(Sysno::ftruncate) => (second, None),
@@ -196,22 +209,22 @@ pub(super) fn resize(call: &mut Call<'_>) -> Outcome {
         libc::FALLOC_FL_KEEP_SIZE => return DONE,
         _ => return Err(Errno::EOPNOTSUPP.into()),
     };
-    returning(call.change_data(&file, start, end)?)
+    returning(call.change_data(owner, &file, start, end)?)
 }
 
 pub(super) fn sync(call: &mut Call<'_>) -> Outcome {
     let file = call.file(call.arguments[0])?;
-    if call.is_on_disk(&file) { sync_file(call, &file, 0) } else { DONE }
+    call.owner_of(&file).map_or(DONE, |owner| sync_file(call, owner, &file, 0))
 }
 
 /// Makes the changes so far durable after the time of a sync, and then returns `result`.
-fn sync_file(call: &mut Call<'_>, file: &File, result: u64) -> Outcome {
+fn sync_file(call: &mut Call<'_>, owner: Host, file: &File, result: u64) -> Outcome {
     let metadata = file.metadata()?;
-    let disk = call.begin(FileOperation::Sync)?;
+    let disk = call.begin(owner, FileOperation::Sync)?;
     let (changes, time) = (disk.changes(), disk.faults.sync_time.clone());
-    let deadline = call.world.now + call.world.rng.random_range(time);
-    wait(Cause::Disk, Some(deadline), move |call, _| {
-        if let Some(disk) = call.disk().filter(|it| !it.faults.ignores_syncs) {
+    let time = call.world.rng.random_range(time);
+    wait_for_disk(call, owner, time, move |disk| {
+        if !disk.faults.ignores_syncs {
             let sync = if metadata.is_dir() { Disk::sync_names } else { Disk::sync_data };
             sync(disk, metadata.ino(), changes);
         }
@@ -219,18 +232,31 @@ fn sync_file(call: &mut Call<'_>, file: &File, result: u64) -> Outcome {
     })
 }
 
-/// Writes a `statfs`. Files outside the disk are on an empty one.
+/// Waits for a time, and then for as long as the disk hangs.
+fn wait_for_disk(
+    call: &Call<'_>,
+    owner: Host,
+    time: Duration,
+    then: impl FnOnce(&mut Disk) -> Outcome + 'static,
+) -> Outcome {
+    wait(Cause::Disk, Some(call.world.now + time), move |call, _| match call.disk(owner)? {
+        disk if disk.faults.hangs => wait_for_disk(call, owner, RETRY_INTERVAL, then),
+        disk => then(disk),
+    })
+}
+
+/// Writes a `statfs`. Files outside the disks are on an empty one.
 pub(super) fn space(call: &mut Call<'_>) -> Outcome {
     call.execute()?;
-    let is_on_disk = if call.is(Sysno::statfs) {
+    let owner = if call.is(Sysno::statfs) {
         let path = Path::new(&format!("/proc/{}/cwd", call.tracee().tid)).join(call.given_path(0)?);
-        path.canonicalize().is_ok_and(|path| call.disk().is_some_and(|it| it.contains(&path)))
+        path.canonicalize().ok().and_then(|it| call.world.owner_of(&it))
     } else {
-        call.is_on_disk(&call.file(call.arguments[0])?)
+        call.owner_of(&call.file(call.arguments[0])?)
     };
-    let (total, free) = match call.disk().filter(|_| is_on_disk) {
+    let (total, free) = match owner.and_then(|it| call.world.disk(it)) {
         Some(disk) => (disk.faults.capacity, disk.free_bytes()?),
-        None => (DEFAULT_CAPACITY, DEFAULT_CAPACITY),
+        None => [DiskFaults::default().capacity; 2].into(),
     };
     let [total, free] = [total, free].map(|it| it / BLOCK_BYTES);
     let words = [FILE_SYSTEM, BLOCK_BYTES, total, free, free, total, free, 0, 255, BLOCK_BYTES];
@@ -242,7 +268,7 @@ pub(super) fn lock(call: &mut Call<'_>) -> Outcome {
     let [descriptor, operation, ..] = call.arguments;
     match call.execute_with([descriptor, operation | libc::LOCK_NB as u64, 0, 0, 0, 0]) {
         Err(Failure::Guest(Errno::EAGAIN)) if int(operation) & libc::LOCK_NB == 0 => {
-            wait(Cause::Nothing, Some(call.deadline_in(LOCK_INTERVAL)), |_, _| Ok(Step::Restart))
+            wait(Cause::Nothing, Some(call.deadline_in(RETRY_INTERVAL)), |_, _| Ok(Step::Restart))
         }
         result => returning(result?),
     }

@@ -1,9 +1,10 @@
-//! What guests learn about their machine: the time, random bytes, and its size.
+//! What guests learn about their machine: the time, random bytes, its size, and the order of files.
 
 use rand::RngCore;
 use syscalls::Sysno;
+use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Call, DONE, Outcome, returning};
+use super::{Call, DONE, Outcome, Step, returning};
 use crate::{clock::is_wall_clock, tracee::size};
 
 const MEMORY_BYTES: u64 = 16 << 30;
@@ -11,6 +12,13 @@ const MEMORY_BYTES: u64 = 16 << 30;
 const PROCESSOR_MASK: u64 = 0b11;
 /// As in Linux.
 const RANDOM_BYTES_MAX: u64 = 32 << 20;
+/// Where this device exists, AWS-LC takes its entropy from `getrandom`, and not from the jitter of the CPU.
+const GENERATION_DEVICE: &str = "/dev/sysgenid";
+/// The part of the stack below its pointer that a function may use.
+const RED_ZONE_BYTES: u64 = 128;
+/// The offsets of `d_reclen` and `d_name` in a `linux_dirent64`.
+const ENTRY_LENGTH_AT: usize = 16;
+const ENTRY_NAME_AT: usize = 19;
 
 pub(super) fn read_clock(call: &mut Call<'_>) -> Outcome {
     let ([first, second, ..], wall) = (call.arguments, call.wall_clock());
@@ -54,4 +62,31 @@ pub(super) fn describe(call: &mut Call<'_>) -> Outcome {
         }
     }
     DONE
+}
+
+/// Executes `stat` or `open`, with zeros in place of [`GENERATION_DEVICE`].
+pub(super) fn find_file(call: &mut Call<'_>) -> Outcome {
+    if !call.given_path(0).is_ok_and(|it| it.as_os_str() == GENERATION_DEVICE) {
+        return Ok(Step::Continue);
+    }
+    let (mut arguments, zeros) = (call.arguments, b"/dev/zero\0");
+    let address = call.tracee().registers.rsp - RED_ZONE_BYTES - zeros.len() as u64;
+    call.tracee().write(address, zeros)?;
+    arguments[usize::from(!call.is(Sysno::stat) && !call.is(Sysno::open))] = address;
+    returning(call.execute_with(arguments)?)
+}
+
+/// Orders the entries of a directory alike on every file system, and not by name.
+pub(super) fn list(call: &mut Call<'_>) -> Outcome {
+    let mut bytes = vec![0; size(call.execute()?)];
+    call.tracee().read(call.arguments[1], &mut bytes)?;
+    let (mut entries, mut rest) = (Vec::new(), &bytes[..]);
+    while let Some(&[low, high]) = rest.get(ENTRY_LENGTH_AT..ENTRY_LENGTH_AT + 2) {
+        let entry;
+        (entry, rest) = rest.split_at(u16::from_le_bytes([low, high]).into());
+        entries.push(entry);
+    }
+    entries.sort_by_key(|it| it[ENTRY_NAME_AT..].split(|&byte| byte == 0).next().map(xxh3_64));
+    call.tracee().write(call.arguments[1], &entries.concat())?;
+    returning(bytes.len() as u64)
 }

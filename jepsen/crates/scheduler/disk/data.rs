@@ -34,10 +34,10 @@ struct Change {
 }
 
 impl UnsyncedFile {
-    /// Opens a file again, because the guest's descriptor may not read, or may only append.
+    /// Opens a file again, because the guest's descriptor may not read. If this one could write, the file
+    /// could not be executed.
     pub(super) fn open(file: &File) -> io::Result<Self> {
-        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        Ok(Self { file: File::options().read(true).write(true).open(path)?, changes: Vec::new() })
+        Ok(Self { file: File::open(path_of(file))?, changes: Vec::new() })
     }
 
     pub(super) fn record(&mut self, number: u64, start: u64, end: Option<u64>) -> io::Result<()> {
@@ -65,7 +65,8 @@ impl UnsyncedFile {
     /// each overwritten sector has any of its versions, and an append can end at any sector.
     pub(super) fn lose_power(self, rng: &mut StdRng) -> io::Result<()> {
         let (kept, is_torn) = (surviving(self.changes.len(), rng), rng.random_bool(0.5));
-        let metadata = self.file.metadata()?;
+        let file = File::options().write(true).open(path_of(&self.file))?;
+        let metadata = file.metadata()?;
         // A sector that has a change also has the earlier ones.
         let mut written = BTreeSet::new();
         for (index, change) in self.changes.iter().enumerate().rev() {
@@ -78,7 +79,7 @@ impl UnsyncedFile {
                 if if can_tear { rng.random_bool(0.5) } else { index < kept } {
                     written.insert(at / SECTOR_BYTES);
                 } else if !written.contains(&(at / SECTOR_BYTES)) {
-                    self.file.write_all_at(part, at)?;
+                    file.write_all_at(part, at)?;
                 }
                 at += part.len() as u64;
             }
@@ -91,7 +92,11 @@ impl UnsyncedFile {
             Some(first_lost) => first_lost.old_length,
             None => metadata.len(),
         };
-        self.file.set_len(length)?;
-        self.file.set_modified(metadata.modified()?)
+        file.set_len(length)?;
+        file.set_modified(metadata.modified()?)
     }
+}
+
+fn path_of(file: &File) -> String {
+    format!("/proc/self/fd/{}", file.as_raw_fd())
 }

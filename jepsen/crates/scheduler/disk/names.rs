@@ -63,10 +63,10 @@ impl NameChange {
 }
 
 impl Removed {
-    /// Keeps what is at a path, before it is removed. `None` if there is nothing that has data.
+    /// Keeps what is at a path, before it is removed. `None` if there is nothing that can be read.
     pub(crate) fn keep(path: &Path) -> io::Result<Option<Self>> {
         Ok(match fs::symlink_metadata(path) {
-            Ok(it) if it.is_file() => Some(Self::File(File::open(path)?)),
+            Ok(it) if it.is_file() => File::open(path).ok().map(Self::File),
             Ok(it) if it.is_dir() => Some(Self::Directory(it.permissions())),
             Ok(it) if it.is_symlink() => Some(Self::Link(fs::read_link(path)?)),
             _ => None,

@@ -10,9 +10,9 @@ use std::{
 };
 
 use nix::sys::socket::{setsockopt, sockopt};
+use tombolo_guest::Host;
 
 use super::Links;
-use crate::world::Host;
 
 /// The bytes that may be on their way in one direction.
 const WINDOW_BYTES: usize = 1 << 20;
@@ -119,7 +119,7 @@ impl Flow<'_> {
 
     fn send(&mut self, packet: Packet) {
         // A later packet waits for the earlier ones. A delay of zero would be missed by `arrivals`.
-        let delay = self.links.draw_delay(self.from.host, self.to.host);
+        let delay = self.links.send(self.from.host, self.to.host);
         self.from.packets.push_back((self.now + delay.max(Duration::from_nanos(1)), packet));
     }
 
@@ -169,6 +169,7 @@ impl Flow<'_> {
                             data.len()
                         }
                     };
+                    self.links.deliver(self.from.host, self.to.host, id, &data[..written])?;
                     self.from.packet_bytes -= written;
                     if written < data.len() {
                         self.from.packets.push_front((time, Packet::Data(data.split_off(written))));

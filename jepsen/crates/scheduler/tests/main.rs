@@ -8,6 +8,7 @@ mod disks;
 mod network;
 mod processes;
 mod replay;
+mod requests;
 mod runner;
 mod time;
 

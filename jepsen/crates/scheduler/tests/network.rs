@@ -91,8 +91,8 @@ fn each_direction_has_its_delay() {
     });
     let mut stage = with_echo(1);
     let [server, client] = stage.hosts;
-    stage.world.set_delay(client, server, 2 * SECOND..=2 * SECOND);
-    stage.world.set_delay(server, client, 5 * SECOND..=5 * SECOND);
+    stage.world.change_link(client, server, |it| it.delay = 2 * SECOND..=2 * SECOND);
+    stage.world.change_link(server, client, |it| it.delay = 5 * SECOND..=5 * SECOND);
     assert_eq!(stage.play(1, "client"), "7\n14\n");
 }
 
@@ -111,9 +111,9 @@ fn a_cut_in_either_direction_holds_data_back_and_lets_connecting_time_out() {
         let mut stage = with_echo(1);
         let client = stage.start(1, "client");
         stage.world.run_for(SECOND).unwrap();
-        stage.world.cut(stage.hosts[from], stage.hosts[to]);
+        stage.world.change_link(stage.hosts[from], stage.hosts[to], |it| it.is_cut = true);
         stage.world.run_for(59 * SECOND).unwrap();
-        stage.world.heal().unwrap();
+        stage.world.heal();
         assert_eq!(stage.finish(client, "client"), "5\n60\n");
     }
 }

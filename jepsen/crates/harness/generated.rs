@@ -1,0 +1,212 @@
+//! Generated histories: an operator's commands overlap with each other, with clients and with faults.
+//!
+//! A seed decides the cluster, the workload and a [`Script`] of rounds. Each operation repeats its commands
+//! until they succeed, and must end within [`OPERATION_TIMEOUT`]. Every fault ends after some seconds,
+//! and a node that exits is started again, as by systemd.
+//!
+//! Invariant: the operations of a round are legal together, so no acknowledged write of a client may be
+//! lost. Only a spare region, which has no clients, is fenced or loses all its disks.
+//!
+//! Modules: `script` (what a seed decides), `operations`, `faults`, `shrinking`, and `overlaps` (which
+//! operations have met).
+
+mod faults;
+mod operations;
+mod overlaps;
+mod script;
+mod shrinking;
+
+pub(crate) use self::overlaps::Overlaps;
+use self::script::{Action, Kind};
+pub(crate) use self::script::{Script, installed_program, plan};
+pub(crate) use self::shrinking::shrink;
+use crate::cluster::Cluster;
+use crate::nemesis::Injection;
+use crate::plan::Workload;
+use crate::recorder::Recorder;
+use crate::report::Violation;
+use crate::workload::NAMESPACE;
+use anyhow::{Context, anyhow};
+use futures::future::join_all;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+use tombolo_demo::layout::NodePlan;
+use tombolo_demo::processes::State;
+use tombolo_proto::v1::Tombstones;
+
+/// Includes the faults of its round, and the wait for other operations.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(150);
+/// Time limit for the cleanup after the clients have stopped.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const RESTART_INTERVAL: Duration = Duration::from_millis(500);
+
+/// What the actions of a history share.
+struct Stage<'a> {
+    cluster: &'a Cluster,
+    recorder: &'a Recorder,
+    /// By node, held by whoever stops or starts it.
+    controls: BTreeMap<&'a str, tokio::sync::Mutex<()>>,
+    /// By node, parts of the messages with which it may exit.
+    excuses: Mutex<BTreeMap<String, Vec<&'static str>>>,
+}
+
+/// One action while it runs.
+struct Actor<'a> {
+    stage: &'a Stage<'a>,
+    cluster: &'a Cluster,
+    /// The node that it concerns, or one in the region that it concerns.
+    node: &'a NodePlan,
+    rng: StdRng,
+    /// What it has done, and the last refusal of each command.
+    notes: Vec<String>,
+}
+
+/// Performs all rounds, and adds their actions to `injections`.
+pub(crate) async fn perform(
+    script: &Script,
+    cluster: &Cluster,
+    recorder: &Recorder,
+    injections: &mut Vec<Injection>,
+) -> anyhow::Result<()> {
+    let controls = cluster.layout.nodes.iter().map(|it| (&*it.name, Default::default())).collect();
+    let stage = Stage { cluster, recorder, controls, excuses: Mutex::default() };
+    let rounds = async {
+        for round in &script.rounds {
+            let results = join_all(round.iter().map(|it| Box::pin(stage.perform(it)))).await;
+            let (performed, outcomes): (Vec<_>, Vec<_>) = results.into_iter().unzip();
+            injections.extend(performed);
+            outcomes.into_iter().collect::<anyhow::Result<()>>()?;
+            for node in &cluster.layout.nodes {
+                stage
+                    .wait_ready(node)
+                    .await
+                    .context(Violation("a node is not ready after a round"))?;
+            }
+        }
+        Ok(())
+    };
+    tokio::select! {
+        result = rounds => result,
+        Err(error) = stage.restart_nodes() => Err(error),
+    }
+}
+
+/// Checks a cluster without clients and faults: it is healthy, and leaves nothing behind.
+pub(crate) async fn check_rest(cluster: &Cluster) -> anyhow::Result<()> {
+    cluster.wait_until_healthy().await?;
+    let deadline = Instant::now() + CLEANUP_TIMEOUT;
+    for region in &cluster.layout.shape.regions {
+        // No replica or parent of a split waits to be dropped.
+        let stable = cluster.wait_until_stable(region).await;
+        stable.context(Violation("replicas keep moving"))?;
+        let admin = cluster.library_with(region, None).await?.admin();
+        // Bounded counters keep theirs for ten minutes, to recognize repeated requests.
+        let is_due = |it: &&Tombstones| {
+            it.count > 0 && (it.namespace != NAMESPACE || cluster.plan.workload != Workload::Stock)
+        };
+        while let Some(row) = admin.list_tombstones(None).await?.tombstones.iter().find(is_due) {
+            if Instant::now() > deadline {
+                return Err(anyhow!("{region}: {row:?}").context(Violation("tombstones remain")));
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
+impl<'a> Stage<'a> {
+    async fn perform(&'a self, action: &Action) -> (Injection, anyhow::Result<()>) {
+        sleep(Duration::from_millis(action.at_ms)).await;
+        let (cluster, begun_ms) = (self.cluster, self.recorder.elapsed_ms());
+        let mut nodes = cluster.layout.nodes_of(&cluster.layout.shape.regions[action.region]);
+        let node = nodes.nth(action.node).unwrap_or(&cluster.layout.nodes[0]);
+        let rng = StdRng::seed_from_u64(action.seed);
+        let mut actor = Actor { stage: self, cluster, node, rng, notes: Vec::new() };
+        self.recorder.record_fault(&action.kind.name(), json!(node.name));
+        let outcome = match action.kind {
+            Kind::Fault(fault) => actor.strike(fault).await,
+            Kind::Operation(operation) => {
+                let ended = timeout(OPERATION_TIMEOUT, actor.operate(operation)).await;
+                let last = actor.notes.last().cloned().unwrap_or_default();
+                let ended = ended.unwrap_or_else(|_| Err(anyhow!("it does not end: {last}")));
+                ended.with_context(|| action.kind.name()).context(Violation("an operation fails"))
+            }
+        };
+        let injection = Injection {
+            description: format!("{} at {}", action.kind.name(), actor.node.name),
+            begun_ms,
+            ended_ms: self.recorder.elapsed_ms(),
+            proven: outcome.is_ok(),
+            evidence: actor.notes,
+            violations: Vec::new(),
+            partitioned: Vec::new(),
+        };
+        (injection, outcome)
+    }
+
+    /// Starts the nodes that have exited with an excuse. Returns when one has none.
+    async fn restart_nodes(&self) -> anyhow::Result<Infallible> {
+        loop {
+            sleep(RESTART_INTERVAL).await;
+            for (node, control) in &self.controls {
+                if let Ok(_control) = control.try_lock() {
+                    self.start(node).await?;
+                }
+            }
+        }
+    }
+
+    /// Starts a node unless it runs. The caller has its control.
+    async fn start(&self, node: &str) -> anyhow::Result<()> {
+        self.judge_exit(node).await?;
+        if matches!(self.cluster.fleet.state(node)?, State::Down | State::Crashed { .. }) {
+            self.recorder.record_fault("start", json!(node));
+            self.cluster.fleet.start(node).await?;
+        }
+        Ok(())
+    }
+
+    /// Kills a node if it runs. The caller has its control.
+    async fn kill(&self, node: &str) -> anyhow::Result<()> {
+        // It fails if the node has exited.
+        self.cluster.fleet.kill(node).await.ok();
+        self.judge_exit(node).await
+    }
+
+    async fn judge_exit(&self, node: &str) -> anyhow::Result<()> {
+        if self.cluster.exited_unexpectedly(node) {
+            let excuses = self.excuses().get(node).cloned().unwrap_or_default();
+            let exit = self.cluster.wait_for_expected_exit(node, &excuses, Duration::ZERO).await;
+            self.recorder
+                .record_fault("exit", json!([node, exit.context(Violation("a node exits"))?]));
+        }
+        Ok(())
+    }
+
+    fn excuses(&self) -> MutexGuard<'_, BTreeMap<String, Vec<&'static str>>> {
+        self.excuses.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn excuse(&self, node: &str, causes: &[&'static str]) {
+        self.excuses().entry(node.to_owned()).or_default().extend(causes);
+    }
+
+    /// Also waits for a restart.
+    async fn wait_ready(&self, node: &NodePlan) -> anyhow::Result<()> {
+        loop {
+            match self.cluster.wait_ready(&node.name).await {
+                Err(_) if self.cluster.fleet.state(&node.name)?.pid().is_none() => {
+                    sleep(RESTART_INTERVAL).await
+                }
+                result => return result,
+            }
+        }
+    }
+}

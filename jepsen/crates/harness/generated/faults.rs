@@ -1,0 +1,158 @@
+//! The faults of generated histories. Unlike a nemesis, they may take a majority, and expect no reaction.
+
+use super::Actor;
+use super::script::Fault;
+use crate::nemesis::{IO_ERROR, LOSSY, NO_SPACE, SLOW};
+use crate::net::{Direction, others};
+use anyhow::Context;
+use rand::Rng;
+use rand::seq::IndexedRandom;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use tombolo_demo::layout::NodePlan;
+use tombolo_guest::{Host, change_disk, cut_power, reset_connections};
+
+/// How long an aimed fault waits for a step, and how soon it follows.
+const AIM_TIMEOUT: Duration = Duration::from_secs(3);
+const AIM_INTERVAL: Duration = Duration::from_millis(2);
+/// The exit status after a loss of power.
+const KILLED: [&str; 1] = ["SIGKILL"];
+
+impl<'a> Actor<'a> {
+    pub(super) async fn strike(&mut self, fault: Fault) -> anyhow::Result<()> {
+        let time = Duration::from_millis(self.rng.random_range(200..6000));
+        if self.rng.random() {
+            self.aim().await?;
+        }
+        let (stage, cluster, node) = (self.stage, self.cluster, &*self.node.name);
+        let region = || cluster.layout.nodes_of(&self.node.region);
+        let names = |nodes: &mut dyn Iterator<Item = &NodePlan>| {
+            nodes.map(|it| it.name.clone()).collect::<Vec<_>>()
+        };
+        match fault {
+            Fault::Kill | Fault::Pause | Fault::PowerLoss | Fault::DiskError => {
+                let _control = stage.controls[node].lock().await;
+                self.stop_node(fault, time).await?;
+                stage.start(node).await?;
+            }
+            Fault::RegionPowerLoss => {
+                for node in region() {
+                    stage.excuse(&node.name, &KILLED);
+                    cut_power(self.host(&node.name)?)?;
+                }
+            }
+            Fault::PowerLossInWrite => {
+                let (host, count) = (self.host(node)?, self.rng.random_range(0..100));
+                stage.excuse(node, &KILLED);
+                change_disk(host, |it| it.operations_until_power_cut = Some(count))?;
+                sleep(time).await;
+                change_disk(host, |it| it.operations_until_power_cut = None)?;
+            }
+            Fault::DiskFull => {
+                stage.excuse(node, &NO_SPACE);
+                let _full = cluster.disk(node)?.device.fill(if self.rng.random() {
+                    128 << 20
+                } else {
+                    0
+                })?;
+                sleep(time).await;
+            }
+            Fault::DiskHang => {
+                let _hanging = cluster.disk(node)?.device.hang(time, time)?;
+                sleep(time).await;
+            }
+            Fault::ClockJump => {
+                let ahead_ms =
+                    *[3_600_000, -3_600_000, 300, -300].choose(&mut self.rng).context("no jump")?;
+                self.notes.push(format!("{ahead_ms} ms ahead"));
+                cluster.clock(node)?.jump(ahead_ms)?;
+                sleep(time).await;
+                cluster.clock(node)?.jump(0)?;
+            }
+            Fault::Partition => {
+                let directions = [Direction::Both, Direction::Outbound, Direction::Inbound];
+                let direction = *directions.choose(&mut self.rng).context("no direction")?;
+                self.notes.push(format!("{direction:?}"));
+                let others = names(&mut others(&cluster.layout, node));
+                cluster.net.partition_nodes(node, &others, direction)?;
+                sleep(time).await;
+                cluster.net.reconnect_nodes(node, &others)?;
+            }
+            Fault::Isolation => {
+                let others = names(
+                    &mut cluster.layout.nodes.iter().filter(|it| it.region != self.node.region),
+                );
+                region().try_for_each(|it| {
+                    cluster.net.partition_nodes(&it.name, &others, Direction::Both)
+                })?;
+                sleep(2 * time).await;
+                region().try_for_each(|it| cluster.net.reconnect_nodes(&it.name, &others))?;
+            }
+            Fault::Reset => reset_connections(self.host(node)?)?,
+            Fault::BadLinks => {
+                let impair = |how| {
+                    others(&cluster.layout, node)
+                        .try_for_each(|it| cluster.net.impair(node, &it.name, how))
+                };
+                impair(if self.rng.random() { SLOW } else { LOSSY })?;
+                sleep(time).await;
+                impair(Default::default())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The caller has the control of the node.
+    async fn stop_node(&self, fault: Fault, time: Duration) -> anyhow::Result<()> {
+        let (stage, fleet, node) = (self.stage, &self.cluster.fleet, &*self.node.name);
+        match fault {
+            // It fails if the node has exited.
+            Fault::Pause => drop(fleet.pause(node).await),
+            Fault::PowerLoss => {
+                stage.excuse(node, &KILLED);
+                cut_power(self.host(node)?)?;
+            }
+            Fault::DiskError => {
+                stage.excuse(node, &IO_ERROR);
+                self.cluster.disk(node)?.device.shut_down()?;
+            }
+            _ => stage.kill(node).await?,
+        }
+        sleep(time).await;
+        match fault {
+            Fault::Pause => drop(fleet.resume(node).await),
+            Fault::DiskError => {
+                stage.kill(node).await?;
+                self.cluster.disk(node)?.device.remount()?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Waits until the nodes of the region have logged some lines, such as a seal, a snapshot or a
+    /// handover, and turns to the one that has logged the last.
+    async fn aim(&mut self) -> anyhow::Result<()> {
+        let nodes: Vec<&'a NodePlan> = self.cluster.layout.nodes_of(&self.node.region).collect();
+        let length = |node: &NodePlan| node.log_path().metadata().map_or(0, |it| it.len());
+        let mut lengths = Vec::from_iter(nodes.iter().map(|it| length(it)));
+        let (mut steps, deadline) = (self.rng.random_range(1..=6), Instant::now() + AIM_TIMEOUT);
+        while steps > 0 && Instant::now() < deadline {
+            sleep(AIM_INTERVAL).await;
+            for (node, known) in nodes.iter().zip(&mut lengths) {
+                if std::mem::replace(known, length(node)) != *known {
+                    (self.node, steps) = (node, steps - 1);
+                    break;
+                }
+            }
+        }
+        let log = self.cluster.log(&self.node.name, 0)?;
+        let line = log.lines().next_back().filter(|_| steps == 0);
+        self.notes.extend(line.map(|it| format!("after `{it}`")));
+        Ok(())
+    }
+
+    fn host(&self, node: &str) -> anyhow::Result<Host> {
+        self.cluster.net.host(node).context("generated histories need virtual time")
+    }
+}

@@ -1,0 +1,386 @@
+//! The operations of generated histories, with the commands of the manual.
+//!
+//! A command that fails may have taken effect. So each is either repeated until it succeeds, or until
+//! the cluster shows its result.
+
+use super::script::{Operation, installed_program};
+use super::{Actor, RETRY_INTERVAL};
+use crate::disk::Damage;
+use crate::nemesis::{DAMAGE, LOAD_TIME};
+use crate::workload::NAMESPACE;
+use anyhow::{Context, ensure};
+use rand::Rng;
+use rand::seq::IteratorRandom;
+use serde_json::json;
+use std::fs;
+use std::time::Duration;
+use tokio::time::sleep;
+use tombolo_proto::v1::{GetPlacementResponse as Placement, Membership};
+
+/// A command that waits is repeated after this time, perhaps on another node.
+const COMMAND_TIMEOUT: &str = "--timeout=20s";
+/// Time from SIGTERM to SIGKILL.
+const STOP_GRACE: Duration = Duration::from_secs(10);
+/// Part of the message with which a removed node exits.
+const REMOVED: [&str; 1] = ["was removed from its region"];
+
+/// Where a command is sent.
+#[derive(Clone, Copy)]
+enum To<'a> {
+    Region(&'a str),
+    /// The catalog's home is one of the regions with clients.
+    Catalog,
+}
+
+impl Actor<'_> {
+    pub(super) async fn operate(&mut self, operation: Operation) -> anyhow::Result<()> {
+        let (cluster, node) = (self.cluster, self.node);
+        let (regions, here) = (&cluster.layout.shape.regions, To::Region(&node.region));
+        let last = regions.last().context("no regions")?;
+        let others = regions.iter().filter(|it| **it != node.region);
+        let other = others.choose(&mut self.rng).unwrap_or(last);
+        let name = format!("side-{:08x}", self.rng.random::<u32>());
+        match operation {
+            Operation::Rejoin => {
+                self.remove_node().await;
+                self.replace_node().await?;
+            }
+            Operation::Replace => self.replace_node().await?,
+            Operation::Rebuild => self.rebuild_node().await?,
+            Operation::Upgrade => self.upgrade_node().await?,
+            Operation::FinishUpgrade => self.insist(here, "ctl upgrade finish").await,
+            Operation::Move => self.move_replica().await,
+            Operation::Split => {
+                let count =
+                    self.until(async |_| Ok(cluster.shard_counts(&node.region).await?.0)).await;
+                self.insist(here, &format!("ctl shards split {} --yes --wait", 2 * count)).await;
+            }
+            Operation::Compact => self.insist(here, "ctl compact").await,
+            Operation::Repair => self.insist(here, &format!("ctl repair {other} --wait")).await,
+            Operation::Backup => {
+                let place = self.back_up(&name).await;
+                self.insist(here, &format!("backup verify {place}")).await;
+            }
+            Operation::RestoreAs => {
+                self.create_namespace(&name, "").await;
+                self.insist(here, &format!("put key {name} -n {name}")).await;
+                let place = self.back_up(&name).await;
+                self.create_namespace(&format!("{name}-copy"), "").await;
+                self.insist(here, &format!("backup restore {place} -n {name} --as {name}-copy"))
+                    .await;
+                self.expect(here, &format!("get key -n {name}-copy"), &name).await?;
+            }
+            Operation::Restore => {
+                let place = self.back_up(&name).await;
+                self.lose_region(last, Some(&place)).await?;
+            }
+            Operation::Recover => self.lose_region(last, None).await?,
+            Operation::Fence => self.fence(last).await,
+            Operation::ChangeHolders => {
+                let without = cluster.plan.holders().join(",");
+                let lists = if cluster.plan.lists_holders() {
+                    [regions.join(","), without]
+                } else {
+                    [without, "all".into()]
+                };
+                for list in lists {
+                    let update =
+                        format!("ctl namespace update {NAMESPACE} --regions {list} --erase --wait");
+                    self.insist(To::Catalog, &update).await;
+                }
+            }
+            Operation::Failover => self.fail_over(&name, other).await?,
+            Operation::MoveCatalog => {
+                let holders = cluster.plan.holders();
+                for home in holders.iter().skip(1).take(1).chain(&holders[..1]) {
+                    self.insist(To::Region(home), &format!("ctl region move-catalog {home}")).await;
+                }
+            }
+            Operation::DeleteNamespace => self.delete_namespace(&name).await,
+            Operation::RenewKeys => self.insist(here, "ctl encryption renew --wait").await,
+            Operation::NewMasterKey => {
+                cluster.add_master_key(&node.name)?;
+                self.until(async |_| cluster.reload_master_key(&node.name).await).await;
+                self.until(async |_| cluster.finish_master_key(&node.name).await).await;
+            }
+            Operation::NewRoot => {
+                let certificates = cluster.layout.certificates.as_ref().context("no TLS")?;
+                certificates.add_root()?;
+                sleep(LOAD_TIME).await;
+                certificates.switch_root()?;
+                sleep(LOAD_TIME).await;
+                certificates.remove_old_root()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Repeats a step until it succeeds.
+    async fn until<T>(&mut self, mut step: impl AsyncFnMut(&mut Self) -> anyhow::Result<T>) -> T {
+        let known = self.notes.len();
+        loop {
+            match step(self).await {
+                Ok(result) => return result,
+                Err(error) => {
+                    let text = format!("{error:#}");
+                    // Some commands explain themselves first.
+                    let refusal = match text.rsplit_once("\nerror: ") {
+                        Some((start, cause)) => {
+                            format!("{}: {cause}", start.split(": ").next().unwrap_or(start))
+                        }
+                        None => text,
+                    };
+                    let refusal = refusal.replace('\n', " ");
+                    self.stage.recorder.record_fault("refused", json!(refusal));
+                    self.notes.truncate(known);
+                    self.notes.push(refusal);
+                }
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Runs a command on a random node, and returns its output.
+    async fn attempt(&mut self, to: To<'_>, line: &str) -> anyhow::Result<String> {
+        let node = match to {
+            To::Region(region) => self.cluster.layout.nodes_of(region).choose(&mut self.rng),
+            To::Catalog => {
+                let region = self.cluster.plan.holders().into_iter().choose(&mut self.rng);
+                // It has the catalog, except for some seconds.
+                let region = region.filter(|_| self.rng.random_ratio(1, 3));
+                let region = region.as_ref().unwrap_or(&self.cluster.layout.shape.regions[0]);
+                self.cluster.layout.nodes_of(region).choose(&mut self.rng)
+            }
+        };
+        let arguments = Vec::from_iter(line.split_whitespace().chain([COMMAND_TIMEOUT]));
+        Ok(String::from_utf8(self.cluster.run(&node.context("no node")?.name, &arguments).await?)?)
+    }
+
+    async fn insist(&mut self, to: To<'_>, line: &str) {
+        self.until(async |it| it.attempt(to, line).await).await;
+    }
+
+    /// The first answer must be the right one.
+    async fn expect(&mut self, to: To<'_>, line: &str, expected: &str) -> anyhow::Result<()> {
+        let found = self.until(async |it| it.attempt(to, line).await).await;
+        ensure!(found.trim() == expected, "`{line}` prints `{found}` instead of `{expected}`");
+        Ok(())
+    }
+
+    async fn placement(&mut self) -> anyhow::Result<Placement> {
+        let asked = self.cluster.layout.nodes_of(&self.node.region).choose(&mut self.rng);
+        self.cluster.placement(&asked.context("no node")?.name).await
+    }
+
+    async fn remove_node(&mut self) {
+        let (id, here) = (self.cluster.node_id(&self.node.name), To::Region(&self.node.region));
+        self.stage.excuse(&self.node.name, &REMOVED);
+        self.until(async |it| {
+            if it.placement().await?.nodes.iter().any(|node| node.node_id == id) {
+                it.attempt(here, &format!("ctl node remove {id} --wait")).await?;
+            }
+            Ok(())
+        })
+        .await;
+    }
+
+    async fn replace_node(&mut self) -> anyhow::Result<()> {
+        let (cluster, node) = (self.cluster, self.node);
+        let others = cluster.layout.nodes_of(&node.region).filter(|it| it.name != node.name);
+        let contact = &others.choose(&mut self.rng).context("no other node")?.name;
+        {
+            let _control = self.stage.controls[&*node.name].lock().await;
+            self.stage.kill(&node.name).await?;
+            self.until(async |_| cluster.wipe(&node.name).await).await;
+            cluster.join(&node.name, contact).await?;
+        }
+        cluster.wait_for_voters(contact, &cluster.ids_of(&node.region)).await
+    }
+
+    async fn rebuild_node(&mut self) -> anyhow::Result<()> {
+        let (stage, cluster, node) = (self.stage, self.cluster, self.node);
+        stage.excuse(&node.name, &DAMAGE);
+        let choice = self.rng.random();
+        let damage = async |_: &mut Self| {
+            let _control = stage.controls[&*node.name].lock().await;
+            stage.kill(&node.name).await?;
+            cluster.disk(&node.name)?.damage(Damage::MissingFile, choice)
+        };
+        sleep(2 * RETRY_INTERVAL).await;
+        let done = self.until(damage).await;
+        self.notes.push(done);
+        stage.wait_ready(node).await?;
+        self.insist(To::Region(&node.region), "ctl placement status --wait").await;
+        // A proof of erasure would wait for the damaged store.
+        self.until(async |_| {
+            for entry in fs::read_dir(node.data_dir())? {
+                let entry = entry?;
+                if entry.file_name().to_string_lossy().starts_with("damaged-") {
+                    fs::remove_dir_all(entry.path())?;
+                }
+            }
+            Ok(())
+        })
+        .await;
+        Ok(())
+    }
+
+    async fn upgrade_node(&mut self) -> anyhow::Result<()> {
+        let (stage, cluster, node) = (self.stage, self.cluster, self.node);
+        let (id, here) = (cluster.node_id(&node.name), To::Region(&node.region));
+        let has_others = cluster.ids_of(&node.region).len() > 1;
+        if has_others {
+            self.insist(here, &format!("ctl node drain {id} --wait")).await;
+        }
+        {
+            let _control = stage.controls[&*node.name].lock().await;
+            // It fails if the node has exited.
+            cluster.fleet.stop_one(&node.name, STOP_GRACE).await.ok();
+            let (link, new) = (installed_program(node), &cluster.plan.program);
+            let old = cluster.plan.script.as_ref().and_then(|it| it.old_program.as_ref());
+            let next =
+                old.filter(|_| fs::read_link(&link).is_ok_and(|it| it == *new)).unwrap_or(new);
+            fs::remove_file(&link)?;
+            std::os::unix::fs::symlink(next, link)?;
+            stage.start(&node.name).await?;
+        }
+        if has_others {
+            self.insist(here, &format!("ctl node undrain {id}")).await;
+        }
+        stage.wait_ready(node).await
+    }
+
+    async fn move_replica(&mut self) {
+        let here = To::Region(&self.node.region);
+        self.until(async |it| {
+            let Placement { shards, nodes, .. } = &it.placement().await?;
+            let zone = |id: u64| nodes.iter().find(|it| it.node_id == id).map(|it| &it.zone);
+            let hosted = shards.iter().filter(|it| !it.catalog);
+            let hosted =
+                hosted.flat_map(|shard| shard.hosts.iter().map(move |&from| (shard, from)));
+            let moves = hosted
+                .flat_map(|(shard, from)| nodes.iter().map(move |to| (shard, from, to.node_id)));
+            let moves = moves
+                .filter(|&(shard, from, to)| !shard.hosts.contains(&to) && zone(from) == zone(to));
+            let (shard, from, to) = moves.choose(&mut it.rng).context("no replica can move")?;
+            it.attempt(here, &format!("ctl placement move {} --from {from} --to {to}", shard.shard))
+                .await
+        })
+        .await;
+        self.insist(here, "ctl placement status --wait").await;
+    }
+
+    /// Returns the place of the backup.
+    async fn back_up(&mut self, name: &str) -> String {
+        let place = self.cluster.layout.data_dir.join("backups").join(name).display().to_string();
+        self.insist(To::Region(&self.node.region), &format!("backup create {place}")).await;
+        place
+    }
+
+    /// Runs a command in this region until the record of another region meets a condition.
+    async fn decide(
+        &mut self,
+        line: &str,
+        region: &str,
+        is_decided: impl Fn(Membership, u32) -> bool,
+    ) {
+        let here = To::Region(&self.node.region);
+        self.until(async |it| {
+            let (membership, incarnation) = it.record_of(region).await?;
+            if !is_decided(membership, incarnation) {
+                it.attempt(here, line).await?;
+            }
+            Ok(())
+        })
+        .await;
+    }
+
+    async fn record_of(&self, region: &str) -> anyhow::Result<(Membership, u32)> {
+        let admin = self.cluster.library_with(&self.node.region, None).await?.admin();
+        Ok(admin.get_region(region).await.map(|it| (it.membership(), it.incarnation))?)
+    }
+
+    /// Waits for a region's return, and dismisses its reviews, for which a proof of erasure would wait.
+    async fn await_return(&mut self, region: &str, former_incarnation: u32) {
+        self.until(async |it| {
+            let record = it.record_of(region).await?;
+            ensure!(
+                record.0 == Membership::Active && former_incarnation < record.1,
+                "{region} is {record:?}"
+            );
+            Ok(())
+        })
+        .await;
+        self.insist(To::Region(region), "ctl region review --dismiss --limit 10000").await;
+    }
+
+    async fn fence(&mut self, region: &str) {
+        let (_, former) = self.until(async |it| it.record_of(region).await).await;
+        self.decide(&format!("ctl region fence {region}"), region, |it, _| {
+            it == Membership::Fenced
+        })
+        .await;
+        sleep(Duration::from_millis(self.rng.random_range(0..3000))).await;
+        self.decide(&format!("ctl region add {region}"), region, |_, it| former < it).await;
+        self.await_return(region, former).await;
+    }
+
+    async fn lose_region(&mut self, region: &str, backup: Option<&str>) -> anyhow::Result<()> {
+        let (stage, cluster) = (self.stage, self.cluster);
+        let (_, former) = self.until(async |it| it.record_of(region).await).await;
+        let mut controls = Vec::new();
+        for node in cluster.layout.nodes_of(region) {
+            controls.push(stage.controls[&*node.name].lock().await);
+            stage.kill(&node.name).await?;
+            self.until(async |_| cluster.wipe(&node.name).await).await;
+            cluster.configure_return(&node.name)?;
+        }
+        drop(controls);
+        if let Some(place) = backup {
+            self.insist(To::Region(region), &format!("backup restore {place}")).await;
+        }
+        self.decide(&format!("ctl region recover {region}"), region, |_, it| former < it).await;
+        self.await_return(region, former).await;
+        Ok(())
+    }
+
+    /// Returns when the catalog's home has it.
+    async fn create_namespace(&mut self, name: &str, policy: &str) {
+        self.until(async |it| {
+            let created = it.attempt(To::Catalog, &format!("ctl namespace create {name}")).await;
+            created.map(drop).or_else(|error| {
+                if error.to_string().contains("NAMESPACE_EXISTS") { Ok(()) } else { Err(error) }
+            })
+        })
+        .await;
+        if !policy.is_empty() {
+            self.insist(To::Catalog, &format!("ctl namespace update {name} {policy} --wait")).await;
+        }
+    }
+
+    async fn fail_over(&mut self, name: &str, home: &str) -> anyhow::Result<()> {
+        let (here, regions) =
+            (To::Region(&self.node.region), self.cluster.layout.shape.regions.join(","));
+        self.create_namespace(name, &format!("--regions {regions} --home {home}")).await;
+        self.insist(To::Region(home), &format!("put key former -n {name}")).await;
+        self.insist(here, &format!("ctl namespace failover {name}")).await;
+        self.insist(here, &format!("put key present -n {name}")).await;
+        self.insist(here, &format!("ctl namespace status {name} --wait")).await;
+        self.expect(To::Region(home), &format!("get key -n {name} --consistency global"), "present")
+            .await
+    }
+
+    async fn delete_namespace(&mut self, name: &str) {
+        self.create_namespace(name, "").await;
+        self.insist(To::Region(&self.node.region), &format!("put key value -n {name}")).await;
+        self.until(async |it| {
+            let deleted =
+                it.attempt(To::Catalog, &format!("ctl namespace delete {name} --yes")).await;
+            deleted.map(drop).or_else(|error| {
+                if error.to_string().contains("NAMESPACE_NOT_FOUND") { Ok(()) } else { Err(error) }
+            })
+        })
+        .await;
+        self.insist(To::Catalog, &format!("ctl namespace status {name} --wait")).await;
+    }
+}

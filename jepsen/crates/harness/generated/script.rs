@@ -1,0 +1,284 @@
+//! What a seed decides: the cluster, its workload, and the actions of each round.
+
+use crate::plan::{Plan, Rule, Workload, ZONED_NODES, cli_name};
+use clap::ValueEnum;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{Rng, SeedableRng};
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+use tombolo_demo::layout::NodePlan;
+
+const ROUNDS: usize = 2;
+/// The clients run for at least this time, also if a history is shrunk.
+const SECS_MIN: u64 = 12;
+/// The operations of a round begin within this time, which is less than most of them take.
+const OPERATIONS_WITHIN_MS: u64 = 400;
+const FAULTS_WITHIN_MS: u64 = 1200;
+
+/// What an operator does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Operation {
+    /// A node is removed, and a new one joins.
+    Rejoin,
+    /// A node loses its disk, and a new one takes its place.
+    Replace,
+    /// A node loses a file, and rebuilds its replicas.
+    Rebuild,
+    /// A node is drained and restarted, with the other release if there are two.
+    Upgrade,
+    FinishUpgrade,
+    Move,
+    Split,
+    Compact,
+    Repair,
+    Backup,
+    /// A namespace of a backup is restored under another name.
+    RestoreAs,
+    /// The spare region loses its disks, and returns with a backup.
+    Restore,
+    /// The same without a backup.
+    Recover,
+    /// The spare region is fenced, and added again.
+    Fence,
+    /// The spare region gets the clients' namespace and erases it, in either order.
+    ChangeHolders,
+    Failover,
+    MoveCatalog,
+    DeleteNamespace,
+    RenewKeys,
+    NewMasterKey,
+    NewRoot,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Fault {
+    Kill,
+    Pause,
+    PowerLoss,
+    /// The power fails at one of the next file operations.
+    PowerLossInWrite,
+    RegionPowerLoss,
+    DiskFull,
+    DiskError,
+    DiskHang,
+    ClockJump,
+    Partition,
+    Isolation,
+    Reset,
+    BadLinks,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub(super) enum Kind {
+    Operation(Operation),
+    Fault(Fault),
+}
+
+impl Kind {
+    pub(super) fn name(self) -> String {
+        match self {
+            Self::Operation(it) => cli_name(it),
+            Self::Fault(it) => cli_name(it),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Action {
+    pub(super) kind: Kind,
+    /// The positions of its region, and of its node in there.
+    pub(super) region: usize,
+    pub(super) node: usize,
+    /// From the beginning of its round.
+    pub(super) at_ms: u64,
+    /// For its further choices, so that they remain if other actions are dropped.
+    pub(super) seed: u64,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Script {
+    /// The nodes of each region but the first.
+    pub(crate) peer_nodes: u16,
+    pub(crate) has_spare: bool,
+    pub(crate) has_grants: bool,
+    pub(crate) encrypts_files: bool,
+    /// Whether the first region begins at release level 2.
+    pub(super) is_outdated: bool,
+    /// The program of the last release, with which the nodes with odd ids begin.
+    pub(super) old_program: Option<PathBuf>,
+    pub(super) rounds: Vec<Vec<Action>>,
+}
+
+/// What two operations of a round must not both change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Claim {
+    /// The nodes of a region. Two lost disks could take a majority for good.
+    Nodes(usize),
+    Own(Operation),
+}
+
+impl Script {
+    /// They let a short history reach the cleanup, and damage be noticed.
+    pub(crate) const SETTINGS: [&str; 4] = [
+        "storage.cleanup_interval=1s",
+        "storage.flush_interval=2s",
+        "storage.ballast_bytes=0",
+        "placement.purge_delay=1s",
+    ];
+
+    /// Prepares the first start of a node.
+    pub(crate) fn prepare(&self, plan: &Plan, node: &NodePlan) -> anyhow::Result<()> {
+        if self.is_outdated && plan.region_names().first() == Some(&node.region) {
+            std::fs::write(node.data_dir().join("first-level"), "2")?;
+        }
+        let old = self.old_program.as_ref().filter(|_| node.node_id % 2 == 1);
+        Ok(std::os::unix::fs::symlink(old.unwrap_or(&plan.program), installed_program(node))?)
+    }
+
+    /// Whether calls may fail, because a node or a link is down at some time.
+    pub(crate) fn stops_nodes(&self) -> bool {
+        use Operation::{Rebuild, Rejoin, Replace, Upgrade};
+        let stops = |it: &Action| {
+            matches!(
+                it.kind,
+                Kind::Fault(_) | Kind::Operation(Rejoin | Replace | Rebuild | Upgrade)
+            )
+        };
+        self.rounds.iter().flatten().any(stops)
+    }
+
+    /// What an operation in a region would change; `None` if the cluster does not allow it there.
+    fn claim(&self, plan: &Plan, operation: Operation, region: usize) -> Option<Claim> {
+        use Operation::*;
+        let (nodes, own) = (plan.nodes_in(region), Claim::Own(operation));
+        let (is_possible, claim) = match operation {
+            Rejoin | Replace | Rebuild => (nodes >= 3, Claim::Nodes(region)),
+            Upgrade => (true, Claim::Nodes(region)),
+            NewMasterKey => (self.encrypts_files, Claim::Nodes(region)),
+            Restore | Recover | Fence => (plan.has_spare(), Claim::Nodes(plan.regions - 1)),
+            // It belongs to the first round.
+            FinishUpgrade => (false, own),
+            Move => (nodes > 3, own),
+            ChangeHolders => (plan.has_spare() && plan.workload != Workload::Residency, own),
+            Repair | Failover => (plan.regions > 1, own),
+            MoveCatalog => (plan.holders().len() > 1, own),
+            RenewKeys => (self.encrypts_files, own),
+            NewRoot => (self.has_grants, own),
+            Split | Compact | Backup | RestoreAs | DeleteNamespace => (true, own),
+        };
+        is_possible.then_some(claim)
+    }
+
+    fn draw_round(&self, plan: &Plan, has_faults: bool, rng: &mut StdRng) -> Vec<Action> {
+        let draw = |kind, region, within_ms, rng: &mut StdRng| Action {
+            kind,
+            region,
+            node: rng.random_range(0..usize::from(plan.nodes_in(region))),
+            at_ms: rng.random_range(0..within_ms),
+            seed: rng.random(),
+        };
+        let (mut round, mut claims, count) = (Vec::new(), Vec::new(), rng.random_range(2..=3));
+        let mut deck = Operation::value_variants().to_vec();
+        // Most clusters do not allow these.
+        deck.extend([Operation::Move, Operation::Split, Operation::Move]);
+        deck.shuffle(rng);
+        for operation in deck {
+            let region = rng.random_range(0..plan.holders().len());
+            let claim = self.claim(plan, operation, region);
+            if let Some(claim) = claim.filter(|it| claims.len() < count && !claims.contains(it)) {
+                claims.push(claim);
+                round.push(draw(Kind::Operation(operation), region, OPERATIONS_WITHIN_MS, rng));
+            }
+        }
+        for _ in 0..if has_faults { rng.random_range(1..=3) } else { 0 } {
+            // Half of them hit a region in which an operation runs.
+            let beside = round.choose(rng).map(|it| it.region).filter(|_| rng.random());
+            let region = beside.unwrap_or_else(|| rng.random_range(0..plan.regions));
+            let fault = Kind::Fault(pick(Fault::value_variants(), rng));
+            round.push(draw(fault, region, FAULTS_WITHIN_MS, rng));
+        }
+        round
+    }
+}
+
+/// A link to the release that a node runs.
+pub(crate) fn installed_program(node: &NodePlan) -> PathBuf {
+    node.directory.join("tombolo")
+}
+
+fn pick<T: Copy>(choices: &[T], rng: &mut StdRng) -> T {
+    choices[rng.random_range(0..choices.len())]
+}
+
+/// The history of a seed. `old_program` changes nothing else in it.
+pub(crate) fn plan(base: &Plan, seed: u64, old_program: Option<&Path>) -> Plan {
+    let rng = &mut StdRng::seed_from_u64(seed);
+    let workload = pick(Workload::value_variants(), rng);
+    let has_spare = workload == Workload::Residency || rng.random_ratio(3, 5);
+    let needs_two = workload.has_home()
+        || matches!(workload, Workload::Sessions | Workload::Stock | Workload::Documents);
+    let with_clients = rng.random_range(1 + usize::from(needs_two)..=3 - usize::from(has_spare));
+    let (nodes, has_two_releases) =
+        (pick(&[1, 3, 3, 3, 4, 4, ZONED_NODES], rng), rng.random::<bool>());
+    let mut script = Script {
+        peer_nodes: pick(&[1, 1, 3], rng),
+        has_spare,
+        has_grants: rng.random_ratio(1, 3),
+        encrypts_files: rng.random_ratio(2, 5),
+        is_outdated: nodes == 3 && !has_two_releases && rng.random_ratio(1, 2),
+        old_program: old_program.filter(|_| has_two_releases).map(Path::to_owned),
+        rounds: Vec::new(),
+    };
+    let plan = Plan {
+        workload,
+        rule: pick(&[Rule::Lww, Rule::Siblings], rng),
+        regions: with_clients + usize::from(has_spare),
+        nodes,
+        shards: rng.random_range(2..=3),
+        secs: SECS_MIN,
+        short_log: rng.random(),
+        script: Some(script.clone()),
+        past: false,
+        seed,
+        ..base.clone()
+    };
+    let has_faults = rng.random_ratio(5, 6);
+    script.rounds = (0..ROUNDS).map(|_| script.draw_round(&plan, has_faults, rng)).collect();
+    if script.is_outdated {
+        let (kind, at_ms) = (Kind::Operation(Operation::FinishUpgrade), OPERATIONS_WITHIN_MS / 2);
+        script.rounds[0].push(Action { kind, region: 0, node: 0, at_ms, seed });
+    }
+    Plan { script: Some(script), ..plan }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn seeds_draw_every_action_and_no_round_takes_two_disks_of_a_region() {
+        let mut drawn = BTreeSet::new();
+        for seed in 0..300 {
+            let plan = plan(&Plan::example(), seed, None);
+            assert_eq!(plan.unsupported_reason(), None);
+            let text = serde_json::to_string(&plan).unwrap();
+            let script = serde_json::from_str::<Plan>(&text).unwrap().script.unwrap();
+            for round in &script.rounds {
+                let takes_disk =
+                    |it: &&Action| ["rejoin", "replace", "rebuild"].contains(&&*it.kind.name());
+                let regions = Vec::from_iter(round.iter().filter(takes_disk).map(|it| it.region));
+                assert_eq!(BTreeSet::from_iter(&regions).len(), regions.len(), "{round:?}");
+                assert!(
+                    round.iter().filter(|it| matches!(it.kind, Kind::Operation(_))).count() >= 2
+                );
+                drawn.extend(round.iter().map(|it| it.kind.name()));
+            }
+        }
+        assert_eq!(drawn.len(), Operation::value_variants().len() + Fault::value_variants().len());
+    }
+}

@@ -1,0 +1,23 @@
+//! The fault harness in virtual time (`jepsen/README.md`).
+
+use tombolo_testing::{Invocation, program, seed, sized};
+
+fn harness(line: &str) -> String {
+    let out = tempfile::tempdir().unwrap();
+    let harness = Invocation::of(program().with_file_name("jepsen")).words(line);
+    harness.arg("--out").arg(out.path()).run_without_limit().succeeds()
+}
+
+#[test]
+fn generated_histories_are_valid() {
+    let runs = sized(1, 10);
+    let printed = harness(&format!("generate --seed {} --runs {runs} --keep-whole", seed()));
+    assert!(printed.contains(&format!("valid: {runs} runs")), "{printed}");
+}
+
+#[test]
+fn a_nemesis_with_tls_replays() {
+    let plan = "--workload register --nemesis new-root --regions 1 --secs 5";
+    let printed = harness(&format!("run --network virtual --twice --seed {} {plan}", seed()));
+    assert!(printed.contains("1 of 1 faults proven"), "{printed}");
+}

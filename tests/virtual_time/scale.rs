@@ -1,0 +1,82 @@
+//! A large region, and what each of its nodes costs beside those of a small one.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use tombolo_scheduler::Signal;
+use tombolo_testing::seed;
+
+use super::cluster::{Cluster, Shape, THREE_NODES};
+
+const ZONES: [&str; 3] = ["a", "b", "c"];
+
+/// The totals of all nodes.
+#[derive(Clone, Copy, Default)]
+struct Cost {
+    time: Duration,
+    packets: u64,
+    bytes: u64,
+    cpu: Duration,
+}
+
+fn cost_so_far(cluster: &Cluster) -> Cost {
+    let is_node = |host| cluster.nodes.iter().any(|it| it.host == host);
+    let traffic = cluster.world.traffic(|from, to| is_node(from) && is_node(to));
+    let cpu = cluster.nodes.iter().map(|it| cluster.world.cpu_time(it.process)).sum();
+    Cost {
+        time: cluster.world.now(),
+        packets: traffic.packets,
+        bytes: traffic.delivered_bytes,
+        cpu,
+    }
+}
+
+/// Each node has three replicas and the catalog. Prints what each phase costs a node, and returns the packets.
+fn life_of_region(nodes: usize) -> BTreeMap<&'static str, u64> {
+    let mut cluster =
+        Cluster::start(seed(), Shape { nodes, shards: nodes, zones: &ZONES, ..THREE_NODES });
+    let (at, count) = (format!("-e {}", cluster.endpoints(0)), u32::try_from(nodes).unwrap());
+    let mut packets = BTreeMap::new();
+    let mut report = |phase, cluster: &Cluster, before: Cost| {
+        let (now, nodes) = (cost_so_far(cluster), u64::from(count));
+        let [sent, bytes] =
+            [now.packets - before.packets, now.bytes - before.bytes].map(|it| it / nodes);
+        let (time, cpu) = (now.time - before.time, (now.cpu - before.cpu) / count);
+        eprintln!("| {phase} | {nodes} | {time:.1?} | {sent} | {} KiB | {cpu:.0?} |", bytes >> 10);
+        packets.insert(phase, sent);
+    };
+    cluster.run(&format!("ctl placement status --wait {at}"));
+    report("founding", &cluster, Cost::default());
+    let write = |cluster: &mut Cluster, prefix: &str| {
+        let lines = (0..10 * nodes).map(|it| format!("{prefix}-{it}\tvalue\n"));
+        std::fs::write(cluster.path("keys.tsv"), String::from_iter(lines)).unwrap();
+        cluster.run(&format!("load keys.tsv --format tsv {at}"));
+    };
+    write(&mut cluster, "before");
+
+    let before = cost_so_far(&cluster);
+    cluster.sleep(5000);
+    report("idle", &cluster, before);
+
+    let lost = Vec::from_iter((0..nodes).step_by(ZONES.len()));
+    lost.iter().for_each(|&it| cluster.signal(it, Signal::SIGKILL));
+    let before = cost_so_far(&cluster);
+    write(&mut cluster, "without");
+    assert!(cluster.world.now() - before.time < Duration::from_secs(5), "shards lack leaders");
+    lost.iter().for_each(|&it| cluster.restart(it));
+    cluster.wait_until_healthy();
+    report("a zone is lost, and returns", &cluster, before);
+
+    let before = cost_so_far(&cluster);
+    cluster.run(&format!("ctl shards split {} --yes --wait {at}", 2 * nodes));
+    report("split", &cluster, before);
+    assert_eq!(cluster.run(&format!("count -o raw {at}")), format!("{}\n", 20 * nodes));
+    cluster.finish();
+    packets
+}
+
+#[test]
+fn a_region_of_48_nodes_is_founded_loses_a_zone_and_splits() {
+    eprintln!("| phase | nodes | time | packets of a node | its bytes | its CPU |");
+    let [small, large] = [12, 48].map(life_of_region);
+    assert!(large["idle"] < 2 * small["idle"], "{large:?} against {small:?}");
+}
