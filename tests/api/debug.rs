@@ -7,7 +7,7 @@ use tokio::{
     net::TcpListener,
 };
 use tombolo_client::{Operations, TlsFiles, proto::Verb};
-use tombolo_testing::{Cluster, quick_elections, security_to, tombolo, wait_until, world::marker};
+use tombolo_testing::{Cluster, security_to, tombolo, wait_until, world::marker};
 use tonic::transport::{Server, server::TcpIncoming};
 
 use crate::api::history::{audited, connect, run, token_with};
@@ -28,7 +28,7 @@ fn unpack(path: &Path) -> BTreeMap<String, String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bundle_has_all_regions_and_notes_the_nodes_that_it_lacks() {
-    let mut cluster = Cluster::start_configured(&[("us", 3), ("eu", 1)], 1, quick_elections).await;
+    let mut cluster = Cluster::start(&[("us", 3), ("eu", 1)], 1).await;
     let admin = cluster.client("us").await.admin();
     let knows_eu = async || !admin.get_region("eu").await.unwrap().client_addresses.is_empty();
     wait_until("us knows the address of eu", knows_eu).await;

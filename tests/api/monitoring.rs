@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tombolo_client::{Consistency, Resolution, Session, TouchOutcome, proto};
 use tombolo_testing::{
-    Cluster, TIMEOUT, US_AND_EU, metric, metrics, quick_elections, wait_for_namespace, wait_until,
+    Cluster, TIMEOUT, US_AND_EU, metric, metrics, wait_for_namespace, wait_until,
     wait_until_paused, with_links_paused,
     world::{World, held_by},
 };
@@ -118,7 +118,7 @@ async fn metrics_show_what_waits_for_a_region_that_is_cut_off() {
 async fn each_region_counts_a_conflict_once() {
     const EU_WINS: &str = r#"tombolo_conflicts_total{winner_region="eu",loser_region="us"}"#;
     const OPEN: &str = r#"tombolo_open_conflicts{namespace="carts"}"#;
-    let mut cluster = Cluster::start_configured(&[("us", 3), ("eu", 1)], 2, quick_elections).await;
+    let mut cluster = Cluster::start(&[("us", 3), ("eu", 1)], 2).await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     us.admin().create_namespace("carts", proto::Rule::Siblings).await.unwrap();
     wait_for_namespace(&eu, "carts").await;

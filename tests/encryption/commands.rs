@@ -7,9 +7,7 @@ use std::{
 
 use serde_json::Value;
 use tombolo_encryption::{Keyring, MasterKeys};
-use tombolo_testing::{
-    Cluster, Home, Outcome, TestNode, encrypted, metrics, repeat_until, tombolo,
-};
+use tombolo_testing::{Cluster, Home, TestNode, encrypted, metrics, tombolo};
 
 /// The ids that a `key` command has printed.
 fn ids(output: &str) -> Vec<String> {
@@ -19,13 +17,6 @@ fn ids(output: &str) -> Vec<String> {
 fn data_keys(node: &Value) -> Vec<u64> {
     let keys = node["encryption"]["dataKeys"].as_array().unwrap();
     keys.iter().map(|it| it["id"].as_u64().unwrap()).collect()
-}
-
-/// Runs `ctl` until its output shows that the running nodes have answered. `ctl` skips a node
-/// that takes more than half a second.
-async fn ctl_until(address: &str, line: &str, is_complete: impl Fn(&str) -> bool) -> Outcome {
-    let run = async || tombolo(&format!("ctl {line}")).at(address).await;
-    repeat_until(&format!("the nodes answer `ctl {line}`"), run, |it| is_complete(&it.text())).await
 }
 
 #[test]
@@ -73,20 +64,19 @@ async fn one_command_reaches_all_nodes_and_names_those_that_it_cannot_change() {
     .await;
     let address = cluster.addresses("us").remove(0);
     let ctl = |line: &str| tombolo(&format!("ctl {line}")).at(&address);
-    let all_respond = |text: &str| !text.contains("it does not respond");
     let file = cluster.nodes[1].key_file().0;
     cluster.command("us", "put key value").await.succeeds();
 
     let new = ids(&tombolo("key add").arg(&file).await.succeeds()).remove(0);
-    let nodes = ctl_until(&address, "encryption reload", all_respond).await.rows();
+    let nodes = ctl("encryption reload").await.rows();
     assert_eq!(nodes[0]["state"], "plain");
     assert_eq!(nodes[1]["encryption"]["masterKeyId"], *new);
     assert_ne!(nodes[2]["encryption"]["masterKeyId"], *new);
-    let has_keys =
-        |text: &str| text.contains(&new) && text.contains("warning: node 1 is not encrypted");
-    ctl_until(&address, "status -o table", has_keys).await.succeeds();
+    let status = ctl("status -o table").await;
+    status.shows(&new);
+    status.shows("warning: node 1 is not encrypted");
 
-    let renewed = ctl_until(&address, "encryption renew --node 2 --wait", all_respond).await;
+    let renewed = ctl("encryption renew --node 2 --wait").await;
     assert_eq!(data_keys(&renewed.rows()[0]), [2]);
     let nodes = ctl("encryption status --wait").await.rows();
     assert_eq!([data_keys(&nodes[1]), data_keys(&nodes[2])], [[2], [1]]);
@@ -96,9 +86,9 @@ async fn one_command_reaches_all_nodes_and_names_those_that_it_cannot_change() {
 
     let saved = fs::read(&file).unwrap();
     fs::write(&file, MasterKeys::generate_line()).unwrap();
-    ctl_until(&address, "encryption reload", all_respond).await.fails(1, "node 2: the key in");
+    ctl("encryption reload").await.fails(1, "node 2: the key in");
     let problem = "node 2 would not start again";
-    let status = ctl_until(&address, "status -o json", |text| text.contains(problem)).await.json();
+    let status = ctl("status -o json").await.json();
     assert!(status["problems"].to_string().contains(problem), "{status}");
     assert_eq!(status["nodes"][1]["encryption"]["masterKeyId"], *new);
     let alarm = "\ntombolo_encryption_master_key_unavailable 1";
@@ -106,8 +96,7 @@ async fn one_command_reaches_all_nodes_and_names_those_that_it_cannot_change() {
 
     fs::write(&file, saved).unwrap();
     cluster.nodes[2].stop().await;
-    let second_responds = |text: &str| !text.contains("node 2: it does not respond");
-    let reloaded = ctl_until(&address, "encryption reload", second_responds).await;
+    let reloaded = ctl("encryption reload").await;
     reloaded.fails(1, "node 3: it does not respond");
     assert!(!metrics(&cluster.nodes[1]).await.contains(alarm));
     assert_eq!(ctl("encryption status").await.rows()[2]["state"], "unknown");

@@ -21,8 +21,8 @@ use tombolo_proto::v1::{
 use tombolo_service::reason::Reason;
 use tombolo_testing::{
     Certificates, Cluster, TIMEOUT, TestNode, channel, connect_with, create_user, first_error,
-    grant, http_get, put_all, put_request, quick_elections, wait_for_namespace, wait_until,
-    with_links_paused, with_token,
+    grant, http_get, put_all, put_request, wait_for_namespace, wait_until, with_links_paused,
+    with_token,
 };
 use tonic::{Code, Request, Response};
 
@@ -501,7 +501,7 @@ async fn concurrent_changes_in_two_regions_leave_what_both_allow() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_quorum_decides_as_before() {
-    let mut cluster = Cluster::start_configured(&[("us", 3)], 1, quick_elections).await;
+    let mut cluster = Cluster::start(&[("us", 3)], 1).await;
     let client = cluster.client("us").await;
     client.namespace("default").put("a", "v").await.unwrap();
     let (_, secret) = create_user(&client, "app", vec![grant(Verb::Read, "default", "a")]).await;
@@ -701,7 +701,6 @@ async fn access_control_is_turned_on_node_by_node() {
         for node in nodes {
             certificates.secure(&mut node.config);
             node.config.raft.balance = false;
-            quick_elections(&mut node.config);
         }
     };
     let mut cluster = Cluster::start_prepared(&[("us", 2), ("eu", 1)], 2, secure).await;
@@ -790,7 +789,7 @@ async fn access_control_is_turned_on_node_by_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_has_not_caught_up_does_not_call_a_token_invalid() {
-    let mut cluster = Cluster::start_configured(&[("us", 3)], 1, quick_elections).await;
+    let mut cluster = Cluster::start(&[("us", 3)], 1).await;
     cluster.nodes[2].stop().await;
     let client = cluster.client("us").await;
     client.namespace("default").put("there is", "a leader").await.unwrap();

@@ -213,21 +213,11 @@ async fn a_region_with_a_full_disk_applies_the_deletions_of_another() {
     cluster.stop().await;
 }
 
-/// Runs `ctl compact` until it skips no running node, as it does if one takes a second to respond.
-/// Returns the exit code and the rows of the last run, and the rows without an error of all runs.
-async fn compact(cluster: &Cluster, more: &[&str]) -> (Option<i32>, Vec<Value>, Vec<Value>) {
-    let stopped = cluster.nodes.iter().filter(|it| it.node.is_none()).count();
-    let (mut code, mut nodes, mut compacted) = (None, Vec::<Value>::new(), Vec::new());
-    wait_until("all running nodes respond", async || {
-        let output = run(cluster, &[&["ctl", "compact", "-o", "json"], more].concat()).await;
-        let printed: Value = serde_json::from_str(&output.out).expect(&output.err);
-        code = output.code;
-        nodes.clone_from(printed["nodes"].as_array().expect("a list"));
-        compacted.extend(nodes.iter().filter(|it| !it["error"].is_string()).cloned());
-        nodes.iter().filter(|it| it["error"] == "it does not respond").count() <= stopped
-    })
-    .await;
-    (code, nodes, compacted)
+/// Runs `ctl compact`, and returns its exit code and its rows.
+async fn compact(cluster: &Cluster, more: &[&str]) -> (Option<i32>, Vec<Value>) {
+    let output = run(cluster, &[&["ctl", "compact", "-o", "json"], more].concat()).await;
+    let printed: Value = serde_json::from_str(&output.out).expect(&output.err);
+    (output.code, printed["nodes"].as_array().expect("a list").clone())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -243,23 +233,21 @@ async fn compact_frees_the_space_of_every_node_and_names_those_that_do_not_respo
     assert_eq!(compact(&cluster, &[]).await.0, Some(0));
     delete_all(&keys, names).await;
 
-    let (code, nodes, compacted) = compact(&cluster, &[]).await;
+    let (code, nodes) = compact(&cluster, &[]).await;
     assert_eq!((code, nodes.len()), (Some(0), 3), "{nodes:?}");
     for node in &nodes {
         let (before, after) = (bytes(node, "bytesBefore"), bytes(node, "bytesAfter"));
-        let first = compacted.iter().find(|it| it["nodeId"] == node["nodeId"]).unwrap();
-        assert!(bytes(first, "bytesBefore") > 7 * VALUE_BYTES, "{first}");
-        assert!(after < VALUE_BYTES, "{node}");
-        assert_eq!(bytes(node, "freedBytes"), before.saturating_sub(after));
+        assert!(before > 7 * VALUE_BYTES && after < VALUE_BYTES, "{node}");
+        assert_eq!(bytes(node, "freedBytes"), before - after);
     }
     assert_eq!(keys.get("kept").await.unwrap().value().unwrap(), "v");
 
-    let (code, nodes, _) = compact(&cluster, &["--node", "2"]).await;
+    let (code, nodes) = compact(&cluster, &["--node", "2"]).await;
     assert_eq!((code, nodes.len(), &nodes[0]["nodeId"]), (Some(0), 1, &"2".into()));
     cluster.command("us", "ctl compact --node 9").await.refuses("NODE_NOT_FOUND");
 
     cluster.nodes[2].stop().await;
-    let (code, nodes, _) = compact(&cluster, &[]).await;
+    let (code, nodes) = compact(&cluster, &[]).await;
     let failed: Vec<bool> = nodes.iter().map(|node| node["error"].is_string()).collect();
     assert_eq!((code, failed), (Some(1), vec![false, false, true]));
     cluster.stop().await;

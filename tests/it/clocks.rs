@@ -9,9 +9,7 @@ use tombolo_client::{
     },
 };
 use tombolo_core::clock_guard::ClockState;
-use tombolo_testing::{
-    Cluster, TestNode, channel, metric, put_request, quick_elections, wait_until,
-};
+use tombolo_testing::{Cluster, TestNode, channel, metric, put_request, wait_until};
 
 use crate::it::data::first_leader;
 
@@ -57,7 +55,7 @@ async fn reported_clock(node: &TestNode, subject: u64) -> proto::Node {
 
 /// Moves the clock of a leader, and then corrects it.
 async fn move_clock_of_leader(offset_ms: i64) {
-    let mut cluster = Cluster::start_configured(&[("us", 3)], 4, quick_elections).await;
+    let mut cluster = Cluster::start(&[("us", 3)], 4).await;
     let client = cluster.client("us").await;
     let keys = client.namespace("default");
     keys.put("expires in an hour", "v").ttl(Duration::from_secs(3600)).await.expect("written");
@@ -140,7 +138,7 @@ async fn a_node_with_a_clock_behind_loses_leadership_and_writes_keep_the_right_t
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_majority_of_equal_clocks_writes_are_refused_and_reads_continue() {
-    let cluster = Cluster::start_configured(&[("us", 3)], 1, quick_elections).await;
+    let cluster = Cluster::start(&[("us", 3)], 1).await;
     let client = cluster.client("us").await;
     let keys = client.namespace("default");
     keys.put("k", "v").await.unwrap();
@@ -184,7 +182,7 @@ async fn without_a_majority_of_equal_clocks_writes_are_refused_and_reads_continu
 
 /// Starts two regions, and moves all clocks of `eu` by the same offset.
 async fn start_with_clock_offset(offset_ms: i64) -> (Cluster, Client, Client) {
-    let cluster = Cluster::start_configured(&[("us", 1), ("eu", 3)], 2, quick_elections).await;
+    let cluster = Cluster::start(&[("us", 1), ("eu", 3)], 2).await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     us.namespace("default").put("before", "v").ack_regions(1).await.expect("replicated");
     for node in cluster.nodes.iter().filter(|it| it.config.region == "eu") {

@@ -99,17 +99,8 @@ async fn tables_show_when_values_expire() {
     cluster.stop().await;
 }
 
-/// On a busy machine, a command may run out of time before it has learned the cause.
-async fn wait_for_refusal(address: &str, options: &[&str], code: i32, cause: &str) -> String {
-    let mut error = String::new();
-    wait_until(cause, async || {
-        let refused = tombolo("get k -e").arg(address).args(options).await;
-        eprintln!("{refused:?}");
-        error = refused.err;
-        refused.code == Some(code) && error.contains(cause)
-    })
-    .await;
-    error
+async fn refusal(address: &str, options: &[&str], code: i32, cause: &str) -> String {
+    tombolo("get k -e").arg(address).args(options).await.fails(code, cause)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -119,14 +110,14 @@ async fn a_full_server_and_a_wrong_port_are_not_blamed_on_tls() {
             .await;
     let node = &cluster.nodes[0];
     let listen = &node.config.listen;
-    let wrong_port = wait_for_refusal(&listen.raft, &[], 2, "this is the Raft port").await;
+    let wrong_port = refusal(&listen.raft, &[], 2, "this is the Raft port").await;
     assert!(!wrong_port.contains("TLS"), "{wrong_port}");
 
     let dir = tempfile::tempdir().unwrap();
     let ca = dir.path().join("ca").display().to_string();
     let root = tombolo_authority::Root::new("test.tombolo.internal").unwrap();
     std::fs::write(&ca, &root.certificate().pem).unwrap();
-    wait_for_refusal(&listen.client, &["--ca", &ca, "--timeout=1s"], 6, "does not use TLS").await;
+    refusal(&listen.client, &["--ca", &ca, "--timeout=1s"], 6, "does not use TLS").await;
 
     // One address gets a quarter of the connections.
     let mut open = Vec::new();
@@ -139,7 +130,7 @@ async fn a_full_server_and_a_wrong_port_are_not_blamed_on_tls() {
     })
     .await;
     let cause = "too many connections (limits.max_connections)";
-    let full = wait_for_refusal(&listen.client, &["--timeout=1s"], 6, cause).await;
+    let full = refusal(&listen.client, &["--timeout=1s"], 6, cause).await;
     assert!(!full.contains("TLS"), "{full}");
     drop(open);
     cluster.stop().await;
@@ -149,7 +140,7 @@ async fn a_full_server_and_a_wrong_port_are_not_blamed_on_tls() {
 async fn a_server_that_requires_tls_is_reported_as_such() {
     let certificates = Certificates::new();
     let cluster = Cluster::start_configured(&[("us", 1)], 1, |it| certificates.secure(it)).await;
-    let error = wait_for_refusal(&cluster.addresses("us")[0], &[], 6, "server requires TLS").await;
+    let error = refusal(&cluster.addresses("us")[0], &[], 6, "server requires TLS").await;
     assert!(error.contains("--ca"), "{error}");
     cluster.stop().await;
 }

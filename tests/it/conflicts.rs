@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime};
 use futures::StreamExt;
 use tombolo_client::{Client, ConflictFilter, Dot, Resolution, WatchEvent, proto};
 use tombolo_testing::{
-    Cluster, TIMEOUT, US_AND_EU, frequent_cleanup, in_time, metric, no_cleanup, quick_elections,
-    wait_for_namespace, wait_until, with_links_paused,
+    Cluster, TIMEOUT, US_AND_EU, frequent_cleanup, in_time, metric, no_cleanup, wait_for_namespace,
+    wait_until, with_links_paused,
 };
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -443,7 +443,7 @@ async fn a_repair_does_not_restore_dropped_ledger_entries() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_node_lists_and_restores_conflicts_and_names_unreachable_shards() {
-    let mut cluster = Cluster::start_configured(&[("us", 3), ("eu", 1)], 2, quick_elections).await;
+    let mut cluster = Cluster::start(&[("us", 3), ("eu", 1)], 2).await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     write_conflicting(&us, &eu, "default", &["a", "b", "c"]).await;
     wait_for_conflicts(&us, &eu, "default", 3).await;

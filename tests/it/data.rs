@@ -8,9 +8,7 @@ use tombolo_client::{
     Client, ClientConfig, ConflictFilter, Consistency, Error,
     proto::{self, kv_service_client::KvServiceClient},
 };
-use tombolo_testing::{
-    Cluster, TIMEOUT, TestNode, channel, delete_all, put_all, quick_elections, wait_until,
-};
+use tombolo_testing::{Cluster, TIMEOUT, TestNode, channel, delete_all, put_all, wait_until};
 
 /// Waits until the first shard has a leader, and returns its node id.
 pub(crate) async fn first_leader(client: &Client) -> u64 {
@@ -178,7 +176,7 @@ async fn writes_continue_while_each_node_restarts_and_no_data_is_lost() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_without_a_leader_serves_reads_within_their_staleness_bound() {
-    let mut cluster = Cluster::start_configured(&[("us", 3)], 1, quick_elections).await;
+    let mut cluster = Cluster::start(&[("us", 3)], 1).await;
     let client = cluster.client("us").await;
     client.namespace("default").put("k", "1").await.unwrap();
     let leader = first_leader(&client).await;
@@ -213,7 +211,7 @@ async fn a_follower_without_a_leader_serves_reads_within_their_staleness_bound()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_fail_without_a_quorum() {
-    let mut cluster = Cluster::start_configured(&[("us", 3)], 1, quick_elections).await;
+    let mut cluster = Cluster::start(&[("us", 3)], 1).await;
     let client = cluster.client("us").await;
     let keys = client.namespace("default");
     keys.put("k", "1").await.unwrap();
@@ -269,7 +267,7 @@ async fn scan_page(node: &TestNode, page_token: Bytes) -> (Vec<Bytes>, Bytes) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_page_token_remains_valid_after_leader_changes_and_restarts() {
-    let mut cluster = Cluster::start_configured(&[("us", 3)], 2, quick_elections).await;
+    let mut cluster = Cluster::start(&[("us", 3)], 2).await;
     let client = cluster.client("us").await;
     let keys = client.namespace("default");
     // More than three pages.

@@ -9,7 +9,7 @@ use tombolo_client::{
     proto::{self, kv_service_client::KvServiceClient},
 };
 use tombolo_service::reason::Reason;
-use tombolo_testing::{Cluster, TIMEOUT, US_AND_EU, repeat_until, wait_for_namespace, wait_until};
+use tombolo_testing::{Cluster, TIMEOUT, US_AND_EU, wait_for_namespace, wait_until};
 
 use crate::it::data::first_leader;
 
@@ -254,12 +254,7 @@ async fn any_node_waits_until_other_regions_have_the_writes_of_a_session() {
     let partial = us.await_replication(1).await.unwrap();
     assert_eq!(partial.regions, ["eu"]);
     assert_eq!(partial.lagging[0].region, "ap");
-    let wait = async || us.await_replication(2).deadline(Duration::from_secs(2)).await.unwrap_err();
-    // A shard's leader may be moved at the end of the wait, or respond after the deadline.
-    let late = repeat_until("the leaders report what is missing", wait, |error| {
-        !matches!(error.reason(), None | Some("NO_LEADER" | "DEADLINE"))
-    })
-    .await;
+    let late = us.await_replication(2).deadline(Duration::from_secs(2)).await.unwrap_err();
     assert!(matches!(late, Error::Deadline { dot: None, .. }), "{late:?}");
     let detail = late.detail().unwrap();
     assert_eq!(detail.reason.as_deref(), Some("REPLICATION_PENDING"));

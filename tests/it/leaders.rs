@@ -8,10 +8,7 @@ use tombolo_client::{
 };
 use tombolo_core::NodeId;
 use tombolo_service::reason::Reason;
-use tombolo_testing::{
-    Cluster, TIMEOUT, TestNode, channel, http_get, in_time, put_request, quick_elections,
-    wait_until,
-};
+use tombolo_testing::{Cluster, TIMEOUT, TestNode, channel, http_get, put_request, wait_until};
 use tonic::Status;
 
 /// The number of shards that each node leads; empty while a shard has no leader.
@@ -70,27 +67,13 @@ async fn a_follower_serves_reads_although_its_leader_needs_more_than_a_second_to
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_fail_over_from_an_isolated_leader() {
-    let cluster = Cluster::start_configured(&[("us", 3)], 1, quick_elections).await;
+    let cluster = Cluster::start(&[("us", 3)], 1).await;
     put(&cluster.nodes[0], 1, TIMEOUT).await.expect("written");
     let consensus = |node: &TestNode| node.running().consensus().clone();
     let leads = |node: &&TestNode| consensus(node).groups()[0].metrics().is_leader;
-    let nodes = [1, 2, 3].map(NodeId);
-    let old_leader = in_time("a leader is isolated", async {
-        loop {
-            if let Some(leader) = cluster.nodes.iter().find(leads) {
-                let own = NodeId(leader.config.node_id);
-                let others: Vec<NodeId> = nodes.into_iter().filter(|node| *node != own).collect();
-                consensus(leader).partition_from(&others);
-                // On a busy machine, another one may have been elected. This one would forward writes to it.
-                if leads(&leader) {
-                    break leader;
-                }
-                consensus(leader).partition_from(&[]);
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    })
-    .await;
+    let old_leader = cluster.nodes.iter().find(leads).expect("a leader");
+    let others = [1, 2, 3].into_iter().filter(|&id| id != old_leader.config.node_id);
+    consensus(old_leader).partition_from(&Vec::from_iter(others.map(NodeId)));
     let is_other = |it: &&TestNode| it.config.node_id != old_leader.config.node_id;
     let other = cluster.nodes.iter().find(is_other).expect("a node");
 
@@ -111,7 +94,7 @@ async fn writes_fail_over_from_an_isolated_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_quorum_is_not_ready() {
-    let mut cluster = Cluster::start_configured(&[("us", 3)], 2, quick_elections).await;
+    let mut cluster = Cluster::start(&[("us", 3)], 2).await;
     for node in &mut cluster.nodes[..2] {
         node.stop().await;
     }

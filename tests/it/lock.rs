@@ -9,8 +9,7 @@ use tombolo_client::{
     proto::{Membership, Verb},
 };
 use tombolo_testing::{
-    Cluster, TIMEOUT, create_user, frequent_cleanup, grant, repeat_until, wait_for_membership,
-    wait_until,
+    Cluster, TIMEOUT, create_user, frequent_cleanup, grant, wait_for_membership, wait_until,
 };
 
 use crate::it::access::{DENIED, connect, protect, refusal};
@@ -169,9 +168,7 @@ async fn fencing_numbers_grow_when_the_namespace_is_created_again_after_the_cloc
 async fn a_waiter_outlasts_an_outage_unless_it_has_a_limit() {
     let mut cluster = Cluster::start(&[("us", 1)], 1).await;
     let client = cluster.client("us").await;
-    // The deadline also limits connecting.
-    let connect = async || client.reconnect(|it| it.deadline = Duration::from_secs(2)).await;
-    let hasty = repeat_until("the client has connected", connect, Result::is_ok).await.unwrap();
+    let hasty = client.reconnect(|it| it.deadline = Duration::from_secs(2)).await.unwrap();
     let take = || hasty.namespace("default").lock("job").ttl(LONG);
     let first = client.namespace("default").lock("job").ttl(LONG).await.unwrap();
     let waiter = tokio::spawn(take().into_future());

@@ -6,13 +6,12 @@ use tombolo_client::{
     Client, Error, Session,
     proto::{self, Membership},
 };
-use tombolo_core::{catalog::NEXT_ID_KEY, key_hash::shard_of_key};
+use tombolo_core::{MemberState, RegionId, catalog::NEXT_ID_KEY, key_hash::shard_of_key};
 use tombolo_demo::network::Partition;
 use tombolo_proto::v1::kv_service_client::KvServiceClient;
 use tombolo_testing::{
-    Cluster, TestNode, US_AND_EU, channel, failed_with, free_address, frequent_cleanup,
-    has_membership, values, wait_for_membership, wait_until, wait_until_equal,
-    wait_until_no_tombstones,
+    Cluster, TestNode, US_AND_EU, channel, free_address, frequent_cleanup, has_membership, values,
+    wait_for_membership, wait_until, wait_until_equal, wait_until_no_tombstones,
 };
 
 async fn contents(client: &Client, namespace: &str) -> BTreeMap<Vec<u8>, Vec<Vec<u8>>> {
@@ -26,14 +25,10 @@ fn error_text(result: Result<impl Sized, Error>) -> String {
 /// For calls that the client repeats until their deadline.
 const SHORT: Duration = Duration::from_millis(500);
 
-/// Repeats a call, which must fail, until it names `reason`. With a short deadline, a call can end
-/// without a response.
-async fn wait_for_error(reason: &str, mut call: impl AsyncFnMut() -> Result<(), Error>) {
-    wait_until(&format!("a call fails with {reason}"), async || {
-        let error = call().await.expect_err(reason);
-        error.to_string().contains(reason) || failed_with(&error, reason)
-    })
-    .await;
+#[track_caller]
+fn assert_names(result: Result<impl std::fmt::Debug, Error>, reason: &str) {
+    let error = result.expect_err(reason);
+    assert!(error.reason() == Some(reason) || error.to_string().contains(reason), "{error:?}");
 }
 
 /// Lets the region `name` join later: the other regions are configured without it.
@@ -151,10 +146,8 @@ async fn a_region_joins_a_live_cluster_while_another_is_down() {
     let address = cluster.node("ap").config.listen.link.clone();
     let ap = cluster.client("ap").await;
     let keys = ap.namespace("default");
-    let put = async || keys.put("early", "v").deadline(SHORT).await.map(drop);
-    wait_for_error("REGION_SEEDING", put).await;
-    let get = async || keys.get("k200").deadline(SHORT).await.map(drop);
-    wait_for_error("REGION_SEEDING", get).await;
+    assert_names(keys.put("early", "v").deadline(SHORT).await, "REGION_SEEDING");
+    assert_names(keys.get("k200").deadline(SHORT).await, "REGION_SEEDING");
     wait_until("the link reports the missing step", async || {
         let links = ap.admin().list_links(None).await.unwrap().links;
         links.iter().any(|link| link.last_error.contains("ctl region add"))
@@ -266,6 +259,35 @@ async fn a_fenced_region_blocks_no_tombstones_and_returns_without_its_unreplicat
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_returns_through_a_peer_that_it_has_last_known_as_fenced() {
+    let mut cluster = Cluster::start(&[("us", 1), ("eu", 1), ("ap", 1)], 2).await;
+    let (us, ap) = (cluster.client("us").await, cluster.client("ap").await);
+    us.namespace("default").put("k", "v").ack_regions(2).await.unwrap();
+    us.admin().fence_region("eu").await.unwrap();
+    wait_for_membership(&ap, "eu", Membership::Fenced).await;
+    wait_until("every shard of ap has recorded that", async || {
+        let mut shards = cluster.nodes[2].running().shards().local_replicas();
+        shards.all(|it| it.store().members().get(RegionId(2)).state == MemberState::Fenced)
+    })
+    .await;
+    cluster.node("ap").stop().await;
+    us.admin().fence_region("ap").await.unwrap();
+    us.admin().add_region("eu", 0, vec![]).await.unwrap();
+    wait_for_membership(&us, "eu", Membership::Active).await;
+    cluster.node("us").stop().await;
+
+    let eu = cluster.client("eu").await;
+    eu.admin().fence_region("us").await.unwrap();
+    eu.admin().add_region("ap", 0, vec![]).await.unwrap();
+    let ap = cluster.start_region("ap").await;
+    wait_for_membership(&eu, "ap", Membership::Active).await;
+    ap.namespace("default").put("returned", "v").await.unwrap();
+    wait_until_equal(&eu, &ap, "default").await;
+    assert_eq!(contents(&ap, "default").await.len(), 2);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_with_an_old_disk_image_refuses_writes_until_it_is_recovered() {
     let (mut cluster, us, eu) = Cluster::start_pair(1).await;
     eu.namespace("default").put("before", "v").await.unwrap();
@@ -316,19 +338,9 @@ async fn a_client_does_not_use_a_region_that_was_created_again_at_its_address() 
     node.start().await;
     cluster.wait_ready().await;
 
-    // On a slow machine, a call can reach its deadline without a response.
-    wait_until("reads, writes and scans are refused", async || {
-        let errors = [
-            keys.get("k").deadline(SHORT).await.map(drop),
-            keys.put("k", "w").deadline(SHORT).await.map(drop),
-            keys.scan().deadline(SHORT).collect().await.map(drop),
-        ];
-        let is_refused = |result: Result<(), Error>| {
-            result.expect_err("it is another region").reason() == Some("WRONG_REGION")
-        };
-        errors.into_iter().all(is_refused)
-    })
-    .await;
+    assert_names(keys.get("k").deadline(SHORT).await, "WRONG_REGION");
+    assert_names(keys.put("k", "w").deadline(SHORT).await, "WRONG_REGION");
+    assert_names(keys.scan().deadline(SHORT).collect().await, "WRONG_REGION");
     let restarted = cluster.client("us").await;
     let read = restarted.namespace("default").get("k").await.unwrap();
     assert!(read.versions.is_empty(), "nothing was written");
@@ -380,8 +392,7 @@ async fn a_joining_region_rejects_membership_without_a_valid_decision() {
         links.iter().any(|link| link.last_error.contains(error))
     })
     .await;
-    let get = async || ap.namespace("default").get("k").deadline(SHORT).await.map(drop);
-    wait_for_error("REGION_SEEDING", get).await;
+    assert_names(ap.namespace("default").get("k").deadline(SHORT).await, "REGION_SEEDING");
     cluster.stop().await;
 }
 
@@ -446,8 +457,7 @@ async fn a_session_that_has_seen_lost_writes_gets_one_error_and_continues() {
     let keys = us.namespace("default").with_session(&session);
     let deadline = Duration::from_millis(300);
     // The write may still arrive.
-    let get = async || keys.get("before").deadline(deadline).await.map(drop);
-    wait_for_error("SESSION_NOT_CAUGHT_UP", get).await;
+    assert_names(keys.get("before").deadline(deadline).await, "SESSION_NOT_CAUGHT_UP");
 
     us.admin().fence_region("eu").await.unwrap();
     wait_until("the loss is reported", async || {

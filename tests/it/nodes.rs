@@ -8,9 +8,7 @@ use tombolo_client::{
     proto::{GetClusterRequest, Rule, cluster_service_client::ClusterServiceClient},
 };
 use tombolo_demo::{latency::Latencies, network::Network};
-use tombolo_testing::{
-    Cluster, TestNode, channel, free_address, http_get, quick_elections, wait_until,
-};
+use tombolo_testing::{Cluster, TestNode, channel, free_address, http_get, wait_until};
 
 /// Waits until the region has a list of its nodes, which it needs to change them.
 async fn wait_for_roster(client: &Client) {
@@ -20,7 +18,7 @@ async fn wait_for_roster(client: &Client) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removal_that_endangers_a_majority_is_refused_with_its_shards() {
-    let mut cluster = Cluster::start_configured(&[("us", 3)], 2, quick_elections).await;
+    let mut cluster = Cluster::start(&[("us", 3)], 2).await;
     let client = cluster.client("us").await;
     wait_for_roster(&client).await;
     cluster.nodes[1].stop().await;
@@ -113,7 +111,7 @@ async fn every_node_shows_a_change_of_the_nodes_once_it_is_acknowledged() {
 /// The configuration files of all nodes have the new addresses, as if a tool had written them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_have_all_moved_find_each_other_through_their_configuration() {
-    let mut cluster = Cluster::start_configured(&[("us", 3)], 2, quick_elections).await;
+    let mut cluster = Cluster::start(&[("us", 3)], 2).await;
     let client = cluster.client("us").await;
     wait_for_roster(&client).await;
     client.namespace("default").put("k", "v").await.unwrap();

@@ -7,7 +7,7 @@ use tombolo_core::ShardId;
 use tombolo_demo::network::Partition;
 use tombolo_proto::v1::namespace_service_client::NamespaceServiceClient;
 use tombolo_testing::{
-    Cluster, US_AND_EU, all_summaries, channel, failed_with, free_address, frequent_cleanup,
+    Cluster, US_AND_EU, all_summaries, assert_reason, channel, free_address, frequent_cleanup,
     values, wait_for_keys, wait_for_namespace, wait_until, wait_until_no_tombstones, world::key_in,
 };
 use tonic_types::StatusExt;
@@ -89,25 +89,14 @@ async fn concurrent_siblings_are_kept_until_a_write_with_their_context() {
 async fn ack_regions_waits_for_the_other_region_and_reports_the_dot_on_timeout() {
     let (mut cluster, us, eu) = Cluster::start_pair(1).await;
     let [us, eu] = [us, eu].map(|client| client.namespace("default"));
-    let mut pending = None;
-    // The response comes shortly before the deadline, so it can be late.
-    wait_until("the write ends with ACK_REGIONS_PENDING", async || {
-        us.put("k", "1").ack_regions(1).await.unwrap();
-        let got = eu.get("k").consistency(Consistency::Local).await.unwrap();
-        assert_eq!(got.value().unwrap().as_ref(), b"1");
+    us.put("k", "1").ack_regions(1).await.unwrap();
+    let got = eu.get("k").consistency(Consistency::Local).await.unwrap();
+    assert_eq!(got.value().unwrap().as_ref(), b"1");
 
-        cluster.nodes[1].stop().await;
-        let put = us.put("k", "2").ack_regions(1).deadline(Duration::from_secs(2));
-        let error = put.await.unwrap_err();
-        if failed_with(&error, "ACK_REGIONS_PENDING") {
-            pending = Some(error);
-        } else {
-            cluster.start_region("eu").await;
-        }
-        pending.is_some()
-    })
-    .await;
-    let pending = pending.unwrap();
+    cluster.nodes[1].stop().await;
+    let put = us.put("k", "2").ack_regions(1).deadline(Duration::from_secs(2));
+    let pending = put.await.unwrap_err();
+    assert_reason(&pending, "ACK_REGIONS_PENDING");
     let metadata = &pending.detail().unwrap().metadata;
     assert!(metadata.contains_key("dot"));
     assert_eq!((metadata["missing"].as_str(), metadata["behind"].as_str()), ("eu", "eu=1"));

@@ -451,16 +451,9 @@ async fn a_region_behind_a_session_reports_the_number_of_missing_events() {
         Consistency::Linearizable,
         Consistency::MaxStaleness(Duration::from_secs(60)),
     ] {
-        let mut deadline = DEADLINE;
-        let detail = loop {
-            let get = regions[2].get("k").session(&session).consistency(consistency);
-            match get.deadline(deadline).await {
-                Err(Error::Precondition { detail }) => break detail,
-                // On a busy machine, the answer may arrive after the client's deadline.
-                Err(Error::Deadline { .. }) if deadline < TIMEOUT => deadline *= 2,
-                other => panic!("{other:?}"),
-            }
-        };
+        let get = regions[2].get("k").session(&session).consistency(consistency);
+        let refused = get.deadline(DEADLINE).await;
+        let Err(Error::Precondition { detail }) = refused else { panic!("{refused:?}") };
         assert_eq!(detail.reason.as_deref(), Some("SESSION_NOT_CAUGHT_UP"), "{consistency:?}");
         assert_eq!(detail.metadata["events_behind"], "1");
     }

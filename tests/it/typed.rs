@@ -9,7 +9,7 @@ use tombolo_client::{
 };
 use tombolo_service::reason::Reason;
 use tombolo_testing::{
-    Cluster, channel, failed_with, wait_for_namespace, wait_until, wait_until_paused,
+    Cluster, assert_reason, channel, wait_for_namespace, wait_until, wait_until_paused,
     with_links_paused,
 };
 
@@ -364,28 +364,19 @@ async fn ack_regions_waits_for_every_write_of_a_commit_even_if_the_last_changed_
     let raise = |value: &'static str| Operations::new().maximum(value);
     highs.mutate("old", raise("m")).ack_regions(1).await.expect("written");
     with_links_paused(&us, &eu, async || {
-        // The server responds just before the deadline, so its reason may arrive too late.
-        let (id, mut pending) = (us.next_request_id(), None);
-        wait_until("the commit is reported as pending", async || {
-            // The second operation changes nothing, because eu already has a greater value.
-            let commit = highs.commit().mutate("new", raise("m")).mutate("old", raise("a"));
-            let commit = commit.request_id(id).ack_regions(1).deadline(Duration::from_secs(2));
-            let error = commit.await.expect_err("eu does not have `new`");
-            failed_with(pending.insert(error), "ACK_REGIONS_PENDING")
-        })
-        .await;
-        let pending = pending.expect("an error");
+        // The second operation changes nothing, because eu already has a greater value.
+        let commit = highs.commit().mutate("new", raise("m")).mutate("old", raise("a"));
+        let commit = commit.ack_regions(1).deadline(Duration::from_secs(2));
+        let pending = commit.await.expect_err("eu does not have `new`");
+        assert_reason(&pending, "ACK_REGIONS_PENDING");
         let written = highs.get("new").await.expect("read").versions[0].dot;
         let metadata = &pending.detail().expect("from the server").metadata;
         assert_eq!(metadata["dot"], written.to_string());
 
         let token = STANDARD.decode(&metadata["session_token"]).expect("base64");
         let session = Session::from_token(token);
-        wait_until("eu reports that it is behind the session", async || {
-            let got = in_eu.get("new").session(&session).deadline(Duration::from_secs(1)).await;
-            failed_with(&got.expect_err("eu does not have `new`"), "SESSION_NOT_CAUGHT_UP")
-        })
-        .await;
+        let got = in_eu.get("new").session(&session).deadline(Duration::from_secs(1)).await;
+        assert_reason(&got.expect_err("eu does not have `new`"), "SESSION_NOT_CAUGHT_UP");
     })
     .await;
     cluster.stop().await;

@@ -14,8 +14,8 @@ use tombolo_client::{
 use tombolo_core::level::{FIRST, TEST_CLUSTER_ID};
 use tombolo_proto::internal::v1::{JoinRequest, node_service_client::NodeServiceClient};
 use tombolo_testing::{
-    Cluster, TIMEOUT, TestNode, Writing, at_level_1, channel, copy_dir, failed_with, free_address,
-    in_time, metric, values, wait_for_keys, wait_until,
+    Cluster, TIMEOUT, TestNode, Writing, assert_reason, at_level_1, channel, copy_dir,
+    free_address, in_time, metric, values, wait_for_keys, wait_until,
 };
 
 use crate::it::repair::{small_log, wait_until_trimmed};
@@ -189,13 +189,10 @@ async fn nodes_are_upgraded_in_any_order_and_return_while_clients_write() {
     cluster.stop().await;
 }
 
-/// Every attempt must be refused. One may also name a node that was too slow to respond.
-async fn wait_for_refusal(client: &Client, text: &str) {
-    wait_until(&format!("the refusal says `{text}`"), async || {
-        let error = client.admin().finish_upgrade().await.expect_err("refused");
-        failed_with(&error, "NODE_NEEDED") && error.to_string().contains(text)
-    })
-    .await;
+async fn assert_refusal(client: &Client, text: &str) {
+    let error = client.admin().finish_upgrade().await.expect_err("refused");
+    assert_reason(&error, "NODE_NEEDED");
+    assert!(error.to_string().contains(text), "{error}");
 }
 
 async fn level_of(node: &TestNode) -> u32 {
@@ -213,25 +210,18 @@ async fn an_upgrade_is_finished_once_and_for_all() {
     for node in [0, 1] {
         restart(&mut cluster, node, true).await;
     }
-    wait_for_refusal(&client, "an older version still runs on node 3").await;
+    assert_refusal(&client, "an older version still runs on node 3").await;
     cluster.nodes[2].stop().await;
-    wait_for_refusal(&client, "node 3 did not respond").await;
+    assert_refusal(&client, "node 3 did not respond").await;
     assert_eq!(level().await, 3);
 
     cluster.nodes[2].config.rehearse_upgrade = true;
     cluster.nodes[2].start().await;
     cluster.wait_ready().await;
     client.namespace("default").put("before", "v").await.unwrap();
-    wait_until("all nodes run the new version", async || {
-        let Err(error) = admin.finish_upgrade().await else { return true };
-        let is_refused = failed_with(&error, "NODE_NEEDED");
-        assert!(!is_refused || error.to_string().contains("did not respond"), "{error}");
-        false
-    })
-    .await;
-    // The command does not wait for a node that is slow to respond.
+    admin.finish_upgrade().await.unwrap();
     for node in &cluster.nodes {
-        wait_until("the node has the new level", async || level_of(node).await == 4).await;
+        assert_eq!(level_of(node).await, 4);
     }
     assert_eq!(level().await, 4);
     client.namespace("default").put("after", "v").await.unwrap();

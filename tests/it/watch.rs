@@ -14,8 +14,8 @@ use tombolo_client::{
     proto,
 };
 use tombolo_testing::{
-    Cluster, TIMEOUT, US_AND_EU, frequent_cleanup, in_time, metric, no_cleanup, quick_elections,
-    values, wait_for_namespace, wait_until, wait_until_equal, wait_until_paused, with_links_paused,
+    Cluster, TIMEOUT, US_AND_EU, frequent_cleanup, in_time, metric, no_cleanup, values,
+    wait_for_namespace, wait_until, wait_until_equal, wait_until_paused, with_links_paused,
     world::reason,
 };
 use tonic::{Code, Status, Streaming, transport::Endpoint};
@@ -584,14 +584,7 @@ async fn a_stalled_watch_ends_with_a_valid_resume_token() {
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     while keys != all {
         let response = tokio::time::timeout_at(deadline, stream.next()).await.expect("all keys");
-        match response.unwrap() {
-            Ok(response) => keys.extend(changed_keys(&[response])),
-            // On a busy machine, this reader can be too slow as well.
-            Err(status) => {
-                assert_eq!(reason(&status), "WATCH_TOO_SLOW");
-                stream = raw_watch(&address, resume(resume_token(&status))).await.unwrap();
-            }
-        }
+        keys.extend(changed_keys(&[response.unwrap().unwrap()]));
     }
     cluster.stop().await;
 }
@@ -687,10 +680,7 @@ async fn the_token_of_a_stopping_node_covers_no_change_that_was_not_sent() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_quorum_ends_and_refuses_watches() {
     // The stopping nodes transfer no leadership, so the last node still has an outdated leader.
-    let no_transfer = |config: &mut Config| {
-        config.drain.timeout = Duration::from_millis(1);
-        quick_elections(config);
-    };
+    let no_transfer = |config: &mut Config| config.drain.timeout = Duration::from_millis(1);
     let mut cluster = Cluster::start_configured(&[("us", 3)], 2, no_transfer).await;
     let address = cluster.nodes[2].config.listen.client.clone();
     let mut stream = raw_watch(&address, raw_request(None)).await.unwrap();

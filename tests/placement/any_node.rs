@@ -4,7 +4,7 @@ mod call;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use serde_json::{Value, json};
@@ -12,9 +12,8 @@ use tombolo_client::proto::{Rule, Verb};
 use tombolo_core::ShardId;
 use tombolo_net::ChannelConfig;
 use tombolo_testing::{
-    Certificates, Cluster, SplitStep, TIMEOUT, TestNode, create_user, free_address, grant, in_time,
-    repeat_until, values, wait_for_namespace, wait_until, wait_until_equal, with_cluster_key,
-    with_links_paused,
+    Certificates, Cluster, SplitStep, TestNode, create_user, free_address, grant, in_time, values,
+    wait_for_namespace, wait_until, wait_until_equal, with_cluster_key, with_links_paused,
 };
 
 use self::call::{Transport, route_of, routes};
@@ -22,6 +21,8 @@ use crate::api::http::client::{Http, text};
 
 /// Positions in a Raft log, which grows in the background.
 const VOLATILE: [&str; 2] = ["revision", "appliedIndex"];
+/// The time in which the work in the background must end.
+const BACKGROUND_TIME: Duration = Duration::from_secs(3);
 /// What a user with grants for other keys of all namespaces may call.
 const OPEN: [&str; 8] = [
     "AwaitReplication",
@@ -95,12 +96,7 @@ impl Way {
         let request = self.expand(&case.request);
         let expected: Value = serde_json::from_str(&self.expand(&case.expected)).unwrap();
         let other = in_time(&case.rpc, self.stranger.call(&case.rpc, &request)).await;
-        // A reply omits, and names, the nodes and shards that take more than a second.
-        let is_partial = |it: &Value| it["unreachable"].as_array().is_some_and(|it| !it.is_empty());
-        let must_be_whole = case.mode == "same" || expected["unreachable"] == 0;
-        let (whole, ask) =
-            (format!("{} is whole", case.rpc), async || self.ask(case, &request).await);
-        let mut reply = repeat_until(&whole, ask, |it| !must_be_whole || !is_partial(it)).await;
+        let mut reply = self.ask(case, &request).await;
         if reply["reason"] != expected["reason"] || !self.matches(&reply, &expected) {
             return Err(format!("the reply is {reply}"));
         }
@@ -176,9 +172,7 @@ async fn start(certificates: &Certificates, layout: Layout) -> Cluster {
     let mut cluster = Cluster::start_configured(&[("us", 2), ("eu", 1)], founding, |config| {
         certificates.protect(config);
         with_cluster_key(config);
-        (config.limits.default_deadline, config.raft.balance) = (TIMEOUT / 2, false);
-        // On a busy machine, heartbeats over TLS would leave no time for requests.
-        config.raft.heartbeat_interval = Duration::from_millis(500);
+        config.raft.balance = false;
         config.audit.data_namespaces = vec!["default".to_owned()];
     })
     .await;
@@ -292,13 +286,10 @@ pub(crate) async fn run_all_cases(layout: Layout) {
 
     let mut problems = Vec::new();
     for case in cases() {
-        let (start, mut outcome) = (Instant::now(), run(&mut ways, &case).await);
-        // After a problem, waiting for each further case would outlast the test, which then reports none.
-        let may_wait = case.mode == "soon" && problems.is_empty();
-        while outcome.is_err() && may_wait && start.elapsed() < TIMEOUT {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            outcome = run(&mut ways, &case).await;
+        if case.mode == "soon" {
+            tokio::time::sleep(BACKGROUND_TIME).await;
         }
+        let outcome = run(&mut ways, &case).await;
         problems.extend(outcome.err().map(|it| format!("{} {}: {it}", case.rpc, case.request)));
     }
     assert!(problems.is_empty(), "{}", problems.join("\n\n"));

@@ -4,9 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 use tombolo_client::proto::GetOverviewRequest;
-use tombolo_testing::{
-    Cluster, Home, Outcome, TestNode, demo_ports, metric, quick_elections, tombolo, wait_until,
-};
+use tombolo_testing::{Cluster, Home, Outcome, TestNode, demo_ports, metric, tombolo, wait_until};
 
 async fn ctl(node: &TestNode, line: &str) -> Outcome {
     tombolo("ctl").words(line).at(&node.config.listen.client).spawn().end().await
@@ -19,7 +17,7 @@ fn column(output: &Value, field: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_operator_moves_a_replica_adds_more_and_removes_a_node() {
-    let mut cluster = Cluster::start_in_zones(&["a", "b", "c"], 3, quick_elections).await;
+    let mut cluster = Cluster::start_in_zones(&["a", "b", "c"], 3, |_| {}).await;
     ctl(&cluster.nodes[0], "placement pause").await.succeeds();
     cluster.join("us", "a").await;
     let (node, shard) = (&cluster.nodes[1], cluster.data_shards()[0]);
@@ -61,7 +59,7 @@ async fn an_operator_moves_a_replica_adds_more_and_removes_a_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_shard_reports_its_missing_replica_and_then_its_lost_majority() {
-    let mut cluster = Cluster::start_in_zones(&["a"; 5], 2, quick_elections).await;
+    let mut cluster = Cluster::start_in_zones(&["a"; 5], 2, |_| {}).await;
     let shard = cluster.data_shards()[0];
     let hosts = cluster.hosts("us", shard);
     let other = (0..5).find(|index| !hosts.contains(index)).unwrap();

@@ -6,7 +6,7 @@ use tombolo::{config::Config, node::DropStep};
 use tombolo_core::{ShardId, key_hash::shard_of_key};
 use tombolo_proto::v1::{self as pb, namespace_service_client::NamespaceServiceClient};
 use tombolo_testing::{
-    Cluster, TestNode, US_AND_EU, channel, failed_with, in_time, metric, random_bytes, tombolo,
+    Cluster, TestNode, US_AND_EU, assert_reason, channel, in_time, metric, random_bytes, tombolo,
     values, wait_until,
     world::{World, held_by, held_by_all, marker},
 };
@@ -204,7 +204,7 @@ async fn all_nodes_agree_on_the_usage_of_a_quota_whose_keys_have_one_hash_tag() 
     let elsewhere = cluster.keys_in(cold, "other", 1).remove(0);
     for key in [key(40), elsewhere.clone()] {
         let error = keys.put(key, "v").await.unwrap_err();
-        assert!(failed_with(&error, "QUOTA_EXCEEDED"), "{error}");
+        assert_reason(&error, "QUOTA_EXCEEDED");
     }
     keys.delete(key(0)).await.unwrap();
     wait_for_usage(&cluster, 39, 40).await;

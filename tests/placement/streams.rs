@@ -15,11 +15,10 @@ use tombolo_proto::v1::{
     watch_service_client::WatchServiceClient,
 };
 use tombolo_testing::{
-    Cluster, TIMEOUT, TestNode, channel, first_error, in_time, metric, quick_elections, wait_until,
-    world::reason,
+    Cluster, TIMEOUT, TestNode, channel, first_error, in_time, metric, wait_until, world::reason,
 };
 use tonic::{
-    Code, Request, Status, Streaming,
+    Request, Status, Streaming,
     transport::{Channel, Endpoint},
 };
 
@@ -187,7 +186,7 @@ async fn a_snapshot_advances_although_its_watcher_never_catches_up_with_the_chan
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_outlasts_a_restart_of_each_host() {
-    let (mut cluster, shard) = start(quick_elections).await;
+    let (mut cluster, shard) = start(|_| {}).await;
     let (space, key) =
         (cluster.client("us").await.namespace("default"), cluster.keys_in(shard, "k", 1));
     put_all(&space, &key, "0").await;
@@ -295,10 +294,7 @@ async fn large_values_of_another_node_wait_for_memory_and_release_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_shard_stays_ready_and_names_it_when_its_majority_is_lost() {
-    let configure = |config: &mut Config| {
-        quick_elections(config);
-        config.placement.replicas = Some(3);
-    };
+    let configure = |config: &mut Config| config.placement.replicas = Some(3);
     let mut cluster = Cluster::start_in_zones(&[""; 5], 2, configure).await;
     let shard = cluster.data_shards()[0];
     let (hosts, space) =
@@ -316,16 +312,10 @@ async fn a_node_without_a_shard_stays_ready_and_names_it_when_its_majority_is_lo
     assert_eq!(reason(&end), "NO_LEADER", "{end:?}");
     let names_shard = |status: &Status| status.message().contains(&format!("shard {shard}"));
     assert!(names_shard(&end), "{end:?}");
-    wait_until("a scan names the shard", async || {
-        let mut request = Request::new(scan_request());
-        request.set_timeout(Duration::from_secs(3));
-        let status = scan(node, request).await.unwrap_err();
-        // The refusal comes shortly before the deadline, so a stall makes it miss that.
-        let is_late = matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded);
-        assert!(is_late || names_shard(&status), "{status:?}");
-        names_shard(&status)
-    })
-    .await;
+    let mut request = Request::new(scan_request());
+    request.set_timeout(Duration::from_secs(3));
+    let status = scan(node, request).await.unwrap_err();
+    assert!(names_shard(&status), "{status:?}");
     let level = Some(pb::read_consistency::Level::Local(Default::default()));
     let local =
         pb::ScanRequest { consistency: Some(pb::ReadConsistency { level }), ..scan_request() };

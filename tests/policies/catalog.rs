@@ -7,8 +7,8 @@ mod moves;
 use tombolo_client::Client;
 use tombolo_proto::v1::{self as pb, Membership};
 use tombolo_testing::{
-    Outcome, US_AND_EU, at_level, repeat_until, values, wait_for_keys, wait_for_membership,
-    wait_for_namespace, wait_until,
+    Outcome, US_AND_EU, at_level, values, wait_for_keys, wait_for_membership, wait_for_namespace,
+    wait_until,
     world::{SHARDS, World, held_by, key_in},
 };
 
@@ -25,11 +25,9 @@ async fn create(client: &Client, name: &str) -> u32 {
     client.admin().get_namespace(name).await.unwrap().id
 }
 
-/// Runs a command in eu that waits for half of its timeout before it is refused. Repeats it if a
-/// stall has used up the other half.
-async fn run_briefly(world: &World, line: &str) -> Outcome {
-    let run = async || world.cluster.command("eu", &format!("ctl {line} --timeout 2s")).await;
-    repeat_until("eu answers before the timeout", run, |it| it.code != Some(6)).await
+/// Runs a command in eu that waits for half of its timeout before it is refused.
+async fn refusal_in_eu(world: &World, line: &str) -> Outcome {
+    world.cluster.command("eu", &format!("ctl {line} --timeout 2s")).await
 }
 
 /// Writes a value to every shard.
@@ -74,7 +72,7 @@ async fn a_configured_home_changes_nothing_until_it_has_the_changes_of_the_forme
         "region add ap --number 3 --link 127.0.0.1:1",
         "region label eu law=eu",
     ] {
-        run_briefly(&world, line).await.fails(4, "ctl region fence");
+        refusal_in_eu(&world, line).await.fails(4, "ctl region fence");
     }
     let policy = Some(held_by(&["eu"]));
     let namespace = Some(pb::Namespace { name: "earlier".into(), policy, ..Default::default() });

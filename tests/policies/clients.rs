@@ -17,7 +17,7 @@ use tombolo_client::{
 };
 use tombolo_proto::v1 as pb;
 use tombolo_testing::{
-    TIMEOUT, failed_with, in_time, wait_for_namespace, wait_until,
+    TIMEOUT, assert_reason, in_time, wait_for_namespace, wait_until,
     world::{World, held_by, held_by_all, marker, with_home},
 };
 
@@ -243,15 +243,14 @@ async fn a_session_that_saw_a_late_write_fails_until_it_forgets_the_namespace() 
     setup.world.cluster.node("us").stop().await;
     setup.world.fail_over("eu", "seats").await;
 
-    let is_behind = async |keys: &Keyspace, key: &str| {
-        let error = keys.get(key).deadline(SHORT).await.unwrap_err();
-        failed_with(&error, "SESSION_NOT_CAUGHT_UP")
+    let assert_behind = async |keys: &Keyspace, key: &str| {
+        assert_reason(&keys.get(key).deadline(SHORT).await.unwrap_err(), "SESSION_NOT_CAUGHT_UP");
     };
-    wait_until("eu is behind", async || is_behind(&seats, "1a").await).await;
+    assert_behind(&seats, "1a").await;
     session.forget(&seats).await.unwrap();
     assert_eq!(seats.get("1a").await.unwrap().value(), None);
     seats.put("1a", "bob").await.unwrap();
-    wait_until("the other namespace is remembered", async || is_behind(&other, "k").await).await;
+    assert_behind(&other, "k").await;
     setup.world.stop().await;
 }
 

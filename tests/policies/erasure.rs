@@ -283,6 +283,8 @@ async fn a_deletion_has_a_proof_that_waits_for_every_region_and_outlasts_the_reu
     let (keys, key) = (us.namespace("empty"), &markers.0[0]);
     assert!(keys.commit().check_dot(key, dot).put(key, "v").await.unwrap().results.is_empty());
     assert!(!markers.files(&world, "us").is_empty());
+    let ap = world.client("ap").admin();
+    wait_until("ap knows the namespace", async || ap.get_namespace("empty").await.is_ok()).await;
     let delete = world.cluster.command("ap", "ctl namespace delete empty --wait -o table");
     assert_eq!(delete.await.succeeds().matches("erased on node 1").count(), 2);
     markers.assert_gone(&world, "us");

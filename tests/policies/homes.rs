@@ -18,7 +18,7 @@ use tombolo_testing::{
     TIMEOUT, new_request_id, put_request, repeat_until, wait_until,
     world::{World, reason},
 };
-use tonic::{Code, Request, Response, Status, transport::Channel};
+use tonic::{Request, Response, Status, transport::Channel};
 use tonic_types::StatusExt as _;
 
 /// The namespace of most tests.
@@ -51,22 +51,6 @@ impl Node {
     /// For calls that are expected to run into their deadline.
     fn impatient(&self) -> Self {
         Self { timeout: Duration::from_secs(3), ..self.clone() }
-    }
-
-    /// The answer to an impatient call. A node may answer just before the deadline, and a stall
-    /// then hides the answer, so a call that only times out is repeated.
-    async fn impatiently<T>(
-        &self,
-        call: impl AsyncFn(&Self) -> Result<T, Status>,
-    ) -> Result<T, Status> {
-        let is_late = |status: &Status| {
-            matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded)
-                && matches!(reason(status).as_str(), "" | "DEADLINE")
-        };
-        let node = self.impatient();
-        let attempt = async || Box::pin(call(&node)).await;
-        repeat_until("the node answers in time", attempt, |it| !it.as_ref().is_err_and(is_late))
-            .await
     }
 
     fn request<T>(&self, message: T) -> Request<T> {

@@ -15,7 +15,7 @@ use tombolo_client::{
 };
 use tombolo_testing::{
     Cluster, Invocation, RULES, Server, TIMEOUT, Writing, connect, copy_dir, metric_at, put_all,
-    quick_elections, server_ports, tombolo, wait_for_voters, wait_until, wait_until_no_tombstones,
+    server_ports, tombolo, wait_for_voters, wait_until, wait_until_no_tombstones,
 };
 
 /// Prepares `tombolo backup`.
@@ -220,7 +220,6 @@ async fn a_half_restored_region_is_not_ready_and_continues_after_a_restart() {
     // A process until it is killed, and then a node whose passes can be counted.
     let mut cluster = Cluster::start_prepared(&[("main", 1)], 3, async |nodes| {
         nodes[0].starts_later = true;
-        quick_elections(&mut nodes[0].config);
     })
     .await;
     let node = cluster.node("main");

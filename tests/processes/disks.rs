@@ -21,7 +21,7 @@ use tombolo_testing::{
 const SHARDS: u16 = 3;
 /// Enough to make every shard purge its log.
 const LARGE_VALUES: u64 = 60;
-const SETTINGS: [&str; 10] = [
+const SETTINGS: [&str; 8] = [
     "raft_log.segment_bytes=1048576",
     "raft_log.retain_bytes=1048576",
     "limits.max_message_bytes=180000",
@@ -31,8 +31,6 @@ const SETTINGS: [&str; 10] = [
     "storage.ballast_bytes=0",
     // A leader remembers what a follower has acknowledged only as long as it leads.
     "raft.balance=false",
-    "raft.election_timeout_min=2500ms",
-    "raft.election_timeout_max=3s",
 ];
 
 /// Positions in [`Region::nodes`].

@@ -14,13 +14,10 @@ async fn ctl(cluster: &Cluster, line: &str) -> Outcome {
     cluster.command("us", &format!("ctl {line}")).await
 }
 
-/// Waits until `ctl status` succeeds and shows a text. An overview may be a few seconds old.
-async fn wait_for_status(cluster: &Cluster, line: &str, text: &str) {
-    wait_until(&format!("`{line}` shows `{text}`"), async || {
-        let status = ctl(cluster, line).await;
-        status.is_success() && status.out.contains(text)
-    })
-    .await;
+/// Waits until `ctl status` shows a text, because an overview may be a few seconds old. It must never fail.
+async fn wait_until_shown(cluster: &Cluster, line: &str, text: &str) {
+    let is_shown = async || ctl(cluster, line).await.succeeds().contains(text);
+    wait_until(&format!("`{line}` shows `{text}`"), is_shown).await;
 }
 
 /// One field of all shards in a command's output.
@@ -90,7 +87,7 @@ async fn waiting_names_the_region_that_holds_it_up_and_outlasts_restarts() {
     waiting.wait_for_output("us 1 of 2 shards, eu 1 of 2").await;
     waiting.wait_for_output("us: region eu has not prepared shard 0").await;
     ctl(&cluster, "shards list -o table").await.shows("region eu has not prepared shard 0");
-    wait_for_status(&cluster, "status -o table", "splitting: us 1 of 2 shards").await;
+    wait_until_shown(&cluster, "status -o table", "splitting: us 1 of 2 shards").await;
     ctl(&cluster, "placement status -o table").await.shows(": splitting");
     wait_until("the split is idle", async || {
         metric(&cluster.nodes[0], "tombolo_split_idle_seconds").await > 0.0
@@ -164,7 +161,7 @@ async fn listings_have_the_new_ids_and_clients_get_positions() {
     assert_eq!(column(&listed, "shard"), [0, 3, 4, 5, 6]);
     assert_eq!(json!(column(&listed, "position")), json!([null, 0, 1, 2, 3]));
     ctl(&cluster, "placement status --wait -o table").await.shows("4 shards on 1 node");
-    wait_for_status(&cluster, "status --fail -o table", "4 shards").await;
+    wait_until_shown(&cluster, "status --fail -o table", "4 shards").await;
 
     let busiest = column(&ctl(&cluster, "top -o json").await.json(), "shard");
     let hot = ctl(&cluster, "hot-keys -o json").await.json();

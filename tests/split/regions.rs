@@ -8,8 +8,8 @@ use tombolo_client::{Client, Consistency, Session, proto as pb};
 use tombolo_core::{NamespaceId, ShardId};
 use tombolo_proto::v1::region_service_client::RegionServiceClient;
 use tombolo_testing::{
-    Certificates, Cluster, Invocation, Outcome, SplitStep, US_AND_EU, failed_with, random_bytes,
-    repeat_until, tombolo, values, wait_for_keys, wait_for_namespace, wait_until, wait_until_equal,
+    Certificates, Cluster, Invocation, SplitStep, US_AND_EU, assert_reason, random_bytes, tombolo,
+    values, wait_for_keys, wait_for_namespace, wait_until, wait_until_equal,
     wait_until_no_tombstones, with_links_paused,
     world::{SHARDS, World},
 };
@@ -134,11 +134,7 @@ async fn only_the_catalog_replicates_and_nothing_is_compared_until_both_regions_
         let named = found.unreachable.iter().filter(|it| it.contains("region `eu` must split"));
         assert_eq!((found.shards.len(), named.count()), (0, shards), "{found:?}");
     }
-    // The timeout is also the deadline of each of its calls, which a stall may exceed.
-    let compare = async || verify(&cluster).words("--timeout 2s").await;
-    let expected = "region `eu` must split it first";
-    let is_final = |it: &Outcome| it.code != Some(6) || it.err.contains(expected);
-    repeat_until("the comparison ends in time", compare, is_final).await.fails(6, expected);
+    verify(&cluster).words("--timeout 2s").await.fails(6, "region `eu` must split it first");
     // Released commands count the rows that they have compared.
     let request =
         pb::SummarizeNamespaceRequest { namespace: "default".into(), ..Default::default() };
@@ -181,11 +177,8 @@ async fn a_session_waits_in_a_region_that_has_not_split_and_earlier_tokens_and_c
         let old = in_us.get(key.clone()).session(&earlier).await.unwrap();
         assert_eq!(old.value().unwrap().as_ref(), b"old");
         in_us.put(key.clone(), "new").context(context).session(&session).await.unwrap();
-        wait_until("eu says that it lacks the write", async || {
-            let refusal = read(key).deadline(Duration::from_millis(300)).await.unwrap_err();
-            failed_with(&refusal, "SESSION_NOT_CAUGHT_UP")
-        })
-        .await;
+        let refusal = read(key).deadline(Duration::from_millis(300)).await.unwrap_err();
+        assert_reason(&refusal, "SESSION_NOT_CAUGHT_UP");
     }
     let reads = async {
         for key in &keys {

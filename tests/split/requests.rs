@@ -25,7 +25,7 @@ use crate::placement::any_node::{Layout, run_all_cases};
 type Kv = KvServiceClient<Channel>;
 
 fn patient(config: &mut Config) {
-    (config.limits.default_deadline, config.raft.balance) = (TIMEOUT, false);
+    config.raft.balance = false;
 }
 
 fn key_in(cluster: &Cluster, shard: u16) -> String {

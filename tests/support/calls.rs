@@ -147,16 +147,11 @@ pub async fn wait_until_no_tombstones(clients: &[&Client]) {
     }
 }
 
-/// The summary of each shard. A response lacks those of a node that takes more than a second.
+/// The summary of each shard. All leaders must answer.
 pub async fn all_summaries(client: &Client, namespace: &str) -> Vec<proto::ShardSummary> {
-    let mut shards = Vec::new();
-    wait_until("all leaders have answered", async || {
-        let response = client.admin().summarize_namespace(namespace).await.expect("summaries");
-        shards = response.shards;
-        response.unreachable.is_empty()
-    })
-    .await;
-    shards
+    let response = client.admin().summarize_namespace(namespace).await.expect("summaries");
+    assert!(response.unreachable.is_empty(), "{response:?}");
+    response.shards
 }
 
 /// Keys in their order, each with its values.
@@ -192,13 +187,7 @@ pub async fn wait_until_equal(left: &Client, right: &Client, namespace: &str) {
     .await;
 }
 
-/// Whether a call has failed for this reason. False if it has only missed its deadline.
-///
-/// # Panics
-/// If it has another reason.
-pub fn failed_with(error: &tombolo_client::Error, reason: &str) -> bool {
-    let is_late =
-        matches!(error.reason(), None | Some("DEADLINE" | "NO_LEADER" | "OUTCOME_UNKNOWN"));
-    assert!(is_late || error.reason() == Some(reason), "{error:?} instead of {reason}");
-    error.reason() == Some(reason)
+#[track_caller]
+pub fn assert_reason(error: &tombolo_client::Error, reason: &str) {
+    assert_eq!(error.reason(), Some(reason), "{error:?}");
 }

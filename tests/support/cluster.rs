@@ -27,13 +27,6 @@ pub fn no_cleanup(config: &mut Config) {
     config.storage.cleanup_interval = Duration::from_secs(3600);
 }
 
-/// The election timeouts of production, for tests that lose a leader without a handover. Other tests
-/// have long ones, so that a busy machine does not change their leaders.
-pub fn quick_elections(config: &mut Config) {
-    config.raft.election_timeout_min = Duration::from_millis(800);
-    config.raft.election_timeout_max = Duration::from_millis(1200);
-}
-
 /// Gives the cluster a key of its own.
 pub fn with_cluster_key(config: &mut Config) {
     config.cluster_key = Some("a secret of the whole cluster".into());
@@ -66,11 +59,9 @@ impl TestNode {
         self.node = Some(node.expect("the node starts"));
     }
 
-    /// Stops the node. Its next start may need an election, so it gets [`quick_elections`].
     pub async fn stop(&mut self) {
         if let Some(node) = self.node.take() {
             crate::in_time("the node has stopped", node.stop(&self.config)).await;
-            quick_elections(&mut self.config);
         }
     }
 
@@ -304,7 +295,6 @@ fn config_text(
          shards = {shards}\n\
          [listen]\nclient = \"{client}\"\nraft = \"{raft}\"\nlink = \"{link}\"\nhttp = \"{http}\"\n\
          [raft_log]\nsegment_bytes = 18874368\n[storage]\nballast_bytes = 0\n\
-         [raft]\nelection_timeout_min = \"5s\"\nelection_timeout_max = \"6s\"\n\
          [placement]\nmax_disk_percent = 100\nsplit_delay = \"0s\"\n\
          [drain]\ntimeout = \"2s\"\n\
          [replication]\nretry_max = \"500ms\"\n",

@@ -1,7 +1,4 @@
 //! Writes many keys, for a test of something else.
-//!
-//! On a busy machine, hundreds of concurrent puts queue for longer than the timeouts of elections and of the client's
-//! attempts, and then none may complete. A bulk writer needs a few requests.
 
 use tombolo_client::{IntoBytes, Keyspace};
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use tokio_stream::{Stream, StreamExt as _};
 
-/// The limit for everything that a test waits for. Generous, for loaded machines.
+/// The limit for everything that a test waits for. It asserts no deadline of the product.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits until `condition` holds. Panics with `description` after [`TIMEOUT`].

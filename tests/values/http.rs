@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use tombolo_proto::v1::Rule;
 use tombolo_testing::{
-    TIMEOUT, wait_until,
+    wait_until,
     world::{World, held_by_all},
 };
 
@@ -14,7 +14,7 @@ const LONGEST: &str = include_str!("../../examples/merge/longest.wat");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn documents_schemas_merge_functions_and_retention() {
-    let world = World::start_with(&[("us", 1)], |it| it.limits.default_deadline = TIMEOUT).await;
+    let world = World::start_with(&[("us", 1)], |_| {}).await;
     let http = Http::to(&world.cluster.nodes[0]);
     documents(&world, &http).await;
     schema(&world, &http).await;

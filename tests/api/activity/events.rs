@@ -5,7 +5,7 @@ use tombolo_client::{
     proto::{CompleteBackup, FailedBackup, ListEventsRequest, Rule, record_backup_request::Report},
 };
 use tombolo_testing::{
-    Cluster, US_AND_EU, quick_elections, wait_until,
+    Cluster, US_AND_EU, wait_until,
     world::{World, held_by, with_home},
 };
 
@@ -25,7 +25,7 @@ pub(crate) async fn wait_for(client: &Client, kind: &str, text: &str) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_all_nodes_have_seen_is_listed_once() {
-    let mut cluster = Cluster::start_configured(&[("us", 3)], 2, quick_elections).await;
+    let mut cluster = Cluster::start(&[("us", 3)], 2).await;
     cluster.wait_for_placement("us").await;
     let (us, shard) = (cluster.client("us").await, cluster.data_shards()[0]);
     us.admin().create_namespace("carts", Rule::Lww).await.unwrap();

@@ -6,7 +6,7 @@ use tombolo_client::{
 };
 use tombolo_proto::v1::{PutRequest, kv_service_client::KvServiceClient};
 use tombolo_testing::{
-    Certificates, Cluster, US_AND_EU, channel, create_user, failed_with, grant, put_request,
+    Certificates, Cluster, US_AND_EU, assert_reason, channel, create_user, grant, put_request,
     wait_until,
     world::{World, held_by, marker, with_home},
 };
@@ -62,14 +62,8 @@ async fn a_caller_sees_only_the_keys_that_it_may_read() {
         sre.admin().load(Default::default()).await.is_ok_and(|it| it.nodes.len() == 2)
     })
     .await;
-    assert!(failed_with(
-        &sre.admin().list_hot_keys(None, 0).await.unwrap_err(),
-        "PERMISSION_DENIED"
-    ));
-    assert!(failed_with(
-        &app.admin().load(Default::default()).await.unwrap_err(),
-        "PERMISSION_DENIED"
-    ));
+    assert_reason(&sre.admin().list_hot_keys(None, 0).await.unwrap_err(), "PERMISSION_DENIED");
+    assert_reason(&app.admin().load(Default::default()).await.unwrap_err(), "PERMISSION_DENIED");
     cluster.stop().await;
 }
 

@@ -6,7 +6,7 @@ use tombolo_client::{
 };
 use tombolo_proto::v1::conflict_service_client::ConflictServiceClient;
 use tombolo_testing::{
-    Cluster, US_AND_EU, at_level_1, channel, quick_elections, wait_until,
+    Cluster, US_AND_EU, at_level_1, channel, wait_until,
     world::{SHARDS, World, held_by, reason, with_home},
 };
 
@@ -34,7 +34,7 @@ async fn wait_for_marks(client: &Client, namespace: &str, expected: &[Option<Rev
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn marks_survive_leader_changes_and_restarts_and_reach_other_regions() {
     use ReviewOutcome::{Kept, Merged, Restored};
-    let mut cluster = Cluster::start_configured(&[("us", 3), ("eu", 1)], 1, quick_elections).await;
+    let mut cluster = Cluster::start(&[("us", 3), ("eu", 1)], 1).await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     write_conflicting(&us, &eu, "default", &["a", "b", "c", "d"]).await;
     let rows = listed(&us, "default", ReviewFilter::Unreviewed).await;

@@ -11,7 +11,7 @@ use tombolo_testing::{
 use tonic::{client::Grpc, transport::Channel};
 use tonic_prost::ProstCodec;
 
-use super::{Http, Reply, encoded, start, streams::Stream, text};
+use super::{Http, Reply, encoded, streams::Stream, text};
 
 /// An operation of the OpenAPI document.
 pub(super) struct Operation {
@@ -115,7 +115,7 @@ struct Protected {
 impl Protected {
     async fn start(nodes: usize) -> Self {
         let certificates = Certificates::without_intermediates();
-        let cluster = start(&[("us", nodes)], 1, |config| {
+        let cluster = Cluster::start_configured(&[("us", nodes)], 1, |config| {
             certificates.protect(config);
             with_cluster_key(config);
             config.audit.data_namespaces = vec!["default".to_owned()];

@@ -2,12 +2,13 @@
 
 use serde_json::json;
 use tombolo_proto::v1::Rule;
+use tombolo_testing::Cluster;
 use tombolo_testing::{
     US_AND_EU, at_level, wait_until,
     world::{World, held_by_all, with_home},
 };
 
-use super::{Http, start};
+use super::Http;
 
 const FAILED: &str = "CONDITION_FAILED";
 
@@ -66,7 +67,7 @@ async fn the_home_evaluates_the_conditions_of_a_forwarded_write() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn conditions_need_no_finished_upgrade() {
-    let cluster = start(&[("us", 1)], 1, |config| at_level(config, 2)).await;
+    let cluster = Cluster::start_configured(&[("us", 1)], 1, |config| at_level(config, 2)).await;
     obeys_conditions(&Http::to(&cluster.nodes[0]), "/v1/kv/default/k").await;
     let keys = cluster.client("us").await.namespace("default");
     let old = keys.put("cart", "old").await.unwrap();
@@ -82,7 +83,7 @@ async fn conditions_need_no_finished_upgrade() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_star_is_a_condition_under_every_rule() {
-    let cluster = start(&[("us", 1)], 1, |_| {}).await;
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
     let http = Http::to(&cluster.nodes[0]);
     for (rule, method, path, kind, body) in [
         ("siblings", "PUT", "k?ttl=1h", "text/plain", "v"),
@@ -104,7 +105,7 @@ async fn a_star_is_a_condition_under_every_rule() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_refuses_the_headers_that_it_cannot_obey() {
-    let cluster = start(&[("us", 1)], 1, |_| {}).await;
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
     let (http, key) = (Http::to(&cluster.nodes[0]), "/v1/kv/default/k");
     let (first, date) = (http.put(key, "whole").await, "Sat, 29 Oct 1994 19:43:31 GMT");
     for (name, value) in [
@@ -169,7 +170,7 @@ async fn a_deletion_with_a_context_spares_every_value_that_was_not_read() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_error_about_one_write_of_a_commit_names_its_key() {
-    let cluster = start(&[("us", 1)], 1, |_| {}).await;
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
     let http = Http::to(&cluster.nodes[0]);
     http.create_namespace("sums", "counter").await;
     let add =
@@ -184,7 +185,7 @@ async fn an_error_about_one_write_of_a_commit_names_its_key() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_command_line_writes_only_if_the_key_is_unchanged() {
-    let cluster = start(&[("us", 1)], 1, |_| {}).await;
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
     let http = Http::to(&cluster.nodes[0]);
     http.create_namespace("people", "json").await;
     for (namespace, write, status) in [

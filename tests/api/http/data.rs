@@ -1,13 +1,13 @@
 //! Keys, values, contexts, sessions and request ids over HTTP.
 
 use serde_json::{Value, json};
-use tombolo_testing::{US_AND_EU, quick_elections, repeat_until, wait_until};
+use tombolo_testing::{Cluster, US_AND_EU, wait_until};
 
-use super::{Http, encoded, items, start, text};
+use super::{Http, encoded, items, text};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_and_values_of_any_bytes_arrive_unchanged() {
-    let cluster = start(&[("us", 1)], 2, |_| {}).await;
+    let cluster = Cluster::start(&[("us", 1)], 2).await;
     let (http, client) = (Http::to(&cluster.nodes[0]), cluster.client("us").await);
     let keys = client.namespace("default");
 
@@ -73,7 +73,7 @@ async fn keys_and_values_of_any_bytes_arrive_unchanged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scan_has_pages_or_is_a_stream() {
-    let cluster = start(&[("us", 1)], 2, |_| {}).await;
+    let cluster = Cluster::start(&[("us", 1)], 2).await;
     let http = Http::to(&cluster.nodes[0]);
     let names: Vec<String> = (0..600).map(|number| format!("{{k}}{number:03}")).collect();
     for names in names.chunks(100) {
@@ -118,7 +118,7 @@ async fn a_scan_has_pages_or_is_a_stream() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn contexts_and_request_ids_work_on_every_node() {
-    let cluster = start(&[("us", 3)], 1, |_| {}).await;
+    let cluster = Cluster::start(&[("us", 3)], 1).await;
     let nodes: Vec<_> = cluster.nodes.iter().map(Http::to).collect();
     let http = &nodes[0];
     for (name, rule) in [("notes", "siblings"), ("visits", "RULE_COUNTER"), ("tags", "set")] {
@@ -189,7 +189,7 @@ async fn contexts_and_request_ids_work_on_every_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_an_error_has_the_id_with_which_the_write_takes_effect_once() {
-    let mut cluster = start(&[("us", 2)], 1, quick_elections).await;
+    let mut cluster = Cluster::start(&[("us", 2)], 1).await;
     Http::to(&cluster.nodes[0]).create_namespace("visits", "counter").await;
     let leader = Http::to(&cluster.nodes[0]).get("/v1/shards").await.ok()["shards"][0]["leaderNodeId"]
         == "2";
@@ -217,7 +217,7 @@ async fn without_a_quorum_an_error_has_the_id_with_which_the_write_takes_effect_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_conflict_of_two_regions_is_listed_and_restored() {
-    let cluster = start(&US_AND_EU, 1, |_| {}).await;
+    let cluster = Cluster::start(&US_AND_EU, 1).await;
     let (us, eu) = (Http::to(&cluster.nodes[0]), Http::to(&cluster.nodes[1]));
     for (http, peer) in [(&us, "eu"), (&eu, "us")] {
         http.send("POST", &format!("/v1/links/{peer}:pause"), "").await.ok();
@@ -232,13 +232,9 @@ async fn a_conflict_of_two_regions_is_listed_and_restored() {
     eu.put("/v1/kv/default/k", "from eu").await.ok();
 
     let session = eu.with("tombolo-session", written.header("tombolo-session"));
-    // On a busy machine, a short timeout can end a request before it waits for the other region.
-    let read = async || session.get("/v1/kv/default/k?consistency=causal&timeout=200ms").await;
-    let behind =
-        repeat_until("a read has waited for its session", read, |it| it.status != 504).await;
+    let behind = session.get("/v1/kv/default/k?consistency=causal&timeout=200ms").await;
     behind.failed(409, "SESSION_NOT_CAUGHT_UP");
-    let write = async || us.put("/v1/kv/default/other?ackRegions=1&timeout=1s", "v").await;
-    let pending = repeat_until("a write has waited for eu", write, |it| it.status != 503).await;
+    let pending = us.put("/v1/kv/default/other?ackRegions=1&timeout=1s", "v").await;
     let error = pending.json();
     assert!(pending.status == 504 && error["details"]["request_id"].is_string(), "{error}");
 

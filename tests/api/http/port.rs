@@ -16,9 +16,9 @@ use tokio_util::sync::CancellationToken;
 use tombolo_http::{Api, Mode, Settings};
 use tombolo_memory::{Pool, Pools};
 use tombolo_net::{Callers, Listener, Security};
-use tombolo_testing::{TIMEOUT, wait_until};
+use tombolo_testing::{Cluster, TIMEOUT, wait_until};
 
-use super::{Http, Reply, access::operations, start};
+use super::{Http, Reply, access::operations};
 
 fn settings() -> Settings {
     let [requests, replies, forwarded] = [1 << 20; 3].map(Pool::new);
@@ -28,7 +28,7 @@ fn settings() -> Settings {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_console_is_served_with_its_policy() {
-    let cluster = start(&[("us", 1)], 1, |_| {}).await;
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
     let http = Http::to(&cluster.nodes[0]);
     for path in ["/", "/console"] {
         let moved = http.with("accept", "text/html,*/*;q=0.8").get(path).await;
@@ -81,7 +81,7 @@ async fn the_console_is_served_with_its_policy() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_modes_read_and_off_refuse_routes_and_keep_the_probes() {
-    let cluster = start(&[("us", 1), ("eu", 1)], 1, |config| {
+    let cluster = Cluster::start_configured(&[("us", 1), ("eu", 1)], 1, |config| {
         config.api.http = Some(if config.region == "us" { Mode::Read } else { Mode::Off });
     })
     .await;
@@ -111,7 +111,8 @@ async fn the_modes_read_and_off_refuse_routes_and_keep_the_probes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_beyond_the_limit_gets_an_error_and_probes_still_work() {
-    let cluster = start(&[("us", 1)], 1, |it| it.limits.max_connections = 16).await;
+    let cluster =
+        Cluster::start_configured(&[("us", 1)], 1, |it| it.limits.max_connections = 16).await;
     let http = Http::to(&cluster.nodes[0]);
     let mut idle = Vec::new();
     for _ in 0..4 {

@@ -5,9 +5,9 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
 };
-use tombolo_testing::TIMEOUT;
+use tombolo_testing::{Cluster, TIMEOUT};
 
-use super::{Http, encoded, start, text};
+use super::{Http, encoded, text};
 
 /// Sends a request as it is, and returns everything until the node closes the connection.
 async fn exchange(http: &Http, line: &str, rest: &str, closes: bool) -> String {
@@ -25,7 +25,7 @@ async fn exchange(http: &Http, line: &str, rest: &str, closes: bool) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_requests_get_a_reason_and_change_nothing() {
-    let cluster = start(&[("us", 1)], 1, |_| {}).await;
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
     let http = Http::to(&cluster.nodes[0]);
     let stalled = http.clone();
     let stalled = tokio::spawn(async move {
@@ -134,7 +134,7 @@ async fn bad_requests_get_a_reason_and_change_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pages_of_other_sites_are_refused() {
-    let cluster = start(&[("us", 1)], 1, |config| {
+    let cluster = Cluster::start_configured(&[("us", 1)], 1, |config| {
         config.api.http_hosts = vec!["db.test".to_owned()];
     })
     .await;

@@ -3,9 +3,9 @@
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use serde_json::Value;
-use tombolo_testing::{TIMEOUT, metric, wait_until};
+use tombolo_testing::{Cluster, TIMEOUT, metric, wait_until};
 
-use super::{Http, encoded, items, start, text};
+use super::{Http, encoded, items, text};
 
 /// A response that is read part by part.
 pub(super) struct Stream {
@@ -67,7 +67,7 @@ fn change(json: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_resumes_in_both_forms_and_ends_with_a_drain() {
-    let mut cluster = start(&[("us", 1)], 1, |_| {}).await;
+    let mut cluster = Cluster::start(&[("us", 1)], 1).await;
     let http = Http::to(&cluster.nodes[0]);
     let browser = http.with("accept", "text/event-stream");
     http.get("/v1/watch/nothing").await.failed(404, "NAMESPACE_NOT_FOUND");
@@ -116,7 +116,7 @@ async fn a_watch_resumes_in_both_forms_and_ends_with_a_drain() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn multiplex_refuses_headers_that_belong_to_one_call() {
-    let cluster = start(&[("us", 1)], 1, |_| {}).await;
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
     let http = Http::to(&cluster.nodes[0]);
     let put = serde_json::json!({ "namespace": "default", "key": "k", "value": { "data": "v" } });
     let calls = serde_json::json!({ "calls": [{ "id": 1, "put": put }] });

@@ -2,7 +2,7 @@
 
 use tombolo_proto::v1::Verb;
 use tombolo_testing::{
-    Certificates, Cluster, connect_with, create_user, failed_with, grant, wait_until,
+    Certificates, Cluster, assert_reason, connect_with, create_user, grant, wait_until,
     with_cluster_key,
 };
 
@@ -31,9 +31,6 @@ async fn only_a_caller_who_may_observe_gets_the_overview() {
         ask("wall").await.is_ok_and(|it| it.regions.iter().all(|region| region.report.is_some()))
     })
     .await;
-    wait_until("the reader is refused", async || {
-        failed_with(&ask("app").await.expect_err("refused"), "PERMISSION_DENIED")
-    })
-    .await;
+    assert_reason(&ask("app").await.expect_err("refused"), "PERMISSION_DENIED");
     cluster.stop().await;
 }

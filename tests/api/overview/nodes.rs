@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use tokio::net::TcpListener;
 use tombolo_proto::v1::{self as pb, overview_service_client::OverviewServiceClient};
-use tombolo_testing::{Cluster, TestNode, channel, quick_elections, wait_until};
+use tombolo_testing::{Cluster, TestNode, channel, wait_until};
 
 use super::{Overview, codes, everything, is_current, region, report, wait_for, wait_healthy};
 
@@ -29,7 +29,7 @@ fn problem<'a>(overview: &'a Overview, code: &str) -> Option<&'a pb::Problem> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frozen_nodes_are_reported_and_a_restarted_node_knows_the_past() {
-    let mut cluster = Cluster::start_configured(&[("us", 3), ("eu", 1)], 2, quick_elections).await;
+    let mut cluster = Cluster::start(&[("us", 3), ("eu", 1)], 2).await;
     let eu = cluster.client("eu").await;
     let started_at = SystemTime::now();
     let healthy = wait_healthy(&eu).await;

@@ -111,11 +111,8 @@ async fn an_isolated_region_shows_its_writes_at_risk_and_the_history_keeps_them(
     wait_for(&us, "eu is unreachable", |it| codes(it).contains(&("REGION_UNREACHABLE", "eu")))
         .await;
     let outside = wait_for(&us, "the report of eu is outdated", |it| {
-        // After a stall, ap may have missed a call, too.
-        !codes(it).contains(&("REGION_UNREACHABLE", "ap"))
-            && region(it, "eu").report_outdated
-            && is_down(it, "us", "eu")
-            && is_down(it, "ap", "eu")
+        assert!(!codes(it).contains(&("REGION_UNREACHABLE", "ap")), "{:?}", it.problems);
+        region(it, "eu").report_outdated && is_down(it, "us", "eu") && is_down(it, "ap", "eu")
     })
     .await;
     assert!(outside.summary.starts_with("Region eu is unreachable"), "{}", outside.summary);

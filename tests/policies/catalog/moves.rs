@@ -6,7 +6,7 @@ use tombolo_testing::{
     world::{World, held_by, held_by_all},
 };
 
-use super::{assert_reviewed, configure, create, fill, run_briefly};
+use super::{assert_reviewed, configure, create, fill, refusal_in_eu};
 
 const MOVE: &str = "ctl region move-catalog eu --timeout 50s";
 
@@ -63,7 +63,7 @@ async fn a_forced_move_keeps_what_any_region_has_and_sets_the_rest_aside() {
     .await;
     for (flag, lost) in [("", "us"), ("--force", "ap")] {
         let line = format!("region move-catalog eu {flag}");
-        run_briefly(&world, &line).await.fails(4, &format!("ctl region fence {lost}"));
+        refusal_in_eu(&world, &line).await.fails(4, &format!("ctl region fence {lost}"));
     }
     assert!(has_membership(&eu, "us", Membership::Active).await);
     assert_eq!(home(&world, "eu").await, "us");

@@ -51,8 +51,8 @@ async fn every_kind_of_write_is_executed_by_the_home_and_then_visible_here() {
 
     // Without the home, regional reads go on.
     world.cut_off("us");
-    refused(eu.impatiently(async |it| it.read("b", GLOBAL).await).await, "REGION_UNREACHABLE");
-    refused(eu.impatiently(async |it| it.put("b", "2").await).await, "REGION_UNREACHABLE");
+    refused(eu.impatient().read("b", GLOBAL).await, "REGION_UNREACHABLE");
+    refused(eu.impatient().put("b", "2").await, "REGION_UNREACHABLE");
     assert_eq!(eu.values("b", LINEARIZABLE).await.unwrap(), ["1"]);
     world.stop().await;
 }
@@ -66,14 +66,14 @@ async fn a_forwarded_write_that_does_not_come_back_is_pending() {
     world.client("eu").admin().pause_link("us").await.unwrap();
     tombolo_testing::wait_until_paused(&world.client("eu")).await;
 
-    let pending =
-        refused(eu.impatiently(async |it| it.put("a", "2").await).await, "ACK_REGIONS_PENDING");
+    let pending = refused(eu.impatient().put("a", "2").await, "ACK_REGIONS_PENDING");
     assert_eq!((&*metadata(&pending, "write"), &*metadata(&pending, "missing")), ("stands", "eu"));
     assert_ne!(metadata(&pending, "session_token"), "");
     assert_eq!(us.values("a", LINEARIZABLE).await.unwrap(), ["2"]);
-    refused(eu.impatiently(async |it| it.read("a", GLOBAL).await).await, "REGION_UNREACHABLE");
+    refused(eu.impatient().read("a", GLOBAL).await, "REGION_UNREACHABLE");
     // A failed check has written nothing, and must not say otherwise.
-    let stale = eu.impatiently(async |it| it.commit(compare_and_set("a", Some("1"), "3")).await);
+    let impatient = eu.impatient();
+    let stale = impatient.commit(compare_and_set("a", Some("1"), "3"));
     assert!(!stale.await.unwrap().committed);
     world.stop().await;
 }
@@ -115,8 +115,8 @@ async fn each_region_writes_its_own_prefix_during_a_partition() {
     us.put("us/a", "1").await.unwrap();
     eu.put("eu/a", "1").await.unwrap();
     assert_eq!(eu.scan("eu/", GLOBAL).await.unwrap(), ["eu/a", "eu/forwarded"]);
-    refused(eu.impatiently(async |it| it.scan("", GLOBAL).await).await, "REGION_UNREACHABLE");
-    refused(eu.impatiently(async |it| it.put("us/b", "1").await).await, "REGION_UNREACHABLE");
+    refused(eu.impatient().scan("", GLOBAL).await, "REGION_UNREACHABLE");
+    refused(eu.impatient().put("us/b", "1").await, "REGION_UNREACHABLE");
     let writes = vec![write("us/{t}", "1"), write("eu/{t}", "1")];
     let both = pb::CommitRequest { namespace: NAME.into(), writes, ..Default::default() };
     for node in [&us, &eu] {
@@ -144,7 +144,7 @@ async fn the_error_names_the_node_of_the_home_that_does_not_answer() {
     second.start().await;
 
     let silent = &third.config.regions[0].link[0];
-    let read = eu.impatiently(async |it| it.read("a", GLOBAL).await).await;
+    let read = eu.impatient().read("a", GLOBAL).await;
     let status = refused(read, "REGION_UNREACHABLE");
     assert!(status.message().contains(silent), "{status}");
     world.stop().await;

@@ -138,8 +138,7 @@ async fn a_repeated_request_gets_its_first_result_in_the_next_home() {
 
     world.network.partition("us", "eu", Partition { one_way: true, reset: false }).unwrap();
     let sale = compare_and_set("12A", Some("free"), "ada");
-    let unknown =
-        refused(eu.impatiently(async |it| it.commit(sale.clone()).await).await, "OUTCOME_UNKNOWN");
+    let unknown = refused(eu.impatient().commit(sale.clone()).await, "OUTCOME_UNKNOWN");
     assert_eq!(metadata(&unknown, "write"), "may stand");
     us.wait_for("12A", &["ada"]).await;
     let first = us.read("12A", LINEARIZABLE).await.unwrap().versions[0].dot;
@@ -177,8 +176,8 @@ async fn a_namespace_gets_a_home_and_gives_it_up() {
         reason(&status) == "HOME_MOVING" && status.message().ends_with("of: ap")
     })
     .await;
-    refused(eu.impatiently(async |it| it.put("b", "1").await).await, "HOME_MOVING");
-    refused(us.impatiently(async |it| it.put("b", "1").await).await, "HOME_MOVING");
+    refused(eu.impatient().put("b", "1").await, "HOME_MOVING");
+    refused(us.impatient().put("b", "1").await, "HOME_MOVING");
     world.heal();
     world.wait_finished(NAME).await;
 
@@ -218,7 +217,7 @@ async fn a_home_moves_away_from_a_fenced_region_with_what_the_others_have_of_it(
     world.client("us").admin().fence_region("ap").await.unwrap();
     wait_for_membership(&world.client("eu"), "ap", Membership::Fenced).await;
 
-    let status = refused(eu.impatiently(async |it| it.put("b", "1").await).await, "HOME_MOVING");
+    let status = refused(eu.impatient().put("b", "1").await, "HOME_MOVING");
     assert!(status.message().contains("fenced"), "{status}");
     world.apply(NAME, with_home(held_by_all(), "eu")).await;
     assert!(us.commit(compare_and_set("a", Some("1"), "2")).await.unwrap().committed);

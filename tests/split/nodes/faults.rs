@@ -9,9 +9,7 @@ use tombolo_core::{
     command::{Operation, Write},
 };
 use tombolo_shard::catalog::Namespaces;
-use tombolo_testing::{
-    Cluster, SplitStep, TIMEOUT, TestNode, in_time, quick_elections, wait_until,
-};
+use tombolo_testing::{Cluster, SplitStep, TIMEOUT, TestNode, in_time, wait_until};
 
 use super::{US, equal_roots, fill};
 
@@ -27,7 +25,6 @@ const STEPS: [SplitStep; 6] = [
 /// Also returns the root of the data.
 async fn filled(nodes: usize, shards: u16) -> (Cluster, u64) {
     let cluster = Cluster::start_in_zones(&vec![""; nodes], shards, |config| {
-        quick_elections(config);
         config.drain.timeout = Duration::ZERO;
     })
     .await;

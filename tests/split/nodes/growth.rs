@@ -2,7 +2,7 @@
 
 use tombolo_control::{Control, SplitPhase};
 use tombolo_core::ShardId;
-use tombolo_testing::{Cluster, SplitStep, Writing, quick_elections};
+use tombolo_testing::{Cluster, SplitStep, Writing};
 
 use super::{US, equal_roots, fill, wait_for_reason};
 
@@ -59,7 +59,7 @@ async fn a_voter_and_a_learner_split_and_their_region_grows_and_shrinks() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_lost_at_the_seal_is_replaced_in_the_children() {
-    let mut cluster = Cluster::start_in_zones(&[""; 3], 2, quick_elections).await;
+    let mut cluster = Cluster::start_in_zones(&[""; 3], 2, |_| {}).await;
     fill(&cluster).await;
     let before = equal_roots(&cluster).await;
     cluster.suspend_splits_before(US, Some(SplitStep::BuildChildren));

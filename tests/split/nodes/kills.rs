@@ -81,25 +81,24 @@ async fn kill_after_each_step(is_encrypted: bool, absence: Option<&str>) {
     write("first").await;
     admin.split_shards(SHARDS).await.unwrap();
     let mut absent = None;
-    for line in LOG_LINES {
-        let logged = async {
-            while !servers.iter().any(|it| it.log().contains(line)) {
-                tokio::time::sleep(Duration::from_millis(5)).await;
+    // A line that no node logs after the last restart fails the test, so each kill hits its step.
+    let kills = async {
+        for line in LOG_LINES {
+            let logged = async {
+                while !servers.iter().any(|it| it.log().contains(line)) {
+                    tokio::time::sleep(Duration::from_millis(2)).await;
+                }
+            };
+            in_time(line, logged).await;
+            join_all(servers.iter_mut().map(Server::kill)).await;
+            if absence == Some(line) {
+                let sealer = servers.iter().position(|it| it.log().contains(line));
+                absent = Some(servers.remove(sealer.unwrap()));
             }
-        };
-        // On a busy machine, the split may outrun the test.
-        tokio::select! {
-            () = in_time(line, logged) => {}
-            () = wait_until("the split is finished", is_finished) => {}
+            servers.iter_mut().for_each(|it| it.start_again(&[]));
         }
-        join_all(servers.iter_mut().map(Server::kill)).await;
-        if absence == Some(line) {
-            let sealer = servers.iter().position(|it| it.log().contains(line));
-            absent = Some(servers.remove(sealer.unwrap_or(0)));
-        }
-        servers.iter_mut().for_each(|it| it.start_again(&[]));
-        write(line).await;
-    }
+    };
+    tokio::join!(kills, stream::iter(LOG_LINES).for_each(write));
     wait_until("the split is finished", is_finished).await;
     let Some(mut returned) = absent else {
         for server in &servers {

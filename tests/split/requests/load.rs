@@ -1,6 +1,6 @@
 //! Three shards become twelve under load.
 
-use std::{cell::Cell, ffi::OsString, fmt::Write as _, process::Stdio, time::Duration};
+use std::{cell::Cell, ffi::OsString, fmt::Write as _, process::Stdio};
 
 use futures::future::{join, join_all, join3};
 use tokio::io::AsyncWriteExt as _;
@@ -8,7 +8,7 @@ use tombolo_client::{Client, Keyspace, Operations, proto::Rule};
 use tombolo_core::{NamespaceId, ShardId, split::ShardTree};
 use tombolo_storage::StorageError;
 use tombolo_testing::{
-    Cluster, Invocation, RULES, TIMEOUT, all_summaries, frequent_cleanup, in_time, random_bytes,
+    Cluster, Invocation, RULES, all_summaries, frequent_cleanup, in_time, random_bytes,
 };
 
 use crate::split::{
@@ -135,10 +135,6 @@ async fn roots(client: &Client, namespace: &str) -> [u64; 3] {
 async fn start() -> Cluster {
     Cluster::start_configured(&[("us", 3)], 3, |config| {
         frequent_cleanup(config);
-        // 39 replicas in one process keep a slow machine busy with heartbeats.
-        config.raft.heartbeat_interval = Duration::from_millis(500);
-        // For scans, which have no deadline of their own. The default is below an election timeout of tests.
-        config.limits.default_deadline = TIMEOUT;
         (config.replication.change_log_bytes, config.watch.history_bytes) = (16 << 10, 16 << 10);
     })
     .await

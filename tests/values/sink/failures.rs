@@ -24,8 +24,6 @@ async fn a_sink_that_is_killed_20_times_under_load_misses_no_change_and_keeps_th
         || Sink::of("default", endpoint, &webhook, "--instance a --lease 2s --batch-size 20");
     let sink = start();
     sink.wait_for_log("the snapshot is delivered").await;
-    // A sink that has lost its short lease during the snapshot has repeated it.
-    let snapshots = webhook.of_type("snapshot_started");
 
     let (is_done, mut random) = (AtomicBool::new(false), StdRng::seed_from_u64(seed()));
     let mut written = BTreeMap::<String, Vec<String>>::new();
@@ -71,7 +69,7 @@ async fn a_sink_that_is_killed_20_times_under_load_misses_no_change_and_keeps_th
         received.entry(key_of(change).to_owned()).or_default().push(dot);
     }
     assert_eq!(received, written);
-    assert_eq!(webhook.of_type("snapshot_started"), snapshots);
+    assert_eq!(webhook.of_type("snapshot_started").len(), 1);
     cluster.stop().await;
 }
 
@@ -83,7 +81,6 @@ async fn a_sink_continues_in_another_region_and_another_process_after_a_crash() 
     let (both, webhook) = (format!("us={in_us},eu={in_eu}"), Webhook::start().await);
     let sink = Sink::of("default", &both, &webhook, "--lease 3s");
     sink.wait_for_log("the snapshot is delivered").await;
-    let snapshots = webhook.of_type("snapshot_started");
     us.namespace("default").put("k", "us").ack_regions(1).await.unwrap();
     webhook.wait_for_text("k", "us").await;
     wait_until("eu has the position", async || {
@@ -101,7 +98,7 @@ async fn a_sink_continues_in_another_region_and_another_process_after_a_crash() 
     let standby = Sink::of("default", &both, &webhook, "");
     webhook.wait_for_text("k", "later").await;
     assert!(standby.output().contains("waiting: process"), "{}", standby.output());
-    assert_eq!(webhook.of_type("snapshot_started"), snapshots);
+    assert_eq!(webhook.of_type("snapshot_started").len(), 1);
     standby.terminate().await;
     cluster.stop().await;
 }
