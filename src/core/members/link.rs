@@ -210,14 +210,13 @@ impl Mismatch {
 impl Handshake {
     /// The members that a joining region must record. Until it has copied the catalog, its peers
     /// are its only source for them. The same holds if a peer has returned, and this region no longer
-    /// gets the catalog, because it has regressed or the peer has a later decision on it.
+    /// gets the catalog, because it is not active or the peer expects its return.
     pub fn missing_members(&self) -> Result<Option<Members>, Mismatch> {
         let others = self.peer_members.iter().filter(|(id, _)| *id != self.region).collect();
         let is_active = self.peer_state() == MemberState::Active;
-        let is_outdated = self.peer_members.recorded(self.region).is_some_and(|it| self.own < it);
-        let is_cut_off = self.own.state != MemberState::Active || is_outdated;
-        let needs_them =
-            (self.own.state.is_joining() && is_active) || (is_cut_off && self.has_peer_returned());
+        let needs_them = (self.own.state.is_joining() && is_active)
+            || (self.own.state != MemberState::Active && self.has_peer_returned())
+            || self.is_recalled();
         if !needs_them || self.members.covers(&others) {
             return Ok(None);
         }
@@ -244,9 +243,8 @@ impl Handshake {
             None if own.state.is_joining() => return Err(Mismatch::NotAdmitted),
             _ => return self.check_data().map(|()| NextStep::Pull),
         };
-        // If each of two regions has recorded that the other must start over, neither does. A peer that
-        // has returned since is beyond what this region has recorded, and will not follow it.
-        if peer != MemberState::Active && !self.has_peer_returned() {
+        // If each of two regions has recorded that the other must start over, neither does.
+        if peer != MemberState::Active && !self.is_recalled() {
             return Err(Mismatch::PeerNotActive { peer, own: recorded.state });
         }
         self.check_authenticated([(self.region, recorded)])?;
@@ -292,6 +290,15 @@ impl Handshake {
         let proven = self.authenticated.recorded(self.peer.region);
         known.state != MemberState::Active
             && proven.is_some_and(|it| it.state == MemberState::Active && known < it)
+    }
+
+    /// Whether a peer that has returned expects this region's return. It is beyond what this region has
+    /// recorded of it, and so will not start over itself. Its mere fence does not count, because a fenced
+    /// region can recover itself alone.
+    fn is_recalled(&self) -> bool {
+        let recorded = self.peer_members.recorded(self.region);
+        self.has_peer_returned()
+            && recorded.is_some_and(|it| self.own < it && it.state.is_joining())
     }
 
     /// The command that begins an incarnation without data. Writes that the peer lacks go to review.
@@ -459,6 +466,10 @@ mod tests {
         assert_eq!(unproven.missing_members(), Ok(None));
         let proven = Handshake { authenticated: peer_members, ..unproven };
         assert!(starts_over(&proven) && proven.missing_members().is_ok_and(|it| it.is_some()));
+        let alone: Members = [(B, member(2, Active)), (C, member(1, Fenced))].into_iter().collect();
+        let fencing = Handshake { peer_members: alone.clone(), authenticated: alone, ..proven };
+        assert_eq!(fencing.next_step(), Err(Mismatch::PeerNotActive { peer: Fenced, own: Fenced }));
+        assert_eq!(fencing.missing_members(), Ok(None));
         let not_admitted = handshake(member(1, Joining), None).next_step();
         assert_eq!(not_admitted, Err(Mismatch::NotAdmitted));
         assert_eq!(handshake(active, None).next_step(), Ok(NextStep::Pull));

@@ -118,9 +118,9 @@ impl Node {
                 data.consensus.clone(),
                 data.store.clone(),
             ),
-            checks: Arc::new(readiness_checks(config, data, &control)),
             control,
             clock: Arc::clone(&data.clock),
+            checks: Arc::new(readiness_checks(config, data)),
             access,
             admission: Admission::new(Arc::clone(metrics), config.limits.max_in_flight),
             security,
@@ -300,14 +300,11 @@ impl Data {
     }
 }
 
-fn readiness_checks(config: &Config, data: &Data, control: &Control) -> http::Checks {
+fn readiness_checks(config: &Config, data: &Data) -> http::Checks {
     let (checks, Data { log, shards, .. }) = (http::Checks::default(), data);
     readiness::add_checks(&checks, shards, log, config.raft.election_timeout_max * 2);
     readiness::add_vote_check(&checks, shards.clone(), assignment::has_joined(&config.data_dir));
     readiness::add_data_check(&checks, shards.clone());
-    if assignment::first_level(&config.data_dir) > tombolo_core::level::FIRST {
-        readiness::add_founding_check(&checks, control.clone());
-    }
     let (local, text) = (Arc::clone(shards.topology()), "an operator has drained this node");
     let is_drained = move || if local.is_drained() { Err(text.to_owned()) } else { Ok(()) };
     checks.add("drained", Box::new(is_drained));
