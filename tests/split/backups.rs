@@ -15,8 +15,8 @@ use tombolo_proto::v1::{
 };
 use tombolo_testing::{
     Cluster, Invocation, US_AND_EU, channel, copy_dir, frequent_cleanup, in_time, program,
-    random_bytes, values, wait_for_keys, wait_for_membership, wait_for_namespace, wait_until,
-    wait_until_no_tombstones, with_links_paused, world::held_by,
+    random_bytes, tombolo, values, wait_for_keys, wait_for_membership, wait_for_namespace,
+    wait_until, wait_until_no_tombstones, with_links_paused, world::held_by,
 };
 
 use crate::placement::backups::{create_backup, has_begun_export};
@@ -170,6 +170,39 @@ async fn recover_in_split_cluster(program: &Path) -> (Cluster, TempDir) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deletions_stay_deleted_in_a_region_that_is_restored_in_a_split_cluster() {
     Box::pin(recover_in_split_cluster(&program())).await.0.stop().await;
+}
+
+/// Until it is recovered, its catalog has none of the restored namespaces.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_that_splits_between_its_restore_and_its_recovery_keeps_each_value_whole() {
+    let (mut cluster, us, _) = Cluster::start_pair(1).await;
+    cluster.wait_for_newest_level().await;
+    for (name, rule) in [("tags", Rule::Set), ("binary", Rule::Lww)] {
+        us.admin().create_namespace(name, rule).await.unwrap();
+    }
+    for number in 0..24 {
+        us.namespace("tags")
+            .mutate(format!("k{number}"), Operations::new().insert_all(["a", "b"]))
+            .await
+            .unwrap();
+        // It begins like the key of an element.
+        us.namespace("binary").put(vec![number, 0, 1, number], "v").await.unwrap();
+    }
+    let (place, _) = back_up(&cluster).await;
+    let node = cluster.node("eu");
+    node.stop().await;
+    std::fs::remove_dir_all(&node.config.data_dir).unwrap();
+    node.config.join = true;
+    node.start().await;
+    cluster.command("eu", "backup restore").arg(place.path()).await.succeeds();
+    cluster.split(2).await;
+    us.admin().recover_region("eu").await.unwrap();
+    wait_for_membership(&us, "eu", pb::Membership::Active).await;
+    let regions = ["us", "eu"].map(|it| cluster.addresses(it).remove(0));
+    for name in ["tags", "binary"] {
+        tombolo("ctl verify").args(&regions).args(["-n", name]).await.succeeds();
+    }
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,11 +1,15 @@
 //! Copies a replica's data to its children, in throttled steps.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::time::{Instant, timeout};
-use tombolo_core::{MemberState, NamespaceId, Rule};
+use tombolo_core::{MemberState, NamespaceId, Rule, element::Element};
 use tombolo_shard::{Shard, Shards};
-use tombolo_storage::{Preparation, PrepareStep};
+use tombolo_storage::{Preparation, PrepareStep, ShardStore, StorageError};
 use tombolo_tasks::{blocking, time_at_rate};
 
 use super::wait::Wait;
@@ -19,6 +23,9 @@ const BUSY_TIME_MAX: Duration = Duration::from_secs(5);
 const STEP_SECONDS: u64 = 4;
 const WRITES_AGE_MAX: Duration = Duration::from_secs(1);
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
+/// The records that show whether a namespace has typed values.
+const SAMPLE_KEYS: usize = 256;
+const SAMPLE_BYTES: usize = 16 << 20;
 
 pub(super) type Rules = BTreeMap<NamespaceId, Rule>;
 
@@ -27,6 +34,8 @@ pub(super) type Rules = BTreeMap<NamespaceId, Rule>;
 pub(super) struct Copier {
     /// A namespace that is deleted keeps its rule, so that the copy stays valid.
     pub(super) rules: Arc<Rules>,
+    /// The namespaces whose rule comes from their records, which a restore may still bring.
+    inferred: BTreeSet<NamespaceId>,
     /// Whether the last step has copied something, and so had the rules that it needed.
     is_advancing: bool,
     /// The sum of the replicas' applied indexes, and when it has last changed.
@@ -112,12 +121,14 @@ impl Copier {
     async fn update_rules(&mut self, shards: &Shards, shard: &Shard) -> Result<(), Wait> {
         let (rules, store) = (Arc::make_mut(&mut self.rules), shard.store().clone());
         let mut unknown = blocking(move || store.namespaces()).await?;
-        unknown.retain(|id| !id.is_system() && !rules.contains_key(id));
+        unknown.retain(|id| {
+            !id.is_system() && (!rules.contains_key(id) || self.inferred.contains(id))
+        });
         let catalog = shards.catalog_shard();
         if unknown.is_empty() || !catalog.has_caught_up() {
             return Ok(());
         }
-        // Otherwise the data is about to be replaced, and the catalog may never list it.
+        // Otherwise the data is about to be replaced, or is that of a backup. The catalog may never list it.
         let own = shard.own_member();
         if own.state == MemberState::Active && catalog.own_member().incarnation <= own.incarnation {
             unknown = &unknown & &shards.deleted_namespaces().await?;
@@ -127,11 +138,30 @@ impl Copier {
         }
         shards.reload_catalog()?;
         let listed = shards.catalog().current();
-        rules.extend(
-            unknown.iter().map(|&id| (id, listed.with_id(id).map_or(Rule::Lww, |it| it.rule))),
-        );
+        for id in unknown {
+            let rule = if let Some(namespace) = listed.with_id(id) {
+                self.inferred.remove(&id);
+                namespace.rule
+            } else {
+                self.inferred.extend((own.state != MemberState::Active).then_some(id));
+                let store = shard.store().clone();
+                blocking(move || infer_rule(&store, id)).await?
+            };
+            rules.insert(id, rule);
+        }
         Ok(())
     }
+}
+
+/// A rule that divides the records like their own. A region that has restored a backup keeps them, but gets
+/// the catalog only after the split.
+///
+/// Typed values have only the keys of elements. A typed rule also divides most other keys correctly, so it
+/// suits a namespace without records.
+fn infer_rule(store: &ShardStore, namespace: NamespaceId) -> Result<Rule, StorageError> {
+    let sample = store.page(namespace, &[], None, SAMPLE_KEYS, SAMPLE_BYTES)?.records;
+    let is_typed = sample.iter().all(|(key, _)| Element::from_key(key).is_some());
+    Ok(if is_typed { Rule::Map } else { Rule::Lww })
 }
 
 /// A copy must not take the space that clients' writes need.
