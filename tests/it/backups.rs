@@ -3,7 +3,7 @@
 use futures::StreamExt as _;
 use tempfile::TempDir;
 use tombolo_client::{Session, WatchEvent};
-use tombolo_testing::{Cluster, TIMEOUT, in_time};
+use tombolo_testing::{Cluster, TIMEOUT, in_time, put_all, random_bytes, values};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_from_after_the_backup_are_refused_or_reset_in_the_restored_cluster() {
@@ -56,5 +56,26 @@ async fn tokens_from_after_the_backup_are_refused_or_reset_in_the_restored_clust
     })
     .await;
     assert_eq!((resets, found), (2, vec!["kept".into()]));
+    new.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_is_restored_by_nodes_whose_log_entries_are_smaller_than_its_messages() {
+    let (old, place) = (Cluster::start(&[("us", 1)], 1).await, TempDir::new().unwrap());
+    let us = old.client("us").await;
+    put_all(&us.namespace("default"), (0..40).map(|it| (it.to_string(), random_bytes(it, 30_000))))
+        .await;
+    old.command("us", "backup create").arg(place.path()).await.succeeds();
+    let expected = values(&us, "default").await;
+    old.stop().await;
+
+    let new = Cluster::start_configured(&[("us", 1)], 1, |config| {
+        config.raft_log.segment_bytes = 2 << 20;
+        (config.limits.max_value_bytes, config.replication.max_batch_bytes) = (64 << 10, 256 << 10);
+        config.limits.max_message_bytes = 256 << 10;
+    })
+    .await;
+    new.command("us", "backup restore").arg(place.path()).await.succeeds();
+    assert!(values(&new.client("us").await, "default").await == expected);
     new.stop().await;
 }

@@ -58,7 +58,7 @@ use tonic::{Request, Response, Status};
 
 use self::{
     export::Export,
-    large_records::{check_no_large_records, import_large_records},
+    large_records::{check_no_large_records, divide, import_large_records},
 };
 use crate::{
     api::namespace::catalog_error_status,
@@ -246,8 +246,10 @@ impl BackupApi {
             check_no_large_records(shard, &stage)?;
         }
         import_large_records(&self.gateway, shard, &mut stage, rule, call.deadline).await?;
-        if shard.stage(stage, call.deadline).await.map_err(failed)?.is_none() {
-            return Err(Reason::Overloaded.status("earlier data is still being merged", &[]));
+        for part in divide(shard, stage) {
+            if shard.stage(part, call.deadline).await.map_err(failed)?.is_none() {
+                return Err(Reason::Overloaded.status("earlier data is still being merged", &[]));
+            }
         }
         marks::import(&self.gateway, shard, namespace, items.marks).await?;
         if !request.complete {

@@ -1,7 +1,9 @@
-//! Imports the records of a backup that do not fit into a log entry.
+//! Imports the records and messages of a backup that do not fit into a log entry.
 //!
 //! Concurrent values can make a record that large. Below release level 3 it cannot be staged, so its
 //! values are merged into the shard one by one.
+
+use std::mem::{replace, take};
 
 use tokio::time::Instant;
 use tombolo_core::{
@@ -40,6 +42,31 @@ pub(crate) async fn import_large_records(
         }
     }
     Ok(())
+}
+
+/// Divides the records and conflicts of a message among commands that fit.
+pub(crate) fn divide(shard: &Shard, mut empty: Stage) -> Vec<Stage> {
+    let (diffs, ledger) = (take(&mut empty.diffs), take(&mut empty.ledger));
+    // The sizes of records are approximate.
+    let (bytes_max, mut filled) = (shard.group().command_bytes_max() / 2, 0);
+    let (mut parts, mut part) = (Vec::new(), empty.clone());
+    let mut make_room = |part: &mut Stage, bytes: usize| {
+        if 0 < filled && bytes_max < filled + bytes {
+            parts.push(replace(part, empty.clone()));
+            filled = 0;
+        }
+        filled += bytes;
+    };
+    for diff in diffs {
+        make_room(&mut part, diff.bytes());
+        part.diffs.push(diff);
+    }
+    for entry in ledger {
+        make_room(&mut part, entry.to_bytes().len());
+        part.ledger.push(entry);
+    }
+    parts.push(part);
+    parts
 }
 
 /// Fails if an interrupted import has left large records in the namespace of `stage`. Unlike staged
