@@ -39,7 +39,7 @@ const READ_US_MAX: u64 = 200;
 const READ_ATTEMPTS: u32 = 8;
 /// A region's clock counts as corrected if no timestamp was rejected for this long.
 const CORRECTED_AFTER: Duration = Duration::from_secs(10);
-/// The same if this node gets no timestamps of that region, because it is idle or other nodes pull from it.
+/// The same if this node hears nothing of that region, because other nodes pull from it.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
 
 /// A node's clock, shared by its shards.
@@ -119,8 +119,15 @@ pub struct RegionClock {
     pub rejected: u64,
     /// How far the last of them was ahead; 0 once the clock is corrected.
     pub ahead_ms: u64,
-    /// When the last of them arrived, and its wall time.
-    last: Option<(Instant, u64)>,
+    rejected_at: Option<Instant>,
+}
+
+impl RegionClock {
+    /// Counts the clock as corrected if no timestamp was rejected for this time. Returns whether that is new.
+    fn end_after(&mut self, time: Duration) -> bool {
+        self.rejected_at.is_none_or(|at| at.elapsed() > time)
+            && std::mem::take(&mut self.ahead_ms) > 0
+    }
 }
 
 /// A change in the state of another region's clock.
@@ -232,11 +239,7 @@ impl Clock {
         for (region, time) in times {
             match hybrid.observe(time, wall_ms, self.bound_ms) {
                 Ok(()) => {
-                    if let Some(clock) = regions.get_mut(&region)
-                        && clock.ahead_ms > 0
-                        && clock.last.is_none_or(|(at, _)| at.elapsed() > CORRECTED_AFTER)
-                    {
-                        clock.ahead_ms = 0;
+                    if regions.get_mut(&region).is_some_and(|it| it.end_after(CORRECTED_AFTER)) {
                         changes.push((region, RegionClockChange::Corrected));
                     }
                 }
@@ -247,7 +250,7 @@ impl Clock {
                     }
                     clock.rejected = clock.rejected.saturating_add(1);
                     clock.ahead_ms = error.ahead_ms;
-                    clock.last = Some((Instant::now(), time.physical_ms()));
+                    clock.rejected_at = Some(Instant::now());
                 }
             }
         }
@@ -322,18 +325,22 @@ impl Clock {
         comparison.offsets.iter().map(clock).collect()
     }
 
+    /// Takes a region's present time from a heartbeat, which only prolongs or ends a report on its clock.
+    pub(crate) fn recheck(&self, region: RegionId, time: HybridTime) -> Option<RegionClockChange> {
+        let is_ahead = self.majority_ms() + self.bound_ms < time.physical_ms();
+        let mut regions = self.regions.lock();
+        let clock = regions.get_mut(&region)?;
+        if is_ahead {
+            clock.rejected_at = Some(Instant::now());
+        }
+        clock.end_after(CORRECTED_AFTER).then_some(RegionClockChange::Corrected)
+    }
+
     /// The clocks of other regions that have been too far ahead.
     pub fn regions(&self) -> BTreeMap<RegionId, RegionClock> {
-        let (wall_ms, mut regions) = (self.majority_ms(), self.regions.lock());
+        let mut regions = self.regions.lock();
         for clock in regions.values_mut() {
-            // It may have been this clock that was wrong.
-            let is_over = clock.last.is_some_and(|(at, then_ms)| {
-                let theirs_ms = u128::from(then_ms) + at.elapsed().as_millis();
-                theirs_ms <= u128::from(wall_ms + self.bound_ms) || FORGOTTEN_AFTER < at.elapsed()
-            });
-            if is_over {
-                clock.ahead_ms = 0;
-            }
+            clock.end_after(FORGOTTEN_AFTER);
         }
         regions.clone()
     }
@@ -562,16 +569,6 @@ mod tests {
         assert!(clock.observe([(RegionId(3), slightly_ahead)]).is_empty());
         assert!(slightly_ahead < clock.next_timestamp().unwrap());
         assert!(!clock.regions().contains_key(&RegionId(3)));
-    }
-
-    #[test]
-    fn another_region_is_no_longer_ahead_once_this_clock_is_corrected() {
-        let clock = Clock::new(NodeId(1), 1, BOUND);
-        clock.set_offset_ms(-HOURS_MS);
-        clock.observe([(EU, HybridTime::new(system_ms(), 0).unwrap())]);
-        assert!(clock.regions()[&EU].ahead_ms > 0);
-        clock.set_offset_ms(0);
-        assert_eq!((clock.regions()[&EU].ahead_ms, clock.regions()[&EU].rejected), (0, 1));
     }
 
     #[test]

@@ -368,7 +368,16 @@ impl Shard {
     /// Advances the clock past timestamps of other regions. Logs once when a region's clock is too
     /// far ahead, and when it is corrected.
     fn observe_times(&self, times: impl Iterator<Item = (RegionId, HybridTime)>) {
-        for (region, change) in self.inner.clock.observe(times) {
+        self.log_clocks(self.inner.clock.observe(times));
+    }
+
+    /// Takes the time in a region's heartbeat, which shows without a write that a clock is corrected.
+    pub fn recheck_clock(&self, region: RegionId, time: HybridTime) {
+        self.log_clocks(self.inner.clock.recheck(region, time).map(|it| (region, it)));
+    }
+
+    fn log_clocks(&self, changes: impl IntoIterator<Item = (RegionId, RegionClockChange)>) {
+        for (region, change) in changes {
             let region = self.inner.topology.region_name(region);
             match change {
                 RegionClockChange::TooFarAhead(error) => tracing::error!(

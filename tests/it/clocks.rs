@@ -254,3 +254,18 @@ async fn a_region_with_clocks_behind_replaces_the_values_that_it_has_seen() {
     put_now(&in_us, "another", "v").await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idle_region_is_no_longer_reported_as_ahead_when_either_clock_is_corrected() {
+    for (wrong, offset_ms) in [(1, 3_600_000), (0, -3_600_000)] {
+        let (cluster, us, eu) = Cluster::start_pair(1).await;
+        let is_ahead =
+            async || us.admin().get_region("eu").await.unwrap().clock_ahead_seconds > 0.0;
+        cluster.nodes[wrong].running().clock().set_offset_ms(offset_ms);
+        eu.namespace("default").put("k", "v").await.unwrap();
+        wait_until("eu is ahead", is_ahead).await;
+        cluster.nodes[wrong].running().clock().set_offset_ms(0);
+        wait_until("eu is no longer ahead", async || !is_ahead().await).await;
+        cluster.stop().await;
+    }
+}

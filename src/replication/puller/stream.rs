@@ -12,7 +12,7 @@ use tokio::{
     time::{Instant, MissedTickBehavior},
 };
 use tombolo_core::{
-    Actor, Change, NamespaceId, VersionVector,
+    Actor, Change, HybridTime, NamespaceId, VersionVector,
     command::{IngestOutcome, StopReason},
     policy::Stamp,
     relay::RelayRequest,
@@ -205,6 +205,9 @@ impl<'a> Stream<'a> {
         match message.body {
             Some(pb::pull_response::Body::Changes(changes)) => self.receive_changes(changes),
             Some(pb::pull_response::Body::Heartbeat(heartbeat)) => {
+                self.puller
+                    .shard
+                    .recheck_clock(self.source.region, HybridTime::from_bits(heartbeat.time));
                 let levels = &self.puller.shard.topology().levels;
                 levels.raise(self.source.region, heartbeat.level);
                 levels.raise_shared(heartbeat.shared_level);
