@@ -8,23 +8,24 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use tombolo_consensus::{Group, NotReadyReason};
-use tombolo_control::Control;
 use tombolo_core::roster::Roster;
 use tombolo_core::{NodeId, ShardId};
 use tombolo_raftlog::RaftLog;
 use tombolo_service::http::Checks;
-use tombolo_shard::{Role, Shard, Shards, catalog::Node};
+use tombolo_shard::{Role, Shard, Shards};
 use tombolo_tasks::{Tasks, Worker};
 
 /// How often the gRPC health service is updated.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
+/// Enough for several probes and a write.
+const FOUNDING_TIME: Duration = Duration::from_secs(3);
 /// The names under which the gRPC health service reports readiness.
 const HEALTH_SERVICES: [&str; 2] = ["", "tombolo.v1.KvService"];
 
@@ -116,14 +117,12 @@ pub(crate) fn add_data_check(checks: &Checks, shards: Shards) {
 }
 
 /// Adds a check that fails until a new region has its first roster. Before that, it has the first release
-/// level, and refuses most features. A region does not wait for this if one of its nodes is silent.
-pub(crate) fn add_founding_check(checks: &Checks, control: Control) {
-    let has_passed = AtomicBool::new(false);
+/// level, and refuses most features. The roster waits for all nodes, so the check does not wait for long.
+pub(crate) fn add_founding_check(checks: &Checks, shards: Shards) {
+    let caught_up_at = OnceLock::new();
     let check = move || {
-        let is_silent = |node: &Node| control.placement.silence_of(node.id).is_some();
-        let nodes = control.shards.topology().nodes();
-        let passes = control.shards.roster().version > 0 || nodes.iter().any(is_silent);
-        if has_passed.fetch_or(passes, Ordering::Relaxed) || passes {
+        let is_late = || FOUNDING_TIME < caught_up_at.get_or_init(Instant::now).elapsed();
+        if shards.roster().version > 0 || shards.has_caught_up() && is_late() {
             return Ok(());
         }
         Err("the region has not recorded its nodes and its release level yet".to_owned())

@@ -305,6 +305,7 @@ fn readiness_checks(config: &Config, data: &Data) -> http::Checks {
     readiness::add_checks(&checks, shards, log, config.raft.election_timeout_max * 2);
     readiness::add_vote_check(&checks, shards.clone(), assignment::has_joined(&config.data_dir));
     readiness::add_data_check(&checks, shards.clone());
+    readiness::add_founding_check(&checks, shards.clone());
     let (local, text) = (Arc::clone(shards.topology()), "an operator has drained this node");
     let is_drained = move || if local.is_drained() { Err(text.to_owned()) } else { Ok(()) };
     checks.add("drained", Box::new(is_drained));
