@@ -11,7 +11,7 @@ use std::{
 
 use tempfile::TempDir;
 use tombolo_scheduler::{Host, Process, Signal, Trace, World};
-use tombolo_testing::SMALL_FILES;
+use tombolo_testing::{SMALL_FILES, program};
 
 const PORTS: [&str; 4] = ["client", "raft", "link", "http"];
 /// No command may take longer.
@@ -159,7 +159,7 @@ impl Cluster {
     fn spawn(&mut self, host: Host, log: &str, line: &str) -> Process {
         let log = self.path(&format!("{log}.log"));
         let log = File::options().create(true).append(true).open(log).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
+        let mut command = Command::new(program());
         command.args(line.split(' ')).current_dir(self.directory.path());
         command.env_clear().env("TOMBOLO_CONTEXTS_FILE", "contexts.toml");
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);

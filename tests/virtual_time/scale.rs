@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use serde_json::Value;
 use tombolo_scheduler::Signal;
 use tombolo_testing::seed;
 
@@ -56,6 +57,23 @@ fn life_of_region(nodes: usize) -> BTreeMap<&'static str, u64> {
     let before = cost_so_far(&cluster);
     cluster.sleep(5000);
     report("idle", &cluster, before);
+
+    // Each round of probes now waits for this node, and the others must still know all leaders.
+    cluster.signal(nodes - 1, Signal::SIGSTOP);
+    cluster.sleep(4000);
+    for _ in 0..8 {
+        let listed = cluster.run(&format!("ctl shards list -o json {at}"));
+        let listed: Value = serde_json::from_str(&listed).unwrap();
+        let is_led = |it: &&Value| it["leaderNodeId"].as_str().is_some_and(|id| id != "0");
+        assert_eq!(
+            listed["shards"].as_array().unwrap().iter().filter(is_led).count(),
+            nodes,
+            "{listed}"
+        );
+        cluster.sleep(500);
+    }
+    cluster.signal(nodes - 1, Signal::SIGCONT);
+    cluster.wait_until_healthy();
 
     let lost = Vec::from_iter((0..nodes).step_by(ZONES.len()));
     lost.iter().for_each(|&it| cluster.signal(it, Signal::SIGKILL));

@@ -2,7 +2,7 @@
 //!
 //! About once a second, every node probes every other one on the Raft port: for its clock, its free
 //! disk space, the settings on which nodes must agree, its erasures, whether it is fit to lead, and the
-//! statuses of itself and of the shards that it leads.
+//! statuses of itself and of the shards that it leads. In a large region, most probes are rarer.
 //!
 //! Raft heartbeats are not enough, because only leaders send them, and not while they append entries. The decisions
 //! are made elsewhere: about clocks in
@@ -43,6 +43,10 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The same while this node's clock is wrong or has not been compared yet, and while the region's
 /// first roster is due.
 const INTERVAL_URGENT: Duration = Duration::from_millis(200);
+/// With more peers, a node probes those without a common shard only after `INTERVAL_DISTANT`. Together
+/// with a round that waits for a silent node, that is less than the life of a shard's status.
+const CLOSE_PEERS_MAX: usize = 16;
+const INTERVAL_DISTANT: Duration = Duration::from_millis(2500);
 /// Slower responses are too imprecise to compare clocks.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a report that a node's disk is nearly full stays valid after the last response. A node
@@ -69,6 +73,8 @@ pub struct PeerMonitor {
     silent: BTreeMap<NodeId, Silence>,
     /// The results of the last round.
     last: Responses,
+    /// When the last round with all nodes has begun.
+    last_whole_round: Instant,
     /// `None` if leaders are not balanced.
     balancer: Option<Balancer>,
     /// Consecutive rounds in which no other node responded, after this one has moved.
@@ -108,6 +114,7 @@ impl PeerMonitor {
             low_disks,
             silent,
             last: BTreeMap::new(),
+            last_whole_round: Instant::now(),
             balancer,
             rounds_alone: 0,
             election_timeout_min,
@@ -123,7 +130,8 @@ impl PeerMonitor {
         let worker = worker.waking_on(self.gateway.shards().catalog_shard().group().leadership());
         let mut worker = worker.waking_on(self.clock().watch_state()).until(shutdown);
         while let Some(mut pass) = worker.next_pass().await {
-            let results = self.probe_all().await;
+            let skipped = self.distant_nodes();
+            let results = self.probe_all(&skipped).await;
             self.log_silent_nodes(&results);
             self.log_rare_heartbeats(&results);
             self.record_low_disks(&results);
@@ -223,10 +231,32 @@ impl PeerMonitor {
         }
     }
 
-    /// Probes all other nodes concurrently. Returns the results of those that respond.
-    async fn probe_all(&self) -> Responses {
+    /// The nodes that this round need not probe.
+    fn distant_nodes(&mut self) -> BTreeSet<NodeId> {
+        let shards = self.gateway.shards();
+        let catalog = shards.catalog_shard();
+        if self.last.len() <= CLOSE_PEERS_MAX
+            || INTERVAL_DISTANT <= self.last_whole_round.elapsed()
+            || self.clock().state() != ClockState::Inside
+            // It decides for the whole region.
+            || catalog.is_leader()
+        {
+            self.last_whole_round = Instant::now();
+            return BTreeSet::new();
+        }
+        let (roster, own) = (shards.roster(), shards.local_replicas().map(|it| it.id()));
+        let close = own.filter(|&it| it != catalog.id()).flat_map(|it| roster.hosts(it));
+        &BTreeSet::from_iter(self.last.keys().copied()) - &close.collect()
+    }
+
+    /// Probes the other nodes concurrently. Returns the results of those that respond, and the last ones
+    /// of the `skipped`.
+    async fn probe_all(&self, skipped: &BTreeSet<NodeId>) -> Responses {
         let others = self.gateway.topology().other_nodes();
         let results = join_all(others.iter().map(|node| async move {
+            if skipped.contains(&node.id) {
+                return Some((node.id, self.last.get(&node.id)?.clone()));
+            }
             match tokio::time::timeout(PROBE_TIMEOUT, self.probe(node)).await {
                 Ok(Ok(result)) => return Some((node.id, result)),
                 Ok(Err(status)) => {
