@@ -128,7 +128,12 @@ impl Receiver {
         let periods = row.streamed_periods(ops);
         for (op, value) in ops.iter().filter_map(|op| Some((op, written(op)?))) {
             let is_delivered = unexplained.remove(&value);
-            let snapshot = op.details.rev.and_then(|rev| self.snapshots.get(&u64::from(rev.shard)));
+            // Another region may have written before it has split the shard.
+            let is_remote = op.details.region.as_deref().is_some_and(|it| it != sink);
+            let delivering = self.rows.get(key).filter(|_| is_remote).map(|it| it.shard);
+            let shards =
+                op.details.rev.map(|rev| u64::from(rev.shard)).into_iter().chain(delivering);
+            let snapshot = shards.filter_map(|it| self.snapshots.get(&it)).max();
             let needs_event = snapshot.is_none_or(|time| *time < op.call)
                 || periods.iter().any(|&(start, end)| start < op.call && op.ret < Some(end));
             let is_due = op.outcome == Outcome::Ok && needs_event;
@@ -223,6 +228,27 @@ mod tests {
     fn a_snapshot_does_not_excuse_a_gap_in_an_earlier_stream() {
         assert_eq!(findings(&[1, 2, 3, SNAPSHOT]), []);
         assert_eq!(findings(&[1, 3, SNAPSHOT]), [FindingKind::Misdelivered]);
+    }
+
+    #[test]
+    fn the_snapshot_of_a_child_replaces_only_the_writes_of_another_region_to_its_parent() {
+        for (region, is_excused) in [("eu", true), ("us", false)] {
+            let mut history = sequence(&[
+                (region, "write", json!(1), Kind::Ok),
+                (region, "write", json!(2), Kind::Ok),
+            ]);
+            let rev = Some(Revision { shard: 0, term: 1, index: 1 });
+            history.events.iter_mut().for_each(|event| event.details.rev = rev);
+            let read = Delivered::Change { key: "k".into(), value: Some(2), seq: None };
+            for event in [read, Delivered::SnapshotCompleted] {
+                let delivery = Delivery { sink: "us".into(), shard: 1, generation: 1, event };
+                append(&mut history, 100, 0, Kind::Info, DELIVER, json!(delivery));
+                history.events.last_mut().unwrap().process = Process::Nemesis;
+            }
+            let mut report = Report::default();
+            check_deliveries(&history, &["us".into()], &mut report);
+            assert_eq!(report.counts.contains_key(&FindingKind::Misdelivered), !is_excused);
+        }
     }
 
     #[test]

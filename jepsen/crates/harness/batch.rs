@@ -3,8 +3,8 @@
 use crate::plan::{NetworkKind, Plan};
 use crate::report::{RunReport, verdict_name};
 use crate::summary::Summary;
-use crate::{INTERRUPTED, doctor, exit_code, generated, runner};
-use anyhow::{Context, bail};
+use crate::{INTERRUPTED, doctor, exit_code, generator, runner};
+use anyhow::{Context, bail, ensure};
 use futures::{StreamExt, stream};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -35,6 +35,7 @@ impl Batch {
         writeln!(out, "files: {}", self.dir.display())?;
         let mut plans = plans.into_iter().peekable();
         let is_virtual = plans.peek().is_some_and(|it| it.network == NetworkKind::Virtual);
+        ensure!(is_virtual || !self.is_twice, "--twice needs --network virtual");
         let at_once = if is_virtual && !tombolo_guest::is_virtual() {
             std::thread::available_parallelism()?.get()
         } else {
@@ -102,7 +103,7 @@ impl Batch {
         if self.shrinks && report.verdict == Verdict::Invalid {
             let dir = self.dir.join(plan.name() + "-shrunk");
             let shortest =
-                generated::shrink(report.clone(), async |plan| execute(plan, &dir).await).await?;
+                generator::shrink(report.clone(), async |plan| execute(plan, &dir).await).await?;
             let shortest = execute(&shortest, &dir).await?.text();
             text += &format!(
                 "shrunk: {shortest}  to replay it: scripts/jepsen replay {}",
@@ -113,7 +114,7 @@ impl Batch {
     }
 }
 
-/// Executes the plan in a directory again.
+/// Executes the plan in a directory again, beside that directory.
 pub(crate) fn replay(dir: &Path, out: &mut dyn Write) -> anyhow::Result<ExitCode> {
     let plan = runner::read_plan(dir)?;
     interruptibly(async {
@@ -121,7 +122,7 @@ pub(crate) fn replay(dir: &Path, out: &mut dyn Write) -> anyhow::Result<ExitCode
         let report = if tombolo_guest::is_virtual() {
             runner::run(&plan, dir).await?
         } else {
-            execute(&plan, dir).await?
+            execute(&plan, &dir.components().as_path().with_extension("again")).await?
         };
         write!(out, "{}", report.text())?;
         Ok(report.accepted())

@@ -16,7 +16,7 @@ use crate::client::Client;
 use crate::client_thread::ClientThread;
 use crate::clock::Clock;
 use crate::disk::Disk;
-use crate::generated::installed_program;
+use crate::generator::installed_program;
 use crate::net::Net;
 use crate::plan::Plan;
 use anyhow::{Context, bail};

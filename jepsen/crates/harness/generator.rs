@@ -26,7 +26,7 @@ use crate::plan::Workload;
 use crate::recorder::Recorder;
 use crate::report::Violation;
 use crate::workload::NAMESPACE;
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use futures::future::join_all;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -42,10 +42,14 @@ use tombolo_proto::v1::Tombstones;
 
 /// Includes the faults of its round, and the wait for other operations.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(150);
+/// Clients would make the long wait for a stuck operation expensive.
+pub(crate) const CLIENTS_TIME_MAX: Duration = Duration::from_secs(50);
 /// Time limit for the cleanup after the clients have stopped.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const RESTART_INTERVAL: Duration = Duration::from_millis(500);
+/// Enough for the longest fault.
+const RESTARTS_MAX: u32 = 40;
 
 /// What the actions of a history share.
 struct Stage<'a> {
@@ -53,7 +57,7 @@ struct Stage<'a> {
     recorder: &'a Recorder,
     /// By node, held by whoever stops or starts it.
     controls: BTreeMap<&'a str, tokio::sync::Mutex<()>>,
-    /// By node, parts of the messages with which it may exit.
+    /// By node, parts of the messages with which it may exit in this round.
     excuses: Mutex<BTreeMap<String, Vec<&'static str>>>,
 }
 
@@ -78,7 +82,9 @@ pub(crate) async fn perform(
     let controls = cluster.layout.nodes.iter().map(|it| (&*it.name, Default::default())).collect();
     let stage = Stage { cluster, recorder, controls, excuses: Mutex::default() };
     let rounds = async {
+        let started = Instant::now();
         for round in &script.rounds {
+            ensure!(started.elapsed() < CLIENTS_TIME_MAX, "a round would begin without clients");
             let results = join_all(round.iter().map(|it| Box::pin(stage.perform(it)))).await;
             let (performed, outcomes): (Vec<_>, Vec<_>) = results.into_iter().unzip();
             injections.extend(performed);
@@ -89,6 +95,7 @@ pub(crate) async fn perform(
                     .await
                     .context(Violation("a node is not ready after a round"))?;
             }
+            stage.excuses().clear();
         }
         Ok(())
     };
@@ -198,9 +205,9 @@ impl<'a> Stage<'a> {
         self.excuses().entry(node.to_owned()).or_default().extend(causes);
     }
 
-    /// Also waits for a restart.
+    /// Also waits for some restarts.
     async fn wait_ready(&self, node: &NodePlan) -> anyhow::Result<()> {
-        loop {
+        for _ in 0..RESTARTS_MAX {
             match self.cluster.wait_ready(&node.name).await {
                 Err(_) if self.cluster.fleet.state(&node.name)?.pid().is_none() => {
                     sleep(RESTART_INTERVAL).await
@@ -208,5 +215,6 @@ impl<'a> Stage<'a> {
                 result => return result,
             }
         }
+        self.cluster.wait_ready(&node.name).await
     }
 }

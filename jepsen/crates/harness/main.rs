@@ -15,7 +15,7 @@
 //! Modules: `plan` and `suite` define the runs; `cluster`, `net`, `disk` and `clock` provide the
 //! nodes and their environment; `client`, `client_thread`, `recorder` and `workload` run the
 //! operations; `past` gives a cluster a history; `nemesis` injects faults; `converge` waits until all
-//! nodes have the same data; `generated` overlaps an operator's commands with faults; `runner` executes a run, and
+//! nodes have the same data; `generator` overlaps an operator's commands with faults; `runner` executes a run, and
 //! `batch` a list of them; `report` and `summary` format the results;
 //! `sinks` runs sinks and their receivers; `doctor` checks the machine.
 //!
@@ -29,7 +29,7 @@ mod cluster;
 mod converge;
 mod disk;
 mod doctor;
-mod generated;
+mod generator;
 mod nemesis;
 mod net;
 mod past;
@@ -139,7 +139,7 @@ enum Command {
         #[arg(long)]
         keep_whole: bool,
     },
-    /// Execute an earlier run again, in its directory.
+    /// Execute an earlier run again, in `DIR.again`.
     Replay { dir: PathBuf },
     /// Check the history of an earlier run again.
     Check { dir: PathBuf },
@@ -319,7 +319,7 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
             let is_in_time =
                 |_: &u64| minutes.is_none_or(|it| started.elapsed() < Duration::from_secs(60) * it);
             let seeds = (base.seed..=u64::MAX).take(runs).take_while(is_in_time);
-            let plans = seeds.map(|seed| generated::plan(&base, seed, old.as_deref()));
+            let plans = seeds.map(|seed| generator::plan(&base, seed, old.as_deref()));
             Batch { is_verbose: runs == 1, shrinks: !keep_whole, ..common.batch()? }
                 .run(plans, &mut out)
         }

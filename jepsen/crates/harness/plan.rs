@@ -1,6 +1,6 @@
 //! The parameters of a run: plain data, written to `test.json` next to the history.
 
-use crate::generated::Script;
+use crate::generator::Script;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;

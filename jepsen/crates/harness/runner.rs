@@ -4,7 +4,7 @@
 use crate::client::{PERMISSION_DENIED, UNAUTHENTICATED};
 use crate::cluster::Cluster;
 use crate::converge::{Convergence, converge};
-use crate::generated;
+use crate::generator;
 use crate::nemesis::{FaultInjector, Injection};
 use crate::past::Past;
 use crate::plan::{Nemesis, NetworkKind, Plan, Sabotage, Workload};
@@ -194,10 +194,14 @@ async fn run_workload(
         sinks = Some(Sinks::start(cluster, recorder, &stop).await?);
     }
     let clients = workload::start(plan, cluster, recorder, &stop).await?;
-    let stop_clients = stop.drop_guard();
+    let stop_clients = stop.clone().drop_guard();
     let until = Instant::now() + Duration::from_secs(plan.secs);
     if let Some(script) = &plan.script {
-        generated::perform(script, cluster, recorder, &mut observed.injections).await?;
+        let _limit = AbortOnDropHandle::new(tokio::spawn(async move {
+            sleep(generator::CLIENTS_TIME_MAX).await;
+            stop.cancel();
+        }));
+        generator::perform(script, cluster, recorder, &mut observed.injections).await?;
     }
     FaultInjector::new(plan, cluster, recorder).run(until, &mut observed.injections).await?;
     drop(stop_clients);
@@ -219,7 +223,7 @@ async fn run_workload(
         past.check().await?;
     }
     if plan.script.is_some() {
-        generated::check_rest(cluster).await?;
+        generator::check_rest(cluster).await?;
     }
     Ok(())
 }
@@ -332,7 +336,7 @@ fn add_observations(
 /// bridge must relay changes.
 fn check_regions(report: &mut RunReport, ops: &[Op]) {
     use Nemesis::{Bridge, Isolation, LongIsolation, None as Nothing};
-    let is_disturbed = report.plan.script.as_ref().is_some_and(generated::Script::stops_nodes);
+    let is_disturbed = report.plan.script.as_ref().is_some_and(generator::Script::stops_nodes);
     if is_disturbed || !matches!(report.plan.nemesis, Nothing | Isolation | Bridge | LongIsolation)
     {
         return;

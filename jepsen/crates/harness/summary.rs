@@ -1,7 +1,7 @@
 //! The summary of a list of runs, in Markdown. It is rewritten after each run, so that it is up to
 //! date if the list is interrupted.
 
-use crate::generated::Overlaps;
+use crate::generator::Overlaps;
 use crate::plan::Plan;
 use crate::report::{RunReport, verdict_name};
 use anyhow::Context;

@@ -15,6 +15,8 @@ use tombolo_guest::{Host, change_disk, cut_power, reset_connections};
 /// How long an aimed fault waits for a step, and how soon it follows.
 const AIM_TIMEOUT: Duration = Duration::from_secs(3);
 const AIM_INTERVAL: Duration = Duration::from_millis(2);
+/// A node that has failed may take this long to exit.
+const EXIT_TIME: Duration = Duration::from_secs(3);
 /// The exit status after a loss of power.
 const KILLED: [&str; 1] = ["SIGKILL"];
 
@@ -40,6 +42,8 @@ impl<'a> Actor<'a> {
                     stage.excuse(&node.name, &KILLED);
                     cut_power(self.host(&node.name)?)?;
                 }
+                // The round must not end before the exits are seen.
+                sleep(AIM_INTERVAL).await;
             }
             Fault::PowerLossInWrite => {
                 let (host, count) = (self.host(node)?, self.rng.random_range(0..100));
@@ -47,15 +51,18 @@ impl<'a> Actor<'a> {
                 change_disk(host, |it| it.operations_until_power_cut = Some(count))?;
                 sleep(time).await;
                 change_disk(host, |it| it.operations_until_power_cut = None)?;
+                sleep(AIM_INTERVAL).await;
             }
             Fault::DiskFull => {
                 stage.excuse(node, &NO_SPACE);
-                let _full = cluster.disk(node)?.device.fill(if self.rng.random() {
+                let full = cluster.disk(node)?.device.fill(if self.rng.random() {
                     128 << 20
                 } else {
                     0
                 })?;
                 sleep(time).await;
+                drop(full);
+                sleep(EXIT_TIME).await;
             }
             Fault::DiskHang => {
                 let _hanging = cluster.disk(node)?.device.hang(time, time)?;

@@ -7,6 +7,7 @@ use super::script::{Operation, installed_program};
 use super::{Actor, RETRY_INTERVAL};
 use crate::disk::Damage;
 use crate::nemesis::{DAMAGE, LOAD_TIME};
+use crate::plan::Workload;
 use crate::workload::NAMESPACE;
 use anyhow::{Context, ensure};
 use rand::Rng;
@@ -76,19 +77,7 @@ impl Actor<'_> {
             }
             Operation::Recover => self.lose_region(last, None).await?,
             Operation::Fence => self.fence(last).await,
-            Operation::ChangeHolders => {
-                let without = cluster.plan.holders().join(",");
-                let lists = if cluster.plan.lists_holders() {
-                    [regions.join(","), without]
-                } else {
-                    [without, "all".into()]
-                };
-                for list in lists {
-                    let update =
-                        format!("ctl namespace update {NAMESPACE} --regions {list} --erase --wait");
-                    self.insist(To::Catalog, &update).await;
-                }
-            }
+            Operation::ChangeHolders => self.change_holders().await,
             Operation::Failover => self.fail_over(&name, other).await?,
             Operation::MoveCatalog => {
                 let holders = cluster.plan.holders();
@@ -321,7 +310,8 @@ impl Actor<'_> {
         })
         .await;
         sleep(Duration::from_millis(self.rng.random_range(0..3000))).await;
-        self.decide(&format!("ctl region add {region}"), region, |_, it| former < it).await;
+        self.decide(&format!("ctl region add {region}"), region, |it, _| it != Membership::Fenced)
+            .await;
         self.await_return(region, former).await;
     }
 
@@ -355,6 +345,26 @@ impl Actor<'_> {
         .await;
         if !policy.is_empty() {
             self.insist(To::Catalog, &format!("ctl namespace update {name} {policy} --wait")).await;
+        }
+    }
+
+    async fn change_holders(&mut self) {
+        let plan = &self.cluster.plan;
+        let (few, many) = (plan.holders().join(","), plan.region_names().join(","));
+        let steps = match plan.workload {
+            _ if plan.lists_holders() => vec![(NAMESPACE, &*many), (NAMESPACE, &few)],
+            // A sink's position contains keys, and must not have more holders than they.
+            Workload::Sink => {
+                vec![("sinks", &*few), (NAMESPACE, &few), (NAMESPACE, "all"), ("sinks", "all")]
+            }
+            _ => vec![(NAMESPACE, &*few), (NAMESPACE, "all")],
+        };
+        for (namespace, regions) in steps {
+            self.insist(
+                To::Catalog,
+                &format!("ctl namespace update {namespace} --regions {regions} --erase --wait"),
+            )
+            .await;
         }
     }
 
