@@ -24,7 +24,7 @@ type Kv = KvServiceClient<Channel>;
 /// to each node.
 async fn start(hosts: usize) -> (Cluster, Vec<Kv>) {
     let mut cluster = Cluster::start_configured(&[("us", hosts)], 3, |config| {
-        (config.limits.default_deadline, config.raft.balance) = (TIMEOUT, false);
+        config.raft.balance = false;
         config.limits.reply_memory_bytes = 1 << 20;
     })
     .await;
@@ -172,7 +172,7 @@ async fn two_nodes_that_forward_large_reads_to_each_other_share_their_small_pool
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_whose_replica_is_moving_away_leaves_reads_to_other_hosts() {
     let mut cluster = Cluster::start_configured(&[("us", 2)], 2, |config| {
-        (config.limits.default_deadline, config.raft.balance) = (TIMEOUT, false);
+        config.raft.balance = false;
         config.placement.bytes_per_second = 1 << 10;
     })
     .await;
@@ -243,7 +243,7 @@ async fn a_host_that_is_too_busy_for_probes_gets_more_time_for_further_attempts(
                 .await
         })
         .await;
-        // At a fixed interval, they would take about 3 s. A slow machine only adds to the time.
+        // At a fixed interval, they would take about 3 s.
         assert!(Duration::from_secs(5) <= begun.elapsed(), "{:?}", begun.elapsed());
         eu.admin().resume_link("us").await.unwrap();
     };

@@ -29,7 +29,7 @@ const SPARE: usize = 3;
 /// Three hosts of a shard, and [`SPARE`].
 async fn start(configure: impl Fn(&mut Config)) -> (Cluster, ShardId) {
     let patient = |config: &mut Config| {
-        (config.limits.default_deadline, config.watch.stall_timeout) = (TIMEOUT, 5 * TIMEOUT);
+        config.watch.stall_timeout = 5 * TIMEOUT;
         configure(config);
     };
     let mut cluster = Cluster::start_in_zones(&[""; 3], 2, patient).await;

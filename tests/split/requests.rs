@@ -24,7 +24,7 @@ use crate::placement::any_node::{Layout, run_all_cases};
 /// Unlike the library, it never retries.
 type Kv = KvServiceClient<Channel>;
 
-fn patient(config: &mut Config) {
+fn fixed_leaders(config: &mut Config) {
     config.raft.balance = false;
 }
 
@@ -81,7 +81,7 @@ async fn every_rpc_and_route_works_in_the_middle_of_a_split() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn callers_that_never_retry_see_no_error_and_each_addition_counts_once() {
-    let mut cluster = Cluster::start_configured(&[("us", 3)], 2, patient).await;
+    let mut cluster = Cluster::start_configured(&[("us", 3)], 2, fixed_leaders).await;
     cluster.client("us").await.admin().create_namespace("counts", pb::Rule::Counter).await.unwrap();
     let without_replicas = cluster.join_without_replicas("us").await;
     cluster.make_leader(0).await;
@@ -150,7 +150,7 @@ async fn a_repeated_addition_and_a_repeated_commit_over_both_children_return_the
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_and_sessions_keep_waiting_for_another_region_across_the_seal() {
-    let world = World::start_with(&US_AND_EU, patient).await;
+    let world = World::start_with(&US_AND_EU, fixed_leaders).await;
     world.create("counts", pb::Rule::Counter, with_home(held_by_all(), "us")).await;
     prepare_both(&world).await;
     // From now on, nothing arrives in eu until us has split, too.
@@ -185,7 +185,7 @@ async fn writes_and_sessions_keep_waiting_for_another_region_across_the_seal() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_stock_is_sold_exactly_a_conflict_is_merged_and_fencing_numbers_rise() {
-    let world = World::start_with(&US_AND_EU, patient).await;
+    let world = World::start_with(&US_AND_EU, fixed_leaders).await;
     let (us, eu) = (world.client("us"), world.client("eu"));
     let content = include_str!("../../examples/merge/longest.wat").into();
     let merge = Some(pb::Attachment { content, hash: String::new() });
@@ -271,7 +271,7 @@ async fn the_stock_is_sold_exactly_a_conflict_is_merged_and_fencing_numbers_rise
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_quota_counts_each_key_once_while_a_parent_and_its_children_exist() {
-    let world = World::start_with(&[("us", 1)], patient).await;
+    let world = World::start_with(&[("us", 1)], fixed_leaders).await;
     let quota = Some(pb::Quota { bytes: 0, keys: 12 });
     world.create("small", pb::Rule::Lww, pb::NamespacePolicy { quota, ..held_by_all() }).await;
     let keys = world.client("us").namespace("small");

@@ -79,7 +79,7 @@ async fn a_rate_limits_how_fast_a_backlog_arrives() {
         us.namespace(NAME).put(format!("log{number}"), random_bytes(number, 5000)).await.unwrap();
     }
     wait_until("all has arrived", async || count_marked(&eu, NAME, "log").await == 24).await;
-    // Only the last batch of each shard may exceed the rate, so a slow machine cannot fail this.
+    // Only the last batch of each shard may exceed the rate.
     assert!(started_at.elapsed() > Duration::from_secs(4));
     finish(world).await;
 }
@@ -143,7 +143,7 @@ async fn a_repair_obeys_the_rate() {
     let started_at = Instant::now();
     world.heal();
     wait_until("all has arrived", async || count_marked(&eu, NAME, "log").await == 12).await;
-    // One shard has half of the rate. A slow machine cannot fail this.
+    // One shard has half of the rate.
     assert!(started_at.elapsed() > Duration::from_secs(5));
     finish(world).await;
 }

@@ -80,7 +80,7 @@ async fn kill_after_each_step(is_encrypted: bool, absence: Option<&str>) {
     stream::iter((0..BULK_KEYS).map(bulk)).for_each_concurrent(16, put_bulk).await;
     write("first").await;
     admin.split_shards(SHARDS).await.unwrap();
-    let mut absent = None;
+    let (mut absent, (restarted, restarts)) = (None, futures::channel::mpsc::unbounded());
     // A line that no node logs after the last restart fails the test, so each kill hits its step.
     let kills = async {
         for line in LOG_LINES {
@@ -96,9 +96,11 @@ async fn kill_after_each_step(is_encrypted: bool, absence: Option<&str>) {
                 absent = Some(servers.remove(sealer.unwrap()));
             }
             servers.iter_mut().for_each(|it| it.start_again(&[]));
+            restarted.unbounded_send(line).unwrap();
         }
+        restarted.close_channel();
     };
-    tokio::join!(kills, stream::iter(LOG_LINES).for_each(write));
+    tokio::join!(kills, restarts.for_each(write));
     wait_until("the split is finished", is_finished).await;
     let Some(mut returned) = absent else {
         for server in &servers {

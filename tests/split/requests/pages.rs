@@ -12,7 +12,7 @@ use tombolo_testing::{
 };
 use tonic::{Streaming, transport::Endpoint};
 
-use super::{Kv, patient};
+use super::{Kv, fixed_leaders};
 use crate::split::python::released_python;
 
 /// Adds the keys of a stream, and returns its last page token.
@@ -27,7 +27,7 @@ async fn read(mut stream: Streaming<pb::ScanResponse>, keys: &mut Vec<Bytes>) ->
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_split_ends_open_scans_and_page_tokens_continue_in_the_children() {
-    let mut cluster = Cluster::start_configured(&[("us", 1)], 2, patient).await;
+    let mut cluster = Cluster::start_configured(&[("us", 1)], 2, fixed_leaders).await;
     cluster.join_without_replicas("us").await;
     let default = cluster.client("us").await.namespace("default");
     let mut keys: Vec<Bytes> = (10..50).map(|it| format!("k{it}").into()).collect();
@@ -108,13 +108,13 @@ async fn scans_of_release_0_3_continue_across_a_seal() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pages_of_late_writes_continue_in_the_children() {
-    assert_eq!(missing_late_writes(patient, 0).await, 0);
+    assert_eq!(missing_late_writes(fixed_leaders, 0).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_children_count_a_late_write_that_their_parent_has_dropped_once() {
     let keep_none = |config: &mut Config| {
-        patient(config);
+        fixed_leaders(config);
         config.ledger.bytes = 1024;
     };
     assert_eq!(missing_late_writes(keep_none, 5).await, 5);
