@@ -42,7 +42,7 @@ fn life_of_region(nodes: usize) -> BTreeMap<&'static str, u64> {
         let [sent, bytes] =
             [now.packets - before.packets, now.bytes - before.bytes].map(|it| it / nodes);
         let (time, cpu) = (now.time - before.time, (now.cpu - before.cpu) / count);
-        eprintln!("| {phase} | {nodes} | {time:.1?} | {sent} | {} KiB | {cpu:.0?} |", bytes >> 10);
+        eprintln!("| {phase} | {nodes} | {time:.1?} | {sent} | {} KiB | {cpu:.2?} |", bytes >> 10);
         packets.insert(phase, sent);
     };
     cluster.run(&format!("ctl placement status --wait {at}"));

@@ -8,7 +8,7 @@ mod sockets;
 mod streams;
 mod waits;
 
-use std::{fs::File, io, time::Duration};
+use std::{fs::File, io, path::PathBuf, time::Duration};
 
 use nix::errno::Errno;
 use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
@@ -136,11 +136,18 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Whether another machine could have more or fewer of these calls, because its C library differs, or
-    /// looks elsewhere for libraries. They are no events, and take neither time nor a random number.
+    /// Whether another machine could have more or fewer of these calls, because its C library differs, it
+    /// looks elsewhere for libraries, or its files are on a block device, about which RocksDB asks. They are
+    /// no events, and take neither time nor a random number.
     pub(crate) fn depends_on_machine(&self) -> bool {
         let is_starting = self.world.threads.process(self.thread.process).threads.len() == 1;
-        self.is(Sysno::stat) || self.is(Sysno::newfstatat) || is_starting && self.is(Sysno::openat)
+        let is_of_device =
+            |path: PathBuf| path.starts_with("/sys") && path.iter().any(|it| it == "block");
+        match self.name() {
+            Some(Sysno::stat | Sysno::newfstatat) => true,
+            Some(Sysno::openat) => is_starting || self.given_path(0).is_ok_and(is_of_device),
+            _ => false,
+        }
     }
 
     fn name(&self) -> Option<Sysno> {

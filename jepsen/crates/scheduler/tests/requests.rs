@@ -93,3 +93,17 @@ fn the_order_of_a_directory_does_not_depend_on_its_past() {
     });
     Stage::new(1).play(0, "lister");
 }
+
+#[test]
+fn a_question_about_a_block_device_is_no_event() {
+    as_guest(|role| {
+        thread::spawn(|| sleep(SECOND));
+        assert!(role == "silent" || File::open("/sys/block/vda/queue/logical_block_size").is_err());
+    });
+    let [first, second] = ["silent", "asking"].map(|role| {
+        let mut stage = Stage::new(1);
+        stage.play(0, role);
+        stage.world.trace().clone()
+    });
+    assert_eq!(first.difference(&second), None);
+}
