@@ -10,8 +10,9 @@ use tombolo_core::{MemberState, RegionId, catalog::NEXT_ID_KEY, key_hash::shard_
 use tombolo_demo::network::Partition;
 use tombolo_proto::v1::kv_service_client::KvServiceClient;
 use tombolo_testing::{
-    Cluster, TestNode, US_AND_EU, channel, free_address, frequent_cleanup, has_membership, values,
-    wait_for_membership, wait_until, wait_until_equal, wait_until_no_tombstones,
+    Cluster, TestNode, US_AND_EU, assert_reason, channel, free_address, frequent_cleanup,
+    has_membership, values, wait_for_membership, wait_until, wait_until_equal,
+    wait_until_no_tombstones,
 };
 
 async fn contents(client: &Client, namespace: &str) -> BTreeMap<Vec<u8>, Vec<Vec<u8>>> {
@@ -338,9 +339,9 @@ async fn a_client_does_not_use_a_region_that_was_created_again_at_its_address() 
     node.start().await;
     cluster.wait_ready().await;
 
-    assert_names(keys.get("k").deadline(SHORT).await, "WRONG_REGION");
-    assert_names(keys.put("k", "w").deadline(SHORT).await, "WRONG_REGION");
-    assert_names(keys.scan().deadline(SHORT).collect().await, "WRONG_REGION");
+    assert_reason(&keys.get("k").deadline(SHORT).await.unwrap_err(), "WRONG_REGION");
+    assert_reason(&keys.put("k", "w").deadline(SHORT).await.unwrap_err(), "WRONG_REGION");
+    assert_reason(&keys.scan().deadline(SHORT).collect().await.unwrap_err(), "WRONG_REGION");
     let restarted = cluster.client("us").await;
     let read = restarted.namespace("default").get("k").await.unwrap();
     assert!(read.versions.is_empty(), "nothing was written");
