@@ -14,7 +14,7 @@
 //! Not here: waiting for convergence after the faults (`converge`).
 
 mod certificates;
-mod clocks;
+pub(crate) mod clocks;
 mod disks;
 mod inter_region;
 mod intra_region;

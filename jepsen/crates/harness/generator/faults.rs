@@ -2,6 +2,7 @@
 
 use super::Actor;
 use super::script::Fault;
+use crate::nemesis::clocks::JUMPS_MS;
 use crate::nemesis::{IO_ERROR, LOSSY, NO_SPACE, SLOW};
 use crate::net::{Direction, others};
 use anyhow::Context;
@@ -69,8 +70,7 @@ impl<'a> Actor<'a> {
                 sleep(time).await;
             }
             Fault::ClockJump => {
-                let ahead_ms =
-                    *[3_600_000, -3_600_000, 300, -300].choose(&mut self.rng).context("no jump")?;
+                let ahead_ms = *JUMPS_MS.choose(&mut self.rng).context("no jump")?;
                 self.notes.push(format!("{ahead_ms} ms ahead"));
                 cluster.clock(node)?.jump(ahead_ms)?;
                 sleep(time).await;

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 
 /// Jumps in milliseconds. With an offset of more than `clock.max_offset`, which is 500 ms, a leader
 /// rejects writes.
-const JUMPS_MS: [i64; 4] = [3_600_000, -3_600_000, 300, -300];
+pub(crate) const JUMPS_MS: [i64; 4] = [3_600_000, -3_600_000, 300, -300];
 /// Drift in microseconds per second. The clock exceeds `clock.max_offset` after three seconds.
 const DRIFTS_PPM: [i64; 2] = [200_000, -200_000];
 
