@@ -211,7 +211,7 @@ impl Cluster {
         }
     }
 
-    /// Checks that all nodes still run. Returns the trace, and the output of each program.
+    /// Checks that all nodes still run. Returns the trace, the output of each program, and RocksDB's random ids.
     pub(super) fn finish(self) -> (Trace, Vec<String>) {
         for Node { name, process, .. } in &self.nodes {
             assert_eq!(self.world.status(*process), None, "{name}:\n{}", self.output(name));
@@ -220,9 +220,11 @@ impl Cluster {
         let logs = self.nodes.iter().map(|it| &it.name).chain(self.commands.values());
         // Some messages have absolute paths.
         let directory = self.directory.path().to_str().unwrap();
-        (
-            self.world.trace().clone(),
-            logs.map(|it| self.output(it).replace(directory, "")).collect(),
-        )
+        let outputs = logs.map(|it| self.output(it).replace(directory, ""));
+        let ids = self.nodes.iter().map(|it| {
+            let id = fs::read(self.path(&it.name).join("data/db/IDENTITY")).unwrap();
+            id.escape_ascii().to_string()
+        });
+        (self.world.trace().clone(), outputs.chain(ids).collect())
     }
 }

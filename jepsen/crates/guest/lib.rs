@@ -9,6 +9,7 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::LazyLock,
+    time::Duration,
 };
 
 pub use model::{DiskFaults, FileOperation, Host, Link, Traffic};
@@ -21,6 +22,9 @@ pub const REPLY_BYTES_MAX: usize = 8 << 10;
 /// A program that starts with this variable runs on that [`Host`], and turns it on. Any other runs on
 /// the host of its parent.
 pub const HOST_VARIABLE: &str = "SCHEDULER_HOST";
+/// An absolute path of the working directory that is the same wherever that is. Programs log their paths,
+/// and the length of a line can change the schedule.
+pub const WORKING_DIRECTORY: &str = "/proc/self/cwd";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
@@ -34,6 +38,7 @@ pub enum Request {
     SetLink(Host, Host, Link),
     Traffic(Option<(Host, Host)>),
     ResetConnections(Host),
+    StarveThread(Host, Duration),
     IsPaused(u32),
     Trace,
 }
@@ -79,6 +84,10 @@ pub fn traffic(between: Option<(Host, Host)>) -> io::Result<Traffic> {
 
 pub fn reset_connections(host: Host) -> io::Result<()> {
     ask(&Request::ResetConnections(host))
+}
+
+pub fn starve_thread(host: Host, time: Duration) -> io::Result<()> {
+    ask(&Request::StarveThread(host, time))
 }
 
 /// `None` if the process has ended.

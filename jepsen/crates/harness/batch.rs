@@ -62,7 +62,7 @@ impl Batch {
                 }
                 out.flush()?;
             }
-            write!(out, "{}", summary.overlaps)?;
+            write!(out, "{}", summary.gaps())?;
             let (count, worst) = (summary.count(), summary.worst());
             writeln!(
                 out,
@@ -87,7 +87,7 @@ impl Batch {
         if self.is_twice
             && let Some(first) = report.trace.clone()
         {
-            let second = execute(plan, &dir).await?.trace.unwrap_or_default();
+            let second = execute(plan, &again(&dir)).await?.trace.unwrap_or_default();
             if first != second {
                 report.worsen(
                     Verdict::Unknown,
@@ -103,7 +103,7 @@ impl Batch {
         if self.shrinks && report.verdict == Verdict::Invalid {
             let dir = self.dir.join(plan.name() + "-shrunk");
             let shortest =
-                generator::shrink(report.clone(), async |plan| execute(plan, &dir).await).await?;
+                generator::shrink(report.clone(), async |plan| execute(plan, &dir).await).await;
             let shortest = execute(&shortest, &dir).await?.text();
             text += &format!(
                 "shrunk: {shortest}  to replay it: scripts/jepsen replay {}",
@@ -122,11 +122,16 @@ pub(crate) fn replay(dir: &Path, out: &mut dyn Write) -> anyhow::Result<ExitCode
         let report = if tombolo_guest::is_virtual() {
             runner::run(&plan, dir).await?
         } else {
-            execute(&plan, &dir.components().as_path().with_extension("again")).await?
+            execute(&plan, &again(dir)).await?
         };
         write!(out, "{}", report.text())?;
         Ok(report.accepted())
     })
+}
+
+/// Where a run is repeated.
+fn again(dir: &Path) -> PathBuf {
+    dir.components().as_path().with_extension("again")
 }
 
 /// Executes a run in an empty directory.

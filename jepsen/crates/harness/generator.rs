@@ -46,6 +46,8 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(150);
 pub(crate) const CLIENTS_TIME_MAX: Duration = Duration::from_secs(50);
 /// Time limit for the cleanup after the clients have stopped.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Bounded counters keep their tombstones for this time, to recognize repeated requests.
+const QUIET_TIME: Duration = Duration::from_secs(600);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const RESTART_INTERVAL: Duration = Duration::from_millis(500);
 /// Enough for the longest fault.
@@ -106,7 +108,10 @@ pub(crate) async fn perform(
 }
 
 /// Checks a cluster without clients and faults: it is healthy, and leaves nothing behind.
-pub(crate) async fn check_rest(cluster: &Cluster) -> anyhow::Result<()> {
+pub(crate) async fn check_rest(script: &Script, cluster: &Cluster) -> anyhow::Result<()> {
+    if script.ends_quietly {
+        sleep(QUIET_TIME).await;
+    }
     cluster.wait_until_healthy().await?;
     let deadline = Instant::now() + CLEANUP_TIMEOUT;
     for region in &cluster.layout.shape.regions {
@@ -114,10 +119,8 @@ pub(crate) async fn check_rest(cluster: &Cluster) -> anyhow::Result<()> {
         let stable = cluster.wait_until_stable(region).await;
         stable.context(Violation("replicas keep moving"))?;
         let admin = cluster.library_with(region, None).await?.admin();
-        // Bounded counters keep theirs for ten minutes, to recognize repeated requests.
-        let is_due = |it: &&Tombstones| {
-            it.count > 0 && (it.namespace != NAMESPACE || cluster.plan.workload != Workload::Stock)
-        };
+        let is_kept = cluster.plan.workload == Workload::Stock && !script.ends_quietly;
+        let is_due = |it: &&Tombstones| it.count > 0 && !(is_kept && it.namespace == NAMESPACE);
         while let Some(row) = admin.list_tombstones(None).await?.tombstones.iter().find(is_due) {
             if Instant::now() > deadline {
                 return Err(anyhow!("{region}: {row:?}").context(Violation("tombstones remain")));

@@ -235,7 +235,7 @@ impl Common {
 
     fn batch(&self) -> anyhow::Result<Batch> {
         let dir = match &self.out {
-            Some(out) => out.clone(),
+            Some(out) => std::path::absolute(out)?,
             // Kept, because it contains the files of failed runs.
             None => tempfile::Builder::new().prefix("jepsen-").tempdir()?.keep(),
         };

@@ -487,7 +487,7 @@ impl Plan {
         if self.network == NetworkKind::Virtual {
             settings.extend(PRODUCTION_ELECTIONS.map(str::to_owned));
         }
-        settings.extend(self.script.iter().flat_map(|_| Script::SETTINGS.map(str::to_owned)));
+        settings.extend(self.script.iter().flat_map(Script::settings));
         settings.into_iter().flat_map(|setting| ["--set".to_owned(), setting]).collect()
     }
 

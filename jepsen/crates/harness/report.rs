@@ -33,6 +33,9 @@ pub(crate) struct RunReport {
     pub(crate) verdict: Verdict,
     /// The reasons why the run is not valid, the most severe first.
     pub(crate) reasons: Vec<String>,
+    /// What has happened too rarely in a generated history. Most of a batch must have nothing here.
+    #[serde(default)]
+    pub(crate) shortages: Vec<String>,
     pub(crate) check: Report,
     /// What happened to the cluster before the clients started.
     #[serde(default)]
@@ -62,6 +65,15 @@ impl RunReport {
             self.reasons.insert(0, reason);
         } else {
             self.reasons.push(reason);
+        }
+    }
+
+    /// Notes that something has happened too rarely for a verdict. A generated history is short, and its
+    /// faults may stop a region for most of it, so it is judged with its batch.
+    pub(crate) fn add_shortage(&mut self, reason: String) {
+        match self.plan.script {
+            Some(_) => self.shortages.push(reason),
+            None => self.worsen(Verdict::Unknown, reason),
         }
     }
 
@@ -112,7 +124,7 @@ impl RunReport {
         if self.plan.network == NetworkKind::LoopbackProxy {
             line(format_args!("network: loopback proxy; no faults within regions"));
         }
-        for reason in &self.reasons {
+        for reason in self.reasons.iter().chain(&self.shortages) {
             line(format_args!("{reason}"));
         }
         for finding in &self.check.findings {

@@ -54,10 +54,12 @@ const OK_EACH_MIN: usize = 10;
 /// Also cleans up processes and namespaces after an error, and if the future is dropped.
 pub(crate) async fn run(plan: &Plan, dir: &Path) -> anyhow::Result<RunReport> {
     std::fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
-    let dir = dir.canonicalize()?;
+    let mut dir = dir.canonicalize()?;
     if plan.network == NetworkKind::Virtual {
         // Files outside a disk would have real times.
         tombolo_guest::mount(tombolo_guest::add_host()?, &dir)?;
+        std::env::set_current_dir(&dir)?;
+        dir = tombolo_guest::WORKING_DIRECTORY.into();
     }
     std::fs::write(dir.join(PLAN), serde_json::to_vec_pretty(plan)?)?;
     let recorder = Arc::new(Recorder::create(&dir.join(HISTORY))?);
@@ -76,6 +78,7 @@ pub(crate) async fn run(plan: &Plan, dir: &Path) -> anyhow::Result<RunReport> {
         plan: plan.clone(),
         verdict: check.verdict,
         reasons: Vec::new(),
+        shortages: Vec::new(),
         check,
         past,
         injections,
@@ -91,9 +94,8 @@ pub(crate) async fn run(plan: &Plan, dir: &Path) -> anyhow::Result<RunReport> {
         sightings.judge(&mut report);
     }
     let moves = history.events.iter().filter(|event| event.f == MOVE).count();
-    // An operator's commands may keep the home from moving.
-    if plan.workload.has_home() && plan.script.is_none() && moves < MOVES_MIN {
-        report.worsen(Verdict::Unknown, format!("the home moved only {moves} times"));
+    if plan.workload.has_home() && moves < MOVES_MIN {
+        report.add_shortage(format!("the home moved only {moves} times"));
     }
     for region in plan.holders().iter().filter(|_| plan.busy) {
         let (count, is_enough) = busy::deferred_in(&history, region);
@@ -222,8 +224,8 @@ async fn run_workload(
     if let Some(past) = past {
         past.check().await?;
     }
-    if plan.script.is_some() {
-        generator::check_rest(cluster).await?;
+    if let Some(script) = &plan.script {
+        generator::check_rest(script, cluster).await?;
     }
     Ok(())
 }
@@ -328,7 +330,7 @@ fn add_observations(
         report.worsen(Verdict::Unknown, problem);
     }
     for reason in find_shortages(&report.plan, &report.plan.holders(), ops) {
-        report.worsen(Verdict::Unknown, reason);
+        report.add_shortage(reason);
     }
 }
 
@@ -422,8 +424,7 @@ fn find_shortages(plan: &Plan, regions: &[String], ops: &[Op]) -> Vec<String> {
     for region in regions {
         for kind in kinds {
             let count = counts.get(&(region.as_str(), *kind)).copied().unwrap_or(0);
-            // A generated history is short, and its faults may stop a region for half of it.
-            if count < OK_EACH_MIN && plan.script.is_none() {
+            if count < OK_EACH_MIN {
                 reasons.insert(format!("only {count} `{kind}` operations succeeded in {region}"));
             }
         }

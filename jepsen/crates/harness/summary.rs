@@ -2,9 +2,10 @@
 //! date if the list is interrupted.
 
 use crate::generator::Overlaps;
-use crate::plan::Plan;
+use crate::plan::{Plan, Workload, cli_name};
 use crate::report::{RunReport, verdict_name};
 use anyhow::Context;
+use clap::ValueEnum;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,19 +14,23 @@ use tombolo_jepsen_check::Verdict;
 const FILE: &str = "summary.md";
 /// Maximum number of reasons per run. The report of each run has all.
 const REASONS_MAX: usize = 3;
+/// From this many runs of a workload on, most must have had enough operations.
+const JUDGED_FROM: usize = 10;
 
 /// The runs so far.
 #[derive(Debug)]
 pub(crate) struct Summary {
     path: PathBuf,
     rows: Vec<Row>,
-    pub(crate) overlaps: Overlaps,
+    overlaps: Overlaps,
 }
 
 #[derive(Debug)]
 struct Row {
     verdict: Verdict,
     name: String,
+    workload: Workload,
+    has_shortage: bool,
     duration: Duration,
     reasons: Vec<String>,
 }
@@ -46,7 +51,7 @@ impl Summary {
                 findings.chain(report.reasons.iter().cloned()).take(REASONS_MAX).collect()
             }
         };
-        self.push(report.accepted(), &report.plan, duration, reasons)
+        self.push(report.accepted(), &report.plan, duration, reasons, !report.shortages.is_empty())
     }
 
     /// Adds a run that was skipped or aborted.
@@ -56,7 +61,7 @@ impl Summary {
         duration: Duration,
         reason: String,
     ) -> anyhow::Result<()> {
-        self.push(Verdict::Unknown, plan, duration, vec![reason])
+        self.push(Verdict::Unknown, plan, duration, vec![reason], false)
     }
 
     fn push(
@@ -65,8 +70,10 @@ impl Summary {
         plan: &Plan,
         duration: Duration,
         reasons: Vec<String>,
+        has_shortage: bool,
     ) -> anyhow::Result<()> {
-        self.rows.push(Row { verdict, name: plan.name(), duration, reasons });
+        let (name, workload) = (plan.name(), plan.workload);
+        self.rows.push(Row { verdict, name, workload, has_shortage, duration, reasons });
         std::fs::write(&self.path, self.text()).with_context(|| self.path.display().to_string())
     }
 
@@ -76,7 +83,25 @@ impl Summary {
 
     /// Returns the worst verdict of all runs.
     pub(crate) fn worst(&self) -> Verdict {
-        self.rows.iter().map(|row| row.verdict).max().unwrap_or(Verdict::Unknown)
+        let shortages = self.shortages().map(|_| Verdict::Unknown);
+        self.rows.iter().map(|row| row.verdict).chain(shortages).max().unwrap_or(Verdict::Unknown)
+    }
+
+    /// Names the workloads that had too few operations in most of their runs.
+    fn shortages(&self) -> impl Iterator<Item = String> {
+        Workload::value_variants().iter().filter_map(|&workload| {
+            let rows = self.rows.iter().filter(|it| it.workload == workload);
+            let (all, short) = (rows.clone().count(), rows.filter(|it| it.has_shortage).count());
+            let name = cli_name(workload);
+            (all >= JUDGED_FROM && 2 * short > all).then(|| {
+                format!("UNKNOWN: {short} of {all} runs of {name} had too few operations\n")
+            })
+        })
+    }
+
+    /// What the runs have not covered.
+    pub(crate) fn gaps(&self) -> String {
+        format!("{}{}", self.overlaps, String::from_iter(self.shortages()))
     }
 
     /// Formats the summary, with the worst runs first.
@@ -86,12 +111,12 @@ impl Summary {
         text.push_str("| verdict | run | seconds | reasons |\n|---|---|---:|---|\n");
         let mut rows: Vec<&Row> = self.rows.iter().collect();
         rows.sort_by_key(|row| std::cmp::Reverse(row.verdict));
-        for Row { verdict, name, duration, reasons } in rows {
+        for Row { verdict, name, duration, reasons, .. } in rows {
             let (verdict, secs) = (verdict_name(*verdict), duration.as_secs());
             let reasons = reasons.join("<br>").replace('|', "\\|").replace('\n', " ");
             // Writing to a string cannot fail.
             writeln!(text, "| {verdict} | {name} | {secs} | {reasons} |").ok();
         }
-        format!("{text}\n{}", self.overlaps)
+        format!("{text}\n{}", self.gaps())
     }
 }

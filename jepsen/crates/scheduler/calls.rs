@@ -109,7 +109,8 @@ pub(crate) fn handle(call: &mut Call<'_>) -> Outcome {
 
         clock_gettime | gettimeofday | time => machine::read_clock(call),
         getrandom => machine::random(call, call.arguments[0], call.arguments[1]),
-        sched_getaffinity | getrusage | sysinfo | getpriority => machine::describe(call),
+        arch_prctl => machine::prepare_libraries(call),
+        sched_getaffinity | getrusage | sysinfo | getpriority | uname => machine::describe(call),
         // The scheduler chooses the threads, and only a sync makes data durable.
         setpriority | sched_setscheduler | sched_setaffinity | ioprio_set | sync_file_range => DONE,
         // Libraries fall back to calls above.
@@ -137,15 +138,20 @@ impl<'a> Call<'a> {
     }
 
     /// Whether another machine could have more or fewer of these calls, because its C library differs, it
-    /// looks elsewhere for libraries, or its files are on a block device, about which RocksDB asks. They are
-    /// no events, and take neither time nor a random number.
+    /// looks elsewhere for libraries, its files are on a block device, about which RocksDB asks, or more
+    /// directories are above its disks. They are no events, and take neither time nor a random number.
     pub(crate) fn depends_on_machine(&self) -> bool {
         let is_starting = self.world.threads.process(self.thread.process).threads.len() == 1;
-        let is_of_device =
-            |path: PathBuf| path.starts_with("/sys") && path.iter().any(|it| it == "block");
+        let is_outside = |path: PathBuf| {
+            path.starts_with("/sys") && path.iter().any(|it| it == "block")
+                || self.world.is_above_disks(&path)
+        };
         match self.name() {
-            Some(Sysno::stat | Sysno::newfstatat) => true,
-            Some(Sysno::openat) => is_starting || self.given_path(0).is_ok_and(is_of_device),
+            Some(Sysno::stat | Sysno::newfstatat | Sysno::arch_prctl | Sysno::uname) => true,
+            Some(Sysno::openat) => is_starting || self.given_path(0).is_ok_and(is_outside),
+            Some(Sysno::fsync) => {
+                self.file(self.arguments[0]).is_ok_and(|it| self.owner_of(&it).is_none())
+            }
             _ => false,
         }
     }

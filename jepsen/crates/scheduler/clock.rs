@@ -1,17 +1,16 @@
 //! How guests read the virtual clock.
 //!
 //! Programs read clocks through the vDSO, without a system call, and do so too often to be stopped each
-//! time. So each guest's vDSO is patched. Its `clock_gettime` takes the time from the base of the segment
+//! time. So each guest's vDSO is patched. Its clocks take the time from the base of the segment
 //! GS, which programs do not use: the scheduler sets that register before a thread runs, and reads it at
-//! the next stop. Its `getcpu`, which RocksDB calls for every statistic, has a fixed answer. The other functions
-//! make system calls.
+//! the next stop. Its `getcpu`, which RocksDB calls for every statistic, has a fixed answer.
 
 #![allow(unsafe_code, reason = "it has machine code, and looks up symbols")]
 
 use std::{
     arch::global_asm,
     ffi::{CStr, c_void},
-    fs,
+    ops::Range,
     time::Duration,
 };
 
@@ -50,12 +49,19 @@ global_asm!(
     "2: .quad 0",
     // The gate, for calls that the scheduler injects.
     "   syscall",
-    ".irp number, {gettimeofday}, {time}",
     ".balign {entry_bytes}",
-    "   mov eax, \\number",
-    "   syscall",
+    "   mov rsi, rdi",
+    "   xor eax, eax",
+    "   test rdi, rdi",
+    "   jnz 8f",
     "   ret",
-    ".endr",
+    // `time` keeps a `timespec` on the stack.
+    ".balign {entry_bytes}",
+    "   push rdi",
+    "   push rdi",
+    "   push rdi",
+    "   mov rsi, rsp",
+    "   jmp 9f",
     ".balign {entry_bytes}",
     "   jmp 5f",
     // The C library then makes the system call `getrandom`.
@@ -63,7 +69,7 @@ global_asm!(
     "   mov rax, -{enosys}",
     "   ret",
     ".balign {entry_bytes}",
-    "   rdgsbase rax",
+    "7: rdgsbase rax",
     "   add rax, {reading}",
     "   wrgsbase rax",
     "   cmp edi, {realtime}",
@@ -87,6 +93,25 @@ global_asm!(
     "6:",
     ".endr",
     "   ret",
+    // The rest of `gettimeofday`.
+    "8: xor edi, edi",
+    "   call 7b",
+    "   xchg eax, edx",
+    "   mov ecx, 1000",
+    "   div ecx",
+    "   mov [rsi + 8], rax",
+    "   xor eax, eax",
+    "   ret",
+    // The rest of `time`.
+    "9: xor edi, edi",
+    "   call 7b",
+    "   pop rax",
+    "   pop rdi",
+    "   pop rdi",
+    "   test rdi, rdi",
+    "   jz 6f",
+    "   mov [rdi], rax",
+    "6: ret",
     // Hides the instruction `rdrand` from AWS-LC and OpenSSL.
     ".org 2b + {variable_at}",
     ".asciz \"OPENSSL_ia32cap=~0x4000000000000000\"",
@@ -95,8 +120,6 @@ global_asm!(
     code_bytes = const CODE_BYTES,
     entry_bytes = const ENTRY_BYTES,
     variable_at = const VARIABLE_AT,
-    gettimeofday = const libc::SYS_gettimeofday,
-    time = const libc::SYS_time,
     enosys = const libc::ENOSYS,
     reading = const READING_NANOS,
     realtime = const libc::CLOCK_REALTIME,
@@ -143,10 +166,7 @@ impl Vdso {
 
     /// Patches a program before its first instruction.
     pub(crate) fn patch(&self, tracee: &Tracee, wall_clock_start: Duration) -> Result<Patch> {
-        let maps = fs::read_to_string(format!("/proc/{}/maps", tracee.tid))?;
-        let line = maps.lines().find(|it| it.ends_with("[vdso]")).unwrap_or_default();
-        let mut bounds = line.split(['-', ' ']).map(|it| u64::from_str_radix(it, 16));
-        let (Some(Ok(start)), Some(Ok(end))) = (bounds.next(), bounds.next()) else {
+        let Some(Range { start, end }) = tracee.mapping("[vdso]")? else {
             return Err(Error::Unavailable("a program has no vDSO".into()));
         };
         let code = end - CODE_BYTES as u64;

@@ -25,7 +25,7 @@ pub(crate) use self::names::{NameChange, Removed};
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 
 pub(crate) struct Disk {
-    root: PathBuf,
+    pub(crate) root: PathBuf,
     pub(crate) faults: DiskFaults,
     /// The number of changes so far. Each unsynced change has the number before it.
     changes: u64,

@@ -16,9 +16,9 @@ const HARMLESS: &[Sysno] = &[
     // Memory
     brk, madvise, membarrier, mlock, mmap, mprotect, mremap, munlock, munmap,
     // The own process
-    arch_prctl, exit_group, getegid, geteuid, getgid, getgroups, getpgrp, getresgid, getresuid,
+    exit_group, getegid, geteuid, getgid, getgroups, getpgrp, getresgid, getresuid,
     getrlimit, getuid, prlimit64, rt_sigaction, rt_sigprocmask, rt_sigreturn, set_robust_list,
-    set_tid_address, setrlimit, setsid, sigaltstack, umask, uname,
+    set_tid_address, setrlimit, setsid, sigaltstack, umask,
     // Descriptors
     close, close_range, dup, dup2, dup3, epoll_create1, epoll_ctl, eventfd2, fcntl, ioctl, listen,
     lseek, memfd_create, pipe, pipe2, shutdown, socketpair,

@@ -32,6 +32,7 @@
 mod calls;
 mod clock;
 mod disk;
+mod entropy;
 mod error;
 mod filter;
 mod network;

@@ -11,10 +11,10 @@ use rustix::process::{PidfdFlags, pidfd_open};
 use tombolo_guest::Host;
 
 use crate::{
-    calls::{self, Call, Step, Wake},
+    calls::{self, Call, Continuation, Step, Wake},
     clock::{END, Patch, nanos},
     error::{Error, Result},
-    threads::{Cause, Process, ProcessState, Thread},
+    threads::{Cause, Process, ProcessState, Thread, Wait},
     tracee::{Stop, killed_by, reap},
     world::World,
 };
@@ -76,14 +76,26 @@ impl World {
             if !Call::new(self, &mut thread).depends_on_machine() {
                 self.now += CALL_TIME;
                 if self.rng.random_ratio(1, PREEMPTION_ONE_IN) {
-                    thread.next = Some((Box::new(|call, _| calls::handle(call)), Wake::Event));
-                    self.threads.set_ready(thread);
+                    self.preempt(thread);
                     break;
                 }
             }
             step = Call::new(self, &mut thread).finish(calls::handle)?;
         }
         Ok(())
+    }
+
+    /// Stops a thread before its call.
+    fn preempt(&mut self, mut thread: Box<Thread>) {
+        let then: Continuation = Box::new(|call, _| calls::handle(call));
+        let host = self.threads.process(thread.process).host;
+        if let Some(time) = self.hosts[host.0].starvation.take() {
+            let deadline = Some(self.now + time);
+            self.threads.set_waiting(thread, Wait { cause: Cause::Hardware, deadline, then });
+        } else {
+            thread.next = Some((then, Wake::Event));
+            self.threads.set_ready(thread);
+        }
     }
 
     /// Runs a thread until its next trapped call. Returns false if its process has ended instead.
@@ -200,7 +212,7 @@ impl World {
 
     /// Wakes a thread that can handle a pending signal.
     fn interrupt(&mut self, process: Process, signal: Signal) {
-        let is_interruptible = |cause: &Cause| !matches!(cause, Cause::Disk | Cause::Exec(_));
+        let is_interruptible = |cause: &Cause| !matches!(cause, Cause::Hardware | Cause::Exec(_));
         let mut waiting = self.threads.waiting(process, is_interruptible).into_iter();
         let tids = &self.threads.process(process).threads;
         match waiting.find(|id| !blocks(tids[id], signal)) {

@@ -74,8 +74,8 @@ pub(crate) struct Thread {
 /// What ends a wait, apart from its deadline and signals.
 pub(crate) enum Cause {
     Nothing,
-    /// No signal interrupts this wait.
-    Disk,
+    /// A disk or a processor. No signal interrupts this wait.
+    Hardware,
     Futex {
         address: u64,
         is_shared: bool,

@@ -1,7 +1,9 @@
 //! One traced thread: its stops, registers and memory.
 
 use std::{
+    fs,
     io::{self, IoSlice, IoSliceMut},
+    ops::Range,
     os::unix::process::{CommandExt, ExitStatusExt},
     process::{Command, ExitStatus},
 };
@@ -224,6 +226,14 @@ impl Tracee {
             address += part.len() as u64;
             string.extend(part);
         }
+    }
+
+    /// The first addresses that hold a file, or a region such as `[vdso]`.
+    pub(crate) fn mapping(&self, name: &str) -> io::Result<Option<Range<u64>>> {
+        let maps = fs::read_to_string(format!("/proc/{}/maps", self.tid))?;
+        let line = maps.lines().find(|it| it.ends_with(name)).unwrap_or_default();
+        let mut bounds = line.split(['-', ' ']).flat_map(|it| u64::from_str_radix(it, 16));
+        Ok(bounds.next().zip(bounds.next()).map(|(start, end)| start..end))
     }
 
     /// Like [`write`](Self::write), but also for code.

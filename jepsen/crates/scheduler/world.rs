@@ -21,6 +21,7 @@ use tombolo_guest::{DiskFaults, Host, Link, Traffic};
 use crate::{
     clock::{EPOCH, Vdso},
     disk::Disk,
+    entropy::RandomDevice,
     error::{Error, Result},
     filter,
     network::Network,
@@ -36,6 +37,8 @@ pub(crate) struct HostState {
     /// What its wall clock would have shown at the start of the world.
     wall_clock_start: Duration,
     disk: Option<Disk>,
+    /// For how long the next preempted thread does not run.
+    pub(crate) starvation: Option<Duration>,
 }
 
 /// Programs that share a virtual clock and a network. Dropping it kills them.
@@ -45,11 +48,12 @@ pub(crate) struct HostState {
 pub struct World {
     pub(crate) now: Duration,
     pub(crate) rng: StdRng,
-    hosts: Vec<HostState>,
+    pub(crate) hosts: Vec<HostState>,
     pub(crate) threads: Threads,
     pub(crate) network: Network,
     pub(crate) trace: Trace,
     pub(crate) vdso: Vdso,
+    pub(crate) random_device: Option<RandomDevice>,
     pub(crate) watchdog: Watchdog,
     /// The processors that the thread could use before.
     processors: CpuSet,
@@ -74,6 +78,7 @@ impl World {
             threads: Threads::default(),
             trace: Trace::default(),
             vdso: Vdso::inspect()?,
+            random_device: RandomDevice::find(),
             watchdog: Watchdog::start(),
             processors: sched_getaffinity(THIS_THREAD)?,
             _turn: turn,
@@ -100,7 +105,7 @@ impl World {
     }
 
     pub fn add_host(&mut self) -> Host {
-        self.hosts.push(HostState { wall_clock_start: EPOCH, disk: None });
+        self.hosts.push(HostState { wall_clock_start: EPOCH, disk: None, starvation: None });
         Host(self.hosts.len() - 1)
     }
 
@@ -117,6 +122,18 @@ impl World {
         let depths = self.hosts.iter().map(|it| it.disk.as_ref()?.depth_at(path));
         let (_, index) = depths.zip(0..).filter(|(depth, _)| depth.is_some()).max()?;
         Some(Host(index))
+    }
+
+    pub(crate) fn has_failing_disk(&self) -> bool {
+        self.hosts.iter().flat_map(|it| &it.disk).any(|it| !it.faults.failing.is_empty())
+    }
+
+    /// Whether a directory contains a disk, and is on none.
+    pub(crate) fn is_above_disks(&self, path: &Path) -> bool {
+        let mut disks = self.hosts.iter().flat_map(|it| &it.disk);
+        path.is_absolute()
+            && disks.any(|it| it.root.starts_with(path))
+            && self.owner_of(path).is_none()
     }
 
     /// Starts a program, and its host if that has lost its power. Its input and output must not be a
@@ -166,6 +183,11 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Stops one thread of a host for a time, at one of its next calls. It keeps its locks.
+    pub fn starve_thread(&mut self, host: Host, time: Duration) {
+        self.hosts[host.0].starvation = Some(time);
     }
 
     pub fn change_link(&mut self, from: Host, to: Host, change: impl FnOnce(&mut Link)) {

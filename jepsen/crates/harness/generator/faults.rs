@@ -11,7 +11,7 @@ use rand::seq::IndexedRandom;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tombolo_demo::layout::NodePlan;
-use tombolo_guest::{Host, change_disk, cut_power, reset_connections};
+use tombolo_guest::{Host, change_disk, cut_power, reset_connections, starve_thread};
 
 /// How long an aimed fault waits for a step, and how soon it follows.
 const AIM_TIMEOUT: Duration = Duration::from_secs(3);
@@ -94,6 +94,13 @@ impl<'a> Actor<'a> {
                 })?;
                 sleep(2 * time).await;
                 region().try_for_each(|it| cluster.net.reconnect_nodes(&it.name, &others))?;
+            }
+            Fault::Starvation => {
+                let threads = self.rng.random_range(1..=4);
+                for _ in 0..threads {
+                    starve_thread(self.host(node)?, time / threads)?;
+                    sleep(time / threads).await;
+                }
             }
             Fault::Reset => reset_connections(self.host(node)?)?,
             Fault::BadLinks => {

@@ -76,6 +76,7 @@ impl Actor<'_> {
                 self.lose_region(last, Some(&place)).await?;
             }
             Operation::Recover => self.lose_region(last, None).await?,
+            Operation::OldImages => self.start_from_images(last).await?,
             Operation::Fence => self.fence(last).await,
             Operation::ChangeHolders => self.change_holders().await,
             Operation::Failover => self.fail_over(&name, other).await?,
@@ -315,34 +316,66 @@ impl Actor<'_> {
         self.await_return(region, former).await;
     }
 
-    async fn lose_region(&mut self, region: &str, backup: Option<&str>) -> anyhow::Result<()> {
-        let (stage, cluster) = (self.stage, self.cluster);
-        let (_, former) = self.until(async |it| it.record_of(region).await).await;
+    /// Kills all nodes of a region, and changes each. They are then started again.
+    async fn with_stopped_nodes(
+        &mut self,
+        region: &str,
+        change: impl AsyncFn(&str) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let (stage, nodes) = (self.stage, Vec::from_iter(self.cluster.layout.nodes_of(region)));
         let mut controls = Vec::new();
-        for node in cluster.layout.nodes_of(region) {
+        for node in &nodes {
             controls.push(stage.controls[&*node.name].lock().await);
             stage.kill(&node.name).await?;
-            self.until(async |_| cluster.wipe(&node.name).await).await;
-            cluster.configure_return(&node.name)?;
         }
-        drop(controls);
+        for node in nodes {
+            self.until(async |_| change(&node.name).await).await;
+        }
+        Ok(())
+    }
+
+    async fn recover(&mut self, region: &str, former: u32) {
+        self.decide(&format!("ctl region recover {region}"), region, |_, it| former < it).await;
+        self.await_return(region, former).await;
+    }
+
+    async fn lose_region(&mut self, region: &str, backup: Option<&str>) -> anyhow::Result<()> {
+        let cluster = self.cluster;
+        let (_, former) = self.until(async |it| it.record_of(region).await).await;
+        let wipe = async |node: &str| {
+            cluster.wipe(node).await.and_then(|()| cluster.configure_return(node))
+        };
+        self.with_stopped_nodes(region, wipe).await?;
         if let Some(place) = backup {
             self.insist(To::Region(region), &format!("backup restore {place}")).await;
         }
-        self.decide(&format!("ctl region recover {region}"), region, |_, it| former < it).await;
-        self.await_return(region, former).await;
+        self.recover(region, former).await;
         Ok(())
+    }
+
+    async fn start_from_images(&mut self, region: &str) -> anyhow::Result<()> {
+        let cluster = self.cluster;
+        let (_, former) = self.until(async |it| it.record_of(region).await).await;
+        self.with_stopped_nodes(region, async |it| cluster.disk(it)?.device.create_copy()).await?;
+        sleep(Duration::from_millis(self.rng.random_range(2000..6000))).await;
+        self.with_stopped_nodes(region, async |it| cluster.disk(it)?.device.swap_with_copy())
+            .await?;
+        self.recover(region, former).await;
+        Ok(())
+    }
+
+    /// Repeats a command until it succeeds, or a refusal shows that an earlier attempt has.
+    async fn change_catalog(&mut self, line: &str, refusal: &str) {
+        self.until(async |it| match it.attempt(To::Catalog, line).await {
+            Err(error) if !error.to_string().contains(refusal) => Err(error),
+            _ => Ok(()),
+        })
+        .await;
     }
 
     /// Returns when the catalog's home has it.
     async fn create_namespace(&mut self, name: &str, policy: &str) {
-        self.until(async |it| {
-            let created = it.attempt(To::Catalog, &format!("ctl namespace create {name}")).await;
-            created.map(drop).or_else(|error| {
-                if error.to_string().contains("NAMESPACE_EXISTS") { Ok(()) } else { Err(error) }
-            })
-        })
-        .await;
+        self.change_catalog(&format!("ctl namespace create {name}"), "NAMESPACE_EXISTS").await;
         if !policy.is_empty() {
             self.insist(To::Catalog, &format!("ctl namespace update {name} {policy} --wait")).await;
         }
@@ -383,14 +416,8 @@ impl Actor<'_> {
     async fn delete_namespace(&mut self, name: &str) {
         self.create_namespace(name, "").await;
         self.insist(To::Region(&self.node.region), &format!("put key value -n {name}")).await;
-        self.until(async |it| {
-            let deleted =
-                it.attempt(To::Catalog, &format!("ctl namespace delete {name} --yes")).await;
-            deleted.map(drop).or_else(|error| {
-                if error.to_string().contains("NAMESPACE_NOT_FOUND") { Ok(()) } else { Err(error) }
-            })
-        })
-        .await;
+        self.change_catalog(&format!("ctl namespace delete {name} --yes"), "NAMESPACE_NOT_FOUND")
+            .await;
         self.insist(To::Catalog, &format!("ctl namespace status {name} --wait")).await;
     }
 }

@@ -15,6 +15,13 @@ const SECS_MIN: u64 = 12;
 /// The operations of a round begin within this time, which is less than most of them take.
 const OPERATIONS_WITHIN_MS: u64 = 400;
 const FAULTS_WITHIN_MS: u64 = 1200;
+/// They let a short history reach the cleanup, and damage be noticed.
+const SETTINGS: [&str; 4] = [
+    "storage.cleanup_interval=1s",
+    "storage.flush_interval=2s",
+    "storage.ballast_bytes=0",
+    "placement.purge_delay=1s",
+];
 
 /// What an operator does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
@@ -40,6 +47,8 @@ pub(super) enum Operation {
     Restore,
     /// The same without a backup.
     Recover,
+    /// The spare region starts from old images of its disks, and is recovered.
+    OldImages,
     /// The spare region is fenced, and added again.
     Fence,
     /// The spare region gets the clients' namespace and erases it, in either order.
@@ -57,6 +66,8 @@ pub(super) enum Operation {
 pub(super) enum Fault {
     Kill,
     Pause,
+    /// Single threads of a node get no processor.
+    Starvation,
     PowerLoss,
     /// The power fails at one of the next file operations.
     PowerLossInWrite,
@@ -103,6 +114,8 @@ pub(super) struct Action {
 pub(crate) struct Script {
     /// The nodes of each region but the first.
     pub(crate) peer_nodes: u16,
+    /// The threads with which each node serves requests.
+    workers: u8,
     pub(crate) has_spare: bool,
     pub(crate) has_grants: bool,
     pub(crate) encrypts_files: bool,
@@ -110,6 +123,8 @@ pub(crate) struct Script {
     pub(super) is_outdated: bool,
     /// The program of the last release, with which the nodes with odd ids begin.
     pub(super) old_program: Option<PathBuf>,
+    /// Whether the cluster idles in the end, until its slowest cleanup is due.
+    pub(super) ends_quietly: bool,
     pub(super) rounds: Vec<Vec<Action>>,
 }
 
@@ -122,13 +137,9 @@ enum Claim {
 }
 
 impl Script {
-    /// They let a short history reach the cleanup, and damage be noticed.
-    pub(crate) const SETTINGS: [&str; 4] = [
-        "storage.cleanup_interval=1s",
-        "storage.flush_interval=2s",
-        "storage.ballast_bytes=0",
-        "placement.purge_delay=1s",
-    ];
+    pub(crate) fn settings(&self) -> impl Iterator<Item = String> {
+        SETTINGS.map(str::to_owned).into_iter().chain([format!("worker_threads={}", self.workers)])
+    }
 
     /// Prepares the first start of a node.
     pub(crate) fn prepare(&self, plan: &Plan, node: &NodePlan) -> anyhow::Result<()> {
@@ -159,7 +170,9 @@ impl Script {
             Rejoin | Replace | Rebuild => (nodes >= 3, Claim::Nodes(region)),
             Upgrade => (true, Claim::Nodes(region)),
             NewMasterKey => (self.encrypts_files, Claim::Nodes(region)),
-            Restore | Recover | Fence => (plan.has_spare(), Claim::Nodes(plan.regions - 1)),
+            Restore | Recover | OldImages | Fence => {
+                (plan.has_spare(), Claim::Nodes(plan.regions - 1))
+            }
             // It belongs to the first round.
             FinishUpgrade => (false, own),
             Move => (nodes > 3, own),
@@ -226,11 +239,13 @@ pub(crate) fn plan(base: &Plan, seed: u64, old_program: Option<&Path>) -> Plan {
         (pick(&[1, 3, 3, 3, 4, 4, ZONED_NODES], rng), rng.random::<bool>());
     let mut script = Script {
         peer_nodes: pick(&[1, 1, 3], rng),
+        workers: pick(&[1, 1, 1, 2], rng),
         has_spare,
         has_grants: rng.random_ratio(1, 3),
         encrypts_files: rng.random_ratio(2, 5),
         is_outdated: nodes == 3 && !has_two_releases && rng.random_ratio(1, 2),
         old_program: old_program.filter(|_| has_two_releases).map(Path::to_owned),
+        ends_quietly: false,
         rounds: Vec::new(),
     };
     let plan = Plan {
@@ -252,6 +267,9 @@ pub(crate) fn plan(base: &Plan, seed: u64, old_program: Option<&Path>) -> Plan {
         let (kind, at_ms) = (Kind::Operation(Operation::FinishUpgrade), OPERATIONS_WITHIN_MS / 2);
         script.rounds[0].push(Action { kind, region: 0, node: 0, at_ms, seed });
     }
+    // Ten idle minutes cost as much as two histories for each node.
+    let is_small = (0..plan.regions).all(|it| plan.nodes_in(it) == 1);
+    script.ends_quietly = is_small && rng.random_ratio(1, 4);
     Plan { script: Some(script), ..plan }
 }
 

@@ -10,7 +10,7 @@ use tombolo_jepsen_check::Verdict;
 pub(crate) async fn shrink(
     failed: RunReport,
     mut execute: impl AsyncFnMut(&Plan) -> anyhow::Result<RunReport>,
-) -> anyhow::Result<Plan> {
+) -> Plan {
     let (symptom, mut plan) = (symptom_of(&failed), failed.plan);
     let rounds = plan.script.iter().flat_map(|it| &it.rounds);
     let rounds = Vec::from_iter(rounds.map(|it| Vec::from_iter(it.iter().map(|it| it.seed))));
@@ -24,7 +24,7 @@ pub(crate) async fn shrink(
             plan = shorter;
         }
     }
-    Ok(plan)
+    plan
 }
 
 /// `None` if the plan has none of these actions.

@@ -35,7 +35,8 @@ impl Hosts {
                 let delay = plan.round_trip() / 2;
                 hosts.change(&from.name, &to.name, |link| {
                     link.delay = delay + *link.delay.start()..=delay + *link.delay.end();
-                    link.recording = recording;
+                    // The scheduler has another working directory.
+                    link.recording = recording.and_then(|it| it.canonicalize().ok());
                 })?;
             }
         }

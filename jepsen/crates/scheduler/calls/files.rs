@@ -16,7 +16,7 @@ use std::{
 use nix::{errno::Errno, fcntl::OFlag};
 use rand::Rng;
 use syscalls::Sysno;
-use tombolo_guest::{DiskFaults, FileOperation, Host};
+use tombolo_guest::{DiskFaults, FileOperation, Host, WORKING_DIRECTORY};
 
 use super::{Call, DONE, Failure, Outcome, Step, machine, returning, streams::flags_of, wait};
 use crate::{
@@ -25,7 +25,7 @@ use crate::{
     tracee::int,
 };
 
-const WORKING_DIRECTORY: u64 = (libc::AT_FDCWD as i64).cast_unsigned();
+const AT_CWD: u64 = (libc::AT_FDCWD as i64).cast_unsigned();
 /// How often a thread tries to get the lock of a file, or looks at a hanging disk.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 /// The rest of `/proc` and `/sys` describes the real machine, and is hidden.
@@ -41,12 +41,15 @@ impl Call<'_> {
         match (is_relative, self.arguments) {
             (true, [_, directory, path, ..]) if self.is(Sysno::symlinkat) => (directory, path, 0),
             (true, it) => (it[2 * index], it[2 * index + 1], it[2 * index + 2]),
-            (false, it) => (WORKING_DIRECTORY, it[index], it[index + 1]),
+            (false, it) => (AT_CWD, it[index], it[index + 1]),
         }
     }
 
     pub(super) fn given_path(&self, index: usize) -> Outcome<PathBuf> {
-        Ok(OsString::from_vec(self.tracee().read_string(self.path_arguments(index).1)?).into())
+        let path = self.tracee().read_string(self.path_arguments(index).1)?;
+        let path = PathBuf::from(OsString::from_vec(path));
+        // For the scheduler, it would name its own.
+        Ok(path.strip_prefix(WORKING_DIRECTORY).map_or_else(|_| path.clone(), Path::to_owned))
     }
 
     /// The host whose disk has the call's first or second path, and the absolute form of that path.
@@ -62,7 +65,7 @@ impl Call<'_> {
         Ok(resolve().and_then(|it| Some((self.world.owner_of(&it)?, it))))
     }
 
-    fn owner_of(&self, file: &File) -> Option<Host> {
+    pub(super) fn owner_of(&self, file: &File) -> Option<Host> {
         self.world.owner_of(&fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()?)
     }
 
@@ -239,7 +242,7 @@ fn wait_for_disk(
     time: Duration,
     then: impl FnOnce(&mut Disk) -> Outcome + 'static,
 ) -> Outcome {
-    wait(Cause::Disk, Some(call.world.now + time), move |call, _| match call.disk(owner)? {
+    wait(Cause::Hardware, Some(call.world.now + time), move |call, _| match call.disk(owner)? {
         disk if disk.faults.hangs => wait_for_disk(call, owner, RETRY_INTERVAL, then),
         disk => then(disk),
     })

@@ -1,5 +1,7 @@
 //! What guests learn about their machine: the time, random bytes, its size, and the order of files.
 
+use std::mem::offset_of;
+
 use rand::RngCore;
 use syscalls::Sysno;
 use xxhash_rust::xxh3::xxh3_64;
@@ -8,6 +10,7 @@ use super::{Call, DONE, Outcome, Step, returning};
 use crate::{clock::is_wall_clock, tracee::size};
 
 const MEMORY_BYTES: u64 = 16 << 30;
+const HOST_NAME: &[u8] = b"virtual\0";
 /// Two processors.
 const PROCESSOR_MASK: u64 = 0b11;
 /// As in Linux.
@@ -43,6 +46,14 @@ pub(super) fn random(call: &mut Call<'_>, buffer: u64, length: u64) -> Outcome {
     returning(bytes.len() as u64)
 }
 
+/// The loader makes this call when it has mapped a program's libraries, and before any of them runs.
+pub(super) fn prepare_libraries(call: &mut Call<'_>) -> Outcome {
+    if let Some(device) = &call.world.random_device {
+        device.patch(call.tracee())?;
+    }
+    Ok(Step::Continue)
+}
+
 /// Describes the same idle machine everywhere.
 pub(super) fn describe(call: &mut Call<'_>) -> Outcome {
     let ([first, second, third, ..], tracee) = (call.arguments, call.tracee());
@@ -53,6 +64,10 @@ pub(super) fn describe(call: &mut Call<'_>) -> Outcome {
         }
         // The kernel's form of the nice value 0.
         Some(Sysno::getpriority) => return returning(20),
+        Some(Sysno::uname) => {
+            call.execute()?;
+            call.tracee().write(first + offset_of!(libc::utsname, nodename) as u64, HOST_NAME)?;
+        }
         Some(Sysno::getrusage) => tracee.write(second, &[0; size_of::<libc::rusage>()])?,
         _ => {
             let mut info = [0; 14];

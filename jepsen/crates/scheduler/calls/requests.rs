@@ -27,6 +27,7 @@ fn execute(world: &mut World, request: Request) -> Outcome<Value> {
         | Request::DiskFaults(host)
         | Request::SetDiskFaults(host, _)
         | Request::CutPower(host)
+        | Request::StarveThread(host, _)
         | Request::SetClockOffset(host, _)
             if !world.has_host(host) =>
         {
@@ -38,6 +39,7 @@ fn execute(world: &mut World, request: Request) -> Outcome<Value> {
         }
         Request::CutPower(host) => world.cut_power(host)?,
         Request::SetClockOffset(host, millis) => world.set_clock_offset(host, millis)?,
+        Request::StarveThread(host, time) => world.starve_thread(host, time),
         Request::SetLink(from, to, link) => world.change_link(from, to, |it| *it = link),
         Request::ResetConnections(host) => world.reset_connections(host),
 

@@ -21,6 +21,10 @@ use crate::{threads::Cause, tracee::int};
 const RANDOM_DEVICES: [u64; 2] = [libc::makedev(1, 8), libc::makedev(1, 9)];
 
 pub(super) fn read(call: &mut Call<'_>) -> Outcome {
+    // Only a file has positions, and looking it up would take longer than the call.
+    if call.is(Sysno::pread64) && !call.world.has_failing_disk() {
+        return Ok(Step::Continue);
+    }
     let [descriptor, buffer, length, ..] = call.arguments;
     let file = call.file(descriptor)?;
     let metadata = file.metadata()?;

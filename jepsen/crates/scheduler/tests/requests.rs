@@ -60,6 +60,23 @@ fn a_sync_waits_while_the_disk_hangs_also_if_that_is_within_another() {
 }
 
 #[test]
+fn a_starved_thread_stops_once_while_the_other_one_runs() {
+    as_guest(|_| {
+        let start = Instant::now();
+        let work = || (0..1000).map(|_| sleep(SECOND / 1000)).map(|()| start.elapsed().as_secs());
+        thread::scope(|scope| {
+            let workers = [(); 2].map(|()| scope.spawn(|| work().last().unwrap()));
+            sleep(SECOND / 10);
+            tombolo_guest::starve_thread(Host(0), 5 * SECOND).unwrap();
+            let mut ends = workers.map(|it| it.join().unwrap());
+            ends.sort_unstable();
+            assert_eq!(ends, [1, 6]);
+        });
+    });
+    Stage::new(1).play(0, "workers");
+}
+
+#[test]
 fn a_slow_link_that_loses_packets_counts_and_records_them() {
     echo_or(|_| {
         let (stream, start): (TcpStream, _) = (connect(), Instant::now());

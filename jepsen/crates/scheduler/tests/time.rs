@@ -1,6 +1,7 @@
 //! Clocks and waits.
 
 use std::{
+    ptr::null_mut,
     sync::{Condvar, Mutex},
     thread::{self, sleep},
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
@@ -65,4 +66,21 @@ fn a_deadlock_is_a_timeout() {
     let guest = stage.start(0, "stuck");
     assert!(matches!(stage.world.wait(guest, HOUR), Err(Error::TimedOut(HOUR))));
     assert_eq!(stage.world.now(), HOUR);
+}
+
+#[test]
+#[expect(unsafe_code, reason = "the standard library uses neither function")]
+fn the_older_functions_show_the_same_wall_clock() {
+    as_guest(|_| {
+        sleep(SECOND * 5 / 2);
+        let (mut time, mut stored) = (libc::timeval { tv_sec: 0, tv_usec: 0 }, 0);
+        // SAFETY: each pointer is valid or null.
+        let results = unsafe {
+            let result = libc::gettimeofday(&raw mut time, null_mut());
+            [result.into(), libc::time(&raw mut stored), libc::time(null_mut())]
+        };
+        assert_eq!(results, [0, 1_800_000_002, 1_800_000_002]);
+        assert_eq!([time.tv_sec, stored, time.tv_usec / 10_000], [results[1], results[1], 50]);
+    });
+    Stage::new(1).play(0, "reader");
 }
