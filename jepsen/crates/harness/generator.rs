@@ -17,7 +17,7 @@ mod script;
 mod shrinking;
 
 pub(crate) use self::overlaps::Overlaps;
-use self::script::{Action, Kind};
+use self::script::{Action, Kind, install};
 pub(crate) use self::script::{Script, installed_program, plan};
 pub(crate) use self::shrinking::shrink;
 use crate::cluster::Cluster;
@@ -33,6 +33,7 @@ use rand::rngs::StdRng;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::fs;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -48,6 +49,8 @@ pub(crate) const CLIENTS_TIME_MAX: Duration = Duration::from_secs(50);
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bounded counters keep their tombstones for this time, to recognize repeated requests.
 const QUIET_TIME: Duration = Duration::from_secs(600);
+/// Release 0.4 keeps this alarm after a clock is corrected, so only an upgrade ends it.
+const STALE_ALARM: &str = "the timestamps of region";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const RESTART_INTERVAL: Duration = Duration::from_millis(500);
 /// Enough for the longest fault.
@@ -112,7 +115,15 @@ pub(crate) async fn check_rest(script: &Script, cluster: &Cluster) -> anyhow::Re
     if script.ends_quietly {
         sleep(QUIET_TIME).await;
     }
-    cluster.wait_until_healthy().await?;
+    match cluster.wait_until_healthy().await {
+        Err(error)
+            if script.old_program.is_some() && format!("{error:#}").contains(STALE_ALARM) =>
+        {
+            upgrade_all(cluster).await?;
+            cluster.wait_until_healthy().await?;
+        }
+        health => health?,
+    }
     let deadline = Instant::now() + CLEANUP_TIMEOUT;
     for region in &cluster.layout.shape.regions {
         // No replica or parent of a split waits to be dropped.
@@ -126,6 +137,18 @@ pub(crate) async fn check_rest(script: &Script, cluster: &Cluster) -> anyhow::Re
                 return Err(anyhow!("{region}: {row:?}").context(Violation("tombstones remain")));
             }
             sleep(RETRY_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
+async fn upgrade_all(cluster: &Cluster) -> anyhow::Result<()> {
+    for node in &cluster.layout.nodes {
+        if fs::read_link(installed_program(node))? != cluster.plan.program {
+            cluster.fleet.kill(&node.name).await?;
+            install(node, &cluster.plan.program)?;
+            cluster.fleet.start(&node.name).await?;
+            cluster.wait_ready(&node.name).await?;
         }
     }
     Ok(())

@@ -3,7 +3,7 @@
 //! A command that fails may have taken effect. So each is either repeated until it succeeds, or until
 //! the cluster shows its result.
 
-use super::script::{Operation, installed_program};
+use super::script::{Operation, install, installed_program};
 use super::{Actor, RETRY_INTERVAL};
 use crate::disk::Damage;
 use crate::nemesis::{DAMAGE, LOAD_TIME};
@@ -230,8 +230,7 @@ impl Actor<'_> {
             let old = cluster.plan.script.as_ref().and_then(|it| it.old_program.as_ref());
             let next =
                 old.filter(|_| fs::read_link(&link).is_ok_and(|it| it == *new)).unwrap_or(new);
-            fs::remove_file(&link)?;
-            std::os::unix::fs::symlink(next, link)?;
+            install(node, next)?;
             stage.start(&node.name).await?;
         }
         if has_others {

@@ -147,7 +147,7 @@ impl Script {
             std::fs::write(node.data_dir().join("first-level"), "2")?;
         }
         let old = self.old_program.as_ref().filter(|_| node.node_id % 2 == 1);
-        Ok(std::os::unix::fs::symlink(old.unwrap_or(&plan.program), installed_program(node))?)
+        Ok(install(node, old.unwrap_or(&plan.program))?)
     }
 
     /// Whether calls may fail, because a node or a link is down at some time.
@@ -221,6 +221,13 @@ impl Script {
 /// A link to the release that a node runs.
 pub(crate) fn installed_program(node: &NodePlan) -> PathBuf {
     node.directory.join("tombolo")
+}
+
+/// Chooses the release of a node's next start.
+pub(super) fn install(node: &NodePlan, program: &Path) -> std::io::Result<()> {
+    // It fails before the first start.
+    std::fs::remove_file(installed_program(node)).ok();
+    std::os::unix::fs::symlink(program, installed_program(node))
 }
 
 fn pick<T: Copy>(choices: &[T], rng: &mut StdRng) -> T {
