@@ -9,9 +9,10 @@ fn harness(line: &str) -> String {
 }
 
 #[test]
-fn generated_histories_are_valid() {
+fn generated_histories_are_valid_and_replay() {
     let runs = sized(1, 10);
-    let printed = harness(&format!("generate --seed {} --runs {runs} --keep-whole", seed()));
+    let printed =
+        harness(&format!("generate --seed {} --runs {runs} --keep-whole --twice", seed()));
     assert!(printed.contains(&format!("valid: {runs} runs")), "{printed}");
 }
 

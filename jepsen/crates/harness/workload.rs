@@ -122,13 +122,15 @@ pub(crate) async fn start(
         None => RATE,
     };
     let roles = [Role::ReadWrite, Role::ReadOnly];
-    let client_count = (cluster.holding_nodes().count() * roles.len()) as u64;
-    let mean_interval = Duration::from_millis(1000 * client_count / rate);
     let nodes = cluster.holding_nodes();
     let clients = nodes.flat_map(|node| roles.map(|role| (node, role)));
     for ((node, role), number) in clients.zip(1..) {
         let client = cluster.client(&node.name).await?;
         let worker = Worker::new(plan, client, recorder, plan.seed.wrapping_mul(1000) + number);
+        // Each region has the same share of the rate.
+        let shares =
+            plan.holders().len() * cluster.layout.nodes_of(&node.region).count() * roles.len();
+        let mean_interval = Duration::from_millis(1000 * shares as u64 / rate);
         let pace = Pace { mean_interval, stop: stop.clone() };
         let thread = cluster.client_thread(&node.region)?;
         tasks.push(match plan.workload {

@@ -137,21 +137,30 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Whether another machine could have more or fewer of these calls, because its C library differs, it
-    /// looks elsewhere for libraries, its files are on a block device, about which RocksDB asks, or more
-    /// directories are above its disks. They are no events, and take neither time nor a random number.
+    /// Whether there could be more or fewer of these calls on another machine, or in another directory. They
+    /// are no events, and take neither time nor a random number.
     pub(crate) fn depends_on_machine(&self) -> bool {
         let is_starting = self.world.threads.process(self.thread.process).threads.len() == 1;
+        // RocksDB asks about block devices, and `malloc` about the kernel when it first shrinks a heap.
         let is_outside = |path: PathBuf| {
-            path.starts_with("/sys") && path.iter().any(|it| it == "block")
+            path.starts_with("/proc")
+                || path.starts_with("/sys")
                 || self.world.is_above_disks(&path)
+        };
+        let is_on_no_disk = || {
+            let file = self.file(self.arguments[0]);
+            file.is_ok_and(|it| {
+                self.owner_of(&it).is_none()
+                    && it.metadata().is_ok_and(|it| it.is_file() || it.is_dir())
+            })
         };
         match self.name() {
             Some(Sysno::stat | Sysno::newfstatat | Sysno::arch_prctl | Sysno::uname) => true,
+            // The loader looks for libraries, and the C library reads the paths in `/proc/self/maps`.
             Some(Sysno::openat) => is_starting || self.given_path(0).is_ok_and(is_outside),
-            Some(Sysno::fsync) => {
-                self.file(self.arguments[0]).is_ok_and(|it| self.owner_of(&it).is_none())
-            }
+            Some(Sysno::read | Sysno::pread64) => is_starting && is_on_no_disk(),
+            // A backup syncs every directory above it.
+            Some(Sysno::fsync) => is_on_no_disk(),
             _ => false,
         }
     }
