@@ -139,7 +139,8 @@ impl Cluster {
                 if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
             removed.with_context(|| path.display().to_string())?;
         }
-        Ok(())
+        // A loss of power must not bring a part of it back.
+        Ok(fs::File::open(data)?.sync_all()?)
     }
 
     /// The ids of the nodes on the hosts of a region, in ascending order.

@@ -63,9 +63,12 @@ fn a_sync_waits_while_the_disk_hangs_also_if_that_is_within_another() {
 fn a_starved_thread_stops_once_while_the_other_one_runs() {
     as_guest(|_| {
         let start = Instant::now();
-        let work = || (0..1000).map(|_| sleep(SECOND / 1000)).map(|()| start.elapsed().as_secs());
+        let work = || {
+            (0..1000).for_each(|_| sleep(SECOND / 1000));
+            start.elapsed().as_secs()
+        };
         thread::scope(|scope| {
-            let workers = [(); 2].map(|()| scope.spawn(|| work().last().unwrap()));
+            let workers = [(); 2].map(|()| scope.spawn(work));
             sleep(SECOND / 10);
             tombolo_guest::starve_thread(Host(0), 5 * SECOND).unwrap();
             let mut ends = workers.map(|it| it.join().unwrap());
