@@ -363,8 +363,8 @@ impl Actor<'_> {
         Ok(())
     }
 
-    /// Repeats a command until it succeeds, or a refusal shows that an earlier attempt has.
-    async fn change_catalog(&mut self, line: &str, refusal: &str) {
+    /// Repeats a command until it succeeds, or a refusal shows that nothing is left to do.
+    async fn ask_catalog(&mut self, line: &str, refusal: &str) {
         self.until(async |it| match it.attempt(To::Catalog, line).await {
             Err(error) if !error.to_string().contains(refusal) => Err(error),
             _ => Ok(()),
@@ -374,7 +374,7 @@ impl Actor<'_> {
 
     /// Returns when the catalog's home has it.
     async fn create_namespace(&mut self, name: &str, policy: &str) {
-        self.change_catalog(&format!("ctl namespace create {name}"), "NAMESPACE_EXISTS").await;
+        self.ask_catalog(&format!("ctl namespace create {name}"), "NAMESPACE_EXISTS").await;
         if !policy.is_empty() {
             self.insist(To::Catalog, &format!("ctl namespace update {name} {policy} --wait")).await;
         }
@@ -415,8 +415,14 @@ impl Actor<'_> {
     async fn delete_namespace(&mut self, name: &str) {
         self.create_namespace(name, "").await;
         self.insist(To::Region(&self.node.region), &format!("put key value -n {name}")).await;
-        self.change_catalog(&format!("ctl namespace delete {name} --yes"), "NAMESPACE_NOT_FOUND")
+        self.ask_catalog(&format!("ctl namespace delete {name} --yes"), "NAMESPACE_NOT_FOUND")
             .await;
-        self.insist(To::Catalog, &format!("ctl namespace status {name} --wait")).await;
+        let erased = format!("ctl namespace status {name} --wait");
+        if self.cluster.plan.script.as_ref().is_some_and(|it| it.is_outdated) {
+            // Below release level 3, a deletion leaves no record.
+            self.ask_catalog(&erased, "NAMESPACE_NOT_FOUND").await;
+        } else {
+            self.insist(To::Catalog, &erased).await;
+        }
     }
 }
