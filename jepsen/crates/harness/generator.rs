@@ -34,6 +34,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -64,6 +65,8 @@ struct Stage<'a> {
     controls: BTreeMap<&'a str, tokio::sync::Mutex<()>>,
     /// By node, parts of the messages with which it may exit in this round.
     excuses: Mutex<BTreeMap<String, Vec<&'static str>>>,
+    /// Whether this round has begun at release level 2.
+    is_outdated: AtomicBool,
 }
 
 /// One action while it runs.
@@ -85,7 +88,8 @@ pub(crate) async fn perform(
     injections: &mut Vec<Injection>,
 ) -> anyhow::Result<()> {
     let controls = cluster.layout.nodes.iter().map(|it| (&*it.name, Default::default())).collect();
-    let stage = Stage { cluster, recorder, controls, excuses: Mutex::default() };
+    let is_outdated = script.is_outdated.into();
+    let stage = Stage { cluster, recorder, controls, excuses: Mutex::default(), is_outdated };
     let rounds = async {
         let started = Instant::now();
         for round in &script.rounds {
@@ -101,6 +105,7 @@ pub(crate) async fn perform(
                     .context(Violation("a node is not ready after a round"))?;
             }
             stage.excuses().clear();
+            stage.is_outdated.store(false, Ordering::Relaxed);
         }
         Ok(())
     };
@@ -112,25 +117,31 @@ pub(crate) async fn perform(
 
 /// Checks a cluster without clients and faults: it is healthy, and leaves nothing behind.
 pub(crate) async fn check_rest(script: &Script, cluster: &Cluster) -> anyhow::Result<()> {
-    if script.ends_quietly {
-        sleep(QUIET_TIME).await;
-    }
+    // The error has a JSON list of problems.
+    let is_stale = |it: &str| it.split("\",\"").all(|problem| problem.contains(STALE_ALARM));
     match cluster.wait_until_healthy().await {
-        Err(error)
-            if script.old_program.is_some() && format!("{error:#}").contains(STALE_ALARM) =>
-        {
+        Err(error) if script.may_have_stale_alarm() && is_stale(&format!("{error:#}")) => {
             upgrade_all(cluster).await?;
-            cluster.wait_until_healthy().await?;
         }
         health => health?,
     }
+    check_cleanup(cluster, cluster.plan.workload == Workload::Stock).await?;
+    if script.ends_quietly {
+        sleep(QUIET_TIME).await;
+        cluster.wait_until_healthy().await?;
+        check_cleanup(cluster, false).await?;
+    }
+    Ok(())
+}
+
+/// `is_kept` says that the clients' namespace may still have tombstones.
+async fn check_cleanup(cluster: &Cluster, is_kept: bool) -> anyhow::Result<()> {
     let deadline = Instant::now() + CLEANUP_TIMEOUT;
     for region in &cluster.layout.shape.regions {
         // No replica or parent of a split waits to be dropped.
         let stable = cluster.wait_until_stable(region).await;
         stable.context(Violation("replicas keep moving"))?;
         let admin = cluster.library_with(region, None).await?.admin();
-        let is_kept = cluster.plan.workload == Workload::Stock && !script.ends_quietly;
         let is_due = |it: &&Tombstones| it.count > 0 && !(is_kept && it.namespace == NAMESPACE);
         while let Some(row) = admin.list_tombstones(None).await?.tombstones.iter().find(is_due) {
             if Instant::now() > deadline {
@@ -151,7 +162,7 @@ async fn upgrade_all(cluster: &Cluster) -> anyhow::Result<()> {
             cluster.wait_ready(&node.name).await?;
         }
     }
-    Ok(())
+    cluster.wait_until_healthy().await
 }
 
 impl<'a> Stage<'a> {

@@ -329,6 +329,11 @@ fn add_observations(
     if let Some(problem) = cluster.net.problem() {
         report.worsen(Verdict::Unknown, problem);
     }
+    let total = ops.iter().filter(|op| op.outcome == Outcome::Ok && op.f != "final").count();
+    if (total as u64) < OK_PER_SECOND_MIN * report.plan.secs {
+        let reason = format!("only {total} operations succeeded in {} s", report.plan.secs);
+        report.worsen(Verdict::Unknown, reason);
+    }
     for reason in find_shortages(&report.plan, &report.plan.holders(), ops) {
         report.add_shortage(reason);
     }
@@ -402,7 +407,7 @@ fn count_relayed(injection: &Injection, ops: &[Op]) -> u32 {
     relayed
 }
 
-/// Returns the reasons why a history has too few operations for a verdict, if any.
+/// Names each kind of operation that has succeeded too rarely in a region.
 fn find_shortages(plan: &Plan, regions: &[String], ops: &[Op]) -> Vec<String> {
     let kinds: &[&str] = match plan.workload {
         Workload::Stock => &["restock", "sell", "read"],
@@ -428,10 +433,6 @@ fn find_shortages(plan: &Plan, regions: &[String], ops: &[Op]) -> Vec<String> {
                 reasons.insert(format!("only {count} `{kind}` operations succeeded in {region}"));
             }
         }
-    }
-    let total: usize = counts.values().sum();
-    if (total as u64) < OK_PER_SECOND_MIN * plan.secs {
-        reasons.insert(format!("only {total} operations succeeded in {} s", plan.secs));
     }
     reasons.into_iter().collect()
 }

@@ -140,7 +140,7 @@ impl Cluster {
             removed.with_context(|| path.display().to_string())?;
         }
         // A loss of power must not bring a part of it back.
-        Ok(fs::File::open(data)?.sync_all()?)
+        Ok(tokio::task::spawn_blocking(|| fs::File::open(data)?.sync_all()).await??)
     }
 
     /// The ids of the nodes on the hosts of a region, in ascending order.

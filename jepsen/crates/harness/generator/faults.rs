@@ -101,6 +101,8 @@ impl<'a> Actor<'a> {
                     starve_thread(self.host(node)?, time / threads)?;
                     sleep(time / threads).await;
                 }
+                // If the node has not run meanwhile, the fault must not hit it later.
+                starve_thread(self.host(node)?, Duration::ZERO)?;
             }
             Fault::Reset => reset_connections(self.host(node)?)?,
             Fault::BadLinks => {

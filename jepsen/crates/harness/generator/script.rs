@@ -162,6 +162,12 @@ impl Script {
         self.rounds.iter().flatten().any(stops)
     }
 
+    /// Whether nodes of the last release may have seen a wrong clock.
+    pub(super) fn may_have_stale_alarm(&self) -> bool {
+        let mut actions = self.rounds.iter().flatten();
+        self.old_program.is_some() && actions.any(|it| it.kind == Kind::Fault(Fault::ClockJump))
+    }
+
     /// What an operation in a region would change; `None` if the cluster does not allow it there.
     fn claim(&self, plan: &Plan, operation: Operation, region: usize) -> Option<Claim> {
         use Operation::*;
@@ -276,7 +282,7 @@ pub(crate) fn plan(base: &Plan, seed: u64, old_program: Option<&Path>) -> Plan {
     }
     // Ten idle minutes cost as much as two histories for each node.
     let is_small = (0..plan.regions).all(|it| plan.nodes_in(it) == 1);
-    script.ends_quietly = is_small && rng.random_ratio(1, 4);
+    script.ends_quietly = is_small && (workload == Workload::Stock || rng.random_ratio(1, 4));
     Plan { script: Some(script), ..plan }
 }
 
