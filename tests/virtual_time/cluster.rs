@@ -222,7 +222,7 @@ impl Cluster {
         let directory = self.directory.path().to_str().unwrap();
         let outputs = logs.map(|it| self.output(it).replace(directory, ""));
         let ids = self.nodes.iter().map(|it| {
-            let id = fs::read(self.path(&it.name).join("data/db/IDENTITY")).unwrap();
+            let id = fs::read(self.path(&it.name).join("data/data/db/IDENTITY")).unwrap();
             id.escape_ascii().to_string()
         });
         (self.world.trace().clone(), outputs.chain(ids).collect())

@@ -101,7 +101,9 @@ fn contents(cluster: &mut Cluster, node: usize) -> BTreeMap<String, String> {
 fn ask(cluster: &mut Cluster, line: &str) -> Value {
     let printed =
         cluster.try_run(&format!("ctl {line} -o json --timeout 2s -e {}", cluster.endpoints(0)));
-    printed.map_or(Value::Null, |it| serde_json::from_str(&it).expect(&it))
+    // A command that waits reports its progress first.
+    let parse = |it: String| serde_json::from_str(&it[it.find('{').unwrap_or(0)..]).expect(&it);
+    printed.map_or(Value::Null, parse)
 }
 
 #[test]
@@ -119,7 +121,8 @@ fn a_split() {
 
 /// Of four nodes, one lacks the shard without the catalog. Returns the ids of its leader and of that node.
 fn ends_of_move(cluster: &mut Cluster) -> Option<(u64, [usize; 2])> {
-    let placement = ask(cluster, "placement status");
+    // Each node has its own view, which can be a second old.
+    let placement = ask(cluster, "placement status --wait");
     let shard = placement["shards"].as_array()?.iter().find(|it| it["catalog"] != true)?;
     let id = |it: &Value| it.as_str()?.parse::<usize>().ok();
     let hosts = Vec::from_iter(shard["hosts"].as_array()?.iter().filter_map(id));

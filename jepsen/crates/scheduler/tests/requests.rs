@@ -63,14 +63,18 @@ fn a_sync_waits_while_the_disk_hangs_also_if_that_is_within_another() {
 fn a_starved_thread_stops_once_while_the_other_one_runs() {
     as_guest(|_| {
         let start = Instant::now();
-        let work = || {
-            (0..1000).for_each(|_| sleep(SECOND / 1000));
+        let work = |is_first| {
+            for step in 0..1000 {
+                // The main thread waits by now, and so makes no call.
+                if is_first && step == 100 {
+                    tombolo_guest::starve_thread(Host(0), 5 * SECOND).unwrap();
+                }
+                sleep(SECOND / 1000);
+            }
             start.elapsed().as_secs()
         };
         thread::scope(|scope| {
-            let workers = [(); 2].map(|()| scope.spawn(work));
-            sleep(SECOND / 10);
-            tombolo_guest::starve_thread(Host(0), 5 * SECOND).unwrap();
+            let workers = [true, false].map(|it| scope.spawn(move || work(it)));
             let mut ends = workers.map(|it| it.join().unwrap());
             ends.sort_unstable();
             assert_eq!(ends, [1, 6]);

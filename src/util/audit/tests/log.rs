@@ -97,7 +97,12 @@ async fn a_known_head_proves_that_a_log_was_written_anew() {
     for file in files(dir.path()) {
         fs::remove_file(file).expect("removed");
     }
-    write(dir.path(), 5).await;
+    // The same events in the same millisecond would be the same log.
+    let log = start(dir.path());
+    for _ in 0..5 {
+        log.record_synced(event("forged")).await.expect("a line");
+    }
+    log.close();
 
     assert_eq!(verify(dir.path(), &[]).expect("a log").problems, []);
     let problems = verify(dir.path(), &[head]).expect("a log").problems;
