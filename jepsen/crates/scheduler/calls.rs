@@ -65,9 +65,6 @@ pub(crate) struct Call<'a> {
 
 pub(crate) fn handle(call: &mut Call<'_>) -> Outcome {
     use Sysno::*;
-    if !call.depends_on_machine() {
-        call.record(0);
-    }
     let Some(name) = call.name() else {
         return match call.tracee().number() {
             tombolo_guest::CALL => requests::answer(call),
@@ -189,7 +186,7 @@ impl<'a> Call<'a> {
         self.world.wall_clock_start(self.host()) + self.world.now
     }
 
-    fn record(&mut self, bytes: u64) {
+    pub(crate) fn record(&mut self, bytes: u64) {
         let (time, thread) = (self.world.now, self.thread.id);
         let call = self.name().map_or("", |it| it.name());
         self.world.trace.record(Event { time, thread, call, bytes });

@@ -73,7 +73,9 @@ impl World {
             if !self.run_to_call(&mut thread)? {
                 break;
             }
-            if !Call::new(self, &mut thread).depends_on_machine() {
+            let mut call = Call::new(self, &mut thread);
+            if !call.depends_on_machine() {
+                call.record(0);
                 self.now += CALL_TIME;
                 if self.rng.random_ratio(1, PREEMPTION_ONE_IN) {
                     self.preempt(thread);

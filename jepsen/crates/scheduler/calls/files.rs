@@ -45,21 +45,29 @@ impl Call<'_> {
         }
     }
 
-    pub(super) fn given_path(&self, index: usize) -> Outcome<PathBuf> {
-        let path = self.tracee().read_string(self.path_arguments(index).1)?;
-        let path = PathBuf::from(OsString::from_vec(path));
+    /// The call's first or second path, after the descriptor of the directory from which it starts.
+    fn directory_and_path(&self, index: usize) -> Outcome<(u64, PathBuf)> {
+        let (directory, address, _) = self.path_arguments(index);
+        let path = PathBuf::from(OsString::from_vec(self.tracee().read_string(address)?));
         // For the scheduler, it would name its own.
-        Ok(path.strip_prefix(WORKING_DIRECTORY).map_or_else(|_| path.clone(), Path::to_owned))
+        Ok(match path.strip_prefix(WORKING_DIRECTORY) {
+            Ok(rest) => (AT_CWD, rest.to_owned()),
+            Err(_) => (directory, path),
+        })
+    }
+
+    pub(super) fn given_path(&self, index: usize) -> Outcome<PathBuf> {
+        self.directory_and_path(index).map(|(_, path)| path)
     }
 
     /// The host whose disk has the call's first or second path, and the absolute form of that path.
     fn path_on_disk(&self, index: usize) -> Outcome<Option<(Host, PathBuf)>> {
-        let (tid, directory) = (self.tracee().tid, int(self.path_arguments(index).0));
-        let base = match directory {
+        let (tid, (directory, path)) = (self.tracee().tid, self.directory_and_path(index)?);
+        let base = match int(directory) {
             libc::AT_FDCWD => format!("/proc/{tid}/cwd"),
-            _ => format!("/proc/{tid}/fd/{directory}"),
+            directory => format!("/proc/{tid}/fd/{directory}"),
         };
-        let path = Path::new(&base).join(self.given_path(index)?);
+        let path = Path::new(&base).join(path);
         // The last part need not exist.
         let resolve = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
         Ok(resolve().and_then(|it| Some((self.world.owner_of(&it)?, it))))

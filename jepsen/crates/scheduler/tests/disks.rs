@@ -229,3 +229,12 @@ fn links_and_renamed_directories_are_durable_like_other_names() {
     };
     assert_eq!(after_power_cuts(prepare, look), set(["none", "one", "two"]));
 }
+
+#[test]
+fn a_path_in_the_working_directory_ignores_the_directory_of_its_call() {
+    as_guest(|_| {
+        let path = format!("{}/new", tombolo_guest::WORKING_DIRECTORY);
+        rustix::fs::mkdirat(File::open("/").unwrap(), path, rustix::fs::Mode::RWXU).unwrap();
+    });
+    assert_eq!(after_power_cuts(|_| (), |it| it.on_disk("new").exists()), [false, true].into());
+}
