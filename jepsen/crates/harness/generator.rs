@@ -34,7 +34,6 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -65,8 +64,6 @@ struct Stage<'a> {
     controls: BTreeMap<&'a str, tokio::sync::Mutex<()>>,
     /// By node, parts of the messages with which it may exit in this round.
     excuses: Mutex<BTreeMap<String, Vec<&'static str>>>,
-    /// Whether this round has begun at release level 2.
-    is_outdated: AtomicBool,
 }
 
 /// One action while it runs.
@@ -76,6 +73,8 @@ struct Actor<'a> {
     /// The node that it concerns, or one in the region that it concerns.
     node: &'a NodePlan,
     rng: StdRng,
+    /// Whether its round has begun at release level 2.
+    is_outdated: bool,
     /// What it has done, and the last refusal of each command.
     notes: Vec<String>,
 }
@@ -88,13 +87,14 @@ pub(crate) async fn perform(
     injections: &mut Vec<Injection>,
 ) -> anyhow::Result<()> {
     let controls = cluster.layout.nodes.iter().map(|it| (&*it.name, Default::default())).collect();
-    let is_outdated = script.is_outdated.into();
-    let stage = Stage { cluster, recorder, controls, excuses: Mutex::default(), is_outdated };
+    let stage = Stage { cluster, recorder, controls, excuses: Mutex::default() };
     let rounds = async {
         let started = Instant::now();
-        for round in &script.rounds {
+        for (number, round) in script.rounds.iter().enumerate() {
             ensure!(started.elapsed() < CLIENTS_TIME_MAX, "a round would begin without clients");
-            let results = join_all(round.iter().map(|it| Box::pin(stage.perform(it)))).await;
+            let is_outdated = script.is_outdated && number == 0;
+            let actions = round.iter().map(|it| Box::pin(stage.perform(it, is_outdated)));
+            let results = join_all(actions).await;
             let (performed, outcomes): (Vec<_>, Vec<_>) = results.into_iter().unzip();
             injections.extend(performed);
             outcomes.into_iter().collect::<anyhow::Result<()>>()?;
@@ -105,7 +105,6 @@ pub(crate) async fn perform(
                     .context(Violation("a node is not ready after a round"))?;
             }
             stage.excuses().clear();
-            stage.is_outdated.store(false, Ordering::Relaxed);
         }
         Ok(())
     };
@@ -117,13 +116,9 @@ pub(crate) async fn perform(
 
 /// Checks a cluster without clients and faults: it is healthy, and leaves nothing behind.
 pub(crate) async fn check_rest(script: &Script, cluster: &Cluster) -> anyhow::Result<()> {
-    // The error has a JSON list of problems.
-    let is_stale = |it: &str| it.split("\",\"").all(|problem| problem.contains(STALE_ALARM));
-    match cluster.wait_until_healthy().await {
-        Err(error) if script.may_have_stale_alarm() && is_stale(&format!("{error:#}")) => {
-            upgrade_all(cluster).await?;
-        }
-        health => health?,
+    let is_stale = |it: &str| script.may_have_stale_alarm() && it.contains(STALE_ALARM);
+    if !cluster.wait_for_health(is_stale).await? {
+        upgrade_all(cluster).await?;
     }
     check_cleanup(cluster, cluster.plan.workload == Workload::Stock).await?;
     if script.ends_quietly {
@@ -166,13 +161,17 @@ async fn upgrade_all(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 impl<'a> Stage<'a> {
-    async fn perform(&'a self, action: &Action) -> (Injection, anyhow::Result<()>) {
+    async fn perform(
+        &'a self,
+        action: &Action,
+        is_outdated: bool,
+    ) -> (Injection, anyhow::Result<()>) {
         sleep(Duration::from_millis(action.at_ms)).await;
         let (cluster, begun_ms) = (self.cluster, self.recorder.elapsed_ms());
         let mut nodes = cluster.layout.nodes_of(&cluster.layout.shape.regions[action.region]);
         let node = nodes.nth(action.node).unwrap_or(&cluster.layout.nodes[0]);
         let rng = StdRng::seed_from_u64(action.seed);
-        let mut actor = Actor { stage: self, cluster, node, rng, notes: Vec::new() };
+        let mut actor = Actor { stage: self, cluster, node, rng, is_outdated, notes: Vec::new() };
         self.recorder.record_fault(&action.kind.name(), json!(node.name));
         let outcome = match action.kind {
             Kind::Fault(fault) => actor.strike(fault).await,

@@ -120,3 +120,26 @@ impl Summary {
         format!("{text}\n{}", self.gaps())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_is_unknown_if_most_runs_of_a_workload_had_too_few_operations() {
+        let directory = tempfile::tempdir().unwrap();
+        let batch = |short: usize, all: usize| {
+            let mut summary = Summary::new(directory.path());
+            for run in 0..all + 20 {
+                let workload = if run < all { Workload::Stock } else { Workload::Sessions };
+                let plan = Plan { workload, ..Plan::example() };
+                summary.push(Verdict::Valid, &plan, Duration::ZERO, vec![], run < short).unwrap();
+            }
+            (summary.worst(), summary.gaps())
+        };
+        assert_eq!(batch(9, 9), (Verdict::Valid, String::new()));
+        assert_eq!(batch(5, 10), (Verdict::Valid, String::new()));
+        let said = "UNKNOWN: 6 of 10 runs of stock had too few operations\n";
+        assert_eq!(batch(6, 10), (Verdict::Unknown, said.to_owned()));
+    }
+}

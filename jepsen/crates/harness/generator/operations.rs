@@ -14,7 +14,6 @@ use rand::Rng;
 use rand::seq::IteratorRandom;
 use serde_json::json;
 use std::fs;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::sleep;
 use tombolo_proto::v1::{GetPlacementResponse as Placement, Membership};
@@ -419,7 +418,7 @@ impl Actor<'_> {
         self.ask_catalog(&format!("ctl namespace delete {name} --yes"), "NAMESPACE_NOT_FOUND")
             .await;
         let erased = format!("ctl namespace status {name} --wait");
-        if self.stage.is_outdated.load(Ordering::Relaxed) {
+        if self.is_outdated {
             // Below release level 3, a deletion leaves no record.
             self.ask_catalog(&erased, "NAMESPACE_NOT_FOUND").await;
         } else {
