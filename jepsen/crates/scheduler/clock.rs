@@ -29,8 +29,6 @@ const READING_NANOS: u64 = 20;
 const CODE_BYTES: usize = 256;
 /// The code begins with the wall clock's offset, which these entries follow at this distance.
 const ENTRY_BYTES: u64 = 16;
-/// The code is followed by a variable for the program's environment.
-const VARIABLE_AT: u64 = 208;
 const FUNCTIONS: [&CStr; 5] = [
     c"__vdso_gettimeofday",
     c"__vdso_time",
@@ -112,14 +110,10 @@ global_asm!(
     "   jz 6f",
     "   mov [rdi], rax",
     "6: ret",
-    // Hides the instruction `rdrand` from AWS-LC and OpenSSL.
-    ".org 2b + {variable_at}",
-    ".asciz \"OPENSSL_ia32cap=~0x4000000000000000\"",
     ".balign {code_bytes}",
     ".popsection",
     code_bytes = const CODE_BYTES,
     entry_bytes = const ENTRY_BYTES,
-    variable_at = const VARIABLE_AT,
     enosys = const libc::ENOSYS,
     reading = const READING_NANOS,
     realtime = const libc::CLOCK_REALTIME,
@@ -185,11 +179,6 @@ impl Patch {
     /// The address of an instruction `syscall`.
     pub(crate) const fn gate(self) -> u64 {
         self.0 + 8
-    }
-
-    /// The address of a C string that belongs into the environment.
-    pub(crate) const fn variable(self) -> u64 {
-        self.0 + VARIABLE_AT
     }
 
     /// Sets what the wall clock would have shown at the start of the world.

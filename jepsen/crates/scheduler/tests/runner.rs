@@ -36,3 +36,9 @@ fn it_refuses_a_seed_that_is_not_a_number() {
     assert_eq!((output.status.code(), output.stdout.len()), (Some(1), 0));
     assert!(errors(&output).contains("TOMBOLO_SEED must be a whole number"), "{output:?}");
 }
+
+#[test]
+fn bash_can_write_to_the_variable_that_the_scheduler_adds() {
+    let output = run_twice("7", "exec bash -c 'echo $OPENSSL_ia32cap'");
+    assert_eq!(output.stdout, b"~0x4000000000000000\n", "{output:?}");
+}
