@@ -5,7 +5,7 @@
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_backoff::Backoff;
-use tombolo_core::{MemberState, NamespaceId, members::Mismatch};
+use tombolo_core::{MemberState, NamespaceId};
 use tombolo_shard::Consistency;
 
 use super::{PullError, Puller, broken};
@@ -64,9 +64,7 @@ impl Puller {
         }
         let (_, opened) = requested?;
         let contact = self.read_contact(own, opened)?;
-        let steps = [contact.handshake.next_step(), contact.handshake_on_held().next_step()];
-        if let Some(lost) = steps.into_iter().filter_map(Result::err).find(Mismatch::is_regression)
-        {
+        if let Some(lost) = contact.regression() {
             return Err(self.mismatch(&lost));
         }
         if self.shard.store().members().get(self.peer.id).state != MemberState::Active

@@ -6,6 +6,7 @@ use tokio::time::Instant;
 use tombolo_core::{
     Member, MemberState, Members,
     catalog::Namespace,
+    command::StartOver,
     members::{Mismatch, NextStep},
     policy::NamespacePolicy,
 };
@@ -79,7 +80,7 @@ impl Puller {
         if let Some(others) = handshake.missing_members().map_err(mismatch)? {
             self.shard.record_members(others, deadline).await?;
         }
-        match handshake.next_step().map_err(mismatch)? {
+        let adopted = match handshake.next_step().map_err(mismatch)? {
             NextStep::Pull => {
                 return contact.handshake_on_held().next_step().map(drop).map_err(mismatch);
             }
@@ -87,16 +88,25 @@ impl Puller {
                 if member.state.is_excluded() {
                     contact.handshake_on_held().next_step().map_err(mismatch)?;
                 }
-                self.adopt(contact, member, deadline).await?
+                self.adopt(contact, member, deadline).await
             }
-            NextStep::StartOver(start) => {
-                self.check_split_finished(contact)?;
-                self.check_catalog_is_last(contact, start.local.incarnation, deadline).await?;
-                self.mark_governed(contact, deadline).await?;
-                self.shard.start_over(start, deadline).await?;
-            }
-        }
+            NextStep::StartOver(start) => self.start_over(contact, start, deadline).await,
+        };
+        // While the decision waits, as for a split, the region must not write on old data.
+        adopted.map_err(|error| contact.regression().map_or(error, mismatch))?;
         Err(broken("this region has adopted a membership decision of the peer: the link reopens"))
+    }
+
+    async fn start_over(
+        &self,
+        contact: &Contact,
+        start: StartOver,
+        deadline: Instant,
+    ) -> Result<(), PullError> {
+        self.check_split_finished(contact)?;
+        self.check_catalog_is_last(contact, start.local.incarnation, deadline).await?;
+        self.mark_governed(contact, deadline).await?;
+        Ok(self.shard.start_over(start, deadline).await?)
     }
 
     /// Before a new incarnation, records version 0 for the namespaces that have a policy only in the

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tombolo_core::{
-    HybridTime, Member, NamespaceId, RegionId, VersionVector,
-    members::{Handshake, Histories},
+    HybridTime, Member, Members, NamespaceId, RegionId, VersionVector,
+    members::{Handshake, Histories, Mismatch},
     policy::{Stage, Stamp},
 };
 use tombolo_proto::internal::v1 as pb;
@@ -74,6 +74,16 @@ impl Contact {
     /// lacks writes without having lost them.
     pub(super) fn handshake_on_held(&self) -> Handshake {
         self.handshake_on(|id| self.governed.get(&id).is_some_and(|&(_, is_held)| is_held))
+    }
+
+    /// The proof that this shard has lost writes, if the handshake has one.
+    pub(super) fn regression(&self) -> Option<Mismatch> {
+        let steps = |it: Handshake| {
+            // A decision to recover this region is the next step, whatever its data.
+            [it.next_step(), Handshake { peer_members: Members::new(), ..it }.next_step()]
+        };
+        let steps = [self.handshake.clone(), self.handshake_on_held()].into_iter().flat_map(steps);
+        steps.filter_map(Result::err).find(Mismatch::is_regression)
     }
 }
 

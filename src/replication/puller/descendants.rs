@@ -7,7 +7,7 @@
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use tombolo_backoff::Backoff;
-use tombolo_core::{Member, MemberState, NamespaceId, ShardId, members::Mismatch};
+use tombolo_core::{Member, MemberState, NamespaceId, ShardId};
 use tombolo_proto::internal::v1::{self as pb, LinkSplitStage};
 use tombolo_shard::{Consistency, PeerSplit};
 
@@ -109,8 +109,7 @@ impl Puller {
         let ready = self.shard.prepare_read(NamespaceId::CATALOG, &latest, deadline);
         ready.await.map_err(|error| broken(format!("not ready to compare: {error}")))?;
         let contact = self.read_contact(own, opened)?;
-        let steps = [contact.handshake.next_step(), contact.handshake_on_held().next_step()];
-        match steps.into_iter().filter_map(Result::err).find(Mismatch::is_regression) {
+        match contact.regression() {
             Some(mismatch) if !contact.omits_users => Err(self.mismatch(&mismatch)),
             _ => Ok(()),
         }

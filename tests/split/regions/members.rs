@@ -232,6 +232,49 @@ async fn an_old_disk_image_with_a_paused_link_accepts_no_write_while_its_peer_ha
     cluster.stop().await;
 }
 
+/// The recovery has to wait for the split. Until then, new writes would get the dots of lost ones.
+async fn start_old_image_after_its_recovery_is_decided(has_split: bool, is_paused: bool) {
+    let (mut cluster, us, eu) = Cluster::start_pair(1).await;
+    cluster.wait_for_newest_level().await;
+    if is_paused {
+        eu.admin().pause_link("us").await.unwrap();
+    }
+    let image = cluster.node("eu").stop_and_back_up().await;
+    let eu = cluster.start_region("eu").await;
+    eu.admin().resume_link("us").await.unwrap();
+    eu.namespace("default").put("lost", "v").ack_regions(1).await.unwrap();
+    if has_split {
+        cluster.split(2).await;
+    } else {
+        cluster.suspend_splits_before("us", Some(SplitStep::Seal));
+        cluster.begin_split(2).await;
+    }
+    cluster.node("eu").stop_and_restore(&image).await;
+    us.admin().recover_region("eu").await.unwrap();
+    cluster.nodes[0].wait_for_passes("membership", 1).await;
+    cluster.node("eu").config.placement.split_delay = Duration::from_secs(600);
+    let eu = cluster.start_region("eu").await;
+
+    let refusal = eu.namespace("default").put("new", "v").await.unwrap_err();
+    assert_eq!(refusal.reason(), Some("COUNTERS_WENT_BACK"), "{refusal}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovered_image_accepts_no_write_while_a_split_is_decided() {
+    start_old_image_after_its_recovery_is_decided(false, false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovered_image_accepts_no_write_while_its_peer_has_split() {
+    start_old_image_after_its_recovery_is_decided(true, false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovered_image_accepts_no_write_while_its_link_is_paused() {
+    start_old_image_after_its_recovery_is_decided(false, true).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_old_disk_image_is_detected_by_a_fenced_peer_that_has_split_and_answers_late() {
     // ap decides, so that eu loses no write to the catalog.
