@@ -44,6 +44,14 @@ const HEADER: &str =
     "# Which node of which cluster this directory belongs to. Written by `tombolo server`.\n";
 /// Time between two requests to join.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A join is repeated after these. Resources are exhausted if a disk is full or hangs, or others join at once.
+const TEMPORARY: [Code; 5] = [
+    Code::Unavailable,
+    Code::DeadlineExceeded,
+    Code::Cancelled,
+    Code::Unknown,
+    Code::ResourceExhausted,
+];
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit on the nodes that are asked one after the other for the one that can answer.
 const REDIRECTS_MAX: usize = 8;
@@ -207,12 +215,7 @@ pub async fn join(config: &Config, address: &str) -> anyhow::Result<()> {
     let admitted = loop {
         match ask(address, &security, &request).await {
             Ok(admitted) => break admitted,
-            Err(status)
-                if matches!(
-                    status.code(),
-                    Code::Unavailable | Code::DeadlineExceeded | Code::Unknown
-                ) =>
-            {
+            Err(status) if TEMPORARY.contains(&status.code()) => {
                 if reported != status.message() {
                     reported = status.message().to_owned();
                     tracing::warn!(address, reason = reported, "cannot join yet; trying again");
