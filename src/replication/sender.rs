@@ -57,6 +57,8 @@ pub(crate) struct ChangeSender {
     /// When changes of each priority were last sent.
     sent_at: BTreeMap<Priority, Instant>,
     last_heartbeat_at: Instant,
+    /// This region's release level at the last pass of heartbeats. Requests in the peer wait for a new one.
+    level: u32,
 }
 
 impl ChangeSender {
@@ -66,7 +68,9 @@ impl ChangeSender {
         is_joining: bool,
         config: ReplicationConfig,
     ) -> Self {
+        let topology = gate.shard.topology();
         Self {
+            level: topology.levels.of(topology.region),
             gate,
             peer,
             is_joining,
@@ -258,6 +262,8 @@ impl ChangeSender {
         shutdown: &CancellationToken,
     ) -> Result<(), Status> {
         let (now, shard) = (Instant::now(), &self.gate.shard);
+        let level = shard.topology().levels.of(shard.topology().region);
+        let has_new_level = std::mem::replace(&mut self.level, level) < level;
         for (&namespace, subscription) in &mut self.subscriptions {
             if subscription.closed.is_some() {
                 subscription.check_gate(&self.gate, self.peer);
@@ -271,7 +277,7 @@ impl ChangeSender {
                 *last != reports || now.duration_since(*sent_at) >= HEARTBEAT_INTERVAL
             });
             let is_awaited = subscription.waits_for_peer(&self.gate);
-            if !is_due && !is_awaited {
+            if !is_due && !is_awaited && !has_new_level {
                 continue;
             }
             let mut heartbeat = heartbeat(shard, namespace);
