@@ -31,7 +31,6 @@ fn trace_text(context: TraceContext) -> String {
 
 fn traced<T>(message: T, traceparent: impl ToString) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(TIMEOUT);
     request.metadata_mut().insert("traceparent", traceparent.to_string().parse().unwrap());
     request
 }
@@ -185,7 +184,7 @@ async fn a_node_follows_a_valid_traceparent_and_ignores_a_malformed_one() {
     let roots = || receiver.spans().into_iter().filter(|it| it.span.parent_span_id.is_empty());
     wait_until("the puts are exported", async || 8 <= roots().count()).await;
     let (endpoints, trace_source) = (cluster.addresses("us"), Some(application as _));
-    let config = ClientConfig { endpoints, trace_source, deadline: TIMEOUT, ..Default::default() };
+    let config = ClientConfig { endpoints, trace_source, ..Default::default() };
     Client::connect(config).await.unwrap().namespace("default").get("k").await.unwrap();
 
     // The stop exports the last spans.

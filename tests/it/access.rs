@@ -58,15 +58,8 @@ pub(crate) fn refusal<T>(result: Result<T, Error>) -> String {
 pub(crate) const DENIED: &str = "PERMISSION_DENIED";
 const UNKNOWN: &str = "UNAUTHENTICATED";
 
-/// The code of a call, which is repeated while a change of leaders interrupts it.
-async fn verdict<T>(mut call: impl AsyncFnMut() -> Result<T, tonic::Status>) -> Code {
-    let mut code = Code::Unavailable;
-    wait_until("no leader change interrupts the call", async || {
-        code = call().await.map_or_else(|status| status.code(), |_| Code::Ok);
-        !matches!(code, Code::Unavailable | Code::DeadlineExceeded)
-    })
-    .await;
-    code
+fn code_of<T>(reply: Result<T, tonic::Status>) -> Code {
+    reply.map_or_else(|status| status.code(), |_| Code::Ok)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -348,11 +341,8 @@ async fn anonymous_callers_see_only_whether_a_node_is_ready() {
         let (status, response) = http_get(address, path).await;
         assert_eq!(status, 401, "{response}");
     }
-    let error = Client::connect(ClientConfig {
-        endpoints: cluster.addresses("us"),
-        deadline: TIMEOUT,
-        ..Default::default()
-    });
+    let error =
+        Client::connect(ClientConfig { endpoints: cluster.addresses("us"), ..Default::default() });
     assert_eq!(refusal(error.await), UNKNOWN);
     cluster.stop().await;
 }
@@ -572,14 +562,11 @@ async fn nodes_forward_requests_for_the_users_that_certificates_identify() {
         let node = Principal::Node { region: region.to_owned(), id: 1 };
         let mut kv = KvServiceClient::new(certificates.channel_of(&node, address));
         let message = proto::PutRequest { namespace: "carts".to_owned(), ..put_request(key, "v") };
-        verdict(async || {
-            let mut request = Request::new(message.clone());
-            if let Some(caller) = caller {
-                request.metadata_mut().insert("x-tombolo-caller", caller.parse().expect("ASCII"));
-            }
-            kv.put(request).await
-        })
-        .await
+        let mut request = Request::new(message);
+        if let Some(caller) = caller {
+            request.metadata_mut().insert("x-tombolo-caller", caller.parse().expect("ASCII"));
+        }
+        code_of(kv.put(request).await)
     };
     assert_eq!(put("us", None, "a").await, Code::Unauthenticated);
     assert_eq!(put("eu", Some("user app"), "a").await, Code::Unauthenticated);
@@ -724,15 +711,12 @@ async fn access_control_is_turned_on_node_by_node() {
         certificates.channel_of(&Principal::User(user.to_owned()), &node.config.listen.client)
     };
     let put = async |user: &str, token: Option<&str>| {
-        verdict(async || {
-            let mut request = Request::new(put_request("key", "value"));
-            if let Some(token) = token {
-                let token = format!("Bearer {token}").parse().expect("ASCII");
-                request.metadata_mut().insert("authorization", token);
-            }
-            KvServiceClient::new(channel(user, second)).put(request).await
-        })
-        .await
+        let mut request = Request::new(put_request("key", "value"));
+        if let Some(token) = token {
+            let token = format!("Bearer {token}").parse().expect("ASCII");
+            request.metadata_mut().insert("authorization", token);
+        }
+        code_of(KvServiceClient::new(channel(user, second)).put(request).await)
     };
     assert_eq!(put("app", None).await, Code::Ok);
     assert_eq!(put("stranger", Some(&token)).await, Code::Ok);

@@ -17,7 +17,7 @@ use tombolo_proto::{
 };
 use tombolo_service::reason::Reason;
 use tombolo_testing::{
-    Cluster, SmallDisk, TIMEOUT, TestNode, free_address, metric, put_request as put, wait_until,
+    Cluster, SmallDisk, TestNode, free_address, metric, put_request as put, wait_until,
 };
 use tonic::{Code, Status, transport::Channel};
 
@@ -200,8 +200,8 @@ async fn the_client_error_for_an_oversized_request_names_the_setting() {
     let cluster = Cluster::start(&[("us", 1)], 1).await;
     let default = cluster.client("us").await;
     let endpoints = cluster.addresses("us");
-    let (deadline, max_message_bytes) = (TIMEOUT, 64 << 20);
-    let config = ClientConfig { endpoints, deadline, max_message_bytes, ..Default::default() };
+    let max_message_bytes = 64 << 20;
+    let config = ClientConfig { endpoints, max_message_bytes, ..Default::default() };
     let unlimited = Client::connect(config).await.unwrap();
     default.admin().create_namespace("profiles", Rule::Map).await.unwrap();
     let assign = |all: Operations, field| all.field([field]).assign(vec![0; 1 << 20]);

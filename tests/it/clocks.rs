@@ -150,22 +150,13 @@ async fn without_a_majority_of_equal_clocks_writes_are_refused_and_reads_continu
         cluster.nodes.iter().all(|node| clock_state(node) == ClockState::Outside)
     })
     .await;
-    wait_until("a node has time to refuse a write", async || {
-        match keys.put("k", "w").deadline(Duration::from_secs(1)).await.unwrap_err() {
-            Error::Unavailable { detail, outcome_unknown: false, .. }
-            | Error::Deadline { detail, outcome_unknown: false, .. } => {
-                // The second may end during an election, or before any node has responded.
-                if matches!(detail.reason.as_deref(), None | Some("NO_LEADER" | "DEADLINE")) {
-                    return false;
-                }
-                assert_eq!(detail.reason.as_deref(), Some("CLOCK_OUT_OF_BOUNDS"), "{detail:?}");
-                true
-            }
-            Error::Deadline { .. } => false,
-            other => panic!("{other:?}"),
-        }
-    })
-    .await;
+    let (Error::Unavailable { detail, outcome_unknown: false, .. }
+    | Error::Deadline { detail, outcome_unknown: false, .. }) =
+        keys.put("k", "w").await.unwrap_err()
+    else {
+        panic!("the write may have taken effect");
+    };
+    assert_eq!(detail.reason.as_deref(), Some("CLOCK_OUT_OF_BOUNDS"), "{detail:?}");
     assert_eq!(keys.get("k").await.unwrap().value().unwrap().as_ref(), b"v");
     let mut refusals = 0.0;
     for node in &cluster.nodes {

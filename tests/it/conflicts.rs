@@ -354,7 +354,7 @@ async fn every_kind_of_read_returns_the_largest_siblings_of_two_regions() {
             let value = vec![u8::try_from(number).unwrap(); 1 << 20];
             let region = if number % 2 == 0 { &us } else { &eu };
             let carts = region.namespace("carts");
-            carts.put("k", value).context(&old).deadline(TIMEOUT).await.unwrap();
+            carts.put("k", value).context(&old).await.unwrap();
         }
     })
     .await;
@@ -364,11 +364,11 @@ async fn every_kind_of_read_returns_the_largest_siblings_of_two_regions() {
     for client in [&us, &eu] {
         let carts = client.namespace("carts");
         wait_until("the region has all siblings", async || {
-            let got = carts.get("k").deadline(TIMEOUT).await;
+            let got = carts.get("k").await;
             got.is_ok_and(|got| are_complete(&got.versions))
         })
         .await;
-        let batch = carts.batch_get(["k"]).deadline(TIMEOUT).await.unwrap();
+        let batch = carts.batch_get(["k"]).await.unwrap();
         assert!(are_complete(&batch[0].versions));
         assert!(are_complete(&carts.scan().collect().await.unwrap()[0].versions));
         let mut snapshot = carts.watch().snapshot().stream();
@@ -457,13 +457,8 @@ async fn any_node_lists_and_restores_conflicts_and_names_unreachable_shards() {
     for (address, row) in cluster.addresses("us").iter().zip(&rows) {
         let mut node = connect(address).await;
         let request = proto::ListConflictsRequest { namespace: namespace(), ..Default::default() };
-        let mut listed = proto::ListConflictsResponse::default();
-        // A list waits only a second for the leaders.
-        wait_until("the node reaches all leaders", async || {
-            listed = node.list_conflicts(request.clone()).await.unwrap().into_inner();
-            listed.unreachable.is_empty()
-        })
-        .await;
+        let listed = node.list_conflicts(request).await.unwrap().into_inner();
+        assert!(listed.unreachable.is_empty(), "{listed:?}");
         assert_eq!(listed.conflicts.len(), 3);
         let request = proto::GetConflictRequest { namespace: namespace(), id: row.id.clone() };
         let shown = node.get_conflict(request).await.unwrap().into_inner();
@@ -473,8 +468,6 @@ async fn any_node_lists_and_restores_conflicts_and_names_unreachable_shards() {
             request_id: Some(us.next_request_id()),
             context: shown.context,
         };
-        let mut request = tonic::Request::new(request);
-        request.set_timeout(TIMEOUT);
         node.restore_conflict(request).await.unwrap();
         let key = std::str::from_utf8(&row.key).unwrap();
         assert_eq!(value(&us, "default", key).await, format!("{key} of us"));
@@ -486,8 +479,6 @@ async fn any_node_lists_and_restores_conflicts_and_names_unreachable_shards() {
     let mut node = connect(&cluster.addresses("us")[0]).await;
     wait_until("the last node reports the shards without a leader", async || {
         let request = proto::ListConflictsRequest { namespace: namespace(), ..Default::default() };
-        let mut request = tonic::Request::new(request);
-        request.set_timeout(TIMEOUT);
         let listed = node.list_conflicts(request).await.unwrap().into_inner();
         assert_eq!(listed.conflicts.len(), 3);
         listed.unreachable == ["shard 0", "shard 1"]

@@ -81,7 +81,7 @@ async fn a_node_with_a_flipped_bit_recovers_its_data_from_another_node() {
     let damaged = cluster.nodes[2].config.data_dir.join("data/damaged-1");
     wait_until("the damaged files are deleted", async || !damaged.exists()).await;
     let endpoints = vec![cluster.nodes[2].config.listen.client.clone()];
-    let config = ClientConfig { endpoints, deadline: TIMEOUT, ..ClientConfig::default() };
+    let config = ClientConfig { endpoints, ..ClientConfig::default() };
     let repaired = Client::connect(config).await.expect("a response").namespace("default");
     for number in 0..KEYS {
         let found = repaired.get(format!("key {number}")).consistency(Consistency::Local).await;

@@ -27,7 +27,7 @@ async fn any_node_reads_all_acknowledged_writes() {
     let writer = cluster.client("us").await.namespace("default");
     for address in cluster.addresses("us") {
         let endpoints = vec![address];
-        let config = ClientConfig { endpoints, deadline: TIMEOUT, ..ClientConfig::default() };
+        let config = ClientConfig { endpoints, ..ClientConfig::default() };
         let reader = Client::connect(config).await.unwrap().namespace("default");
         for number in 0..20 {
             let (key, value) = (format!("key-{number}"), format!("{number}"));
@@ -258,9 +258,7 @@ async fn scan_page(node: &TestNode, page_token: Bytes) -> (Vec<Bytes>, Bytes) {
     let mut kv = KvServiceClient::new(channel(node).await);
     let namespace = "default".to_owned();
     let scan = proto::ScanRequest { namespace, page_token, ..Default::default() };
-    let mut request = tonic::Request::new(scan);
-    request.set_timeout(TIMEOUT);
-    let mut replies = kv.scan(request).await.expect("scanned").into_inner();
+    let mut replies = kv.scan(scan).await.expect("scanned").into_inner();
     let reply = replies.message().await.expect("a reply").expect("a page");
     (reply.results.into_iter().map(|result| result.key).collect(), reply.page_token)
 }

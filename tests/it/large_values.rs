@@ -8,7 +8,7 @@ use futures::{StreamExt as _, stream};
 use tempfile::TempDir;
 use tombolo::config::Config;
 use tombolo_client::{
-    Client, ClientConfig, Keyspace, WatchEvent,
+    Keyspace, WatchEvent,
     proto::{
         self, Membership, Rule, kv_service_client::KvServiceClient, multiplexed_call,
         multiplexed_reply,
@@ -16,7 +16,7 @@ use tombolo_client::{
 };
 use tombolo_core::{key::KEY_BYTES_MAX, limits::VALUE_BYTES_MAX};
 use tombolo_testing::{
-    Cluster, TIMEOUT, TestNode, US_AND_EU, channel, metric, put_request, random_bytes, sized,
+    Cluster, TestNode, US_AND_EU, channel, metric, put_request, random_bytes, sized,
     wait_for_membership, wait_for_namespace, wait_until, with_links_paused,
 };
 
@@ -29,21 +29,13 @@ use crate::it::{
 /// Sets what an operator has to set.
 fn allow_largest(config: &mut Config) {
     config.limits.max_value_bytes = VALUE_BYTES_MAX;
-    // The defaults, which other tests lower, or which are too short for a build without optimization.
+    // The default, which other tests lower.
     config.raft_log.segment_bytes = 64 << 20;
-    config.limits.default_deadline = TIMEOUT;
 }
 
 /// Cannot be compressed.
 fn largest_value() -> Bytes {
     random_bytes(1, VALUE_BYTES_MAX).into()
-}
-
-async fn connect(cluster: &Cluster, region: &str) -> Client {
-    let endpoints = cluster.addresses(region);
-    let (deadline, attempt_timeout) = (TIMEOUT, TIMEOUT);
-    let config = ClientConfig { endpoints, deadline, attempt_timeout, ..ClientConfig::default() };
-    Client::connect(config).await.unwrap()
 }
 
 async fn holds(keys: &Keyspace, key: &str, value: &Bytes) -> bool {
@@ -65,7 +57,7 @@ async fn the_largest_value_passes_the_command_line_and_backups() {
 
     let write = format!(r#"{{"key":"committed","valueBase64":"{}"}}"#, STANDARD.encode(&value));
     cluster.command("us", "commit -").input(format!(r#"{{"writes":[{write}]}}"#)).await.succeeds();
-    let keys = connect(&cluster, "us").await.namespace("default");
+    let keys = cluster.client("us").await.namespace("default");
     assert!(holds(&keys, "committed", &value).await);
     let refused = keys.put("k", vec![0; VALUE_BYTES_MAX + 1]).await.unwrap_err();
     assert_eq!(refused.reason(), Some("VALUE_TOO_LARGE"));
@@ -73,7 +65,7 @@ async fn the_largest_value_passes_the_command_line_and_backups() {
 
     let cluster = Cluster::start_configured(&[("us", 1)], 1, allow_largest).await;
     succeeds(&cluster, &["backup", "restore", &path("backups")]).await;
-    let us = connect(&cluster, "us").await;
+    let us = cluster.client("us").await;
     us.admin().create_namespace("copy", Rule::Lww).await.unwrap();
     let restore_as = ["backup", "restore", &path("backups"), "-n", "default", "--as", "copy"];
     succeeds(&cluster, &restore_as).await;
@@ -86,7 +78,7 @@ async fn the_largest_value_passes_the_command_line_and_backups() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_largest_value_is_forwarded_multiplexed_logged_scanned_and_watched() {
     let mut cluster = Cluster::start_configured(&[("us", 3)], 1, allow_largest).await;
-    let (us, value) = (connect(&cluster, "us").await, largest_value());
+    let (us, value) = (cluster.client("us").await, largest_value());
     let keys = us.namespace("default");
     let mut changes = keys.watch().stream();
     changes.next().await.unwrap().unwrap();
@@ -145,11 +137,11 @@ async fn the_largest_value_is_replicated_and_repaired() {
         config.replication.repair_interval = Duration::from_secs(3600);
     })
     .await;
-    let (us, value) = (connect(&cluster, "us").await, largest_value());
+    let (us, value) = (cluster.client("us").await, largest_value());
     let keys = us.namespace("default");
     let [streamed, repaired] = ["s", "r"].map(|letter| letter.repeat(KEY_BYTES_MAX));
     keys.put(&streamed, &value).ack_regions(1).await.unwrap();
-    assert!(holds(&connect(&cluster, "eu").await.namespace("default"), &streamed, &value).await);
+    assert!(holds(&cluster.client("eu").await.namespace("default"), &streamed, &value).await);
     let repairs = "tombolo_repair_records_total";
     assert_eq!(metric(cluster.node("eu"), repairs).await, 0.0);
 
@@ -161,7 +153,7 @@ async fn the_largest_value_is_replicated_and_repaired() {
     keys.put("last", "v").await.unwrap();
     wait_until_trimmed(&us).await;
     cluster.start_region("eu").await;
-    let eu = connect(&cluster, "eu").await.namespace("default");
+    let eu = cluster.client("eu").await.namespace("default");
     wait_until("eu has the value", async || holds(&eu, &repaired, &value).await).await;
     let node = &cluster.nodes[1];
     wait_until("eu counts the repair", async || metric(node, repairs).await > 0.0).await;
@@ -184,7 +176,7 @@ async fn concurrent_values_that_exceed_a_log_entry_are_seeded_dumped_loaded_and_
         }
     })
     .await;
-    let (us, eu) = (connect(&cluster, "us").await, connect(&cluster, "eu").await);
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     let (files, value) = (us.namespace("files"), largest_value().slice(..value_bytes));
     us.admin().create_namespace("files", Rule::Siblings).await.unwrap();
     wait_for_namespace(&eu, "files").await;
@@ -208,7 +200,7 @@ async fn concurrent_values_that_exceed_a_log_entry_are_seeded_dumped_loaded_and_
         let Ok(got) = keys.get("k").await else { return false };
         got.versions.iter().map(|it| &it.value).eq([&value; 2])
     };
-    let ap = connect(&cluster, "ap").await.namespace("files");
+    let ap = cluster.client("ap").await.namespace("files");
     wait_until("ap has both values", async || has_both(&ap).await).await;
 
     let dir = TempDir::new().unwrap();

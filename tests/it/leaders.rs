@@ -56,9 +56,7 @@ async fn a_follower_serves_reads_although_its_leader_needs_more_than_a_second_to
 
     let namespace = "default".to_owned();
     let get = proto::GetRequest { namespace, key: "k".into(), ..Default::default() };
-    let mut request = tonic::Request::new(get);
-    request.set_timeout(TIMEOUT);
-    let read = KvServiceClient::new(channel(&cluster.nodes[follower]).await).get(request).await;
+    let read = KvServiceClient::new(channel(&cluster.nodes[follower]).await).get(get).await;
 
     assert_eq!(read.expect("read").into_inner().versions.len(), 1);
     nodes().for_each(|it| it.consensus().delay_confirmations(Duration::ZERO));

@@ -5,7 +5,7 @@ use std::{future::poll_fn, sync::Mutex, task::Poll, time::Duration};
 use futures::future::join_all;
 use tokio::time::timeout;
 use tombolo_client::{
-    Client, ClientConfig, Keyspace,
+    Client, Keyspace,
     proto::{Membership, Verb},
 };
 use tombolo_testing::{
@@ -90,10 +90,7 @@ async fn each_region_has_its_own_lock_whose_numbers_grow_across_a_recovery() {
         client.namespace("default").lock("job").ttl(LONG).wait(Duration::ZERO).await.unwrap()
     };
     let endpoints = [cluster.addresses("us"), cluster.addresses("eu")].concat();
-    // The client overlooks a region that does not respond in time.
-    let (deadline, connect_timeout) = (TIMEOUT, TIMEOUT);
-    let config = ClientConfig { endpoints, deadline, connect_timeout, ..Default::default() };
-    let either = Client::connect(config).await.unwrap();
+    let either = tombolo_testing::connect(endpoints).await;
     let refused = either.namespace("default").lock("job").await.unwrap_err().to_string();
     assert!(refused.contains("must belong to one region"), "{refused}");
 

@@ -21,15 +21,8 @@ const MIB: usize = 1 << 20;
 
 /// A request whose replies stay below 4 MiB.
 fn limited<T>(message: T) -> Request<T> {
-    let mut request = patient(message);
-    request.metadata_mut().insert("x-tombolo-limit-replies", "1".parse().unwrap());
-    request
-}
-
-/// A request that does not depend on the default deadline.
-fn patient<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(tombolo_testing::TIMEOUT);
+    request.metadata_mut().insert("x-tombolo-limit-replies", "1".parse().unwrap());
     request
 }
 
@@ -129,11 +122,11 @@ async fn every_read_returns_all_large_siblings() {
     let mut kv = KvServiceClient::new(channel.clone());
 
     let get = get_request("carts", &key);
-    assert_too_large(kv.get(patient(get.clone())).await);
+    assert_too_large(kv.get(get.clone()).await);
     assert_eq!(all(&kv.get(limited(get.clone())).await.unwrap().get_ref().versions).await, ALL);
     // Programs that accept larger replies get them whole.
     let mut unlimited = kv.clone().max_decoding_message_size(usize::MAX);
-    let whole = unlimited.get(patient(get.clone())).await.unwrap().into_inner();
+    let whole = unlimited.get(get.clone()).await.unwrap().into_inner();
     assert_eq!(whole.versions.iter().map(filling).count(), 6);
 
     let keys = vec![key.clone(); 3];
@@ -196,10 +189,10 @@ async fn every_read_returns_all_large_siblings() {
 
     let (backups, shard) =
         (BackupServiceClient::new(channel.clone()), pb::ExportShardRequest::default());
-    assert_too_large(export(backups.clone(), patient(shard)).await);
+    assert_too_large(export(backups.clone(), Request::new(shard)).await);
     let joined = export(backups.clone(), limited(shard)).await.unwrap();
     let whole =
-        export(backups.max_decoding_message_size(usize::MAX), patient(shard)).await.unwrap();
+        export(backups.max_decoding_message_size(usize::MAX), Request::new(shard)).await.unwrap();
     let large =
         |items: BTreeSet<Vec<u8>>| Vec::from_iter(items.into_iter().filter(|it| MIB < it.len()));
     let (joined, whole) = (large(joined), large(whole));
@@ -215,7 +208,7 @@ async fn large_typed_values_and_their_changes_come_in_parts() {
     let channel = channel(&cluster.nodes[0]).await;
     let namespace = || "maps".to_owned();
     let watch = pb::WatchRequest { namespace: namespace(), previous: true, ..Default::default() };
-    let watch = WatchServiceClient::new(channel.clone()).watch(patient(watch)).await.unwrap();
+    let watch = WatchServiceClient::new(channel.clone()).watch(watch).await.unwrap();
     let mut events = watch.into_inner().flat_map(|it| stream::iter(it.unwrap().events));
     events.next().await.expect("a checkpoint");
     // The second write replaces 3 MiB by 3 MiB.
@@ -230,13 +223,13 @@ async fn large_typed_values_and_their_changes_come_in_parts() {
     let (mut kv, key) = (KvServiceClient::new(channel), Bytes::from("k"));
     let keys = vec![key.clone(); 3];
     let batch = pb::BatchGetRequest { namespace: namespace(), keys, ..Default::default() };
-    assert_too_large(kv.batch_get(patient(batch.clone())).await);
+    assert_too_large(kv.batch_get(batch.clone()).await);
     let results = kv.batch_get(limited(batch)).await.unwrap().into_inner().results;
     let omitted = results.iter().map(|it| &it.versions[0]).find(|it| it.value_omitted).unwrap();
     let mut get = pb::GetRequest { value_of: omitted.dot, ..get_request("maps", &key) };
     let mut names = Vec::new();
     for _ in 0..2 {
-        let mut page = kv.get(patient(get.clone())).await.unwrap().into_inner();
+        let mut page = kv.get(get.clone()).await.unwrap().into_inner();
         let Some(pb::value::Kind::Map(map)) = page.versions.remove(0).value.unwrap().kind else {
             panic!("no map");
         };
@@ -278,9 +271,9 @@ async fn lists_of_long_keys_have_shorter_pages() {
             page_size: 1000,
             ..Default::default()
         };
-        let first = conflicts.list_conflicts(patient(request.clone())).await.unwrap().into_inner();
+        let first = conflicts.list_conflicts(request.clone()).await.unwrap().into_inner();
         request.page_token = first.next_page_token;
-        let last = conflicts.list_conflicts(patient(request)).await.unwrap().into_inner();
+        let last = conflicts.list_conflicts(request).await.unwrap().into_inner();
         let mut listed: Vec<_> =
             first.conflicts.iter().chain(&last.conflicts).map(|it| it.key.clone()).collect();
         listed.sort();
@@ -293,10 +286,9 @@ async fn lists_of_long_keys_have_shorter_pages() {
             page_size: 1000,
             ..Default::default()
         };
-        let first =
-            conflicts.list_open_conflicts(patient(request.clone())).await.unwrap().into_inner();
+        let first = conflicts.list_open_conflicts(request.clone()).await.unwrap().into_inner();
         request.page_token = first.next_page_token;
-        let last = conflicts.list_open_conflicts(patient(request)).await.unwrap().into_inner();
+        let last = conflicts.list_open_conflicts(request).await.unwrap().into_inner();
         let mut listed: Vec<_> =
             first.conflicts.iter().chain(&last.conflicts).map(|it| it.key.clone()).collect();
         listed.sort();
@@ -305,7 +297,7 @@ async fn lists_of_long_keys_have_shorter_pages() {
     .await;
 
     let request = pb::ListLinksRequest { namespace: "carts".to_owned(), ..Default::default() };
-    let links = regions.list_links(patient(request)).await.unwrap().into_inner().links;
+    let links = regions.list_links(request).await.unwrap().into_inner().links;
     assert_eq!(Vec::from_iter(links.iter().map(|link| link.namespace.as_str())), ["carts"]);
     cluster.stop().await;
 }
@@ -322,7 +314,7 @@ async fn lists_of_unreplicated_keys_say_that_there_are_more() {
                 .unwrap();
         }
         let request = pb::ListAtRiskRequest { namespace: String::new(), limit: 10_000 };
-        assert_too_large(regions.list_at_risk(patient(request.clone())).await);
+        assert_too_large(regions.list_at_risk(request.clone()).await);
         let shards = regions.list_at_risk(limited(request)).await.unwrap().into_inner().shards;
         let shards = shards.iter().filter(|it| it.namespace == "default");
         assert_eq!(shards.map(|it| it.count).sum::<u64>(), 1280);
@@ -382,7 +374,7 @@ async fn users_roles_and_tokens_have_pages() {
         ids.push(admin.create_token(name, None, grants.clone()).await.unwrap().0.id);
     }
     let mut access = AccessServiceClient::new(channel(&cluster.nodes[0]).await);
-    assert_too_large(access.list_roles(patient(pb::ListRolesRequest::default())).await);
+    assert_too_large(access.list_roles(pb::ListRolesRequest::default()).await);
     assert_eq!(admin.list_roles().await.unwrap().len(), 6);
 
     // The field of each row on two pages.
@@ -391,7 +383,7 @@ async fn users_roles_and_tokens_have_pages() {
             let mut request = pb::$request { page_size: $page_size, ..Default::default() };
             let mut fields = Vec::new();
             for is_last in [false, true] {
-                let page = access.$method(patient(request.clone())).await.unwrap().into_inner();
+                let page = access.$method(request.clone()).await.unwrap().into_inner();
                 assert_eq!(page.next_page_token.is_empty(), is_last);
                 fields.extend(page.$rows.into_iter().map(|row| row.$field));
                 request.page_token = page.next_page_token;

@@ -138,7 +138,6 @@ async fn a_record_larger_than_a_log_entry_is_restored() {
     let connect = async |region| {
         let config = ClientConfig {
             endpoints: cluster.addresses(region),
-            deadline: TIMEOUT,
             attempt_timeout: TIMEOUT,
             max_message_bytes: 10 << 20,
             ..ClientConfig::default()

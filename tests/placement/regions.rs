@@ -13,7 +13,7 @@ use tombolo::config::Config;
 use tombolo_core::{ShardId, catalog::NEXT_ID_KEY, key_hash::shard_of_key};
 use tombolo_proto::v1::{self as pb, kv_service_client::KvServiceClient};
 use tombolo_testing::{
-    Cluster, TIMEOUT, TestNode, channel, put_request, wait_until,
+    Cluster, TestNode, channel, put_request, wait_until,
     world::{SHARDS, World, key_in, reason},
 };
 
@@ -81,8 +81,7 @@ async fn start_stopped(cluster: &mut Cluster) {
 /// Sends one put to a node. Returns `OK` or the reason of the refusal.
 async fn put(node: &TestNode, namespace: &str, key: &str) -> String {
     let put = put_request(key.to_owned(), node.config.region.clone());
-    let mut request = tonic::Request::new(pb::PutRequest { namespace: namespace.into(), ..put });
-    request.set_timeout(TIMEOUT);
+    let request = pb::PutRequest { namespace: namespace.into(), ..put };
     let reply = KvServiceClient::new(channel(node).await).put(request).await;
     reply.map_or_else(|status| reason(&status), |_| "OK".to_owned())
 }

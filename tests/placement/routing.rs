@@ -37,7 +37,6 @@ async fn no_node_forwards_a_request_of_the_client() {
         .await;
     let config = ClientConfig {
         endpoints: vec![seed.config.listen.client.clone()],
-        deadline: TIMEOUT,
         attempt_timeout: TIMEOUT,
         connect_timeout: TIMEOUT,
         ..Default::default()

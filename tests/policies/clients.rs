@@ -51,7 +51,7 @@ impl Proxied {
     async fn client(&self, regions: &[&str]) -> Client {
         let region = |&name: &&str| RegionEndpoints::new(name, [&self.proxies[name].address]);
         let regions = regions.iter().map(region).collect();
-        let config = ClientConfig { regions, deadline: TIMEOUT, ..ClientConfig::default() };
+        let config = ClientConfig { regions, ..ClientConfig::default() };
         Client::connect(config).await.expect("a region responds")
     }
 

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tombolo_client::Client;
 use tombolo_proto::v1::{self as pb, namespace_service_client::NamespaceServiceClient};
 use tombolo_testing::{
-    Cluster, Outcome, TIMEOUT, TestNode, at_level_1, channel, wait_for_membership, wait_until,
+    Cluster, Outcome, TestNode, at_level_1, channel, wait_for_membership, wait_until,
     world::{World, held_by, held_by_all, reason, with_home},
 };
 
@@ -48,11 +48,10 @@ async fn a_node_that_leads_no_shard_accepts_the_first_policy_of_a_new_cluster() 
     let follower = world.cluster.nodes.iter().find(|node| !leads(node)).unwrap();
     let (name, policy) = ("orders".to_owned(), Some(held_by_all()));
     let namespace = pb::Namespace { name, policy, ..Default::default() };
-    let mut request = tonic::Request::new(pb::CreateNamespaceRequest {
+    let request = pb::CreateNamespaceRequest {
         namespace: Some(pb::Namespace { rule: pb::Rule::Lww.into(), ..namespace }),
         ..Default::default()
-    });
-    request.set_timeout(TIMEOUT);
+    };
     NamespaceServiceClient::new(channel(follower).await).create_namespace(request).await.unwrap();
     world.stop().await;
 }

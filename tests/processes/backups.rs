@@ -260,7 +260,6 @@ async fn a_record_larger_than_a_request_is_restored() {
     let old = start("old");
     let config = ClientConfig {
         endpoints: vec![old.address()],
-        deadline: TIMEOUT,
         max_message_bytes: 13_000_000,
         ..ClientConfig::default()
     };

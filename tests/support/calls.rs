@@ -26,7 +26,7 @@ pub const RULES: [(&str, Rule); 8] = [
     ("min", Rule::Min),
 ];
 
-/// Returns a client of these nodes whose deadline is [`TIMEOUT`].
+/// Returns a client of these nodes. It has the default deadline in virtual time, and else [`TIMEOUT`].
 pub async fn connect(endpoints: Vec<String>) -> Client {
     connect_with(endpoints, &ChannelSecurity::default(), None).await.expect("the region responds")
 }
@@ -37,8 +37,11 @@ pub async fn connect_with(
     security: &ChannelSecurity,
     token: Option<&str>,
 ) -> tombolo_client::Result<Client> {
-    let (security, token, deadline) = (security.clone(), token.map(Token::new), TIMEOUT);
-    let config = ClientConfig { endpoints, security, token, deadline, ..Default::default() };
+    let (security, token) = (security.clone(), token.map(Token::new));
+    let mut config = ClientConfig { endpoints, security, token, ..Default::default() };
+    if !tombolo_guest::is_virtual() {
+        config.deadline = TIMEOUT;
+    }
     Client::connect(config).await
 }
 

@@ -73,12 +73,14 @@ impl Invocation {
         self.args(line.split(' ').filter(|word| !word.is_empty()))
     }
 
-    /// Adds an endpoint, and a long `--timeout` unless the arguments so far have one.
+    /// Adds an endpoint. Unless the arguments so far have a `--timeout`, it adds a long one for `--wait`, and
+    /// in real time.
     pub fn at(self, endpoint: &str) -> Self {
-        let has_timeout = self.0.get_args().any(|it| it.to_string_lossy().starts_with("--timeout"));
+        let has = |flag| self.0.get_args().any(|it| it.to_string_lossy().starts_with(flag));
+        let is_long = !has("--timeout") && (has("--wait") || !tombolo_guest::is_virtual());
         // Below the test's limit, so that the command can say what it has waited for.
         let timeout = format!("--timeout={}s", TIMEOUT.as_secs() * 3 / 4);
-        self.args(["-e", endpoint]).args((!has_timeout).then_some(timeout))
+        self.args(["-e", endpoint]).args(is_long.then_some(timeout))
     }
 
     pub fn env(mut self, name: impl AsRef<OsStr>, value: impl AsRef<OsStr>) -> Self {

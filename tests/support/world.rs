@@ -104,18 +104,13 @@ impl World {
         name: &str,
         policy: pb::NamespacePolicy,
     ) -> Result<pb::UpdateNamespaceResponse, Status> {
-        let has_schema = policy.schema.is_some();
-        let mut request = tonic::Request::new(pb::UpdateNamespaceRequest {
+        let request = pb::UpdateNamespaceRequest {
             namespace: Some(described(name, policy)),
             erase: true,
             move_home: true,
             stepwise: true,
             ..Default::default()
-        });
-        if has_schema {
-            // On busy cores, a large one takes longer than the server's default.
-            request.set_timeout(TIMEOUT);
-        }
+        };
         let mut home = self.namespaces(self.catalog_home()).await;
         home.update_namespace(request).await.map(tonic::Response::into_inner)
     }

@@ -232,7 +232,7 @@ async fn a_client_checks_the_release_level_of_the_region_that_gets_a_deadline() 
         RegionEndpoints::new("us", [free_address()]),
         RegionEndpoints::new("eu", cluster.addresses("eu")),
     ];
-    let config = ClientConfig { regions, deadline: TIMEOUT, ..ClientConfig::default() };
+    let config = ClientConfig { regions, ..ClientConfig::default() };
     let hits = Client::connect(config).await.unwrap().namespace("hits");
     let add = || Operations::new().add(1).ttl(HOUR);
 

@@ -9,14 +9,9 @@ use tombolo_testing::{
 
 use super::*;
 
-/// A response lacks the reviews of a node that takes more than a second.
 async fn all_reviews(client: &Client, namespace: Option<&str>) -> pb::ListReviewsResponse {
-    let mut listed = pb::ListReviewsResponse::default();
-    wait_until("all leaders have answered", async || {
-        listed = client.admin().list_reviews(namespace, 100).await.unwrap();
-        listed.unreachable.is_empty()
-    })
-    .await;
+    let listed = client.admin().list_reviews(namespace, 100).await.unwrap();
+    assert!(listed.unreachable.is_empty(), "{listed:?}");
     listed
 }
 

@@ -32,8 +32,6 @@ async fn the_home_authorizes_and_records_the_client_of_a_forwarded_write() {
         ..Default::default()
     };
     let create = pb::CreateNamespaceRequest { namespace: Some(namespace), ..Default::default() };
-    let mut create = Request::new(create);
-    create.set_timeout(TIMEOUT);
     namespaces.create_namespace(create).await.unwrap();
     let us = connect("us", "admin", None).await.unwrap();
     let (id, secret) = create_user(&us, "app", vec![grant(pb::Verb::Write, NAME, "app/")]).await;

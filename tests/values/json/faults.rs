@@ -3,7 +3,7 @@
 use tombolo_client::{Client, ClientConfig, ConflictFilter, Token};
 use tombolo_proto::v1::{self as pb, Membership};
 use tombolo_testing::{
-    TIMEOUT, metric, wait_for_membership, wait_until,
+    metric, wait_for_membership, wait_until,
     world::{World, held_by_all, with_home},
 };
 
@@ -126,7 +126,7 @@ async fn a_grant_for_a_prefix_covers_the_fields_of_its_documents_and_no_others()
     world.cluster.wait_ready().await;
 
     let (endpoints, token) = (world.cluster.addresses("us"), Some(Token::new(&secret)));
-    let config = ClientConfig { endpoints, token, deadline: TIMEOUT, ..Default::default() };
+    let config = ClientConfig { endpoints, token, ..Default::default() };
     let keys = Client::connect(config).await.unwrap().namespace(NAME);
     keys.put("ada/cart", r#"{"a":{"b":1}}"#).await.unwrap();
     keys.patch("ada/cart", r#"{"a":{"c":2}}"#).await.unwrap();
