@@ -375,6 +375,14 @@ tests:
           - { labels: '{alertname="TomboloBackupTooOld", cluster="a"}', value: 1 }
           - { labels: '{alertname="TomboloBackupTooOld", cluster="b"}', value: 1 }
 
+  - name: the node that reports a new backup misses two scrapes
+    interval: 1m
+    input_series:
+      - { series: 'tombolo_build_info{cluster="a", region="us", node="us-1"}', values: 1x20 }
+      - { series: 'tombolo_backup_age_seconds{cluster="a", region="us", node="us-2"}', values: 3600x10 stale _ 3600x7 }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="TomboloBackupTooOld"}', eval_time: 12m, exp_samples: [] }
+
   - name: a clock is behind, and only one node doubts another
     interval: 1m
     input_series:
