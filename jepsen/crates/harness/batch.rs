@@ -4,7 +4,7 @@ use crate::plan::{NetworkKind, Plan};
 use crate::report::{RunReport, verdict_name};
 use crate::summary::Summary;
 use crate::{INTERRUPTED, doctor, exit_code, generator, runner};
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use futures::{StreamExt, stream};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -83,11 +83,28 @@ impl Batch {
             bail!("skipped: {reason}");
         }
         let dir = self.dir.join(plan.name());
-        let mut report = execute(plan, &dir).await.context("the run was aborted")?;
+        let replay = |dir: &Path| match plan.network {
+            NetworkKind::Virtual => format!(
+                "  to replay it: scripts/jepsen replay {}
+",
+                dir.display()
+            ),
+            _ => String::new(),
+        };
+        let aborted = |error, dir: &Path| {
+            format!(
+                "the run was aborted: {error:#}
+{}",
+                replay(dir)
+            )
+        };
+        let mut report = execute(plan, &dir).await.map_err(|it| anyhow!(aborted(it, &dir)))?;
         if self.is_twice
             && let Some(first) = report.trace.clone()
         {
-            let second = execute(plan, &again(&dir)).await?.trace.unwrap_or_default();
+            let second = execute(plan, &again(&dir)).await;
+            let second =
+                second.map_or_else(|it| format!("{it:#}"), |it| it.trace.unwrap_or_default());
             if first != second {
                 report.worsen(
                     Verdict::Unknown,
@@ -97,18 +114,18 @@ impl Batch {
         }
         let is_valid = report.accepted() == Verdict::Valid;
         let mut text = if is_valid && !self.is_verbose { report.summary() } else { report.text() };
-        if !is_valid && plan.network == NetworkKind::Virtual {
-            text += &format!("  to replay it: scripts/jepsen replay {}\n", dir.display());
+        if !is_valid {
+            text += &replay(&dir);
         }
         if self.shrinks && report.verdict == Verdict::Invalid {
             let dir = self.dir.join(plan.name() + "-shrunk");
             let shortest =
                 generator::shrink(report.clone(), async |plan| execute(plan, &dir).await).await;
-            let shortest = execute(&shortest, &dir).await?.text();
-            text += &format!(
-                "shrunk: {shortest}  to replay it: scripts/jepsen replay {}",
-                dir.display()
-            );
+            text += "shrunk: ";
+            text += &match execute(&shortest, &dir).await {
+                Ok(shortest) => shortest.text() + &replay(&dir),
+                Err(error) => aborted(error, &dir),
+            };
         }
         Ok((report, text))
     }

@@ -50,7 +50,7 @@ impl Cluster {
         &self,
         is_excused: impl Fn(&str) -> bool,
     ) -> anyhow::Result<bool> {
-        let deadline = Instant::now() + HEALTH_TIMEOUT;
+        let (deadline, mut is_healthy) = (Instant::now() + HEALTH_TIMEOUT, true);
         for region in &self.layout.shape.regions {
             let arguments = ["ctl", "status", "--fail", "-o", "json"];
             loop {
@@ -64,7 +64,8 @@ impl Cluster {
                         .and_then(|mut it| serde_json::from_value(it["problems"].take()))
                         .unwrap_or_else(|_| vec![String::from_utf8_lossy(&status.stderr).into()]);
                     if !problems.is_empty() && problems.iter().all(|it: &String| is_excused(it)) {
-                        return Ok(false);
+                        is_healthy = false;
+                        break;
                     }
                     let violation = Violation("a region is not healthy");
                     return Err(anyhow!("{region}: {problems:?}").context(violation));
@@ -72,7 +73,7 @@ impl Cluster {
                 sleep(HEALTH_INTERVAL).await;
             }
         }
-        Ok(true)
+        Ok(is_healthy)
     }
 
     /// Runs a command that may fail.

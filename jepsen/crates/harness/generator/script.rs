@@ -172,10 +172,12 @@ impl Script {
     fn claim(&self, plan: &Plan, operation: Operation, region: usize) -> Option<Claim> {
         use Operation::*;
         let (nodes, own) = (plan.nodes_in(region), Claim::Own(operation));
+        // The operations of a round get different nodes, if the region has enough.
+        let one_node = if nodes >= 3 { own } else { Claim::Nodes(region) };
         let (is_possible, claim) = match operation {
             Rejoin | Replace | Rebuild => (nodes >= 3, Claim::Nodes(region)),
-            Upgrade => (true, Claim::Nodes(region)),
-            NewMasterKey => (self.encrypts_files, Claim::Nodes(region)),
+            Upgrade => (true, one_node),
+            NewMasterKey => (self.encrypts_files, one_node),
             Restore | Recover | OldImages | Fence => {
                 (plan.has_spare(), Claim::Nodes(plan.regions - 1))
             }
@@ -205,12 +207,15 @@ impl Script {
         // Most clusters do not allow these.
         deck.extend([Operation::Move, Operation::Split, Operation::Move]);
         deck.shuffle(rng);
+        let first_node = rng.random_range(0..usize::from(ZONED_NODES) * 2);
         for operation in deck {
             let region = rng.random_range(0..plan.holders().len());
             let claim = self.claim(plan, operation, region);
             if let Some(claim) = claim.filter(|it| claims.len() < count && !claims.contains(it)) {
                 claims.push(claim);
-                round.push(draw(Kind::Operation(operation), region, OPERATIONS_WITHIN_MS, rng));
+                let action = draw(Kind::Operation(operation), region, OPERATIONS_WITHIN_MS, rng);
+                let node = (first_node + round.len()) % usize::from(plan.nodes_in(region));
+                round.push(Action { node, ..action });
             }
         }
         for _ in 0..if has_faults { rng.random_range(1..=3) } else { 0 } {
