@@ -204,10 +204,12 @@ impl Store {
         let mut options = db_options(config, &files);
         let pause = CompactionPause::of(&mut options);
         let open = || {
+            let blob_files = blobs::names_in(&db_dir)?;
             let db = DB::open(&options, &db_dir).map_err(|error| open_error(dir, &error))?;
             format::upgrade(&db, dir)?;
             let version = check_format(&db, dir)?;
             blobs::check_files(&db, files.header_bytes())?;
+            blobs::clean_leftovers(&db, blob_files)?;
             if format::PACKED <= version {
                 format::allow_blobs(&db);
             }

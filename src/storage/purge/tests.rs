@@ -63,6 +63,21 @@ fn a_purge_removes_keys_and_values_from_every_file_and_keeps_other_namespaces() 
 }
 
 #[test]
+fn a_blob_file_that_a_crash_has_left_unfinished_does_not_block_a_purge() {
+    let (_dir, store, shard) = fresh();
+    fill(&store, &shard);
+    let copy = crashed(&store);
+    fs::write(copy.path().join("db/000900.blob"), BLOB).unwrap();
+    let (store, reopened) = open(copy.path());
+    assert_eq!(dump(&reopened), dump(&shard));
+    run(&reopened, &[erase_deleted(LWW, LOCAL)]);
+
+    finish_purge(&mut store.purge(&[(LWW, SHARD)], [].into()).unwrap());
+
+    assert_eq!(leftovers(&store), BTreeSet::new());
+}
+
+#[test]
 fn a_purge_waits_for_older_snapshots_and_iterators_but_not_for_newer_snapshots() {
     let (_dir, store, shard) = fresh();
     fill(&store, &shard);
