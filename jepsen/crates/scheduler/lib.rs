@@ -36,6 +36,7 @@ mod entropy;
 mod error;
 mod filter;
 mod network;
+mod processor;
 mod program;
 mod run;
 mod threads;

@@ -31,6 +31,7 @@ impl World {
             if END <= self.now {
                 return Err(Error::EndOfTime);
             }
+            self.processor.balance(|| self.threads.real_ids());
             self.network.advance(self.now)?;
             self.threads.wake_due(self.now)?;
             if let Some(thread) = self.threads.pick(&mut self.rng) {

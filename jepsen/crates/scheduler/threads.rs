@@ -214,6 +214,12 @@ impl Threads {
         self.waiting(process, condition).into_iter().for_each(|id| self.wake(id, Wake::Event));
     }
 
+    /// The threads of all processes that have not ended.
+    pub(crate) fn real_ids(&self) -> Vec<Pid> {
+        let living = self.processes.values().filter(|it| it.status.is_none());
+        living.flat_map(|it| it.threads.values().copied()).collect()
+    }
+
     pub(crate) fn next_deadline(&self) -> Option<Duration> {
         self.deadlines.first().map(|&(time, _)| time)
     }

@@ -7,13 +7,9 @@ use std::{
     time::Duration,
 };
 
-use nix::{
-    sched::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity},
-    sys::{
-        resource::{Resource, getrlimit, setrlimit},
-        signal::Signal,
-    },
-    unistd::Pid,
+use nix::sys::{
+    resource::{Resource, getrlimit, setrlimit},
+    signal::Signal,
 };
 use rand::{SeedableRng, rngs::StdRng};
 use tombolo_guest::{DiskFaults, Host, Link, Traffic};
@@ -25,13 +21,12 @@ use crate::{
     error::{Error, Result},
     filter,
     network::Network,
+    processor::Processor,
     threads::{Process, Threads},
     trace::Trace,
     tracee::Tracee,
     watchdog::{self, Watchdog},
 };
-
-const THIS_THREAD: Pid = Pid::from_raw(0);
 
 pub(crate) struct HostState {
     /// What its wall clock would have shown at the start of the world.
@@ -55,8 +50,7 @@ pub struct World {
     pub(crate) vdso: Vdso,
     pub(crate) random_device: Option<RandomDevice>,
     pub(crate) watchdog: Watchdog,
-    /// The processors that the thread could use before.
-    processors: CpuSet,
+    pub(crate) processor: Processor,
     /// It also keeps the world on its thread, which alone can trace the guests.
     _turn: MutexGuard<'static, ()>,
 }
@@ -70,7 +64,7 @@ impl World {
         // The scheduler has two sockets for each connection, and each file with unsynced changes.
         let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
         setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
-        let world = Self {
+        Ok(Self {
             now: Duration::ZERO,
             network: Network::new(StdRng::from_rng(&mut rng))?,
             rng,
@@ -80,14 +74,9 @@ impl World {
             vdso: Vdso::inspect()?,
             random_device: RandomDevice::find(),
             watchdog: Watchdog::start(),
-            processors: sched_getaffinity(THIS_THREAD)?,
+            processor: Processor::take()?,
             _turn: turn,
-        };
-        // Guests inherit this. A switch on one processor is several times faster than waking another.
-        let mut processor = CpuSet::new();
-        processor.set(sched_getcpu()?)?;
-        sched_setaffinity(THIS_THREAD, &processor)?;
-        Ok(world)
+        })
     }
 
     /// The virtual time since the start.
@@ -250,6 +239,5 @@ impl Drop for World {
         for process in self.threads.living(|_| true) {
             let _ = self.signal(process, Signal::SIGKILL);
         }
-        let _ = sched_setaffinity(THIS_THREAD, &self.processors);
     }
 }
