@@ -8,9 +8,10 @@
 
 mod compaction;
 
-use std::{collections::BTreeSet, fs, io::ErrorKind, path::Path};
+use std::{collections::BTreeSet, fs, io::ErrorKind};
 
 use rocksdb::{Cache, DB, DBCompressionType, Options, properties};
+use tombolo_files::if_found;
 
 pub use self::compaction::BlobCompaction;
 use crate::{StorageError, Store, database::Database, engine::Engine};
@@ -152,36 +153,15 @@ impl BlobFile {
     }
 }
 
-/// Returns the names of the blob files in a directory, whether they are in use or not.
-pub(crate) fn names_in(dir: &Path) -> Result<BTreeSet<String>, StorageError> {
-    let failed = |source| StorageError::io(dir, source);
-    let mut names = BTreeSet::new();
-    let entries = match fs::read_dir(dir) {
-        // A damaged store was just set aside.
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(names),
-        entries => entries.map_err(failed)?,
-    };
-    for entry in entries {
-        names.insert(entry.map_err(failed)?.file_name().to_string_lossy().into_owned());
-    }
-    names.retain(|it| it.ends_with(".blob"));
-    Ok(names)
-}
-
 /// Removes the files that a crash has left unfinished. RocksDB never deletes a blob file without a footer.
 ///
-/// `found` must be from before `db` was opened, because a compaction may be writing a new file already.
+/// `found` are the directory's files from before `db` was opened, because a compaction may be writing a new file already.
 pub(crate) fn clean_leftovers(db: &DB, mut found: BTreeSet<String>) -> Result<(), StorageError> {
     for file in list(db)? {
         found.remove(&file.name());
     }
-    for path in found.iter().map(|name| db.path().join(name)) {
-        match fs::remove_file(&path) {
-            Err(source) if source.kind() != ErrorKind::NotFound => {
-                return Err(StorageError::io(&path, source));
-            }
-            _ => {}
-        }
+    for path in found.iter().filter(|it| it.ends_with(".blob")).map(|it| db.path().join(it)) {
+        if_found(fs::remove_file(&path)).map_err(|source| StorageError::io(&path, source))?;
     }
     Ok(())
 }

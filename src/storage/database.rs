@@ -1,8 +1,11 @@
 //! The open RocksDB, with what all of its readers and writers share.
 
 use std::{
-    fs::File,
+    collections::BTreeSet,
+    fs::{self, File},
+    io,
     ops::Deref,
+    path::Path,
     sync::atomic::{AtomicU32, AtomicU64},
 };
 
@@ -10,6 +13,7 @@ use parking_lot::{Mutex, RwLock};
 use rocksdb::{DB, LiveFile, ReadOptions, ReadTier, WriteBatch, WriteOptions, properties};
 use tokio::sync::watch;
 use tombolo_core::ShardId;
+use tombolo_files::if_found;
 
 use crate::{StorageError, damage, files::Files, in_memory, inventory::Inventory};
 
@@ -120,4 +124,16 @@ impl Database {
 /// The name of a table file in its directory. RocksDB reports it with a slash.
 pub(crate) fn name_of(table: &LiveFile) -> &str {
     table.name.trim_start_matches('/')
+}
+
+/// Returns the names of the files in a directory, whether they are in use or not.
+pub(crate) fn names_in(dir: &Path) -> Result<BTreeSet<String>, StorageError> {
+    let list = || {
+        // It is missing if a damaged store was just set aside.
+        let entries = if_found(fs::read_dir(dir))?.into_iter().flatten();
+        entries
+            .map(|it| Ok(it?.file_name().to_string_lossy().into_owned()))
+            .collect::<io::Result<_>>()
+    };
+    list().map_err(|source| StorageError::io(dir, source))
 }

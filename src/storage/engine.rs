@@ -26,7 +26,7 @@ use tombolo_sabotage::Bug;
 pub(crate) use crate::format::check_format;
 use crate::{
     StorageError, StoreConfig, blobs, copy, damage,
-    database::Database,
+    database::{Database, names_in},
     files::Files,
     format,
     layout::{self, Keys, Meta, STORE_OWNER_KEY},
@@ -204,12 +204,12 @@ impl Store {
         let mut options = db_options(config, &files);
         let pause = CompactionPause::of(&mut options);
         let open = || {
-            let blob_files = blobs::names_in(&db_dir)?;
+            let found = names_in(&db_dir)?;
             let db = DB::open(&options, &db_dir).map_err(|error| open_error(dir, &error))?;
             format::upgrade(&db, dir)?;
             let version = check_format(&db, dir)?;
             blobs::check_files(&db, files.header_bytes())?;
-            blobs::clean_leftovers(&db, blob_files)?;
+            blobs::clean_leftovers(&db, found)?;
             if format::PACKED <= version {
                 format::allow_blobs(&db);
             }

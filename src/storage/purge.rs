@@ -15,7 +15,6 @@ mod notes;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    fs, io,
     ops::Range,
 };
 
@@ -26,7 +25,7 @@ pub use self::notes::{PurgedNamespace, PurgedShard};
 use crate::{
     BlobCompaction, StorageError, Store,
     compaction::{STEP_BYTES, check_step_space, split},
-    database::name_of,
+    database::{name_of, names_in},
     files::CURRENT,
     layout::{self, Keys, Kind, STORE_FILLER_PREFIX},
 };
@@ -257,13 +256,7 @@ impl Store {
     /// Returns the table files, blob files and manifests that are not part of the current state: they are
     /// replaced, or still being written.
     fn unused_files(&self) -> Result<BTreeSet<String>, StorageError> {
-        let dir = self.engine.db.path();
-        let list = || -> io::Result<BTreeSet<String>> {
-            fs::read_dir(dir)?
-                .map(|it| Ok(it?.file_name().to_string_lossy().into_owned()))
-                .collect()
-        };
-        let mut files = list().map_err(|source| StorageError::io(dir, source))?;
+        let mut files = names_in(self.engine.db.path())?;
         files.retain(|it| {
             it.ends_with(".sst") || it.ends_with(".blob") || it.starts_with("MANIFEST")
         });

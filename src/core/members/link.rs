@@ -224,6 +224,12 @@ impl Handshake {
         Ok(Some(others))
     }
 
+    /// The proof that the region has lost writes, even if a decision to recover it is its next step.
+    pub fn regression(&self) -> Option<Mismatch> {
+        let mismatches = [self.next_step().err(), self.check_data().err()];
+        mismatches.into_iter().flatten().find(Mismatch::is_regression)
+    }
+
     /// The region's next step.
     pub fn next_step(&self) -> Result<NextStep, Mismatch> {
         let (own, peer) = (self.own, self.peer_state());

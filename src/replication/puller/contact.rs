@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tombolo_core::{
-    HybridTime, Member, Members, NamespaceId, RegionId, VersionVector,
+    HybridTime, Member, NamespaceId, RegionId, VersionVector,
     members::{Handshake, Histories, Mismatch},
     policy::{Stage, Stamp},
 };
@@ -78,12 +78,7 @@ impl Contact {
 
     /// The proof that this shard has lost writes, if the handshake has one.
     pub(super) fn regression(&self) -> Option<Mismatch> {
-        let steps = |it: Handshake| {
-            // A decision to recover this region is the next step, whatever its data.
-            [it.next_step(), Handshake { peer_members: Members::new(), ..it }.next_step()]
-        };
-        let steps = [self.handshake.clone(), self.handshake_on_held()].into_iter().flat_map(steps);
-        steps.filter_map(Result::err).find(Mismatch::is_regression)
+        self.handshake.regression().or_else(|| self.handshake_on_held().regression())
     }
 }
 

@@ -1,5 +1,7 @@
 //! Erased data leaves every file, and other data stays.
 
+use std::fs;
+
 use std::path::Path;
 
 use tombolo_core::{Rule, command::Write};
