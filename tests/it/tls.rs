@@ -296,7 +296,7 @@ async fn the_audit_log_names_callers_and_operators_do_nothing_without_it() {
     let refused = client.admin().create_namespace("users", proto::Rule::Lww).await.unwrap_err();
     assert_eq!(refused.reason(), Some("AUDIT_FAILED"));
     client.namespace("carts").put("key", "value").await.unwrap();
-    // A new node keeps asking.
+    // A new node keeps asking while the fault lasts.
     let mend = async {
         tokio::time::sleep(Duration::from_secs(3)).await;
         std::fs::remove_file(&audit).unwrap();

@@ -31,19 +31,20 @@ fn cost_so_far(cluster: &Cluster) -> Cost {
     }
 }
 
-/// Each node has three replicas and the catalog. Prints what each phase costs a node, and returns the packets.
-fn life_of_region(nodes: usize) -> BTreeMap<&'static str, u64> {
+/// Each node has three replicas and the catalog. Prints what each phase costs a node, and returns its
+/// packets and bytes.
+fn life_of_region(nodes: usize) -> BTreeMap<&'static str, [u64; 2]> {
     let mut cluster =
         Cluster::start(seed(), Shape { nodes, shards: nodes, zones: &ZONES, ..THREE_NODES });
     let (at, count) = (format!("-e {}", cluster.endpoints(0)), u32::try_from(nodes).unwrap());
-    let mut packets = BTreeMap::new();
+    let mut costs = BTreeMap::new();
     let mut report = |phase, cluster: &Cluster, before: Cost| {
         let (now, nodes) = (cost_so_far(cluster), u64::from(count));
         let [sent, bytes] =
             [now.packets - before.packets, now.bytes - before.bytes].map(|it| it / nodes);
         let (time, cpu) = (now.time - before.time, (now.cpu - before.cpu) / count);
         eprintln!("| {phase} | {nodes} | {time:.1?} | {sent} | {} KiB | {cpu:.2?} |", bytes >> 10);
-        packets.insert(phase, sent);
+        costs.insert(phase, [sent, bytes]);
     };
     cluster.run(&format!("ctl placement status --wait {at}"));
     report("founding", &cluster, Cost::default());
@@ -89,12 +90,17 @@ fn life_of_region(nodes: usize) -> BTreeMap<&'static str, u64> {
     report("split", &cluster, before);
     assert_eq!(cluster.run(&format!("count -o raw {at}")), format!("{}\n", 20 * nodes));
     cluster.finish();
-    packets
+    costs
 }
 
 #[test]
 fn a_region_of_48_nodes_is_founded_loses_a_zone_and_splits() {
     eprintln!("| phase | nodes | time | packets of a node | its bytes | its CPU |");
     let [small, large] = [12, 48].map(life_of_region);
-    assert!(large["idle"] < 2 * small["idle"], "{large:?} against {small:?}");
+    let ([packets, bytes], [few_packets, few_bytes]) = (large["idle"], small["idle"]);
+    // A probe of each other node makes the bytes grow with the nodes, but no faster.
+    assert!(
+        packets < 2 * few_packets && bytes / 47 < few_bytes / 11,
+        "{large:?} against {small:?}"
+    );
 }

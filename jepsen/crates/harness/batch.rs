@@ -84,20 +84,13 @@ impl Batch {
         }
         let dir = self.dir.join(plan.name());
         let replay = |dir: &Path| match plan.network {
-            NetworkKind::Virtual => format!(
-                "  to replay it: scripts/jepsen replay {}
-",
-                dir.display()
-            ),
+            NetworkKind::Virtual => {
+                format!("  to replay it: scripts/jepsen replay {}\n", dir.display())
+            }
             _ => String::new(),
         };
-        let aborted = |error, dir: &Path| {
-            format!(
-                "the run was aborted: {error:#}
-{}",
-                replay(dir)
-            )
-        };
+        let aborted =
+            |error, dir: &Path| format!("the run was aborted: {error:#}\n{}", replay(dir));
         let mut report = execute(plan, &dir).await.map_err(|it| anyhow!(aborted(it, &dir)))?;
         if self.is_twice
             && let Some(first) = report.trace.clone()

@@ -207,6 +207,7 @@ impl Script {
         // Most clusters do not allow these.
         deck.extend([Operation::Move, Operation::Split, Operation::Move]);
         deck.shuffle(rng);
+        // The bound is a multiple of every region's size.
         let first_node = rng.random_range(0..usize::from(ZONED_NODES) * 2);
         for operation in deck {
             let region = rng.random_range(0..plan.holders().len());
