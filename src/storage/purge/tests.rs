@@ -1,8 +1,6 @@
 //! Erased data leaves every file, and other data stays.
 
-use std::fs;
-
-use std::path::Path;
+use std::{fs, path::Path};
 
 use tombolo_core::{Rule, command::Write};
 

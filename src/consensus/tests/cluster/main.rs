@@ -29,8 +29,14 @@ fn short_log(config: &mut ConsensusConfig) {
     config.storage.flush_interval = Duration::from_secs(1);
 }
 
-/// For tests that stop no leader: node 1 creates the groups, and leads them even on a busy machine.
+/// For tests that stop no leader: in real time, a busy machine must not replace it either.
 fn steady(config: &mut ConsensusConfig) {
+    if !tombolo_guest::is_virtual() {
+        late_elections(config);
+    }
+}
+
+fn late_elections(config: &mut ConsensusConfig) {
     config.raft.election_timeout_min = Duration::from_secs(5);
     config.raft.election_timeout_max = Duration::from_secs(6);
 }
@@ -841,7 +847,7 @@ async fn a_stopped_raft_core_is_reported_and_fails_its_callers() {
 
 #[tokio::test]
 async fn leadership_transfers_do_not_wait_for_an_election_timeout() {
-    let cluster = Cluster::start(steady).await;
+    let cluster = Cluster::start(late_elections).await;
     let last = cluster.put("key", b"1").await.log_id.index;
     cluster.wait_until_applied(last).await;
     let old = cluster.leader().await;
