@@ -43,8 +43,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The same while this node's clock is wrong or has not been compared yet, and while the region's
 /// first roster is due.
 const INTERVAL_URGENT: Duration = Duration::from_millis(200);
-/// With more peers, a node probes those without a common shard only after `INTERVAL_DISTANT`. Together
-/// with a round that waits for a silent node, that is less than the life of a shard's status.
+/// With more peers, a node probes those without a common shard only after `INTERVAL_DISTANT`. That is
+/// less than the life of a shard's status.
 const CLOSE_PEERS_MAX: usize = 16;
 const INTERVAL_DISTANT: Duration = Duration::from_millis(2500);
 /// Slower responses are too imprecise to compare clocks.
@@ -130,7 +130,7 @@ impl PeerMonitor {
         let worker = worker.waking_on(self.gateway.shards().catalog_shard().group().leadership());
         let mut worker = worker.waking_on(self.clock().watch_state()).until(shutdown);
         while let Some(mut pass) = worker.next_pass().await {
-            let skipped = self.distant_nodes();
+            let (begun, skipped) = (Instant::now(), self.distant_nodes());
             let results = self.probe_all(&skipped).await;
             self.log_silent_nodes(&results);
             self.log_rare_heartbeats(&results);
@@ -167,6 +167,9 @@ impl PeerMonitor {
                 self.gateway.shards().roster().version == 0 && self.all_respond(&results);
             if !state.allows_writes() || is_roster_due {
                 pass.pause_for(INTERVAL_URGENT);
+            } else if CLOSE_PEERS_MAX < results.len() {
+                // A silent node must not make the rare probes rarer.
+                pass.pause_for(INTERVAL.saturating_sub(begun.elapsed()));
             }
             self.last = results;
         }
@@ -245,7 +248,10 @@ impl PeerMonitor {
             return BTreeSet::new();
         }
         let (roster, own) = (shards.roster(), shards.local_replicas().map(|it| it.id()));
-        let close = own.filter(|&it| it != catalog.id()).flat_map(|it| roster.hosts(it));
+        // One of its hosts is about to report that it leads such a shard.
+        let is_lost = |&id: &_| shards.leader_of(id).is_none_or(|it| self.silent.contains_key(&it));
+        let watched = own.chain(shards.ids().filter(is_lost));
+        let close = watched.filter(|&it| it != catalog.id()).flat_map(|it| roster.hosts(it));
         &BTreeSet::from_iter(self.last.keys().copied()) - &close.collect()
     }
 
