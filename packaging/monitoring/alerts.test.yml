@@ -323,6 +323,7 @@ tests:
     input_series:
       - { series: 'tombolo_scrub_damaged_total{region="us", node="us-1"}', values: 0 0 1x5 }
       - { series: 'tombolo_scrub_damaged_total{region="us", node="us-2"}', values: 0x7 }
+      - { series: 'tombolo_raft_log_damaged_total{region="us", node="us-3"}', values: 0 _ 1x5 }
       - { series: 'tombolo_repairs_total{region="eu", node="eu-1", peer_region="us", result="damage"}', values: 0 0 1x5 }
       - { series: 'tombolo_repairs_total{region="us", node="us-2", peer_region="eu", result="caught_up"}', values: 0+1x7 }
     promql_expr_test:
@@ -331,6 +332,7 @@ tests:
         eval_time: 3m
         exp_samples:
           - { labels: '{alertname="TomboloDataDamaged", region="us", node="us-1"}', value: 1 }
+          - { labels: '{alertname="TomboloDataDamaged", region="us", node="us-3"}', value: 1 }
           - { labels: '{alertname="TomboloDataDamaged", region="eu", node="eu-1"}', value: 1 }
 
   - name: a merge function keeps failing in one region, and is corrected in another

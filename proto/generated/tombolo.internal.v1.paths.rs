@@ -30,6 +30,7 @@
     "/tombolo.internal.v1.RaftService/Hello",
     "/tombolo.internal.v1.RaftService/InstallSnapshot",
     "/tombolo.internal.v1.RaftService/PreVote",
+    "/tombolo.internal.v1.RaftService/ReadLog",
     "/tombolo.internal.v1.RaftService/TransferLeader",
     "/tombolo.internal.v1.RaftService/Vote",
     "/tombolo.internal.v1.RaftService/Votes",

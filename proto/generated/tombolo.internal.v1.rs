@@ -151,6 +151,9 @@ pub struct AppendRequest {
     /// The leader's own log is durable up to this entry.
     #[prost(message, optional, tag = "6")]
     pub durable: ::core::option::Option<LogId>,
+    /// The leader sends entries again that a follower in doubt has lost.
+    #[prost(bool, tag = "7")]
+    pub can_resend: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AppendsResponse {
@@ -170,6 +173,9 @@ pub struct AppendAnswer {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AppendResponse {
+    /// With a conflict: the receiver may have acknowledged that entry, and does not vote as if it had not.
+    #[prost(bool, tag = "4")]
+    pub is_in_doubt: bool,
     #[prost(oneof = "append_response::Result", tags = "1, 2, 3")]
     pub result: ::core::option::Option<append_response::Result>,
 }
@@ -415,6 +421,49 @@ pub struct DescribeReplicaResponse {
     pub copied_bytes: u64,
     #[prost(uint64, tag = "3")]
     pub total_bytes: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadLogRequest {
+    #[prost(message, optional, tag = "1")]
+    pub identity: ::core::option::Option<Identity>,
+    #[prost(uint64, tag = "2")]
+    pub group: u64,
+    /// Absent if the caller wants no entries.
+    #[prost(message, optional, tag = "3")]
+    pub hole: ::core::option::Option<Hole>,
+}
+/// Entries that a log lacks, from `start` to before `end`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Hole {
+    #[prost(uint64, tag = "1")]
+    pub start: u64,
+    #[prost(uint64, tag = "2")]
+    pub end: u64,
+    /// The entry after them, or the last of them.
+    #[prost(message, optional, tag = "3")]
+    pub witness: ::core::option::Option<LogId>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadLogResponse {
+    /// Whether the replica runs. Its log has no holes then.
+    #[prost(bool, tag = "1")]
+    pub is_open: bool,
+    /// Whether the node has dropped the replica, or never had it.
+    #[prost(bool, tag = "2")]
+    pub is_dropped: bool,
+    #[prost(message, optional, tag = "3")]
+    pub last: ::core::option::Option<LogId>,
+    /// The last purged entry, if the replica runs and has its data.
+    #[prost(message, optional, tag = "4")]
+    pub purged: ::core::option::Option<LogId>,
+    /// The receiver's vote, if it leads.
+    #[prost(message, optional, tag = "5")]
+    pub leader: ::core::option::Option<Vote>,
+    #[prost(uint64, repeated, tag = "6")]
+    pub voters: ::prost::alloc::vec::Vec<u64>,
+    /// The first entries of the hole that the receiver has.
+    #[prost(message, repeated, tag = "7")]
+    pub entries: ::prost::alloc::vec::Vec<Entry>,
 }
 /// Generated client implementations.
 pub mod raft_service_client {
@@ -811,6 +860,31 @@ pub mod raft_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Asks for the end of a log and for entries, because the caller's is damaged. A node answers before its groups start.
+        pub async fn read_log(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadLogRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadLogResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.internal.v1.RaftService/ReadLog",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.internal.v1.RaftService", "ReadLog"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -927,6 +1001,11 @@ pub mod raft_service_server {
             tonic::Response<super::DescribeReplicaResponse>,
             tonic::Status,
         >;
+        /// Asks for the end of a log and for entries, because the caller's is damaged. A node answers before its groups start.
+        async fn read_log(
+            &self,
+            request: tonic::Request<super::ReadLogRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReadLogResponse>, tonic::Status>;
     }
     /// Served on a node's Raft port. Every request has an `Identity`. If it does not match the receiver, the request
     /// fails with FAILED_PRECONDITION.
@@ -1533,6 +1612,51 @@ pub mod raft_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DescribeReplicaSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.internal.v1.RaftService/ReadLog" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadLogSvc<T: RaftService>(pub Arc<T>);
+                    impl<
+                        T: RaftService,
+                    > tonic::server::UnaryService<super::ReadLogRequest>
+                    for ReadLogSvc<T> {
+                        type Response = super::ReadLogResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadLogRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as RaftService>::read_log(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadLogSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -94,8 +94,10 @@ pub(crate) async fn campaign(group: Group, transport: Arc<Transport>) {
     let attempts = async {
         for attempt in 0..ELECTIONS_MAX {
             until_majority_is_open(&group, &transport).await;
-            // The group's supervision reports a stopped core.
-            let _ = group.raft().trigger().elect(true).await;
+            if group.replica().claim().is_none() {
+                // The group's supervision reports a stopped core.
+                let _ = group.raft().trigger().elect(true).await;
+            }
             sleep(ELECTION_PAUSE * 2_u32.pow(attempt)).await;
         }
     };

@@ -10,8 +10,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,6 +30,7 @@ use tombolo_tasks::Tasks;
 
 use crate::children;
 use crate::config::{ConsensusConfig, millis};
+use crate::doubt;
 use crate::dropped::has_log;
 use crate::lazy::Commits;
 use crate::lease::Lease;
@@ -162,6 +163,16 @@ impl Replica {
     /// Returns the last purged entry.
     pub(crate) fn purged(&self) -> Option<LogId> {
         self.log.state().purged.map(types::log_id_from_log)
+    }
+
+    /// Whether its data and its log are complete.
+    pub(crate) fn may_lead(&self) -> bool {
+        !self.rebuild.is_running() && self.log.claim().is_none()
+    }
+
+    /// See [`crate::doubt`].
+    pub(crate) fn claim(&self) -> Option<LogId> {
+        self.log.claim().map(types::log_id_from_log)
     }
 
     /// Reports that this replica has acknowledged `entry`, and its log no longer contains it.
@@ -322,7 +333,9 @@ impl Group {
         let lease = config.raft.lease_reads.then(|| Arc::new(Lease::new(timeout)));
         let announced = Arc::new(AtomicU64::new(0));
         let commits = Arc::new(Commits::default());
+        let own_cores = Arc::new(OnceLock::new());
         let network = GroupNetwork {
+            cores: own_cores.clone(),
             commits: commits.clone(),
             log: log.clone(),
             lease: lease.clone(),
@@ -334,6 +347,7 @@ impl Group {
         let may_have_promised = !Bug::ForgottenLease.is_on() && has_state(&log) && !is_new_child;
         let parts = Parts { node: node.0, config: raft_config, network, log: log_store, machine };
         let cores = Arc::new(Cores::start(parts).await?);
+        own_cores.get_or_init(|| Arc::downgrade(&cores));
         let quarantine = Arc::new(Quarantine::default());
         if may_have_promised {
             quarantine.start(promised);
@@ -380,8 +394,11 @@ impl Group {
         Ok(group)
     }
 
-    /// Allows elections when the quarantine has ended and the data is complete.
+    /// Allows elections when the quarantine has ended, and the log and the data are complete.
     async fn allow_elections(self) {
+        if let Err(failure) = doubt::resolve(&self, &self.inner.transport).await {
+            return self.inner.failures.report(failure);
+        }
         if self.wait_until_restored().await {
             self.inner.replica.quarantine.wait().await;
             self.update_elections();
@@ -753,7 +770,7 @@ impl Group {
     /// Allows the core to start elections, unless something prevents it.
     fn update_elections(&self) {
         let replica = &self.inner.replica;
-        let may_elect = replica.quarantine.ends().is_none() && !replica.rebuild.is_running();
+        let may_elect = replica.quarantine.ends().is_none() && replica.may_lead();
         let suppressed = self.inner.suppressed.load(Ordering::Acquire);
         replica.raft().runtime_config().elect(may_elect && !suppressed);
     }

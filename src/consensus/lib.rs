@@ -9,7 +9,8 @@
 //! Reading order: `types` (what is replicated), `log_store` and `state_machine` (openraft's
 //! storage), `network` (its transport), `propose` and `reads` (the callers' interface), `lazy` (when
 //! followers apply), `purge` and `snapshot` (log compaction), `bootstrap`, `quarantine`,
-//! `regression`, `stuck` and `network::identity` (safety), `rebuild` (repair of damaged data),
+//! `regression`, `stuck` and `network::identity` (safety), `holes` and `doubt` (repair of a damaged
+//! log), `rebuild` (of damaged data),
 //! `steward`, `ask_leader` and `dropped` (moves), `children` (splits), `balance` (placement of leaders),
 //! `raft_core`, `group` and `node` (assembly).
 //!
@@ -29,8 +30,10 @@ mod balance;
 mod bootstrap;
 mod children;
 mod config;
+mod doubt;
 mod dropped;
 mod group;
+mod holes;
 mod lazy;
 mod lease;
 mod log_store;
@@ -61,7 +64,7 @@ pub use dropped::{has_log, logged_shards};
 pub use group::{Group, Leadership, NotReadyReason};
 pub use metrics::{CopyProgress, GroupMetrics};
 pub use network::server::Server as RaftEndpoint;
-pub use node::{Consensus, StartError};
+pub use node::{Consensus, Serve, StartError};
 pub use propose::{AppliedCommand, ProposeError};
 pub use reads::{ReadBarrier, ReadError};
 pub use tombolo_raftlog::{LogErasure, LogError, LogId};

@@ -69,7 +69,7 @@ pub(crate) fn has_state(log: &Group) -> bool {
 }
 
 /// Submits a change. The returned future completes when the change is durable.
-fn submit(
+pub(crate) fn submit(
     change: impl FnOnce(Callback) -> Result<(), LogError>,
 ) -> io::Result<impl Future<Output = io::Result<()>>> {
     let (done, synced) = oneshot::channel();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::{BoxFuture, join_all, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -29,6 +29,7 @@ use crate::bootstrap;
 use crate::config::ConsensusConfig;
 use crate::dropped;
 use crate::group::{Failures, Group, Node};
+use crate::holes;
 use crate::log_store::has_state;
 use crate::network::client::{MESSAGE_BYTES_MAX, Timeouts, Transport};
 use crate::network::identity::{Identities, IdentityError, Local};
@@ -75,6 +76,9 @@ pub enum StartError {
     #[error("the node is stopping")]
     Stopping,
 }
+
+/// Serves the Raft port until the future is dropped.
+pub type Serve = Box<dyn FnOnce(RaftServiceServer<Server>) -> BoxFuture<'static, ()> + Send>;
 
 /// The consensus layer of a node. Cheap to clone.
 #[derive(Clone)]
@@ -182,7 +186,7 @@ impl Consensus {
     /// soon as enough peers respond.
     ///
     /// Serve [`raft_service`](Self::raft_service) immediately afterwards: elections fail until
-    /// then.
+    /// then. If the log is damaged, `serve` does so while it is mended, because other nodes may need this one's.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -190,16 +194,18 @@ impl Consensus {
         config: ConsensusConfig,
         log: RaftLog,
         store: Store,
+        serve: Serve,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
         // A future is compiled in the crate that boxes or polls it, and this one contains all of
         // openraft. Here, development builds optimize it, and compile it once.
-        Box::pin(Self::start_groups(config, log, store))
+        Box::pin(Self::start_groups(config, log, store, serve))
     }
 
     async fn start_groups(
         config: ConsensusConfig,
         log: RaftLog,
         store: Store,
+        serve: Serve,
     ) -> Result<Self, StartError> {
         check(&config)?;
         let (failures, helpers) = (Failures::default(), config.tasks.group());
@@ -247,6 +253,7 @@ impl Consensus {
         let (batcher, reported) = (Batcher::new(helpers.clone()), ReportedLogs::default());
         let node = Node { log, store, reported, promised, transport, batcher, helpers, failures };
         let consensus = Self::assemble(config, node);
+        consensus.close_holes(serve).await?;
         let Inner { config, groups, .. } = &*consensus.inner;
         for &shard in config.open_shards.iter().chain([&config.catalog_shard]) {
             if let Err(error) = consensus.inner.open(shard).await {
@@ -256,6 +263,21 @@ impl Consensus {
         }
         consensus.start_drivers();
         Ok(consensus)
+    }
+
+    async fn close_holes(&self, serve: Serve) -> Result<(), StartError> {
+        let Node { log, store, transport, .. } = &self.inner.node;
+        let has_holes = |shard: &ShardId| log.group(u64::from(shard.0)).hole_from(0).is_some();
+        let close = |shard| async move {
+            let closed = holes::close(log, shard, store.clone(), transport).await;
+            closed.map_err(|problem| StartError::Group { shard, problem })
+        };
+        let closing = try_join_all(dropped::logged_shards(log).filter(has_holes).map(close));
+        tokio::select! {
+            biased;
+            closed = closing => closed.map(drop),
+            () = async { serve(self.raft_service()).await } => Err(StartError::Stopping),
+        }
     }
 
     /// Returns the layer without groups and tasks.
@@ -303,6 +325,11 @@ impl Consensus {
                 drivers.worker("stuck leaders"),
             ),
         );
+        if log.metrics().damaged_places > 0 {
+            let (bytes, worker) = (config.raft_log.segment_bytes, drivers.worker("log rewrite"));
+            let worker = worker.until(stop.clone());
+            drivers.spawn("log rewrite", holes::rewrite(log.clone(), store.clone(), bytes, worker));
+        }
         let shards = dropped::logged_shards(&log).collect();
         self.spawn("damaged files", discard_damaged(store, log, groups.clone(), shards));
         let (config, groups, roster) = (config.clone(), groups.clone(), roster.subscribe());

@@ -59,7 +59,11 @@ pub(crate) async fn check(log: &RaftLog, shard_count: u16, transport: &Transport
     let vote = |group: u64| {
         let state = log.group(group).state();
         let vote = state.vote.map(|vote| vote_to_wire(&vote_from_log(vote)));
-        let last = state.last.max(state.purged).map(|last| log_id_to_wire(&log_id_from_log(last)));
+        // A replica in doubt knows that it may have lost entries.
+        let last = state
+            .last
+            .max(log.group(group).claim())
+            .map(|last| log_id_to_wire(&log_id_from_log(last)));
         pb::GroupVote { group, vote, last }
     };
     let groups: BTreeSet<u64> = (0..u64::from(shard_count)).chain(log.groups()).collect();

@@ -71,11 +71,10 @@ pub(crate) fn entry_overhead(keyring: Option<&Keyring>) -> usize {
 pub fn decrypt_segment(keyring: &Keyring, file: &[u8]) -> Option<Vec<u8>> {
     let (header, stored) = SegmentHeader::decode(file, Path::new("")).ok()?;
     let cipher = FileKey::from_header(keyring, stored?).ok()?.record_cipher();
-    let (mut payloads, mut rest) = (Vec::new(), file);
-    while let Some(found) = frame::find_entry(rest, header.salt()) {
-        let mut bytes = rest[found.clone()].to_vec();
+    let (mut payloads, frames) = (Vec::new(), frame::find_all(file, header.salt()));
+    for (at, frame) in frames.iter().filter(|(_, frame)| frame.kind.is_entry()) {
+        let mut bytes = file[*at..at + frame.len()].to_vec();
         payloads.extend_from_slice(frame::decrypt(&mut bytes, &cipher).unwrap_or_default());
-        rest = &rest[found.end..];
     }
     Some(payloads)
 }

@@ -58,7 +58,7 @@ pub enum LogError {
     IdentityMismatch { found: Box<Identity>, wanted: Box<Identity> },
 
     // Acknowledged data is damaged or missing: replace this node.
-    /// Synced data is damaged.
+    /// A header is damaged, records contradict each other, or a read has found damage.
     #[error(
         "{} is corrupt at offset {offset}: {reason}; this may be acknowledged data: keep the file \
          for analysis, and {}",
@@ -71,17 +71,10 @@ pub enum LogError {
         file.display()
     )]
     NotASegment { file: PathBuf, reason: String },
-    /// A segment is missing from the sequence.
+    /// The newest segment is missing, or the one with the state of the groups.
     #[error("segment {} is missing ({reason}); restore it, or {}", file.display(), REMEDY)]
     MissingSegment { file: PathBuf, reason: String },
-    /// A live entry is missing from all segments.
-    #[error(
-        "group {group}: entry {index} is in none of the segments, the oldest of which is {}; an \
-         older segment is missing: restore it, or {}",
-        oldest.display(), REMEDY
-    )]
-    MissingEntry { group: u64, index: u64, oldest: PathBuf },
-    /// The log is shorter, or its vote older, than the watermark: acknowledged data was lost.
+    /// The log is shorter than the watermark, without a sign of damage that bounds the loss.
     #[error(
         "group {group}: found {found}, but {watermark} was durable before; this replica lost \
          acknowledged data and must not vote again: {}",

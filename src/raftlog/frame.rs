@@ -16,13 +16,17 @@
 //! frame, which contains its own offset and the batch's length, and is zero-padded to a multiple of
 //! 8 bytes.
 //!
-//! Not here: the valid order of frames (`recovery`), the placement of batches (`writer`).
+//! The second frame of a batch has its *summary*: `group u64 | term u64 | node u64 | index u64` for each
+//! group whose log changes, with an upper bound of its new end. That is the payload of a `Committed` frame
+//! which changes nothing, because earlier releases ignore such a payload.
+//!
+//! Not here: the valid order of frames (`replay`), the placement of batches (`writer`).
 
-use std::ops::Range;
+use std::collections::BTreeMap;
 
 use tombolo_encryption::{Damaged, RecordCipher, TRAILER_BYTES};
 
-use crate::types::{EntryKind, LogId, Vote};
+use crate::types::{LogId, Vote};
 
 /// Size of a frame without its payload.
 pub(crate) const HEADER_BYTES: usize = 44;
@@ -37,6 +41,28 @@ const VERSION: u8 = 1;
 /// Flag of `Truncate` and `Committed`: the frame has an entry id. Flag of `Vote`: the vote is
 /// committed.
 const FLAG_SET: u16 = 1;
+/// Flag of `Committed`: the payload is a summary.
+const FLAG_SUMMARY: u16 = 2;
+/// The size of a group's number with an entry id.
+const GROUP_ID_BYTES: usize = 32;
+
+/// In a summary: any of the group's entries may have changed.
+pub(crate) const ANY_ENTRY: LogId = LogId { term: u64::MAX, node: u64::MAX, index: u64::MAX };
+
+/// An entry id for each of some groups.
+pub(crate) type Summary = BTreeMap<u64, LogId>;
+
+pub(crate) fn encode_summary(buf: &mut Vec<u8>, ids: impl IntoIterator<Item = (u64, LogId)>) {
+    for (group, LogId { term, node, index }) in ids {
+        for number in [group, term, node, index] {
+            buf.extend_from_slice(&number.to_le_bytes());
+        }
+    }
+}
+
+pub(crate) fn decode_summary(bytes: &[u8]) -> Summary {
+    bytes.chunks_exact(GROUP_ID_BYTES).map(|it| (u64_at(it, 0), get_id(&it[8..]))).collect()
+}
 
 /// The type of a record. The numbers are stored on disk: never reuse one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,6 +155,22 @@ impl<'a> Frame<'a> {
         }
     }
 
+    /// `committed` is the present commit position of any group.
+    pub(crate) fn summary(group: u64, committed: Option<LogId>, payload: &'a [u8]) -> Self {
+        let frame = Self::optional(Kind::Committed, group, committed);
+        Self { flags: frame.flags | FLAG_SUMMARY, payload, ..frame }
+    }
+
+    pub(crate) fn as_summary(&self) -> Option<Summary> {
+        let is_summary = self.kind == Kind::Committed && self.flags & FLAG_SUMMARY != 0;
+        is_summary.then(|| decode_summary(self.payload))
+    }
+
+    /// The size of a decoded frame on disk.
+    pub(crate) fn len(&self) -> usize {
+        HEADER_BYTES + self.payload.len()
+    }
+
     pub(crate) fn id(&self) -> LogId {
         LogId { term: self.term, node: self.node, index: self.index }
     }
@@ -189,18 +231,30 @@ pub(crate) fn decrypt<'a>(bytes: &'a mut [u8], cipher: &RecordCipher) -> Result<
     cipher.decrypt(&header[8..], record)
 }
 
-/// Finds the first valid frame of an entry, at any offset.
-pub(crate) fn find_entry(bytes: &[u8], salt: u32) -> Option<Range<usize>> {
-    for (at, header) in bytes.windows(HEADER_BYTES).enumerate() {
-        if header[9] == VERSION
-            && Kind::from_code(header[8]).is_some_and(Kind::is_entry)
-            && EntryKind::from_code(u16::from_le_bytes([header[10], header[11]])).is_some()
-            && let Ok(frame) = decode(&bytes[at..], salt)
-        {
-            return Some(at..at + HEADER_BYTES + frame.payload.len());
+/// Finds the valid frames at any offsets, and returns them with these.
+pub(crate) fn find_all(bytes: &[u8], salt: u32) -> Vec<(usize, Frame<'_>)> {
+    // A value can imitate the headers of long frames. Those are checked only until this is used up.
+    let mut budget = bytes.len().saturating_mul(16);
+    let (mut found, mut end) = (Vec::new(), 0);
+    for at in memchr::memchr_iter(VERSION, bytes.get(9..).unwrap_or_default()) {
+        let rest = &bytes[at..];
+        if at < end || Kind::from_code(rest[8]).is_none() {
+            continue;
+        }
+        let len = usize::try_from(u32_at(rest, 0)).unwrap_or(usize::MAX);
+        if len > budget.max(STATE_BYTES) {
+            continue;
+        }
+        match decode(rest, salt) {
+            Ok(frame) => {
+                end = at + frame.len();
+                found.push((at, frame));
+            }
+            Err(FrameError::Short) => {}
+            Err(_) => budget = budget.saturating_sub(len),
         }
     }
-    None
+    found
 }
 
 /// Decodes the frame at the start of `bytes`. Never panics on invalid input.
@@ -376,7 +430,8 @@ mod tests {
         ) {
             let _ = decode(&bytes, salt);
             let _ = decode_batch(&bytes, salt, 0);
-            let _ = find_entry(&bytes, salt);
+            let _ = find_all(&bytes, salt);
+            let _ = decode_summary(&bytes);
             let _ = StateRecord::decode(&bytes);
         }
 

@@ -66,10 +66,10 @@ impl fmt::Debug for Group {
 
 impl GroupData {
     pub(crate) fn last(&self) -> Option<LogId> {
-        self.index.next().checked_sub(1).and_then(|last| self.index.id(last)).or(self.purged)
+        self.index.last().or(self.purged)
     }
 
-    fn id(&self, index: u64) -> Option<LogId> {
+    pub(crate) fn id(&self, index: u64) -> Option<LogId> {
         self.index.id(index).or(self.purged.filter(|purged| purged.index == index))
     }
 
@@ -194,7 +194,8 @@ impl Group {
         shared.queue.push(Job::Append { cell: Arc::clone(&self.cell), ticket, entries, done })
     }
 
-    /// Saves a vote. `done` is called when the vote, and everything submitted before, is durable.
+    /// Saves a vote. `done` is called when the vote, and everything submitted before, is durable. The
+    /// watermark has a copy of the vote by then.
     pub fn save_vote(&self, vote: Vote, done: Callback) -> Result<(), LogError> {
         self.check_open()?;
         let mut data = self.cell.data.lock();
@@ -255,7 +256,7 @@ impl Group {
             return Ok(());
         }
         if !Bug::UnwrittenTruncation.is_on() {
-            shared.queue.push(Job::Truncate { group, last })?;
+            shared.queue.push(Job::Truncate { group, last, claim: None })?;
         }
         data.index.truncate(next);
         if !Bug::StaleCache.is_on() {
@@ -279,7 +280,7 @@ impl Group {
     }
 
     /// Reads consecutive entries, starting at `range.start`, until the end of the range or of the
-    /// log, or until about `max_bytes` of payload; at least one entry if there is any. Returns
+    /// log, a hole, or about `max_bytes` of payload; at least one entry if there is any. Returns
     /// nothing if the range is empty or starts right after the newest entry. Fails if the start has
     /// been purged or lies beyond that.
     ///

@@ -6,9 +6,9 @@
 //!
 //! A slot with segment 0 is *pending*: its entry is not on disk yet, and `offset` holds the ticket
 //! of its append. The ticket prevents a late update from changing a newer entry with the same
-//! index.
+//! index. A slot in a hole is [`Slot::MISSING`]; its id is known only at the end of the log.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, mem, ops::Range};
 
 use crate::types::LogId;
 
@@ -26,6 +26,8 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
+    pub(crate) const MISSING: Self = Self { segment: u32::MAX, offset: 0, len: 0 };
+
     pub(crate) fn pending(ticket: u32, len: u32) -> Self {
         Self { segment: 0, offset: ticket, len }
     }
@@ -91,13 +93,38 @@ impl Index {
         self.slots.get(self.position(index)?).copied()
     }
 
+    /// `None` in a hole.
     pub(crate) fn id(&self, index: u64) -> Option<LogId> {
-        if self.position(index)? >= self.slots.len() {
-            return None;
-        }
+        self.get(index).filter(|slot| *slot != Slot::MISSING).and_then(|_| self.id_in_run(index))
+    }
+
+    pub(crate) fn last(&self) -> Option<LogId> {
+        self.id_in_run(self.next().checked_sub(1)?)
+    }
+
+    fn id_in_run(&self, index: u64) -> Option<LogId> {
         let after = self.runs.partition_point(|run| run.first <= index);
         let run = self.runs.get(after.checked_sub(1)?)?;
         Some(LogId { term: run.term, node: run.node, index })
+    }
+
+    /// The indexes of the first hole, from `index` on.
+    pub(crate) fn missing_from(&self, index: u64) -> Option<Range<u64>> {
+        let is_missing = |index: &u64| self.get(*index) == Some(Slot::MISSING);
+        let start = (index.max(self.first)..self.next()).find(is_missing)?;
+        Some(start..(start..self.next()).find(|it| !is_missing(it)).unwrap_or(self.next()))
+    }
+
+    /// Replaces missing slots by these, whose indexes ascend.
+    pub(crate) fn fill(&mut self, entries: Vec<(LogId, Slot)>) {
+        let (old, mut entries) = (mem::take(self), entries.into_iter().peekable());
+        self.reset(old.first);
+        for (index, &slot) in (old.first..).zip(&old.slots) {
+            let new = entries.next_if(|(id, _)| id.index == index);
+            if let Some((id, slot)) = new.or_else(|| Some((old.id_in_run(index)?, slot))) {
+                self.push(id, slot);
+            }
+        }
     }
 
     /// Changes the location of an entry from `from` to `to`, unless it has changed since.

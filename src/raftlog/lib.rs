@@ -13,21 +13,22 @@
 //! - `erasure`: deletes the files that have purged entries.
 //! - `encryption`: the keys of segments; `renewal`: replaces the files that have an older data key.
 //! - `index`, `cache`, `group`: the in-memory state of each group; reads.
-//! - `recovery`, `replay`, `window`: reading the log at start, and distinguishing a torn tail from
-//!   corruption.
+//! - `recovery`, `scan`, `replay`, `window`: reading the log at start; `holes`, `doubt`: what damage
+//!   leaves of it.
 //!
 //! Invariants:
 //!
 //! - **Order.** Callbacks run in submission order across all groups. `Ok` means that everything
 //!   submitted before is durable, too.
-//! - **No silent loss.** Opening the log truncates only a write batch that was never acknowledged.
-//!   Any other damage is a [`LogError`] with file, offset and remedy.
+//! - **No silent loss.** If damage may have taken an acknowledged entry, its group has a hole or is in
+//!   doubt. Damage whose extent is unknown is a [`LogError`] with file, offset and remedy.
 //! - **Fail stop.** After a failed write or sync, nothing is written or retried.
 //!
 //! Not here: Raft, the meaning of payloads, the decision to purge.
 
 mod cache;
 mod checkpoint;
+mod doubt;
 mod encryption;
 mod erasure;
 mod error;
@@ -35,6 +36,7 @@ mod evacuate;
 mod frame;
 mod group;
 mod helper;
+mod holes;
 mod index;
 mod log;
 mod metrics;
@@ -42,6 +44,7 @@ mod queue;
 mod recovery;
 mod renewal;
 mod replay;
+mod scan;
 mod segment;
 mod types;
 mod watermark;
@@ -56,6 +59,7 @@ pub use encryption::decrypt_segment;
 pub use erasure::LogErasure;
 pub use error::LogError;
 pub use group::{Callback, Group};
+pub use holes::Hole;
 pub use log::{Config, MAX_ENTRY_BYTES, RaftLog};
 pub use metrics::LogMetrics;
 pub use recovery::Recovery;

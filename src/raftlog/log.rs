@@ -29,7 +29,7 @@ use crate::{
     group::{Group, GroupCell, GroupData},
     helper::{self, Helper},
     metrics::Counters,
-    queue::Queue,
+    queue::{Job, Queue},
     recovery::{self, Recovery},
     segment::SegmentFile,
     types::Identity,
@@ -95,6 +95,7 @@ pub(crate) struct Shared {
     pub(crate) watermark: Watermark,
     pub(crate) helper: Helper,
     pub(crate) metrics: Counters,
+    damaged_places: u64,
     groups: RwLock<BTreeMap<u64, Arc<GroupCell>>>,
     hooks: Mutex<Hooks>,
     /// For tests: blocks the next write, like an unresponsive disk.
@@ -169,7 +170,8 @@ impl RaftLog {
     /// Opens or creates the log in `dir`, and starts its threads.
     ///
     /// Reads and verifies the whole log. Everything that [`Group::state`] returns afterwards is
-    /// durable. Fails if acknowledged data is damaged or missing; the error contains the remedy.
+    /// durable. After damage, a group may have holes ([`Group::hole_from`]) or be in doubt
+    /// ([`Group::claim`]). Fails if the extent of a loss is unknown; the error contains the remedy.
     pub fn open(dir: &Path, config: Config) -> Result<(Self, Recovery), LogError> {
         Self::open_with_keyring(dir, config, None)
     }
@@ -193,6 +195,13 @@ impl RaftLog {
             );
             return Err(LogError::InvalidConfig { reason });
         }
+        let queue = Queue::default();
+        for (&group, data) in &recovered.groups {
+            // Only the watermark has this vote.
+            if let Some(vote) = data.vote.filter(|_| recovered.states[&group].vote != data.vote) {
+                queue.push(Job::Vote { group, vote, done: Box::new(drop) })?;
+            }
+        }
         let groups = recovered.groups.into_iter().map(|(id, data)| {
             (id, Arc::new(GroupCell { id, over_limit: false, data: Mutex::new(data) }))
         });
@@ -205,11 +214,12 @@ impl RaftLog {
             entry_overhead: entry_overhead(keyring.as_ref()),
             keyring,
             evacuation_error: Mutex::default(),
-            queue: Queue::default(),
+            queue,
             segments: RwLock::new(recovered.segments),
             watermark: recovered.watermark,
             helper: Helper::new(recovered.spares, recovered.next_spare),
             metrics: Counters::default(),
+            damaged_places: recovered.report.damaged_places,
             groups: RwLock::new(groups.collect()),
             hooks: Mutex::default(),
             writes_blocked: AtomicBool::new(false),
@@ -295,6 +305,7 @@ impl RaftLog {
             recycled_segments: count(&shared.metrics.recycled_segments),
             disk_bytes: live_bytes + shared.helper.idle_bytes(shared.config.segment_bytes),
             cache_bytes: shared.cache.bytes(),
+            damaged_places: shared.damaged_places,
             write_age: shared.metrics.write_age(),
             sync_time: shared.metrics.sync_time(),
         }

@@ -34,6 +34,8 @@ pub struct LogMetrics {
     pub disk_bytes: u64,
     /// Current size of the cached entries.
     pub cache_bytes: u64,
+    /// The places where synced data was damaged or missing when the log was opened.
+    pub damaged_places: u64,
     /// Duration of the write in progress; zero if there is none. An unresponsive disk causes no
     /// error, only growth of this value.
     pub write_age: Duration,
@@ -53,6 +55,11 @@ impl Collector for RaftLog {
             "tombolo_raft_log_written_bytes_total",
             "Bytes appended to the Raft log",
             log.bytes,
+        )?;
+        out.counter(
+            "tombolo_raft_log_damaged_total",
+            "Damaged places that the node found in its Raft log when it started",
+            log.damaged_places,
         )?;
         out.gauge(
             "tombolo_raft_log_write_age_seconds",

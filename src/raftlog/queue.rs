@@ -42,6 +42,14 @@ pub(crate) enum Job {
     Truncate {
         group: u64,
         last: Option<LogId>,
+        /// The former end, if the removed entries may be committed.
+        claim: Option<LogId>,
+    },
+    /// Stores entries of a hole.
+    Fill {
+        cell: Arc<GroupCell>,
+        entries: Vec<Entry>,
+        done: Callback,
     },
     Purge {
         group: u64,
@@ -65,6 +73,7 @@ impl Job {
     fn is_urgent(&self) -> bool {
         match self {
             Self::Append { .. }
+            | Self::Fill { .. }
             | Self::Vote { .. }
             | Self::Evacuated { .. }
             | Self::RetryEvacuation
@@ -75,7 +84,9 @@ impl Job {
 
     pub(crate) fn into_done(self) -> Option<Callback> {
         match self {
-            Self::Append { done, .. } | Self::Vote { done, .. } => Some(done),
+            Self::Append { done, .. } | Self::Fill { done, .. } | Self::Vote { done, .. } => {
+                Some(done)
+            }
             Self::Committed { .. }
             | Self::Truncate { .. }
             | Self::Purge { .. }

@@ -17,7 +17,7 @@
 //! seals the previous segment: it ends exactly there, and everything before that was synced.
 //!
 //! The header is synced before the file is renamed to `.log`, so an invalid header in a `.log` file
-//! means corruption.
+//! means damage. Its checksums can correct one flipped bit.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -175,19 +175,33 @@ pub(crate) fn read_header(file: &File) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+pub(crate) struct Opened {
+    pub(crate) file: SegmentFile,
+    pub(crate) header: SegmentHeader,
+    /// The start of the file as it should be, if one of its bits is flipped.
+    pub(crate) corrected: Option<Vec<u8>>,
+}
+
 /// Opens an existing segment. The file may be shorter than its capacity, which recovery corrects.
-pub(crate) fn open(
-    dir: &Path,
-    seq: u32,
-    keyring: Option<&Keyring>,
-) -> Result<(SegmentFile, SegmentHeader), LogError> {
+pub(crate) fn open(dir: &Path, seq: u32, keyring: Option<&Keyring>) -> Result<Opened, LogError> {
     let path = path_of(dir, seq);
     let file = OpenOptions::new()
         .read(true)
         .write(true)
         .open(&path)
         .map_err(LogError::io("open segment", &path))?;
-    let bytes = read_header(&file).map_err(LogError::io("read segment", &path))?;
+    let mut bytes = read_header(&file).map_err(LogError::io("read segment", &path))?;
+    let is_valid = |bytes: &[u8]| SegmentHeader::decode(bytes, &path).is_ok();
+    let flip = |bytes: &mut [u8], bit: usize| bytes[bit / 8] ^= 1 << (bit % 8);
+    let mut corrected = None;
+    for bit in 0..if is_valid(&bytes) { 0 } else { 8 * bytes.len() } {
+        flip(&mut bytes, bit);
+        if is_valid(&bytes) {
+            corrected = Some(bytes.clone());
+            break;
+        }
+        flip(&mut bytes, bit);
+    }
     let (header, stored_key) = SegmentHeader::decode(&bytes, &path)?;
     if header.seq != seq {
         let reason = format!("its header says that it is segment {}", header.seq);
@@ -198,7 +212,8 @@ pub(crate) fn open(
         return Err(LogError::NotASegment { file: path, reason });
     }
     let (salt, key) = (header.salt(), SegmentKey::open(stored_key, keyring, &path)?);
-    Ok((SegmentFile { seq, path, file, salt, capacity: header.capacity, key }, header))
+    let file = SegmentFile { seq, path, file, salt, capacity: header.capacity, key };
+    Ok(Opened { file, header, corrected })
 }
 
 /// Creates a file of zeros, to be used as a segment later. It gets its name only after it is

@@ -15,6 +15,13 @@ pub struct LogId {
     pub index: u64,
 }
 
+impl LogId {
+    /// Whether the same leader has created both entries.
+    pub(crate) fn has_leader_of(self, other: Self) -> bool {
+        (self.term, self.node) == (other.term, other.node)
+    }
+}
+
 impl fmt::Display for LogId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "T{}-N{}.{}", self.term, self.node, self.index)

@@ -1,11 +1,14 @@
 //! The watermark file: a lower bound of the durable log, to detect data loss, and the owner of the
 //! log.
 //!
-//! Opening the log truncates a torn batch at its end, because it was never acknowledged. The log
-//! itself cannot distinguish this from acknowledged data that the disk has lost; the watermark can.
+//! A log cannot tell whether it has lost its end; the watermark can.
 //! For each group it holds a lower bound of the durable state (last entry, vote). It is raised
 //! occasionally, *after* a sync, and lowered *before* a record that shortens the log is written. So
-//! at any crash, watermark <= log.
+//! at any crash, watermark <= log. A vote is in the file before it is reported as durable, so it has two
+//! copies.
+//!
+//! The claims of groups in doubt follow the marks, where earlier releases ignore them. The mark of such a
+//! group stays at the floor of its claim, so those releases refuse a log that has lost durable entries.
 //!
 //! The file has two slots, written alternately, each with a generation and a checksum. The valid
 //! slot with the highest generation counts, so a torn write leaves the previous content intact.
@@ -28,13 +31,14 @@ use tombolo_files::sync_dir;
 
 use crate::{
     LogError,
-    frame::{checksum, u32_at, u64_at},
+    doubt::Doubt,
+    frame::{checksum, decode_summary, encode_summary, u32_at, u64_at},
     segment::read_up_to,
     types::{Identity, LogId, Mark, Vote},
 };
 
-/// The maximum number of groups whose marks fit into a slot.
-pub(crate) const MAX_GROUPS: usize = 4096;
+/// The maximum number of groups whose marks and claims fit into a slot.
+pub(crate) const MAX_GROUPS: usize = 3072;
 
 const SLOT_BYTES: u64 = 256 * 1024;
 const HEADER_BYTES: usize = 28;
@@ -54,6 +58,7 @@ pub(crate) struct Marks {
     /// The newest segment.
     pub(crate) head: u32,
     pub(crate) groups: BTreeMap<u64, Mark>,
+    pub(crate) doubts: BTreeMap<u64, Doubt>,
 }
 
 #[derive(Debug)]
@@ -79,6 +84,8 @@ pub(crate) struct Watermark {
 pub(crate) enum LoweredMark {
     Last(Option<LogId>),
     Vote(Vote),
+    /// The entries up to this one are about to be lost.
+    Claim(LogId),
 }
 
 impl Watermark {
@@ -140,9 +147,7 @@ impl Watermark {
     pub(crate) fn set_identity(&self, identity: Identity) -> Result<(), LogError> {
         let mut stored = self.stored.lock();
         stored.content.identity = Some(identity);
-        self.write(&mut stored)
-            .and_then(|()| self.write(&mut stored))
-            .map_err(LogError::io("write", &self.path))
+        self.write_both(&mut stored).map_err(LogError::io("write", &self.path))
     }
 
     /// Sets the state of the log at open, before the first write.
@@ -150,9 +155,34 @@ impl Watermark {
         *self.durable.lock() = marks;
     }
 
+    /// Writes that state, which damage may have made lower than the file's.
+    pub(crate) fn store_start(&self) -> Result<(), LogError> {
+        let mut stored = self.stored.lock();
+        stored.content.marks = self.durable.lock().clone();
+        self.write_both(&mut stored).map_err(LogError::io("write", &self.path))
+    }
+
     /// Records a durable state in memory. [`raise`](Self::raise) writes it.
     pub(crate) fn record_group(&self, group: u64, mark: Mark) {
-        self.durable.lock().groups.insert(group, mark);
+        let mut durable = self.durable.lock();
+        durable.groups.insert(group, mark);
+        if durable.doubts.get(&group).is_some_and(|doubt| Some(doubt.claim) <= mark.last) {
+            durable.doubts.remove(&group);
+        }
+    }
+
+    pub(crate) fn claim(&self, group: u64) -> Option<LogId> {
+        Some(self.durable.lock().doubts.get(&group)?.claim)
+    }
+
+    /// Lowers a claim in memory. [`raise`](Self::raise) writes it.
+    pub(crate) fn lower_claim(&self, group: u64, bound: Option<LogId>) {
+        let mut durable = self.durable.lock();
+        let Some(Doubt { claim, floor }) = durable.doubts.remove(&group) else { return };
+        let last = durable.groups.get(&group).and_then(|mark| mark.last);
+        if let Some(claim) = bound.min(Some(claim)).max(floor).filter(|it| last < Some(*it)) {
+            durable.doubts.insert(group, Doubt { claim, floor });
+        }
     }
 
     /// Returns the last durable entry of a group.
@@ -182,9 +212,7 @@ impl Watermark {
         {
             let mut durable = self.durable.lock();
             for (group, change) in changes {
-                if let Some(mark) = durable.groups.get_mut(group) {
-                    change.apply(mark);
-                }
+                change.apply(*group, &mut durable);
             }
         }
         let mut stored = self.stored.lock();
@@ -193,13 +221,10 @@ impl Watermark {
         }
         let mut changed = false;
         for (group, change) in changes {
-            if let Some(mark) = stored.content.marks.groups.get_mut(group) {
-                changed |= change.apply(mark);
-            }
+            changed |= change.apply(*group, &mut stored.content.marks);
         }
         if changed {
-            self.write(&mut stored)?;
-            self.write(&mut stored)?;
+            self.write_both(&mut stored)?;
         }
         Ok(())
     }
@@ -209,9 +234,14 @@ impl Watermark {
     pub(crate) fn record_lost(&self, group: u64, lost: LogId) -> io::Result<()> {
         let mut stored = self.stored.lock();
         stored.content.marks.groups.entry(group).or_default().last = Some(lost);
+        stored.content.marks.doubts.remove(&group);
         stored.is_final = true;
-        self.write(&mut stored)?;
-        self.write(&mut stored)
+        self.write_both(&mut stored)
+    }
+
+    fn write_both(&self, stored: &mut StoredContent) -> io::Result<()> {
+        self.write(stored)?;
+        self.write(stored)
     }
 
     fn write(&self, stored: &mut StoredContent) -> io::Result<()> {
@@ -223,9 +253,15 @@ impl Watermark {
 
 impl LoweredMark {
     /// Returns whether the mark has changed.
-    fn apply(self, mark: &mut Mark) -> bool {
+    fn apply(self, group: u64, marks: &mut Marks) -> bool {
+        let mark = marks.groups.entry(group).or_default();
         let before = *mark;
         match self {
+            Self::Claim(claim) => {
+                let doubt = Doubt { claim, floor: Some(claim) }.join(marks.doubts.remove(&group));
+                marks.doubts.insert(group, doubt);
+                return true;
+            }
             Self::Last(last) => {
                 if mark.last.map(|id| id.index) > last.map(|id| id.index) {
                     mark.last = last;
@@ -311,6 +347,8 @@ fn encode(content: &Content) -> io::Result<Vec<u8>> {
         &u32::try_from(content.marks.groups.len()).unwrap_or(u32::MAX).to_le_bytes(),
     );
     for (group, mark) in &content.marks.groups {
+        let floor = content.marks.doubts.get(group).and_then(|doubt| doubt.floor);
+        let mark = Mark { last: mark.last.max(floor), ..*mark };
         let committed = mark.vote.is_some_and(|vote| vote.committed);
         let flags = u8::from(mark.last.is_some())
             | u8::from(mark.vote.is_some()) << 1
@@ -323,6 +361,7 @@ fn encode(content: &Content) -> io::Result<Vec<u8>> {
             out.extend_from_slice(&number.to_le_bytes());
         }
     }
+    encode_summary(&mut out, content.marks.doubts.iter().map(|(group, it)| (*group, it.claim)));
     Ok(out)
 }
 
@@ -357,7 +396,10 @@ fn decode(bytes: &[u8]) -> Option<Content> {
             Mark { last: (flags & 1 != 0).then_some(last), vote: (flags & 2 != 0).then_some(vote) };
         groups.insert(group, mark);
     }
-    Some(Content { identity, marks: Marks { head, groups } })
+    // The comparison of the marks with the log yields the floors.
+    let doubt = |(group, claim)| (group, Doubt { claim, floor: None });
+    let doubts = decode_summary(rest).into_iter().map(doubt).collect();
+    Some(Content { identity, marks: Marks { head, groups, doubts } })
 }
 
 fn take<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
@@ -456,13 +498,16 @@ mod tests {
     }
 
     #[test]
-    fn the_marks_of_all_groups_fit_into_a_slot() {
+    fn the_marks_and_claims_of_all_groups_fit_into_a_slot() {
         let dir = tempfile::tempdir().unwrap();
         let mark_file = Watermark::create(dir.path()).unwrap();
         for group in 0..MAX_GROUPS as u64 {
             mark_file.record_group(group, mark(group));
         }
+        let claim = |group| (group, LoweredMark::Claim(id(5000)));
+        mark_file.lower(&Vec::from_iter((0..MAX_GROUPS as u64).map(claim))).unwrap();
         mark_file.raise().unwrap();
-        assert_eq!(Watermark::open(dir.path()).unwrap().content().marks.groups.len(), MAX_GROUPS);
+        let marks = Watermark::open(dir.path()).unwrap().content().marks;
+        assert_eq!((marks.groups.len(), marks.doubts.len()), (MAX_GROUPS, MAX_GROUPS));
     }
 }

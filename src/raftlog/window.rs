@@ -2,7 +2,7 @@
 
 use crate::{
     LogError,
-    frame::{self, BATCH_ALIGN, Frame, HEADER_BYTES},
+    frame::{self, BATCH_ALIGN, HEADER_BYTES},
     segment::{SegmentFile, read_up_to},
 };
 
@@ -38,11 +38,6 @@ impl<'a> Window<'a> {
         let from = usize::try_from(offset - self.start).unwrap_or(usize::MAX);
         let rest = self.buf.get(from..).unwrap_or_default();
         Ok(&rest[..rest.len().min(len)])
-    }
-
-    pub(crate) fn batch_at(&mut self, offset: u64) -> Result<Option<Frame<'_>>, LogError> {
-        let salt = self.file.salt;
-        Ok(frame::decode_batch(self.bytes(offset, HEADER_BYTES)?, salt, offset))
     }
 
     /// Finds the first valid batch header after `offset`.

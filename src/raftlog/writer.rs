@@ -29,7 +29,9 @@ use crate::{
     checkpoint::Pins,
     encryption::SegmentKey,
     evacuate::{self, Evacuation, LiveEntry},
-    frame::{self, BATCH_ALIGN, Frame, HEADER_BYTES, Kind, STATE_BYTES, StateRecord},
+    frame::{
+        self, ANY_ENTRY, BATCH_ALIGN, Frame, HEADER_BYTES, Kind, STATE_BYTES, StateRecord, Summary,
+    },
     group::{Callback, GroupCell},
     index::Slot,
     log::Shared,
@@ -66,6 +68,7 @@ struct Batch {
     placed: Vec<AppendedEntries>,
     slots: Vec<Slot>,
     moved: Vec<(Arc<GroupCell>, u64, Slot, Slot)>,
+    filled: Vec<(Arc<GroupCell>, Vec<(LogId, Slot)>)>,
     done: VecDeque<Callback>,
     /// Groups whose watermark has changed.
     changed_groups: Vec<u64>,
@@ -83,6 +86,8 @@ pub(crate) struct Writer {
     buf: Vec<u8>,
     batch: Batch,
     jobs: VecDeque<Job>,
+    /// The encoded summary of this round's jobs, for each of its batches.
+    summary: Vec<u8>,
     states: BTreeMap<u64, StateRecord>,
     pins: Pins,
     eviction: EvictionOrder,
@@ -108,6 +113,7 @@ impl Writer {
             buf: Vec::new(),
             batch: Batch::default(),
             jobs: VecDeque::new(),
+            summary: Vec::new(),
             states,
             pins,
             eviction: EvictionOrder::default(),
@@ -142,6 +148,7 @@ impl Writer {
                 Wake::Closed => return Ok(()),
                 Wake::Failed(reason) => return Err(io::Error::other(reason)),
             }
+            self.summarize();
             while let Some(job) = self.jobs.pop_front() {
                 self.encode(job)?;
             }
@@ -154,6 +161,21 @@ impl Writer {
         }
     }
 
+    fn summarize(&mut self) {
+        let mut summary = Summary::new();
+        for job in &self.jobs {
+            let (group, id) = match job {
+                Job::Append { cell, entries, .. } => (cell.id, entries.last().map(|it| it.id)),
+                Job::Purge { group, upto } => (*group, Some(*upto)),
+                Job::Truncate { group, .. } => (*group, Some(ANY_ENTRY)),
+                _ => continue,
+            };
+            summary.extend(id.max(summary.get(&group).copied()).map(|id| (group, id)));
+        }
+        self.summary.clear();
+        frame::encode_summary(&mut self.summary, summary);
+    }
+
     fn encode(&mut self, job: Job) -> io::Result<()> {
         match job {
             Job::Append { cell, ticket, entries, done } => {
@@ -161,6 +183,12 @@ impl Writer {
                 // Registered even after an error, so that the callback is called.
                 self.batch.done.push_back(done);
                 placed?;
+            }
+            Job::Fill { cell, entries, done } => {
+                let placed = entries.iter().map(|it| Ok((it.id, self.copy(cell.id, it)?)));
+                let placed = placed.collect::<io::Result<_>>();
+                self.batch.done.push_back(done);
+                self.batch.filled.push((cell, placed?));
             }
             Job::Vote { group, vote, done } => {
                 let placed = self.put(&Frame::vote(group, vote));
@@ -178,11 +206,12 @@ impl Writer {
                 self.put(&Frame::optional(Kind::Committed, group, committed))?;
                 self.states.entry(group).or_default().committed = committed;
             }
-            Job::Truncate { group, last } => {
+            Job::Truncate { group, last, claim } => {
                 self.put(&Frame::optional(Kind::Truncate, group, last))?;
                 let state = self.states.entry(group).or_default();
                 state.truncate(last);
                 self.batch.lower.push((group, LoweredMark::Last(state.mark().last)));
+                self.batch.lower.extend(claim.map(|it| (group, LoweredMark::Claim(it))));
                 self.mark_changed(group);
             }
             Job::Purge { group, upto } => {
@@ -242,6 +271,13 @@ impl Writer {
         Ok(())
     }
 
+    /// Writes a copy of an entry that the log has, or had.
+    fn copy(&mut self, group: u64, entry: &Entry) -> io::Result<Slot> {
+        let slot = self.put(&entry_frame(Kind::Moved, group, entry))?;
+        self.pins.add(self.head.seq, group, entry.id.index);
+        Ok(slot)
+    }
+
     fn mark_changed(&mut self, group: u64) {
         if self.batch.changed_groups.last() != Some(&group) {
             self.batch.changed_groups.push(group);
@@ -254,12 +290,8 @@ impl Writer {
         if self.buf.len() >= BATCH_BYTES {
             self.flush()?;
         }
-        let checkpoint = if self.offset == DATA_START {
-            self.states.len() * (HEADER_BYTES + STATE_BYTES)
-        } else {
-            0
-        };
-        let used = self.offset + self.buf.len().max(HEADER_BYTES + checkpoint) as u64;
+        let opening = self.opening_bytes(self.offset == DATA_START);
+        let used = self.offset + self.buf.len().max(opening) as u64;
         if used + (len + BATCH_ALIGN) as u64 > self.head.capacity {
             self.flush()?;
             self.start_segment(len)?;
@@ -276,8 +308,19 @@ impl Writer {
         Ok(Slot { segment: self.head.seq, offset: narrow(offset)?, len: narrow(len as u64)? })
     }
 
+    /// The most that [`start_batch`](Self::start_batch) writes.
+    fn opening_bytes(&self, has_checkpoint: bool) -> usize {
+        let states = if has_checkpoint { self.states.len() } else { 0 };
+        2 * HEADER_BYTES + self.summary.len() + states * (HEADER_BYTES + STATE_BYTES)
+    }
+
     fn start_batch(&mut self) {
         self.buf.resize(HEADER_BYTES, 0);
+        if let Some((group, state)) = self.states.first_key_value() {
+            let summary = Frame::summary(*group, state.committed, &self.summary);
+            frame::encode(&mut self.buf, self.head.salt, &summary);
+            self.batch.frames += 1;
+        }
         if self.offset == DATA_START {
             self.batch.checkpoint = true;
             for (group, state) in &self.states {
@@ -302,8 +345,8 @@ impl Writer {
     fn start_segment(&mut self, frame_bytes: usize) -> io::Result<()> {
         self.shared.metrics.writing(Some(Instant::now()));
         let usual = self.shared.config.segment_bytes;
-        let checkpoint = HEADER_BYTES + self.states.len() * (HEADER_BYTES + STATE_BYTES);
-        let fits = DATA_START + (checkpoint + frame_bytes + BATCH_ALIGN) as u64 <= usual;
+        let needed = self.opening_bytes(true) + frame_bytes + BATCH_ALIGN;
+        let fits = DATA_START + needed as u64 <= usual;
         let capacity = if fits { usual } else { usual + frame_bytes as u64 };
         let key = self.shared.keyring.as_ref().map(SegmentKey::generate);
         let take = || fits.then(|| self.shared.helper.take_spare()).flatten();
@@ -358,6 +401,7 @@ impl Writer {
                 self.head.file.sync_data()?;
             }
             self.offset += padded as u64;
+            self.before_callbacks()?;
             self.shared.metrics.synced();
             add(&self.shared.metrics.bytes, padded as u64);
         }
@@ -380,6 +424,22 @@ impl Writer {
         Ok(())
     }
 
+    /// Publishes what the callbacks of a synced batch rely on.
+    fn before_callbacks(&mut self) -> io::Result<()> {
+        for (cell, entries) in self.batch.filled.drain(..) {
+            cell.data.lock().index.fill(entries);
+        }
+        for group in &self.batch.changed_groups {
+            if let Some(state) = self.states.get(group) {
+                self.shared.watermark.record_group(*group, state.mark());
+            }
+        }
+        if self.batch.votes {
+            self.shared.watermark.raise()?;
+        }
+        Ok(())
+    }
+
     /// Publishes the locations of the entries, and everything else that depends on the sync.
     fn after_sync(&mut self) {
         let batch = &mut self.batch;
@@ -396,13 +456,8 @@ impl Writer {
             cell.data.lock().index.relocate(index, from, to);
         }
         self.eviction.evict(&self.shared.cache, || self.shared.cells());
-        for group in &batch.changed_groups {
-            if let Some(state) = self.states.get(group) {
-                self.shared.watermark.record_group(*group, state.mark());
-            }
-        }
         self.unmarked_bytes += self.buf.len() as u64;
-        let now = batch.votes || self.unmarked_bytes >= MARK_BYTES;
+        let now = self.unmarked_bytes >= MARK_BYTES;
         if now {
             self.unmarked_bytes = 0;
         }
@@ -477,8 +532,7 @@ impl Writer {
         };
         add(&self.shared.metrics.moved_entries, live.len() as u64);
         for LiveEntry { cell, from, entry } in live {
-            let to = self.put(&entry_frame(Kind::Moved, cell.id, &entry))?;
-            self.pins.add(self.head.seq, cell.id, entry.id.index);
+            let to = self.copy(cell.id, &entry)?;
             self.batch.moved.push((cell, entry.id.index, from, to));
         }
         Ok(())

@@ -260,17 +260,26 @@ async fn nodes_restore_their_data_together_and_without_a_copy_of_the_roster() {
 }
 
 #[tokio::test]
-async fn every_node_with_a_damaged_log_refuses_to_start_and_can_be_replaced() {
+async fn every_node_mends_a_damaged_log_and_can_be_replaced_if_that_is_impossible() {
     let mut region = Region::start().await;
     for role in ROLES {
-        let node = &mut region.nodes[role];
-        node.kill().await;
-        let segment = files(&node.data_dir.join("raft"), "log").into_iter().min();
-        let segment = segment.expect("a segment");
-        let mut bytes = fs::read(&segment).expect("read");
+        let damage = async |node: &mut Server, at: usize, bits: u8| {
+            node.kill().await;
+            let segment = files(&node.data_dir.join("raft"), "log").into_iter().min();
+            let segment = segment.expect("a segment");
+            let mut bytes = fs::read(&segment).expect("read");
+            bytes[at] ^= bits;
+            fs::write(&segment, bytes).expect("written");
+            segment
+        };
         // In the first batch.
-        bytes[4100] ^= 1;
-        fs::write(&segment, bytes).expect("written");
+        let segment = damage(&mut region.nodes[role], 4200, 1).await;
+        region.restore(role).await;
+        wait_until("the damaged segment is deleted", async || !segment.exists()).await;
+
+        // In the header.
+        let node = &mut region.nodes[role];
+        let segment = damage(node, 20, 0xff).await;
         node.start_again(&[]);
         let (log, name) = (node.failure().await, segment.display().to_string());
         assert!(log.contains(&name) && log.contains("offset"), "{log}");

@@ -7,8 +7,8 @@
 //! that worked and then broke is a `NetworkError`, which openraft retries immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -46,6 +46,7 @@ use crate::network::heartbeats::Unanswered;
 use crate::network::identity::{Identities, was_removed};
 use crate::network::snapshot::TRANSFERS_MAX;
 use crate::network::votes::{VoteProtocol, VoteStream};
+use crate::raft_core::Cores;
 use crate::snapshot::SnapshotData;
 use crate::state_machine::ShardSnapshot;
 use crate::types::{
@@ -285,6 +286,34 @@ impl Transport {
         self.ask(node, shard, |mut peer, it| async move { peer.describe_replica(it).await }).await
     }
 
+    /// See [`crate::holes`] and [`crate::doubt`].
+    pub(crate) async fn read_log(
+        &self,
+        node: u64,
+        shard: ShardId,
+        hole: Option<pb::Hole>,
+    ) -> Result<pb::ReadLogResponse, Status> {
+        let read =
+            self.ask(node, shard, |mut peer, pb::GroupRequest { identity, group }| async move {
+                let request = pb::ReadLogRequest { identity: identity.clone(), group, hole };
+                match peer.read_log(request).await {
+                    Err(status) if status.code() == Code::Unimplemented => {}
+                    answer => return answer,
+                }
+                // An earlier release describes its log when it refuses a pre-vote, which changes nothing.
+                let (vote, last) = (Some(pb::Vote::default()), None);
+                let request =
+                    pb::VoteRequest { identity, group, vote, last, leadership_transfer: true };
+                Ok(peer.pre_vote(request).await?.map(|it| pb::ReadLogResponse {
+                    is_open: true,
+                    last: it.last,
+                    leader: it.vote.filter(|vote| vote.committed && vote.node == node),
+                    ..Default::default()
+                }))
+            });
+        read.await
+    }
+
     async fn ask<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
         &self,
         node: u64,
@@ -317,6 +346,8 @@ impl Transport {
 /// Creates the connections of one group.
 #[derive(Clone)]
 pub(crate) struct GroupNetwork {
+    /// Set when the replica has started.
+    pub(crate) cores: Arc<OnceLock<Weak<Cores>>>,
     pub(crate) log: Group,
     /// Only if lease reads are enabled.
     pub(crate) lease: Option<Arc<Lease>>,
@@ -331,6 +362,7 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
 
     async fn new_client(&mut self, target: u64, _: &Member) -> Connection {
         Connection {
+            cores: self.cores.clone(),
             log: self.log.clone(),
             lease: self.lease.clone(),
             announced: self.announced.clone(),
@@ -351,6 +383,7 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
 
 /// A connection of one group to one peer.
 pub(crate) struct Connection {
+    cores: Arc<OnceLock<Weak<Cores>>>,
     pub(crate) log: Group,
     lease: Option<Arc<Lease>>,
     announced: Arc<AtomicU64>,
@@ -410,7 +443,7 @@ impl Connection {
         let (sent_at, (vote, answer)) = answer.ok_or_else(timeout)?;
         // In a real partition, the response would be lost, too.
         self.transport.peer(self.target)?;
-        self.accepted(&vote, sent_at, answer.map_err(|status| rpc_error(&status))?)
+        self.accepted(&vote, sent_at, answer.map_err(|status| rpc_error(&status))?).await
     }
 
     /// Encodes an append. Followers serve reads of what it commits, so reads of this leader must
@@ -423,7 +456,7 @@ impl Connection {
 
     /// Decodes the answer to a message that was sent at `sent_at`, and extends the lease by what the
     /// peer promises in it.
-    fn accepted(
+    async fn accepted(
         &self,
         vote: &Vote,
         sent_at: Instant,
@@ -435,6 +468,9 @@ impl Connection {
                 let promise = Duration::from_millis(matched.promise_ms);
                 lease.record(vote.leader_id.term, self.target, sent_at, promise);
             }
+        }
+        if answer.is_in_doubt {
+            Box::pin(self.forget_acknowledgements()).await?;
         }
         append_result(answer)
     }
@@ -466,7 +502,20 @@ impl Connection {
         let answer = peer.entries.send(self.append_request(request)).await;
         // In a real partition, the response would be lost, too.
         self.transport.peer(self.target)?;
-        self.accepted(&vote, sent_at, answer.map_err(|status| rpc_error(&status))?)
+        self.accepted(&vote, sent_at, answer.map_err(|status| rpc_error(&status))?).await
+    }
+
+    /// Lets the next conflict lower what openraft has recorded of a follower in doubt ([`crate::doubt`]).
+    async fn forget_acknowledgements(&self) -> RpcResult<()> {
+        *self.acknowledged.lock() = None;
+        let stopped = || unreachable("this node does not lead".to_owned());
+        let cores = self.cores.get().and_then(Weak::upgrade).ok_or_else(stopped)?;
+        // The core may be waiting for this task to end.
+        let (limit, trigger) = (self.transport.timeouts.heartbeat, cores.current().trigger());
+        match tokio::time::timeout(limit, trigger.allow_next_revert(&self.target, true)).await {
+            Ok(Ok(Ok(()))) => Ok(()),
+            _ => Err(stopped()),
+        }
     }
 
     /// Makes a follower detect that it has lost entries. It cannot detect this from appends,

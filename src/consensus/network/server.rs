@@ -23,6 +23,7 @@ use tonic::{Extensions, Request, Response, Status, Streaming};
 use crate::ask_leader;
 use crate::config::millis;
 use crate::group::{Failures, Group, LeaderLog, Replica};
+use crate::holes;
 use crate::log_store::has_state;
 use crate::network::client::Transport;
 use crate::network::faults::Faults;
@@ -189,6 +190,11 @@ impl Server {
                 "this replica has just started, and does not vote before the old lease has expired",
             ));
         }
+        if request.last.map(log_id_from_wire) < replica.claim() {
+            return Err(Status::unavailable(
+                "this replica may have acknowledged entries that the candidate lacks",
+            ));
+        }
         let mut vote = VoteRequest::new(
             vote_from_wire(required(request.vote, "vote")?),
             request.last.map(log_id_from_wire),
@@ -215,6 +221,8 @@ async fn append(
     request: pb::AppendRequest,
     is_heartbeat: bool,
 ) -> Result<pb::AppendResponse, Status> {
+    // Before the core answers, because other appends can end the doubt.
+    let (claim, mut is_in_doubt) = (replica.claim().filter(|_| request.can_resend), false);
     let mut request = append_request(request)?;
     replica.hide_commit_index(&mut request);
     // The newest entry that this replica has acknowledged to the leader.
@@ -227,7 +235,8 @@ async fn append(
         AppendEntriesResponse::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote)),
         AppendEntriesResponse::Conflict => {
             let at = previous.ok_or_else(|| Status::internal("conflict before the log"))?;
-            if is_heartbeat {
+            is_in_doubt = Some(at) <= claim;
+            if is_heartbeat && !is_in_doubt {
                 replica.report_lost(&at);
                 let text = "the replica has lost entries that it acknowledged";
                 return Err(Status::unavailable(text));
@@ -235,7 +244,7 @@ async fn append(
             Err(StreamAppendError::Conflict(at))
         }
     };
-    Ok(append_response(result, replica))
+    Ok(pb::AppendResponse { result: Some(result_to_wire(result, replica)), is_in_doubt })
 }
 
 type Answers = stream::BoxStream<'static, Result<pb::AppendsResponse, Status>>;
@@ -320,9 +329,9 @@ impl RaftService for Server {
         let (_, extensions, request) = request.into_parts();
         self.accept(&extensions, request.identity.as_ref())?;
         let replica = self.replica(request.group)?;
-        if replica.rebuild.is_running() {
+        if !replica.may_lead() {
             return Err(Status::unavailable(
-                "this replica cannot lead while its data is being restored",
+                "this replica cannot lead while its data or its log is being restored",
             ));
         }
         let transfer = TransferLeaderRequest::new(
@@ -410,6 +419,23 @@ impl RaftService for Server {
             total_bytes: progress.total_bytes,
         }))
     }
+
+    async fn read_log(
+        &self,
+        request: Request<pb::ReadLogRequest>,
+    ) -> Result<Response<pb::ReadLogResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        self.accept(&extensions, request.identity.as_ref())?;
+        if !self.log.groups().contains(&request.group) {
+            return Ok(Response::new(pb::ReadLogResponse {
+                is_dropped: true,
+                ..Default::default()
+            }));
+        }
+        let (log, group) = (self.log.group(request.group), self.groups.with_number(request.group));
+        let response = holes::respond(log, group, request.hole).await;
+        response.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
+    }
 }
 
 fn append_request(request: pb::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
@@ -422,11 +448,11 @@ fn append_request(request: pb::AppendRequest) -> Result<AppendEntriesRequest<Typ
     })
 }
 
-fn append_response(
+fn result_to_wire(
     result: StreamAppendResult<TypeConfig>,
     replica: &Replica,
-) -> pb::AppendResponse {
-    let result = match result {
+) -> pb::append_response::Result {
+    match result {
         Ok(upto) => pb::append_response::Result::Matched(pb::Matched {
             upto: upto.as_ref().map(log_id_to_wire),
             promise_ms: millis(replica.promise),
@@ -438,8 +464,7 @@ fn append_response(
         Err(StreamAppendError::HigherVote(vote)) => {
             pb::append_response::Result::HigherVote(vote_to_wire(&vote))
         }
-    };
-    pb::AppendResponse { result: Some(result) }
+    }
 }
 
 fn required<T>(field: Option<T>, name: &str) -> Result<T, Status> {

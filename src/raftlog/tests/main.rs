@@ -4,6 +4,7 @@
 
 mod common;
 mod crash;
+mod damage;
 mod encryption;
 mod lifecycle;
 mod model;

@@ -4,10 +4,12 @@ use std::{fmt::Display, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+use tombolo_consensus::Serve;
 use tombolo_http::{Api, Settings};
 use tombolo_memory::Pools;
 use tombolo_metrics::Registry;
-use tombolo_net::{Callers, Listener, host_of};
+use tombolo_net::{Callers, Listener, Security, host_of};
 use tombolo_proto::{
     internal::v1::{
         head_service_server::HeadServiceServer, node_service_server::NodeServiceServer,
@@ -30,7 +32,7 @@ use tombolo_service::{
     WrongPort, finish_splits, for_client_port, for_raft_port, http, keep_leases, metrics::Metrics,
     place_shards, report_protection,
 };
-use tonic::service::Routes;
+use tonic::{Status, body::Body, service::Routes};
 
 use super::{LOG_TARGET, Node, SetLogFilter};
 use crate::{assignment, config::Config, readiness, reflection};
@@ -49,7 +51,7 @@ const HEALTH_REQUEST_BYTES_MAX: usize = 1 << 10;
 /// The bound ports.
 pub(super) struct Ports {
     pub(super) client: TcpListener,
-    pub(super) raft: TcpListener,
+    pub(super) raft: Arc<TcpListener>,
     pub(super) link: TcpListener,
     pub(super) http: TcpListener,
 }
@@ -67,9 +69,30 @@ impl Ports {
         let listen = &config.listen;
         Ok(Self {
             client: bind("client", &listen.client).await?,
-            raft: bind("raft", &listen.raft).await?,
+            raft: bind("raft", &listen.raft).await?.into(),
             link: bind("link", &listen.link).await?,
             http: bind("http", &listen.http).await?,
+        })
+    }
+
+    /// Serves Raft alone, while a damaged log is mended.
+    pub(super) fn serve_early(&self, security: &Security) -> Serve {
+        let (port, security) = (Arc::clone(&self.raft), security.clone());
+        Box::new(|raft| {
+            Box::pin(async move {
+                // Without this, callers of the other services would take the node for an earlier release.
+                let starting =
+                    async || Status::unavailable("the node is starting").into_http::<Body>();
+                let services = Routes::new(raft).into_axum_router().fallback(starting);
+                // The connections must not outlast these services.
+                let cut = CancellationToken::new();
+                let port = Listener::new(port, &security, Callers::OwnRegion).cut_by(cut.clone());
+                let _cut = cut.drop_guard();
+                let server = tombolo_net::internal_server().add_routes(services.into());
+                if let Err(error) = server.serve_with_incoming(port.into_stream()).await {
+                    tracing::error!(target: LOG_TARGET, %error, port = "raft", "serving the port failed");
+                }
+            })
         })
     }
 }
@@ -126,7 +149,7 @@ impl Node {
     /// The port for the other nodes of the region.
     pub(super) fn serve_raft(
         &self,
-        port: TcpListener,
+        port: Arc<TcpListener>,
         config: &Config,
         backend: &Backend,
         (overview, watch): (&OverviewApi, &WatchApi),
@@ -314,7 +337,7 @@ impl Node {
     }
 
     /// Accepts connections, and records refused ones in the audit log.
-    fn listen(&self, port: TcpListener, callers: Callers) -> Listener {
+    fn listen(&self, port: impl Into<Arc<TcpListener>>, callers: Callers) -> Listener {
         let auditor = Arc::clone(&self.auditor);
         let listener = Listener::new(port, &self.security, callers)
             .cut_by(self.cut_connections.clone())

@@ -77,7 +77,7 @@ impl Node {
         // The data store sizes its cache of open files by it.
         raise_file_limit();
         let keyring = directory_keys.files.keyring();
-        let data = Data::open(config, &keys, keyring, &security, &all_tasks).await?;
+        let data = Data::open(config, &keys, keyring, &security, &ports, &all_tasks).await?;
         let metrics = Arc::new(Metrics::default());
         let node =
             Self::assemble(config, &data, directory_keys, &metrics, security, traces, all_tasks)?;
@@ -259,6 +259,7 @@ impl Data {
         keys: &ClusterKeys,
         keyring: Option<&Keyring>,
         security: &Security,
+        ports: &Ports,
         tasks: &Tasks,
     ) -> anyhow::Result<Self> {
         let directory = Directory::open(config, keyring)?;
@@ -271,9 +272,10 @@ impl Data {
         let groups = consensus_config(config, &topology, &roster, &directory, security, tasks);
         let states_join = groups.region_joins == Some(true);
         let Directory { log, store, shards: loaded_shards, id: directory_id, .. } = directory;
-        let consensus = Consensus::start(groups, log.clone(), store.clone())
-            .await
-            .context("cannot start the Raft groups")?;
+        let consensus =
+            Consensus::start(groups, log.clone(), store.clone(), ports.serve_early(security))
+                .await
+                .context("cannot start the Raft groups")?;
         // Until now, the writes may have been only in the Raft log.
         topology.joins &= !loaded_shards.iter().any(|data| has_own_writes(data, topology.region));
         let topology = Arc::new(topology);

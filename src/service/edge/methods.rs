@@ -340,6 +340,7 @@ methods! {
         FetchSnapshot Internal Never peer,
         AskLeader Internal Never peer,
         DescribeReplica Internal Never peer,
+        ReadLog Internal Never peer,
     }
     "tombolo.internal.v1.NodeService" {
         ReadIndex Internal Never peer,

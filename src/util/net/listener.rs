@@ -43,7 +43,7 @@ pub(crate) const USE_HTTPS: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: 
 
 /// Accepts the connections of a port.
 pub struct Listener {
-    tcp: TcpListener,
+    tcp: Arc<TcpListener>,
     security: Security,
     callers: Callers,
     limit: Option<ConnectionLimit>,
@@ -60,9 +60,9 @@ pub struct Listener {
 
 impl Listener {
     /// A port that only `callers` may use if connections are encrypted.
-    pub fn new(tcp: TcpListener, security: &Security, callers: Callers) -> Self {
+    pub fn new(tcp: impl Into<Arc<TcpListener>>, security: &Security, callers: Callers) -> Self {
         Self {
-            tcp,
+            tcp: tcp.into(),
             security: security.clone(),
             callers,
             limit: None,

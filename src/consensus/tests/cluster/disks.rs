@@ -31,7 +31,7 @@ async fn grown_region() -> Cluster {
 }
 
 /// Writes until all running nodes have purged their log beyond its present end.
-async fn purge_logs(cluster: &Cluster, prefix: &str) {
+pub(crate) async fn purge_logs(cluster: &Cluster, prefix: &str) {
     let end = cluster.put(prefix, b"1").await.log_id.index;
     for number in 0..60 {
         cluster.put(&format!("{prefix}{number}"), &[7; 8 << 10]).await;

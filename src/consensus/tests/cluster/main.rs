@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "tests start their own tasks")]
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+mod damage;
 mod disks;
 mod membership;
 mod moves;

@@ -13,13 +13,13 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tombolo_consensus::{AppliedCommand, Consensus, ConsensusConfig, Group, PeerAddress};
+use tombolo_consensus::{AppliedCommand, Consensus, ConsensusConfig, Group, PeerAddress, Serve};
 use tombolo_core::command::{Operation, Write};
 use tombolo_core::roster::{Addresses, Roster, RosterNode};
 use tombolo_core::{
     Actor, Command, Content, HybridTime, NamespaceId, NodeId, RegionId, Rule, ShardId, level,
 };
-use tombolo_net::Security;
+use tombolo_net::{Callers, Listener, Security};
 use tombolo_raftlog::RaftLog;
 use tombolo_settings::defaults;
 use tombolo_storage::{Store, StoreConfig};
@@ -157,12 +157,23 @@ impl Cluster {
 
     /// Starts a stopped node.
     pub(crate) async fn restart(&mut self, id: u64) {
-        let config = self.config(id);
-        let address = self.addresses[usize::try_from(id).unwrap() - 1];
-        let (directory, roster) =
-            (self.node(id).directory.clone(), self.node(id).roster.subscribe());
-        let start = move || Running::start(&directory, address, config, &roster);
-        self.node_mut(id).running = Some(tokio::task::spawn_blocking(start).await.unwrap());
+        self.restart_together(&[id]).await;
+    }
+
+    /// Starts stopped nodes that may wait for each other.
+    pub(crate) async fn restart_together(&mut self, ids: &[u64]) {
+        let starts = Vec::from_iter(ids.iter().map(|&id| {
+            let config = self.config(id);
+            let address = self.addresses[usize::try_from(id).unwrap() - 1];
+            let (directory, roster) =
+                (self.node(id).directory.clone(), self.node(id).roster.subscribe());
+            tokio::task::spawn_blocking(move || {
+                Running::start(&directory, address, config, &roster)
+            })
+        }));
+        for (&id, start) in ids.iter().zip(starts) {
+            self.node_mut(id).running = Some(start.await.unwrap());
+        }
     }
 
     /// Kills a node without a clean shutdown.
@@ -425,11 +436,18 @@ impl Running {
         let store = Store::open(&directory.join("data"), store_config).unwrap();
         let consensus = runtime.block_on(async {
             let listener = tokio::net::TcpListener::bind(address).await.unwrap();
-            let level = config.level;
-            let consensus = Consensus::start(config, log.clone(), store.clone()).await.unwrap();
+            let (level, listener) = (config.level, Arc::new(listener));
+            let port = Listener::new(listener.clone(), &config.security, Callers::OwnRegion);
+            let serve: Serve = Box::new(|raft| {
+                let server = tonic::transport::Server::builder().add_service(raft);
+                Box::pin(async { server.serve_with_incoming(port.into_stream()).await.unwrap() })
+            });
+            let consensus =
+                Consensus::start(config, log.clone(), store.clone(), serve).await.unwrap();
             consensus.write_at(level);
             let server = tonic::transport::Server::builder().add_service(consensus.raft_service());
-            let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+            let incoming =
+                TcpIncoming::from(Arc::into_inner(listener).unwrap()).with_nodelay(Some(true));
             tokio::spawn(server.serve_with_incoming(incoming));
             consensus.follow(roster);
             consensus

@@ -1,0 +1,224 @@
+//! Reads the segments in order, checks every record, and tells a doubtful tail from damage.
+//!
+//! Each batch is written only after the previous one has been synced. So an invalid batch was synced if a valid
+//! batch header (a checksum with this segment's salt, and its own offset) or a later segment follows it. That is
+//! **damage**: its intact records are replayed, and the others leave holes (`holes`).
+//!
+//! **The last batch** is ambiguous. It may be torn, because the node stopped while it was written, or damaged after
+//! its sync. It is dropped as a whole, because pages reach the disk in any order. If any of its frames is valid,
+//! the groups in its summary are in doubt (`doubt`); without a summary, all groups are.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use crate::{
+    LogError, MAX_ENTRY_BYTES,
+    frame::{self, BATCH_ALIGN, FLAG_CHECKPOINT, Frame, FrameError, HEADER_BYTES, Kind, Summary},
+    group::describe,
+    replay::{Context, GroupReplay},
+    segment::{DATA_START, SegmentFile},
+    window::Window,
+};
+
+/// No batch is longer.
+const TAIL_BYTES_MAX: u64 = 2 * MAX_ENTRY_BYTES;
+
+pub(crate) struct Scan {
+    pub(crate) groups: BTreeMap<u64, GroupReplay>,
+    context: Context,
+    /// Older segments have been released, so the first batch has the state of all groups.
+    needs_checkpoint: bool,
+    /// Location of the last complete batch in the segment that was read last.
+    pub(crate) last_batch: Range<u64>,
+    pub(crate) damaged_places: u64,
+}
+
+/// A batch that cannot be read: the offset and the reason.
+enum InvalidBatch {
+    Damaged(u64, String),
+    Unsupported(u64, String),
+}
+
+impl InvalidBatch {
+    fn of(offset: u64, error: FrameError) -> Self {
+        match error {
+            FrameError::Unknown { .. } => Self::Unsupported(offset, describe(error)),
+            FrameError::Short | FrameError::Checksum => Self::Damaged(offset, describe(error)),
+        }
+    }
+}
+
+impl Scan {
+    /// `groups` are those of the watermark, whose records may all be lost.
+    pub(crate) fn new<'a>(
+        segments: impl Iterator<Item = &'a SegmentFile> + Clone,
+        groups: impl Iterator<Item = u64>,
+    ) -> Self {
+        let bytes: u64 = segments.clone().map(|file| file.capacity).sum();
+        let max_entries = bytes / HEADER_BYTES as u64;
+        Self {
+            groups: groups.map(|group| (group, GroupReplay::default())).collect(),
+            context: Context { at_start: true, is_after_damage: false, max_entries },
+            needs_checkpoint: segments.map(|file| file.seq).min() > Some(1),
+            last_batch: 0..0,
+            damaged_places: 0,
+        }
+    }
+
+    /// Whether the state of the groups is in none of the segments.
+    pub(crate) fn lacks_checkpoint(&self) -> bool {
+        self.context.at_start && self.needs_checkpoint
+    }
+
+    /// Reads one segment. Returns the doubtful tail, which begins where the next batch belongs.
+    pub(crate) fn segment(
+        &mut self,
+        file: &SegmentFile,
+        sealed_end: Option<u64>,
+    ) -> Result<Range<u64>, LogError> {
+        let (mut window, limit) = (Window::new(file)?, sealed_end.unwrap_or(file.capacity));
+        let mut offset = DATA_START;
+        self.last_batch = offset..offset;
+        while Some(offset) != sealed_end {
+            match self.batch(&mut window, offset, limit)? {
+                Ok(end) => self.last_batch = offset..end,
+                Err(InvalidBatch::Unsupported(at, what)) => {
+                    let what = format!("at offset {at}: {what}");
+                    return Err(LogError::Unsupported { file: file.path.clone(), what });
+                }
+                Err(InvalidBatch::Damaged(at, reason)) => {
+                    let later = window.find_batch_after(offset)?.filter(|it| *it < limit);
+                    let Some(end) = later.or(sealed_end.filter(|it| offset < *it)) else {
+                        return self.tail(&mut window, offset);
+                    };
+                    self.found_damage(file, at, &reason);
+                    self.salvage(&mut window, offset..end)?;
+                    self.last_batch = end..end;
+                }
+            }
+            offset = self.last_batch.end;
+        }
+        Ok(offset..offset)
+    }
+
+    pub(crate) fn found_damage(&mut self, file: &SegmentFile, offset: u64, reason: &str) {
+        tracing::error!(file = %file.path.display(), offset, reason, "the Raft log is damaged");
+        self.context.is_after_damage = true;
+        self.damaged_places += 1;
+    }
+
+    /// Notes that records are lost here.
+    pub(crate) fn expose(&mut self, summary: Option<&Summary>, was_synced: bool) {
+        match summary {
+            Some(summary) => summary.iter().for_each(|(group, last)| {
+                self.groups.entry(*group).or_default().expose(Some(*last), was_synced);
+            }),
+            None => self.groups.values_mut().for_each(|group| group.expose(None, was_synced)),
+        }
+    }
+
+    /// Returns the summary of `len` damaged bytes at `offset`, given their valid frames. There is none if they
+    /// include a second batch, or the only checkpoint.
+    fn summary(&self, frames: &[(usize, Frame<'_>)], offset: u64, len: u64) -> Option<Summary> {
+        let [(0, header), (HEADER_BYTES, second), ..] = frames else { return None };
+        let is_whole = header.kind == Kind::Batch && header.group == offset && len <= header.index;
+        second.as_summary().filter(|_| is_whole && !self.lacks_checkpoint())
+    }
+
+    /// Replays the valid frames of damaged batches.
+    fn salvage(&mut self, window: &mut Window<'_>, span: Range<u64>) -> Result<(), LogError> {
+        let (file, len) = (window.file, span.end - span.start);
+        let bytes = window.bytes(span.start, usize::try_from(len).unwrap_or(usize::MAX))?;
+        let frames = frame::find_all(bytes, file.salt);
+        let summary = self.summary(&frames, span.start, len);
+        let mut expected = HEADER_BYTES;
+        for (at, frame) in frames.iter().filter(|(_, frame)| frame.kind != Kind::Batch) {
+            if expected != *at {
+                self.expose(summary.as_ref(), true);
+            }
+            self.frame(frame, file, span.start + *at as u64)?;
+            expected = at + frame.len();
+        }
+        if (expected + BATCH_ALIGN) as u64 <= len {
+            self.expose(summary.as_ref(), true);
+        }
+        self.context.at_start = false;
+        Ok(())
+    }
+
+    /// Returns the extent of the valid frames after the last whole batch.
+    fn tail(&mut self, window: &mut Window<'_>, offset: u64) -> Result<Range<u64>, LogError> {
+        let (salt, bytes_max) = (window.file.salt, usize::try_from(TAIL_BYTES_MAX));
+        let frames = frame::find_all(window.bytes(offset, bytes_max.unwrap_or(usize::MAX))?, salt);
+        let Some(end) = frames.last().map(|(at, frame)| (at + frame.len()) as u64) else {
+            return Ok(offset..offset);
+        };
+        let summary = self.summary(&frames, offset, end);
+        self.expose(summary.as_ref(), false);
+        self.needs_checkpoint = false;
+        Ok(offset..offset + end)
+    }
+
+    /// Checks the whole batch at `offset`, then replays it. Returns its end.
+    fn batch(
+        &mut self,
+        window: &mut Window<'_>,
+        offset: u64,
+        limit: u64,
+    ) -> Result<Result<u64, InvalidBatch>, LogError> {
+        let file = window.file;
+        let damaged = |at: u64, reason: &str| Ok(Err(InvalidBatch::Damaged(at, reason.to_owned())));
+        let (len, count, checkpoint) =
+            match frame::decode(window.bytes(offset, HEADER_BYTES)?, file.salt) {
+                Ok(header) if header.kind == Kind::Batch && header.group == offset => {
+                    (header.index, header.term, header.flags & FLAG_CHECKPOINT != 0)
+                }
+                Ok(_) => return damaged(offset, "a batch does not start with its header"),
+                Err(error) => return Ok(Err(InvalidBatch::of(offset, error))),
+            };
+        let end = offset.saturating_add(len);
+        let Ok(size) = usize::try_from(len) else { return damaged(offset, "a batch is too long") };
+        if end > limit || size % BATCH_ALIGN != 0 || size < HEADER_BYTES {
+            return damaged(offset, "a batch has an impossible length");
+        }
+        let bytes = window.bytes(offset, size)?;
+        let mut frames = Vec::new();
+        let mut at = HEADER_BYTES;
+        while (frames.len() as u64) < count {
+            let frame_offset = offset + at as u64;
+            match frame::decode(bytes.get(at..).unwrap_or_default(), file.salt) {
+                Ok(frame) => {
+                    at += frame.len();
+                    frames.push((frame_offset, frame));
+                }
+                Err(error) => return Ok(Err(InvalidBatch::of(frame_offset, error))),
+            }
+        }
+        if bytes.len() != size || size - at >= BATCH_ALIGN {
+            return damaged(offset + at as u64, "the end of a batch is missing");
+        }
+        if self.lacks_checkpoint() && !checkpoint {
+            let reason =
+                "the oldest segment does not start with the state of the groups".to_owned();
+            return Err(LogError::Corrupt { file: file.path.clone(), offset, reason });
+        }
+        for (frame_offset, frame) in frames {
+            self.frame(&frame, file, frame_offset)?;
+        }
+        self.context.at_start = false;
+        Ok(Ok(end))
+    }
+
+    /// The frame's checksum matches, so an inconsistency is an error.
+    fn frame(
+        &mut self,
+        frame: &Frame<'_>,
+        file: &SegmentFile,
+        offset: u64,
+    ) -> Result<(), LogError> {
+        let group = self.groups.entry(frame.group).or_default();
+        group.apply(frame, (file.seq, offset), self.context).map_err(|reason| {
+            let reason = format!("group {}: {reason}", frame.group);
+            LogError::Corrupt { file: file.path.clone(), offset, reason }
+        })
+    }
+}
