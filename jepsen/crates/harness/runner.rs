@@ -153,7 +153,9 @@ fn check(plan: &Plan, history: &History, nodes: &[String]) -> Report {
         Workload::Stock => check_stock(history, nodes),
         Workload::Sessions => check_sessions(history, nodes),
         Workload::Lock => check_locks(history),
-        Workload::Documents => check_documents(history, nodes),
+        Workload::Documents => {
+            check_documents(history, nodes, plan.script.as_ref().is_some_and(|it| it.is_outdated))
+        }
         Workload::Sink => {
             let mut report = check_registers(history, nodes, STEPS_MAX);
             check_deliveries(history, &plan.holders(), &mut report);

@@ -120,7 +120,7 @@ pub(crate) struct Script {
     pub(crate) has_grants: bool,
     pub(crate) encrypts_files: bool,
     /// Whether the first region begins at release level 2.
-    pub(super) is_outdated: bool,
+    pub(crate) is_outdated: bool,
     /// The program of the last release, with which the nodes with odd ids begin.
     pub(super) old_program: Option<PathBuf>,
     /// Whether the cluster idles in the end, until its slowest cleanup is due.
