@@ -323,7 +323,10 @@ tests:
     input_series:
       - { series: 'tombolo_scrub_damaged_total{region="us", node="us-1"}', values: 0 0 1x5 }
       - { series: 'tombolo_scrub_damaged_total{region="us", node="us-2"}', values: 0x7 }
-      - { series: 'tombolo_raft_log_damaged_total{region="us", node="us-3"}', values: 0 _ 1x5 }
+      - { series: 'tombolo_raft_log_damaged_total{region="us", node="us-3"}', values: _ _ 1x5 }
+      - { series: 'process_start_time_seconds{region="us", node="us-3"}', values: _ _ 100x5 }
+      - { series: 'tombolo_raft_log_damaged_total{region="us", node="us-4"}', values: 1x7 }
+      - { series: 'process_start_time_seconds{region="us", node="us-4"}', values: -4000x7 }
       - { series: 'tombolo_repairs_total{region="eu", node="eu-1", peer_region="us", result="damage"}', values: 0 0 1x5 }
       - { series: 'tombolo_repairs_total{region="us", node="us-2", peer_region="eu", result="caught_up"}', values: 0+1x7 }
     promql_expr_test:

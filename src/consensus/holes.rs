@@ -7,6 +7,7 @@
 //!    ([`crate::rebuild`]).
 //! 4. Another replica's log ends no earlier. This one is cut before the hole, and is in doubt ([`crate::doubt`]).
 //!    Cutting sooner could destroy what fills the hole of another node.
+//! 5. No other node has an entry from the hole on, so none of those was committed. The log is cut, too.
 //!
 //! Afterwards, the entries move to new files.
 
@@ -65,7 +66,7 @@ fn purge_through(log: &tombolo_raftlog::Group, committed: LogId) -> io::Result<(
     let known =
         log.log_id(committed.index).or_else(|| Some(log.hole_from(committed.index)?.witness));
     if known.is_some_and(|it| it < committed || (it.index == committed.index && it != committed)) {
-        log.cut().map_err(io::Error::other)?;
+        log.cut(true).map_err(io::Error::other)?;
     }
     // A log never has a position of a leader that is later than its vote.
     let leaders = Vote { term: committed.term, node: committed.node, committed: false };
@@ -88,11 +89,10 @@ async fn take_from_peers(
     let wanted = Some(pb::Hole { start: indexes.start, end: indexes.end, witness });
     loop {
         let nodes = transport.nodes();
-        let is_last_try = nodes.is_empty() || deadline <= Instant::now();
-        let mut answers: FuturesUnordered<_> =
-            nodes.into_iter().map(|node| transport.read_log(node, shard, wanted)).collect();
-        let (mut purged, mut may_cut) = (None, false);
-        while let Some(answer) = answers.next().await {
+        let mut pending: FuturesUnordered<_> =
+            nodes.iter().map(|&node| transport.read_log(node, shard, wanted)).collect();
+        let mut answers = Vec::new();
+        while let Some(answer) = pending.next().await {
             let Ok(answer) = answer else { continue };
             if !answer.entries.is_empty() {
                 let entries =
@@ -100,16 +100,22 @@ async fn take_from_peers(
                 let entries = entries.collect::<io::Result<_>>()?;
                 return submit(|done| log.fill(entries, done))?.await;
             }
-            purged = purged.max(answer.purged.map(log_id_from_wire));
-            // After a split, all others may have dropped the shard.
-            let counts = answer.is_open || (answer.is_dropped && is_last_try);
-            may_cut |= counts && own_last <= answer.last.map(log_id_from_wire);
+            answers.push(answer);
         }
+        let purged = answers.iter().filter_map(|it| it.purged.map(log_id_from_wire)).max();
+        let has_all = answers.len() == nodes.len();
+        let is_left_alone = answers.iter().all(|it| it.is_dropped);
+        // After a split, all others may have dropped the shard.
+        let mut sound = answers.iter().filter(|it| it.is_open || (has_all && is_left_alone));
+        let mut ends = answers.iter().filter_map(|it| it.last.map(|last| last.index));
+        let is_committed = log.state().committed.is_some_and(|it| indexes.start <= it.index);
         if let Some(purged) = purged.filter(|it| indexes.start <= it.index) {
             return purge_through(log, log_id_to_log(&purged));
-        } else if may_cut {
-            return log.cut().map_err(io::Error::other);
-        } else if is_last_try {
+        } else if sound.any(|it| own_last <= it.last.map(log_id_from_wire)) {
+            return log.cut(true).map_err(io::Error::other);
+        } else if has_all && !is_left_alone && !is_committed && ends.all(|it| it < indexes.start) {
+            return log.cut(false).map_err(io::Error::other);
+        } else if nodes.is_empty() || deadline <= Instant::now() {
             return Err(io::Error::other(format!(
                 "entries {} to {} of the Raft log are damaged, and no other node has supplied them; start \
                  the region's other nodes, or restore the region from a backup or from another region",

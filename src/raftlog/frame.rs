@@ -17,7 +17,7 @@
 //! 8 bytes.
 //!
 //! The second frame of a batch has its *summary*: `group u64 | term u64 | node u64 | index u64` for each
-//! group whose log changes, with an upper bound of its new end. That is the payload of a `Committed` frame
+//! group whose log gets another end, with an upper bound of it. That is the payload of a `Committed` frame
 //! which changes nothing, because earlier releases ignore such a payload.
 //!
 //! Not here: the valid order of frames (`replay`), the placement of batches (`writer`).
@@ -81,7 +81,7 @@ pub(crate) enum Kind {
     Committed = 6,
     /// A checkpoint: the state of a group, without its entries, at the start of this segment.
     State = 7,
-    /// A copy of a live entry, from an old segment that is to be recycled.
+    /// A copy of a live entry, from an old segment that is to be recycled, or from another node.
     Moved = 8,
 }
 
@@ -282,18 +282,20 @@ pub(crate) fn decode(bytes: &[u8], salt: u32) -> Result<Frame<'_>, FrameError> {
     })
 }
 
-/// The header of the batch at `offset`; `len` includes header and padding.
-pub(crate) fn batch(offset: u64, len: u64, frames: u64, checkpoint: bool) -> Frame<'static> {
+/// Pads the batch in `buf`, and writes its header over the first bytes.
+pub(crate) fn finish_batch(
+    buf: &mut Vec<u8>,
+    salt: u32,
+    offset: u64,
+    frames: u64,
+    checkpoint: bool,
+) {
+    buf.resize(buf.len().next_multiple_of(BATCH_ALIGN), 0);
+    let id = LogId { term: frames, node: 0, index: buf.len() as u64 };
     let flags = if checkpoint { FLAG_CHECKPOINT } else { 0 };
-    Frame {
-        kind: Kind::Batch,
-        flags,
-        group: offset,
-        index: len,
-        term: frames,
-        node: 0,
-        payload: &[],
-    }
+    let mut header = Vec::with_capacity(HEADER_BYTES);
+    encode(&mut header, salt, &Frame { flags, ..Frame::plain(Kind::Batch, offset, id) });
+    buf[..HEADER_BYTES].copy_from_slice(&header);
 }
 
 /// Decodes the batch header at the start of `bytes`, if it is valid and belongs at `offset`.

@@ -256,7 +256,7 @@ impl Group {
             return Ok(());
         }
         if !Bug::UnwrittenTruncation.is_on() {
-            shared.queue.push(Job::Truncate { group, last, claim: None })?;
+            shared.queue.push(Job::Truncate { group, last, doubt: None })?;
         }
         data.index.truncate(next);
         if !Bug::StaleCache.is_on() {

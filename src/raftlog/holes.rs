@@ -9,6 +9,7 @@ use std::{ops::Range, sync::Arc};
 
 use crate::{
     Callback, Group, LogError,
+    doubt::Doubt,
     queue::Job,
     types::{Entry, LogId},
 };
@@ -63,17 +64,15 @@ impl Group {
     }
 
     /// Removes the first hole and all entries after it. With the next sync, the group claims its former end.
-    pub fn cut(&self) -> Result<(), LogError> {
+    /// If that `may_be_committed`, the claim does not fall.
+    pub fn cut(&self, may_be_committed: bool) -> Result<(), LogError> {
         let mut data = self.cell.data.lock();
         let (Some(indexes), Some(claim)) = (data.index.missing_from(0), data.last()) else {
             return Ok(());
         };
         let last = indexes.start.checked_sub(1).and_then(|index| data.id(index));
-        self.inner.shared.queue.push(Job::Truncate {
-            group: self.id(),
-            last,
-            claim: Some(claim),
-        })?;
+        let doubt = Some(Doubt { claim, floor: may_be_committed.then_some(claim) });
+        self.inner.shared.queue.push(Job::Truncate { group: self.id(), last, doubt })?;
         data.index.truncate(indexes.start);
         data.tail.truncate(&self.inner.shared.cache, indexes.start);
         Ok(())

@@ -16,6 +16,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::{
     LogError,
+    doubt::Doubt,
     group::{Callback, GroupCell},
     types::{Entry, LogId, Vote},
 };
@@ -42,8 +43,8 @@ pub(crate) enum Job {
     Truncate {
         group: u64,
         last: Option<LogId>,
-        /// The former end, if the removed entries may be committed.
-        claim: Option<LogId>,
+        /// Set if the removed entries may have been acknowledged.
+        doubt: Option<Doubt>,
     },
     /// Stores entries of a hole.
     Fill {

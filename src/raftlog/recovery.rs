@@ -35,7 +35,7 @@ use crate::{
     index::Slot,
     renewal::take_spare_for,
     replay::GroupReplay,
-    scan::Scan,
+    scan::{Scan, Tail},
     segment::{self, DATA_START, Opened, SegmentFile, SegmentHeader},
     types::{LogId, Mark},
     watermark::{Content, Marks, Watermark},
@@ -47,7 +47,7 @@ pub struct Recovery {
     pub segments: u64,
     pub groups: u64,
     pub entries: u64,
-    /// The size of the last batch's intact part, if it was torn or damaged, and so was dropped.
+    /// The size of the last batch's valid part, if it was torn or damaged.
     pub torn_tail_bytes: u64,
     /// The places where synced data is damaged or missing.
     pub damaged_places: u64,
@@ -158,25 +158,26 @@ pub(crate) fn recover(
             reason: "none exists".to_owned(),
         });
     };
-    make_durable(dir, &head, &scan.last_batch)?;
+    let tail_bytes = tail.bytes.len() as u64;
+    make_durable(dir, &head, &(scan.last_batch.start..tail.offset + tail_bytes))?;
     let states = scan.groups.iter().map(|(group, it)| (*group, it.state)).collect();
     let (groups, pins) = into_memory(scan.groups, &marks);
     // A tail that had durable entries was not torn, and holes without damage come from a lost segment.
-    let has_lost = (!tail.is_empty() && marks.doubts.values().any(|it| it.floor.is_some()))
+    let has_lost = (tail_bytes > 0 && marks.doubts.values().any(|it| it.floor.is_some()))
         || groups.values().any(|data| data.index.missing_from(0).is_some());
     let damaged_places = scan.damaged_places.max(u64::from(has_lost));
     marks.head = head.seq;
     watermark.start(marks);
-    if damaged_places > 0 || !tail.is_empty() {
+    if damaged_places > 0 || tail_bytes > 0 {
         watermark.store_start()?;
-        let zeroed = segment::fill_with_zeros(&head.file, tail.start, tail.end);
-        zeroed.and_then(|()| head.file.sync_data()).map_err(LogError::io("write", &head.path))?;
+        let written = head.file.write_all_at(&tail.bytes, tail.offset);
+        written.and_then(|()| head.file.sync_data()).map_err(LogError::io("write", &head.path))?;
     }
     let report = Recovery {
         segments: segments.len() as u64,
         groups: groups.len() as u64,
         entries: groups.values().map(|data| data.index.next() - data.index.first()).sum(),
-        torn_tail_bytes: tail.end - tail.start,
+        torn_tail_bytes: tail_bytes,
         damaged_places,
         took: start.elapsed(),
     };
@@ -184,7 +185,7 @@ pub(crate) fn recover(
     Ok(RecoveredLog {
         log_id,
         head,
-        offset: tail.start,
+        offset: tail.next,
         segments,
         groups,
         states,
@@ -252,9 +253,9 @@ fn open_segments(
 }
 
 /// Reads all segments. Also returns the doubtful tail of the newest one.
-fn scan(dir: &Path, opened: &[Opened], marks: &Marks) -> Result<(Scan, Range<u64>), LogError> {
+fn scan(dir: &Path, opened: &[Opened], marks: &Marks) -> Result<(Scan, Tail), LogError> {
     let mut scan = Scan::new(opened.iter().map(|it| &it.file), marks.groups.keys().copied());
-    let mut tail = DATA_START..DATA_START;
+    let mut tail = Tail::none(DATA_START);
     for (position, Opened { file, corrected, .. }) in opened.iter().enumerate() {
         if corrected.is_some() {
             scan.found_damage(file, 0, "a bit of the header is flipped");
@@ -263,7 +264,7 @@ fn scan(dir: &Path, opened: &[Opened], marks: &Marks) -> Result<(Scan, Range<u64
         let sealed_end = next.filter(|it| it.seq - 1 == file.seq).map(|it| it.prev_end);
         tail = scan.segment(file, sealed_end)?;
         if next.is_some() && sealed_end.is_none() {
-            scan.found_damage(file, tail.start, "the next segment is missing");
+            scan.found_damage(file, tail.next, "the next segment is missing");
             scan.expose(None, true);
         }
     }

@@ -3,7 +3,7 @@
 //! An inconsistent record is reported as text; `scan` adds file and offset. After damage, any records may be
 //! missing, so those that follow overrule what they contradict.
 
-use std::{collections::VecDeque, mem, ops::Range};
+use std::{collections::VecDeque, ops::Range};
 
 use crate::{
     doubt::Doubt,
@@ -125,16 +125,23 @@ impl GroupReplay {
 
     /// Notes that the log has `later` after the damage, or no entry.
     ///
-    /// The lost records may have truncated the log and appended other entries. Two entries of one leader rule that
-    /// out. Otherwise, those that were not committed become holes.
+    /// The lost records may have truncated the log and appended other entries. A summary rules that out, as do
+    /// two entries of one leader. Otherwise, those that were not committed become holes.
     fn reconnect(&mut self, later: Option<LogId>) {
-        let (Some(_), Some(later)) = (mem::take(&mut self.loss), later) else { return };
+        let may_be_truncated = self.loss.take().is_some_and(|it| it.claim == ANY_ENTRY);
+        let Some(later) = later.filter(|_| may_be_truncated) else { return };
         let earlier = self.slots.iter().flatten().rfind(|(id, _)| id.index <= later.index);
         if earlier.is_some_and(|(id, _)| !id.has_leader_of(later)) {
             for slot in &mut self.slots {
                 slot.take_if(|(id, _)| self.settled < Some(id.index));
             }
         }
+    }
+
+    /// Whether an entry continues the log, although records before it are lost. `bound` is from their summary.
+    pub(crate) fn is_next(&self, id: LogId, bound: Option<LogId>) -> bool {
+        let has_same_leader = self.state.mark().last.is_some_and(|it| it.has_leader_of(id));
+        id.index == self.next() && (has_same_leader || bound.is_some_and(|it| it != ANY_ENTRY))
     }
 
     fn append(&mut self, id: LogId, slot: Slot, context: Context) -> Result<(), String> {

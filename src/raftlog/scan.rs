@@ -5,8 +5,9 @@
 //! **damage**: its intact records are replayed, and the others leave holes (`holes`).
 //!
 //! **The last batch** is ambiguous. It may be torn, because the node stopped while it was written, or damaged after
-//! its sync. It is dropped as a whole, because pages reach the disk in any order. If any of its frames is valid,
-//! the groups in its summary are in doubt (`doubt`); without a summary, all groups are.
+//! its sync. It keeps its frames up to the first invalid one, and later entries that continue their log. Frames
+//! that change nothing take the place of the others, so that it is valid again without moving an entry. If any of its
+//! frames was valid, the groups that end before its summary are in doubt (`doubt`); without a summary, all groups are.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -30,6 +31,21 @@ pub(crate) struct Scan {
     /// Location of the last complete batch in the segment that was read last.
     pub(crate) last_batch: Range<u64>,
     pub(crate) damaged_places: u64,
+}
+
+/// What follows the last whole batch of a segment.
+pub(crate) struct Tail {
+    pub(crate) offset: u64,
+    /// What must replace its valid frames: a batch with those that are kept, and zeros.
+    pub(crate) bytes: Vec<u8>,
+    /// Where the next batch belongs.
+    pub(crate) next: u64,
+}
+
+impl Tail {
+    pub(crate) fn none(offset: u64) -> Self {
+        Self { offset, bytes: Vec::new(), next: offset }
+    }
 }
 
 /// A batch that cannot be read: the offset and the reason.
@@ -69,12 +85,12 @@ impl Scan {
         self.context.at_start && self.needs_checkpoint
     }
 
-    /// Reads one segment. Returns the doubtful tail, which begins where the next batch belongs.
+    /// Reads one segment.
     pub(crate) fn segment(
         &mut self,
         file: &SegmentFile,
         sealed_end: Option<u64>,
-    ) -> Result<Range<u64>, LogError> {
+    ) -> Result<Tail, LogError> {
         let (mut window, limit) = (Window::new(file)?, sealed_end.unwrap_or(file.capacity));
         let mut offset = DATA_START;
         self.last_batch = offset..offset;
@@ -97,7 +113,7 @@ impl Scan {
             }
             offset = self.last_batch.end;
         }
-        Ok(offset..offset)
+        Ok(Tail::none(offset))
     }
 
     pub(crate) fn found_damage(&mut self, file: &SegmentFile, offset: u64, reason: &str) {
@@ -145,17 +161,48 @@ impl Scan {
         Ok(())
     }
 
-    /// Returns the extent of the valid frames after the last whole batch.
-    fn tail(&mut self, window: &mut Window<'_>, offset: u64) -> Result<Range<u64>, LogError> {
-        let (salt, bytes_max) = (window.file.salt, usize::try_from(TAIL_BYTES_MAX));
-        let frames = frame::find_all(window.bytes(offset, bytes_max.unwrap_or(usize::MAX))?, salt);
-        let Some(end) = frames.last().map(|(at, frame)| (at + frame.len()) as u64) else {
-            return Ok(offset..offset);
+    /// Replays what is safe to keep of the valid frames after the last whole batch.
+    fn tail(&mut self, window: &mut Window<'_>, offset: u64) -> Result<Tail, LogError> {
+        let (file, bytes_max) = (window.file, usize::try_from(TAIL_BYTES_MAX));
+        let bytes = window.bytes(offset, bytes_max.unwrap_or(usize::MAX))?;
+        let frames = frame::find_all(bytes, file.salt);
+        let Some(end) = frames.last().map(|(at, frame)| at + frame.len()) else {
+            return Ok(Tail::none(offset));
         };
-        let summary = self.summary(&frames, offset, end);
+        let summary = self.summary(&frames, offset, end as u64);
+        let (mut batch, mut count, mut has_gap) = (vec![0; HEADER_BYTES], 0, false);
+        // A segment's first batch must have the state of every group.
+        for (at, frame) in frames.iter().filter(|_| offset != DATA_START) {
+            let gap = at.checked_sub(batch.len()).filter(|it| *it == 0 || HEADER_BYTES <= *it);
+            let Some(gap) = gap else { continue };
+            has_gap |= gap > 0;
+            let group = self.groups.entry(frame.group).or_default();
+            let filler = Frame::optional(Kind::Committed, frame.group, group.state.committed);
+            let bound = summary.as_ref().and_then(|it| it.get(&frame.group).copied());
+            let is_safe =
+                !has_gap || (frame.kind == Kind::Entry && group.is_next(frame.id(), bound));
+            if is_safe && self.frame(frame, file, offset + *at as u64).is_ok() {
+                if let Some(len) = gap.checked_sub(HEADER_BYTES) {
+                    frame::encode(
+                        &mut batch,
+                        file.salt,
+                        &Frame { payload: &vec![0; len], ..filler },
+                    );
+                }
+                batch.extend_from_slice(&bytes[*at..at + frame.len()]);
+                count += 1 + u64::from(gap > 0);
+            }
+        }
         self.expose(summary.as_ref(), false);
         self.needs_checkpoint = false;
-        Ok(offset..offset + end)
+        if count == 0 {
+            batch.clear();
+        } else {
+            frame::finish_batch(&mut batch, file.salt, offset, count, false);
+        }
+        let next = offset + batch.len() as u64;
+        batch.resize(batch.len().max(end), 0);
+        Ok(Tail { offset, bytes: batch, next })
     }
 
     /// Checks the whole batch at `offset`, then replays it. Returns its end.

@@ -84,8 +84,8 @@ pub(crate) struct Watermark {
 pub(crate) enum LoweredMark {
     Last(Option<LogId>),
     Vote(Vote),
-    /// The entries up to this one are about to be lost.
-    Claim(LogId),
+    /// Entries are about to be lost.
+    Claim(Doubt),
 }
 
 impl Watermark {
@@ -257,8 +257,8 @@ impl LoweredMark {
         let mark = marks.groups.entry(group).or_default();
         let before = *mark;
         match self {
-            Self::Claim(claim) => {
-                let doubt = Doubt { claim, floor: Some(claim) }.join(marks.doubts.remove(&group));
+            Self::Claim(doubt) => {
+                let doubt = doubt.join(marks.doubts.remove(&group));
                 marks.doubts.insert(group, doubt);
                 return true;
             }
@@ -504,7 +504,7 @@ mod tests {
         for group in 0..MAX_GROUPS as u64 {
             mark_file.record_group(group, mark(group));
         }
-        let claim = |group| (group, LoweredMark::Claim(id(5000)));
+        let claim = |group| (group, LoweredMark::Claim(Doubt { claim: id(5000), floor: None }));
         mark_file.lower(&Vec::from_iter((0..MAX_GROUPS as u64).map(claim))).unwrap();
         mark_file.raise().unwrap();
         let marks = Watermark::open(dir.path()).unwrap().content().marks;

@@ -166,7 +166,10 @@ impl Writer {
         for job in &self.jobs {
             let (group, id) = match job {
                 Job::Append { cell, entries, .. } => (cell.id, entries.last().map(|it| it.id)),
-                Job::Purge { group, upto } => (*group, Some(*upto)),
+                Job::Purge { group, upto } => {
+                    let last = self.states.get(group).and_then(|state| state.last);
+                    (*group, last.is_none_or(|it| it.index < upto.index).then_some(ANY_ENTRY))
+                }
                 Job::Truncate { group, .. } => (*group, Some(ANY_ENTRY)),
                 _ => continue,
             };
@@ -206,12 +209,12 @@ impl Writer {
                 self.put(&Frame::optional(Kind::Committed, group, committed))?;
                 self.states.entry(group).or_default().committed = committed;
             }
-            Job::Truncate { group, last, claim } => {
+            Job::Truncate { group, last, doubt } => {
                 self.put(&Frame::optional(Kind::Truncate, group, last))?;
                 let state = self.states.entry(group).or_default();
                 state.truncate(last);
                 self.batch.lower.push((group, LoweredMark::Last(state.mark().last)));
-                self.batch.lower.extend(claim.map(|it| (group, LoweredMark::Claim(it))));
+                self.batch.lower.extend(doubt.map(|it| (group, LoweredMark::Claim(it))));
                 self.mark_changed(group);
             }
             Job::Purge { group, upto } => {
@@ -380,13 +383,9 @@ impl Writer {
     /// Writes and syncs the batch, then runs its callbacks and publishes its changes.
     fn flush(&mut self) -> io::Result<()> {
         if !self.buf.is_empty() {
-            let padded = self.buf.len().next_multiple_of(BATCH_ALIGN);
-            self.buf.resize(padded, 0);
-            let header =
-                frame::batch(self.offset, padded as u64, self.batch.frames, self.batch.checkpoint);
-            let mut encoded = Vec::with_capacity(HEADER_BYTES);
-            frame::encode(&mut encoded, self.head.salt, &header);
-            self.buf[..HEADER_BYTES].copy_from_slice(&encoded);
+            let Batch { frames, checkpoint, .. } = self.batch;
+            frame::finish_batch(&mut self.buf, self.head.salt, self.offset, frames, checkpoint);
+            let padded = self.buf.len();
             self.shared.metrics.writing(Some(Instant::now()));
             self.shared.wait_while_blocked();
             if !self.batch.lower.is_empty() {

@@ -8,8 +8,8 @@ use tempfile::TempDir;
 use tombolo_raftlog::{LogError, RaftLog, Vote};
 
 in_both_modes! {
-    a_torn_tail_is_truncated_to_the_last_complete_batch,
-    a_partially_written_batch_is_discarded_entirely,
+    a_torn_tail_is_truncated_to_its_last_whole_entry,
+    a_partially_written_batch_keeps_the_entries_before_the_first_missing_one,
     a_header_with_more_than_one_flipped_bit_is_an_error,
     acknowledged_entries_survive_a_crash_during_segment_rotation,
     old_frames_in_a_recycled_segment_are_ignored,
@@ -48,27 +48,37 @@ fn with_segment(dir: &Path, bytes: &[u8]) -> (TempDir, Result<RaftLog, LogError>
     (copy, opened)
 }
 
+/// The number of entries of the batch at `offset` that end before `end`.
+fn whole_entries(bytes: &[u8], offset: usize, end: usize) -> u64 {
+    let after = |at: &usize| {
+        Some(
+            at + FRAME_HEADER + u32::from_le_bytes(bytes[*at..at + 4].try_into().unwrap()) as usize,
+        )
+    };
+    let ends = std::iter::successors(after(&offset), after).skip(2);
+    ends.take_while(|it| *it <= end).count() as u64
+}
+
 fn last_indexes(log: &RaftLog) -> (Option<u64>, Option<u64>) {
     let last = |group| log.group(group).state().last.map(|id| id.index);
     (last(1), last(2))
 }
 
-fn a_torn_tail_is_truncated_to_the_last_complete_batch(mode: Mode) {
+fn a_torn_tail_is_truncated_to_its_last_whole_entry(mode: Mode) {
     let (dir, bytes) = five_batches(mode);
     let batches = batches(&bytes);
-    let expected =
-        [(None, None), (Some(2), None), (Some(2), Some(2)), (Some(3), Some(2)), (Some(5), Some(2))];
     for (whole, (offset, len)) in batches.iter().enumerate().skip(3) {
         for cut in mode.share(*offset..offset + len) {
-            // A batch is complete if only zero padding is missing.
-            let padding_only = bytes[cut..offset + len].iter().all(|byte| *byte == 0);
-            let expected = if padding_only { None } else { Some(expected[whole]) };
+            let kept = whole_entries(&bytes, *offset, cut);
+            let expected =
+                if whole == 3 { (Some(3 + kept), Some(2)) } else { (Some(5), Some(2 + kept)) };
             let zeroed: Vec<u8> =
                 bytes[..cut].iter().copied().chain(vec![0; bytes.len() - cut]).collect();
             for torn in [&zeroed[..], &bytes[..cut]] {
                 let (copy, opened) = with_segment(dir.path(), torn);
                 let log = opened.unwrap();
-                if let Some(expected) = expected {
+                // Missing zeros at the end of an entry do not show.
+                if bytes[cut] != 0 {
                     assert_eq!(last_indexes(&log), expected, "cut at {cut}");
                 }
                 if cut % 8 != 0 {
@@ -90,7 +100,7 @@ fn a_torn_tail_is_truncated_to_the_last_complete_batch(mode: Mode) {
     }
 }
 
-fn a_partially_written_batch_is_discarded_entirely(mode: Mode) {
+fn a_partially_written_batch_keeps_the_entries_before_the_first_missing_one(mode: Mode) {
     let (dir, bytes) = five_batches(mode);
     let (offset, len) = batches(&bytes)[4];
     for hole in mode.share(offset..offset + len - 8) {
@@ -100,7 +110,11 @@ fn a_partially_written_batch_is_discarded_entirely(mode: Mode) {
         }
         torn[hole..hole + 8].fill(0);
         let (_copy, opened) = with_segment(dir.path(), &torn);
-        assert_eq!(last_indexes(&opened.unwrap()), (Some(5), Some(2)), "hole at {hole}");
+        let changed = (hole..hole + 8).filter(|at| bytes[*at] != 0);
+        // The header is not needed. The summary is, because these entries have a new leader.
+        let first = changed.filter(|at| offset + FRAME_HEADER <= *at).min();
+        let kept = whole_entries(&bytes, offset, first.unwrap_or(offset + len));
+        assert_eq!(last_indexes(&opened.unwrap()), (Some(5), Some(2 + kept)), "hole at {hole}");
     }
 }
 

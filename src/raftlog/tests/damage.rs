@@ -11,6 +11,7 @@ in_both_modes! {
     no_flipped_bit_loses_an_entry_or_a_vote_silently,
     no_lost_sector_leaves_a_wrong_entry,
     holes_outlast_their_segment_until_they_are_filled,
+    a_flipped_bit_takes_only_its_own_entry,
     a_claim_is_stored_and_falls_no_lower_than_the_watermark,
 }
 
@@ -147,25 +148,57 @@ fn a_claim_is_stored_and_falls_no_lower_than_the_watermark(mode: Mode) {
         append(&log.group(1), entries(1, 0..2, 10));
         vote(&log.group(2), 1);
         let old_mark = watermark(dir.path());
-        append(&log.group(1), entries(1, 2..4, 10));
+        append(&log.group(1), entries(1, 2..6, 10));
         log.close();
         let copy = image(dir.path(), Some(&old_mark[..]).filter(|_| !is_marked));
         let mut bytes = fs::read(segment(copy.path(), 1)).unwrap();
         let (offset, len) = *batches(&bytes).last().unwrap();
-        bytes[offset + len - 10] ^= 1;
+        bytes[offset + len - 2 * (mode.entry_overhead() + 10) - 20] ^= 1;
         fs::write(segment(copy.path(), 1), bytes).unwrap();
 
         assert!(try_open(copy.path(), config()).unwrap().1.torn_tail_bytes > 0);
         let (log, recovery) = try_open(copy.path(), config()).unwrap();
         let group = log.group(1);
-        assert_eq!((recovery.torn_tail_bytes, group.state().last), (0, Some(id(1, 1))));
-        assert_eq!((group.claim(), log.group(2).claim()), (Some(id(1, 3)), None));
-        group.lower_claim(Some(id(1, 2)));
-        assert_eq!(group.claim(), Some(id(1, if is_marked { 3 } else { 2 })));
-        append(&group, entries(1, 2..3, 10));
+        assert_eq!((recovery.torn_tail_bytes, group.state().last), (0, Some(id(1, 2))));
+        assert_eq!((group.claim(), log.group(2).claim()), (Some(id(1, 5)), None));
+        group.lower_claim(Some(id(1, 3)));
+        assert_eq!(group.claim(), Some(id(1, if is_marked { 5 } else { 3 })));
+        append(&group, entries(1, 3..4, 10));
         assert_eq!(group.claim().is_some(), is_marked);
-        append(&group, entries(2, 3..4, 10));
+        append(&group, entries(2, 4..5, 10));
         assert_eq!(group.claim(), None);
+    }
+}
+
+/// Also next to a change of the leader, and in the last batch.
+fn a_flipped_bit_takes_only_its_own_entry(mode: Mode) {
+    for is_last in [false, true] {
+        let dir = mode.dir();
+        let log = open(dir.path());
+        (1..=2).for_each(|group| append(&log.group(group), entries(1, 0..2, 10)));
+        let pause = Pause::after_next_sync(&log);
+        pause.wait();
+        let mark = watermark(dir.path());
+        log.group(1).append(entries(2, 2..4, 10), ignore()).unwrap();
+        log.group(2).append(entries(2, 2..3, 10), ignore()).unwrap();
+        drop(pause);
+        wait_until(|| log.group(2).durable() == Some(id(2, 2)));
+        sync(&log);
+        let copy = image(dir.path(), Some(&mark));
+        let mut bytes = fs::read(segment(copy.path(), 1)).unwrap();
+        let (offset, len) = batches(&bytes)[3];
+        bytes[offset + 2 * FRAME_HEADER + 64 + 5] ^= 1;
+        if is_last {
+            bytes[offset + len..].fill(0);
+        }
+        fs::write(segment(copy.path(), 1), bytes).unwrap();
+
+        for _ in 0..2 {
+            let log = open(copy.path());
+            assert_eq!(log.group(1).read(0..4, 1000).unwrap(), entries(1, 0..2, 10));
+            assert_eq!(all(&log.group(2)), [entries(1, 0..2, 10), entries(2, 2..3, 10)].concat());
+            assert_eq!(log.group(2).claim(), None);
+        }
     }
 }
 

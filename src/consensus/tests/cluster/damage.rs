@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tombolo_consensus::ConsensusConfig;
 use tombolo_core::NodeId;
+use tombolo_raftlog::{Entry, EntryKind, LogId};
 use tombolo_testing::wait_until;
 
 use crate::support::{Cluster, Node};
@@ -126,7 +127,8 @@ async fn a_region_starts_unaided_if_all_its_logs_are_torn() {
         ids.iter().for_each(|&id| flip(&cluster, id, "never synced", place, true));
 
         cluster.restart_together(ids).await;
-        check_healed(&cluster, &[("first", "1")]).await;
+        let kept = [("first", "1"), ("last", "never synced")];
+        check_healed(&cluster, &kept[..if matches!(place, Place::Value) { 1 } else { 2 }]).await;
     }
 }
 
@@ -246,19 +248,29 @@ async fn a_hole_that_the_others_have_purged_is_closed_with_their_data() {
 
 #[tokio::test]
 async fn a_hole_in_entries_that_were_never_committed_is_cut_off() {
-    let mut cluster = Cluster::start(unchanged).await;
-    cluster.make_permanent_leader(1).await;
-    cluster.wait_until_applied(cluster.put("first", b"1").await.log_id.index).await;
-    cluster.node(1).consensus().partition_from(&[NodeId(2), NodeId(3)]);
-    let proposal = cluster.node(1).group().propose(cluster.write("lost", b"only here"));
-    assert!(tokio::time::timeout(Duration::from_millis(300), proposal).await.is_err());
-    // A later batch makes the damage a hole.
-    cluster.node(1).log().group(0).save_committed(None);
-    cluster.kill(1).await;
-    flip(&cluster, 1, "only here", Place::Value, false);
-    cluster.allow_elections();
+    for is_other_in_doubt in [false, true] {
+        let mut cluster = Cluster::start(unchanged).await;
+        cluster.make_permanent_leader(1).await;
+        cluster.put("first", b"1").await;
+        if is_other_in_doubt {
+            // The others then elect no leader without node 1.
+            crash_after(&mut cluster, "torn", &[2, 3]).await;
+            flip(&cluster, 2, "torn", Place::Summary, true);
+        }
+        cluster.node(1).consensus().partition_from(&[NodeId(2), NodeId(3)]);
+        let log = cluster.node(1).log().group(0);
+        for _ in 0..2 {
+            let id = log.state().last.map(|it| LogId { index: it.index + 1, ..it }).unwrap();
+            let entry = Entry { id, kind: EntryKind::Normal, payload: "only here".into() };
+            log.append(vec![entry], Box::new(drop)).unwrap();
+            cluster.node(1).sync_log();
+        }
+        drop(log);
+        cluster.kill(1).await;
+        flip(&cluster, 1, "only here", Place::Value, false);
+        cluster.allow_elections();
 
-    cluster.restart(1).await;
-    check_healed(&cluster, &[("first", "1")]).await;
-    assert_eq!(cluster.node(1).value("lost"), None);
+        cluster.restart_together(if is_other_in_doubt { &[1, 2, 3] } else { &[1] }).await;
+        check_healed(&cluster, &[("first", "1")]).await;
+    }
 }
