@@ -60,6 +60,12 @@ struct AppendedEntries {
     end: usize,
 }
 
+/// Entries of a hole in this batch.
+struct FilledEntries {
+    cell: Arc<GroupCell>,
+    entries: Vec<(LogId, Slot)>,
+}
+
 /// The changes to publish when the batch is durable.
 #[derive(Default)]
 struct Batch {
@@ -68,7 +74,7 @@ struct Batch {
     placed: Vec<AppendedEntries>,
     slots: Vec<Slot>,
     moved: Vec<(Arc<GroupCell>, u64, Slot, Slot)>,
-    filled: Vec<(Arc<GroupCell>, Vec<(LogId, Slot)>)>,
+    filled: Vec<FilledEntries>,
     done: VecDeque<Callback>,
     /// Groups whose watermark has changed.
     changed_groups: Vec<u64>,
@@ -191,7 +197,7 @@ impl Writer {
                 let placed = entries.iter().map(|it| Ok((it.id, self.copy(cell.id, it)?)));
                 let placed = placed.collect::<io::Result<_>>();
                 self.batch.done.push_back(done);
-                self.batch.filled.push((cell, placed?));
+                self.batch.filled.push(FilledEntries { cell, entries: placed? });
             }
             Job::Vote { group, vote, done } => {
                 let placed = self.put(&Frame::vote(group, vote));
@@ -425,7 +431,7 @@ impl Writer {
 
     /// Publishes what the callbacks of a synced batch rely on.
     fn before_callbacks(&mut self) -> io::Result<()> {
-        for (cell, entries) in self.batch.filled.drain(..) {
+        for FilledEntries { cell, entries } in self.batch.filled.drain(..) {
             cell.data.lock().index.fill(entries);
         }
         for group in &self.batch.changed_groups {
