@@ -69,18 +69,16 @@ fn a_torn_tail_is_truncated_to_its_last_whole_entry(mode: Mode) {
     let batches = batches(&bytes);
     for (whole, (offset, len)) in batches.iter().enumerate().skip(3) {
         for cut in mode.share(*offset..offset + len) {
-            let kept = whole_entries(&bytes, *offset, cut);
-            let expected =
-                if whole == 3 { (Some(3 + kept), Some(2)) } else { (Some(5), Some(2 + kept)) };
+            // Zeros in the place of zeros change nothing.
+            let changed = (cut..offset + len).find(|at| bytes[*at] != 0).unwrap_or(offset + len);
             let zeroed: Vec<u8> =
                 bytes[..cut].iter().copied().chain(vec![0; bytes.len() - cut]).collect();
-            for torn in [&zeroed[..], &bytes[..cut]] {
+            for (torn, end) in [(&zeroed[..], changed), (&bytes[..cut], cut)] {
                 let (copy, opened) = with_segment(dir.path(), torn);
                 let log = opened.unwrap();
-                // Missing zeros at the end of an entry do not show.
-                if bytes[cut] != 0 {
-                    assert_eq!(last_indexes(&log), expected, "cut at {cut}");
-                }
+                let kept = whole_entries(&bytes, *offset, end);
+                let (one, two) = if whole == 3 { (3 + kept, 2) } else { (5, 2 + kept) };
+                assert_eq!(last_indexes(&log), (Some(one), Some(two)), "cut at {cut}");
                 if cut % 8 != 0 {
                     continue;
                 }

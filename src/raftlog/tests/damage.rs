@@ -10,6 +10,8 @@ use crate::common::*;
 in_both_modes! {
     no_flipped_bit_loses_an_entry_or_a_vote_silently,
     no_lost_sector_leaves_a_wrong_entry,
+    a_flipped_bit_in_a_sealed_segment_is_healed,
+    any_flipped_bit_in_a_marked_last_batch_keeps_the_entry_or_its_claim,
     holes_outlast_their_segment_until_they_are_filled,
     a_flipped_bit_takes_only_its_own_entry,
     a_claim_is_stored_and_falls_no_lower_than_the_watermark,
@@ -112,6 +114,44 @@ fn no_lost_sector_leaves_a_wrong_entry(mode: Mode) {
         bad[at..at + 300].fill(0);
         fs::write(segment(copy.path(), 1), bad).unwrap();
         check_against(&peer, copy.path(), &format!("from byte {at}"));
+    }
+}
+
+fn a_flipped_bit_in_a_sealed_segment_is_healed(mode: Mode) {
+    let dir = mode.dir();
+    let peer = open(dir.path());
+    append(&peer.group(1), entries(1, 0..150, 1000));
+    assert!(segments(dir.path()).len() >= 3);
+    for seq in [1, 2] {
+        let good = fs::read(segment(dir.path(), seq)).unwrap();
+        let end = batches(&good).last().map(|(offset, len)| offset + len).unwrap();
+        for at in mode.share(DATA_START..end - 8).step_by(997) {
+            let (copy, mut bad) = (image(dir.path(), None), good.clone());
+            bad[at] ^= 4;
+            fs::write(segment(copy.path(), seq), bad).unwrap();
+            let (log, recovery) = try_open(copy.path(), config()).unwrap();
+            assert_eq!(recovery.damaged_places, 1, "segment {seq}, byte {at}");
+            fill_from(&log.group(1), &peer.group(1));
+            assert_eq!(all(&log.group(1)), entries(1, 0..150, 1000), "segment {seq}, byte {at}");
+        }
+    }
+}
+
+fn any_flipped_bit_in_a_marked_last_batch_keeps_the_entry_or_its_claim(mode: Mode) {
+    let dir = mode.dir();
+    let log = open(dir.path());
+    append(&log.group(3), entries(1, 0..2, 10));
+    append(&log.group(3), entries(1, 2..4, 10));
+    log.close();
+    let good = fs::read(segment(dir.path(), 1)).unwrap();
+    let (offset, len) = *batches(&good).last().unwrap();
+    for at in mode.share(offset..offset + len - 8) {
+        let (copy, mut bad) = (image(dir.path(), None), good.clone());
+        bad[at] ^= 1;
+        fs::write(segment(copy.path(), 1), bad).unwrap();
+        let group = open(copy.path()).group(3);
+        group.lower_claim(None);
+        assert_eq!(group.claim().or(group.state().last), Some(id(1, 3)), "byte {at}");
     }
 }
 
