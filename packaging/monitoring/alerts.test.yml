@@ -323,6 +323,7 @@ tests:
     input_series:
       - { series: 'tombolo_scrub_damaged_total{region="us", node="us-1"}', values: 0 0 1x5 }
       - { series: 'tombolo_scrub_damaged_total{region="us", node="us-2"}', values: 0x7 }
+      - { series: 'tombolo_damage_reports{region="eu", node="eu-2"}', values: 0 0 1x5 }
       - { series: 'tombolo_raft_log_damaged_total{region="us", node="us-3"}', values: _ _ 1x5 }
       - { series: 'process_start_time_seconds{region="us", node="us-3"}', values: _ _ 100x5 }
       - { series: 'tombolo_raft_log_damaged_total{region="us", node="us-4"}', values: 1x7 }
@@ -337,6 +338,7 @@ tests:
           - { labels: '{alertname="TomboloDataDamaged", region="us", node="us-1"}', value: 1 }
           - { labels: '{alertname="TomboloDataDamaged", region="us", node="us-3"}', value: 1 }
           - { labels: '{alertname="TomboloDataDamaged", region="eu", node="eu-1"}', value: 1 }
+          - { labels: '{alertname="TomboloDataDamaged", region="eu", node="eu-2"}', value: 1 }
 
   - name: a merge function keeps failing in one region, and is corrected in another
     interval: 1m

@@ -318,7 +318,8 @@ groups:
 
       - alert: TomboloDataDamaged
         expr: |
-          sum by (cluster, region, node) (increase(tombolo_scrub_damaged_total[1h])) > 0
+          sum by (cluster, region, node) (tombolo_damage_reports) > 0
+          or sum by (cluster, region, node) (increase(tombolo_scrub_damaged_total[1h])) > 0
           or sum by (cluster, region, node) (tombolo_raft_log_damaged_total and time() - process_start_time_seconds < 3600) > 0
           or sum by (cluster, region, node) (increase(tombolo_repairs_total{result="damage"}[1h])) > 0
         labels: { severity: critical }

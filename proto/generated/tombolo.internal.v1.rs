@@ -421,6 +421,72 @@ pub struct DescribeReplicaResponse {
     pub copied_bytes: u64,
     #[prost(uint64, tag = "3")]
     pub total_bytes: u64,
+    /// As in CompareReplicaResponse.
+    #[prost(bool, tag = "4")]
+    pub is_checked: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompareReplicaRequest {
+    #[prost(message, optional, tag = "1")]
+    pub identity: ::core::option::Option<Identity>,
+    #[prost(uint64, tag = "2")]
+    pub group: u64,
+    /// Asks a leader to propose a check.
+    #[prost(bool, tag = "3")]
+    pub wants_check: bool,
+    /// Tells a leader that the caller has led with a wrong frontier.
+    #[prost(bool, tag = "4")]
+    pub has_misled: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CompareReplicaResponse {
+    #[prost(enumeration = "ReplicaState", tag = "1")]
+    pub state: i32,
+    /// The latest ones.
+    #[prost(message, repeated, tag = "2")]
+    pub checkpoints: ::prost::alloc::vec::Vec<Checkpoint>,
+    /// Its data has been equal to that of other voters since it was loaded or replaced.
+    #[prost(bool, tag = "3")]
+    pub is_checked: bool,
+    #[prost(bool, tag = "4")]
+    pub is_leader: bool,
+    /// The indexes of the last entries in its data and in its log.
+    #[prost(uint64, tag = "5")]
+    pub applied: u64,
+    #[prost(uint64, tag = "6")]
+    pub last: u64,
+}
+/// Digests of a replica's data after the log entry `index`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Checkpoint {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    #[prost(fixed64, tag = "2")]
+    pub frontiers: u64,
+    #[prost(fixed64, tag = "3")]
+    pub roots: u64,
+    /// Only after a scrub: of all records, tombstones, conflicts and annexes.
+    #[prost(fixed64, optional, tag = "4")]
+    pub pairs: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadLeafRequest {
+    #[prost(message, optional, tag = "1")]
+    pub identity: ::core::option::Option<Identity>,
+    #[prost(uint64, tag = "2")]
+    pub group: u64,
+    #[prost(uint32, tag = "3")]
+    pub namespace: u32,
+    #[prost(uint32, tag = "4")]
+    pub leaf: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadLeafResponse {
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// One for each key, encoded by `core::Record`.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub records: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadLogRequest {
@@ -464,6 +530,52 @@ pub struct ReadLogResponse {
     /// The first entries of the hole that the receiver has.
     #[prost(message, repeated, tag = "7")]
     pub entries: ::prost::alloc::vec::Vec<Entry>,
+}
+/// A replica in a state from LACKING on cannot heal from the others. The one in the latest state has the best data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ReplicaState {
+    Unspecified = 0,
+    Sound = 1,
+    Healing = 2,
+    /// It has no data.
+    Lacking = 3,
+    /// It has lost parts of its Merkle trees, and cannot tell which records it lacks.
+    Unverifiable = 4,
+    /// It lacks records that no other replica has supplied.
+    Incomplete = 5,
+    /// Its data agrees with its trees, but differed from that of a majority.
+    Outvoted = 6,
+}
+impl ReplicaState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REPLICA_STATE_UNSPECIFIED",
+            Self::Sound => "REPLICA_STATE_SOUND",
+            Self::Healing => "REPLICA_STATE_HEALING",
+            Self::Lacking => "REPLICA_STATE_LACKING",
+            Self::Unverifiable => "REPLICA_STATE_UNVERIFIABLE",
+            Self::Incomplete => "REPLICA_STATE_INCOMPLETE",
+            Self::Outvoted => "REPLICA_STATE_OUTVOTED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REPLICA_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "REPLICA_STATE_SOUND" => Some(Self::Sound),
+            "REPLICA_STATE_HEALING" => Some(Self::Healing),
+            "REPLICA_STATE_LACKING" => Some(Self::Lacking),
+            "REPLICA_STATE_UNVERIFIABLE" => Some(Self::Unverifiable),
+            "REPLICA_STATE_INCOMPLETE" => Some(Self::Incomplete),
+            "REPLICA_STATE_OUTVOTED" => Some(Self::Outvoted),
+            _ => None,
+        }
+    }
 }
 /// Generated client implementations.
 pub mod raft_service_client {
@@ -885,6 +997,58 @@ pub mod raft_service_client {
                 .insert(GrpcMethod::new("tombolo.internal.v1.RaftService", "ReadLog"));
             self.inner.unary(req, path, codec).await
         }
+        /// Asks a replica for the digests of its data, and whether that is damaged.
+        pub async fn compare_replica(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CompareReplicaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CompareReplicaResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.internal.v1.RaftService/CompareReplica",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("tombolo.internal.v1.RaftService", "CompareReplica"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Asks for the records in one leaf of a Merkle tree. They may be damaged; the caller verifies them.
+        pub async fn read_leaf(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadLeafRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadLeafResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.internal.v1.RaftService/ReadLeaf",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.internal.v1.RaftService", "ReadLeaf"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1006,6 +1170,22 @@ pub mod raft_service_server {
             &self,
             request: tonic::Request<super::ReadLogRequest>,
         ) -> std::result::Result<tonic::Response<super::ReadLogResponse>, tonic::Status>;
+        /// Asks a replica for the digests of its data, and whether that is damaged.
+        async fn compare_replica(
+            &self,
+            request: tonic::Request<super::CompareReplicaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CompareReplicaResponse>,
+            tonic::Status,
+        >;
+        /// Asks for the records in one leaf of a Merkle tree. They may be damaged; the caller verifies them.
+        async fn read_leaf(
+            &self,
+            request: tonic::Request<super::ReadLeafRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadLeafResponse>,
+            tonic::Status,
+        >;
     }
     /// Served on a node's Raft port. Every request has an `Identity`. If it does not match the receiver, the request
     /// fails with FAILED_PRECONDITION.
@@ -1657,6 +1837,96 @@ pub mod raft_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadLogSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.internal.v1.RaftService/CompareReplica" => {
+                    #[allow(non_camel_case_types)]
+                    struct CompareReplicaSvc<T: RaftService>(pub Arc<T>);
+                    impl<
+                        T: RaftService,
+                    > tonic::server::UnaryService<super::CompareReplicaRequest>
+                    for CompareReplicaSvc<T> {
+                        type Response = super::CompareReplicaResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CompareReplicaRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as RaftService>::compare_replica(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CompareReplicaSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.internal.v1.RaftService/ReadLeaf" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadLeafSvc<T: RaftService>(pub Arc<T>);
+                    impl<
+                        T: RaftService,
+                    > tonic::server::UnaryService<super::ReadLeafRequest>
+                    for ReadLeafSvc<T> {
+                        type Response = super::ReadLeafResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadLeafRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as RaftService>::read_leaf(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadLeafSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -4148,6 +4418,15 @@ pub struct RepairCut {
     /// The peer is handing the namespace over, and may lack writes that every holder has.
     #[prost(bool, tag = "7")]
     pub leaving: bool,
+    /// From release level 4 on: the writes of which the peer's records may have no trace.
+    #[prost(message, repeated, tag = "8")]
+    pub forgotten: ::prost::alloc::vec::Vec<VectorEntry>,
+    /// The peer has lost records of the namespace, and not regained them.
+    #[prost(bool, tag = "9")]
+    pub has_loss: bool,
+    /// The leaves in which it has lost them, as far as it knows.
+    #[prost(uint32, repeated, tag = "10")]
+    pub lost_leaves: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RepairNode {

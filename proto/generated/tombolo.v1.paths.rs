@@ -67,6 +67,7 @@
     "/tombolo.v1.NamespaceService/UpdateNamespace",
     "/tombolo.v1.OverviewService/GetOverview",
     "/tombolo.v1.OverviewService/GetSplit",
+    "/tombolo.v1.RegionService/AcceptLoss",
     "/tombolo.v1.RegionService/AddRegion",
     "/tombolo.v1.RegionService/DismissReviews",
     "/tombolo.v1.RegionService/FenceRegion",

@@ -2715,6 +2715,24 @@ pub struct Node {
     /// The names of its background tasks that keep failing. ListTasks has their errors.
     #[prost(string, repeated, tag = "21")]
     pub failing_tasks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The damage that it has now, or else the last that it has healed within an hour.
+    #[prost(message, repeated, tag = "22")]
+    pub damage: ::prost::alloc::vec::Vec<Damage>,
+}
+/// Damage to the stored data of a node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Damage {
+    #[prost(enumeration = "DamageState", tag = "1")]
+    pub state: i32,
+    /// Unset if it is not limited to one shard.
+    #[prost(uint32, optional, tag = "2")]
+    pub shard: ::core::option::Option<u32>,
+    /// Only for lost records.
+    #[prost(string, tag = "3")]
+    pub namespace: ::prost::alloc::string::String,
+    /// What was found. It has no keys or values.
+    #[prost(string, tag = "4")]
+    pub text: ::prost::alloc::string::String,
 }
 /// The encryption of a node's data directory.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3071,6 +3089,44 @@ pub struct NodeKeyChange {
     /// Why the node has not confirmed the change; empty if it has, or is not encrypted.
     #[prost(string, tag = "3")]
     pub error: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DamageState {
+    Unspecified = 0,
+    /// The replica serves no requests until it is healed.
+    Healing = 1,
+    Healed = 2,
+    /// Replicas differ, and no majority says which one is right.
+    Disputed = 3,
+    /// No node of the region has some records. They are refused until another region supplies them, or AcceptLoss.
+    Lost = 4,
+}
+impl DamageState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DAMAGE_STATE_UNSPECIFIED",
+            Self::Healing => "DAMAGE_STATE_HEALING",
+            Self::Healed => "DAMAGE_STATE_HEALED",
+            Self::Disputed => "DAMAGE_STATE_DISPUTED",
+            Self::Lost => "DAMAGE_STATE_LOST",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DAMAGE_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "DAMAGE_STATE_HEALING" => Some(Self::Healing),
+            "DAMAGE_STATE_HEALED" => Some(Self::Healed),
+            "DAMAGE_STATE_DISPUTED" => Some(Self::Disputed),
+            "DAMAGE_STATE_LOST" => Some(Self::Lost),
+            _ => None,
+        }
+    }
 }
 /// The state of a node's clock, compared with the other clocks of its region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -5372,6 +5428,10 @@ pub struct SummarizeNamespaceRequest {
     /// keys, instead of counting them.
     #[prost(bool, tag = "2")]
     pub includes_splitting: bool,
+    /// If not 0, each leader also reads all records of the namespace, and compares them with its tree. Repeat the call with
+    /// the same random number while a shard is `reading`.
+    #[prost(fixed64, tag = "3")]
+    pub reading_id: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SummarizeNamespaceResponse {
@@ -5398,6 +5458,26 @@ pub struct ShardSummary {
     /// The results of a repair are being merged. Meanwhile, the root is not comparable.
     #[prost(bool, tag = "5")]
     pub repairing: bool,
+    /// The leader has not yet read all records for `reading_id`.
+    #[prost(bool, tag = "6")]
+    pub reading: bool,
+    /// The region has lost records of this shard, and has not regained them.
+    #[prost(bool, tag = "7")]
+    pub incomplete: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcceptLossRequest {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcceptLossResponse {
+    /// The shards that had lost records.
+    #[prost(uint32, repeated, tag = "1")]
+    pub shards: ::prost::alloc::vec::Vec<u32>,
+    /// Nodes of this region that did not respond.
+    #[prost(string, repeated, tag = "2")]
+    pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PauseLinkRequest {
@@ -6176,6 +6256,32 @@ pub mod region_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "StartRepair"));
             self.inner.unary(req, path, codec).await
         }
+        /// Gives up the records of a namespace that this region has lost, so that their keys count as absent. It still takes
+        /// them from another region that turns out to have them.
+        pub async fn accept_loss(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AcceptLossRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AcceptLossResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.RegionService/AcceptLoss",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.RegionService", "AcceptLoss"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Lists the keys that differ from those of another region. Transfers only digests.
         pub async fn list_differences(
             &mut self,
@@ -6516,6 +6622,15 @@ pub mod region_service_server {
             request: tonic::Request<super::StartRepairRequest>,
         ) -> std::result::Result<
             tonic::Response<super::StartRepairResponse>,
+            tonic::Status,
+        >;
+        /// Gives up the records of a namespace that this region has lost, so that their keys count as absent. It still takes
+        /// them from another region that turns out to have them.
+        async fn accept_loss(
+            &self,
+            request: tonic::Request<super::AcceptLossRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AcceptLossResponse>,
             tonic::Status,
         >;
         /// Lists the keys that differ from those of another region. Transfers only digests.
@@ -7086,6 +7201,51 @@ pub mod region_service_server {
                     };
                     Box::pin(fut)
                 }
+                "/tombolo.v1.RegionService/AcceptLoss" => {
+                    #[allow(non_camel_case_types)]
+                    struct AcceptLossSvc<T: RegionService>(pub Arc<T>);
+                    impl<
+                        T: RegionService,
+                    > tonic::server::UnaryService<super::AcceptLossRequest>
+                    for AcceptLossSvc<T> {
+                        type Response = super::AcceptLossResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AcceptLossRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as RegionService>::accept_loss(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AcceptLossSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/tombolo.v1.RegionService/ListDifferences" => {
                     #[allow(non_camel_case_types)]
                     struct ListDifferencesSvc<T: RegionService>(pub Arc<T>);
@@ -7631,8 +7791,8 @@ pub struct Problem {
     ///
     /// * Of a node: NODE_UNREACHABLE, NODE_NOT_READY, NODE_DRAINED, DISK_LOW, CLOCK_OUTSIDE, CLOCK_UNDECIDED,
     ///   CERTIFICATE_NOT_LOADED, CERTIFICATE_EXPIRING, MASTER_KEY_UNAVAILABLE, KEY_RENEWAL_FAILING, NODE_NOT_ENCRYPTED,
-    ///   TASK_FAILING.
-    /// * Of a shard: SHARD_NO_LEADER, SHARD_FAILED.
+    ///   TASK_FAILING, DATA_DAMAGED, DATA_HEALED.
+    /// * Of a shard: SHARD_NO_LEADER, SHARD_FAILED, REPLICAS_DIFFER, RECORDS_LOST.
     /// * Of a region: REGION_UNREACHABLE, REGION_DEGRADED, REGION_JOINING, REGION_RECOVERING, REGION_REGRESSED,
     ///   REGION_FENCED, REGION_CLOCK_AHEAD, CLUSTER_KEY_DIFFERS, ACCESS_CONTROL_MISSING, BACKUP_FAILED, TWO_VOTERS,
     ///   CATALOG_BLOCKED, CATALOG_COLLISION, SPLIT_STALLED.

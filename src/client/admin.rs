@@ -229,6 +229,18 @@ impl Admin {
         call_any!(self, Safety::Idempotent, RegionServiceClient, start_repair, request)
     }
 
+    /// Gives up the records of a namespace that the region has lost, so that their keys count as absent.
+    ///
+    /// # Errors
+    /// As any write.
+    pub async fn accept_loss(
+        &self,
+        namespace: impl Into<String>,
+    ) -> Result<v1::AcceptLossResponse> {
+        let request = v1::AcceptLossRequest { namespace: namespace.into() };
+        call_any!(self, Safety::Idempotent, RegionServiceClient, accept_loss, request)
+    }
+
     /// Lists the keys of a namespace on which the region and `peer_region` differ, at most `limit`
     /// per shard.
     ///
@@ -346,8 +358,24 @@ impl Admin {
         &self,
         name: impl Into<String>,
     ) -> Result<v1::SummarizeNamespaceResponse> {
-        let request =
-            v1::SummarizeNamespaceRequest { namespace: name.into(), includes_splitting: true };
+        self.summarize_after_reading(name, 0).await
+    }
+
+    /// Like [`summarize_namespace`](Self::summarize_namespace), but the region also compares all records with its
+    /// trees. Repeat the call with the same random `reading_id` while a shard is `reading`.
+    ///
+    /// # Errors
+    /// As any read.
+    pub async fn summarize_after_reading(
+        &self,
+        name: impl Into<String>,
+        reading_id: u64,
+    ) -> Result<v1::SummarizeNamespaceResponse> {
+        let request = v1::SummarizeNamespaceRequest {
+            namespace: name.into(),
+            includes_splitting: true,
+            reading_id,
+        };
         call_any!(self, Safety::Idempotent, RegionServiceClient, summarize_namespace, request)
     }
 

@@ -70,6 +70,14 @@ pub struct ConflictList<T> {
     pub unreachable: Vec<String>,
 }
 
+impl<T> ConflictList<T> {
+    /// Each page may lack the rows of other shards.
+    fn add_unreachable(&mut self, mut shards: Vec<String>) {
+        shards.retain(|it| !self.unreachable.contains(it));
+        self.unreachable.append(&mut shards);
+    }
+}
+
 /// How to settle a key that holds several values.
 #[derive(Clone, Debug)]
 pub enum Resolution {
@@ -165,7 +173,7 @@ impl Conflicts {
                 return Ok(ConflictList { more: false, ..list });
             }
             list.rows.extend(reply.conflicts);
-            list.unreachable = reply.unreachable;
+            list.add_unreachable(reply.unreachable);
             page_token = reply.next_page_token;
             list.more = !page_token.is_empty();
             if !list.more || limit <= list.rows.len() {
@@ -288,7 +296,7 @@ impl Conflicts {
             };
             let reply = call_any!(self, Safety::Idempotent, list_open_conflicts, request)?;
             list.rows.extend(reply.conflicts);
-            list.unreachable = reply.unreachable;
+            list.add_unreachable(reply.unreachable);
             page_token = reply.next_page_token;
             list.more = !page_token.is_empty();
             if !list.more || limit <= list.rows.len() {

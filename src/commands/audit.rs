@@ -256,6 +256,7 @@ fn show(args: &Show, io: &mut Io) -> Result<Exit, Failure> {
     }
     if unreadable > 0 {
         writeln!(io.err, "{unreadable} lines are unreadable; run `tombolo audit verify`")?;
+        return Ok(Exit::CheckFailed);
     }
     Ok(Exit::Ok)
 }

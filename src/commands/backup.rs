@@ -185,7 +185,7 @@ impl From<BackupError> for Failure {
 }
 
 pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit, Failure> {
-    let connection = command.connection();
+    let (connection, mut is_incomplete) = (command.connection(), false);
     match command {
         BackupCommand::Create { place, keep, encrypt_to, recipients_file, .. } => {
             let mut keys = encrypt_to.clone();
@@ -212,9 +212,8 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
             let (name, summary) = &created;
             policies::note_missing(summary, io)?;
             status::report(&client, status::complete(place, name, summary), io).await?;
-            let mut policies = summary.policies.values();
-            let lacks_own = policies.any(|it| it.missing && it.holders.contains(&summary.region));
-            if keep.is_some() && lacks_own {
+            is_incomplete = policies::is_incomplete(summary);
+            if keep.is_some() && is_incomplete {
                 writeln!(io.err, "older backups were kept, because this one lacks a namespace")?;
             } else if let Some(keep) = keep {
                 prune(&target, &created, *keep, io).await?;
@@ -232,6 +231,7 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
             let target = open_target(place, io)?;
             let (backup, summary) = open(&target, name.as_deref(), identity.as_deref()).await?;
             verify(&backup, &summary, io).await?;
+            is_incomplete = policies::is_incomplete(&summary);
             report_verified(connection, &summary, status::verified(place, backup.name()), io)
                 .await?;
         }
@@ -251,7 +251,7 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
                     policies::check_copy(&client, &summary, (namespace, new), *rehome).await?;
                     restore_namespace(&client, &backup, &summary, namespace, new, io).await?
                 }
-                None => restore_region(&client, &backup, &summary, *rehome, io).await?,
+                None => return restore_region(&client, &backup, &summary, *rehome, io).await,
             }
         }
         BackupCommand::Status { .. } => {
@@ -262,7 +262,7 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
             delete_backup(&open_target(place, io)?, name).await?;
         }
     }
-    Ok(Exit::Ok)
+    Ok(if is_incomplete { Exit::Other } else { Exit::Ok })
 }
 
 /// Reports invalid settings to the region, if it responds soon: they can break a schedule that has worked.

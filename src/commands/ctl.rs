@@ -33,7 +33,7 @@ use self::namespace::{PolicyCommand, Values, policy, policy_json, print_warnings
 use self::node::{NodeCommand, node};
 use self::placement::{PlacementCommand, placement};
 use self::region::{RegionCommand, region};
-use self::repair::{AtRisk, Repair, at_risk, repair, show_progress};
+use self::repair::{AcceptLoss, AtRisk, Repair, accept_loss, at_risk, repair, show_progress};
 use self::shards::{ShardsCommand, shards};
 use self::status::Status;
 use self::tasks::{Tasks, tasks};
@@ -64,6 +64,7 @@ pub struct Ctl {
 pub enum CtlCommand {
     Verify(Verify),
     Repair(Repair),
+    AcceptLoss(AcceptLoss),
     AtRisk(AtRisk),
     Compact(Compact),
     /// Lists the tombstones that are still needed, and the regions that have not applied them yet
@@ -300,6 +301,7 @@ impl Ctl {
             | CtlCommand::Tasks(Tasks { connection, .. })
             | CtlCommand::Verify(Verify { connection, .. })
             | CtlCommand::Repair(Repair { connection, .. })
+            | CtlCommand::AcceptLoss(AcceptLoss { connection, .. })
             | CtlCommand::AtRisk(AtRisk { connection, .. })
             | CtlCommand::Compact(Compact { connection, .. })
             | CtlCommand::Namespace(
@@ -332,6 +334,7 @@ pub(crate) async fn ctl(args: &Ctl, io: &mut Io) -> Result<Exit, Failure> {
         CtlCommand::Merge(command) => merge(command, io).await,
         CtlCommand::Verify(args) => verify(args, io).await,
         CtlCommand::Repair(args) => repair(args, io).await,
+        CtlCommand::AcceptLoss(args) => accept_loss(args, io).await,
         CtlCommand::AtRisk(args) => at_risk(args, io).await,
         CtlCommand::Compact(args) => compact(args, io).await,
         CtlCommand::Tombstones { only, connection } => {

@@ -42,7 +42,8 @@ const UNKNOWN_OPTIONS: &str = "there is no unfinished dump, so the file itself i
 /// Writes all records, one per line, sorted by key
 ///
 /// Records keep their expiry times, and a typed value has a record for each element. FILE is
-/// replaced only by a complete dump.
+/// replaced only by a finished dump. If a data directory is damaged or may lack writes, the dump has
+/// what is there, and the exit code is 1.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -101,7 +102,7 @@ pub(crate) async fn dump(args: &Dump, io: &mut Io) -> Result<Exit, Failure> {
     let after = written.as_ref().and_then(|it| it.last.as_ref()).map(Record::position);
     // The last key may have more elements.
     let start = after.as_ref().map(|(key, _)| key.clone()).unwrap_or_default();
-    let (namespace, records) = args.records(prefix.clone(), start.clone(), io).await?;
+    let (namespace, records, has_gaps) = args.records(prefix.clone(), start.clone(), io).await?;
     let options = args.content_options(&namespace, format, &prefix);
     if let Some(written) = written.as_ref().filter(|it| it.last.is_some()) {
         written.check_options(&args.file, &options).map_err(|error| args.failed(&error))?;
@@ -152,6 +153,9 @@ pub(crate) async fn dump(args: &Dump, io: &mut Io) -> Result<Exit, Failure> {
     }
     writeln!(io.err, "{}", summary.line())?;
     reader.losses.report(&mut io.err)?;
+    if has_gaps || reader.losses.has_left_out() {
+        return Err(Failure::Other("the dump is incomplete; see the warnings above".into()));
+    }
     Ok(Exit::Ok)
 }
 
@@ -191,16 +195,21 @@ fn read_directory(namespace: Box<dyn StoredNamespace>, prefix: Bytes, start: Byt
 }
 
 impl Dump {
-    /// The name of the namespace, and its records with this key prefix, from the key `start` on.
+    /// The name of the namespace, and its records with this key prefix, from the key `start` on. Also
+    /// whether some may be missing.
     async fn records(
         &self,
         prefix: Bytes,
         start: Bytes,
         io: &mut Io,
-    ) -> Result<(String, Records), Failure> {
+    ) -> Result<(String, Records, bool), Failure> {
         let Some(dir) = &self.data_dir else {
             let (_client, keys) = self.connection.connect(io, Some(TIMEOUT)).await?;
-            return Ok((keys.name().into(), region::read(&keys, prefix, start, self.consistency)));
+            return Ok((
+                keys.name().into(),
+                region::read(&keys, prefix, start, self.consistency),
+                false,
+            ));
         };
         let open = io.open_stored.ok_or_else(|| {
             Failure::Usage("this program cannot read data directories; use `tombolo`".into())
@@ -211,10 +220,12 @@ impl Dump {
         let open = move || open(&dir, key.keyring(&dir)?, &wanted, &shards).map_err(Failure::from);
         let opened = tokio::task::spawn_blocking(open).await;
         let namespace = opened.map_err(|error| Failure::Other(error.to_string()))??;
-        for shard in namespace.incomplete_shards() {
-            writeln!(io.err, "warning: shard {shard} may lack writes: the node was not its host")?;
-        }
-        Ok((name, read_directory(namespace, prefix, start)))
+        namespace
+            .gaps()
+            .iter()
+            .try_for_each(|gap| writeln!(io.err, "warning: {}", printable(gap)))?;
+        let has_gaps = !namespace.gaps().is_empty();
+        Ok((name, read_directory(namespace, prefix, start), has_gaps))
     }
 
     /// The options that decide the content, as one line. The endpoint is not among them, because

@@ -10,8 +10,8 @@ use crate::ctl::conflict::review::ReviewJson;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{
-    DotJson, Format, VersionJson, json, json_list, label, show_instant, show_time, show_value_of,
-    table_with_optional, version_json, warn_unreachable,
+    DotJson, Format, VersionJson, fail_if_unreachable, json, json_list, label, show_instant,
+    show_time, show_value_of, table_with_optional, version_json,
 };
 use crate::watch::{ElementJson, element_json, part};
 
@@ -77,7 +77,7 @@ pub(crate) async fn history(args: &History, io: &mut Io) -> Result<Exit, Failure
         };
         writeln!(io.err, "complete only after {since}; {reason}")?;
     }
-    warn_unreachable(&history.unreachable, io)
+    fail_if_unreachable(&history.unreachable, io)
 }
 
 fn row(write: &v1::HistoryWrite) -> [String; 7] {

@@ -432,6 +432,12 @@ pub(crate) fn object<T>(name: &str, value: T) -> BTreeMap<&str, T> {
     BTreeMap::from([(name, value)])
 }
 
+/// Like [`warn_unreachable`], for users' data: a part of it is no success.
+pub(crate) fn fail_if_unreachable(unreachable: &[String], io: &mut Io) -> Result<Exit, Failure> {
+    warn_unreachable(unreachable, io)?;
+    Ok(if unreachable.is_empty() { Exit::Ok } else { Exit::Unavailable })
+}
+
 /// Reports on standard error the nodes or shards that are missing from the output.
 pub(crate) fn warn_unreachable(unreachable: &[String], io: &mut Io) -> Result<Exit, Failure> {
     if !unreachable.is_empty() {

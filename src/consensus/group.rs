@@ -28,10 +28,12 @@ use tombolo_sabotage::Bug;
 use tombolo_storage::{ReceivedSnapshot, ShardStore, Store};
 use tombolo_tasks::Tasks;
 
+use crate::checks::Checks;
 use crate::children;
 use crate::config::{ConsensusConfig, millis};
 use crate::doubt;
 use crate::dropped::has_log;
+use crate::healing::Healing;
 use crate::lazy::Commits;
 use crate::lease::Lease;
 use crate::log_store::{LogStore, continue_from_data, has_state, until_synced};
@@ -75,6 +77,8 @@ pub(crate) struct Replica {
     pub(crate) contact: Arc<LeaderContact>,
     pub(crate) commits: Arc<Commits>,
     pub(crate) rebuild: Arc<Rebuild>,
+    pub(crate) healing: Arc<Healing>,
+    pub(crate) checks: Arc<Checks>,
     pub(crate) snapshots: Arc<SnapshotCache>,
     pub(crate) incoming: Arc<Incoming>,
     pub(crate) data: ShardStore,
@@ -134,7 +138,7 @@ impl LeaderContact {
 /// The reason a node currently cannot serve writes and linearizable reads of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NotReadyReason {
-    /// The data of this replica was lost or dropped, and is being restored.
+    /// The data of this replica was lost, dropped or damaged, and is being restored.
     Rebuilding,
     /// This follower has no contact with a leader.
     NoLeader,
@@ -168,6 +172,15 @@ impl Replica {
     /// Whether its data and its log are complete.
     pub(crate) fn may_lead(&self) -> bool {
         !self.rebuild.is_running() && self.log.claim().is_none()
+    }
+
+    /// Whether its data is being restored or healed.
+    pub(crate) fn lacks_data(&self) -> bool {
+        self.rebuild.is_running() || self.healing.is_running(&self.data)
+    }
+
+    pub(crate) async fn apply_withheld(&self) -> io::Result<()> {
+        self.cores.machine().apply_withheld().await
     }
 
     /// See [`crate::doubt`].
@@ -353,6 +366,8 @@ impl Group {
             quarantine.start(promised);
         }
         let replica = Replica {
+            healing: cores.machine().healing.clone(),
+            checks: cores.machine().checks.clone(),
             cores,
             promise: config.raft.promise(),
             quarantine,
@@ -488,6 +503,25 @@ impl Group {
         self.inner.transport.identities.directories()
     }
 
+    pub(crate) fn transport(&self) -> &Transport {
+        &self.inner.transport
+    }
+
+    pub(crate) fn proposals(&self) -> &Proposals {
+        &self.inner.proposals
+    }
+
+    /// Makes the node exit.
+    pub(crate) fn fail(&self, failure: String) {
+        self.inner.failures.report(failure);
+    }
+
+    /// Whether its data has a finding, or may be wrong.
+    fn is_damaged(&self) -> bool {
+        let replica = &self.inner.replica;
+        replica.healing.is_running(&replica.data) || replica.checks.is_disputed()
+    }
+
     pub(crate) fn set_change(&self, change: Change) {
         *self.inner.change.lock() = change;
     }
@@ -514,6 +548,9 @@ impl Group {
             // The core would say the same, but only after the command has waited for a round.
             return Err(ProposeError::NotLeader { leader: Some(leader) });
         }
+        if self.is_damaged() {
+            return Err(ProposeError::NotLeader { leader: None });
+        }
         self.inner.proposals.propose(command).await
     }
 
@@ -531,7 +568,8 @@ impl Group {
     /// # Errors
     /// See [`ReadError`].
     pub async fn read_barrier(&self) -> Result<ReadBarrier, ReadError> {
-        self.inner.reads.barrier().await
+        let barrier = self.inner.reads.barrier().await?;
+        if self.is_damaged() { Err(ReadError::NotLeader { leader: None }) } else { Ok(barrier) }
     }
 
     /// Like [`Self::read_barrier`], but never relies on a lease.
@@ -656,10 +694,10 @@ impl Group {
         state.last.max(state.purged).map(types::log_id_from_log)
     }
 
-    /// While the replica's data is being restored, and it therefore serves no reads: returns the
-    /// number of bytes received from other nodes.
+    /// While the replica's data is being restored, healed or disputed, and it therefore serves no
+    /// reads: returns the number of bytes received from other nodes.
     pub fn rebuilding(&self) -> Option<u64> {
-        self.inner.replica.rebuild.received_bytes()
+        self.inner.replica.rebuild.received_bytes().or_else(|| self.is_damaged().then_some(0))
     }
 
     /// Waits until the replica's data is not being restored. Returns false if it has stopped first.
@@ -725,7 +763,7 @@ impl Group {
     /// Returns the reason this node cannot serve the shard, based on contacts within `span`; `None`
     /// if it can.
     pub fn not_ready_reason(&self, span: Duration) -> Option<NotReadyReason> {
-        if self.inner.replica.rebuild.is_running() {
+        if self.rebuilding().is_some() {
             return Some(NotReadyReason::Rebuilding);
         }
         let contact = &self.inner.replica.contact;

@@ -10,7 +10,7 @@
 //! storage), `network` (its transport), `propose` and `reads` (the callers' interface), `lazy` (when
 //! followers apply), `purge` and `snapshot` (log compaction), `bootstrap`, `quarantine`,
 //! `regression`, `stuck` and `network::identity` (safety), `holes` and `doubt` (repair of a damaged
-//! log), `rebuild` (of damaged data),
+//! log), `rebuild` (of damaged files), `checks` and `healing` (of other damage),
 //! `steward`, `ask_leader` and `dropped` (moves), `children` (splits), `balance` (placement of leaders),
 //! `raft_core`, `group` and `node` (assembly).
 //!
@@ -28,11 +28,13 @@
 mod ask_leader;
 mod balance;
 mod bootstrap;
+mod checks;
 mod children;
 mod config;
 mod doubt;
 mod dropped;
 mod group;
+mod healing;
 mod holes;
 mod lazy;
 mod lease;

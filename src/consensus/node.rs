@@ -26,9 +26,11 @@ use tombolo_tasks::Tasks;
 use crate::ask_leader::{LeaderAnswer, Leaders, NoAnswer};
 use crate::balance::{FitNodes, transfer_leaders};
 use crate::bootstrap;
+use crate::checks::Checker;
 use crate::config::ConsensusConfig;
 use crate::dropped;
 use crate::group::{Failures, Group, Node};
+use crate::healing;
 use crate::holes;
 use crate::log_store::has_state;
 use crate::network::client::{MESSAGE_BYTES_MAX, Timeouts, Transport};
@@ -139,6 +141,8 @@ impl Inner {
         let helpers = &group.replica().helpers;
         helpers.spawn("Raft members", steward.run());
         helpers.spawn("rebuild", self.rebuilder.clone().run(group.clone()));
+        helpers.spawn("healing", healing::run(group.clone()));
+        helpers.spawn("replica checks", Checker::run(group.clone()));
         self.groups.insert(group.clone());
         Ok(group)
     }
@@ -326,6 +330,7 @@ impl Consensus {
             ),
         );
         if log.metrics().damaged_places > 0 {
+            store.note_damage("the Raft log was damaged");
             let (bytes, worker) = (config.raft_log.segment_bytes, drivers.worker("log rewrite"));
             let worker = worker.until(stop.clone());
             drivers.spawn("log rewrite", holes::rewrite(log.clone(), store.clone(), bytes, worker));

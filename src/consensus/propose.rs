@@ -195,6 +195,11 @@ impl fmt::Debug for Proposals {
 }
 
 impl Proposals {
+    /// Returns the release level of new entries.
+    pub(crate) fn level(&self) -> u32 {
+        self.shared.level.load(Ordering::Relaxed)
+    }
+
     /// Returns the numbers of entries and of commands submitted to Raft since the start.
     pub(crate) fn proposed(&self) -> (u64, u64) {
         self.shared.state.lock().queues[self.queue].proposed()
@@ -343,7 +348,7 @@ impl Slot {
                 if outcomes.len() != queued.len() {
                     fail_all(
                         queued,
-                        &unknown("the state machine returned a wrong number of outcomes"),
+                        &unknown("this replica has found damage, and has not applied the entry"),
                     );
                     return;
                 }

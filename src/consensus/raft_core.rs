@@ -66,6 +66,10 @@ impl Cores {
         self.second.get().unwrap_or(&self.first)
     }
 
+    pub(crate) fn machine(&self) -> &StateMachine {
+        &self.parts.machine
+    }
+
     /// Stops the first core, calls `stopped`, and starts a second one from the log and the data.
     /// Not cancel safe.
     pub(crate) async fn replace(&self, stopped: impl FnOnce()) -> io::Result<()> {

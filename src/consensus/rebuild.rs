@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, Semaphore, watch};
 use tombolo_core::ShardId;
+use tombolo_proto::internal::v1::ReplicaState;
 use tombolo_raftlog::RaftLog;
 use tombolo_sabotage::Bug;
 use tombolo_storage::{ReceivedSnapshot, ShardStore, Store};
@@ -215,7 +216,10 @@ impl Rebuilder {
             if may_salvage {
                 match self.salvage(&group).await {
                     Ok(true) => return,
-                    Ok(false) => may_salvage = false,
+                    Ok(false) => {
+                        may_salvage = false;
+                        group.replica().healing.set_final_state(ReplicaState::Lacking);
+                    }
                     Err(status) => problems.report(&pass, group.shard(), None, status.message()),
                 }
             }

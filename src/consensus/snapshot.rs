@@ -40,6 +40,7 @@ pub(crate) struct Outgoing {
     pub(crate) meta: SnapshotMeta,
     /// The approximate size on disk.
     pub(crate) disk_bytes: u64,
+    is_withheld: Arc<AtomicBool>,
     last_used: Mutex<Instant>,
     export: Mutex<SnapshotExport>,
 }
@@ -53,6 +54,9 @@ impl Outgoing {
 
     /// Returns the totals that the receiver verifies. Blocks on disk I/O.
     pub(crate) fn totals(&self) -> Result<SnapshotTotals, io::Error> {
+        if self.is_withheld.load(Ordering::Acquire) {
+            return Err(io::Error::other("the data of this replica may be wrong"));
+        }
         self.export.lock().totals().map_err(io::Error::other)
     }
 }
@@ -62,12 +66,24 @@ pub(crate) struct SnapshotCache {
     shard: ShardId,
     node: u64,
     is_closed: AtomicBool,
+    is_withheld: Arc<AtomicBool>,
     current: Mutex<Option<Arc<Outgoing>>>,
 }
 
 impl SnapshotCache {
     pub(crate) fn new(shard: ShardId, node: u64) -> Self {
-        Self { shard, node, is_closed: AtomicBool::new(false), current: Mutex::new(None) }
+        Self {
+            shard,
+            node,
+            is_closed: AtomicBool::new(false),
+            is_withheld: Arc::default(),
+            current: Mutex::new(None),
+        }
+    }
+
+    /// While set, no transfer ends. A copy of data that is damaged or disputed could outvote a sound replica.
+    pub(crate) fn withhold(&self, is_withheld: bool) {
+        self.is_withheld.store(is_withheld, Ordering::Release);
     }
 
     /// Returns the pinned snapshot if it has the entry at `index`, and else pins a new one.
@@ -95,6 +111,7 @@ impl SnapshotCache {
             id,
             meta,
             disk_bytes: export.disk_bytes(),
+            is_withheld: self.is_withheld.clone(),
             last_used: Mutex::new(Instant::now()),
             export: Mutex::new(export),
         });

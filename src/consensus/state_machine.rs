@@ -10,7 +10,8 @@
 //!
 //! Invariants:
 //! * A proposer gets its outcome only after its entry is visible to reads.
-//! * If the store fails to apply an entry, the group stops: continuing would make replicas diverge.
+//! * If the store fails to apply an entry, the group stops: continuing would make replicas diverge. If
+//!   the cause is a finding, the entries are withheld instead ([`crate::healing`]).
 //! * The metadata of a snapshot is never ahead of its content.
 //!
 //! Not here: execution (`tombolo-core`), keys and batches (`tombolo-storage`), transfer of chunks
@@ -25,17 +26,19 @@ use futures::{FutureExt, Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::watch;
-use tombolo_core::{command::level_of_batch, level::outdated};
+use tombolo_core::{Outcome, command::level_of_batch, level::outdated};
 use tombolo_storage::{ApplyEntry, ApplyPayload, ShardStore, Store};
 
+use crate::checks::Checks;
+use crate::healing::Healing;
 use crate::log_store::until_synced;
 use crate::propose::{EntryTimes, Syncs};
 use crate::rebuild::{Rebuild, missing_upto};
 use crate::snapshot::{SnapshotCache, SnapshotData};
 use crate::types::{
     Entry, LogId, Outcomes, SnapshotMeta, StoredMembership, TypeConfig, bad_data,
-    encode_membership, log_id_from_position, position, run_blocking, run_in_background,
-    stored_membership,
+    encode_membership, entry_from_log, log_id_from_position, position, run_blocking,
+    run_in_background, stored_membership,
 };
 
 /// Size at which a run takes no more entries; bounds its memory.
@@ -66,6 +69,8 @@ pub(crate) struct StateMachine {
     /// The newest release level that this node supports.
     level: u32,
     pub(crate) syncs: Arc<Syncs>,
+    pub(crate) healing: Arc<Healing>,
+    pub(crate) checks: Arc<Checks>,
     /// See [`Self::for_core`].
     _in_use: Option<watch::Receiver<()>>,
 }
@@ -79,8 +84,20 @@ impl StateMachine {
         rebuild: Arc<Rebuild>,
         level: u32,
     ) -> Self {
-        let (loaded, syncs) = (Arc::default(), Arc::default());
-        Self { log, store, data, snapshots, rebuild, loaded, level, syncs, _in_use: None }
+        let (loaded, syncs, healing, checks) = Default::default();
+        Self {
+            log,
+            store,
+            data,
+            snapshots,
+            rebuild,
+            loaded,
+            level,
+            syncs,
+            healing,
+            checks,
+            _in_use: None,
+        }
     }
 
     /// Returns a clone that keeps the channel `in_use` open until it is dropped.
@@ -102,28 +119,68 @@ impl StateMachine {
     async fn apply_run(&self, run: Run) -> Result<(), io::Error> {
         let Run { entries, responders, bytes } = run;
         let apply_start = Instant::now();
-        entries.iter().try_for_each(|entry| self.check_level(entry))?;
-        let inline = if bytes <= INLINE_BYTES_MAX {
-            self.data.try_apply(&entries).map_err(io::Error::other)?
-        } else {
-            None
+        let mut handed = self.healing.handed.lock().await;
+        *handed = entries.last().map_or(*handed, |it| it.position.index);
+        let outcomes = match self.healing.is_running(&self.data) {
+            true => None,
+            false => self.execute(entries, bytes).await?,
         };
-        let outcomes = match inline {
-            Some(outcomes) => outcomes,
-            None => {
-                let data = self.data.clone();
-                run_blocking(move || data.apply(&entries)).await?
-            }
-        };
+        let outcomes = outcomes.unwrap_or_else(|| {
+            self.healing.is_behind.store(true, Ordering::SeqCst);
+            vec![Vec::new(); responders.len()]
+        });
+        drop(handed);
         if outcomes.len() != responders.len() {
             return Err(bad_data("the store returned a wrong number of outcomes"));
         }
         let apply_end = Instant::now();
         for (responder, outcomes) in responders.into_iter().zip(outcomes) {
             if let Some((index, responder)) = responder {
+                if outcomes.iter().any(|it| matches!(it, Outcome::Write(Ok(_)))) {
+                    self.checks.note_write(index);
+                }
                 let times = EntryTimes { synced: self.syncs.of(index), apply_start, apply_end };
                 responder.send(Outcomes(outcomes, Some(times)));
             }
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the entries have met damage, and are not all applied.
+    async fn execute(
+        &self,
+        entries: Vec<ApplyEntry>,
+        bytes: usize,
+    ) -> Result<Option<Vec<Vec<Outcome>>>, io::Error> {
+        entries.iter().try_for_each(|entry| self.check_level(entry))?;
+        let inline = (bytes <= INLINE_BYTES_MAX).then(|| self.data.try_apply(&entries).transpose());
+        let outcomes = match inline.flatten() {
+            Some(outcomes) => outcomes.map_err(io::Error::other),
+            None => {
+                let data = self.data.clone();
+                run_blocking(move || data.apply(&entries)).await
+            }
+        };
+        if outcomes.is_err() && self.data.has_finding() { Ok(None) } else { outcomes.map(Some) }
+    }
+
+    /// Applies the entries that were withheld, unless there is a finding again.
+    pub(crate) async fn apply_withheld(&self) -> Result<(), io::Error> {
+        while !self.data.has_finding() {
+            let handed = self.healing.handed.lock().await;
+            let next = self.data.applied().map_or(0, |it| it.index + 1);
+            if *handed < next {
+                self.healing.is_behind.store(false, Ordering::SeqCst);
+                break;
+            }
+            let (log, range, mut run) = (self.log.clone(), next..*handed + 1, Run::default());
+            for entry in run_blocking(move || log.read(range, RUN_BYTES_MAX)).await? {
+                run.push((entry_from_log(entry)?, None));
+            }
+            if run.entries.is_empty() {
+                return Err(bad_data(format_args!("the log lacks entry {next}")));
+            }
+            self.execute(run.entries, run.bytes).await?;
         }
         Ok(())
     }
@@ -215,8 +272,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // openraft may have truncated the log for this snapshot. If the data became durable first,
         // a crash could leave a log that contradicts it.
         until_synced(&self.log).await?;
-        let data = self.data.clone();
+        let (_handed, data) = (self.healing.handed.lock().await, self.data.clone());
         run_blocking(move || data.install(*received)).await?;
+        self.checks.reset();
         self.snapshots.clear();
         self.rebuild.complete();
 

@@ -11,7 +11,9 @@
 //! Invariants, once the roster has hosts:
 //! * A learner votes only after it has reported its data. Its log proves nothing: that of a
 //!   returning replica matches at once.
-//! * A leader whose roster is outdated, as after a crash, changes nothing.
+//! * It has also passed a comparison with the old voters. Otherwise, the snapshots of one damaged leader could
+//!   make a majority ([`crate::checks`]).
+//! * A leader whose roster is outdated, as after a crash, changes nothing. Nor does a damaged one.
 //!
 //! Not here: which nodes should host a shard, and which of them vote ([`tombolo_core::roster`]).
 
@@ -84,6 +86,7 @@ pub(crate) enum Wait {
     /// The node is up to date, but has not been for [`CAUGHT_UP_MIN`].
     CaughtUp(u64),
     NoData(u64),
+    Unchecked(u64),
     Silent(u64),
     OldRoster,
     NoCatalog,
@@ -101,6 +104,7 @@ impl Display for Wait {
                 write!(f, "node {node} has just caught up and will vote in a few seconds")
             }
             Self::NoData(node) => write!(f, "node {node} does not have the data yet"),
+            Self::Unchecked(node) => write!(f, "the data of node {node} has not been compared yet"),
             Self::OldRoster => f.write_str("the leader's copy of the catalog is behind"),
             Self::NoCatalog => f.write_str("the leader of the catalog's shard does not respond"),
             Self::Silent(node) => write!(f, "node {node} does not respond"),
@@ -173,7 +177,8 @@ impl Steward {
         let metrics = self.group.raft_metrics();
         // The voters of a sealed parent must stay until they have built its children.
         let is_ending = self.group.store().sealed().is_some_and(|it| !it.is_catalog());
-        if metrics.state != ServerState::Leader || roster.version == 0 || is_ending {
+        let is_idle = roster.version == 0 || is_ending || self.group.rebuilding().is_some();
+        if metrics.state != ServerState::Leader || is_idle {
             return Ok(false);
         }
         let members = &metrics.membership_config;
@@ -296,7 +301,11 @@ impl Steward {
                 Some(Some(applied)) => {
                     let entries = metrics.last_log.unwrap_or(0).saturating_sub(applied);
                     let is_behind = LAG_MAX <= entries || Some(applied) < listed_at;
-                    if is_behind { Err(Wait::Behind { node, entries }) } else { Ok(()) }
+                    match report.is_some_and(|it| it.is_checked) || !self.group.compares() {
+                        _ if is_behind => Err(Wait::Behind { node, entries }),
+                        true => Ok(()),
+                        false => Err(Wait::Unchecked(node)),
+                    }
                 }
             });
         }

@@ -517,6 +517,23 @@ impl Codec for AddedFlag {
     }
 }
 
+/// An optional field that was added to a released format, like an [`AddedFlag`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Added<T>(pub Option<T>);
+
+impl<T: Codec> Codec for Added<T> {
+    const BYTES_MIN: usize = 0;
+
+    fn encode(&self, writer: &mut Writer) {
+        AddedFlag(self.0.is_some()).encode(writer);
+        self.0.iter().for_each(|it| it.encode(writer));
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        AddedFlag::decode(reader)?.0.then(|| T::decode(reader)).transpose().map(Self)
+    }
+}
+
 impl<T: Codec> Codec for Box<T> {
     const BYTES_MIN: usize = T::BYTES_MIN;
 

@@ -19,13 +19,13 @@ use bytes::Bytes;
 pub use self::{
     extent::Extent,
     maintain::{
-        ChangeRoster, Close, Collect, Expire, LinkSetting, RemoveConflicts, RemoveReviewed,
-        ReviewConflict, Settle, SettleMerged, StartOver, Trim,
+        ChangeRoster, Close, Collect, Compare, Expire, LinkSetting, RemoveConflicts,
+        RemoveReviewed, ReviewConflict, Settle, SettleMerged, StartOver, Trim,
     },
     policy::{EraseDeleted, RecordPolicy, TakeStep},
     replicate::{
         Advance, AdvanceOutcome, Fold, FoldOutcome, Ingest, IngestOutcome, Merge, MergeOutcome,
-        SourceRejected, Stage, StopReason,
+        Regain, SourceRejected, Stage, StopReason,
     },
     request_result::{Answer, RequestResult},
     trail::{ChangeResults, OwnAddition, ResultsChange, Reverse, Trail},
@@ -38,6 +38,7 @@ use crate::{
     codec::{Codec, DecodeError, Reader, Writer, variants},
     format5,
     id::{Actor, RegionId, RequestId},
+    integrity::ChangeIntegrity,
     level,
     members::Members,
     split::{Seal, SealRefusal},
@@ -79,6 +80,9 @@ pub enum Command {
     ChangeAnnex(Box<ChangeAnnex>),
     SettleMerged(SettleMerged),
     Seal(Box<Seal>),
+    Compare(Compare),
+    Regain(Regain),
+    ChangeIntegrity(Box<ChangeIntegrity>),
 }
 
 /// The outcome of any command, as returned by the log. [`HasOutcome`] has the type for each
@@ -89,6 +93,8 @@ pub enum Outcome {
     Ingest(IngestOutcome),
     /// `None` if the frontier has moved since the comparison.
     Merge(Result<Option<MergeOutcome>, SourceRejected>),
+    /// `None` if the comparison is outdated.
+    Regain(Result<Option<MergeOutcome>, SourceRejected>),
     /// `None` while an earlier repair is folded in.
     Stage(Result<Option<MergeOutcome>, SourceRejected>),
     Advance(Result<AdvanceOutcome, SourceRejected>),
@@ -138,6 +144,7 @@ outcomes! {
     Write -> Result<WriteOutcome, Rejection>,
     Ingest -> IngestOutcome,
     Merge -> Result<Option<MergeOutcome>, SourceRejected>,
+    Regain -> Result<Option<MergeOutcome>, SourceRejected>,
     Stage -> Result<Option<MergeOutcome>, SourceRejected>,
     Advance -> Result<AdvanceOutcome, SourceRejected>,
     Fold -> FoldOutcome,
@@ -164,6 +171,8 @@ const BATCH_WITH_LEVEL_VERSION: u8 = 4;
 const WRITE: u8 = 1;
 /// The tag of [`Command::StartOver`].
 const START_OVER: u8 = 11;
+/// The tag of [`Command::Compare`].
+const COMPARE: u8 = 42;
 
 variants!(Command {
     WRITE = Write(it),
@@ -193,6 +202,9 @@ variants!(Command {
     28 = ChangeAnnex(it),
     32 = ChangeResults(it),
     41 = Seal(it),
+    COMPARE = Compare(it),
+    43 = Regain(it),
+    44 = ChangeIntegrity(it),
 } else kind => DecodeError::Version { what: "command", version: kind });
 
 impl Command {
@@ -269,21 +281,31 @@ fn read_level(reader: &mut Reader) -> Result<u32, DecodeError> {
 /// The incarnation that a region begins with this batch, if it has a [`StartOver`]. Does not decode
 /// other commands; [`decode_batch`] reports errors.
 pub fn new_incarnation(batch: &Bytes) -> Option<Actor> {
+    match last_with_tag(batch, START_OVER)? {
+        Command::StartOver(start) => Some(start.local),
+        _ => None,
+    }
+}
+
+/// Whether a batch has a [`Compare`]. Does not decode other commands.
+pub fn has_compare(batch: &Bytes) -> bool {
+    last_with_tag(batch, COMPARE).is_some()
+}
+
+fn last_with_tag(batch: &Bytes, tag: u8) -> Option<Command> {
     let mut reader = Reader::new("command batch", batch.clone());
     if !reader.skip_if(format5::BATCH_VERSION) {
         read_level(&mut reader).ok()?;
         reader.u32().ok()?;
     }
-    let mut local = None;
+    let mut last = None;
     for _ in 0..reader.count(2).ok()? {
         let command = reader.bytes().ok()?;
-        if command.first() == Some(&START_OVER)
-            && let Ok(Command::StartOver(start)) = Command::from_bytes(command)
-        {
-            local = Some(start.local);
+        if command.first() == Some(&tag) {
+            last = Command::from_bytes(command).ok().or(last);
         }
     }
-    local
+    last
 }
 
 #[cfg(test)]

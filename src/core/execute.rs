@@ -19,6 +19,7 @@ mod duplicates;
 mod expire;
 pub mod format5;
 mod ingest;
+mod integrity;
 mod plan;
 mod policy;
 mod repair;
@@ -54,6 +55,7 @@ pub fn execute<S: ShardState>(state: &mut S, command: &Command) -> Result<Outcom
         Command::Write(write) => return write::execute(state, write).map(Outcome::Write),
         Command::Ingest(ingest) => return ingest::execute(state, ingest).map(Outcome::Ingest),
         Command::Merge(merge) => return repair::merge(state, merge).map(Outcome::Merge),
+        Command::Regain(it) => return repair::regain(state, &it.0).map(Outcome::Regain),
         Command::Stage(stage) => return repair::stage(state, stage).map(Outcome::Stage),
         Command::Advance(advance) => return repair::advance(state, advance).map(Outcome::Advance),
         Command::Fold(fold) => return repair::fold(state, fold).map(Outcome::Fold),
@@ -81,6 +83,8 @@ pub fn execute<S: ShardState>(state: &mut S, command: &Command) -> Result<Outcom
         Command::TakeStep(step) => return Ok(Outcome::TakeStep(policy::take_step(state, step))),
         &Command::EraseDeleted(erase) => policy::erase_deleted(state, erase),
         Command::ChangeAnnex(change) => annex::execute(state, change),
+        Command::ChangeIntegrity(change) => integrity::execute(state, change),
+        Command::Compare(_) => {}
         Command::ChangeResults(change) => duplicates::execute(state, change)?,
         Command::RecordMembers(members) => record_members(state, members),
         Command::StartOver(start) => {

@@ -15,6 +15,8 @@
 //! | 4 | level 2, and a rehearsal of level 3 |
 //! | 5 | level 3 ([`THIRD`]) |
 //! | 6 | level 3, and a rehearsal of level 4 |
+//! | 7 | level 4 ([`FOURTH`]) |
+//! | 8 | level 4, and a rehearsal of level 5 |
 //!
 //! Invariants:
 //! * Every log entry states the level at which it was written ([`Batch::level`]), so that all
@@ -41,6 +43,9 @@ pub const PACKED: u32 = code(2);
 /// The code of level 3. It changes what regions send to each other, so a region writes at it only when all
 /// regions have it.
 pub const THIRD: u32 = code(3);
+
+/// The code of level 4. It needs all regions, too.
+pub const FOURTH: u32 = code(4);
 
 // The features, each with the code that it needs. These need it in the region's own roster:
 
@@ -89,9 +94,11 @@ pub const WHOLE_DOCUMENTS: u32 = THIRD;
 pub const FIELD_RESTORES: u32 = THIRD;
 /// Schemas that release 0.3 cannot enforce.
 pub const WIDE_SCHEMAS: u32 = THIRD;
+/// Replicas are compared, and regions tell lost records from deleted ones ([`crate::integrity`]).
+pub const HEALING: u32 = FOURTH;
 
 /// The code of the newest level that this version supports.
-pub const NEWEST: u32 = THIRD;
+pub const NEWEST: u32 = FOURTH;
 
 /// The code of the newest level at which a region sends to others, and to backups, what it sends at
 /// the first. Up to here, regions are upgraded independently of each other.

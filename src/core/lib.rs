@@ -35,6 +35,7 @@ pub mod feed;
 pub mod format5;
 pub mod hlc;
 pub mod id;
+pub mod integrity;
 pub mod invariant;
 pub mod key;
 pub mod key_hash;

@@ -5,6 +5,10 @@
 //! frontier covers, it has seen the write superseded. So "absent and covered" means "deleted", even
 //! after the tombstone was dropped.
 //!
+//! That would take a lost value for a deleted one. So it applies only to writes that a side may have
+//! [forgotten](crate::integrity::Integrity::forgotten). Otherwise, the side's record must show a write that can have
+//! superseded the value ([`Recall`]). Demanding that always would be unsound (decision 49).
+//!
 //! A repair may be interrupted, so the copied records are invisible until it is complete
 //! ([`crate::staging`]). Writes continue during a repair.
 //!
@@ -26,7 +30,7 @@
 use bytes::Bytes;
 
 use crate::{
-    codec::{Codec, DecodeError, Reader, Writer, enclosed, variants},
+    codec::{Codec, DecodeError, Reader, Writer, enclosed, fields, variants},
     id::Dot,
     ledger::LedgerEntry,
     merkle::{Block, FAN_OUT, Tree, digest, leaf_of},
@@ -82,7 +86,21 @@ pub enum MissingCause {
     /// With equal frontiers, both sides should hold the same siblings. The merge keeps those of
     /// either side.
     Damaged,
+    /// A side that recalls must show why. For the others, the write was superseded.
+    Recalled(Recall),
 }
+
+/// A side *recalls* if the other has applied all writes that it has forgotten. Whatever has superseded a value
+/// there, and not in the other side, is then in the context of its record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Recall {
+    pub by_receiver: bool,
+    pub by_source: bool,
+    /// Whether the receiver is active and holds the namespace, so that it has missed no collection.
+    pub is_active: bool,
+}
+
+fields!(Recall { by_receiver, by_source, is_active });
 
 const DIFF_VERSION: u8 = 2;
 
@@ -230,6 +248,7 @@ pub fn merge(
     check_dots(mine, diff)?;
     let is_in_source = |dot: Dot| diff.siblings.iter().any(|theirs| theirs.dot() == dot);
     let held = |dot: Dot| mine.siblings().iter().find(|held| held.dot == dot);
+    let [receiver, source] = sides.with_contexts(mine.context(), &diff.context);
     let mut siblings = Vec::new();
     for sibling in mine.siblings() {
         let dot = sibling.dot;
@@ -240,7 +259,7 @@ pub fn merge(
         let is_replaced = sibling.content == Content::Removed && diff.context.covers(dot);
         if is_in_source(dot)
             || (is_kept_deletion && !is_replaced)
-            || !sides.saw_superseded(dot, sides.source, &diff.context)
+            || !source.saw_superseded(sibling, &receiver)
         {
             siblings.push(sibling.clone());
         }
@@ -248,7 +267,7 @@ pub fn merge(
     for sibling in &diff.siblings {
         if let SiblingDiff::Whole(theirs) = sibling
             && held(theirs.dot).is_none()
-            && !sides.saw_superseded(theirs.dot, sides.receiver, mine.context())
+            && !receiver.saw_superseded(theirs, &source)
         {
             siblings.push(theirs.clone());
         }
@@ -258,11 +277,81 @@ pub fn merge(
     Ok(Record::resolved(context, siblings, rule))
 }
 
-impl Sides<'_> {
-    /// Whether a side that lacks `dot` has seen it superseded.
-    fn saw_superseded(&self, dot: Dot, frontier: &VersionVector, context: &VersionVector) -> bool {
-        self.cause == MissingCause::Superseded && (frontier.covers(dot) || context.covers(dot))
+/// What one side of a merge knows about a key.
+struct Side<'a> {
+    frontier: &'a VersionVector,
+    context: &'a VersionVector,
+    is_damaged: bool,
+    recalls: bool,
+}
+
+impl<'a> Sides<'a> {
+    /// The receiver and the source.
+    fn with_contexts(self, mine: &'a VersionVector, theirs: &'a VersionVector) -> [Side<'a>; 2] {
+        let recalls = match self.cause {
+            MissingCause::Recalled(it) => [it.by_receiver, it.by_source],
+            MissingCause::Superseded | MissingCause::Damaged => [false; 2],
+        };
+        let is_damaged = self.cause == MissingCause::Damaged;
+        [(self.receiver, mine, recalls[0]), (self.source, theirs, recalls[1])]
+            .map(|(frontier, context, recalls)| Side { frontier, context, is_damaged, recalls })
     }
+}
+
+impl Side<'_> {
+    /// Whether this side, which lacks a sibling of the other, has seen it superseded.
+    fn saw_superseded(&self, sibling: &Sibling, other: &Self) -> bool {
+        if self.recalls && sibling.content.is_present() {
+            return self.context.covers(sibling.dot) && !other.frontier.covers_all(self.context);
+        }
+        !self.is_damaged && (self.frontier.covers(sibling.dot) || self.context.covers(sibling.dot))
+    }
+}
+
+/// Whether a receiver that has `applied` these writes, and that recalls, has lost the source's sibling `dot`. It has
+/// not if its record shows the write, and another one that the source's record does not show.
+pub fn is_lost(mine: &Record, diff: &RecordDiff, applied: &VersionVector, dot: Dot) -> bool {
+    applied.covers(dot)
+        && mine.siblings().iter().all(|held| held.dot != dot)
+        && (!mine.context().covers(dot) || diff.context.covers_all(mine.context()))
+}
+
+/// Adds the values that a receiver [has lost](is_lost), and replaces those that differ from the source's. Unlike a
+/// [`merge`], it takes no write that is still in flight, so the frontiers may differ and stay as they are.
+pub fn regain(
+    mine: &Record,
+    diff: &RecordDiff,
+    (applied, source_frontier): (&VersionVector, &VersionVector),
+    rule: Rule,
+) -> (Record, Vec<DroppedSibling>) {
+    let is_altered =
+        |it: &Sibling| mine.siblings().iter().any(|own| own.dot == it.dot && own != it);
+    let lost = diff.siblings.iter().filter_map(|it| match it {
+        SiblingDiff::Whole(it) if is_altered(it) || is_lost(mine, diff, applied, it.dot) => {
+            Some(it)
+        }
+        SiblingDiff::Whole(_) | SiblingDiff::Known(_) => None,
+    });
+    let mut siblings: Vec<Sibling> = lost.cloned().collect();
+    if siblings.is_empty() || diff.is_dead {
+        return (mine.clone(), Vec::new());
+    }
+    let (mut context, has_all) = (mine.context().clone(), applied.covers_all(&diff.context));
+    siblings.iter().for_each(|it| context.add(it.dot));
+    if has_all {
+        context.join(&diff.context);
+    }
+    // A store that loses a record may show its previous version instead.
+    let is_outdated = |held: &Sibling| {
+        let is_outlived = held.content.is_deletion() && source_frontier.covers(held.dot);
+        diff.siblings.iter().all(|it| it.dot() != held.dot)
+            && (is_outlived || (has_all && diff.context.covers(held.dot)))
+    };
+    let is_kept =
+        |held: &&Sibling| !is_outdated(held) && siblings.iter().all(|it| it.dot != held.dot);
+    let kept: Vec<Sibling> = mine.siblings().iter().filter(is_kept).cloned().collect();
+    siblings.extend(kept);
+    Record::resolved(context, siblings, rule)
 }
 
 /// The leaves of a node in which the receiver's tree differs from the source's block.

@@ -20,12 +20,12 @@
 use bytes::Bytes;
 
 use crate::{
-    codec::fields,
+    codec::{Added, fields},
     execute::ShardState,
     hlc::HybridTime,
     id::{Actor, NamespaceId},
-    record::{DroppedSibling, Record, Rule},
-    repair::{self, DotReused, MissingCause, RecordDiff, Sides},
+    record::{DroppedSibling, Record, Rule, Sibling},
+    repair::{self, DotReused, MissingCause, Recall, RecordDiff, Sides},
     vector::VersionVector,
 };
 
@@ -50,6 +50,7 @@ pub struct Folding {
 /// The parameters of the merge of records with staged ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Basis {
+    pub recall: Added<Recall>,
     pub rule: Rule,
     /// The frontier of this region before it advanced to that of the source.
     pub applied: VersionVector,
@@ -61,10 +62,27 @@ impl Basis {
     /// dropped.
     pub fn fold(&self, mine: &Record, diff: &RecordDiff) -> (Record, Vec<DroppedSibling>) {
         let (receiver, source) = (&self.applied, &self.source_frontier);
-        let sides = Sides { receiver, source, cause: MissingCause::Superseded };
+        let cause = self.recall.0.map_or(MissingCause::Superseded, MissingCause::Recalled);
+        let sides = Sides { receiver, source, cause };
         let merged = repair::merge(mine, diff, sides, self.rule);
         // A diff that reuses a dot is never staged.
         merged.unwrap_or_else(|DotReused(_)| (mine.clone(), Vec::new()))
+    }
+
+    /// The values that [`fold`](Self::fold) drops only because the source's frontier covers them. The source may
+    /// have lost them, so an active region keeps them for review.
+    pub fn unexplained<'a>(
+        &'a self,
+        mine: &'a Record,
+        diff: &'a RecordDiff,
+    ) -> impl Iterator<Item = &'a Sibling> {
+        let is_unsure = self.recall.0.is_some_and(|it| it.is_active && !it.by_source);
+        mine.siblings().iter().filter(move |it| {
+            is_unsure
+                && it.content.is_present()
+                && self.source_frontier.covers(it.dot)
+                && !diff.context.covers(it.dot)
+        })
     }
 
     /// The folded record, if this comparison can reuse a diff that an earlier one staged. The
@@ -79,7 +97,7 @@ impl Basis {
 
 fields!(Staging { source, folding });
 fields!(Folding { basis, recorded_at, next });
-fields!(Basis { rule, applied, source_frontier });
+fields!(Basis { recall, rule, applied, source_frontier });
 
 /// Calls `visit` for each key that is not folded in yet, with its record as readers see it.
 ///

@@ -14,16 +14,18 @@ use crate::{
     annex::{AnnexEntry, AnnexKey},
     branch::{Branch, Branches},
     change::Change,
+    codec::Added,
     command::{Advance, AdvanceOutcome, Command, Fold, LinkSetting, Outcome, RequestResult, Stage},
     execute::{Erasure, ShardState, execute, needs_review},
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId, RegionId, RequestId},
+    integrity::Integrity,
     ledger::{LedgerEntry, LedgerId, LedgerPosition, Mark, MarkChange},
     members::Members,
     merkle::{FAN_OUT, Tree, digest, leaf_of},
     policy::Recorded,
     record::{Record, Rule, Sibling},
-    repair::{self, RecordDiff},
+    repair::{self, Recall, RecordDiff},
     roster::Roster,
     split::{Position, Sealed},
     staging::{Basis, Staging, each_unfolded},
@@ -40,6 +42,7 @@ pub struct MemoryState {
     pub level: u32,
     pub branches: BTreeMap<NamespaceId, Branches>,
     pub closed: BTreeMap<NamespaceId, BTreeSet<Actor>>,
+    pub integrity: BTreeMap<NamespaceId, Arc<Integrity>>,
     pub staging: BTreeMap<NamespaceId, Staging>,
     pub staged: BTreeMap<(NamespaceId, Bytes), RecordDiff>,
     /// Change logs, by actor and first sequence number.
@@ -148,6 +151,26 @@ impl MemoryState {
         all
     }
 
+    /// See [`Integrity::forgotten`].
+    pub fn forgotten(&self, namespace: NamespaceId) -> VersionVector {
+        let stored = self.integrity.get(&namespace).map(|it| it.forgotten.clone());
+        stored.unwrap_or_else(|| self.frontier(namespace))
+    }
+
+    /// The basis of a repair of this state.
+    pub fn basis(&self, namespace: NamespaceId, rule: Rule, source: [&VersionVector; 2]) -> Basis {
+        let (applied, [source_frontier, forgotten]) = (self.frontier(namespace), source);
+        let by_receiver = source_frontier.covers_all(&self.forgotten(namespace));
+        let recall =
+            Recall { by_receiver, by_source: applied.covers_all(forgotten), is_active: true };
+        Basis {
+            recall: Added(Some(recall)),
+            rule,
+            applied,
+            source_frontier: source_frontier.clone(),
+        }
+    }
+
     /// Whether all visible records are folded in.
     pub fn is_folded(&self, namespace: NamespaceId) -> bool {
         self.staging.get(&namespace).is_none_or(|staging| staging.folding.is_none())
@@ -252,8 +275,8 @@ impl MemoryRepair {
             let Ok(_) = execute(&mut receiver, command);
         }
         let (known, source_frontier) = (receiver.frontier(namespace), source.frontier(namespace));
-        let (applied, theirs) = (known.clone(), source_frontier.clone());
-        let basis = Basis { rule, applied, source_frontier: theirs };
+        let forgotten = source.forgotten(namespace);
+        let basis = receiver.basis(namespace, rule, [&source_frontier, &forgotten]);
         let (mine, theirs) = (receiver.tree(namespace), source.tree(namespace));
         let nodes = repair::differing_nodes(&mine.nodes(), &theirs.nodes());
         let leaves = nodes.iter().flat_map(|&high| {
@@ -280,9 +303,18 @@ impl MemoryRepair {
         let pages = diffs.chunks(page.max(1));
         commands.extend(pages.map(|page| stage(Vec::new(), page.to_vec(), Vec::new())));
         let branches = source.branches.get(&namespace).cloned().unwrap_or_default();
-        let (since, source) = (known, from);
-        let advance =
-            Advance { namespace, rule, local, source, time, since, source_frontier, branches };
+        let (since, source, forgotten) = (known, from, Added(Some(forgotten)));
+        let advance = Advance {
+            namespace,
+            rule,
+            local,
+            source,
+            time,
+            since,
+            source_frontier,
+            branches,
+            forgotten,
+        };
         commands.extend([Command::Advance(advance), fold]);
         commands
     }
@@ -374,6 +406,14 @@ impl ShardState for MemoryState {
 
     fn set_closed(&mut self, namespace: NamespaceId, closed: BTreeSet<Actor>) {
         self.closed.insert(namespace, closed);
+    }
+
+    fn integrity(&self, namespace: NamespaceId) -> Option<Arc<Integrity>> {
+        self.integrity.get(&namespace).cloned()
+    }
+
+    fn set_integrity(&mut self, namespace: NamespaceId, integrity: Integrity) {
+        self.integrity.insert(namespace, Arc::new(integrity));
     }
 
     fn staging(&self, namespace: NamespaceId) -> Option<Staging> {
@@ -503,6 +543,7 @@ impl ShardState for MemoryState {
         self.trimmed.remove(&namespace);
         self.branches.remove(&namespace);
         self.closed.remove(&namespace);
+        self.integrity.remove(&namespace);
     }
 
     fn start_over(&mut self, known: &BTreeMap<NamespaceId, VersionVector>) {
@@ -513,6 +554,10 @@ impl ShardState for MemoryState {
             self.erase(namespace, Erasure::Review(&known));
         }
         self.requests.clear();
+    }
+
+    fn add_reviewed(&mut self, namespace: NamespaceId, key: &Bytes, sibling: &Sibling) {
+        self.review.insert((namespace, key.clone(), sibling.dot), sibling.clone());
     }
 
     fn remove_reviewed(&mut self, namespace: NamespaceId, key: &Bytes, dot: Dot) {

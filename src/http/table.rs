@@ -81,6 +81,7 @@ pub(crate) const TABLE: &[(Method, &str, &str)] = &[
     (Method::POST, "/v1/links/{peerRegion}:limit", "LimitLink"),
     (Method::POST, "/v1/links/{peerRegion}:repair", "StartRepair"),
     (Method::GET, "/v1/links/{peerRegion}/differences", "ListDifferences"),
+    (Method::POST, "/v1/namespaces/{namespace}:acceptLoss", "AcceptLoss"),
     (Method::GET, "/v1/tombstones", "ListTombstones"),
     (Method::GET, "/v1/at-risk", "ListAtRisk"),
     (Method::GET, "/v1/reviews", "ListReviews"),

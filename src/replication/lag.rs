@@ -27,8 +27,8 @@ pub fn lag_of(shard: &Shard, namespace: NamespaceId, peer: RegionId) -> Result<L
     }
     let actor = shard.actor();
     let written = shard.frontier(namespace).get(actor);
-    // A peer that has not connected to this leader yet counts as having only the trimmed changes.
-    let acknowledged = shard.peers().acknowledged(namespace, shard.actor_of(peer)).map_or_else(
+    // A peer of which nothing is known counts as having only the trimmed changes.
+    let acknowledged = shard.confirmed(namespace, shard.actor_of(peer)).map_or_else(
         || shard.store().trimmed(namespace).get(actor),
         |frontier| frontier.get(actor),
     );

@@ -201,7 +201,7 @@ fn opened(shard: &Shard, caller: Actor, refusal: Option<&Status>) -> pb::OpenRes
         frontiers.clear();
     }
     let known = frontiers.into_iter().map(|(namespace, frontier)| {
-        let acknowledged = shard.peers().acknowledged(namespace, caller).unwrap_or_default();
+        let acknowledged = shard.confirmed(namespace, caller).unwrap_or_default();
         pb::NamespaceState {
             namespace: namespace.0,
             events: wire::encode_frontier(&frontier),

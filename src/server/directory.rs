@@ -47,6 +47,10 @@ impl Directory {
         let (store, shards) = open_store(config, &dir.join("data"), keyring)?;
         store.claim(&id).context("the data store and the Raft log do not belong together")?;
         plaintext::end_permission(config)?;
+        // A full disk must not prevent the start.
+        if fs::write(dir.join("data").join(RUNNING), "").is_ok() {
+            sync_directory(&dir.join("data"))?;
+        }
         sync_directory(dir)?;
         Ok(Self { id, is_new, log, store, shards })
     }
@@ -134,6 +138,20 @@ fn open_store(
         shards = load(&store);
     }
     Ok((store, shards.context("cannot load the shards")?))
+}
+
+/// An empty file beside the data store, from the start of a node until the store is closed with all applied writes.
+const RUNNING: &str = "running";
+
+pub(crate) fn note_clean_stop(config: &Config) {
+    // If it stays, an offline dump only warns needlessly.
+    let _ = fs::remove_file(config.data_dir.join("data").join(RUNNING));
+}
+
+/// Whether `dir`, which is a data directory or the store in it, is that of a node that has crashed.
+pub(crate) fn was_left_running(dir: &Path) -> bool {
+    let parent = dir.parent().filter(|_| dir.ends_with("db"));
+    [parent.unwrap_or(dir), &dir.join("data")].iter().any(|it| it.join(RUNNING).exists())
 }
 
 /// Makes the entries of a directory survive a power loss.

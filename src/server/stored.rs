@@ -1,8 +1,8 @@
 //! Reads the data directories of stopped nodes, and the copies that nodes keep when their region
 //! starts over, for `tombolo dump --data-dir`.
 //!
-//! The output equals that of a region with the same data, but lacks writes that a crashed node had
-//! only in its Raft log. A directory without some shards is read only if the caller names the others.
+//! The output equals that of a region with the same data. What is damaged or incomplete is still
+//! read, because it may be the last copy, but has [gaps](StoredNamespace::gaps). A directory without some shards is read only if the caller names the others.
 
 mod parts;
 
@@ -59,7 +59,36 @@ pub fn open(
     let owner = store.owner().map_err(|error| storage_failure(&error))?;
     let (shards, incomplete) = select(shards, wanted, owner.as_deref())
         .map_err(|problem| ReadError::LacksShards(format!("{}: {problem}", dir.display())))?;
-    Ok(Box::new(OfflineNamespace { namespace, rule, now, shards, incomplete, store }))
+    let gap = |shard| format!("shard {shard} may lack writes: the node was not its host");
+    let mut gaps = Vec::from_iter(incomplete.into_iter().map(gap));
+    if crate::directory::was_left_running(dir) {
+        gaps.push(
+            "the node was not stopped cleanly, so its last writes may be only in its Raft log"
+                .into(),
+        );
+    }
+    let mut sources = Vec::from_iter(shards.iter().map(|it| &it.source));
+    sources.dedup_by_key(|it| it.id());
+    for shard in sources {
+        let damage = damage_in(shard, namespace).map_err(|error| storage_failure(&error))?;
+        gaps.extend(damage.map(|it| format!("shard {} is damaged: {it}", shard.id())));
+    }
+    Ok(Box::new(OfflineNamespace { namespace, rule, now, shards, gaps, store }))
+}
+
+/// Reads all records of a namespace.
+fn damage_in(shard: &ShardStore, namespace: NamespaceId) -> Result<Option<String>, StorageError> {
+    if shard.incomplete_namespaces().contains(&namespace) {
+        return Ok(Some("its region had lost records".to_owned()));
+    }
+    // The dump itself fails at a damaged file, after the records before it.
+    let differing = match shard.scrub(namespace) {
+        Err(error) if error.is_corruption() => return Ok(Some(error.to_string())),
+        report => report?.differing.len(),
+    };
+    let mismatch = (differing > 0)
+        .then(|| format!("records are missing or changed in {differing} leaves of its tree"));
+    Ok(mismatch.or_else(|| Some(shard.finding()?.text)))
 }
 
 fn storage_failure(error: &StorageError) -> ReadError {
@@ -95,14 +124,14 @@ struct OfflineNamespace {
     rule: Rule,
     now: HybridTime,
     shards: Vec<Part>,
-    incomplete: Vec<ShardId>,
+    gaps: Vec<String>,
     /// Keeps the store locked, so that no node can open it.
     store: ReadOnlyStore,
 }
 
 impl StoredNamespace for OfflineNamespace {
-    fn incomplete_shards(&self) -> &[ShardId] {
-        &self.incomplete
+    fn gaps(&self) -> &[String] {
+        &self.gaps
     }
 
     fn entries(self: Box<Self>, prefix: Bytes, start: Bytes) -> Entries {

@@ -291,6 +291,7 @@ impl Cleaner {
                 // Here, because these passes are always short.
                 if self.shard.own_member().state == MemberState::Active {
                     close_incarnations(&self.shard).await?;
+                    self.shard.record_confirmed().await?;
                 }
                 trimmed
             }
@@ -363,7 +364,10 @@ impl Cleaner {
         let (shard, deleted) = (&self.shard, self.deleted_namespaces().await?);
         let (blocked, old_receipts) = (Blocked::default(), self.confirm_all_restocks(pass).await);
         let mut places = Vec::new();
-        for namespace in shard.store().tombstone_counts().into_keys() {
+        // A comparison that regains records needs every deletion since the other region's snapshot.
+        let incomplete = shard.store().incomplete_namespaces();
+        let may_collect = |it: &NamespaceId| !incomplete.contains(it) || deleted.contains(it);
+        for namespace in shard.store().tombstone_counts().into_keys().filter(may_collect) {
             places.push((namespace, LateLimit::of(shard, namespace).await?));
         }
         let search = |place: &(NamespaceId, LateLimit)| {

@@ -91,6 +91,9 @@ pub enum ShardError {
     /// Use another node until this replica's data is restored.
     #[error("this node's data of shard {shard} was damaged and is being restored")]
     Rebuilding { shard: ShardId },
+    /// Use another region, or try again.
+    #[error("{}", StorageError::RecordsLost { shard: *shard })]
+    RecordsLost { shard: ShardId },
     /// Use another node.
     #[error("the replica of shard {shard} on this node has stopped")]
     Stopped { shard: ShardId },
@@ -106,6 +109,9 @@ impl From<StorageError> for ShardError {
         }
         if let StorageError::Sealed { shard } = error {
             return Self::Split { shard };
+        }
+        if let StorageError::RecordsLost { shard } = error {
+            return Self::RecordsLost { shard };
         }
         Self::Storage(error)
     }

@@ -44,8 +44,13 @@ impl Collector for Shards {
         )?;
         out.metric(
             "tombolo_scrub_damaged_total",
-            "Times scrubbing found a namespace of a shard damaged",
+            "Times scrubbing found a shard damaged",
             &self.counts.scrubbed_damaged,
+        )?;
+        out.gauge(
+            "tombolo_damage_reports",
+            "Damaged or disputed replicas and incomplete namespaces; 1 for an hour after damage that is healed",
+            self.damage().len() as u64,
         )?;
         out.gauge(
             "tombolo_disk_free_bytes",

@@ -7,8 +7,9 @@
 //!
 //! Only the shard's leader has this state, in memory. After an election, the new leader receives it
 //! as soon as the peers' streams reconnect. Until then a peer counts as having nothing, so nothing
-//! is dropped too early, and no write counts as replicated too early. The children of a shard that
-//! has split begin in the same way.
+//! is dropped too early. The children of a shard that has split begin in the same way. For figures and
+//! for the checks of links, the log also records the acknowledgements every few seconds
+//! ([`Shard::confirmed`]).
 
 mod splits;
 
@@ -17,16 +18,18 @@ use std::{
     sync::Arc,
 };
 
+use futures::future::try_join_all;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::{sync::watch, time::Instant};
 use tombolo_core::{
     Actor, Members, NamespaceId, RegionId, VersionVector,
+    integrity::IntegrityChange,
     reports::{Report, Reports},
     stability,
 };
 
 pub use self::splits::{PeerSplit, PeerSplits};
-use crate::shard::Shard;
+use crate::{error::ShardError, shard::Shard};
 
 /// By region and incarnation: a new incarnation has acknowledged nothing.
 type Frontiers = BTreeMap<NamespaceId, BTreeMap<Actor, VersionVector>>;
@@ -94,6 +97,35 @@ impl Shard {
     /// Whether a region that is not excluded has sealed this shard. Only meaningful on the leader.
     pub fn has_sealed_peer(&self) -> bool {
         self.peers().splits.has_seal(&self.present_peers())
+    }
+
+    /// What a region is known to have applied, also from before this node led the shard.
+    pub fn confirmed(&self, namespace: NamespaceId, region: Actor) -> Option<VersionVector> {
+        let recorded = self.store().confirmed(namespace, region);
+        self.peers().acknowledged(namespace, region).into_iter().chain(recorded).reduce(
+            |mut all, it| {
+                all.join(&it);
+                all
+            },
+        )
+    }
+
+    /// Records new acknowledgements in the log. Only on the leader.
+    pub(crate) async fn record_confirmed(&self) -> Result<(), ShardError> {
+        if !self.keeps_integrity() {
+            return Ok(());
+        }
+        let regions = Vec::from_iter(self.present_peers().into_iter().map(|it| self.actor_of(it)));
+        let record = |id| {
+            let confirmed = regions.iter().filter_map(|&it| Some((it, self.confirmed(id, it)?)));
+            let confirmed: BTreeMap<_, _> = confirmed.filter(|it| !it.1.is_empty()).collect();
+            let is_new = confirmed
+                .iter()
+                .any(|(&region, it)| self.store().confirmed(id, region).as_ref() != Some(it));
+            (is_new && self.has_namespace(id))
+                .then(|| self.change_integrity(id, IntegrityChange::Confirm(confirmed)))
+        };
+        try_join_all(self.store().frontiers().into_keys().filter_map(record)).await.map(drop)
     }
 
     fn present_peers(&self) -> Vec<RegionId> {

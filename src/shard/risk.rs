@@ -167,10 +167,11 @@ impl Shard {
         let (mut by_any, mut silent) = (VersionVector::new(), Vec::new());
         let peers = self.topology().peers();
         for peer in peers.iter().filter(|peer| self.is_holder(namespace, peer.id)) {
-            let acknowledged = self.peers().acknowledged(namespace, self.actor_of(peer.id));
-            match acknowledged.filter(|_| peer.member().state != MemberState::Regressed) {
-                Some(acknowledged) => by_any.join(&acknowledged),
-                None => silent.push(peer.id),
+            let (actor, counts) =
+                (self.actor_of(peer.id), peer.member().state != MemberState::Regressed);
+            self.confirmed(namespace, actor).filter(|_| counts).inspect(|it| by_any.join(it));
+            if !counts || self.peers().acknowledged(namespace, actor).is_none() {
+                silent.push(peer.id);
             }
         }
         (by_any, silent)

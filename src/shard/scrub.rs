@@ -1,75 +1,121 @@
-//! Scrubbing: regularly reads all data and compares it with the Merkle tree.
+//! Scrubbing: regularly reads all data, and compares it with the Merkle trees and with the other replicas.
 //!
-//! This finds damage to data that is rarely read. RocksDB verifies the checksums of the blocks that
-//! it reads; the tree also reveals records that were lost or changed without a checksum error.
+//! This finds damage to data that is rarely read. RocksDB verifies the checksums of the blocks that it reads; the trees
+//! also reveal records that were lost or changed without a checksum error. A leader makes all replicas scrub the same
+//! state. A replica that has missed that scrubs alone.
+//!
+//! Not here: the audit itself (`tombolo-storage`), and what follows from a finding (`tombolo-consensus`).
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use futures::future::join;
 use tokio_util::sync::CancellationToken;
-use tombolo_storage::StorageError;
+use tombolo_storage::{Scrub, StorageError};
 use tombolo_tasks::{Failure, Pass, blocking};
 
 use crate::{shard::Shard, shards::Shards};
 
-/// Scrubs all replicas of a node, one at a time.
+/// A tenth of the interval, but at most this, passes before the first scrub of a replica, and before a follower stops
+/// waiting for its leader.
+const DELAY_MAX: Duration = Duration::from_hours(1);
+
+/// Scrubs the replicas of a node. It begins one scrub at a time, the most overdue first.
 pub struct Scrubber {
     shards: Shards,
     interval: Duration,
 }
 
 impl Scrubber {
-    /// Each round starts `interval` after the previous one, or after the start.
     pub fn new(shards: Shards, interval: Duration) -> Self {
         Self { shards, interval }
     }
 
-    /// Scrubs until `shutdown` fires, but finishes the current shard.
+    /// Scrubs until `shutdown` fires.
     pub async fn run(self, shutdown: CancellationToken) {
-        let worker = self.shards.tasks().worker("scrub").after(self.interval);
-        let mut worker = worker.every(self.interval).until(shutdown.clone());
+        let requested = self.shards.in_each_replica(|shard| self.follow_requests(shard));
+        // Cancellation safe: an unfinished scrub stays due.
+        shutdown.run_until_cancelled(join(self.follow_schedule(), requested)).await;
+    }
+
+    async fn follow_schedule(&self) {
+        let delay = (self.interval / 10).min(DELAY_MAX);
+        let mut worker = self.shards.tasks().worker("scrub").after(delay).every(delay);
         while let Some(pass) = worker.next_pass().await {
-            for shard in self.shards.local_replicas() {
-                if shutdown.is_cancelled() {
-                    return;
+            let replicas = self.shards.local_replicas();
+            let mut times =
+                blocking(|| Vec::from_iter(replicas.map(|it| (age_of_scrub(&it), it)))).await;
+            times.sort_by_key(|(age, _)| std::cmp::Reverse(*age));
+            for (age, shard) in times {
+                let interval =
+                    if shard.is_leader() { self.interval } else { self.interval + delay };
+                if interval <= age
+                    && delay <= shard.age()
+                    && shard.has_data()
+                    && !shard.is_retired()
+                {
+                    let _ = shard.while_open(self.begin(&shard, &pass)).await;
                 }
-                self.scrub(&shard, &pass).await;
             }
         }
     }
 
-    async fn scrub(&self, shard: &Shard, pass: &Pass<'_>) {
-        let counts = &self.shards.counts;
-        for namespace in shard.store().frontiers().into_keys() {
-            // The children have this data now.
-            if shard.is_sealed() && !namespace.is_system() {
-                continue;
-            }
-            let store = shard.store().clone();
-            let shard = shard.id();
-            let problem = match blocking(move || store.scrub(namespace)).await {
-                Ok(found) => {
-                    counts.scrubbed_records.inc_by(found.records);
-                    if found.differing.is_empty() && found.not_indexed.is_empty() {
-                        continue;
-                    }
-                    format!(
-                        "{} leaves of the Merkle tree and {} of its index differ from the data",
-                        found.differing.len(),
-                        found.not_indexed.len()
-                    )
-                }
-                Err(StorageError::Dropped { .. } | StorageError::Sealed { .. }) => return,
-                Err(error) => error.to_string(),
-            };
-            counts.scrubbed_damaged.inc();
-            tracing::error!(
-                %shard,
-                %namespace,
-                %problem,
-                "scrubbing found damage: stop this node, move `data/db` in its data directory away \
-                 and start it again; it then copies the data from the other nodes"
-            );
-            pass.fail_in(shard, "verify the data", &Failure::new(problem));
+    async fn begin(&self, shard: &Shard, pass: &Pass<'_>) {
+        let (_turn, replica) = (shard.inner.scrubbing.lock().await, shard.clone());
+        // Its leader may have had it scrubbed meanwhile.
+        if blocking(move || age_of_scrub(&replica)).await < self.interval {
+            return;
+        }
+        if !shard.is_leader() || shard.group().compare(true).await.is_none() {
+            shard.store().request_scrub();
+        }
+        self.scrub(shard, pass).await;
+    }
+
+    /// A requested scrub has pinned its state already, so it does not wait for other shards.
+    async fn follow_requests(&self, shard: Shard) {
+        let mut checkpoints = shard.store().watch_checkpoints();
+        let mut worker = self.shards.tasks().worker("scrub");
+        while checkpoints.wait_for(|_| shard.store().has_requested_scrub()).await.is_ok() {
+            let _turn = shard.inner.scrubbing.lock().await;
+            self.scrub(&shard, &worker.begin_pass()).await;
         }
     }
+
+    async fn scrub(&self, shard: &Shard, pass: &Pass<'_>) {
+        let (store, counts) = (shard.store().clone(), &self.shards.counts);
+        let scrubbed = match blocking(move || store.take_scrub()).await {
+            Ok(Some(scrub)) => finish(scrub).await,
+            nothing => nothing.map(|_| 0),
+        };
+        match scrubbed {
+            Ok(records) => drop(counts.scrubbed_records.inc_by(records)),
+            Err(StorageError::Dropped { .. }) => {}
+            Err(error) => {
+                if error.is_corruption() {
+                    counts.scrubbed_damaged.inc();
+                    tracing::error!(shard = %shard.id(), %error, "scrubbing found damage");
+                }
+                // The status reports damage.
+                let failure = Failure::of(&error).expected_if(error.is_corruption());
+                pass.fail_in(shard.id(), "verify the data", &failure);
+            }
+        }
+    }
+}
+
+/// Returns the number of records.
+async fn finish(mut scrub: Scrub) -> Result<u64, StorageError> {
+    loop {
+        let (step, rest) = blocking(move || (scrub.step(), scrub)).await;
+        match step? {
+            Some(records) => return Ok(records),
+            None => scrub = rest,
+        }
+    }
+}
+
+/// The longest possible one if there was no scrub, or the clock was set back. Blocks on the disk.
+fn age_of_scrub(shard: &Shard) -> Duration {
+    let last = shard.store().scrubbed_at();
+    last.and_then(|it| SystemTime::now().duration_since(it).ok()).unwrap_or(Duration::MAX)
 }

@@ -14,6 +14,7 @@ use std::{
 use crate::{
     catalog::Topology,
     clock::Clock,
+    damage::Readings,
     error::ShardError,
     headroom::Headroom,
     in_place::Marks,
@@ -76,6 +77,9 @@ pub(crate) struct Inner {
     pub(crate) expects_duplicates: AtomicBool,
     /// See [`Shard::lock_imports`].
     imports: tokio::sync::Mutex<()>,
+    /// Locked during a scrub.
+    pub(crate) scrubbing: tokio::sync::Mutex<()>,
+    pub(crate) readings: Readings,
     pub(crate) in_place: Mutex<Marks>,
     pub(crate) leases: Leases,
     pub(crate) lock_terms: LockTerms,
@@ -114,6 +118,8 @@ impl Shard {
             last_write_ms: AtomicU64::new(0),
             expects_duplicates: AtomicBool::new(false),
             imports: tokio::sync::Mutex::new(()),
+            scrubbing: tokio::sync::Mutex::new(()),
+            readings: Readings::default(),
             in_place: Mutex::default(),
             leases: Leases::default(),
             lock_terms: LockTerms::default(),
@@ -214,7 +220,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Fails while this replica's data is being restored.
+    /// Fails while this replica's data is being restored or healed.
     ///
     /// # Errors
     /// [`ShardError::Rebuilding`].

@@ -23,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-use futures::future::join3;
+use futures::future::join4;
 use parking_lot::Mutex;
 use tokio::{
     sync::watch,
@@ -269,8 +269,10 @@ impl Shards {
     pub async fn spread_regression(self, shutdown: CancellationToken) {
         let sharing = self.in_each_replica(|shard| self.share_changes(shard));
         let recording = self.in_each_replica(|shard| record_regression(self.tasks(), shard));
+        let (misled, learning) =
+            (self.in_each_replica(Shard::follow_misleading), self.learn_from_statuses());
         // Cancellation safe: the proposals can be repeated.
-        shutdown.run_until_cancelled(join3(sharing, recording, self.learn_from_statuses())).await;
+        shutdown.run_until_cancelled(join4(sharing, recording, misled, learning)).await;
     }
 
     async fn share_changes(&self, shard: Shard) {

@@ -114,6 +114,9 @@ impl Shard {
                 Err(Rejection::LacksRights(shortfall)) => {
                     return Err(ShardError::LacksRights { shard: self.inner.id, shortfall });
                 }
+                Err(Rejection::RecordsLost) => {
+                    return Err(ShardError::RecordsLost { shard: self.inner.id });
+                }
                 Err(Rejection::Unfinished) => {
                     return Box::pin(self.finish_deletion(write, (actor, time), deadline)).await;
                 }
@@ -212,6 +215,19 @@ impl Shard {
     ) -> Result<Option<MergeOutcome>, ShardError> {
         self.admit_diffs(&merge.diffs)?;
         self.execute_from_source(merge, deadline).await
+    }
+
+    /// Takes the values that this region has lost from another one. Returns `None` if the comparison is outdated.
+    ///
+    /// # Errors
+    /// See [`ShardError`]. Safe to repeat.
+    pub async fn regain(
+        &self,
+        merge: Merge,
+        deadline: Instant,
+    ) -> Result<Option<MergeOutcome>, ShardError> {
+        self.admit_diffs(&merge.diffs)?;
+        self.execute_from_source(tombolo_core::command::Regain(merge), deadline).await
     }
 
     /// Stages records of another region. Returns `None` while the records of an earlier repair are

@@ -6,8 +6,9 @@
 //!
 //! Invariants:
 //! * Entries up to the applied position are skipped, so replaying is harmless.
-//! * A run is applied atomically. If the region starts over in it (`erase`), or it has a seal (`seal`),
-//!   the parts before and after are separate batches. After an error, the replica must stop.
+//! * A run is applied atomically. If the region starts over in it (`erase`), or it has a seal (`seal`) or a
+//!   comparison, the parts before and after are separate batches. After an error, the replica must stop, or
+//!   else be healed of its finding.
 
 mod erase;
 mod format5;
@@ -27,7 +28,8 @@ use tombolo_core::{
     Actor, NamespaceId, Outcome, Record, RegionId, VersionVector,
     annex::{AnnexEntry, AnnexKey},
     branch::Branches,
-    command::{LinkSetting, new_incarnation},
+    command::{Compare, LinkSetting, has_compare, new_incarnation},
+    integrity::Integrity,
     members::Members,
     policy::Recorded,
     repair::RecordDiff,
@@ -37,8 +39,8 @@ use tombolo_core::{
 };
 
 pub use self::tally::Activity;
-pub(crate) use self::tally::Tally;
 use self::write_batch::RecordState;
+pub(crate) use self::{erase::DROPPED_BY_REPAIR, tally::Tally};
 use crate::{
     Position, ShardStore, StorageError,
     changes::Logged,
@@ -98,7 +100,7 @@ impl ShardStore {
     /// # Errors
     /// As [`apply`](Self::apply).
     pub fn try_apply(&self, run: &[ApplyEntry]) -> Result<Option<Vec<Vec<Outcome>>>, StorageError> {
-        if next_incarnation(run).is_some() {
+        if next_incarnation(run).is_some() || run.iter().any(has_comparison) {
             return Ok(None);
         }
         let Some(mut applying) = self.inner.applying.try_lock() else { return Ok(None) };
@@ -123,7 +125,7 @@ impl ShardStore {
             if run.applied.is_none() && !run.entries.is_empty() {
                 shard.engine.note_stored(shard.id);
             }
-            run.execute(&mut outcomes)?;
+            run.execute(&mut outcomes).map_err(|error| shard.suspect(error))?;
         }
         Ok(outcomes)
     }
@@ -135,6 +137,11 @@ fn next_incarnation(run: &[ApplyEntry]) -> Option<(usize, Actor)> {
         ApplyPayload::Commands(commands) => Some((offset, new_incarnation(commands)?)),
         ApplyPayload::Blank | ApplyPayload::Membership(_) => None,
     })
+}
+
+/// Such an entry divides a run, whose first part must not be applied if the second would block.
+fn has_comparison(entry: &ApplyEntry) -> bool {
+    matches!(&entry.payload, ApplyPayload::Commands(commands) if has_compare(commands))
 }
 
 /// A run during its execution.
@@ -160,6 +167,10 @@ struct Run<'a> {
     is_format_5: bool,
     /// The release level of the current entry.
     level: u32,
+    /// Whether the run stores [`View::roots`](crate::shard::View::roots).
+    stores_roots: bool,
+    /// The command after whose entry the run ends.
+    compare: Option<Compare>,
     overlay: Overlay,
     /// The namespaces that the run has erased. Their stored data is ignored.
     erased: BTreeSet<NamespaceId>,
@@ -195,6 +206,7 @@ struct Overlay {
     trimmed: BTreeMap<NamespaceId, VersionVector>,
     branches: BTreeMap<NamespaceId, Branches>,
     closed: BTreeMap<NamespaceId, BTreeSet<Actor>>,
+    integrity: BTreeMap<NamespaceId, Arc<Integrity>>,
     staging: BTreeMap<NamespaceId, Option<Staging>>,
     staged: BTreeMap<NamespaceId, StagedChanges>,
     requests: RequestChanges,

@@ -20,7 +20,7 @@ use std::{
 use tombolo_core::{ShardId, roster::Roster};
 
 use crate::{
-    Position, ReceivedSnapshot, StorageError, Store,
+    Finding, Position, ReceivedSnapshot, StorageError, Store,
     engine::Engine,
     files::Files,
     layout::{Keys, Meta},
@@ -66,7 +66,7 @@ pub(crate) fn set_aside(files: &Files, dir: &Path, db: &Path) -> Result<(), Stor
 }
 
 /// Returns the damaged databases, oldest first.
-fn all_damaged(dir: &Path) -> Result<Vec<(u32, PathBuf)>, StorageError> {
+pub(crate) fn all_damaged(dir: &Path) -> Result<Vec<(u32, PathBuf)>, StorageError> {
     let entries = fs::read_dir(dir).map_err(|source| StorageError::io(dir, source))?;
     let number =
         |path: &Path| path.file_name()?.to_str()?.strip_prefix(DAMAGED_PREFIX)?.parse().ok();
@@ -124,13 +124,17 @@ impl Store {
         number: u32,
     ) -> Result<ReceivedSnapshot, StorageError> {
         let damaged = Engine::open_damaged(&self.engine.db.files, dir)?;
-        let mut source = export(&damaged, damaged.buffers.of(shard))?;
+        let mut source = export(&damaged, damaged.buffers.of(shard), None)?;
         self.check_free_space(source.disk_bytes())?;
         let mut copy = self.begin_install(shard, &format!("{DAMAGED_PREFIX}{number}"))?;
         while let Some(chunk) = source.chunk(copy.next_chunk())? {
             copy.write(chunk.number, &chunk.data, chunk.crc)?;
         }
-        copy.finish(source.totals()?)
+        // It may be the last copy of the other records, so a mismatch only makes a finding.
+        let finding = damaged.db.stored_finding(shard).or(source.mismatch()?.map(Finding::of));
+        let mut copy = copy.finish(source.unchecked_totals()?)?;
+        copy.finding = finding;
+        Ok(copy)
     }
 
     /// Returns the directories of the damaged databases.

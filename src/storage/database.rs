@@ -7,6 +7,7 @@ use std::{
     ops::Deref,
     path::Path,
     sync::atomic::{AtomicU32, AtomicU64},
+    time::Instant,
 };
 
 use parking_lot::{Mutex, RwLock};
@@ -36,7 +37,9 @@ pub(crate) struct Database {
     pub(crate) compacting: RwLock<()>,
     /// The removed table files that still take space. Never locked during I/O.
     pub(crate) held: Mutex<Vec<File>>,
-    /// The first damage that this process has found. Dropped after `db`.
+    /// See [`Store::last_damage`](crate::Store::last_damage).
+    pub(crate) last_damage: Mutex<Option<(Instant, Option<ShardId>, String)>>,
+    /// The first damaged file that this process has found. Dropped after `db`.
     pub(crate) damage: watch::Sender<Option<String>>,
 }
 
@@ -66,6 +69,7 @@ impl Database {
             marking: Mutex::default(),
             compacting: RwLock::default(),
             held: Mutex::default(),
+            last_damage: Mutex::default(),
             damage: watch::Sender::default(),
         }
     }

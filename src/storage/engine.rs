@@ -54,7 +54,9 @@ const OPTIONS_WITHOUT_SETTER: &str = concat!(
     "max_manifest_space_amp_pct=25;",
     // Compactions end a file where a shard ends. Files for a child could not enter a level in which another
     // file spans their keys (`split`).
-    "sst_partitioner_factory={id=SstPartitionerFixedPrefixFactory;length=2}",
+    "sst_partitioner_factory={id=SstPartitionerFixedPrefixFactory;length=2};",
+    // Checksums of blocks cannot reveal a bit that flips before its file is written.
+    "memtable_protection_bytes_per_key=2;paranoid_file_checks=true",
 );
 
 /// A node's data store. Clones share it. It closes when the last one is dropped.
@@ -229,6 +231,9 @@ impl Store {
         split::clean_leftovers(&db)?;
         files.clean_leftovers(dir)?;
         db.load_inventory(dir)?;
+        if !damage::all_damaged(dir)?.is_empty() {
+            db.note_damage(None, "a file of the data store was damaged or missing");
+        }
         Ok(Self { engine: Arc::new(Engine::new(db, dir, options, &config, pause)?) })
     }
 

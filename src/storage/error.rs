@@ -79,6 +79,12 @@ pub enum StorageError {
     /// Use the shard's children.
     #[error("shard {shard} has split")]
     Sealed { shard: ShardId },
+    /// Use another region, or wait until this one has regained the records.
+    #[error(
+        "shard {shard} of this region has lost records that the request may need; it takes them from \
+         another region if one has them, see `tombolo ctl status`"
+    )]
+    RecordsLost { shard: ShardId },
     /// Send this chunk of a snapshot again.
     #[error("snapshot chunk {number}: {problem}")]
     DamagedChunk { number: u64, problem: &'static str },
@@ -138,6 +144,7 @@ impl StorageError {
             | Self::UnknownShard { .. }
             | Self::Dropped { .. }
             | Self::Sealed { .. }
+            | Self::RecordsLost { .. }
             | Self::DamagedChunk { .. }
             | Self::ChunkOrder { .. }
             | Self::SnapshotMismatch { .. }
@@ -200,6 +207,12 @@ impl StorageError {
     pub(crate) fn key(shard: ShardId, what: &str) -> Self {
         let detail = "a key has the wrong length".to_owned();
         Self::Corrupt { shard: Some(shard), location: what.to_owned(), detail }
+    }
+
+    /// The error for data that contradicts its Merkle tree or its hash index.
+    pub(crate) fn mismatch(shard: ShardId, namespace: NamespaceId, detail: &str) -> Self {
+        let (location, detail) = (format!("namespace {namespace}"), detail.to_owned());
+        Self::Corrupt { shard: Some(shard), location, detail }
     }
 
     pub(crate) fn io(path: impl Into<PathBuf>, source: io::Error) -> Self {

@@ -1,7 +1,8 @@
 //! The format version of a store, and the upgrade from format 5.
 //!
 //! A store gets format 9 when its first shard is packed, which happens only at release level 2.
-//! It gets format 10 with the first roster or log entry of level 3. Nothing is rewritten for either.
+//! It gets format 10 with the first roster or log entry of level 3, and 11 with that of level 4.
+//! Nothing is rewritten for any of them.
 //!
 //! The upgrade from format 5 rewrites only the metadata of the shards, in one write batch with the
 //! new version. So it needs neither time nor space, and after a crash the store has either format.
@@ -44,7 +45,9 @@ const UPGRADED: u32 = 8;
 /// The format version of a store that may also have packed shards and blob files.
 pub(crate) const PACKED: u32 = 9;
 /// The format version of a store that may also have the forms of release level 3.
-pub const NEWEST: u32 = 10;
+const THIRD: u32 = 10;
+/// The same for level 4.
+pub const NEWEST: u32 = 11;
 /// The version of a value for review in format 5, which has no branch.
 pub(crate) const FORMAT_5_REVIEW_VERSION: u8 = 1;
 
@@ -86,7 +89,7 @@ pub(crate) fn check_format(db: &DB, dir: &Path) -> Result<u32, StorageError> {
     if let Some(found) = version(db, dir)? {
         let (path, supported) = (dir.to_owned(), NEWEST);
         return match found {
-            FORMAT_VERSION | UPGRADED | PACKED | NEWEST => Ok(found),
+            FORMAT_VERSION | UPGRADED | PACKED | THIRD | NEWEST => Ok(found),
             0 => Err(corrupt(dir, "the format version is 0")),
             FORMAT_5 => Err(StorageError::NotUpgraded { dir: path, found }),
             1..FORMAT_VERSION => Err(StorageError::OlderFormat { dir: path, found }),
@@ -109,7 +112,11 @@ pub(crate) fn allow_packing(db: &Database) -> Result<(), StorageError> {
 
 /// The same for the forms of a release level above 2. Earlier versions would take them for damage.
 pub(crate) fn allow_level(db: &Database, level: u32) -> Result<(), StorageError> {
-    if tombolo_core::level::THIRD <= level { raise(db, NEWEST) } else { Ok(()) }
+    match level {
+        tombolo_core::level::FOURTH.. => raise(db, NEWEST),
+        tombolo_core::level::THIRD.. => raise(db, THIRD),
+        _ => Ok(()),
+    }
 }
 
 fn raise(db: &Database, version: u32) -> Result<(), StorageError> {

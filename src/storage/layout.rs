@@ -38,6 +38,10 @@ pub(crate) const STORE_FILLER_PREFIX: &[u8] = &[0xff, 0xff, 4];
 pub(crate) const STORE_DROPPED_PREFIX: &[u8] = &[0xff, 0xff, 5];
 /// Followed by a shard: it needs a drop mark if the node restarts.
 pub(crate) const STORE_PENDING_PREFIX: &[u8] = &[0xff, 0xff, 6];
+/// Followed by a shard: its open [`Finding`](crate::Finding).
+pub(crate) const STORE_FINDING_PREFIX: &[u8] = &[0xff, 0xff, 7];
+/// Followed by a shard: when this node last scrubbed it.
+pub(crate) const STORE_SCRUBBED_PREFIX: &[u8] = &[0xff, 0xff, 8];
 
 /// The kind of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +108,7 @@ impl Kind {
 /// Metadata of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Meta {
-    /// Position of the last applied log entry.
+    /// Position of the last applied log entry, and from format 11 on the XOR of all roots.
     Applied,
     /// Last applied membership, with its position.
     Membership,
@@ -134,17 +138,20 @@ pub(crate) enum Meta {
     Position,
     /// The frontiers of a child's ancestors at their seals.
     Ancestors,
+    /// See [`tombolo_core::integrity`].
+    Integrity(NamespaceId),
 }
 
 impl Meta {
     /// The metadata of a namespace's data, which is all except its policy.
-    pub(crate) const fn of_data(id: NamespaceId) -> [Self; 5] {
+    pub(crate) const fn of_data(id: NamespaceId) -> [Self; 6] {
         [
             Self::Frontier(id),
             Self::Trimmed(id),
             Self::Staging(id),
             Self::Branches(id),
             Self::Closed(id),
+            Self::Integrity(id),
         ]
     }
 
@@ -167,6 +174,7 @@ impl Meta {
             [6, rest @ ..] => Some(Self::Branches(namespace(rest)?)),
             [7, rest @ ..] => Some(Self::Closed(namespace(rest)?)),
             [12, rest @ ..] => Some(Self::Policy(namespace(rest)?)),
+            [16, rest @ ..] => Some(Self::Integrity(namespace(rest)?)),
             _ => None,
         }
     }
@@ -233,6 +241,7 @@ impl Keys {
             Meta::Branches(namespace) => (6, Some(namespace)),
             Meta::Closed(namespace) => (7, Some(namespace)),
             Meta::Policy(namespace) => (12, Some(namespace)),
+            Meta::Integrity(namespace) => (16, Some(namespace)),
         };
         self.buffer.push(field);
         if let Some(namespace) = namespace {

@@ -14,7 +14,8 @@
 //!   [`ShardStore::applied`].
 //! * A reader that sees a frontier also sees all data that it covers.
 //! * Damaged data is an error that names the shard and, except for a damaged blob, the file. It is
-//!   never skipped, and never causes a panic.
+//!   never skipped, and never causes a panic. Damage that RocksDB's checksums miss also becomes a
+//!   [`Finding`].
 //! * The files of an open store are read, written, renamed and deleted through `files`, because they
 //!   may be encrypted.
 //!
@@ -32,8 +33,10 @@
 
 mod annex;
 mod apply;
+mod audit;
 mod blobs;
 mod changes;
+mod checkpoints;
 #[cfg(target_os = "linux")]
 mod checksum;
 mod compaction;
@@ -44,12 +47,14 @@ mod database;
 mod engine;
 mod error;
 mod files;
+mod findings;
 mod format;
 pub mod history;
 mod in_memory;
 mod inventory;
 mod layout;
 mod ledger;
+mod mend;
 mod metrics;
 mod namespace_snapshot;
 mod pairs;
@@ -73,17 +78,21 @@ mod testing;
 mod tree;
 
 pub use apply::{Activity, ApplyEntry, ApplyPayload};
+pub use audit::Scrub;
 pub use blobs::{BlobCompaction, BlobUsage};
 pub use changes::StoredChange;
+pub use checkpoints::Checkpoint;
 pub use compaction::{Area, Compaction, Usage};
 pub use config::StoreConfig;
 pub use copy::{KeptCopy, ReadOnlyStore};
 pub use engine::{Store, disk_free_bytes};
 pub use error::StorageError;
+pub use findings::Finding;
 pub use format::{FORMAT_VERSION, NEWEST as NEWEST_FORMAT_VERSION, has_format_5};
 pub use in_memory::in_memory;
 pub use inventory::DropMark;
 pub use ledger::LedgerSize;
+pub use mend::{Diagnosis, LeafRecords};
 pub use namespace_snapshot::NamespaceSnapshot;
 pub use policies::PolicyState;
 pub use purge::{Purge, PurgeWait, PurgedNamespace, PurgedShard};

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use tombolo_core::{
     NamespaceId, Record, VersionVector,
     branch::Branches,
+    integrity::Integrity,
     ledger::LedgerEntry,
     members::Members,
     merkle::{self, Tree},
@@ -38,6 +39,7 @@ pub struct NamespaceSnapshot<'a> {
     /// Whether the shard was sealed, so that the data cannot be read.
     is_sealed: bool,
     members: Members,
+    integrity: Integrity,
     tree: Tree,
 }
 
@@ -58,6 +60,7 @@ impl ShardStore {
             is_exact: view.folding(namespace).is_none(),
             is_sealed: shard.is_sealed_for(namespace),
             members: view.members.clone(),
+            integrity: view.integrity_of(namespace),
             tree: view.trees.get(&namespace).cloned().unwrap_or_default(),
         }
     }
@@ -89,12 +92,16 @@ impl NamespaceSnapshot<'_> {
         &self.tree
     }
 
+    pub fn integrity(&self) -> &Integrity {
+        &self.integrity
+    }
+
     fn mismatch(&self, place: &str, problem: &str) -> StorageError {
-        StorageError::Corrupt {
+        self.shard.suspect(StorageError::Corrupt {
             shard: Some(self.shard.id),
             location: format!("{place} of namespace {}", self.namespace),
             detail: problem.to_owned(),
-        }
+        })
     }
 
     /// Returns the keys and records with a value in a leaf of the tree.

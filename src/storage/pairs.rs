@@ -30,7 +30,7 @@ use std::{
     ops::Range,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
         mpsc::SyncSender,
     },
 };
@@ -59,6 +59,8 @@ const LARGE_BATCH_PAIRS: usize = 1024;
 pub(crate) struct Pairs {
     pub(crate) shard: ShardId,
     is_dropped: AtomicBool,
+    /// How often the data was replaced or mended.
+    pub(crate) replacements: AtomicU64,
     db: Arc<Database>,
     cache: Arc<RecordCache>,
     layers: RwLock<Layers>,

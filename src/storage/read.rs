@@ -3,7 +3,7 @@
 //! Each call reads the state of one moment, and does a bounded amount of work: a scan over many
 //! tombstones returns an empty page and the key at which to continue.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::{cell::RefCell, collections::BTreeMap, ops::Range};
 
 use bytes::Bytes;
 use tombolo_core::{
@@ -11,6 +11,7 @@ use tombolo_core::{
     bounded::hide_duplicates,
     branch::Branch,
     feed::Page,
+    merkle,
     record::Sibling,
     repair::RecordDiff,
     staging::{Basis, Staging},
@@ -19,7 +20,9 @@ use tombolo_core::{
 use tombolo_sabotage::Bug;
 
 use crate::{
-    ShardStore, StorageError, in_memory,
+    ShardStore, StorageError,
+    apply::DROPPED_BY_REPAIR,
+    in_memory,
     layout::{self, Keys, Kind, Meta},
     pairs::{Cursor, Pinned},
     shard::{Shard, decode_meta},
@@ -63,13 +66,40 @@ impl Shard {
         if let Some(value) = self.pairs.get(keys.record(namespace, key))? {
             return Ok(Some(self.record_from(value)?));
         }
-        // Most namespaces have no tombstones, and then an absent key costs one lookup instead of
-        // two.
-        if !self.view.read().tombstones.contains_key(&namespace) {
+        let (has_tombstones, has_empty_leaf) = {
+            let (view, leaf) = (self.view.read(), merkle::leaf_of(key));
+            let tree = view.trees.get(&namespace);
+            (view.tombstones.contains_key(&namespace), tree.is_none_or(|it| it.leaf(leaf) == 0))
+        };
+        if !has_empty_leaf && self.pairs.get(keys.hash(namespace, key))?.is_some() {
+            // The record is lost, or has just been written.
+            return self.read_pinned(&self.pairs.pin(), keys, namespace, key);
+        }
+        // Most namespaces have no tombstones, which saves a lookup.
+        if !has_tombstones {
             return Ok(None);
         }
         let dead = self.pairs.get(keys.tombstone(namespace, key))?;
         dead.map(|value| self.record_from(value)).transpose()
+    }
+
+    /// Like [`read_record`](Self::read_record). A key that only the hash index has is damage.
+    fn read_pinned(
+        &self,
+        pinned: &Pinned<'_>,
+        keys: &mut Keys,
+        namespace: NamespaceId,
+        key: &[u8],
+    ) -> Result<Option<Record>, StorageError> {
+        let mut value = pinned.get(keys.record(namespace, key))?;
+        if value.is_none() {
+            if pinned.get(keys.hash(namespace, key))?.is_some() {
+                let problem = "a record is missing that the hash index lists";
+                return Err(self.suspect(StorageError::mismatch(self.id, namespace, problem)));
+            }
+            value = pinned.get(keys.tombstone(namespace, key))?;
+        }
+        value.map(|value| self.record_from(value)).transpose()
     }
 
     pub(crate) fn decode_record(&self, value: &[u8]) -> Result<Record, StorageError> {
@@ -77,7 +107,8 @@ impl Shard {
     }
 
     pub(crate) fn record_from(&self, value: Bytes) -> Result<Record, StorageError> {
-        Record::from_bytes(value).map_err(|error| StorageError::value(self.id, "record", &error))
+        let record = Record::from_bytes(value);
+        record.map_err(|error| self.suspect(StorageError::value(self.id, "record", &error)))
     }
 
     pub(crate) fn decode_diff(&self, value: &[u8]) -> Result<RecordDiff, StorageError> {
@@ -116,11 +147,8 @@ struct RecordSnapshot<'a> {
 impl RecordSnapshot<'_> {
     fn record(&self, keys: &mut Keys, key: &[u8]) -> Result<Option<Record>, StorageError> {
         let (shard, namespace) = (self.shard, self.namespace);
-        let mut value = self.snapshot.get(keys.record(namespace, key))?;
-        if value.is_none() {
-            value = self.snapshot.get(keys.tombstone(namespace, key))?;
-        }
-        let record = value.map(|value| shard.record_from(value)).transpose()?;
+        shard.check_not_lost(namespace, Some(key))?;
+        let record = shard.read_pinned(&self.snapshot, keys, namespace, key)?;
         let Some(basis) = &self.basis else { return Ok(record) };
         let Some(diff) = self.snapshot.get(keys.staged(namespace, key))? else { return Ok(record) };
         let diff = shard.decode_diff(&diff)?;
@@ -150,6 +178,7 @@ impl RecordSnapshot<'_> {
         max_bytes: usize,
     ) -> Result<ScanPage, StorageError> {
         let (shard, reverse) = (self.shard, range.reverse);
+        shard.check_not_lost(self.namespace, None)?;
         let mut page = ScanPage::default();
         let Some(mut records) = self.iterate_range(Kind::Record, range) else { return Ok(page) };
         let mut diffs = self.basis.as_ref().and_then(|_| self.iterate_range(Kind::Staged, range));
@@ -205,9 +234,32 @@ impl RecordSnapshot<'_> {
 pub struct PinnedRecords<'a> {
     records: RecordSnapshot<'a>,
     frontier: VersionVector,
+    /// See [`ShardStore::pin_audited_records`]: the first key that no scan has reached, and the XOR of the
+    /// digests from there on.
+    unread: RefCell<Option<(Bytes, u64)>>,
 }
 
 impl PinnedRecords<'_> {
+    /// Counts a page if it continues the records that were read so far.
+    fn audit(&self, range: &ScanRange, page: &ScanPage) -> Result<(), StorageError> {
+        let mut unread = self.unread.borrow_mut();
+        let continues = |(next, _): &&mut (Bytes, u64)| {
+            range.start <= *next && range.end.is_none() && !range.reverse
+        };
+        let Some((next, sum)) = unread.as_mut().filter(continues) else { return Ok(()) };
+        for (key, record) in page.records.iter().filter(|(key, _)| *next <= key) {
+            *sum ^= merkle::digest(key, record);
+        }
+        if let Some(after) = &page.next {
+            *next = after.max(next).clone();
+        } else if unread.take().is_some_and(|(_, sum)| sum != 0) {
+            let RecordSnapshot { shard, namespace, .. } = self.records;
+            let problem = "the records do not match the tree";
+            return Err(shard.suspect(StorageError::mismatch(shard.id, namespace, problem)));
+        }
+        Ok(())
+    }
+
     /// Returns the frontier at that moment.
     pub fn frontier(&self) -> &VersionVector {
         &self.frontier
@@ -233,6 +285,7 @@ impl PinnedRecords<'_> {
             records.record(&mut Keys::new(records.shard.id), key).map(|it| it.is_some())
         };
         let mut page = records.scan(range, max_keys, max_bytes)?;
+        self.audit(range, &page)?;
         for (key, record) in &mut page.records {
             hide_duplicates(key, record, shares_in, has_record)?;
         }
@@ -256,6 +309,7 @@ impl ShardStore {
             return value.map(|value| self.inner.record_from(value)).transpose();
         }
         if self.is_exact(namespace) {
+            self.inner.check_not_lost(namespace, Some(key))?;
             let record = self.inner.read_record(&mut keys, namespace, key)?;
             return self.inner.check_unsealed(namespace).map(|()| record);
         }
@@ -352,7 +406,22 @@ impl ShardStore {
         let mut keys = Keys::new(shard);
         let stored = records.snapshot.get(keys.meta(Meta::Frontier(namespace)))?;
         let frontier = stored.map(|value| decode_meta(shard, "frontier", value)).transpose()?;
-        Ok(PinnedRecords { records, frontier: frontier.unwrap_or_default() })
+        Ok(PinnedRecords { records, frontier: frontier.unwrap_or_default(), unread: None.into() })
+    }
+
+    /// Like [`pin_records`](Self::pin_records), but the last page of a forward scan over all records fails unless they
+    /// match the Merkle tree. Blocks while entries are being applied.
+    ///
+    /// # Errors
+    /// If the frontier cannot be read.
+    pub fn pin_audited_records(
+        &self,
+        namespace: NamespaceId,
+    ) -> Result<PinnedRecords<'_>, StorageError> {
+        let _applying = self.inner.applying.lock();
+        let summary = self.summary(namespace);
+        let unread = summary.is_exact.then(|| (Bytes::new(), summary.root)).into();
+        Ok(PinnedRecords { unread, ..self.pin_records(namespace)? })
     }
 
     /// Returns a page of the records in a range, including tombstones, and the frontier at the same
@@ -383,6 +452,7 @@ impl ShardStore {
             (self.extent(namespace), pairs_of(Kind::Record), pairs_of(Kind::Tombstone))
         };
         shard.check_unsealed(namespace)?;
+        shard.check_not_lost(namespace, None)?;
         live.seek_to_first();
         dead.seek_to_first();
         let mut page =
@@ -438,7 +508,7 @@ impl ShardStore {
     }
 
     /// Returns up to `limit` values that this region set aside for review when it started over, and
-    /// has not received from another region since.
+    /// has not received from another region since; and those that a repair has dropped for no known write.
     ///
     /// # Errors
     /// If one cannot be read.
@@ -452,7 +522,9 @@ impl ShardStore {
         // After lost writes, the region may have given the same dot to a different write.
         let is_applied = |dot: Dot, branch: Branch| {
             let differs = |now: Branch| branch != Branch::default() && now != branch;
-            frontier.covers(dot) && !branches.at(dot).is_some_and(differs)
+            branch != DROPPED_BY_REPAIR
+                && frontier.covers(dot)
+                && !branches.at(dot).is_some_and(differs)
         };
         let range = Keys::new(shard.id).range(Kind::Review, namespace, b"", None);
         let mut pairs = shard.pairs.iterate(range, false);

@@ -15,9 +15,10 @@ use tokio::sync::watch;
 use tombolo_core::{
     Actor, DecodeError, NamespaceId, RegionId, ShardId, VersionVector,
     branch::Branches,
-    codec::{Codec, Reader, Writer},
+    codec::{Added, Codec, Reader, Writer},
     command::LinkSetting,
     feed::Extent,
+    integrity::Integrity,
     members::Members,
     merkle::Tree,
     policy::Recorded,
@@ -27,7 +28,7 @@ use tombolo_core::{
 };
 
 use crate::{
-    StorageError,
+    Checkpoint, Finding, SnapshotExport, StorageError,
     apply::Tally,
     engine::Engine,
     layout::{self, Keys, Kind, Meta, PREFIX_BYTES},
@@ -67,8 +68,22 @@ const META_VERSION: u8 = 1;
 
 impl Position {
     pub(crate) fn from_bytes(shard: ShardId, bytes: &[u8]) -> Result<Self, StorageError> {
-        decode_meta(shard, "applied position", Bytes::copy_from_slice(bytes))
+        decode_applied(shard, bytes).map(|it| it.0)
     }
+}
+
+/// Encodes the applied position, with [`View::roots`].
+pub(crate) fn encode_applied(position: Position, roots: Option<u64>) -> Bytes {
+    encode_meta(&(position, Added(roots)))
+}
+
+pub(crate) fn decode_applied(
+    shard: ShardId,
+    bytes: &[u8],
+) -> Result<(Position, Option<u64>), StorageError> {
+    let (position, Added(roots)) =
+        decode_meta(shard, "applied position", Bytes::copy_from_slice(bytes))?;
+    Ok((position, roots))
 }
 
 impl Codec for Position {
@@ -146,6 +161,12 @@ pub(crate) struct Shard {
     pub(crate) id: ShardId,
     /// Dropped before the engine, so that dropping that closes the store.
     pub(crate) pairs: Arc<Pairs>,
+    /// See [`ShardStore::take_scrub`].
+    pub(crate) pinned_scrub: Mutex<Option<(SnapshotExport, Checkpoint)>>,
+    /// See [`ShardStore::request_scrub`].
+    pub(crate) wants_scrub: AtomicBool,
+    pub(crate) checkpoints: watch::Sender<Vec<Checkpoint>>,
+    pub(crate) finding: watch::Sender<Option<Finding>>,
     pub(crate) engine: Arc<Engine>,
     pub(crate) view: RwLock<View>,
     /// Locked while a run is applied or a snapshot is installed.
@@ -183,6 +204,9 @@ pub(crate) struct Shard {
 #[derive(Debug, Default)]
 pub(crate) struct View {
     pub(crate) applied: Option<Position>,
+    /// From release level 4 on: the XOR of the roots of all trees. Every run stores it with its position, so it
+    /// reveals a lost file that had records together with their parts of the trees.
+    pub(crate) roots: Option<u64>,
     pub(crate) membership: Option<(Position, Bytes)>,
     /// Whether the shard has applied an entry of level 2, and writes chunks and blocks since.
     pub(crate) is_packed: bool,
@@ -192,6 +216,7 @@ pub(crate) struct View {
     pub(crate) branches: BTreeMap<NamespaceId, Branches>,
     /// Ended incarnations of which no region has more events than this shard.
     pub(crate) closed: BTreeMap<NamespaceId, BTreeSet<Actor>>,
+    pub(crate) integrity: BTreeMap<NamespaceId, Arc<Integrity>>,
     /// The progress of repairs.
     pub(crate) staging: BTreeMap<NamespaceId, Staging>,
     /// The settings of the links to other regions.
@@ -245,6 +270,10 @@ impl Shard {
             disk_bytes: AtomicU64::new(engine.disk_bytes(id)),
             doubled_bytes: AtomicU64::new(engine.doubled_bytes(id)),
             engine,
+            pinned_scrub: Mutex::default(),
+            wants_scrub: AtomicBool::default(),
+            checkpoints: watch::Sender::default(),
+            finding: watch::Sender::default(),
             view: RwLock::default(),
             applying: Mutex::default(),
             applied: watch::Sender::new(0),
@@ -275,7 +304,32 @@ impl Shard {
         *shard.view.get_mut() = view;
         *shard.applying.get_mut() = applying;
         shard.publish_seal();
+        // A replica that was dropped may have left a finding.
+        if shard.view.get_mut().applied.is_some() {
+            shard.engine.db.stored_finding(id).into_iter().for_each(|it| shard.report(it));
+            shard.check_trees();
+        } else if !shard.engine.is_read_only {
+            shard.end_finding()?;
+        }
         Ok(shard)
+    }
+
+    /// Loads the state in memory again, after the data was replaced or mended.
+    pub(crate) fn reload(&self, applying: &mut ApplyState) -> Result<(), StorageError> {
+        let (view, loaded) = self.load_state()?;
+        *applying = loaded;
+        let index = view.applied.map_or(0, |applied| applied.index);
+        *self.view.write() = view;
+        self.end_finding()?;
+        self.check_trees();
+        self.publish_seal();
+        self.applied.send_replace(index);
+        self.frontier_advances.send_modify(|count| *count += 1);
+        self.staging_changes.send_replace(());
+        self.policy_changes.send_replace(());
+        self.members.send_replace(self.view.read().members.clone());
+        self.roster.send_replace(self.view.read().roster.clone());
+        Ok(())
     }
 
     /// Loads the state in memory from disk.
@@ -309,7 +363,12 @@ impl Shard {
             let value = Bytes::copy_from_slice(value);
             match Meta::from_rest(&key[PREFIX_BYTES..]) {
                 Some(Meta::Applied) => {
-                    view.applied = Some(Position::from_bytes(self.id, &value)?);
+                    let (position, roots) = decode_applied(self.id, &value)?;
+                    (view.applied, view.roots) = (Some(position), roots);
+                }
+                Some(Meta::Integrity(namespace)) => {
+                    let integrity = decode_meta(self.id, "integrity", value)?;
+                    view.integrity.insert(namespace, Arc::new(integrity));
                 }
                 Some(Meta::Membership) => {
                     view.membership = Some(decode_membership(self.id, value)?);
@@ -618,12 +677,28 @@ impl View {
         self.trimmed.remove(&namespace);
         self.branches.remove(&namespace);
         self.closed.remove(&namespace);
+        self.integrity.remove(&namespace);
         self.staging.remove(&namespace);
         self.tombstones.remove(&namespace);
         self.open_conflicts.remove(&namespace);
         self.ledgers.remove(&namespace);
         self.sizes.remove(namespace);
         self.trees.remove(&namespace);
+    }
+
+    /// The XOR of the roots of all trees.
+    pub(crate) fn sum_of_roots(&self) -> u64 {
+        self.trees.values().fold(0, |sum, tree| sum ^ tree.root())
+    }
+
+    pub(crate) fn has_whole_trees(&self) -> bool {
+        self.roots.is_none_or(|it| it == self.sum_of_roots())
+    }
+
+    pub(crate) fn integrity_of(&self, namespace: NamespaceId) -> Integrity {
+        let frontier = || self.frontiers.get(&namespace).cloned().unwrap_or_default();
+        let stored = self.integrity.get(&namespace).map(|it| Integrity::clone(it));
+        stored.unwrap_or_else(|| Integrity::initial(frontier()))
     }
 
     /// Returns the repair that is being merged into a namespace.

@@ -4,12 +4,15 @@
 //! requests. Chunks are the same whenever they are requested, so a transfer can resume at any
 //! number. Memory use: one chunk, and the first key of each chunk.
 //!
+//! The pairs are audited as they are read. Without the totals, which a mismatch withholds, no node installs them.
+//!
 //! A pinned snapshot prevents the removal of old versions in the whole store, so an export must not
 //! be kept when it is not in use.
 
 use std::{
     sync::{
-        Arc,
+        Arc, Weak,
+        atomic::Ordering,
         mpsc::{Receiver, SyncSender, sync_channel},
     },
     thread::{self, JoinHandle},
@@ -21,11 +24,12 @@ use tombolo_sabotage::Bug;
 
 use crate::{
     Position, ShardStore, SnapshotChunk, SnapshotTotals, StorageError,
+    audit::Audit,
     engine::Engine,
     layout::{self, Keys, Meta},
     pairs::{Pairs, Pinned},
-    shard::decode_membership,
-    snapshot_chunk::ChunkWriter,
+    shard::{Shard, decode_membership},
+    snapshot_chunk::{ChunkWriter, read_chunk},
 };
 
 const SHARD_BYTES: usize = 2;
@@ -34,6 +38,11 @@ const STACK_BYTES: usize = 512 << 10;
 /// A pinned state of one shard. Dropping it releases the pin.
 pub struct SnapshotExport {
     shard: ShardId,
+    /// Gets a finding if the pairs are damaged.
+    source: Option<Weak<Shard>>,
+    pairs: Weak<Pairs>,
+    /// [`Pairs::replacements`] before the state was pinned.
+    replacements: u64,
     position: Option<Position>,
     membership: Option<(Position, Bytes)>,
     disk_bytes: u64,
@@ -44,6 +53,8 @@ pub struct SnapshotExport {
 enum Request {
     Chunk(u64, SyncSender<Result<Option<SnapshotChunk>, StorageError>>),
     Totals(SyncSender<Result<SnapshotTotals, StorageError>>),
+    Mismatch(SyncSender<Result<Option<StorageError>, StorageError>>),
+    AuditNext(SyncSender<Result<Option<(u64, u64)>, StorageError>>),
 }
 
 type Metadata = Result<(Option<Position>, Option<(Position, Bytes)>), StorageError>;
@@ -54,29 +65,34 @@ impl ShardStore {
     /// # Errors
     /// If the shard cannot be read, or no thread can be started.
     pub fn export(&self) -> Result<SnapshotExport, StorageError> {
-        export(&self.inner.engine, Arc::clone(&self.inner.pairs))
+        export(&self.inner.engine, Arc::clone(&self.inner.pairs), Some(Arc::downgrade(&self.inner)))
     }
 }
 
 pub(crate) fn export(
     engine: &Arc<Engine>,
     pairs: Arc<Pairs>,
+    source: Option<Weak<Shard>>,
 ) -> Result<SnapshotExport, StorageError> {
-    let shard = pairs.shard;
+    let (shard, replacements) = (pairs.shard, pairs.replacements.load(Ordering::SeqCst));
+    let weak_pairs = Arc::downgrade(&pairs);
     let (metadata_tx, metadata_rx) = sync_channel(1);
     let (request_tx, request_rx) = sync_channel(1);
-    let source = Arc::clone(engine);
+    let owner = Arc::clone(engine);
     let thread = thread::Builder::new()
         .name(format!("export-{shard}"))
         .stack_size(STACK_BYTES)
         .spawn(move || {
             serve(&pairs, &metadata_tx, &request_rx);
             // In this order, so that dropping the engine closes the store.
-            drop((pairs, source));
+            drop((pairs, owner));
         })
         .map_err(|source| StorageError::io(engine.dir.clone(), source))?;
     let mut export = SnapshotExport {
         shard,
+        source,
+        pairs: weak_pairs,
+        replacements,
         position: None,
         membership: None,
         disk_bytes: engine.disk_bytes(shard),
@@ -116,9 +132,37 @@ impl SnapshotExport {
     /// Returns the totals of all chunks. Reads the rest of the shard, if necessary.
     ///
     /// # Errors
-    /// If the shard cannot be read.
+    /// If the shard cannot be read, or its pairs contradict each other.
     pub fn totals(&mut self) -> Result<SnapshotTotals, StorageError> {
+        let Some(error) = self.mismatch()? else { return self.unchecked_totals() };
+        Err(
+            match self.source.as_ref().and_then(Weak::upgrade).filter(|_| self.is_of_present_data())
+            {
+                Some(source) => source.suspect(error),
+                None => error,
+            },
+        )
+    }
+
+    /// Whether the shard's data has been neither replaced nor mended since.
+    pub(crate) fn is_of_present_data(&self) -> bool {
+        self.pairs
+            .upgrade()
+            .is_some_and(|it| it.replacements.load(Ordering::SeqCst) == self.replacements)
+    }
+
+    pub(crate) fn unchecked_totals(&self) -> Result<SnapshotTotals, StorageError> {
         self.request(Request::Totals)?
+    }
+
+    /// Returns the result of the audit. Reads the rest of the shard, if necessary.
+    pub(crate) fn mismatch(&self) -> Result<Option<StorageError>, StorageError> {
+        self.request(Request::Mismatch)?
+    }
+
+    /// Reads a chunk at a low priority. After the last one, returns the number of records and the digest.
+    pub(crate) fn audit_next(&self) -> Result<Option<(u64, u64)>, StorageError> {
+        self.request(Request::AuditNext)?
     }
 
     fn request<T>(&self, new: impl FnOnce(SyncSender<T>) -> Request) -> Result<T, StorageError> {
@@ -155,6 +199,7 @@ fn serve(pairs: &Pairs, metadata: &SyncSender<Metadata>, requests: &Receiver<Req
         starts: Vec::new(),
         next: Some(layout::shard_start(shard)),
         totals: SnapshotTotals::default(),
+        audit: Audit::default(),
     };
     // Sending fails only if the caller no longer waits.
     let _ = metadata.send(pinned.metadata());
@@ -162,6 +207,17 @@ fn serve(pairs: &Pairs, metadata: &SyncSender<Metadata>, requests: &Receiver<Req
         match request {
             Request::Chunk(number, reply) => drop(reply.send(pinned.chunk(number))),
             Request::Totals(reply) => drop(reply.send(pinned.totals())),
+            Request::Mismatch(reply) => {
+                drop(reply.send(pinned.totals().map(|_| pinned.audit.mismatch(shard))));
+            }
+            Request::AuditNext(reply) => {
+                if pinned.starts.is_empty() {
+                    tombolo_tasks::lower_priority();
+                }
+                let is_done = pinned.read_next().map(|it| it.is_none());
+                let result = (pinned.audit.records, pinned.audit.digest);
+                drop(reply.send(is_done.map(|it| it.then_some(result))));
+            }
         }
     }
 }
@@ -175,6 +231,7 @@ struct PinnedShard<'a> {
     next: Option<Vec<u8>>,
     /// Totals of the chunks read so far.
     totals: SnapshotTotals,
+    audit: Audit,
 }
 
 impl PinnedShard<'_> {
@@ -221,6 +278,12 @@ impl PinnedShard<'_> {
         };
         if pairs == 0 {
             return Ok(None);
+        }
+        let mut key = layout::shard_start(self.shard);
+        for (rest, value) in read_chunk(data.clone())? {
+            key.truncate(SHARD_BYTES);
+            key.extend_from_slice(&rest);
+            self.audit.add(self.shard, &key, &value);
         }
         let crc = crc32fast::hash(&data);
         let number = self.totals.chunks;

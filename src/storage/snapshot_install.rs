@@ -24,13 +24,13 @@ use tombolo_core::{ShardId, level, roster::Roster, split::SHARD_IDS_MAX};
 use tombolo_encrypted_env::TableWriter;
 
 use crate::{
-    Position, ShardStore, SnapshotTotals, StorageError, Store,
+    Finding, Position, ShardStore, SnapshotTotals, StorageError, Store,
     engine::{Engine, table_options},
     files::Files,
     format,
     layout::{self, Kind, Meta, PREFIX_BYTES},
     seal::StoredSeal,
-    shard::{decode_membership, decode_meta},
+    shard::{decode_applied, decode_membership, decode_meta},
     snapshot_chunk::read_chunk,
     snapshot_progress::Progress,
 };
@@ -62,6 +62,8 @@ pub struct ReceivedSnapshot {
     membership: Option<(Position, Bytes)>,
     seal: Option<StoredSeal>,
     totals: SnapshotTotals,
+    /// Only in a salvaged copy.
+    pub(crate) finding: Option<Finding>,
 }
 
 /// The exclusive right to receive a snapshot for a shard.
@@ -84,7 +86,13 @@ impl Claim {
     ) -> Result<(), StorageError> {
         let db = &self.engine.db;
         match meta {
-            Meta::Applied => progress.applied = Some(value),
+            Meta::Applied => {
+                if decode_applied(self.shard, &value)?.1.is_some() {
+                    format::allow_level(db, level::HEALING)?;
+                }
+                progress.applied = Some(value);
+            }
+            Meta::Integrity(_) => format::allow_level(db, level::HEALING)?,
             Meta::Membership => progress.membership = Some(value),
             Meta::Packed => format::allow_packing(db)?,
             Meta::Roster => {
@@ -261,6 +269,7 @@ impl SnapshotInstall {
             membership,
             seal: self.done.seal.clone().map(|it| decode_meta(shard, "seal", it)).transpose()?,
             totals: self.done.totals,
+            finding: None,
         })
     }
 
@@ -411,17 +420,8 @@ impl ShardStore {
             shard.engine.db.write_marked(shard.id, WriteBatch::default(), false)?;
         }
 
-        let (view, loaded) = shard.load_state()?;
-        *applying = loaded;
-        let index = view.applied.map_or(0, |applied| applied.index);
-        *shard.view.write() = view;
-        shard.publish_seal();
-        shard.applied.send_replace(index);
-        shard.frontier_advances.send_modify(|count| *count += 1);
-        shard.staging_changes.send_replace(());
-        shard.policy_changes.send_replace(());
-        shard.members.send_replace(shard.view.read().members.clone());
-        shard.roster.send_replace(shard.view.read().roster.clone());
+        shard.reload(&mut applying)?;
+        received.finding.iter().for_each(|it| shard.report(it.clone()));
         Ok(())
     }
 }

@@ -290,6 +290,10 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
                     Some(Meta::Trimmed(namespace)) => {
                         state.trimmed.insert(namespace, vector());
                     }
+                    Some(Meta::Integrity(namespace)) => {
+                        let integrity = decode_meta(inner.id, "integrity", value).unwrap();
+                        state.integrity.insert(namespace, std::sync::Arc::new(integrity));
+                    }
                     Some(Meta::Closed(namespace)) => {
                         state
                             .closed
@@ -467,6 +471,7 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
         let on_disk = inner.load_trees().unwrap().remove(&namespace).unwrap_or_default();
         assert_eq!(on_disk.0, tree, "the tree on disk does not match the records");
     }
+    assert!(inner.view.read().has_whole_trees(), "the sum of the roots does not match the trees");
     state
 }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tombolo_core::{
-    NamespaceId, VersionVector,
+    NamespaceId, Record, ShardId, VersionVector,
     codec::Writer,
     merkle::{self, Block, FAN_OUT, Tree},
 };
@@ -128,7 +128,7 @@ pub struct Summary {
     pub is_exact: bool,
 }
 
-/// The result of [`ShardStore::scrub`]. Leaves in either list indicate damage.
+/// The result of [`ShardStore::scrub`]. Anything in its lists indicates damage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScrubReport {
     /// Number of records read.
@@ -137,42 +137,52 @@ pub struct ScrubReport {
     pub differing: Vec<u16>,
     /// Leaves in which the hash index does not match the keys of the records.
     pub not_indexed: Vec<u16>,
+    /// The keys in the store of records, tombstones and index entries that cannot be decoded.
+    pub undecodable: Vec<Vec<u8>>,
+    /// The root that the records have.
+    pub root: u64,
+}
+
+/// The trees of a shard, each with the changes that are not in its blocks.
+pub(crate) type StoredTrees = BTreeMap<NamespaceId, (Tree, PendingLeaves)>;
+
+/// Adds a stored part of a tree. They must come in the order of their keys.
+pub(crate) fn add_to_trees(
+    trees: &mut StoredTrees,
+    shard: ShardId,
+    key: &[u8],
+    value: &[u8],
+) -> Result<(), StorageError> {
+    let key = layout::tree_key(key).ok_or_else(|| StorageError::key(shard, "tree"))?;
+    decode_whole(shard, "tree", TREE_VERSION, Bytes::copy_from_slice(value), |reader| {
+        match key {
+            TreeKey::Block(namespace, high) => {
+                let mut block = [0; FAN_OUT];
+                for leaf in &mut block {
+                    *leaf = reader.fixed64()?;
+                }
+                trees.entry(namespace).or_default().0.set_block(high, &block);
+            }
+            TreeKey::Changes(namespace, _) => {
+                let (tree, pending_leaves) = trees.entry(namespace).or_default();
+                let mut changes = LeafChanges::new();
+                for _ in 0..reader.count(10)? {
+                    let leaf = reader.raw(2)?;
+                    let leaf = u16::from_be_bytes([leaf[0], leaf[1]]);
+                    changes.push((leaf, reader.fixed64()?));
+                }
+                changes.iter().for_each(|&(leaf, change)| tree.toggle(leaf, change));
+                pending_leaves.add(&changes);
+            }
+        }
+        Ok(())
+    })
 }
 
 impl Shard {
-    /// Loads the trees, and the changes that are not in their blocks.
-    pub(crate) fn load_trees(
-        &self,
-    ) -> Result<BTreeMap<NamespaceId, (Tree, PendingLeaves)>, StorageError> {
-        let mut trees: BTreeMap<NamespaceId, (Tree, PendingLeaves)> = BTreeMap::new();
-        let range = Keys::new(self.id).kind_range(Kind::Tree);
-        self.each_pair(range, usize::MAX, |key, value| {
-            let key = layout::tree_key(key).ok_or_else(|| StorageError::key(self.id, "tree"))?;
-            let value = Bytes::copy_from_slice(value);
-            decode_whole(self.id, "tree", TREE_VERSION, value, |reader| {
-                match key {
-                    TreeKey::Block(namespace, high) => {
-                        let mut block = [0; FAN_OUT];
-                        for leaf in &mut block {
-                            *leaf = reader.fixed64()?;
-                        }
-                        trees.entry(namespace).or_default().0.set_block(high, &block);
-                    }
-                    TreeKey::Changes(namespace, _) => {
-                        let (tree, pending_leaves) = trees.entry(namespace).or_default();
-                        let mut changes = LeafChanges::new();
-                        for _ in 0..reader.count(10)? {
-                            let leaf = reader.raw(2)?;
-                            let leaf = u16::from_be_bytes([leaf[0], leaf[1]]);
-                            changes.push((leaf, reader.fixed64()?));
-                        }
-                        changes.iter().for_each(|&(leaf, change)| tree.toggle(leaf, change));
-                        pending_leaves.add(&changes);
-                    }
-                }
-                Ok(())
-            })
-        })?;
+    pub(crate) fn load_trees(&self) -> Result<StoredTrees, StorageError> {
+        let (mut trees, range) = (StoredTrees::new(), Keys::new(self.id).kind_range(Kind::Tree));
+        self.each_pair(range, usize::MAX, |key, it| add_to_trees(&mut trees, self.id, key, it))?;
         Ok(trees)
     }
 }
@@ -219,24 +229,36 @@ impl ShardStore {
         let mut report = ScrubReport::default();
         // `recorded` and `indexed` are trees over the keys alone.
         let (mut expected, mut recorded, mut indexed) = <(Tree, Tree, Tree)>::default();
-        while let Some((key, value)) = records.item() {
-            let key = shard.user_key(key)?;
-            let record = shard.decode_record(value)?;
-            expected.toggle(merkle::leaf_of(key), merkle::digest(key, &record));
-            recorded.toggle(merkle::leaf_of(key), merkle::position_of(key));
+        while let Some((stored_key, value)) = records.item() {
+            let key = shard.user_key(stored_key)?;
+            if let Ok(record) = Record::from_bytes(Bytes::copy_from_slice(value)) {
+                expected.toggle(merkle::leaf_of(key), merkle::digest(key, &record));
+                recorded.toggle(merkle::leaf_of(key), merkle::position_of(key));
+            } else {
+                report.undecodable.push(stored_key.to_vec());
+            }
             report.records += 1;
             records.advance();
         }
         records.check()?;
         while let Some(entry) = index.key() {
-            let key = shard.key_in_leaf(entry)?;
-            if entry != keys.hash(namespace, key) {
-                return Err(StorageError::key(shard.id, "hash"));
+            match layout::hashed_key(entry).filter(|key| entry == keys.hash(namespace, key)) {
+                Some(key) => indexed.toggle(merkle::leaf_of(key), merkle::position_of(key)),
+                None => report.undecodable.push(entry.to_vec()),
             }
-            indexed.toggle(merkle::leaf_of(key), merkle::position_of(key));
             index.advance();
         }
         index.check()?;
+        shard.each_pair(
+            keys.range(Kind::Tombstone, namespace, b"", None),
+            usize::MAX,
+            |key, it| {
+                let is_undecodable = Record::from_bytes(Bytes::copy_from_slice(it)).is_err();
+                report.undecodable.extend(is_undecodable.then(|| key.to_vec()));
+                Ok(())
+            },
+        )?;
+        report.root = expected.root();
         report.differing = expected.differing_leaves(&tree);
         report.not_indexed = recorded.differing_leaves(&indexed);
         Ok(report)
@@ -296,7 +318,10 @@ mod tests {
         run_write(&shard, write(2, vec![put("b", "1")]));
         run_write(&shard, write(3, vec![delete("b")]));
         assert_eq!(shard.summary(LWW).root, root);
-        assert_eq!(shard.scrub(LWW).unwrap(), ScrubReport { records: 1, ..ScrubReport::default() });
+        assert_eq!(
+            shard.scrub(LWW).unwrap(),
+            ScrubReport { records: 1, root, ..ScrubReport::default() }
+        );
 
         let mut keys = Keys::new(SHARD);
         let mut value = shard.inner.pairs.get(keys.record(LWW, b"a")).unwrap().unwrap().to_vec();

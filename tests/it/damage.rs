@@ -1,20 +1,13 @@
 //! Damaged files, and old disk images of a single node.
 
-use std::{fs, path::PathBuf};
+use std::fs;
 
 use tombolo::{config::Config, node::Node};
 use tombolo_client::{Client, ClientConfig, Consistency, Error};
 use tombolo_consensus::Group;
-use tombolo_testing::{Cluster, TIMEOUT, TestNode, wait_until};
+use tombolo_testing::{Cluster, TIMEOUT, TestNode, tables, wait_until};
 
 const KEYS: u64 = 300;
-
-/// The RocksDB table files of a node.
-fn tables(node: &TestNode) -> Vec<PathBuf> {
-    let files = fs::read_dir(node.config.data_dir.join("data/db")).expect("a data store");
-    let files = files.map(|entry| entry.expect("an entry").path());
-    files.filter(|path| path.extension().is_some_and(|it| it == "sst")).collect()
-}
 
 /// Text that does not compress, so that it can be found in a file.
 fn value(number: u64) -> String {
@@ -52,7 +45,7 @@ async fn a_node_with_a_flipped_bit_recovers_its_data_from_another_node() {
     // The compression of its block may split any one part of the value.
     let (mut damaged, whole) = (None, value(7).into_bytes());
     let parts: Vec<_> = whole.chunks(64).collect();
-    for table in tables(&cluster.nodes[2]) {
+    for table in tables(&cluster.nodes[2].config.data_dir) {
         let mut bytes = fs::read(&table).expect("read");
         if let Some(offset) = bytes.windows(64).position(|window| parts.contains(&window)) {
             bytes[offset] ^= 1;

@@ -113,6 +113,7 @@ async fn each_grant_opens_these_rpcs_and_no_others() {
         "ClusterService/RenewDataKeys",
         "ClusterService/UpdatePlacement",
         "DebugService/GetDebugInfo",
+        "RegionService/AcceptLoss",
         "RegionService/LimitLink",
         "RegionService/PauseLink",
         "RegionService/ResumeLink",

@@ -16,6 +16,7 @@ mod data;
 mod delete_prefix;
 mod exactly_once;
 mod grants;
+mod healing;
 mod large_values;
 mod leaders;
 mod link_status;

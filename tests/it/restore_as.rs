@@ -97,8 +97,8 @@ async fn fields_with_two_types_and_saturated_counters_are_restored() {
         succeeds(&cluster, &["backup", "restore", &place, "-n", name, "--as", &new]).await
     };
 
-    let printed = restore("sums").await;
-    assert!(printed.contains("key \"odd\": the counter's sum"), "{printed}");
+    let inexact = cluster.command("us", "backup restore -n sums --as sums-old").arg(&place);
+    inexact.await.fails(1, "key \"odd\": the counter's sum");
     let sums = us.namespace("sums-old");
     assert_eq!(sums.get("odd").await.unwrap().counter(), i64::MAX);
     assert_eq!(sums.get("plain").await.unwrap().counter(), 4);

@@ -55,7 +55,11 @@ async fn check(client: &Client) {
 /// Stores the data directory of a new region.
 async fn add_store(dir: &Path) {
     let (mut cluster, client) = start(async |_: &mut [TestNode]| {}).await;
-    let is_packed = async || metrics(&cluster.nodes[0]).await.contains("tombolo_store_format 10");
+    let is_packed = async || {
+        metrics(&cluster.nodes[0])
+            .await
+            .contains(&format!("tombolo_store_format {NEWEST_FORMAT_VERSION}"))
+    };
     wait_until("the store has the newest format", async || {
         client.namespace("default").put("present", "").await.unwrap();
         is_packed().await

@@ -106,7 +106,7 @@ async fn five_nodes_of_release_0_3_are_upgraded_under_load_and_can_go_back_until
     };
     wait_until("each shard has five hosts", async || is_stable_with(5).await).await;
     let http = port_after(region.servers[4].0, 3);
-    assert_eq!(metric_at(&http, "tombolo_store_format").await, 10.0);
+    assert_eq!(metric_at(&http, "tombolo_store_format").await, 11.0);
     region.restart(4, &old).await;
     assert!(!region.servers[4].1.end().await.is_success());
     let log = region.servers[4].1.output();

@@ -161,8 +161,11 @@ async fn a_namespace_that_is_still_being_copied_is_missing() {
     world.update("orders", held_by(&["eu", "ap"])).await.unwrap();
     let is_seeding = |it: &pb::RegionProgress| it.stage() == pb::NamespaceStage::Seeding;
     world.wait_for_progress(("ap", "ap"), "orders", is_seeding).await;
-    let (place, printed) = Place::create(&world.cluster, "ap").await;
-    assert!(printed.contains("`orders`, which region ap was still copying"), "{printed}");
+    let place = Place(TempDir::new().unwrap());
+    place
+        .run("create", &[], &world.cluster, "ap")
+        .await
+        .fails(1, "`orders`, which region ap was still copying");
     assert!(place.read().await.0.policies["orders"].missing);
     world.stop().await;
 }
@@ -367,7 +370,7 @@ async fn a_region_that_joins_a_restored_cluster_holds_nothing_until_a_policy_nam
     let policy = Some(held_by(&["us", "eu"]));
     let namespace = Some(pb::Namespace { name: "orders".to_owned(), policy, ..Default::default() });
     let update = pb::UpdateNamespaceRequest { namespace, ..Default::default() };
-    let is_known = async || us.admin().get_region("eu").await.unwrap().level == 3;
+    let is_known = async || us.admin().get_region("eu").await.unwrap().level == 4;
     wait_until("us knows the release level of eu", is_known).await;
     let mut service = NamespaceServiceClient::new(channel(&new.nodes[0]).await);
     service.update_namespace(update).await.unwrap();

@@ -60,9 +60,13 @@ async fn listed(world: &World, region: &str) -> (Vec<String>, String) {
         let effect = it["effect"].as_str().unwrap().trim_start_matches("LATE_WRITE_EFFECT_");
         format!("{} {effect}", it["key"].as_str().unwrap())
     };
-    let mut rows: Vec<_> = outcome.rows().iter().map(row).collect();
+    let mut rows: Vec<_> =
+        outcome.out.lines().map(|it| row(&serde_json::from_str(it).unwrap())).collect();
     rows.sort();
-    (rows, outcome.reports())
+    let notes =
+        if outcome.is_success() { outcome.reports() } else { outcome.fails(1, "the list lacks") };
+    assert_eq!(outcome.is_success(), !notes.contains("the list lacks"));
+    (rows, notes)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -24,6 +24,7 @@
 //! See `docs/internals/testing.md`.
 
 pub mod catalog;
+pub mod damage;
 pub mod documents;
 pub mod link;
 pub mod minimize;

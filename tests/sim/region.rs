@@ -15,9 +15,11 @@ use tombolo_core::{
     branch::{Branch, Branches},
     command::{LinkSetting, RequestResult},
     element::user_key,
+    integrity::Integrity,
     ledger::{LedgerEntry, LedgerPosition},
     members::{CopySources, Member, MemberState, Members},
     merkle::{Tree, digest, leaf_of},
+    record::Sibling,
     relay::Relays,
     repair::RecordDiff,
     reports::Reports,
@@ -209,6 +211,18 @@ impl ShardState for Data {
 
     fn set_closed(&mut self, namespace: NamespaceId, closed: BTreeSet<Actor>) {
         self.memory.set_closed(namespace, closed);
+    }
+
+    fn integrity(&self, namespace: NamespaceId) -> Option<Arc<Integrity>> {
+        self.memory.integrity(namespace)
+    }
+
+    fn set_integrity(&mut self, namespace: NamespaceId, integrity: Integrity) {
+        self.memory.set_integrity(namespace, integrity);
+    }
+
+    fn add_reviewed(&mut self, _: NamespaceId, _: &Bytes, _: &Sibling) {
+        // The oracle's reviews are those of regions that start over. `damage` checks these.
     }
 
     fn staging(&self, namespace: NamespaceId) -> Option<Staging> {

@@ -37,8 +37,8 @@ pub enum RepairRequest {
 /// A message to the receiver.
 #[derive(Clone, Debug)]
 pub enum RepairReply {
-    /// The source's frontier, branches, differing nodes and members in its snapshot.
-    Snapshot(VersionVector, Branches, Vec<(u8, Box<Block>)>, Members),
+    /// The source's frontier and forgotten writes, branches, differing nodes and members in its snapshot.
+    Snapshot([VersionVector; 2], Branches, Vec<(u8, Box<Block>)>, Members),
     Leaf(u16, LeafDiff),
     /// Tombstones and ledger entries, which trees do not include.
     TombstonesAndLedger(Vec<RecordDiff>, Vec<LedgerEntry>),
@@ -52,7 +52,7 @@ pub enum RepairReply {
 pub struct Pinned {
     pub frontier: VersionVector,
     pub tree: Tree,
-    memory: MemoryState,
+    pub memory: MemoryState,
 }
 
 impl Pinned {
@@ -105,7 +105,12 @@ impl Source {
         let nodes = differing.into_iter().map(node).collect();
         let members = data.memory.members.clone();
         let branches = data.branches(NAMESPACE);
-        let reply = RepairReply::Snapshot(pinned.frontier.clone(), branches, nodes, members);
+        let reply = RepairReply::Snapshot(
+            [pinned.frontier.clone(), pinned.memory.forgotten(NAMESPACE)],
+            branches,
+            nodes,
+            members,
+        );
         (Self { pinned, known, differing: all, has_sent_tombstones: false }, reply)
     }
 
@@ -160,6 +165,7 @@ pub struct Receiver {
     pub pinned: Pinned,
     /// The frontier of the source.
     pub source_frontier: VersionVector,
+    pub source_forgotten: VersionVector,
     /// The branches of the source.
     pub branches: Branches,
     pub rule: Rule,
@@ -188,6 +194,7 @@ impl Receiver {
             attempts: 0,
             pinned: Pinned::new(data),
             source_frontier: VersionVector::new(),
+            source_forgotten: VersionVector::new(),
             branches: Branches::default(),
             rule,
             outdated_keys: Vec::new(),
@@ -229,11 +236,11 @@ impl Receiver {
     }
 
     pub fn basis(&self) -> Basis {
-        Basis {
-            rule: self.rule,
-            applied: self.pinned.frontier.clone(),
-            source_frontier: self.source_frontier.clone(),
-        }
+        self.pinned.memory.basis(
+            NAMESPACE,
+            self.rule,
+            [&self.source_frontier, &self.source_forgotten],
+        )
     }
 
     pub fn differing(&self, nodes: &[(u8, Box<Block>)]) -> Vec<u16> {

@@ -85,6 +85,8 @@ counts! {
     /// Comparisons that were outdated because the frontier had moved.
     outdated_comparisons,
     interrupted_repairs,
+    /// Records that a region lost.
+    losses,
     /// Changes that were trimmed before every region had applied them.
     trimmed,
     /// Tombstones that were collected.
@@ -725,6 +727,9 @@ impl World {
             | Command::RecordPolicy(_)
             | Command::TakeStep(_)
             | Command::EraseDeleted(_)
+            | Command::Compare(_)
+            | Command::Regain(_)
+            | Command::ChangeIntegrity(_)
             | Command::ChangeRoster(_) => "other command".to_owned(),
         };
         if self.trace.is_some() {
@@ -1048,7 +1053,7 @@ fn context(data: &Data, key: &Bytes) -> VersionVector {
 fn see_staged(data: &mut Data, rule: Rule, recorded_at: HybridTime) {
     let (applied, source_frontier) = (data.frontier(), VersionVector::new());
     let Some(staging) = data.memory.staging.get_mut(&NAMESPACE) else { return };
-    let basis = Basis { rule, applied, source_frontier };
+    let basis = Basis { recall: tombolo_core::codec::Added(None), rule, applied, source_frontier };
     staging.folding = Some(Folding { basis, recorded_at, next: Bytes::new() });
     let source = staging.source;
     let fold = Fold { namespace: NAMESPACE, keys: u32::MAX, bytes: u32::MAX };

@@ -1178,7 +1178,7 @@ impl RegionService for Node {
             node_id: 1,
             frontier: "f".into(),
             root: 0xabc + u64::from(shard),
-            repairing: false,
+            ..Default::default()
         };
         let shards = (0..4).map(row).collect();
         Ok(Response::new(v1::SummarizeNamespaceResponse { shards, unreachable: vec![] }))
@@ -1218,6 +1218,13 @@ impl RegionService for Node {
         _: Request<v1::LimitLinkRequest>,
     ) -> Result<Response<v1::LimitLinkResponse>, Status> {
         Ok(Response::new(v1::LimitLinkResponse {}))
+    }
+
+    async fn accept_loss(
+        &self,
+        _: Request<v1::AcceptLossRequest>,
+    ) -> Result<Response<v1::AcceptLossResponse>, Status> {
+        Ok(Response::new(v1::AcceptLossResponse::default()))
     }
 
     async fn start_repair(

@@ -6,6 +6,7 @@
 mod calls;
 mod certificates;
 mod cluster;
+mod damage;
 pub mod demo;
 mod encryption;
 pub mod fake;
@@ -28,6 +29,7 @@ mod writing;
 pub use calls::*;
 pub use certificates::*;
 pub use cluster::*;
+pub use damage::*;
 pub use encryption::*;
 pub use fill::*;
 pub use home::*;

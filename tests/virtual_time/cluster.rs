@@ -26,10 +26,12 @@ pub(super) struct Shape {
     /// The nodes take turns in these.
     pub(super) zones: &'static [&'static str],
     pub(super) is_encrypted: bool,
+    /// For `--set`.
+    pub(super) settings: &'static [&'static str],
 }
 
 pub(super) const THREE_NODES: Shape =
-    Shape { regions: &["us"], nodes: 3, shards: 3, zones: &[], is_encrypted: false };
+    Shape { regions: &["us"], nodes: 3, shards: 3, zones: &[], is_encrypted: false, settings: &[] };
 
 pub(super) struct Node {
     pub(super) name: String,
@@ -109,6 +111,7 @@ impl Cluster {
                 .unwrap();
                 let mut arguments = format!("--config {name}.toml");
                 arguments.extend(zones.next().map(|zone| format!(" --zone {zone}")));
+                arguments.extend(shape.settings.iter().map(|it| format!(" --set {it}")));
                 if shape.is_encrypted {
                     cluster.run(&format!("key create {name}.key"));
                     arguments += &format!(" --set storage.key_file={name}.key");
@@ -143,6 +146,16 @@ impl Cluster {
         let status = self.world.status(*process).map(|it| it.code());
         assert_eq!(status, Some(None), "{name} was not killed:\n{}", self.output(name));
         self.nodes[index].process = self.spawn(*host, &name.clone(), &line.clone());
+    }
+
+    /// Starts all nodes that have ended, as a service manager would.
+    pub(super) fn restart_ended(&mut self) {
+        for index in 0..self.nodes.len() {
+            let Node { name, host, process, line } = &self.nodes[index];
+            if self.world.status(*process).is_some() {
+                self.nodes[index].process = self.spawn(*host, &name.clone(), &line.clone());
+            }
+        }
     }
 
     pub(super) fn cut_all_power(&mut self) {

@@ -28,6 +28,11 @@ pub(super) fn note_missing(summary: &Summary, io: &mut Io) -> Result<(), Failure
     Ok(())
 }
 
+/// Whether a backup lacks a namespace that its region holds.
+pub(super) fn is_incomplete(summary: &Summary) -> bool {
+    summary.policies.values().any(|it| it.missing && it.holders.contains(&summary.region))
+}
+
 /// Says that a backup lacks a namespace, and which regions have it; `None` if it is not missing.
 pub(super) fn missing_text(summary: &Summary, name: &str) -> Option<String> {
     let holders = &summary.policies.get(name).filter(|it| it.missing)?.holders;

@@ -22,7 +22,7 @@ use super::{
     policies::{Destination, Policies, wait_for_level},
     shard_of,
 };
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::io::Io;
 
 pub(super) async fn restore_region(
@@ -31,7 +31,7 @@ pub(super) async fn restore_region(
     summary: &Summary,
     rehome: bool,
     io: &mut Io,
-) -> Result<(), Failure> {
+) -> Result<Exit, Failure> {
     let admin = client.admin();
     let regions = admin.list_regions().await?.regions;
     let has_peers = regions.iter().any(|region| !region.local);
@@ -119,7 +119,8 @@ pub(super) async fn restore_region(
              given up, `tombolo ctl region review` in {name} lists them afterwards"
         )?;
     }
-    Ok(())
+    // With peers, the region copies what the backup lacks.
+    Ok(if !has_peers && super::policies::is_incomplete(summary) { Exit::Other } else { Exit::Ok })
 }
 
 fn check_cluster(

@@ -58,6 +58,7 @@ pub(super) async fn restore_namespace(
         is_known |= values.rule.is_some();
         conflicts += values.conflicts;
     }
+    let inexact = writer.inexact;
     let (restored, failed) = writer.finish().await?;
     let missing = missing_text(summary, name);
     if !is_known {
@@ -77,6 +78,11 @@ pub(super) async fn restore_namespace(
         let text = format!("{failed} keys, which are named above, are missing or incomplete");
         return Err(Failure::Other(text));
     }
+    if inexact {
+        return Err(Failure::Other(
+            "the keys that are named above were not restored exactly".to_owned(),
+        ));
+    }
     Ok(())
 }
 
@@ -91,6 +97,8 @@ struct NamespaceWriter<'a> {
     /// The number of keys that were sent.
     sent: u64,
     failed: BTreeSet<Bytes>,
+    /// A key was restored with another value than the backup has.
+    inexact: bool,
 }
 
 impl<'a> NamespaceWriter<'a> {
@@ -107,6 +115,7 @@ impl<'a> NamespaceWriter<'a> {
             key: None,
             sent: 0,
             failed: BTreeSet::new(),
+            inexact: false,
         })
     }
 
@@ -155,6 +164,7 @@ impl<'a> NamespaceWriter<'a> {
                 }
                 Restored::Element { key, operation } => self.add_operation(key, operation).await?,
                 Restored::Difference { key, text } => {
+                    self.inexact = true;
                     writeln!(self.io.err, "{}: {text}", place_of(&key))?;
                 }
             }

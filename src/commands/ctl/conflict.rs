@@ -13,8 +13,8 @@ use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::lines::escape;
 use crate::output::{
-    Format, KeyEncoding, KeyJson, MessageJson, VersionJson, base64, json, json_list, label,
-    show_time, show_value, table, table_with_optional, version_json, warn_unreachable,
+    Format, KeyEncoding, KeyJson, MessageJson, VersionJson, base64, fail_if_unreachable, json,
+    json_list, label, show_time, show_value, table, table_with_optional, version_json,
 };
 use crate::session_file::SessionOptions;
 use crate::since::parse_since;
@@ -182,7 +182,7 @@ pub(crate) async fn conflict(command: &ConflictCommand, io: &mut Io) -> Result<E
         ConflictCommand::Show { id, .. } => {
             let shown = conflicts.get(id).await?;
             print_conflict(&shown, format, keys, io)?;
-            warn_unreachable(&shown.unreachable, io)
+            fail_if_unreachable(&shown.unreachable, io)
         }
         ConflictCommand::Restore { id, context_token, session, .. } => {
             let session = session.open()?;
@@ -218,7 +218,7 @@ pub(crate) async fn conflict(command: &ConflictCommand, io: &mut Io) -> Result<E
                 if *all { conflicts.stats_of_all().await? } else { conflicts.stats().await? };
             print_stats(&stats.stats, format, &mut io.out)?;
             note_removed(stats.removed_time, io)?;
-            warn_unreachable(&stats.unreachable, io)
+            fail_if_unreachable(&stats.unreachable, io)
         }
     }
 }
@@ -233,7 +233,7 @@ fn finish<T>(list: &ConflictList<T>, limit: usize, io: &mut Io) -> Result<Exit, 
     if list.more {
         writeln!(io.err, "there are more than {limit}; see --limit")?;
     }
-    warn_unreachable(&list.unreachable, io)
+    fail_if_unreachable(&list.unreachable, io)
 }
 
 fn note_removed(newest: Option<prost_types::Timestamp>, io: &mut Io) -> std::io::Result<()> {

@@ -9,10 +9,13 @@ use crate::connection::Connection;
 use crate::data::read_value;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::output::{Format, KeyEncoding, KeyJson, ValueJson, json_list, show_value, table};
+use crate::output::{
+    Format, KeyEncoding, KeyJson, ValueJson, fail_if_unreachable, json_list, show_value, table,
+};
 use bytes::Bytes;
 use clap::Subcommand;
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -77,8 +80,12 @@ pub(crate) async fn merge(command: &MergeCommand, io: &mut Io) -> Result<Exit, F
     let source = source.map_err(|error| Failure::of_reading(&name, error))?;
     let function = Function::compile(&source);
     let function = function.map_err(|error| Failure::Usage(format!("{name}: {error}")))?;
-    let cases =
-        if args.values.is_empty() { stored(args, io).await? } else { vec![given(args, io)?] };
+    let mut unreachable = BTreeSet::new();
+    let cases = if args.values.is_empty() {
+        stored(args, &mut unreachable, io).await?
+    } else {
+        vec![given(args, io)?]
+    };
     let mut tried = Vec::with_capacity(cases.len());
     for case in cases {
         tried.push(try_on(&function, case));
@@ -87,17 +94,22 @@ pub(crate) async fn merge(command: &MergeCommand, io: &mut Io) -> Result<Exit, F
     }
     print(&tried, args.connection.format(io), args.connection.key_encoding, &mut io.out)?;
     summarize(&tried, &mut io.err)?;
-    Ok(if tried.iter().all(|it| it.call.result.is_ok()) { Exit::Ok } else { Exit::CheckFailed })
+    let exit = fail_if_unreachable(&Vec::from_iter(unreachable), io)?;
+    Ok(if tried.iter().all(|it| it.call.result.is_ok()) { exit } else { Exit::CheckFailed })
 }
 
-async fn stored(args: &Try, io: &mut Io) -> Result<Vec<Case>, Failure> {
+async fn stored(
+    args: &Try,
+    unreachable: &mut BTreeSet<String>,
+    io: &mut Io,
+) -> Result<Vec<Case>, Failure> {
     let prefix = args.connection.key_encoding.parse_optional(args.key_prefix.as_deref())?;
     let prefix = prefix.unwrap_or_default();
     let limit = if args.limit == 0 { usize::MAX } else { args.limit };
     let (client, keys) = args.connection.connect(io, None).await?;
     let conflicts = client.conflicts(keys.name());
-    let mut cases = cases::open((&conflicts, &keys), &prefix, limit, io).await?;
-    cases.extend(cases::recorded(&conflicts, &prefix, limit, io).await?);
+    let mut cases = cases::open((&conflicts, &keys), &prefix, limit, unreachable, io).await?;
+    cases.extend(cases::recorded(&conflicts, &prefix, limit, unreachable, io).await?);
     Ok(cases)
 }
 

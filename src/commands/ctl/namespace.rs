@@ -253,11 +253,13 @@ pub(super) async fn policy(command: &PolicyCommand, io: &mut Io) -> Result<Exit,
         PolicyCommand::LateWrites { name, limit, .. } => {
             let mut page = admin.list_late_writes(name, String::new()).await?;
             let mut writes = std::mem::take(&mut page.writes);
-            let mut missing = page.missing;
+            let (mut missing, mut unreachable) =
+                (page.missing, std::mem::take(&mut page.unreachable));
             while !page.next_page_token.is_empty() && writes.len() <= *limit {
                 page = admin.list_late_writes(name, page.next_page_token).await?;
                 writes.append(&mut page.writes);
                 missing = missing.saturating_add(page.missing);
+                unreachable.append(&mut page.unreachable);
             }
             let shown = &writes[..writes.len().min(*limit)];
             show::late_writes(shown, format, connection.key_encoding, &mut io.out)?;
@@ -272,7 +274,10 @@ pub(super) async fn policy(command: &PolicyCommand, io: &mut Io) -> Result<Exit,
                      longer stored; see ledger.retention, ledger.bytes and replication.change_log_bytes"
                 )?;
             }
-            return crate::output::warn_unreachable(&page.unreachable, io);
+            unreachable.sort();
+            unreachable.dedup();
+            let exit = crate::output::fail_if_unreachable(&unreachable, io)?;
+            return Ok(if exit == Exit::Ok && missing > 0 { Exit::Other } else { exit });
         }
     }
     Ok(Exit::Ok)

@@ -13,8 +13,8 @@ use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{
-    Format, KeyEncoding, MessageJson, json, json_list, object, show_seconds, table,
-    table_with_optional, warn_unreachable,
+    Format, KeyEncoding, MessageJson, fail_if_unreachable, json, json_list, object, show_seconds,
+    table, table_with_optional, warn_unreachable,
 };
 
 #[derive(Clone, Debug, Subcommand)]
@@ -320,7 +320,7 @@ async fn review(
             table(&mut io.out, ["NAMESPACE", "KEY", "DOT", "VALUE"], rows.iter().map(row))?;
         }
     }
-    warn_unreachable(&reply.unreachable, io)?;
+    let mut exit = fail_if_unreachable(&reply.unreachable, io)?;
     if reply.more {
         writeln!(io.err, "note: there are more writes; they are listed after these are dismissed")?;
     }
@@ -333,11 +333,13 @@ async fn review(
             let batch = batch.into_iter().map(|it| v1::Review { data: Default::default(), ..it });
             let batch = batch.collect();
             let reply = client.admin().dismiss_reviews(namespace, batch).await?;
-            warn_unreachable(&reply.unreachable, io)?;
+            if !reply.unreachable.is_empty() {
+                exit = fail_if_unreachable(&reply.unreachable, io)?;
+            }
             remaining = others;
         }
     }
-    Ok(if reply.unreachable.is_empty() { Exit::Ok } else { Exit::Unavailable })
+    Ok(exit)
 }
 
 fn review_json(it: &v1::Review, keys: KeyEncoding) -> ReviewJson {

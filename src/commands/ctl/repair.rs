@@ -1,4 +1,4 @@
-//! `ctl repair`, `ctl at-risk`, and the differing keys of `ctl verify`.
+//! `ctl repair`, `ctl accept-loss`, `ctl at-risk`, and the differing keys of `ctl verify`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -15,7 +15,8 @@ use crate::ctl::waiting::Waiting;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{
-    Format, KeyEncoding, MessageJson, json_list, show_seconds, table, warn_unreachable,
+    Format, KeyEncoding, MessageJson, fail_if_unreachable, json_list, show_seconds, table,
+    warn_unreachable,
 };
 
 /// Default of `--timeout` with `--wait`.
@@ -40,6 +41,22 @@ pub struct Repair {
     /// Wait until the repair has finished, for 10 minutes or --timeout
     #[arg(long)]
     pub wait: bool,
+    #[command(flatten)]
+    pub connection: Connection,
+}
+
+/// Gives up the records of a namespace that this region has lost
+///
+/// Until then, the region refuses the keys that may be affected, and scans. Afterwards, the lost keys
+/// are absent. It is not needed if another region has the records.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_long_help = "\
+Examples:
+  tombolo ctl accept-loss carts")]
+pub struct AcceptLoss {
+    /// The namespace that `ctl status` names
+    #[arg(value_name = "NAMESPACE")]
+    pub name: String,
     #[command(flatten)]
     pub connection: Connection,
 }
@@ -123,6 +140,19 @@ pub(crate) async fn repair(args: &Repair, io: &mut Io) -> Result<Exit, Failure> 
     }
 }
 
+pub(crate) async fn accept_loss(args: &AcceptLoss, io: &mut Io) -> Result<Exit, Failure> {
+    let reply = args.connection.admin(io).await?.accept_loss(&args.name).await?;
+    match &reply.shards[..] {
+        [] => writeln!(io.err, "no shard has lost records of this namespace")?,
+        shards => writeln!(
+            io.err,
+            "gave up the lost records of {}",
+            tombolo_health::show::list("shard", shards)
+        )?,
+    }
+    fail_if_unreachable(&reply.unreachable, io)
+}
+
 /// Whether all keys of a shard still have links of a namespace, unless that has none at all.
 fn is_linked(lineage: Lineage, links: &[v1::Link], namespace: &str, shard: u32) -> bool {
     let shards =
@@ -188,14 +218,14 @@ pub(crate) async fn at_risk(args: &AtRisk, io: &mut Io) -> Result<Exit, Failure>
             table(&mut io.out, header, reply.shards.iter().map(row))?;
         }
     }
-    warn_unreachable(&reply.unreachable, io)?;
     // Missing information does not mean that nothing is at risk.
-    Ok(if reply.unreachable.is_empty() { Exit::Ok } else { Exit::Unavailable })
+    fail_if_unreachable(&reply.unreachable, io)
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct DifferenceJson {
+    namespace: String,
     shard: u32,
     key: String,
     here: String,
@@ -225,6 +255,7 @@ pub(crate) async fn list_differences(
         };
         has_more |= shard.more && shard.keys.last().is_none_or(|it| is_listed(&it));
         rows.extend(shard.keys.iter().filter(is_listed).map(|it| DifferenceJson {
+            namespace: namespace.to_owned(),
             shard: shard.shard,
             key: keys.show(&it.key),
             here: show_dots(&it.here),

@@ -1,4 +1,5 @@
-//! `ctl verify`: compares the data of two regions by the roots of their Merkle trees.
+//! `ctl verify`: compares the data of two regions by the roots of their Merkle trees, after each has
+//! compared its records with its trees.
 //!
 //! Roots are comparable only at the same frontier. Under constant writes there may be none, so such shards
 //! are compared key by key. They are equal only if each region has all writes that the other had at the
@@ -8,14 +9,18 @@
 //! During a split, only shards that both regions have are compared. Those must cover all keys.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, RandomState};
 use std::io::Write;
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::{StreamExt as _, stream};
 use serde::Serialize;
 use tokio::time::Instant;
 use tombolo_client::{Client, proto as v1};
 use tombolo_core::VersionVector;
+use tombolo_text::printable;
 
 use crate::connection::Connection;
 use crate::ctl::lineage::Lineage;
@@ -30,13 +35,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const KEYS_INTERVAL: Duration = Duration::from_secs(1);
 /// The most keys that a node lists for a shard.
 const KEYS_MAX: u32 = 10_000;
+const NAMESPACES_AT_ONCE: usize = 8;
 /// How long to wait for replication.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Verifies that two regions hold the same data, or lists the differences
 ///
+/// Without -n, it verifies every namespace that both regions hold. Each region reads all records of these.
 /// The exit code is 0 if all shards are equal, 1 if one differs, and 6 if some could not be
-/// compared because their replication never caught up, or a key always had a write in flight.
+/// compared because their replication never caught up, a key always had a write in flight, or a
+/// replica is being healed.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -50,6 +58,9 @@ pub struct Verify {
     /// Maximum number of differing keys to list per shard
     #[arg(long, value_name = "NUMBER", default_value_t = 100)]
     pub limit: u32,
+    /// Compare only the stored Merkle trees, without reading the records
+    #[arg(long)]
+    pub quick: bool,
     #[command(flatten)]
     pub connection: Connection,
 }
@@ -74,6 +85,10 @@ struct Row {
     /// If it was compared key by key.
     #[serde(skip_serializing_if = "Option::is_none")]
     in_flight_keys: Option<String>,
+    namespace: String,
+    /// Whether a region has lost records.
+    #[serde(skip)]
+    is_incomplete: bool,
     /// Whether both regions have all writes that either had at the start.
     #[serde(skip)]
     has_caught_up: bool,
@@ -95,8 +110,22 @@ impl Unproven {
     }
 }
 
+/// The two regions.
+struct Pair {
+    clients: [Client; 2],
+    clusters: [v1::GetClusterResponse; 2],
+}
+
+/// The result for one namespace.
+struct Report {
+    namespace: String,
+    rows: Vec<Row>,
+    /// Why it is not known to be equal.
+    notes: Vec<String>,
+}
+
 pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> {
-    let namespace = args.connection.resolve(io)?.namespace;
+    let first = args.connection.resolve(io)?.namespace;
     let connect = |place: &str| {
         let mut connection = args.connection.clone();
         (connection.endpoint, connection.context) = if place.contains(':') {
@@ -108,18 +137,94 @@ pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> 
     };
     let (client_a, _) = connect(&args.region_a).connect(io, None).await?;
     let (client_b, _) = connect(&args.region_b).connect(io, None).await?;
-    let deadline = Instant::now() + args.connection.timeout.unwrap_or(DEFAULT_TIMEOUT);
-    let (one, other) = tokio::try_join!(client_a.cluster(), client_b.cluster())?;
+    let clusters = tokio::try_join!(client_a.cluster(), client_b.cluster())?.into();
+    let pair = Pair { clients: [client_a, client_b], clusters };
+    let (reports, mut notes) = match &args.connection.namespace {
+        Some(name) => (vec![verify_namespace(&pair, name, args).await?], Vec::new()),
+        None => verify_all(&pair, &first, args, io).await?,
+    };
+    let rows = Vec::from_iter(reports.iter().flat_map(|it| &it.rows));
+    print(&rows, args.connection.format(io), &mut io.out)?;
+    for Report { namespace, rows, notes: own } in &reports {
+        let place =
+            if reports.len() == 1 { String::new() } else { format!("namespace {namespace}: ") };
+        notes.extend(own.iter().map(|it| format!("{place}{it}")));
+        if rows.iter().any(|it| it.verdict == Verdict::Different) {
+            list_differences(&pair.clients[0], &pair.clients[1], namespace, args, io).await?;
+        }
+    }
+    notes.extend(damaged_replicas(&pair).await);
+    notes.iter().try_for_each(|it| writeln!(io.err, "{}", printable(it)))?;
+    let different = rows.iter().filter(|it| it.verdict == Verdict::Different).count();
+    if different > 0 {
+        return Err(Failure::Other(format!(
+            "{different} of {} shards hold different data after the same writes",
+            rows.len()
+        )));
+    }
+    Ok(if notes.is_empty() { Exit::Ok } else { Exit::Unavailable })
+}
+
+/// Verifies the namespaces that both regions hold, beginning with `first`. Also names those that one does not know.
+async fn verify_all(
+    pair: &Pair,
+    first: &str,
+    args: &Verify,
+    io: &mut Io,
+) -> Result<(Vec<Report>, Vec<String>), Failure> {
+    let [a, b] = pair.clients.each_ref().map(Client::admin);
+    let (a, b) = tokio::try_join!(a.list_namespaces(), b.list_namespaces())?;
+    let names = BTreeSet::from_iter(a.into_iter().chain(b).map(|it| (it.name != first, it.name)));
+    let verify =
+        async |(_, name): (bool, String)| (verify_namespace(pair, &name, args).await, name);
+    let mut results = pin!(stream::iter(names).map(verify).buffered(NAMESPACES_AT_ONCE));
+    let (mut reports, mut notes) = (Vec::new(), Vec::new());
+    while let Some((result, name)) = results.next().await {
+        match result {
+            Ok(report) => reports.push(report),
+            Err(Failure::Remote(error)) if error.reason() == Some("NOT_HOLDER") => {
+                writeln!(io.err, "skipped namespace {name}, which only one of the regions holds")?;
+            }
+            Err(Failure::Remote(error)) if error.reason() == Some("NAMESPACE_NOT_FOUND") => {
+                notes.push(format!("one of the regions does not have namespace {name}"));
+            }
+            Err(failure) => return Err(failure),
+        }
+    }
+    Ok((reports, notes))
+}
+
+/// The leaders do not know of the findings of their followers. A caller without the grant `observe` gets none.
+async fn damaged_replicas(pair: &Pair) -> Vec<String> {
+    let mut notes = Vec::new();
+    for (client, cluster) in pair.clients.iter().zip(&pair.clusters) {
+        let is_open = |it: &v1::Damage| {
+            matches!(it.state(), v1::DamageState::Healing | v1::DamageState::Disputed)
+        };
+        let nodes = client.admin().list_nodes().await.unwrap_or_default();
+        let damaged = nodes.into_iter().filter(|it| it.damage.iter().any(is_open));
+        notes.extend(damaged.map(|it| {
+            format!("node {} of region `{}` has damaged data", it.node_id, cluster.region)
+        }));
+    }
+    notes
+}
+
+async fn verify_namespace(pair: &Pair, namespace: &str, args: &Verify) -> Result<Report, Failure> {
+    let Pair { clients: [client_a, client_b], clusters: [one, other] } = pair;
+    let timeout = args.connection.timeout.unwrap_or(DEFAULT_TIMEOUT);
+    let (mut deadline, mut read) = (Instant::now() + timeout, BTreeMap::<u32, [bool; 2]>::new());
+    let reading_id = if args.quick { 0 } else { RandomState::new().hash_one(namespace).max(1) };
     let (lineage, are_peers) =
-        (Lineage::of(&one), one.cluster_id == other.cluster_id && one.region != other.region);
+        (Lineage::of(one), one.cluster_id == other.cluster_id && one.region != other.region);
     let (mut at_start, mut keys_due) = (BTreeMap::new(), Instant::now() + KEYS_INTERVAL);
     let (mut obstacles, mut unproven) = (None, Unproven::default());
     let mut rows: BTreeMap<u32, Row> = BTreeMap::new();
     let (gaps, listed) = loop {
         let (admin_a, admin_b) = (client_a.admin(), client_b.admin());
         let (reply_a, reply_b) = tokio::join!(
-            admin_a.summarize_namespace(&namespace),
-            admin_b.summarize_namespace(&namespace)
+            admin_a.summarize_after_reading(namespace, reading_id),
+            admin_b.summarize_after_reading(namespace, reading_id)
         );
         let shards_b: BTreeMap<u32, v1::ShardSummary> =
             reply_b?.shards.into_iter().map(|row| (row.shard, row)).collect();
@@ -135,8 +240,13 @@ pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> 
             if is_decided {
                 continue;
             }
-            let mut row = compare(&a, b);
-            if row.verdict == Verdict::Moving && !a.repairing && !b.repairing {
+            let mut row = Row { namespace: namespace.to_owned(), ..compare(&a, b) };
+            let has_read = read.entry(a.shard).or_default();
+            *has_read = [has_read[0] || !a.reading, has_read[1] || !b.reading];
+            if has_read.contains(&false) {
+                // Reading takes as long as the data needs.
+                (row.verdict, deadline) = (Verdict::Moving, Instant::now() + timeout);
+            } else if row.verdict == Verdict::Moving && !a.repairing && !b.repairing {
                 let now = [frontier(&a)?, frontier(b)?];
                 let first = at_start.entry(a.shard).or_insert_with(|| now.clone());
                 row.has_caught_up = now[0].covers_all(&first[1]) && now[1].covers_all(&first[0]);
@@ -149,7 +259,7 @@ pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> 
         };
         if are_peers && keys_due <= Instant::now() && rows.values().any(is_open) {
             let compared =
-                compare_keys(&client_a, &other.region, &namespace, &mut rows, &mut unproven);
+                compare_keys(client_a, &other.region, namespace, &mut rows, &mut unproven);
             obstacles = tokio::time::timeout_at(deadline, compared).await.ok().or(obstacles);
             keys_due = Instant::now() + KEYS_INTERVAL;
         }
@@ -160,56 +270,41 @@ pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> 
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
-    let rows: Vec<Row> = rows.into_values().collect();
-    let format = args.connection.format(io);
-    print(&rows, format, &mut io.out)?;
-    let count = |verdict| rows.iter().filter(|row| row.verdict == verdict).count();
-    let (different, moving) = (count(Verdict::Different), count(Verdict::Moving));
-    if different > 0 {
-        list_differences(&client_a, &client_b, &namespace, args, io).await?;
-        return Err(Failure::Other(format!(
-            "{different} of {} shards hold different data after the same writes",
-            rows.len()
-        )));
+    let (rows, mut notes): (Vec<Row>, _) = (rows.into_values().collect(), Vec::new());
+    for Row { shard, .. } in rows.iter().filter(|it| it.is_incomplete) {
+        notes.push(format!("a region has lost records of shard {shard}; see `tombolo ctl status`"));
     }
+    let moving = rows.iter().filter(|row| row.verdict == Verdict::Moving).count();
     let (shards, mut missing) = (rows.len() + gaps.len(), 0);
     for &gap in &gaps {
         match region_behind(lineage, &listed, gap) {
             Some((index, shard)) => {
-                let region = tombolo_text::printable([&one.region, &other.region][index]);
-                writeln!(
-                    io.err,
+                let region = [&one.region, &other.region][index];
+                notes.push(format!(
                     "cannot compare shard {shard}: region `{region}` must split it first"
-                )?;
+                ));
             }
             None => missing += 1,
         }
     }
     if missing > 0 {
-        writeln!(io.err, "{missing} of {shards} shards have no leader in one of the regions")?;
+        notes.push(format!("{missing} of {shards} shards have no leader in one of the regions"));
     }
     if moving > 0 {
-        writeln!(
-            io.err,
+        notes.push(format!(
             "{moving} of {shards} shards were never at the same frontier: writes are in progress, \
              or a link is down"
-        )?;
+        ));
         for Row { shard, .. } in rows.iter().filter(|it| it.verdict == Verdict::Moving) {
-            if let Some(count) = unproven.0.get(shard).map(BTreeSet::len) {
-                writeln!(
-                    io.err,
-                    "shard {shard} is equal apart from keys that always had a write in flight: {count}"
-                )?;
-            }
+            notes.extend(unproven.0.get(shard).map(BTreeSet::len).map(|count| {
+                format!("shard {shard} is equal apart from keys that always had a write in flight: {count}")
+            }));
         }
-        for obstacle in obstacles.unwrap_or_default() {
-            writeln!(io.err, "cannot compare their keys: {}", tombolo_text::printable(&obstacle))?;
-        }
+        notes.extend(
+            obstacles.into_iter().flatten().map(|it| format!("cannot compare their keys: {it}")),
+        );
     }
-    if gaps.len() + moving > 0 {
-        return Ok(Exit::Unavailable);
-    }
-    Ok(Exit::Ok)
+    Ok(Report { namespace: namespace.to_owned(), rows, notes })
 }
 
 /// Whether a region that lists these shards has replaced one.
@@ -260,7 +355,9 @@ async fn compare_keys(
 
 fn compare(a: &v1::ShardSummary, b: &v1::ShardSummary) -> Row {
     let is_comparable = a.frontier == b.frontier && !a.repairing && !b.repairing;
+    let is_incomplete = a.incomplete || b.incomplete;
     let verdict = match (is_comparable, a.root == b.root) {
+        _ if is_incomplete => Verdict::Different,
         (false, _) => Verdict::Moving,
         (true, true) => Verdict::Equal,
         (true, false) => Verdict::Different,
@@ -272,15 +369,18 @@ fn compare(a: &v1::ShardSummary, b: &v1::ShardSummary) -> Row {
         one_root: root(a.root),
         other_root: root(b.root),
         in_flight_keys: None,
+        namespace: String::new(),
+        is_incomplete,
         has_caught_up: false,
     }
 }
 
-fn print(rows: &[Row], format: Format, out: &mut dyn Write) -> std::io::Result<()> {
+fn print(rows: &[&Row], format: Format, out: &mut dyn Write) -> std::io::Result<()> {
     if format.is_json() {
         return json_list(out, format, "shards", rows);
     }
-    let row = |it: &Row| {
+    let has_several = rows.windows(2).any(|it| it[0].namespace != it[1].namespace);
+    let row = |it: &&Row| {
         let verdict = match it.verdict {
             Verdict::Equal => "equal",
             Verdict::Different => "DIFFERENT",
@@ -293,10 +393,11 @@ fn print(rows: &[Row], format: Format, out: &mut dyn Write) -> std::io::Result<(
             root_a,
             root_b,
             it.in_flight_keys.clone().unwrap_or_default(),
+            if has_several { it.namespace.clone() } else { String::new() },
         ]
     };
-    let header = ["SHARD", "VERDICT", "ROOT A", "ROOT B", "KEYS IN FLIGHT"];
-    table_with_optional(out, header, rows.iter().map(row), &["KEYS IN FLIGHT"])
+    let header = ["SHARD", "VERDICT", "ROOT A", "ROOT B", "KEYS IN FLIGHT", "NAMESPACE"];
+    table_with_optional(out, header, rows.iter().map(row), &header[4..])
 }
 
 #[cfg(test)]

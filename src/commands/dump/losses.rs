@@ -70,6 +70,11 @@ impl Losses {
         Ok(Some(record))
     }
 
+    /// Whether a value is missing that no option can include.
+    pub(super) const fn has_left_out(&self) -> bool {
+        self.last_left_out.is_some()
+    }
+
     pub(super) fn report(&self, err: &mut dyn Write) -> std::io::Result<()> {
         let losses = [
             (

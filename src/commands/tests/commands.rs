@@ -1044,7 +1044,7 @@ async fn conflicts_are_listed_shown_and_counted() {
     assert_snapshot!(limited.err, @"there are more than 2; see --limit");
     assert_eq!(limited.out.split(|byte| *byte == b'\n').count(), 3);
     let partial = line("ctl conflict list --origin ap --since 2h").at(&region).await;
-    assert_eq!(partial.exit, Exit::Ok);
+    assert_eq!(partial.exit, Exit::Unavailable);
     assert_snapshot!(partial.err, @"incomplete: no response from shard 3");
     assert_snapshot!(line("ctl conflict list --open").on_tty().at(&region).await.text(), @"
     KEY     VALUES  REGIONS  LATEST                    SETTLES

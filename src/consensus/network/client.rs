@@ -286,6 +286,33 @@ impl Transport {
         self.ask(node, shard, |mut peer, it| async move { peer.describe_replica(it).await }).await
     }
 
+    /// See [`crate::checks`].
+    pub(crate) async fn compare_replica(
+        &self,
+        node: u64,
+        shard: ShardId,
+        request: pb::CompareReplicaRequest,
+    ) -> Result<pb::CompareReplicaResponse, Status> {
+        self.ask(node, shard, |mut peer, pb::GroupRequest { identity, group }| async move {
+            peer.compare_replica(pb::CompareReplicaRequest { identity, group, ..request }).await
+        })
+        .await
+    }
+
+    /// See [`crate::healing`].
+    pub(crate) async fn read_leaf(
+        &self,
+        node: u64,
+        shard: ShardId,
+        (namespace, leaf): (tombolo_core::NamespaceId, u16),
+    ) -> Result<pb::ReadLeafResponse, Status> {
+        let (namespace, leaf) = (namespace.0, leaf.into());
+        self.ask(node, shard, |mut peer, pb::GroupRequest { identity, group }| async move {
+            peer.read_leaf(pb::ReadLeafRequest { identity, group, namespace, leaf }).await
+        })
+        .await
+    }
+
     /// See [`crate::holes`] and [`crate::doubt`].
     pub(crate) async fn read_log(
         &self,

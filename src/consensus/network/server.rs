@@ -21,8 +21,10 @@ use tombolo_raftlog::RaftLog;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use crate::ask_leader;
+use crate::checks;
 use crate::config::millis;
 use crate::group::{Failures, Group, LeaderLog, Replica};
+use crate::healing;
 use crate::holes;
 use crate::log_store::has_state;
 use crate::network::client::Transport;
@@ -329,7 +331,7 @@ impl RaftService for Server {
         let (_, extensions, request) = request.into_parts();
         self.accept(&extensions, request.identity.as_ref())?;
         let replica = self.replica(request.group)?;
-        if !replica.may_lead() {
+        if !replica.may_lead() || replica.lacks_data() {
             return Err(Status::unavailable(
                 "this replica cannot lead while its data or its log is being restored",
             ));
@@ -411,13 +413,32 @@ impl RaftService for Server {
         let (_, extensions, request) = request.into_parts();
         self.accept(&extensions, request.identity.as_ref())?;
         let replica = self.replica(request.group)?;
-        let applied = replica.data.applied().filter(|_| !replica.rebuild.is_running());
+        let applied = replica.data.applied().filter(|_| !replica.lacks_data());
         let progress = replica.incoming.progress();
         Ok(Response::new(pb::DescribeReplicaResponse {
             applied: applied.map(|at| at.index),
             copied_bytes: progress.bytes,
             total_bytes: progress.total_bytes,
+            is_checked: replica.checks.is_checked(),
         }))
+    }
+
+    async fn compare_replica(
+        &self,
+        request: Request<pb::CompareReplicaRequest>,
+    ) -> Result<Response<pb::CompareReplicaResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        self.accept(&extensions, request.identity.as_ref())?;
+        Ok(Response::new(checks::respond(&open_group(&self.groups, request.group)?, &request)))
+    }
+
+    async fn read_leaf(
+        &self,
+        request: Request<pb::ReadLeafRequest>,
+    ) -> Result<Response<pb::ReadLeafResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        self.accept(&extensions, request.identity.as_ref())?;
+        healing::read_leaf(self.replica(request.group)?.data, request).await.map(Response::new)
     }
 
     async fn read_log(

@@ -116,7 +116,7 @@ impl Transport {
         request: pb::FetchSnapshotRequest,
     ) -> Result<impl Stream<Item = Result<pb::SnapshotChunk, Status>> + Send + 'static, Status>
     {
-        if replica.rebuild.is_running() {
+        if replica.lacks_data() || replica.checks.is_disputed() {
             return Err(Status::unavailable("its own data is being restored"));
         }
         if request.last.map(log_id_from_wire) < replica.purged() {

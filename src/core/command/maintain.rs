@@ -129,6 +129,14 @@ pub struct ReviewConflict {
     pub review: MarkChange,
 }
 
+/// Makes every replica note digests of its data, which they then compare. It changes nothing, and needs the
+/// release level [`HEALING`](crate::level::HEALING).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Compare {
+    /// Whether the replicas also scrub their data as of this command.
+    pub scrubs: bool,
+}
+
 /// The settings with which a region pulls from another one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkSetting {
@@ -148,4 +156,5 @@ fields!(StartOver { local, known, members });
 fields!(RemoveReviewed { namespace, writes });
 fields!(RemoveConflicts { namespace, entries });
 fields!(ReviewConflict { namespace, entry, review });
+fields!(Compare { scrubs });
 fields!(LinkSetting { paused, bytes_per_second });

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::{
     branch::Branches,
     change::Change,
-    codec::fields,
+    codec::{Added, fields},
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId, RequestId},
     ledger::LedgerEntry,
@@ -72,7 +72,7 @@ pub struct SourceRejected;
 
 /// Merges records that differ although both regions have equal frontiers, which indicates damage.
 /// The siblings of both regions are kept. Nothing is merged if the frontier has advanced since the
-/// comparison.
+/// comparison. From release level 4 on, repairs use [`Regain`] instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Merge {
     pub namespace: NamespaceId,
@@ -82,10 +82,16 @@ pub struct Merge {
     pub source: Actor,
     /// Assigned by the leader. Conflicts are recorded with this time.
     pub time: HybridTime,
-    /// The frontier of both regions.
+    /// The frontier of the source's snapshot.
     pub source_frontier: VersionVector,
     pub diffs: Vec<RecordDiff>,
 }
+
+/// Takes the values that this region has lost from another one, at any frontiers ([`crate::repair::regain`]). Has no
+/// effect unless the source has applied all writes that this region has forgotten. Needs the release level
+/// [`HEALING`](crate::level::HEALING).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Regain(pub Merge);
 
 /// Stages records from a snapshot of another region ([`crate::staging`]). Has no effect while an
 /// earlier repair is being folded in.
@@ -137,6 +143,9 @@ pub struct Advance {
     pub source_frontier: VersionVector,
     /// The branches of the source.
     pub branches: Branches,
+    /// What the source has [forgotten](crate::integrity::Integrity::forgotten). Without it, every value that a side
+    /// has applied and lacks counts as superseded. Needs the release level [`HEALING`](crate::level::HEALING).
+    pub forgotten: Added<VersionVector>,
 }
 
 /// The outcome of an [`Advance`].
@@ -173,5 +182,16 @@ pub struct FoldOutcome {
 fields!(Ingest { namespace, rule, local, source, time, changes });
 fields!(Merge { namespace, rule, local, source, time, source_frontier, diffs });
 fields!(Stage { namespace, local, source, time, outdated_keys, diffs, ledger });
-fields!(Advance { namespace, rule, local, source, time, since, source_frontier, branches });
+fields!(Advance {
+    namespace,
+    rule,
+    local,
+    source,
+    time,
+    since,
+    source_frontier,
+    branches,
+    forgotten
+});
+fields!(Regain { 0 });
 fields!(Fold { namespace, keys, bytes });

@@ -149,6 +149,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                 let (namespace, source) = (NamespaceId(4), SOURCE);
                 let time = HybridTime::from_bits(57);
                 Command::Advance(Advance {
+                    forgotten: crate::codec::Added(None),
                     namespace,
                     rule,
                     local,

@@ -109,6 +109,8 @@ pub enum Rejection {
     Unfinished,
     /// A key belongs to another shard, and the request was not executed before the split.
     ForeignKey,
+    /// The region may have lost the record of a key ([`crate::integrity::Loss`]).
+    RecordsLost,
 }
 
 /// The effect of one operation of a write.

@@ -2,7 +2,7 @@
 //! drops tombstones.
 
 use super::{
-    ShardState, document, is_held,
+    ShardState, document, integrity, is_held,
     plan::{Plan, Replacement, Scope},
     repair::{fold_in, fold_in_values},
     write_obstacle,
@@ -13,6 +13,7 @@ use crate::{
     hlc::HybridTime,
     ledger::Cause,
     record::{Content, Eviction, Record, Rule, Sibling},
+    vector::VersionVector,
 };
 
 /// Deletes expired values, and returns their number.
@@ -125,15 +126,18 @@ pub(super) fn collect<S: ShardState>(state: &mut S, collect: &Collect) -> Result
     // Tombstones that are not applied here are not stable.
     let stable = collect.stable.meet(&state.frontier(collect.namespace));
     fold_in(state, collect.namespace, &collect.keys)?;
-    let mut collected = 0;
+    let (mut collected, mut forgotten) = (0, VersionVector::new());
     for key in &collect.keys {
-        let record = state.record(collect.namespace, key)?;
-        if record.is_some_and(|it| it.is_dead() && stable.covers_all(it.context()))
+        if let Some(record) = state.record(collect.namespace, key)?
+            && record.is_dead()
+            && stable.covers_all(record.context())
             && !super::typed::bounded::is_needed(state, collect.namespace, key)?
         {
             state.remove_record(collect.namespace, key);
+            forgotten.join(record.context());
             collected += 1;
         }
     }
+    integrity::forget(state, collect.namespace, &forgotten);
     Ok(collected)
 }

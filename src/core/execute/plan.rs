@@ -336,7 +336,7 @@ pub(super) fn append<S: ShardState>(state: &mut S, namespace: NamespaceId, chang
     }
     let mut frontier = state.frontier(namespace);
     frontier.add(change.last());
-    state.set_frontier(namespace, frontier);
+    super::integrity::advance_frontier(state, namespace, frontier);
 }
 
 /// Applies a write to a record, and returns the siblings that were dropped.

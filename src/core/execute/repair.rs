@@ -4,11 +4,16 @@
 use bytes::Bytes;
 
 use super::{
-    ShardState, is_held, may_accept,
+    ShardState,
+    integrity::{advance_frontier, forget, integrity_of},
+    is_held, may_accept,
     plan::{Scope, put_merged},
     policy::stage_of,
+    write_obstacle,
 };
 use crate::{
+    Dot,
+    codec::Added,
     command::{
         Advance, AdvanceOutcome, Fold, FoldOutcome, Merge, MergeOutcome, SourceRejected, Stage,
     },
@@ -16,7 +21,8 @@ use crate::{
     id::{Actor, NamespaceId},
     ledger::LedgerEntry,
     policy,
-    repair::{self, DotReused, MissingCause, Sides},
+    record::{DroppedSibling, Record, Sibling},
+    repair::{self, DotReused, MissingCause, Recall, RecordDiff, Sides},
     split::owns,
     staging::{Basis, Folding, Staging},
     vector::{ACTORS_MAX, VersionVector},
@@ -29,7 +35,7 @@ pub(super) fn merge<S: ShardState>(
     if !may_accept(state, merge.local, merge.source) || !is_held(state, merge.namespace) {
         return Ok(Err(SourceRejected));
     }
-    let Merge { namespace, rule, time, .. } = *merge;
+    let Merge { namespace, rule, .. } = *merge;
     let applied = state.frontier(namespace);
     if folding(state, namespace).is_some() || applied != merge.source_frontier {
         // The records may differ only because of a write since the comparison.
@@ -37,11 +43,74 @@ pub(super) fn merge<S: ShardState>(
     }
     // Both frontiers are equal.
     let sides = Sides { receiver: &applied, source: &applied, cause: MissingCause::Damaged };
+    merge_each(state, merge, |mine, diff| repair::merge(mine, diff, sides, rule)).map(Some).map(Ok)
+}
+
+pub(super) fn regain<S: ShardState>(
+    state: &mut S,
+    merge: &Merge,
+) -> Result<Result<Option<MergeOutcome>, SourceRejected>, S::Error> {
+    let Merge { namespace, rule, ref source_frontier, .. } = *merge;
+    if !may_accept(state, merge.local, merge.source) || !is_held(state, namespace) {
+        return Ok(Err(SourceRejected));
+    }
+    let (applied, integrity) = (state.frontier(namespace), integrity_of(state, namespace));
+    if folding(state, namespace).is_some() || !source_frontier.covers_all(&integrity.forgotten) {
+        return Ok(Ok(None));
+    }
+    let loss_of = |diff: &RecordDiff| integrity.loss.as_ref().filter(|it| it.affects(&diff.key));
+    let position = state.position();
+    for diff in merge.diffs.iter().filter(|it| owns(position, rule, &it.key)) {
+        let mine = state.record(namespace, &diff.key)?.unwrap_or_default();
+        let may_be_lost = |dot: Dot| {
+            let is_held = mine.siblings().iter().any(|it| it.dot == dot);
+            repair::is_lost(&mine, diff, &applied, dot)
+                || (!is_held && loss_of(diff).is_some_and(|it| it.frontier.covers(dot)))
+        };
+        // Only a source that has the writes of this record knows what they have replaced.
+        if !diff.is_dead
+            && !source_frontier.covers_all(mine.context())
+            && diff.siblings.iter().any(|it| may_be_lost(it.dot()))
+        {
+            return Ok(Ok(None));
+        }
+        if diff.is_absence() && loss_of(diff).is_some() {
+            let is_dropped =
+                |it: &&Sibling| it.content.is_present() && source_frontier.covers(it.dot);
+            mine.siblings()
+                .iter()
+                .filter(is_dropped)
+                .for_each(|it| state.add_reviewed(namespace, &diff.key, it));
+        }
+    }
+    let regain = |mine: &Record, diff: &RecordDiff| {
+        if loss_of(diff).is_none() {
+            repair::check_dots(mine, diff)?;
+        } else if diff.is_absence() {
+            // A store that has lost a deletion shows the deleted value again.
+            let sides = Sides {
+                receiver: &applied,
+                source: source_frontier,
+                cause: MissingCause::Superseded,
+            };
+            return repair::merge(mine, diff, sides, rule);
+        }
+        Ok(repair::regain(mine, diff, (&applied, source_frontier), rule))
+    };
+    merge_each(state, merge, regain).map(Some).map(Ok)
+}
+
+fn merge_each<S: ShardState>(
+    state: &mut S,
+    merge: &Merge,
+    join: impl Fn(&Record, &RecordDiff) -> Result<(Record, Vec<DroppedSibling>), DotReused>,
+) -> Result<MergeOutcome, S::Error> {
+    let Merge { namespace, rule, time, .. } = *merge;
     let mut merged = MergeOutcome::default();
     let position = state.position();
     for diff in merge.diffs.iter().filter(|it| owns(position, rule, &it.key)) {
         let mine = state.record(namespace, &diff.key)?.unwrap_or_default();
-        match repair::merge(&mine, diff, sides, rule) {
+        match join(&mine, diff) {
             Ok(joined) => {
                 merged.changed += u64::from(joined.0 != mine);
                 put_merged(state, Scope { namespace, rule, time }, &diff.key, &mine, joined);
@@ -51,7 +120,7 @@ pub(super) fn merge<S: ShardState>(
             }
         }
     }
-    Ok(Ok(Some(merged)))
+    Ok(merged)
 }
 
 pub(super) fn stage<S: ShardState>(
@@ -138,14 +207,20 @@ pub(super) fn advance<S: ShardState>(
     if frontier.iter().len() > ACTORS_MAX {
         return Ok(Ok(AdvanceOutcome::TooManyActors));
     }
+    let recall = advance.forgotten.0.as_ref().map(|forgotten| Recall {
+        by_receiver: advance.source_frontier.covers_all(&integrity_of(state, namespace).forgotten),
+        by_source: applied.covers_all(forgotten),
+        is_active: write_obstacle(state, advance.local).is_none() && is_held(state, namespace),
+    });
     // The log never had these changes, so a region that needs them from here must also repair.
     state.trim_changes(namespace, &skipped);
-    state.set_frontier(namespace, frontier.clone());
+    advance_frontier(state, namespace, frontier.clone());
+    forget(state, namespace, &skipped);
     let mut branches = state.branches(namespace);
     skipped.iter().for_each(|(actor, _)| branches.replace(actor, &advance.branches));
     state.set_branches(namespace, branches);
     let source_frontier = advance.source_frontier.clone();
-    let basis = Basis { rule: advance.rule, applied, source_frontier };
+    let basis = Basis { recall: Added(recall), rule: advance.rule, applied, source_frontier };
     let folding = Folding { basis, recorded_at: advance.time, next: Bytes::new() };
     let staging = Staging { source: advance.source, folding: Some(folding) };
     let is_empty = state.staged_keys(namespace, b"", None, 1)?.is_empty();
@@ -192,6 +267,7 @@ fn fold_key<S: ShardState>(
     let mine = state.record(namespace, key)?.unwrap_or_default();
     let scope = Scope { namespace, rule: basis.rule, time: *recorded_at };
     if owns(state.position(), basis.rule, key) {
+        basis.unexplained(&mine, &diff).for_each(|it| state.add_reviewed(namespace, key, it));
         put_merged(state, scope, key, &mine, basis.fold(&mine, &diff));
     }
     state.unstage(namespace, key);

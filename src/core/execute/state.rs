@@ -13,6 +13,7 @@ use crate::{
     change::Change,
     command::{LinkSetting, RequestResult},
     id::{Actor, Dot, NamespaceId, RegionId, RequestId},
+    integrity::Integrity,
     ledger::{LedgerEntry, LedgerPosition, MarkChange},
     members::{Member, Members},
     policy::Recorded,
@@ -60,6 +61,10 @@ pub trait ShardState {
     /// earlier incarnations of its region.
     fn closed(&self, namespace: NamespaceId) -> BTreeSet<Actor>;
     fn set_closed(&mut self, namespace: NamespaceId, closed: BTreeSet<Actor>);
+
+    /// Every write asks for it.
+    fn integrity(&self, namespace: NamespaceId) -> Option<Arc<Integrity>>;
+    fn set_integrity(&mut self, namespace: NamespaceId, integrity: Integrity);
 
     /// The state of the repair that has staged records.
     fn staging(&self, namespace: NamespaceId) -> Option<Staging>;
@@ -144,6 +149,8 @@ pub trait ShardState {
     /// both the values of the present record and those that readers see, because the merged record
     /// may lack some of the former.
     fn start_over(&mut self, known: &BTreeMap<NamespaceId, VersionVector>);
+    /// Keeps a value for review that a repair has dropped.
+    fn add_reviewed(&mut self, namespace: NamespaceId, key: &Bytes, sibling: &Sibling);
     /// Drops a value that was kept for review.
     fn remove_reviewed(&mut self, namespace: NamespaceId, key: &Bytes, dot: Dot);
 }

@@ -223,8 +223,17 @@ fn frontiers_have_a_limited_number_of_actors() {
     let since = us.frontier(NS);
     let branches = Branches::default();
     let rule = Rule::Siblings;
-    let advance =
-        Advance { namespace: NS, rule, local, source, time, since, source_frontier, branches };
+    let advance = Advance {
+        namespace: NS,
+        rule,
+        local,
+        source,
+        time,
+        since,
+        source_frontier,
+        branches,
+        forgotten: crate::codec::Added(None),
+    };
     let Ok(advanced) = execute(&mut us, &Command::Advance(advance));
     assert_eq!(advanced, Outcome::Advance(Ok(AdvanceOutcome::TooManyActors)));
     assert_eq!(us.frontier(NS), full.frontier);
@@ -421,7 +430,12 @@ fn deletions_that_an_earlier_comparison_staged_are_sent_again() {
     }
     let [live, dead] = [Bytes::from("live"), Bytes::from("dead")];
     let leaves = [&live, &dead].map(|key| crate::merkle::leaf_of(key));
-    let basis = Basis { rule, applied: eu.frontier(NS), source_frontier: us.frontier(NS) };
+    let basis = Basis {
+        recall: crate::codec::Added(None),
+        rule,
+        applied: eu.frontier(NS),
+        source_frontier: us.frontier(NS),
+    };
     assert_eq!(eu.outdated_keys(NS, &leaves, &basis), std::slice::from_ref(&dead));
     let listed = leaves.map(|leaf| eu.list(NS, leaf, &basis).len());
     assert_eq!(listed, [1, 0]);

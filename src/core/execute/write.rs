@@ -66,6 +66,9 @@ pub(super) fn execute<S: ShardState>(
     if let Some(Err(refusal)) = policy.map(|it| it.check_write(write.keys())) {
         return Ok(Err(Rejection::Refused(refusal)));
     }
+    if super::integrity::needs_lost_record(state, write) {
+        return Ok(Err(Rejection::RecordsLost));
+    }
     let frontier = state.frontier(write.namespace);
     let needed = context_ahead(write, &frontier);
     let is_covered = needed.is_empty()

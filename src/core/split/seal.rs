@@ -69,7 +69,7 @@ impl Sealed {
     /// times, so nothing that these inherit may change until the shard's roster has them.
     pub fn rejects(&self, command: &Command, roster: impl FnOnce() -> Roster) -> bool {
         let namespace = match command {
-            Command::Seal(_) => return false,
+            Command::Seal(_) | Command::Compare(_) => return false,
             _ if !self.is_catalog() => return true,
             Command::ChangeRoster(_)
             | Command::RecordMembers(_)
@@ -86,6 +86,8 @@ impl Sealed {
             Command::Collect(it) => it.namespace,
             Command::ChangeResults(it) => it.namespace,
             Command::Merge(it) => it.namespace,
+            Command::Regain(it) => it.0.namespace,
+            Command::ChangeIntegrity(it) => it.namespace,
             Command::Stage(it) => it.namespace,
             Command::Advance(it) => it.namespace,
             Command::Fold(it) => it.namespace,

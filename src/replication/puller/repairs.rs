@@ -73,12 +73,19 @@ impl Stream<'_> {
         if is_check_due {
             self.next_check_at = now + jittered(self.puller.config.repair_interval);
         }
+        let store = self.puller.shard.store();
+        let mut incomplete = store.incomplete_namespaces();
+        incomplete.retain(|&id| store.integrity(id).loss.is_some_and(|it| !it.is_compared));
         for (&id, subscription) in &mut self.subscriptions {
             if self.puller.statuses.take_repair_request(self.puller.key(id)) {
                 subscription.next_repair = Some(ScheduledRepair::now(Purpose::CatchUp));
                 self.puller.statuses.update(self.puller.key(id), |status| {
                     status.phase = LinkPhase::Repairing;
                 });
+            } else if incomplete.contains(&id) && subscription.next_repair.is_none() {
+                let start_at = now + jittered(RETRY_MIN);
+                subscription.next_repair =
+                    Some(ScheduledRepair { start_at, ..ScheduledRepair::now(Purpose::Check) });
             } else if is_check_due
                 && subscription.next_repair.is_none()
                 && subscription.is_comparable(&self.puller.shard.frontier(id))

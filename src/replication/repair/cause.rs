@@ -2,6 +2,7 @@
 //!
 //! A record depends only on the writes of its key, and its context covers them. So if both snapshots
 //! had applied all writes in both contexts, the records must be equal, whatever else was in flight.
+//! That holds only if neither side has forgotten a write that the other lacks.
 
 use tombolo_core::{Record, VersionVector, repair::RecordDiff};
 
@@ -21,6 +22,8 @@ pub(super) struct Frontiers {
     pub(super) source: VersionVector,
     /// Whether no repair was being merged here.
     pub(super) is_exact: bool,
+    /// Whether each side had applied all that the other has forgotten, as far as that is known.
+    pub(super) is_recalled: bool,
 }
 
 impl Frontiers {
@@ -41,7 +44,7 @@ impl Frontiers {
             is_shared(&diff.context) && record.is_none_or(|it| is_shared(it.context()));
         if was_deleted_since || !is_settled {
             DifferenceCause::InFlight
-        } else if !self.is_exact || (diff.is_absence() && !has_caught_up) {
+        } else if !self.is_exact || !self.is_recalled || (diff.is_absence() && !has_caught_up) {
             // The source sends no tombstones, so its deletion shows only when it arrives.
             DifferenceCause::Undecided
         } else {

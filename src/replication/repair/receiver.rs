@@ -4,11 +4,13 @@
 //! * `reader`: reads this side's snapshot, on a separate thread.
 //! * `comparison`: exchanges the leaves that differ.
 //! * `session`: stages what has arrived, in pages.
-//! * `guard`: keeps damage from being staged.
+//! * `regain`: takes the values that this side has lost.
+//! * `guard`: keeps damage from being staged below release level 4.
 
 mod comparison;
 mod guard;
 mod reader;
+mod regain;
 mod session;
 
 use std::sync::Arc;
@@ -23,6 +25,7 @@ use tombolo_core::{
     Actor, Dot, Members, NamespaceId,
     catalog::Namespace,
     command::{MergeOutcome, Stage},
+    integrity::Loss,
     policy::{Account, Stamp},
     repair::{self, MissingCause},
 };
@@ -54,7 +57,7 @@ pub(crate) enum Purpose {
     /// The same for a region whose data is incomplete. Also verifies that both sides are equal
     /// afterwards, unless this region has data that the source lacked.
     Seed,
-    /// Detects damage: differences although both sides have applied the same changes.
+    /// Detects damage, and takes what this region has lost.
     Check,
 }
 
@@ -70,9 +73,9 @@ pub(super) enum SentValues {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// Both sides hold the same data. The source had recorded these members.
+    /// Both sides hold the same data, apart from writes in flight. The source had recorded these members.
     Equal(Members),
-    /// The sides had applied different changes, so differences are not damage.
+    /// The frontiers do not allow telling damage from replication lag.
     Inconclusive,
     /// The missing data was copied.
     CaughtUp {
@@ -81,7 +84,7 @@ pub(crate) enum Outcome {
         /// The members that the source had recorded.
         members: Members,
     },
-    /// Both sides had applied the same changes and held different data. This side now has both.
+    /// The sides differed, and no write explains it. This side now has the values of both.
     Damage {
         /// Leaves that differed.
         leaves: usize,
@@ -157,7 +160,8 @@ pub(crate) struct Repair {
     pub(crate) config: ReplicationConfig,
     /// Whether the source may be handing the namespace over.
     pub(crate) accepts_leaver: bool,
-    /// Whether the stream can deliver the same changes. Then the repair fails instead of copying damage.
+    /// Whether the stream can deliver the same changes. Below release level 4, the repair then fails instead of
+    /// copying damage.
     pub(crate) is_optional: bool,
     /// This region's account when the repair began. With another one, it may have erased what was staged.
     pub(crate) account: Option<Account>,
@@ -191,23 +195,28 @@ impl Repair {
         if purpose != Purpose::Check {
             self.finish_earlier_repair().await?;
         }
+        let can_regain = self.shard.keeps_integrity() && self.shard.holds(self.namespace.id);
+        if can_regain && purpose == Purpose::Check {
+            return self.regain().await;
+        }
+        if can_regain && purpose == Purpose::CatchUp && self.is_optional {
+            // An operator has requested it.
+            self.regain().await?;
+        }
+        self.catch_up(purpose).await
+    }
+
+    async fn catch_up(&self, purpose: Purpose) -> Result<Outcome, RepairError> {
         let mut damaged_leaves = None;
         for _ in 0..ATTEMPTS_MAX {
             let is_damaged = damaged_leaves.is_some();
             let sent_values = if is_damaged { SentValues::All } else { SentValues::Missing };
-            let comparison = self.compare(sent_values).await?;
-            let own = self.shard.actor();
-            let was_held = self.shard.holds(self.namespace.id);
-            // The current frontier, because the peer may have pulled writes since the snapshot.
-            let frontier = self.shard.frontier(self.namespace.id);
-            // A region that has erased the namespace lacks its own writes without having lost them.
-            let is_held = was_held && self.shard.holds(self.namespace.id);
-            if is_held && frontier.get(own) < comparison.source_frontier.get(own) {
-                return Err(RepairError::OwnChangeUnknown);
+            let comparison = self.compare_histories(sent_values).await?;
+            if purpose == Purpose::Seed && comparison.source_loss.is_some() {
+                return Err(broken(
+                    "the peer has lost records, and not regained them; see `tombolo ctl status` there",
+                ));
             }
-            self.check_branches(&comparison)?;
-            check_history(&self.shard, self.namespace.id, &comparison.source_frontier)
-                .map_err(broken)?;
             let result = if !comparison.is_at_same_point() {
                 if purpose == Purpose::Check {
                     return Ok(Outcome::Inconclusive);
@@ -222,17 +231,8 @@ impl Repair {
             } else if comparison.leaves.is_empty() {
                 return Ok(Outcome::Equal(comparison.members));
             } else {
-                let leaves = comparison.leaves.len();
-                tracing::error!(
-                    shard = %self.shard.id(),
-                    namespace = %self.namespace.name,
-                    peer = %self.peer.name,
-                    leaves,
-                    "two regions have applied the same changes but hold different data; keeping \
-                     the data of both"
-                );
-                self.statuses.count_repair(self.peer.id, |counts| counts.damage += 1);
-                damaged_leaves = Some(leaves);
+                self.report_damage(comparison.leaves.len());
+                damaged_leaves = Some(comparison.leaves.len());
                 continue;
             };
             if !matches!(result, Err(RepairError::Outdated)) {
@@ -245,6 +245,38 @@ impl Repair {
                 Err(broken("changes of other regions kept arriving during the repair"))
             }
         }
+    }
+
+    /// Like [`compare`](Self::compare), and fails unless both sides have the same history.
+    async fn compare_histories(
+        &self,
+        sent_values: SentValues,
+    ) -> Result<Comparison<'_>, RepairError> {
+        let comparison = self.compare(sent_values).await?;
+        let own = self.shard.actor();
+        let was_held = self.shard.holds(self.namespace.id);
+        // The current frontier, because the peer may have pulled writes since the snapshot.
+        let frontier = self.shard.frontier(self.namespace.id);
+        // A region that has erased the namespace lacks its own writes without having lost them.
+        let is_held = was_held && self.shard.holds(self.namespace.id);
+        if is_held && frontier.get(own) < comparison.source_frontier.get(own) {
+            return Err(RepairError::OwnChangeUnknown);
+        }
+        self.check_branches(&comparison)?;
+        check_history(&self.shard, self.namespace.id, &comparison.source_frontier)
+            .map_err(broken)?;
+        Ok(comparison)
+    }
+
+    fn report_damage(&self, leaves: usize) {
+        tracing::error!(
+            shard = %self.shard.id(),
+            namespace = %self.namespace.name,
+            peer = %self.peer.name,
+            leaves,
+            "two regions have applied the same changes but hold different data; keeping the data of both"
+        );
+        self.statuses.count_repair(self.peer.id, |counts| counts.damage += 1);
     }
 
     /// Waits until an earlier repair can stage nothing more, and its result is merged. Records that
@@ -362,7 +394,17 @@ impl Repair {
             leaves.extend(repair::differing_leaves(&local.tree, high, &block));
             source_nodes[usize::from(high)] = block.iter().fold(0, |node, leaf| node ^ leaf);
         }
+        let forgotten = wire::decode_frontier(header.forgotten)?;
         Ok(Comparison {
+            source_forgotten: self.shard.keeps_integrity().then_some(forgotten),
+            source_loss: header.has_loss.then(|| Loss {
+                leaves: header
+                    .lost_leaves
+                    .into_iter()
+                    .filter_map(|it| it.try_into().ok())
+                    .collect(),
+                ..Loss::default()
+            }),
             repair: self,
             stamp,
             local: self.shard.actor(),

@@ -12,7 +12,9 @@ use prost::Message;
 use tokio::{runtime::Handle, sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    NamespaceId, Record, VersionVector, level,
+    NamespaceId, Record, VersionVector,
+    integrity::Integrity,
+    level,
     merkle::{Block, FAN_OUT},
     policy::{Stage, Stamp},
     repair::{self, RecordDiff},
@@ -184,7 +186,11 @@ impl<'a> Session<'a> {
             leaves: encode_block(&tree.block(high).unwrap_or([0; FAN_OUT])),
         };
         let stamp = self.gate.may_serve(self.namespace, self.asked).map_err(withheld)?;
+        let Integrity { forgotten, loss, .. } = self.snapshot.integrity();
         self.send_now(pb::repair_response::Body::Cut(pb::RepairCut {
+            forgotten: wire::encode_frontier(forgotten),
+            has_loss: loss.is_some(),
+            lost_leaves: loss.iter().flat_map(|it| &it.leaves).map(|&it| it.into()).collect(),
             stamp: wire::encode_stamp(stamp),
             leaving: !self.was_holding,
             frontier: wire::encode_frontier(self.snapshot.frontier()),

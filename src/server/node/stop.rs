@@ -63,6 +63,7 @@ impl Node {
         let closed = async {
             all_tasks.wait().await;
             store_closed.await;
+            crate::directory::note_clean_stop(config);
         };
         let warning = "the data store did not close in time; the Raft log restores what is missing";
         slow.run(warning, closed).await;

@@ -261,8 +261,17 @@ impl BackupApi {
         let since = VersionVector::new();
         let time = shard.clock().now();
         let source = SOURCE;
-        let advance =
-            Advance { namespace, rule, local, source, time, since, source_frontier, branches };
+        let advance = Advance {
+            namespace,
+            rule,
+            local,
+            source,
+            time,
+            since,
+            source_frontier,
+            branches,
+            forgotten: tombolo_core::codec::Added(None),
+        };
         let lock = shard.lock_imports().await;
         let advanced = shard.advance(advance, call.deadline).await;
         drop(lock);

@@ -208,6 +208,7 @@ impl ClusterApi {
             leaving: roster.is_leaving(node.id),
             encryption: is_self.then(|| status_of(self.encryption.as_deref())),
             failing_tasks: failing_tasks.map(|it| it.name.to_owned()).collect(),
+            damage: if is_self { replicas::damage(&self.gateway) } else { Vec::new() },
             raft_address: node.raft.clone(),
             certificate_expire_time: certificate
                 .as_ref()
@@ -242,6 +243,7 @@ impl ClusterApi {
         described.certificate_problem = reported.certificate_problem;
         described.encryption = reported.encryption;
         described.failing_tasks = reported.failing_tasks;
+        described.damage = reported.damage;
         described
     }
 

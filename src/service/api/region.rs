@@ -432,6 +432,20 @@ impl RegionService for RegionApi {
         Ok(Response::new(pb::StartRepairResponse { links, unreachable }))
     }
 
+    async fn accept_loss(
+        &self,
+        request: Request<pb::AcceptLossRequest>,
+    ) -> Result<Response<pb::AcceptLossResponse>, Status> {
+        let call = &self.gateway.call_options(&request);
+        let shards = self.accept_local_loss(&request.get_ref().namespace, call).await?;
+        let local = pb::AcceptLossResponse { shards, ..Default::default() };
+        let (responses, unreachable) =
+            self.gateway.fan_out(&request, call.time_left(), local).await;
+        let mut shards: Vec<_> = responses.into_iter().flat_map(|it| it.shards).collect();
+        shards.sort_unstable();
+        Ok(Response::new(pb::AcceptLossResponse { shards, unreachable }))
+    }
+
     async fn list_differences(
         &self,
         request: Request<pb::ListDifferencesRequest>,
@@ -463,7 +477,7 @@ impl RegionService for RegionApi {
     ) -> Result<Response<pb::SummarizeNamespaceResponse>, Status> {
         let call = &self.gateway.call_options(&request);
         let local = || async {
-            let shards = self.local_summaries(&request.get_ref().namespace, call).await?;
+            let shards = self.local_summaries(request.get_ref(), call).await?;
             Ok(pb::SummarizeNamespaceResponse { shards, ..Default::default() })
         };
         let (responses, unreachable) =

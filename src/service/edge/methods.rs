@@ -276,6 +276,7 @@ methods! {
         ResumeLink Admin Always operate Leader(ResumeLinkRequest -> ResumeLinkResponse),
         LimitLink Admin Always operate Leader(LimitLinkRequest -> LimitLinkResponse),
         StartRepair Admin Always operate EveryNode(StartRepairRequest -> StartRepairResponse),
+        AcceptLoss Admin Always operate EveryNode(AcceptLossRequest -> AcceptLossResponse),
         ListDifferences Admin Data read EveryNode(ListDifferencesRequest -> ListDifferencesResponse),
         AddRegion Admin Always admin Leader(AddRegionRequest -> AddRegionResponse),
         FenceRegion Admin Always admin Leader(FenceRegionRequest -> FenceRegionResponse),
@@ -341,6 +342,8 @@ methods! {
         AskLeader Internal Never peer,
         DescribeReplica Internal Never peer,
         ReadLog Internal Never peer,
+        CompareReplica Internal Never peer,
+        ReadLeaf Internal Never peer,
     }
     "tombolo.internal.v1.NodeService" {
         ReadIndex Internal Never peer,

@@ -356,7 +356,8 @@ reasons! {
         "Retry later; requests that need only this region are not affected."
     ShardRebuilding "SHARD_REBUILDING" Unavailable Anywhere 200
         "This node's data of the shard was damaged or lost, and is being restored."
-        "Use another node of the region. `/readyz?verbose` of this one shows the progress."
+        "Use another node of the region. `/readyz?verbose` of this one shows the progress. If the \
+         message says that the region has lost records, use another region, and see `ctl status`."
     ReplicaFailed "REPLICA_FAILED" Unavailable SameRequestId 200
         "This node's replica of the shard has stopped, after a fault or because the node is \
          stopping."

@@ -11,6 +11,7 @@ use tombolo_core::{
     key::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, KeyError},
 };
 use tombolo_shard::{ShardError, catalog::Topology};
+use tombolo_storage::StorageError;
 use tonic::Status;
 use tonic_types::StatusExt;
 
@@ -116,8 +117,14 @@ pub(crate) fn shard_error_status(topology: &Topology, error: ShardError) -> Stat
         ShardError::SourceRejected { shard } => Reason::Internal.status(text, &for_shard(shard)),
         ShardError::DeadlineExceeded { shard } => Reason::Deadline.status(text, &for_shard(shard)),
         ShardError::Stopped { shard } => Reason::ReplicaFailed.status(text, &for_shard(shard)),
-        ShardError::Rebuilding { shard } => Reason::ShardRebuilding.status(text, &for_shard(shard)),
+        ShardError::Rebuilding { shard } | ShardError::RecordsLost { shard } => {
+            Reason::ShardRebuilding.status(text, &for_shard(shard))
+        }
         ShardError::TooLarge { .. } => Reason::BatchTooLarge.status(text, &[]),
+        // The replica heals, and the others serve meanwhile.
+        ShardError::Storage(StorageError::Corrupt { shard: Some(shard), .. }) => {
+            Reason::ShardRebuilding.status(text, &for_shard(shard))
+        }
         ShardError::Storage(error) => {
             tracing::error!(%error, "failed to read replica data");
             Reason::StorageFailed.status(text, &[])

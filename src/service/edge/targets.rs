@@ -108,6 +108,7 @@ fn target_of(method: &str, message: Bytes) -> Option<String> {
         "PauseLink" => named("region", &decode!(PauseLinkRequest).peer_region),
         "ResumeLink" => named("region", &decode!(ResumeLinkRequest).peer_region),
         "LimitLink" => named("region", &decode!(LimitLinkRequest).peer_region),
+        "AcceptLoss" => named("namespace", &decode!(AcceptLossRequest).namespace),
         "StartRepair" => {
             let request = decode!(StartRepairRequest);
             match &*request.namespace {

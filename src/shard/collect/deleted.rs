@@ -12,6 +12,7 @@ use tombolo_core::{
     Actor, Command, HybridTime, MemberState, NamespaceId, RegionId, Rule,
     branch::Branches,
     catalog::{Namespace, NumberRange, Numbering},
+    codec::Added,
     command::{Advance, Collect, EraseDeleted, Fold, Stage},
     level, policy,
     repair::RecordDiff,
@@ -35,7 +36,13 @@ impl Shards {
     /// If the catalog cannot be read.
     pub async fn deleted_namespaces(&self) -> Result<BTreeSet<NamespaceId>, ShardError> {
         let store = self.catalog_shard().store().clone();
-        Ok(blocking(move || deleted_in(&store)).await?)
+        // A lost entry of the catalog looks like a deletion.
+        let is_whole = || {
+            let lost = self.catalog_shard().store().incomplete_namespaces();
+            self.catalog_shard().has_data() && !lost.contains(&NamespaceId::CATALOG)
+        };
+        let deleted = blocking(move || deleted_in(&store)).await?;
+        Ok(if is_whole() { deleted } else { BTreeSet::new() })
     }
 }
 
@@ -172,6 +179,7 @@ fn removal(
             since: frontier.clone(),
             source_frontier: frontier.clone(),
             branches: Branches::default(),
+            forgotten: Added(None),
         }),
         Command::Collect(Collect { namespace, stable: frontier, members, keys }),
         Command::Fold(Fold { namespace, keys: u32::MAX, bytes: u32::MAX }),

@@ -28,6 +28,17 @@ use crate::{
 /// was written, and the sibling.
 const REVIEW_VERSION: u8 = 3;
 
+/// In place of the branch of a value that a repair has dropped. The frontier covers it, but it has not come back.
+pub(crate) const DROPPED_BY_REPAIR: Branch = Branch { id: u32::MAX, since: 1, follows: u32::MAX };
+
+pub(super) fn encode_review(branch: Branch, sibling: &Sibling) -> Bytes {
+    let mut writer = Writer::with_capacity(64);
+    writer.u8(REVIEW_VERSION);
+    branch.encode(&mut writer);
+    sibling.encode(&mut writer);
+    writer.finish()
+}
+
 /// A value for review, with its key in the store.
 type Review = (Vec<u8>, Bytes);
 
@@ -114,11 +125,8 @@ impl Run<'_> {
         each_unfolded(self, namespace, |key, record| keep(key, record))?;
         let branches = self.branches(namespace);
         let encode = |(key, sibling): (Bytes, Sibling)| {
-            let mut writer = Writer::with_capacity(64);
-            writer.u8(REVIEW_VERSION);
-            branches.at(sibling.dot).unwrap_or_default().encode(&mut writer);
-            sibling.encode(&mut writer);
-            (self.keys.review(namespace, &key, sibling.dot).to_vec(), writer.finish())
+            let value = encode_review(branches.at(sibling.dot).unwrap_or_default(), &sibling);
+            (self.keys.review(namespace, &key, sibling.dot).to_vec(), value)
         };
         Ok(found.into_iter().map(encode).collect())
     }
@@ -161,6 +169,7 @@ impl Overlay {
         self.trimmed.remove(&namespace);
         self.branches.remove(&namespace);
         self.closed.remove(&namespace);
+        self.integrity.remove(&namespace);
         self.staging.remove(&namespace);
         self.staged.remove(&namespace);
         self.ledger.forget(namespace);

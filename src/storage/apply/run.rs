@@ -13,13 +13,15 @@ use tombolo_core::{
     VersionVector,
     annex::{AnnexEntry, AnnexKey},
     branch::{Branch, Branches},
-    command::{self, LinkSetting, RequestResult, level_of_batch},
+    command::{self, Compare, LinkSetting, RequestResult, level_of_batch},
     decode_batch,
     execute::{Erasure, execute},
+    integrity::Integrity,
     ledger::{LedgerEntry, LedgerPosition, MarkChange},
     level,
     members::{Member, Members},
     policy::Recorded,
+    record::Sibling,
     repair::RecordDiff,
     roster::Roster,
     split::{self, Sealed},
@@ -29,6 +31,7 @@ use tombolo_sabotage::Bug;
 
 use super::{
     ApplyEntry, ApplyPayload, ChangedRecord, Overlay, Run, StagedChanges, Tally,
+    erase::{DROPPED_BY_REPAIR, encode_review},
     write_batch::RecordState,
 };
 use crate::{
@@ -49,9 +52,9 @@ impl<'a> Run<'a> {
         applying: &'a mut ApplyState,
         entries: &'a [ApplyEntry],
     ) -> Result<Self, StorageError> {
-        let (applied, mut is_packed, seal, position) = {
+        let (applied, mut is_packed, mut stores_roots, seal, position) = {
             let view = shard.view.read();
-            (view.applied, view.is_packed, view.seal.clone(), view.position)
+            (view.applied, view.is_packed, view.roots.is_some(), view.seal.clone(), view.position)
         };
         let mut last = applied.map(|applied| applied.index);
         let is_applied = |entry: &&ApplyEntry| Some(entry.position.index) <= last;
@@ -73,6 +76,7 @@ impl<'a> Run<'a> {
                 // An entry that cannot be decoded fails when it is executed.
                 let level = level_of_batch(commands).unwrap_or(level::FIRST);
                 is_packed = is_packed || level::PACKED <= level;
+                stores_roots = stores_roots || level::HEALING <= level;
                 crate::format::allow_level(&shard.engine.db, level)?;
             }
         }
@@ -90,6 +94,8 @@ impl<'a> Run<'a> {
             branch: 0,
             is_format_5: false,
             level: level::FIRST,
+            stores_roots,
+            compare: None,
             overlay: Overlay::default(),
             erased: BTreeSet::new(),
             started_over: false,
@@ -108,7 +114,8 @@ impl<'a> Run<'a> {
         })
     }
 
-    /// Appends the outcomes of each entry. The run may end early, before or after a seal.
+    /// Appends the outcomes of each entry. The run may end early: before or after a seal, and after a
+    /// comparison.
     pub(super) fn execute(mut self, outcomes: &mut Vec<Vec<Outcome>>) -> Result<(), StorageError> {
         outcomes.resize_with(outcomes.len() + self.skipped, Vec::new);
         let mut offset = 0;
@@ -123,7 +130,9 @@ impl<'a> Run<'a> {
             offset += 1;
         }
         if let Some(last) = self.entries.last().map(|entry| entry.position) {
+            let (shard, compare) = (self.shard, self.compare);
             self.write(last)?;
+            compare.into_iter().for_each(|it| shard.add_checkpoint(last.index, it));
         }
         Ok(())
     }
@@ -153,6 +162,11 @@ impl<'a> Run<'a> {
                 (self.level, self.branch) = (level, branch);
                 let mut outcomes = Vec::with_capacity(commands.len());
                 for command in &commands {
+                    if let &Command::Compare(Compare { scrubs }) = command {
+                        let scrubs = scrubs || self.compare.is_some_and(|it| it.scrubs);
+                        (self.compare, self.entries) =
+                            (Some(Compare { scrubs }), &self.entries[..=offset]);
+                    }
                     self.shard.pairs.named_rules.note(command);
                     outcomes.push(execute(self, command)?);
                     self.tally.count_command(command, std::mem::take(&mut self.changed_records));
@@ -413,6 +427,16 @@ impl ShardState for Run<'_> {
         self.overlay.closed.insert(namespace, closed);
     }
 
+    fn integrity(&self, namespace: NamespaceId) -> Option<Arc<Integrity>> {
+        let stored =
+            || self.viewed(namespace, |view| Some(view.integrity.get(&namespace).cloned()));
+        self.overlay.integrity.get(&namespace).cloned().or_else(stored)
+    }
+
+    fn set_integrity(&mut self, namespace: NamespaceId, integrity: Integrity) {
+        self.overlay.integrity.insert(namespace, Arc::new(integrity));
+    }
+
     fn staging(&self, namespace: NamespaceId) -> Option<Staging> {
         match self.overlay.staging.get(&namespace) {
             Some(staging) => staging.clone(),
@@ -555,6 +579,11 @@ impl ShardState for Run<'_> {
     fn start_over(&mut self, known: &BTreeMap<NamespaceId, VersionVector>) {
         let result = self.try_start_over(known, None);
         self.defer_error(result);
+    }
+
+    fn add_reviewed(&mut self, namespace: NamespaceId, key: &Bytes, sibling: &Sibling) {
+        let value = encode_review(DROPPED_BY_REPAIR, sibling);
+        self.batch.put(self.keys.review(namespace, key, sibling.dot), value);
     }
 
     fn remove_reviewed(&mut self, namespace: NamespaceId, key: &Bytes, dot: Dot) {

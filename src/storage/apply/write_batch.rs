@@ -3,14 +3,16 @@
 use std::{collections::BTreeMap, sync::atomic::Ordering};
 
 use bytes::Bytes;
-use tombolo_core::{Content, HybridTime, NamespaceId, Record, element, merkle, record::Sibling};
+use tombolo_core::{
+    Content, HybridTime, NamespaceId, Record, element, level, merkle, record::Sibling,
+};
 use tombolo_sabotage::Bug;
 
 use super::{ChangedRecord, Run, tally::live_bytes};
 use crate::{
     Position, StorageError, changes, format, in_memory,
     layout::{ExpiringValue, Meta, TreeKey},
-    shard::{encode_membership, encode_meta},
+    shard::{encode_applied, encode_membership, encode_meta},
     sizes::{Sums, data_bytes},
     tree::{LeafChanges, PendingLeaves, encode_block, encode_changes},
 };
@@ -81,6 +83,8 @@ struct RecordEffects {
     sizes: BTreeMap<NamespaceId, Sums>,
     /// Changed leaves of the Merkle trees.
     leaves: BTreeMap<NamespaceId, LeafChanges>,
+    /// The next [`View::roots`](crate::shard::View::roots).
+    roots: Option<u64>,
 }
 
 /// Applies numbers of added and removed items to counts that have no zeros.
@@ -102,6 +106,9 @@ impl Run<'_> {
         if let Some(roster) = &self.roster {
             format::allow_level(&self.shard.engine.db, roster.level)?;
         }
+        if !self.overlay.integrity.is_empty() {
+            format::allow_level(&self.shard.engine.db, level::HEALING)?;
+        }
         if self.is_packed {
             format::allow_packing(&self.shard.engine.db)?;
             if !self.shard.view.read().is_packed {
@@ -109,7 +116,8 @@ impl Run<'_> {
             }
         }
         self.count_bytes();
-        let RecordEffects { tombstones, open_conflicts, sizes, leaves } = self.fill_batch(last);
+        let RecordEffects { tombstones, open_conflicts, sizes, leaves, roots } =
+            self.fill_batch(last);
         let (shard, overlay) = (self.shard, self.overlay);
         // A reader checks the stage after the data, and must not take erased data for absent keys. A
         // thread that must not block cannot erase, and the run is then executed again.
@@ -136,7 +144,7 @@ impl Run<'_> {
                 self.applying.pending_leaves.remove(&namespace);
                 self.applying.log_ends.retain(|(logged, _), _| *logged != namespace);
             }
-            view.applied = Some(last);
+            (view.applied, view.roots) = (Some(last), roots);
             view.is_packed = self.is_packed;
             view.seal = self.seal;
             if self.membership.is_some() {
@@ -162,6 +170,7 @@ impl Run<'_> {
             view.trimmed.extend(overlay.trimmed);
             view.branches.extend(overlay.branches);
             view.closed.extend(overlay.closed);
+            view.integrity.extend(overlay.integrity);
             for (namespace, staging) in overlay.staging {
                 match staging {
                     Some(staging) => view.staging.insert(namespace, staging),
@@ -216,7 +225,8 @@ impl Run<'_> {
     fn fill_batch(&mut self, last: Position) -> RecordEffects {
         let records: usize = self.overlay.records.values().map(BTreeMap::len).sum();
         self.batch.reserve(2 * records + 4);
-        let effects = self.put_records();
+        let mut effects = self.put_records();
+        effects.roots = self.stores_roots.then(|| self.roots_after(&effects.leaves));
         self.put_changes();
         self.put_trees(&effects.leaves, last.index);
         std::mem::take(&mut self.overlay.requests).write(&mut self.keys, &mut self.batch);
@@ -232,6 +242,9 @@ impl Run<'_> {
         }
         for (&namespace, closed) in &self.overlay.closed {
             self.batch.put(self.keys.meta(Meta::Closed(namespace)), encode_meta(closed));
+        }
+        for (&namespace, integrity) in &self.overlay.integrity {
+            self.batch.put(self.keys.meta(Meta::Integrity(namespace)), encode_meta(&**integrity));
         }
         for (&(namespace, key), entry) in &self.overlay.annex {
             let key = self.keys.annex(namespace, key);
@@ -259,8 +272,17 @@ impl Run<'_> {
             self.batch.put(self.keys.meta(Meta::Membership), value);
         }
         let before = self.applied.filter(|_| Bug::RepeatedBatch.is_on());
-        self.batch.put(self.keys.meta(Meta::Applied), encode_meta(&before.unwrap_or(last)));
+        let applied = encode_applied(before.unwrap_or(last), effects.roots);
+        self.batch.put(self.keys.meta(Meta::Applied), applied);
         effects
+    }
+
+    fn roots_after(&self, leaves: &BTreeMap<NamespaceId, LeafChanges>) -> u64 {
+        let view = self.shard.view.read();
+        let erased = self.erased.iter().filter_map(|it| Some(view.trees.get(it)?.root()));
+        let changes = leaves.values().flatten().map(|(_, change)| *change);
+        let before = view.roots.unwrap_or_else(|| view.sum_of_roots());
+        erased.chain(changes).fold(before, |sum, it| sum ^ it)
     }
 
     /// Adds the changed records and their indexes.

@@ -86,7 +86,7 @@ fn metrics_and_free_space_are_reported() {
     let (_dir, store, shard) = fresh();
     run_write(&shard, write(1, vec![put("a", vec![1; 1000])]));
     shard.inner.pairs.write_back().unwrap();
-    assert_eq!(metric(&store, "tombolo_store_format"), 10);
+    assert_eq!(metric(&store, "tombolo_store_format"), 11);
     assert!(metric(&store, "tombolo_store_written_keys_total") > 0);
     assert!(metric(&store, "tombolo_store_record_cache_bytes") > 1000);
     assert!(metric(&store, "tombolo_rocksdb_memtable_bytes") > 1000);

@@ -94,7 +94,12 @@ fn a_repair_makes_two_stores_equal_and_leaves_a_gap_in_the_change_log() {
     let scan = || receiver.scan(LWW, &ScanRange::default(), 999, usize::MAX).unwrap().records;
     assert!(scan().is_empty() && receiver.record(LWW, b"k8").unwrap().is_none());
     // A second comparison lists staged diffs as if they were merged.
-    let basis = Basis { rule, applied: applied.clone(), source_frontier: source_frontier.clone() };
+    let basis = Basis {
+        recall: tombolo_core::codec::Added(None),
+        rule,
+        applied: applied.clone(),
+        source_frontier: source_frontier.clone(),
+    };
     let k8 = merkle::leaf_of(b"k8");
     let staged = receiver.namespace_snapshot(LWW);
     assert_eq!(staged.leaf_digests(k8, &basis).unwrap().len(), theirs.leaf(k8).unwrap().len());
@@ -107,6 +112,7 @@ fn a_repair_makes_two_stores_equal_and_leaves_a_gap_in_the_change_log() {
     assert_eq!(outdated, 199);
 
     let advance = Advance {
+        forgotten: tombolo_core::codec::Added(None),
         namespace,
         rule,
         local,

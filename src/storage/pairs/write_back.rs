@@ -65,6 +65,7 @@ impl Buffers {
             Arc::new(Pairs {
                 shard,
                 is_dropped: AtomicBool::default(),
+                replacements: 0.into(),
                 db: Arc::clone(&self.db),
                 cache: Arc::clone(&self.cache),
                 layers: RwLock::default(),

@@ -11,7 +11,7 @@ use tombolo_core::{
 
 use super::{Mirror, census::Census};
 use crate::{
-    Area, StorageError,
+    Area, Finding, StorageError,
     apply::Tally,
     layout::{Keys, Kind, Meta, PREFIX_BYTES},
     requests::Marks,
@@ -38,13 +38,16 @@ pub(super) fn complete(parent: &Shard, seal: &StoredSeal) -> Result<(), StorageE
     };
     let mut slot = parent.pairs.lock_mirror();
     let Some(mirror) = slot.as_mut().filter(|it| it.is_complete()) else { return Ok(()) };
-    pass_on_damage(parent, &mut mirror.census);
+    let finding = pass_on_damage(parent, &mut mirror.census);
     let mut children = Vec::new();
     let mut batch = WriteBatch::default();
     for (side, target) in mirror.targets.into_iter().enumerate() {
         let Some(child) = target else { continue };
         let mut keys = Keys::new(child);
         put_metadata(&mut batch, &mut keys, seal);
+        if let Some((key, value)) = finding.as_ref().map(|it| it.to_pair(child)) {
+            batch.put(key, value);
+        }
         batch.put(keys.meta(Meta::Position), encode_meta(&mirror.router.positions[side]));
         for (&namespace, figures) in &mirror.census.0 {
             let put = |key, value| batch.put(keys.tree(key), value);
@@ -136,8 +139,9 @@ fn inherit(parent: &Shard, census: &Census, side: usize, marks: Marks) -> Inheri
 
 /// The children's trees are computed from the records, and would hide damage to these from every scrub. So
 /// they get the leaves' differences from the parent's tree. Both do, because a leaf has keys of both.
-fn pass_on_damage(parent: &Shard, census: &mut Census) {
-    let view = parent.view.read();
+/// Returns the finding with which they begin.
+fn pass_on_damage(parent: &Shard, census: &mut Census) -> Option<Finding> {
+    let (view, mut finding) = (parent.view.read(), parent.finding.borrow().clone());
     for (&namespace, expected) in view.trees.iter().filter(|(id, _)| !id.is_system()) {
         let found = census.0.get(&namespace).map_or(0, |it| it[0].tree.root() ^ it[1].tree.root());
         if found == expected.root() {
@@ -149,11 +153,8 @@ fn pass_on_damage(parent: &Shard, census: &mut Census) {
             first.tree.toggle(leaf, difference);
             second.tree.toggle(leaf, difference);
         }
-        tracing::error!(
-            shard = %parent.id,
-            %namespace,
-            "a split found records that differ from the Merkle tree: stop this node, move `data/db` \
-             in its data directory away and start it again; it then copies the data from the other nodes"
-        );
+        let problem = "a split found records that do not match the tree";
+        finding.get_or_insert(Finding::of(StorageError::mismatch(parent.id, namespace, problem)));
     }
+    finding
 }

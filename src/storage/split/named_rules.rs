@@ -8,7 +8,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tombolo_core::{
     Command,
-    command::{Advance, Ingest, Merge, Write},
+    command::{Advance, Ingest, Merge, Regain, Write},
 };
 
 use super::{Rules, route::Router};
@@ -22,6 +22,7 @@ impl NamedRules {
         if let Command::Write(Write { namespace, rule, .. })
         | Command::Ingest(Ingest { namespace, rule, .. })
         | Command::Merge(Merge { namespace, rule, .. })
+        | Command::Regain(Regain(Merge { namespace, rule, .. }))
         | Command::Advance(Advance { namespace, rule, .. }) = command
         {
             self.0.lock().entry(*namespace).or_insert(*rule);

@@ -169,9 +169,11 @@ fn is_of_system(key: &[u8]) -> bool {
 /// Children get the other fields from the seal, or not at all.
 fn is_copied(meta: Meta) -> bool {
     match meta {
-        Meta::Frontier(id) | Meta::Trimmed(id) | Meta::Branches(id) | Meta::Closed(id) => {
-            !id.is_system()
-        }
+        Meta::Frontier(id)
+        | Meta::Trimmed(id)
+        | Meta::Branches(id)
+        | Meta::Closed(id)
+        | Meta::Integrity(id) => !id.is_system(),
         Meta::Links | Meta::Packed => true,
         Meta::Applied
         | Meta::Membership

@@ -58,6 +58,11 @@ impl Facts<'_> {
     pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::from_iter(self.nodes.iter().filter_map(|it| self.state_of(it)));
         problems.extend(self.nodes.iter().flat_map(|node| self.faults_of(node)));
+        problems.extend(
+            self.nodes
+                .iter()
+                .flat_map(|node| node.damage.iter().filter_map(|it| self.damage(node, it))),
+        );
         problems.extend(self.other_keys());
         problems.extend(self.unprotected());
         problems.extend(self.expiring_certificates(&EXPIRY_PROBLEM_DAYS));
@@ -144,6 +149,42 @@ impl Facts<'_> {
             v1::ClockState::Unspecified | v1::ClockState::Alone | v1::ClockState::Inside => {}
         }
         problems
+    }
+
+    fn damage(&self, node: &v1::Node, damage: &v1::Damage) -> Option<Problem> {
+        let (id, found, namespace) = (node.node_id, printable(&damage.text), &damage.namespace);
+        let place = damage.shard.map_or("its files".to_owned(), |it| format!("shard {it}"));
+        let (code, text) = match damage.state() {
+            v1::DamageState::Healing => {
+                (Code::DataDamaged, format!("node {id} is healing damage in {place} ({found})"))
+            }
+            v1::DamageState::Healed => (
+                Code::DataHealed,
+                format!(
+                    "node {id} has found damage in {place} ({found}); check its disk and its memory"
+                ),
+            ),
+            v1::DamageState::Disputed => (
+                Code::ReplicasDiffer,
+                format!(
+                    "node {id} and another differ in {place}, and no majority decides; start the shard's other nodes"
+                ),
+            ),
+            v1::DamageState::Lost => (
+                Code::RecordsLost,
+                format!(
+                    "{place} has lost records of namespace {namespace}; unless another region has them, \
+                     run `tombolo ctl accept-loss {namespace}`"
+                ),
+            ),
+            v1::DamageState::Unspecified => return None,
+        };
+        // A loss is that of the region, whichever node leads.
+        let node_id = if code == Code::RecordsLost { 0 } else { id };
+        let (shard, namespace) = (damage.shard, namespace.clone());
+        Some(
+            code.problem(ProblemSubject { node_id, shard, namespace, ..region(self.region) }, text),
+        )
     }
 
     fn faults_of_shard(&self, shard: &v1::Shard) -> impl Iterator<Item = Problem> {

@@ -23,8 +23,8 @@ pub type Entries = Box<dyn Iterator<Item = Result<Entry, ReadError>>>;
 
 /// A namespace in a data directory.
 pub trait StoredNamespace: Send {
-    /// The shards to read that were moving to the node, or had moved away. They may lack writes.
-    fn incomplete_shards(&self) -> &[ShardId];
+    /// Why the entries may be incomplete or wrong, for the user; empty if they are not.
+    fn gaps(&self) -> &[String];
 
     /// The entries with this key prefix, from the key `start` on.
     fn entries(self: Box<Self>, prefix: Bytes, start: Bytes) -> Entries;

@@ -26,6 +26,7 @@ fn run_seeds(regions: u16) {
 fn required_events(counts: &Counts, regions: u16) -> Vec<(&'static str, u64)> {
     let mut events = vec![
         ("repairs", counts.repairs),
+        ("lost values that were regained", counts.losses),
         ("interrupted repairs", counts.interrupted_repairs),
         ("steps with staged records", counts.staged),
         ("steps with records being folded in", counts.folding),
@@ -84,6 +85,24 @@ fn documents_satisfy_all_invariants() {
     }
     assert!(counts.repairs > 20 && counts.collected > 20 && counts.duplicates > 20, "{counts:?}");
     assert!(counts.expired > 0, "{counts:?}");
+}
+
+#[test]
+fn lost_values_are_kept_and_regained_under_every_rule() {
+    for rule in Rule::ALL.into_iter().filter(|it| *it != Rule::Bounded) {
+        let mut counts = Counts::default();
+        for (seed, regions) in (0..400).zip(REGIONS.into_iter().cycle()) {
+            let history = History { rule, ..History::generate(seed, regions) };
+            counts.add(
+                &run_history(&history, None)
+                    .unwrap_or_else(|it| panic!("{rule:?}, seed {seed}: {it:?}")),
+            );
+            if counts.losses >= 100 {
+                break;
+            }
+        }
+        assert!(counts.losses >= 100, "{rule:?}: {counts:?}");
+    }
 }
 
 #[test]

@@ -77,6 +77,7 @@ impl World {
             Stage { namespace, local, source, time, outdated_keys: Vec::new(), diffs, ledger };
         stage.retain_owned(position, self.rule);
         let advance = Advance {
+            forgotten: tombolo_core::codec::Added(None),
             namespace,
             rule: self.rule,
             local,

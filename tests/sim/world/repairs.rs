@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use tombolo_core::{
-    Command, VersionVector,
+    Command, ShardState, VersionVector,
     command::{Advance, AdvanceOutcome, Fold, MergeOutcome, SourceRejected, Stage},
     invariant::Invariant,
+    testing::MemoryRepair,
 };
 
 use crate::{
@@ -137,6 +138,7 @@ impl World {
         if !self.passes(source, puller) {
             return Ok(());
         }
+        self.try_damage(puller, source)?;
         let (page, mutant) = (self.page, self.mutant);
         let Some(link) = self.links.get_mut(&(puller, source)) else { return Ok(()) };
         let streams = &mut self.regions[puller].leader.streams;
@@ -156,8 +158,8 @@ impl World {
                 self.repair_failed(puller, source);
                 return Ok(());
             }
-            Some(RepairReply::Snapshot(frontier, branches, nodes, members)) => {
-                repair.source_frontier = frontier;
+            Some(RepairReply::Snapshot([frontier, forgotten], branches, nodes, members)) => {
+                (repair.source_frontier, repair.source_forgotten) = (frontier, forgotten);
                 (repair.branches, repair.members) = (branches, members);
                 if !repair.has_same_history() {
                     self.forked(puller, source)?;
@@ -234,6 +236,34 @@ impl World {
         Ok(())
     }
 
+    /// If the source's snapshot arrives next, tries losses in it and in the receiver's present data.
+    fn try_damage(&mut self, puller: usize, source: usize) -> Result<(), Finding> {
+        let next = self.links.get(&(puller, source)).and_then(|it| it.repair_replies.front());
+        let (receiver, pinned) =
+            (&self.regions[puller], self.regions[source].leader.sources.get(&puller));
+        if let (Some(RepairReply::Snapshot(..)), None) = (next, self.mutant)
+            && let Some((stream, Source { pinned, .. })) =
+                receiver.leader.streams.get(&source).zip(pinned)
+            && receiver.data.is_folded()
+        {
+            let (here, there) = (&receiver.data.memory, &pinned.memory);
+            let (ours, theirs) = (here.branches(NAMESPACE), there.branches(NAMESPACE));
+            let has_fork = |(actor, seq)| {
+                ours.fork(&theirs, actor, receiver.data.frontier().get(actor), seq).is_some()
+            };
+            if here.position == there.position && !pinned.frontier.iter().any(has_fork) {
+                let repair = MemoryRepair {
+                    namespace: NAMESPACE,
+                    rule: self.rule,
+                    local: receiver.actor(),
+                    source: stream.source,
+                };
+                self.counts.losses += crate::damage::check(repair, here, there)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Proposes to stage the received records, or to complete the repair if there are none left.
     fn propose_stage(&mut self, puller: usize, source: usize) {
         let time = self.regions[puller].wall_time(self.now);
@@ -271,6 +301,7 @@ impl World {
         let Some(repair) = &mut stream.repair else { return };
         repair.is_waiting = repair.is_complete;
         let advance = Advance {
+            forgotten: tombolo_core::codec::Added(Some(repair.source_forgotten.clone())),
             namespace: NAMESPACE,
             rule,
             local,

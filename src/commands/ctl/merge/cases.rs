@@ -2,9 +2,8 @@
 
 use crate::exit::Failure;
 use crate::io::Io;
-use crate::output::warn_unreachable;
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use tombolo_client::{
     ConflictFilter, Conflicts, Dot, Error, HybridTime, Keyspace, Version, proto as v1,
@@ -27,10 +26,11 @@ pub(super) async fn open(
     (conflicts, keys): (&Conflicts, &Keyspace),
     prefix: &Bytes,
     limit: usize,
+    unreachable: &mut BTreeSet<String>,
     io: &mut Io,
 ) -> Result<Vec<Case>, Failure> {
     let list = conflicts.list_open(prefix, limit).await?;
-    warn_unreachable(&list.unreachable, io)?;
+    unreachable.extend(list.unreachable);
     if list.more {
         writeln!(io.err, "there are more than {limit} open conflicts; see --limit")?;
     }
@@ -61,11 +61,12 @@ pub(super) async fn recorded(
     conflicts: &Conflicts,
     prefix: &Bytes,
     limit: usize,
+    unreachable: &mut BTreeSet<String>,
     io: &mut Io,
 ) -> Result<Vec<Case>, Failure> {
     let filter = ConflictFilter { key_prefix: prefix.clone(), ..ConflictFilter::default() };
     let list = conflicts.list(&filter, limit.saturating_mul(ENTRIES_PER_CONFLICT)).await?;
-    warn_unreachable(&list.unreachable, io)?;
+    unreachable.extend(list.unreachable);
     let (mut groups, mut positions) = (Vec::<Vec<v1::Conflict>>::new(), BTreeMap::new());
     for row in list.rows.into_iter().filter(|it| it.field_path.is_empty()) {
         let winner = row.winner.as_ref().and_then(|it| it.dot).map(Dot::from);

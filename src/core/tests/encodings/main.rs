@@ -4,6 +4,7 @@
 //! cluster during an upgrade. The second test pins the errors for damaged bytes, because all
 //! replicas must reject the same input.
 
+mod fourth;
 mod policies;
 mod third;
 mod values;
@@ -258,6 +259,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         (
             "advance",
             Command::Advance(Advance {
+                forgotten: Added(None),
                 namespace,
                 rule,
                 local,
@@ -370,7 +372,12 @@ fn samples() -> Vec<Sample> {
     }
     let head = LedgerHead::new(&entry(Cause::Deadline), 500);
     add("ledger head", head.to_bytes(), |bytes| Ok(LedgerHead::from_bytes(bytes)?.to_bytes()));
-    let basis = Basis { rule: Rule::Map, applied: vector(), source_frontier: VersionVector::new() };
+    let basis = Basis {
+        recall: Added(None),
+        rule: Rule::Map,
+        applied: vector(),
+        source_frontier: VersionVector::new(),
+    };
     let folding = Some(Folding { basis, recorded_at: TIME, next: data("next") });
     for (name, folding) in [("staging", None), ("folding", folding)] {
         let staging = Staging { source: EU, folding };
@@ -396,6 +403,7 @@ fn samples() -> Vec<Sample> {
     ));
     samples.extend(values::samples());
     samples.extend(third::samples());
+    samples.extend(fourth::samples());
     samples
 }
 

@@ -26,9 +26,17 @@ use super::{
 };
 
 fn sample<T: Codec + PartialEq + std::fmt::Debug>(name: &str, value: &T) -> Sample {
+    sample_at(3, name, value)
+}
+
+pub(super) fn sample_at<T: Codec + PartialEq + std::fmt::Debug>(
+    level: u32,
+    name: &str,
+    value: &T,
+) -> Sample {
     let bytes = part(|writer| value.encode(writer));
     assert_eq!(whole(bytes.clone(), T::decode).as_ref(), Ok(value));
-    (format!("level 3, {name}"), bytes, |bytes| {
+    (format!("level {level}, {name}"), bytes, |bytes| {
         let value = whole(bytes, T::decode)?;
         Ok(part(|writer| value.encode(writer)))
     })

@@ -8,9 +8,11 @@ use tokio::sync::{mpsc, oneshot};
 use tombolo_core::{
     Actor, Members, VersionVector,
     branch::Branches,
+    codec::Added,
+    integrity::Loss,
     merkle::Block,
     policy::Stamp,
-    repair::{self, MissingCause, RecordDiff},
+    repair::{self, MissingCause, Recall, RecordDiff},
     staging::Basis,
 };
 use tombolo_proto::internal::v1 as pb;
@@ -41,6 +43,10 @@ pub(in crate::repair) struct Comparison<'a> {
     /// Whether this side's tree matched its frontier: no repair was being merged.
     pub(super) is_exact: bool,
     pub(super) source_frontier: VersionVector,
+    /// From release level 4 on.
+    pub(super) source_forgotten: Option<VersionVector>,
+    /// Only its leaves are known.
+    pub(super) source_loss: Option<Loss>,
     /// The members that the source had recorded.
     pub(super) members: Members,
     pub(super) source_branches: Branches,
@@ -59,9 +65,21 @@ impl Comparison<'_> {
         self.is_exact && self.applied == self.source_frontier
     }
 
+    /// As the state machine will find it, unless this side forgets more meanwhile.
+    pub(super) fn recall(&self) -> Option<Recall> {
+        let own = self.repair.shard.store().integrity(self.repair.namespace.id).forgotten;
+        let by_source = self.applied.covers_all(self.source_forgotten.as_ref()?);
+        Some(Recall {
+            by_receiver: self.source_frontier.covers_all(&own),
+            by_source,
+            is_active: false,
+        })
+    }
+
     pub(in crate::repair) fn frontiers(&self) -> Frontiers {
         let (local, source) = (self.applied.clone(), self.source_frontier.clone());
-        Frontiers { local, source, is_exact: self.is_exact }
+        let is_recalled = self.recall().is_none_or(|it| it.by_receiver && it.by_source);
+        Frontiers { local, source, is_exact: self.is_exact, is_recalled }
     }
 
     /// Requests the leaves that differ, and returns their number.
@@ -151,17 +169,24 @@ impl Comparison<'_> {
         cause: MissingCause,
         purpose: Purpose,
     ) -> Result<bool, RepairError> {
+        if let Some(loss) = self.source_loss.as_ref().filter(|_| cause == MissingCause::Damaged) {
+            // Their records may be wrong.
+            self.leaves.retain(|&it| !loss.has_leaf(it));
+        }
+        let own_loss = self.repair.shard.store().integrity(self.repair.namespace.id).loss;
+        let needs_guard = self.repair.is_optional && self.source_forgotten.is_none();
         let mut session = Session {
             repair: self.repair,
             purpose,
             cause,
             items: VecDeque::new(),
             bytes: 0,
-            guard: self.repair.is_optional.then(|| DamageGuard::new(self.frontiers())),
+            guard: needs_guard.then(|| DamageGuard::new(self.frontiers())),
             progress: RepairProgress::new(self.leaves.len()),
             late: LateReceiver::new(&self.repair.shard, &self.repair.namespace).await?,
         };
         let basis = (cause == MissingCause::Superseded).then(|| Basis {
+            recall: Added(self.recall()),
             rule: self.repair.namespace.rule,
             applied: self.applied.clone(),
             source_frontier: self.source_frontier.clone(),
@@ -181,10 +206,13 @@ impl Comparison<'_> {
                     }
                     if !answer.more {
                         let local = self.local_leaf(answer.leaf).await?;
-                        if cause == MissingCause::Superseded {
-                            let absent =
-                                repair::absent_diffs(&local, &received_keys, &answer.unknown);
-                            for diff in absent {
+                        for diff in repair::absent_diffs(&local, &received_keys, &answer.unknown) {
+                            let is_in = |loss: &Option<Loss>| {
+                                loss.as_ref().is_some_and(|it| it.affects(&diff.key))
+                            };
+                            if !is_in(&self.source_loss)
+                                && (cause == MissingCause::Superseded || is_in(&own_loss))
+                            {
                                 session.push(diff.key.len(), Item::Diff(diff));
                             }
                         }

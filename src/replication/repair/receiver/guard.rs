@@ -1,4 +1,4 @@
-//! Keeps a repair from copying damage.
+//! Keeps a repair from copying damage, until all regions have release level 4.
 //!
 //! At different frontiers, a merge takes a value that the source has lost for deleted, and would remove
 //! the last copy. A real deletion has a tombstone until this region has applied it.

@@ -5,6 +5,7 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{
+    codec::Added,
     command::{Advance, AdvanceOutcome, Merge, MergeOutcome, ResultsChange},
     ledger::LedgerEntry,
     repair::{self, MissingCause, RecordDiff},
@@ -145,7 +146,7 @@ impl Session<'_> {
         let page = self.next_page();
         let bytes = page.bytes;
         let outcome = match self.cause {
-            MissingCause::Superseded => {
+            MissingCause::Superseded | MissingCause::Recalled(_) => {
                 if let Some(guard) = &mut self.guard {
                     guard.check(self.repair, &page.diffs).await?;
                 }
@@ -163,7 +164,10 @@ impl Session<'_> {
                     source_frontier: comparison.source_frontier.clone(),
                     diffs: page.diffs,
                 };
-                shard.merge(merge, started_at + MERGE_TIMEOUT).await?
+                match comparison.source_forgotten.is_some() && self.purpose != Purpose::Seed {
+                    true => shard.regain(merge, started_at + MERGE_TIMEOUT).await?,
+                    false => shard.merge(merge, started_at + MERGE_TIMEOUT).await?,
+                }
             }
         };
         let MergeOutcome { changed, reused } = outcome.ok_or(RepairError::Outdated)?;
@@ -193,6 +197,7 @@ impl Session<'_> {
             since: comparison.applied.clone(),
             source_frontier: comparison.source_frontier.clone(),
             branches: comparison.source_branches.clone(),
+            forgotten: Added(comparison.source_forgotten.clone()),
         };
         match shard.advance(advance, Instant::now() + MERGE_TIMEOUT).await? {
             AdvanceOutcome::Done(_) => shard.expect_duplicates(),
@@ -206,8 +211,17 @@ impl Session<'_> {
             return Ok(false);
         }
         shard.wait_folded(namespace.id).await;
-        self.verify(comparison)?;
-        Ok(true)
+        match self.verify(comparison) {
+            // This side has kept values that the source has lost.
+            Err(_)
+                if !comparison.applied.is_empty()
+                    && (comparison.source_loss.is_some()
+                        || comparison.recall().is_some_and(|it| it.by_source)) =>
+            {
+                Ok(false)
+            }
+            verified => verified.map(|()| true),
+        }
     }
 
     /// Checks that this side's tree is equal to that of the source's snapshot.

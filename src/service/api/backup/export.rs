@@ -134,17 +134,23 @@ impl Export {
             let text = format!("shard {} is still merging the result of a repair", shard.id());
             return Err(Reason::Overloaded.status(text, &[]));
         }
+        if snapshot.integrity().loss.is_some() {
+            return Err(self
+                .gateway
+                .status(tombolo_shard::ShardError::RecordsLost { shard: shard.id() }));
+        }
         Ok(send(Body::Cut(cut(head, snapshot)))
             && send_items(snapshot, send)?
             && super::marks::export(&self.gateway, shard, id, send)?)
     }
 
-    /// Fails if the replica has split or closed, so that what was sent may be incomplete.
+    /// Fails if the replica has split, closed or found damage, so that what was sent may be incomplete.
     pub(super) fn finish(self) -> Result<(), Status> {
         let id = self.shard.id();
         if !self.request.catalog_only && self.shard.is_sealed() {
             return Err(self.gateway.split_status(id));
         }
+        self.shard.check_not_rebuilding().map_err(|error| self.gateway.status(error))?;
         self.shard.check_open().map_err(|_| {
             let text = format!("shard {id} has moved to another node during the export");
             Reason::NoLeader.status(text, &[("shard", id.to_string())])

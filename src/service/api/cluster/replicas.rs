@@ -1,11 +1,12 @@
-//! The rows of `ClusterService.ListShards`.
+//! The rows of `ClusterService.ListShards`, and the damage of this node's replicas.
 
 use tombolo_control::Control;
 use tombolo_core::{NodeId, ShardId};
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{Role, Shard, Shards};
+use tombolo_shard::{Damage, Role, Shard, Shards};
 
 use super::numbers;
+use crate::edge::gateway::Gateway;
 
 /// Describes this node's replica of a shard, or else what its leader has reported. A replica that is
 /// still being copied, or has moved away, does not know the members.
@@ -53,6 +54,25 @@ pub(super) fn working_leader(Control { shards, placement, .. }: &Control, id: Sh
     let voters = shards.status_of(id).map(|status| status.group.voters);
     let has_majority = voters.is_none_or(|it| 2 * it.iter().filter(is_silent).count() < it.len());
     shards.leader_of(id).filter(|_| has_majority).map_or(0, |leader| leader.0)
+}
+
+pub(super) fn damage(gateway: &Gateway) -> Vec<pb::Damage> {
+    let row = |state: pb::DamageState, shard: Option<ShardId>, text| pb::Damage {
+        state: state.into(),
+        shard: shard.map(|it| it.0.into()),
+        text,
+        ..Default::default()
+    };
+    let encode = |damage| match damage {
+        Damage::Healing(shard, text) => row(pb::DamageState::Healing, Some(shard), text),
+        Damage::Healed(shard, text) => row(pb::DamageState::Healed, shard, text),
+        Damage::Disputed(shard) => row(pb::DamageState::Disputed, Some(shard), String::new()),
+        Damage::Lost(shard, namespace) => pb::Damage {
+            namespace: gateway.namespace_name(namespace),
+            ..row(pb::DamageState::Lost, Some(shard), String::new())
+        },
+    };
+    gateway.shards().damage().into_iter().map(encode).collect()
 }
 
 fn describe_local(shard: &Shard) -> pb::Shard {

@@ -5,7 +5,9 @@ use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use tombolo_core::{NamespaceId, RegionId, access::Verb, catalog::Namespace};
+use tombolo_core::{
+    NamespaceId, RegionId, access::Verb, catalog::Namespace, integrity::IntegrityChange,
+};
 use tombolo_proto::v1 as pb;
 use tombolo_replication::{DifferenceCause, KeyDifference};
 use tombolo_shard::{AtRisk, Consistency, Shard, ShardError};
@@ -100,13 +102,15 @@ impl RegionApi {
 
     pub(crate) async fn local_summaries(
         &self,
-        namespace: &str,
+        request: &pb::SummarizeNamespaceRequest,
         call: &CallOptions,
     ) -> Result<Vec<pb::ShardSummary>, Status> {
-        let namespace = self.gateway.whole_namespace(namespace, Verb::Read, call).await?;
+        let namespace = self.gateway.whole_namespace(&request.namespace, Verb::Read, call).await?;
         self.gateway.require_source(namespace.id, call.deadline).await?;
         let led: Vec<_> = self.led_with(namespace.id).collect();
         let summaries = join_all(led.iter().map(|shard| async {
+            let id = request.reading_id;
+            let reading = id != 0 && !shard.has_read(namespace.id, id).await;
             // Without a linearizable read, a deposed leader could return stale data.
             let consistency = Consistency::Linearizable;
             self.gateway.prepare_read(shard, namespace.id, &consistency, call.deadline).await?;
@@ -120,10 +124,34 @@ impl RegionApi {
                 frontier: frontier.to_bytes(),
                 root,
                 repairing: !is_exact,
+                reading,
+                incomplete: shard.store().incomplete_namespaces().contains(&namespace.id),
             })
         }));
         let summaries = summaries.await.into_iter().zip(&led);
         summaries.filter(|(_, shard)| shard.has_namespace(namespace.id)).map(|(it, _)| it).collect()
+    }
+
+    /// Gives up the lost records of a namespace, and returns the shards that had any.
+    pub(super) async fn accept_local_loss(
+        &self,
+        name: &str,
+        call: &CallOptions,
+    ) -> Result<Vec<u32>, Status> {
+        let (gateway, mut accepted) = (&self.gateway, Vec::new());
+        let namespace = match Namespace::system().into_iter().find(|it| it.name == name) {
+            Some(system) => system.id,
+            None => gateway.namespace(name, &[Verb::Operate], call).await?.id,
+        };
+        for shard in self
+            .led_with(namespace)
+            .filter(|it| it.store().incomplete_namespaces().contains(&namespace))
+        {
+            let changed = shard.change_integrity(namespace, IntegrityChange::AcceptLoss).await;
+            changed.map_err(|error| gateway.status(error))?;
+            accepted.push(shard.id().0.into());
+        }
+        Ok(accepted)
     }
 
     /// Requests repairs on the links from `peer`, and returns their number.

@@ -10,6 +10,14 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class DamageState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    DAMAGE_STATE_UNSPECIFIED: _ClassVar[DamageState]
+    DAMAGE_STATE_HEALING: _ClassVar[DamageState]
+    DAMAGE_STATE_HEALED: _ClassVar[DamageState]
+    DAMAGE_STATE_DISPUTED: _ClassVar[DamageState]
+    DAMAGE_STATE_LOST: _ClassVar[DamageState]
+
 class ClockState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     CLOCK_STATE_UNSPECIFIED: _ClassVar[ClockState]
@@ -30,6 +38,11 @@ class CompactStep(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     COMPACT_STEP_UNSPECIFIED: _ClassVar[CompactStep]
     COMPACT_STEP_COLLECT: _ClassVar[CompactStep]
     COMPACT_STEP_REWRITE: _ClassVar[CompactStep]
+DAMAGE_STATE_UNSPECIFIED: DamageState
+DAMAGE_STATE_HEALING: DamageState
+DAMAGE_STATE_HEALED: DamageState
+DAMAGE_STATE_DISPUTED: DamageState
+DAMAGE_STATE_LOST: DamageState
 CLOCK_STATE_UNSPECIFIED: ClockState
 CLOCK_STATE_ALONE: ClockState
 CLOCK_STATE_INSIDE: ClockState
@@ -88,7 +101,7 @@ class ShardHosts(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., node_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Node(_message.Message):
-    __slots__ = ("node_id", "client_address", "http_address", "state", "last_seen_seconds", "version", "clock_offset_seconds", "clock_uncertainty_seconds", "clock", "drained", "raft_address", "certificate_expire_time", "level", "low_disk_free_bytes", "other_cluster_key", "access_control", "certificate_problem", "zone", "leaving", "encryption", "failing_tasks")
+    __slots__ = ("node_id", "client_address", "http_address", "state", "last_seen_seconds", "version", "clock_offset_seconds", "clock_uncertainty_seconds", "clock", "drained", "raft_address", "certificate_expire_time", "level", "low_disk_free_bytes", "other_cluster_key", "access_control", "certificate_problem", "zone", "leaving", "encryption", "failing_tasks", "damage")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     CLIENT_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     HTTP_ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -110,6 +123,7 @@ class Node(_message.Message):
     LEAVING_FIELD_NUMBER: _ClassVar[int]
     ENCRYPTION_FIELD_NUMBER: _ClassVar[int]
     FAILING_TASKS_FIELD_NUMBER: _ClassVar[int]
+    DAMAGE_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     client_address: str
     http_address: str
@@ -131,7 +145,20 @@ class Node(_message.Message):
     leaving: bool
     encryption: NodeEncryption
     failing_tasks: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, node_id: _Optional[int] = ..., client_address: _Optional[str] = ..., http_address: _Optional[str] = ..., state: _Optional[_Union[NodeState, str]] = ..., last_seen_seconds: _Optional[float] = ..., version: _Optional[str] = ..., clock_offset_seconds: _Optional[float] = ..., clock_uncertainty_seconds: _Optional[float] = ..., clock: _Optional[_Union[ClockState, str]] = ..., drained: _Optional[bool] = ..., raft_address: _Optional[str] = ..., certificate_expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., level: _Optional[int] = ..., low_disk_free_bytes: _Optional[int] = ..., other_cluster_key: _Optional[bool] = ..., access_control: _Optional[bool] = ..., certificate_problem: _Optional[str] = ..., zone: _Optional[str] = ..., leaving: _Optional[bool] = ..., encryption: _Optional[_Union[NodeEncryption, _Mapping]] = ..., failing_tasks: _Optional[_Iterable[str]] = ...) -> None: ...
+    damage: _containers.RepeatedCompositeFieldContainer[Damage]
+    def __init__(self, node_id: _Optional[int] = ..., client_address: _Optional[str] = ..., http_address: _Optional[str] = ..., state: _Optional[_Union[NodeState, str]] = ..., last_seen_seconds: _Optional[float] = ..., version: _Optional[str] = ..., clock_offset_seconds: _Optional[float] = ..., clock_uncertainty_seconds: _Optional[float] = ..., clock: _Optional[_Union[ClockState, str]] = ..., drained: _Optional[bool] = ..., raft_address: _Optional[str] = ..., certificate_expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., level: _Optional[int] = ..., low_disk_free_bytes: _Optional[int] = ..., other_cluster_key: _Optional[bool] = ..., access_control: _Optional[bool] = ..., certificate_problem: _Optional[str] = ..., zone: _Optional[str] = ..., leaving: _Optional[bool] = ..., encryption: _Optional[_Union[NodeEncryption, _Mapping]] = ..., failing_tasks: _Optional[_Iterable[str]] = ..., damage: _Optional[_Iterable[_Union[Damage, _Mapping]]] = ...) -> None: ...
+
+class Damage(_message.Message):
+    __slots__ = ("state", "shard", "namespace", "text")
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    state: DamageState
+    shard: int
+    namespace: str
+    text: str
+    def __init__(self, state: _Optional[_Union[DamageState, str]] = ..., shard: _Optional[int] = ..., namespace: _Optional[str] = ..., text: _Optional[str] = ...) -> None: ...
 
 class NodeEncryption(_message.Message):
     __slots__ = ("encrypted", "master_key_id", "data_keys", "renewal_waits_for", "renewal_problem", "key_problem")

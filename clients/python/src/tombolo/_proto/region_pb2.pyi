@@ -276,12 +276,14 @@ class Tombstones(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., shard: _Optional[int] = ..., node_id: _Optional[int] = ..., count: _Optional[int] = ..., waits_for_regions: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class SummarizeNamespaceRequest(_message.Message):
-    __slots__ = ("namespace", "includes_splitting")
+    __slots__ = ("namespace", "includes_splitting", "reading_id")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     INCLUDES_SPLITTING_FIELD_NUMBER: _ClassVar[int]
+    READING_ID_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     includes_splitting: bool
-    def __init__(self, namespace: _Optional[str] = ..., includes_splitting: _Optional[bool] = ...) -> None: ...
+    reading_id: int
+    def __init__(self, namespace: _Optional[str] = ..., includes_splitting: _Optional[bool] = ..., reading_id: _Optional[int] = ...) -> None: ...
 
 class SummarizeNamespaceResponse(_message.Message):
     __slots__ = ("shards", "unreachable")
@@ -292,18 +294,36 @@ class SummarizeNamespaceResponse(_message.Message):
     def __init__(self, shards: _Optional[_Iterable[_Union[ShardSummary, _Mapping]]] = ..., unreachable: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ShardSummary(_message.Message):
-    __slots__ = ("shard", "node_id", "frontier", "root", "repairing")
+    __slots__ = ("shard", "node_id", "frontier", "root", "repairing", "reading", "incomplete")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     FRONTIER_FIELD_NUMBER: _ClassVar[int]
     ROOT_FIELD_NUMBER: _ClassVar[int]
     REPAIRING_FIELD_NUMBER: _ClassVar[int]
+    READING_FIELD_NUMBER: _ClassVar[int]
+    INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
     shard: int
     node_id: int
     frontier: bytes
     root: int
     repairing: bool
-    def __init__(self, shard: _Optional[int] = ..., node_id: _Optional[int] = ..., frontier: _Optional[bytes] = ..., root: _Optional[int] = ..., repairing: _Optional[bool] = ...) -> None: ...
+    reading: bool
+    incomplete: bool
+    def __init__(self, shard: _Optional[int] = ..., node_id: _Optional[int] = ..., frontier: _Optional[bytes] = ..., root: _Optional[int] = ..., repairing: _Optional[bool] = ..., reading: _Optional[bool] = ..., incomplete: _Optional[bool] = ...) -> None: ...
+
+class AcceptLossRequest(_message.Message):
+    __slots__ = ("namespace",)
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    def __init__(self, namespace: _Optional[str] = ...) -> None: ...
+
+class AcceptLossResponse(_message.Message):
+    __slots__ = ("shards", "unreachable")
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
+    shards: _containers.RepeatedScalarFieldContainer[int]
+    unreachable: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, shards: _Optional[_Iterable[int]] = ..., unreachable: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PauseLinkRequest(_message.Message):
     __slots__ = ("peer_region",)

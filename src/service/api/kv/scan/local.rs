@@ -130,7 +130,7 @@ impl ShardPin {
         let ((pinned, mut frontier), store) = (oneshot::channel(), shard.store().clone());
         // The sends cannot fail, because whoever polls has the receiver.
         let mut owner: BoxFuture<'static, ()> = Box::pin(async move {
-            let snapshot = match store.pin_records(namespace) {
+            let snapshot = match store.pin_audited_records(namespace) {
                 Ok(snapshot) => snapshot,
                 Err(error) => return drop(pinned.send(Err(error))),
             };

@@ -1,0 +1,58 @@
+//! The samples that need release level 4.
+
+use tombolo_core::{
+    Command, Rule,
+    codec::Added,
+    command::{Advance, Compare, Merge, Regain},
+    integrity::{ChangeIntegrity, Integrity, IntegrityChange, Loss},
+    repair::Recall,
+    staging::Basis,
+};
+
+use super::{EU, NAMESPACE, Sample, TIME, US, branches, diffs, third::sample_at, vector};
+
+pub(super) fn samples() -> [Sample; 3] {
+    let (namespace, rule, local, source, time) = (NAMESPACE, Rule::Map, US, EU, TIME);
+    let loss = Loss { leaves: [7, 300].into(), frontier: vector(), is_compared: true };
+    let integrity = Integrity {
+        forgotten: vector(),
+        confirmed: [(EU, vector())].into(),
+        loss: Some(loss.clone()),
+    };
+    let change =
+        |change| Command::ChangeIntegrity(Box::new(ChangeIntegrity { namespace, local, change }));
+    let (since, source_frontier, forgotten) = (vector(), vector(), Added(Some(vector())));
+    let commands = [
+        Command::Compare(Compare { scrubs: true }),
+        Command::Regain(Regain(Merge {
+            namespace,
+            rule,
+            local,
+            source,
+            time,
+            source_frontier: vector(),
+            diffs: diffs(),
+        })),
+        Command::Advance(Advance {
+            forgotten,
+            namespace,
+            rule,
+            local,
+            source,
+            time,
+            since,
+            source_frontier,
+            branches: branches(),
+        }),
+        change(IntegrityChange::Confirm(integrity.confirmed.clone())),
+        change(IntegrityChange::Compared(loss, vector())),
+        change(IntegrityChange::AcceptLoss),
+    ];
+    let recall = Added(Some(Recall { by_receiver: true, by_source: false, is_active: true }));
+    let basis = Basis { recall, rule, applied: vector(), source_frontier: vector() };
+    [
+        sample_at(4, "commands", &commands.map(|it| it.to_bytes()).to_vec()),
+        sample_at(4, "integrity", &integrity),
+        sample_at(4, "basis", &basis),
+    ]
+}
