@@ -10,7 +10,8 @@ use tombolo_client::{
 };
 use tombolo_core::{NamespaceId, Rule, VersionVector, command::Merge, repair::RecordDiff};
 use tombolo_testing::{
-    Cluster, Outcome, TIMEOUT, tombolo, wait_until, wait_until_paused, with_links_paused,
+    Cluster, Outcome, TIMEOUT, US_AND_EU, at_level, tombolo, wait_until, wait_until_paused,
+    with_links_paused,
 };
 
 use crate::api::activity::events;
@@ -139,8 +140,9 @@ async fn a_backlog_is_neither_damage_nor_equality() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repair_under_writes_keeps_what_its_source_has_lost() {
-    let (cluster, us, eu) = Cluster::start_pair(1).await;
+async fn a_repair_at_level_3_waits_until_it_can_keep_what_its_source_has_lost() {
+    let cluster = Cluster::start_configured(&US_AND_EU, 1, |config| at_level(config, 3)).await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     let has_key =
         async |it: &Client| it.namespace("default").get("extra").await.unwrap().value().is_some();
     let link = async || {

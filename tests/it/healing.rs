@@ -58,6 +58,16 @@ async fn wait_for_problem(client: &Client, code: &str) {
     .await;
 }
 
+/// Waits until the first node has stored that the last one's region has confirmed a write.
+async fn wait_until_confirmed(cluster: &Cluster) {
+    let eu = cluster.nodes.last().unwrap().running().shards().catalog_shard().actor();
+    wait_until("the confirmation is stored", async || {
+        let shard = cluster.nodes[0].running().shards().catalog_shard();
+        shard.store().confirmed(NamespaceId::DEFAULT, eu).is_some_and(|it| !it.is_empty())
+    })
+    .await;
+}
+
 async fn wait_until_verified(cluster: &Cluster) {
     let regions = ["us", "eu"].map(|it| cluster.addresses(it).join(","));
     wait_until("the regions are equal", async || {
@@ -236,10 +246,11 @@ async fn a_region_of_one_node_regains_records_from_another_under_load() {
     wait_for_problem(&us, "DATA_HEALED").await;
     assert_eq!(get(&us, "precious").await.unwrap(), "yes");
     assert_eq!(us.namespace("carts").get("cart").await.unwrap().versions.len(), 2);
-    for load in loads {
-        load.finish().await;
-    }
+    // Both write the same keys.
+    let [in_us, in_eu] = loads;
+    let count = in_us.stop().await.max(in_eu.stop().await);
     wait_until_verified(&cluster).await;
+    Writing::check(&us, count).await;
     cluster.stop().await;
 }
 
@@ -324,12 +335,7 @@ async fn confirmed_writes_are_not_at_risk_after_elections_and_restarts() {
     cluster.wait_for_newest_level().await;
     let us = cluster.client("us").await;
     us.namespace("default").put("confirmed", "v").ack_regions(1).await.unwrap();
-    let eu = cluster.nodes[3].running().shards().catalog_shard().actor();
-    wait_until("the confirmation is stored", async || {
-        let shard = cluster.nodes[0].running().shards().catalog_shard();
-        shard.store().confirmed(NamespaceId::DEFAULT, eu).is_some_and(|it| !it.is_empty())
-    })
-    .await;
+    wait_until_confirmed(&cluster).await;
     cluster.nodes[3].stop().await;
     us.namespace("default").put("alone", "v").await.unwrap();
     for index in 0..3 {
@@ -342,5 +348,58 @@ async fn confirmed_writes_are_not_at_risk_after_elections_and_restarts() {
             tombolo_testing::repeat_until("the leader answers", at_risk, |it| !it.is_empty()).await;
         assert_eq!(shards[0].count, 1, "{shards:?}");
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_that_has_restarted_still_recognizes_an_old_disk_image() {
+    let (mut cluster, us, _) = Cluster::start_pair(1).await;
+    cluster.wait_for_newest_level().await;
+    let image = cluster.nodes[1].stop_and_back_up().await;
+    cluster.start_region("eu").await;
+    us.namespace("default").put("confirmed", "v").ack_regions(1).await.unwrap();
+    wait_until_confirmed(&cluster).await;
+    cluster.nodes[0].stop().await;
+    cluster.nodes[1].stop_and_restore(&image).await;
+    cluster.nodes[0].start().await;
+    cluster.nodes[1].start().await;
+    wait_for_membership(&cluster.client("eu").await, "eu", Membership::Regressed).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn of_two_replicas_that_differ_the_one_that_contradicts_its_tree_gives_in() {
+    let mut cluster = Cluster::start_configured(&[("us", 3)], 1, no_balancing).await;
+    cluster.client("us").await.namespace("default").put("seat", "ada").await.unwrap();
+    wait_until_stored(&cluster.nodes, "seat").await;
+    restart_without(&mut cluster.nodes[1], &[(Pair::Record, "seat"), (Pair::IndexEntry, "seat")])
+        .await;
+    cluster.wait_ready().await;
+    cluster.make_leader(0).await;
+    cluster.nodes[2].stop().await;
+    let us = cluster.client("us").await;
+    let sale = us.namespace("default").commit().check_absent("seat").put("seat", "bob");
+    assert!(!sale.await.unwrap().committed);
+    wait_for_problem(&us, "DATA_HEALED").await;
+    cluster.wait_ready().await;
+    cluster.make_leader(1).await;
+    assert_eq!(get(&us, "seat").await.unwrap(), "ada");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_children_of_a_damaged_replica_are_healed() {
+    let mut cluster = Cluster::start(&[("us", 3)], 1).await;
+    let us = cluster.client("us").await;
+    put_all(&us.namespace("default"), (0..20).map(|it| (format!("k{it}"), "v"))).await;
+    let before = values(&us, "default").await;
+    wait_until_stored(&cluster.nodes, "k7").await;
+    restart_without(&mut cluster.nodes[1], &[(Pair::Record, "k7")]).await;
+    cluster.wait_ready().await;
+    cluster.split(2).await;
+    wait_for_problem(&us, "DATA_HEALED").await;
+    cluster.wait_ready().await;
+    cluster.make_leader(1).await;
+    assert_eq!(values(&us, "default").await, before);
     cluster.stop().await;
 }

@@ -182,7 +182,10 @@ async fn a_dump_names_the_values_that_one_region_cannot_write() {
         contents(&us, "maps").await == contents(&eu, "maps").await
     })
     .await;
-    let err = tombolo(&format!("dump file -n maps -e {address}")).dir(dir.path()).await.reports();
+    let err = tombolo(&format!("dump file -n maps -e {address}"))
+        .dir(dir.path())
+        .await
+        .fails(1, "the dump is incomplete");
     assert_eq!(err.matches("has several types").count(), 2, "{err}");
     assert!(err.contains("field c of key \"k\" has a sum beyond 64 bits"), "{err}");
     tombolo(&format!("load file -n copy -e {address}")).dir(dir.path()).await.succeeds();

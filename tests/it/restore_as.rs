@@ -11,6 +11,8 @@ use tombolo_testing::{
 
 use crate::it::cleanup::{run, succeeds};
 
+const INEXACT: &str = "were not restored exactly";
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn values_keep_their_deadlines_and_are_written_in_batches() {
     const KEYS: u32 = 1000;
@@ -94,11 +96,13 @@ async fn fields_with_two_types_and_saturated_counters_are_restored() {
     succeeds(&cluster, &["backup", "create", &place]).await;
     let restore = async |name: &str| {
         let new = format!("{name}-old");
-        succeeds(&cluster, &["backup", "restore", &place, "-n", name, "--as", &new]).await
+        run(&cluster, &["backup", "restore", &place, "-n", name, "--as", &new])
+            .await
+            .fails(1, INEXACT)
     };
 
-    let inexact = cluster.command("us", "backup restore -n sums --as sums-old").arg(&place);
-    inexact.await.fails(1, "key \"odd\": the counter's sum");
+    let printed = restore("sums").await;
+    assert!(printed.contains("key \"odd\": the counter's sum"), "{printed}");
     let sums = us.namespace("sums-old");
     assert_eq!(sums.get("odd").await.unwrap().counter(), i64::MAX);
     assert_eq!(sums.get("plain").await.unwrap().counter(), 4);
@@ -162,7 +166,7 @@ async fn a_record_larger_than_a_log_entry_is_restored() {
     succeeds(&cluster, &["backup", "create", &place]).await;
     let restore_as = ["backup", "restore", &place, "-n", "files", "--as", "copy"];
     us.admin().create_namespace("copy", Rule::Lww).await.unwrap();
-    succeeds(&cluster, &restore_as).await;
+    run(&cluster, &restore_as).await.fails(1, INEXACT);
     assert_eq!(sizes(&us, "copy").await, [LARGE_BYTES]);
     cluster.stop().await;
 
@@ -199,7 +203,7 @@ async fn a_key_with_concurrent_values_is_named() {
     wait_until("us has both", async || values(&us, "carts").await[0].1.len() == 2).await;
     succeeds(&cluster, &["backup", "create", &place]).await;
     let restore = ["backup", "restore", &place, "-n", "carts", "--as", "default"];
-    let printed = succeeds(&cluster, &restore).await;
+    let printed = run(&cluster, &restore).await.fails(1, INEXACT);
     assert!(printed.contains("key \"both\": of its 2 concurrent values"), "{printed}");
     cluster.stop().await;
 }

@@ -286,7 +286,7 @@ async fn a_region_remembers_the_level_of_one_that_is_down() {
     wait_until("the roster has the level of all regions", async || {
         let roster =
             std::fs::read(&copy).map(|it| tombolo_core::roster::Roster::from_bytes(it.into()));
-        roster.is_ok_and(|it| it.unwrap().shared_level == tombolo_core::level::THIRD)
+        roster.is_ok_and(|it| it.unwrap().shared_level == tombolo_core::level::FOURTH)
     })
     .await;
     cluster.node("eu").stop().await;

@@ -90,16 +90,16 @@ async fn regions_of(client: &Client, name: &str) -> (Vec<String>, Vec<String>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_of_level_3_is_restored_only_at_that_level() {
+async fn a_backup_of_level_4_is_restored_only_at_that_level() {
     let source = Cluster::start(&[("us", 1)], SHARDS).await;
     source.wait_for_newest_level().await;
     fill(&source.client("us").await, "default", "kept").await;
     let (place, _) = Place::create(&source, "us").await;
-    assert_eq!(place.read().await.0.level, Some(3));
+    assert_eq!(place.read().await.0.level, Some(4));
     source.stop().await;
 
     let target = Cluster::start_configured(&[("us", 1)], SHARDS, |it| at_level(it, 2)).await;
-    place.run("restore", &[], &target, "us").await.refuses("release level 3");
+    place.run("restore", &[], &target, "us").await.refuses("release level 4");
     let us = target.client("us").await;
     us.admin().finish_upgrade().await.unwrap();
     place.run("restore", &[], &target, "us").await.reports();

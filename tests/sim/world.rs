@@ -489,7 +489,7 @@ impl World {
                 self.values += 1;
                 let mutation = match self.rule {
                     Rule::Json => typed::document_mutation(key, delete, self.values, self.mutant),
-                    _ => typed::mutation(key, delete, self.values),
+                    rule => typed::mutation(rule, key, delete, self.values),
                 };
                 let can_expire = tombolo_core::typed::can_expire(self.rule, &mutation.action);
                 let expire = deadline.filter(|_| can_expire).and_then(|ms| HybridTime::new(ms, 0));

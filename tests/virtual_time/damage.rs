@@ -157,9 +157,12 @@ fn damaged_stores(seed: u64) {
     let (began, expected) = (cluster.world.now(), Vec::from_iter(model.clone()));
     let read = |cluster: &mut Cluster, line: String| {
         let rows = cluster.try_run(&format!("{line} -o jsonl --timeout 1s")).ok()?;
-        let text = |row: &serde_json::Value, name: &str| row[name].as_str().unwrap().to_owned();
+        let text =
+            |row: &serde_json::Value, path| row.pointer(path).unwrap().as_str().unwrap().to_owned();
         let rows = rows.lines().map(|it| serde_json::from_str(it).unwrap());
-        Some(Vec::from_iter(rows.map(|row| (text(&row, "key"), text(&row, "value")))))
+        Some(Vec::from_iter(
+            rows.map(|row| (text(&row, "/key"), text(&row, "/versions/0/value/data"))),
+        ))
     };
     loop {
         cluster.restart_ended();

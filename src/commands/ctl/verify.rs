@@ -174,7 +174,10 @@ async fn verify_all(
 ) -> Result<(Vec<Report>, Vec<String>), Failure> {
     let [a, b] = pair.clients.each_ref().map(Client::admin);
     let (a, b) = tokio::try_join!(a.list_namespaces(), b.list_namespaces())?;
-    let names = BTreeSet::from_iter(a.into_iter().chain(b).map(|it| (it.name != first, it.name)));
+    let mut names =
+        BTreeSet::from_iter(a.into_iter().chain(b).map(|it| (it.name != first, it.name)));
+    // Having compared nothing is no success.
+    names.extend(names.is_empty().then(|| (false, first.to_owned())));
     let verify =
         async |(_, name): (bool, String)| (verify_namespace(pair, &name, args).await, name);
     let mut results = pin!(stream::iter(names).map(verify).buffered(NAMESPACES_AT_ONCE));

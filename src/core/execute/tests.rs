@@ -23,6 +23,7 @@ use crate::{
     vector::{ACTORS_MAX, VersionVector},
 };
 
+mod lost;
 mod once;
 mod split;
 

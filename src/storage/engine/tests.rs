@@ -31,7 +31,7 @@ fn a_store_closes_when_its_last_handle_is_dropped() {
 
 #[test]
 fn unsupported_formats_are_rejected() {
-    const NEWER: u32 = 11;
+    const NEWER: u32 = 12;
     let error_with_version = |version: u32| {
         let (dir, store, shard) = fresh();
         store.engine.db.put(STORE_FORMAT_KEY, version.to_le_bytes()).unwrap();
@@ -40,7 +40,7 @@ fn unsupported_formats_are_rejected() {
     };
     let error = error_with_version(NEWER);
     let is_expected =
-        matches!(error, StorageError::NewerFormat { found: NEWER, supported: 10, .. });
+        matches!(error, StorageError::NewerFormat { found: NEWER, supported: 11, .. });
     assert!(is_expected, "{error}");
     for older in [1, 2, 3, 4, 6] {
         let error = error_with_version(older);

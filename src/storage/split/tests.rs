@@ -299,7 +299,7 @@ fn a_seal_in_the_middle_of_a_run_keeps_its_own_position_and_ends_reads_and_write
 fn writes_and_trims_between_reading_and_writing_a_portion_reach_the_children() {
     // Portions of records, changes, the hash index and tombstones.
     let in_batches = [0, 1, 3, 4, 6, 9].map(|last| (last, 0));
-    for (last, bytes_max) in in_batches.into_iter().chain([6, 7, 8].map(|last| (last, u64::MAX))) {
+    for (last, bytes_max) in in_batches.into_iter().chain([7, 8, 9].map(|last| (last, u64::MAX))) {
         let ((_dir, store, parent), mut portion) = (filled(), None);
         step(&parent, &rules());
         (0..=last).for_each(|_| act(&parent, &Between::Read(bytes_max), &mut portion));

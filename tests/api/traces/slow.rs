@@ -67,7 +67,8 @@ async fn slow_requests_are_logged_with_their_stages_whether_or_not_they_are_trac
     // Without tracing, through a follower and the leader.
     let asked = caller();
     for node in &nodes[..2] {
-        let put = pb::PutRequest { ack_regions: 1, ..put(&secret, &secret) };
+        // Another thread applies a large value, which takes time even in virtual time.
+        let put = pb::PutRequest { ack_regions: 1, ..put(&secret, &secret.repeat(10_000)) };
         KvServiceClient::new(channel(node).await).put(traced(put, asked)).await.unwrap();
     }
     let lines = log.slow_requests();

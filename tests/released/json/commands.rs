@@ -8,10 +8,11 @@ use super::{case_files, script};
 use crate::released::{Version, source};
 
 /// These accept `-o json` for their errors, and print nothing else in JSON.
-const WITHOUT_JSON: [&str; 19] = [
+const WITHOUT_JSON: [&str; 20] = [
     "backup delete",
     "backup restore",
     "backup verify",
+    "ctl accept-loss",
     "ctl link limit",
     "ctl link pause",
     "ctl link resume",

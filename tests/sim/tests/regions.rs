@@ -309,7 +309,7 @@ fn staged_records_that_no_longer_differ_are_discarded() {
         ]
         .concat(),
     );
-    assert_caught(&history, Mutant::KeepOutdatedRecords, &[Invariant::NoLostWrite]);
+    assert_caught(&history, Mutant::KeepOutdatedRecords, &[Invariant::NoResurrection]);
 }
 
 #[test]

@@ -1,8 +1,8 @@
-//! Writes of typed values, for histories with maps or documents.
+//! Writes of typed values, for histories with a typed rule.
 
 use bytes::Bytes;
 use tombolo_core::{
-    Record,
+    Record, Rule,
     document::{Document, Edit, Mode, OBJECT, node_key, shown},
     element::Element,
     invariant::Invariant,
@@ -42,7 +42,7 @@ pub(super) fn document_mutation(
         }
         _ => Action::Clear,
     };
-    Mutation { path: Vec::new(), action, ..mutation(key, delete, value) }
+    Mutation { path: Vec::new(), action, ..mutation(Rule::Map, key, delete, value) }
 }
 
 /// Checks that readers see an object above each assigned node of a document, and that no value outlives
@@ -64,17 +64,27 @@ pub(super) fn check_documents(
 }
 
 /// Returns a write or deletion of the field that `key` selects, in one of two maps. Instead of the
-/// flag, the whole map is deleted.
-pub(super) fn mutation(key: u8, delete: bool, value: u64) -> Mutation {
+/// flag, the whole map is deleted. Under another rule, the value itself has the type.
+pub(super) fn mutation(rule: Rule, key: u8, delete: bool, value: u64) -> Mutation {
+    let key = match rule {
+        Rule::Counter => 0,
+        Rule::Set => 1,
+        Rule::Max | Rule::Min => 3,
+        Rule::Flag => 4,
+        _ => key,
+    };
     let text = |value: u64| Bytes::from(value.to_string());
     let (field, write, deletion) = match key % 5 {
         0 => ("counter", Action::Add(value.cast_signed() % 7 - 2), Action::Clear),
         1 => ("set", Action::Insert(text(value % 3)), Action::Remove(text(value % 2))),
         2 => ("register", Action::Assign(text(value)), Action::Clear),
+        // Each write changes the value, as the check of the links expects.
+        3 if rule == Rule::Min => ("", Action::Minimum(text(999_999 - value)), Action::Clear),
+        3 if rule == Rule::Max => ("", Action::Maximum(text(100_000 + value)), Action::Clear),
         3 => ("maximum", Action::Maximum(text(value % 10)), Action::Clear),
         _ => ("flag", Action::Enable, Action::Clear),
     };
-    let is_whole = delete && key % 5 == 4;
+    let is_whole = rule != Rule::Map || (delete && key % 5 == 4);
     let path = if is_whole { Vec::new() } else { vec![Bytes::from_static(field.as_bytes())] };
     let action = if delete { deletion } else { write };
     Mutation {
