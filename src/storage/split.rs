@@ -352,8 +352,7 @@ impl ShardStore {
         // This also returns the space of the copy to a full disk.
         let copied = copied.or_else(|error| self.abandon_preparation().and(Err(error)))?;
         let Some(portion) = copied else { return Ok(PrepareStep::Copied { bytes: 0 }) };
-        // Values that the children keep in tables shrink the parent's estimated share of the blobs.
-        let total_bytes = engine.disk_bytes(shard.id).max(shard.preparation.lock().total_bytes);
+        let total_bytes = engine.disk_bytes(shard.id);
         let passed = engine.table_bytes_in(&(layout::shard_start(shard.id)..portion.keys.end));
         let copied_bytes = engine.with_blobs(passed).min(total_bytes);
         *shard.preparation.lock() = Preparation { copied_bytes, total_bytes, is_complete: false };

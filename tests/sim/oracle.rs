@@ -159,7 +159,8 @@ impl Oracle {
                 change.request.is_some_and(|it| it.id == request)
                     && change.deltas[index].sibling.time == result.time
             });
-            if !is_written {
+            // A write that does not exceed an extreme returns the dot of that.
+            if !is_written && !matches!(self.rule, Rule::Max | Rule::Min) {
                 let text = format!("{request:?} returned {} of another request", result.dot);
                 return Err((Invariant::RequestOnce, text));
             }

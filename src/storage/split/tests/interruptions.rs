@@ -272,12 +272,18 @@ fn a_flush_before_the_seal_waits_while_level_0_is_full() {
     assert!(!parent.flush_ahead().unwrap() && !is_durable());
 }
 
+/// At level 3, it is in the first portion, so the children get it as a blob, as the estimate of sizes assumes.
+fn write_large(parent: &ShardStore, bytes: usize) {
+    let large = write(1, vec![put("large", incompressible(1, bytes))]);
+    run_write_at(parent, tombolo_core::level::THIRD, large);
+}
+
 #[test]
 fn compactions_pause_for_the_seal_of_a_large_shard_unless_they_are_behind() {
     let large = usize::try_from(PAUSE_BYTES_MIN).unwrap() + (1 << 20);
     for (bytes, files) in [(large, 0), (1, 0), (large, PAUSE_LEVEL_0_FILES_MAX)] {
         let (_dir, store, parent) = new_parent();
-        run_write(&parent, write(1, vec![put("large", incompressible(1, bytes))]));
+        write_large(&parent, bytes);
         store.flush().unwrap();
         prepare(&parent, &rules());
         store.engine.db.set_options(&[("disable_auto_compactions", "true")]).unwrap();
@@ -302,7 +308,7 @@ fn compactions_pause_for_the_seal_of_a_large_shard_unless_they_are_behind() {
 fn compactions_run_between_the_pauses_for_a_delayed_seal() {
     let (_dir, store, parent) = new_parent();
     let large = usize::try_from(PAUSE_BYTES_MIN).unwrap() + (1 << 20);
-    run_write(&parent, write(1, vec![put("large", incompressible(1, large))]));
+    write_large(&parent, large);
     store.flush().unwrap();
     prepare(&parent, &rules());
     store.compact(None, &[0], &[0xff; 4]).unwrap();
