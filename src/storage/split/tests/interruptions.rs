@@ -275,7 +275,7 @@ fn a_flush_before_the_seal_waits_while_level_0_is_full() {
 /// At level 3, it is in the first portion, so the children get it as a blob, as the estimate of sizes assumes.
 fn write_large(parent: &ShardStore, bytes: usize) {
     let large = write(1, vec![put("large", incompressible(1, bytes))]);
-    run_write_at(parent, tombolo_core::level::THIRD, large);
+    run_write_at(parent, level::THIRD, large);
 }
 
 #[test]
