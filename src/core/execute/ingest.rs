@@ -62,7 +62,11 @@ pub(super) fn execute_with<S: ShardState>(
             outcome.repeated += 1;
             continue;
         }
-        let last_branch = state.last_branch(ingest.namespace, change.actor);
+        // Only a region that has lost its list of branches begins a later one without a predecessor.
+        let is_unknown = level::HEALING <= state.level()
+            && change.branch.follows == 0
+            && change.branch.since == change.first_seq;
+        let last_branch = state.last_branch(ingest.namespace, change.actor).filter(|_| !is_unknown);
         outcome.stopped = stop_reason(ingest, change, &outcome.frontier, last_branch);
         if outcome.stopped.is_some() {
             break;

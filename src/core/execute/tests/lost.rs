@@ -164,6 +164,18 @@ fn a_lost_value_is_not_regained_after_its_deletion_has_arrived() {
 }
 
 #[test]
+fn the_writes_of_a_region_that_has_lost_its_branches_are_accepted() {
+    let mut regions = Regions::new(Rule::Lww);
+    for (branch, value) in [(7, "before"), (8, "after")] {
+        regions.at(1).branch = branch;
+        regions.at(1).branches.clear();
+        regions.write(1, branch.into(), value, None);
+        regions.pull(2, 1);
+        assert_eq!(values(regions.at(2), "k"), [value]);
+    }
+}
+
+#[test]
 fn a_value_whose_deletion_was_lost_is_removed_again_and_kept_for_review() {
     let mut regions = Regions::new(Rule::Lww);
     regions.write(1, 1, "deleted", None);
