@@ -172,7 +172,8 @@ groups:
       - alert: TomboloWritesAtRisk
         expr: |
           max by (cluster, region) (
-            tombolo_at_risk_age_seconds > 300 unless tombolo_at_risk_unheard_regions > 0
+            tombolo_at_risk_age_seconds > 300 unless
+              (tombolo_at_risk_unheard_regions > 0 unless on (cluster, region, node) tombolo_store_format >= 11)
           )
         for: 2m
         labels: { severity: critical }
@@ -180,11 +181,12 @@ groups:
           summary: Writes of the last {{ $value | humanizeDuration }} exist only in {{ $labels.region }}.
           runbook: docs/operate/runbooks/replication-lag.md
 
-      # A new leader does not know what the regions have that it has not heard from.
+      # Below release level 4, a new leader does not know what the regions have that it has not heard from.
       - alert: TomboloWritesUnconfirmed
         expr: |
           max by (cluster, region) (
-            tombolo_at_risk_age_seconds > 300 and tombolo_at_risk_unheard_regions > 0
+            tombolo_at_risk_age_seconds > 300 and
+              (tombolo_at_risk_unheard_regions > 0 unless on (cluster, region, node) tombolo_store_format >= 11)
           )
         for: 2m
         labels: { severity: warning }

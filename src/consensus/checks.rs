@@ -82,7 +82,9 @@ pub(crate) fn respond(
         checks.is_wanted.store(true, SeqCst);
         checks.wake.notify_one();
     }
-    if is_leader && request.has_misled && group.rebuilding().is_none() {
+    // Only such a leader can record that the region has regressed.
+    let is_leader = is_leader && group.rebuilding().is_none();
+    if is_leader && request.has_misled {
         checks.misled.notify_one();
     }
     let encode = |&Checkpoint { index, frontiers, roots, pairs }| pb::Checkpoint {
@@ -122,9 +124,7 @@ pub(crate) async fn ask(
     };
     let answers: BTreeMap<_, _> =
         join_all(nodes.into_iter().map(ask)).await.into_iter().flatten().collect();
-    let is_told =
-        |it: &pb::CompareReplicaResponse| it.is_leader && it.state() == pb::ReplicaState::Sound;
-    if request.has_misled && answers.values().any(is_told) {
+    if request.has_misled && answers.values().any(|it| it.is_leader) {
         has_misled.store(false, SeqCst);
     }
     answers

@@ -83,7 +83,7 @@ pub(crate) async fn read_leaf(
     request: pb::ReadLeafRequest,
 ) -> Result<pb::ReadLeafResponse, Status> {
     let leaf = u16::try_from(request.leaf)
-        .map_err(|_| Status::invalid_argument("there is no such leaf"))?;
+        .map_err(|_| Status::invalid_argument("the number of the leaf is out of range"))?;
     let found = blocking(move || data.leaf_records(NamespaceId(request.namespace), leaf)).await?;
     let (keys, records) = found.into_iter().map(|(key, record)| (key, record.to_bytes())).unzip();
     Ok(pb::ReadLeafResponse { keys, records })
@@ -164,7 +164,7 @@ impl Healer<'_> {
         let (group, own) = (self.group, self.group.node().0);
         let voters = BTreeSet::from_iter(group.latest_members().voter_ids());
         let mut answers = ask(group, BTreeSet::from_iter(group.members()), false).await;
-        // Without a sound leader, nobody can send it a snapshot.
+        // One that lags behind this replica's log cannot catch up: only a sound leader sends snapshots.
         let purged = group.replica().purged().map_or(0, |it| it.index);
         for answer in
             answers.values_mut().filter(|it| it.state() == ReplicaState::Sound && it.last < purged)
@@ -235,7 +235,10 @@ impl Healer<'_> {
         if !replica.incoming.release().await {
             return Err(Status::unavailable("the leader is sending a snapshot"));
         }
-        let applied = replica.data.applied().ok_or_else(|| Status::internal("there is no data"))?;
+        let applied = replica
+            .data
+            .applied()
+            .ok_or_else(|| Status::internal("the replica has applied no entry"))?;
         let (begins, mut partial) =
             (log_id_from_position(applied), Partial::resume(&store, group.shard()).await?);
         let copy =

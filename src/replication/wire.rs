@@ -249,6 +249,10 @@ pub(crate) fn check_identity(
         Some(region) if u32::from(region.id.0) == identity.from_region_number => {
             let reporter = tombolo_shard::catalog::Reporter::Region(region.id);
             topology.regions.homes.report(reporter, identity.catalog_home);
+            // Before any heartbeat, so that a new cluster's first writes have the newest level.
+            if !identity.from_joining {
+                topology.levels.raise(region.id, tombolo_core::level::released(identity.level));
+            }
             Ok(Actor { region: region.id, incarnation: identity.from_incarnation })
         }
         Some(region) => refuse(format!(

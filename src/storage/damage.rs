@@ -131,7 +131,8 @@ impl Store {
             copy.write(chunk.number, &chunk.data, chunk.crc)?;
         }
         // It may be the last copy of the other records, so a mismatch only makes a finding.
-        let finding = damaged.db.stored_finding(shard).or(source.mismatch()?.map(Finding::of));
+        let finding =
+            damaged.db.stored_finding(shard).or(source.mismatch()?.as_ref().map(Finding::of));
         let mut copy = copy.finish(source.unchecked_totals()?)?;
         copy.finding = finding;
         Ok(copy)

@@ -27,13 +27,9 @@ pub struct Finding {
 }
 
 impl Finding {
-    pub(crate) fn of(error: StorageError) -> Self {
-        Self::describing(&error)
-    }
-
-    fn describing(error: &StorageError) -> Self {
+    pub(crate) fn of(error: &StorageError) -> Self {
         let text = match error {
-            StorageError::Apply { source, .. } => return Self::describing(source),
+            StorageError::Apply { source, .. } => return Self::of(source),
             StorageError::Corrupt { location, detail, .. } => format!("{location}: {detail}"),
             other => other.to_string(),
         };
@@ -80,7 +76,7 @@ impl Shard {
     /// Makes a finding of an error that shows damage. A damaged file stops the node instead.
     pub(crate) fn suspect(&self, error: StorageError) -> StorageError {
         if error.is_corruption() && self.engine.db.damage.borrow().is_none() {
-            self.report(Finding::describing(&error));
+            self.report(Finding::of(&error));
         }
         error
     }

@@ -214,7 +214,8 @@ impl ShardStore {
                     Kind::Expiry => layout::parse_expiry(entry).map(|it| it.1),
                     _ => layout::parse_open_conflict(entry).map(|it| it.1),
                 };
-                if let Some(key) = key.filter(|it| leaves.contains(&leaf_of(it)))
+                if let Some(key) =
+                    key.filter(|it| leaves.is_empty() || leaves.contains(&leaf_of(it)))
                     && shard.pairs.get(keys.record(namespace, key))?.is_none()
                 {
                     batch.delete(entry);

@@ -56,22 +56,24 @@ pub struct ScanPage {
 }
 
 impl Shard {
-    /// Reads a record with or without a value.
+    /// Reads a record with or without a value. With `checks_absence`, a lost one is an error.
     pub(crate) fn read_record(
         &self,
         keys: &mut Keys,
         namespace: NamespaceId,
         key: &[u8],
+        checks_absence: bool,
     ) -> Result<Option<Record>, StorageError> {
         if let Some(value) = self.pairs.get(keys.record(namespace, key))? {
             return Ok(Some(self.record_from(value)?));
         }
-        let (has_tombstones, has_empty_leaf) = {
-            let (view, leaf) = (self.view.read(), merkle::leaf_of(key));
-            let tree = view.trees.get(&namespace);
-            (view.tombstones.contains_key(&namespace), tree.is_none_or(|it| it.leaf(leaf) == 0))
+        let (has_tombstones, may_be_lost) = {
+            let view = self.view.read();
+            let tree = view.trees.get(&namespace).filter(|_| checks_absence);
+            let has_leaf = tree.is_some_and(|it| it.leaf(merkle::leaf_of(key)) != 0);
+            (view.tombstones.contains_key(&namespace), has_leaf)
         };
-        if !has_empty_leaf && self.pairs.get(keys.hash(namespace, key))?.is_some() {
+        if may_be_lost && self.pairs.get(keys.hash(namespace, key))?.is_some() {
             // The record is lost, or has just been written.
             return self.read_pinned(&self.pairs.pin(), keys, namespace, key);
         }
@@ -310,7 +312,7 @@ impl ShardStore {
         }
         if self.is_exact(namespace) {
             self.inner.check_not_lost(namespace, Some(key))?;
-            let record = self.inner.read_record(&mut keys, namespace, key)?;
+            let record = self.inner.read_record(&mut keys, namespace, key, true)?;
             return self.inner.check_unsealed(namespace).map(|()| record);
         }
         self.record_snapshot(namespace)?.record(&mut keys, key)

@@ -140,6 +140,21 @@ async fn a_backlog_is_neither_damage_nor_equality() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requested_repairs_end_under_writes_and_keep_what_their_source_has_lost() {
+    let (cluster, us, eu) = Cluster::start_pair(1).await;
+    damage(&cluster, &eu).await;
+    Box::pin(under_writes(&us, &eu, async {
+        cluster.command("eu", "ctl repair us default --wait").await.succeeds();
+        cluster.command("us", "ctl repair eu default --wait").await.succeeds();
+    }))
+    .await;
+    for region in [&us, &eu] {
+        assert!(region.namespace("default").get("extra").await.unwrap().value().is_some());
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repair_at_level_3_waits_until_it_can_keep_what_its_source_has_lost() {
     let cluster = Cluster::start_configured(&US_AND_EU, 1, |config| at_level(config, 3)).await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);

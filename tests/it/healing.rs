@@ -7,14 +7,17 @@ use tombolo_client::{
     Client, Consistency,
     proto::{GetOverviewRequest, Membership, Rule},
 };
-use tombolo_core::NamespaceId;
+use tombolo_core::{NamespaceId, level};
 use tombolo_testing::{
-    Cluster, Pair, TestNode, US_AND_EU, Writing, forget_table, lose, metric, put_all, tables,
-    tombolo, values, wait_for_membership, wait_for_namespace, wait_until, wait_until_equal,
+    Certificates, Cluster, Pair, TestNode, US_AND_EU, Writing, forget_table, lose, metric, put_all,
+    tables, tombolo, values, wait_for_membership, wait_for_namespace, wait_until, wait_until_equal,
     with_links_paused,
 };
 
-use super::repair::{small_log, wait_until_trimmed};
+use super::{
+    members::join_later,
+    repair::{small_log, wait_until_trimmed},
+};
 use crate::api::activity::events;
 
 const THREE_AND_ONE: [(&str, usize); 2] = [("us", 3), ("eu", 1)];
@@ -34,7 +37,7 @@ async fn get(client: &Client, key: &str) -> Option<String> {
     got.value().map(|it| String::from_utf8_lossy(it).into_owned())
 }
 
-/// Waits until each of these nodes has the key in its own store. None may call it absent meanwhile.
+/// Waits until each of these nodes has the key in its own store. Reads make it notice a loss.
 async fn wait_until_stored(nodes: &[TestNode], key: &str) {
     for node in nodes {
         let keys = tombolo_testing::connect(vec![node.config.listen.client.clone()])
@@ -242,7 +245,7 @@ async fn a_region_of_one_node_regains_records_from_another_under_load() {
     loads[0].wait_for_more().await;
     let regions = ["us", "eu"].map(|it| cluster.addresses(it).join(","));
     // Nothing has read the keys, so the command itself must find the loss.
-    let _ = tombolo("ctl verify --timeout 2s").args(&regions).await;
+    assert!(!tombolo("ctl verify --timeout 2s").args(&regions).await.is_success());
     wait_for_problem(&us, "DATA_HEALED").await;
     assert_eq!(get(&us, "precious").await.unwrap(), "yes");
     assert_eq!(us.namespace("carts").get("cart").await.unwrap().versions.len(), 2);
@@ -258,7 +261,6 @@ async fn a_region_of_one_node_regains_records_from_another_under_load() {
 async fn a_repair_after_a_trimmed_log_keeps_the_last_copy() {
     for loses_file in [false, true] {
         let mut cluster = Cluster::start_configured(&US_AND_EU, 1, small_log).await;
-        cluster.wait_for_newest_level().await;
         let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
         let (keys, dir) = (us.namespace("default"), cluster.nodes[0].config.data_dir.clone());
         cluster.command("us", "ctl compact").await.succeeds();
@@ -401,5 +403,72 @@ async fn the_children_of_a_damaged_replica_are_healed() {
     cluster.wait_ready().await;
     cluster.make_leader(1).await;
     assert_eq!(values(&us, "default").await, before);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_confirmed_write_of_a_new_cluster_shows_the_newest_level_to_both_regions() {
+    let (cluster, us, _) = Cluster::start_pair(1).await;
+    us.namespace("default").put("first", "v").ack_regions(1).await.unwrap();
+    for node in &cluster.nodes {
+        assert_eq!(node.running().shards().topology().written_level(), level::NEWEST);
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_put_that_a_damaged_leader_applies_to_a_lost_record_wins_everywhere() {
+    let mut cluster = Cluster::start_configured(&THREE_AND_ONE, 1, no_balancing).await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+    eu.namespace("default").put("seat", "ada").ack_regions(1).await.unwrap();
+    wait_until_stored(&cluster.nodes, "seat").await;
+    restart_without(&mut cluster.nodes[0], &[(Pair::Record, "seat")]).await;
+    cluster.wait_ready().await;
+    cluster.make_leader(0).await;
+    us.namespace("default").put("seat", "bob").ack_regions(1).await.unwrap();
+    wait_for_problem(&us, "DATA_HEALED").await;
+    wait_until_verified(&cluster).await;
+    assert_eq!([get(&us, "seat").await.unwrap(), get(&eu, "seat").await.unwrap()], ["bob", "bob"]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_region_gets_a_record_that_the_leader_of_its_source_has_lost() {
+    let prepare = async |nodes: &mut [TestNode]| {
+        join_later(nodes, "eu");
+        nodes.iter_mut().for_each(|it| no_balancing(&mut it.config));
+    };
+    let mut cluster = Cluster::start_prepared(&THREE_AND_ONE, 1, prepare).await;
+    let us = cluster.client("us").await;
+    put_all(&us.namespace("default"), [("kept", "v"), ("lost", "v")]).await;
+    wait_until_stored(&cluster.nodes[..3], "lost").await;
+    restart_without(&mut cluster.nodes[0], &[(Pair::Record, "lost"), (Pair::IndexEntry, "lost")])
+        .await;
+    let eu = cluster.start_region("eu").await;
+    cluster.make_leader(0).await;
+    let link = cluster.node("eu").config.listen.link.clone();
+    us.admin().add_region("eu", 2, vec![link]).await.unwrap();
+    wait_for_membership(&eu, "eu", Membership::Active).await;
+    assert_eq!(get(&eu, "lost").await.unwrap(), "v");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_has_joined_heals_with_tls_and_grants() {
+    let certificates = Certificates::new();
+    let protect = |config: &mut Config| certificates.protect(config);
+    let mut cluster = Cluster::start_configured(&[("us", 2)], 1, protect).await;
+    let keys = certificates.client_of(&cluster, "us", "admin").await.namespace("default");
+    keys.put("seat", "ada").await.unwrap();
+    let joined = cluster.join_configured("us", "", protect).await;
+    let has_seat = async |node: &TestNode| {
+        let store = node.running().shards().catalog_shard().store();
+        store.record(NamespaceId::DEFAULT, b"seat").is_ok_and(|it| it.is_some())
+    };
+    wait_until("the node has the key", async || has_seat(&cluster.nodes[joined]).await).await;
+    restart_without(&mut cluster.nodes[joined], &[(Pair::Record, "seat")]).await;
+    assert!(!has_seat(&cluster.nodes[joined]).await);
+    wait_until("the node is healed", async || has_seat(&cluster.nodes[joined]).await).await;
+    cluster.wait_ready().await;
     cluster.stop().await;
 }

@@ -143,16 +143,21 @@ fn damaged_stores(seed: u64) {
     };
     let mut cluster = Cluster::start(seed, shape);
     let model = write_tables(&mut cluster, regions, rng);
-    (0..nodes).for_each(|node| cluster.world.cut_power(cluster.nodes[node].host).unwrap());
     // One copy of each write stays sound: a whole node, another region, or for each key another node.
-    let sound = (regions == 1 && rng.random_bool(0.75)).then(|| rng.random_range(0..nodes));
+    let sound =
+        rng.random_bool(if nodes == 1 { 0.0 } else { 0.75 }).then(|| rng.random_range(0..nodes));
+    let struck = if sound.is_some() { regions * nodes } else { nodes };
+    (0..struck).for_each(|node| cluster.world.cut_power(cluster.nodes[node].host).unwrap());
     let (keys, mut is_hidden) = (model.keys().choose_multiple(rng, nodes), false);
-    for node in (0..nodes).filter(|it| sound != Some(*it)) {
+    for node in (0..struck).filter(|it| sound != Some(it % nodes)) {
         let kinds = if sound.is_some() { FAULTS.len() } else { 2 + usize::from(nodes == 1) };
         let key = keys[if sound.is_none() && regions == 1 { node } else { 0 }];
-        let fault = FAULTS[rng.random_range(0..kinds)];
-        is_hidden |= matches!(fault, Fault::LostRecordAndIndexEntry);
-        strike(&cluster, node, fault, key, rng);
+        let mut faults = vec![FAULTS[rng.random_range(0..kinds)]];
+        faults.extend(rng.random_bool(0.25).then_some(Fault::LostRecord));
+        for &fault in faults.iter().rev() {
+            is_hidden |= matches!(fault, Fault::LostRecordAndIndexEntry);
+            strike(&cluster, node, fault, key, rng);
+        }
     }
     let (began, expected) = (cluster.world.now(), Vec::from_iter(model.clone()));
     let read = |cluster: &mut Cluster, line: String| {
@@ -169,19 +174,23 @@ fn damaged_stores(seed: u64) {
         cluster.sleep(1500);
         let waited = (cluster.world.now() - began).as_secs();
         let (key, at) = (keys[rng.random_range(0..nodes)], cluster.endpoints(0));
-        if let Err(error) = cluster.try_run(&format!("get {key} -e {at} --timeout 1s")) {
-            assert!(
-                !error.contains("absent") || (is_hidden && waited < 12),
-                "{key} after {waited} s: {error}"
-            );
-        }
-        let is_healed = |cluster: &mut Cluster, node| {
-            let at = address(node / nodes, node % nodes + 1, 0);
-            read(cluster, format!("scan --consistency local -e {at}"))
-                .is_some_and(|it| it == expected)
-        };
         // By then, every replica has been scrubbed.
-        if 12 <= waited && (0..regions * nodes).all(|node| is_healed(&mut cluster, node)) {
+        let is_compared = 12 <= waited;
+        match cluster.try_run(&format!("get {key} -e {at} -o raw --timeout 1s")) {
+            Ok(value) => assert_eq!(value.trim_end(), model[key], "{key} after {waited} s"),
+            Err(error) => assert!(
+                !error.contains("absent") || (is_hidden && !is_compared),
+                "{key} after {waited} s: {error}"
+            ),
+        }
+        let is_healed = |node: usize| {
+            let at = address(node / nodes, node % nodes + 1, 0);
+            let rows = read(&mut cluster, format!("scan --consistency local -e {at}"));
+            rows.inspect(|it| assert_eq!(*it, expected, "{at} after {waited} s")).is_some()
+        };
+        if is_compared
+            && (0..regions * nodes).map(is_healed).filter(|it| *it).count() == regions * nodes
+        {
             break;
         }
         let outputs = || String::from_iter(cluster.nodes.iter().map(|it| cluster.output(&it.name)));

@@ -153,7 +153,7 @@ pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> 
             list_differences(&pair.clients[0], &pair.clients[1], namespace, args, io).await?;
         }
     }
-    notes.extend(damaged_replicas(&pair).await);
+    notes.extend(damaged_replicas(&pair).await?);
     notes.iter().try_for_each(|it| writeln!(io.err, "{}", printable(it)))?;
     let different = rows.iter().filter(|it| it.verdict == Verdict::Different).count();
     if different > 0 {
@@ -176,7 +176,7 @@ async fn verify_all(
     let (a, b) = tokio::try_join!(a.list_namespaces(), b.list_namespaces())?;
     let mut names =
         BTreeSet::from_iter(a.into_iter().chain(b).map(|it| (it.name != first, it.name)));
-    // Having compared nothing is no success.
+    // If none is listed, the check of `first` says why.
     names.extend(names.is_empty().then(|| (false, first.to_owned())));
     let verify =
         async |(_, name): (bool, String)| (verify_namespace(pair, &name, args).await, name);
@@ -198,19 +198,22 @@ async fn verify_all(
 }
 
 /// The leaders do not know of the findings of their followers. A caller without the grant `observe` gets none.
-async fn damaged_replicas(pair: &Pair) -> Vec<String> {
+async fn damaged_replicas(pair: &Pair) -> Result<Vec<String>, Failure> {
     let mut notes = Vec::new();
     for (client, cluster) in pair.clients.iter().zip(&pair.clusters) {
         let is_open = |it: &v1::Damage| {
             matches!(it.state(), v1::DamageState::Healing | v1::DamageState::Disputed)
         };
-        let nodes = client.admin().list_nodes().await.unwrap_or_default();
+        let nodes = match client.admin().list_nodes().await {
+            Err(error) if error.code() == tombolo_client::Code::PermissionDenied => continue,
+            listed => listed?,
+        };
         let damaged = nodes.into_iter().filter(|it| it.damage.iter().any(is_open));
         notes.extend(damaged.map(|it| {
             format!("node {} of region `{}` has damaged data", it.node_id, cluster.region)
         }));
     }
-    notes
+    Ok(notes)
 }
 
 async fn verify_namespace(pair: &Pair, namespace: &str, args: &Verify) -> Result<Report, Failure> {

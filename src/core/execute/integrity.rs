@@ -64,9 +64,12 @@ pub(super) fn forget<S: ShardState>(state: &mut S, namespace: NamespaceId, write
 /// unknown, plain puts continue: at worst, they conflict with the value that is regained.
 pub(super) fn needs_lost_record<S: ShardState>(state: &S, write: &Write) -> bool {
     let integrity = state.integrity(write.namespace).filter(|_| !write.namespace.is_system());
-    let loss = integrity.as_ref().and_then(|it| it.loss.as_ref());
-    let is_blind =
-        || write.checks.is_empty() && write.operations.iter().all(|it| it.content.is_present());
-    loss.filter(|it| write.rule.is_typed() || !it.leaves.is_empty() || !is_blind())
-        .is_some_and(|loss| write.rule.is_typed() || write.keys().any(|key| loss.affects(key)))
+    let Some(loss) = integrity.as_ref().and_then(|it| it.loss.as_ref()) else { return false };
+    if write.rule.is_typed() {
+        true
+    } else if loss.leaves.is_empty() {
+        !write.checks.is_empty() || write.operations.iter().any(|it| !it.content.is_present())
+    } else {
+        write.keys().any(|key| loss.affects(key))
+    }
 }

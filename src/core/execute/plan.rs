@@ -190,6 +190,13 @@ impl<'a, S: ShardState> Plan<'a, S> {
         }
     }
 
+    /// For a write that replaces the record whatever it has. If the record is lost, the write only
+    /// conflicts with it in other regions, and wins.
+    pub(super) fn record_to_overwrite(&self, key: &[u8]) -> Result<Record, S::Error> {
+        let stored = || self.state.record_to_overwrite(self.scope.namespace, key);
+        self.records.get(key).map_or_else(|| Ok(stored()?.unwrap_or_default()), |it| Ok(it.clone()))
+    }
+
     /// Records with a value in a range of keys, after the planned writes: at least `limit`, if
     /// there are that many.
     pub(super) fn elements(

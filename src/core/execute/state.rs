@@ -31,6 +31,14 @@ pub trait ShardState {
     type Error;
 
     fn record(&self, namespace: NamespaceId, key: &[u8]) -> Result<Option<Record>, Self::Error>;
+    /// Like [`record`](Self::record), but need not check that an absent record is not a lost one.
+    fn record_to_overwrite(
+        &self,
+        namespace: NamespaceId,
+        key: &[u8],
+    ) -> Result<Option<Record>, Self::Error> {
+        self.record(namespace, key)
+    }
     /// At most `limit` records with a value, in order of their keys, in the range `from..to`.
     fn elements(
         &self,

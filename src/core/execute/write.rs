@@ -221,7 +221,8 @@ fn write_all<S: ShardState>(
     }
     let mut results = Vec::with_capacity(write.operations.len() + write.mutations.len());
     for Operation { key, content, context } in &write.operations {
-        let record = plan.record(key)?;
+        let is_blind = write.rule == Rule::Lww && context.is_none() && content.is_present();
+        let record = if is_blind { plan.record_to_overwrite(key)? } else { plan.record(key)? };
         if *content == Content::Tombstone && seen::is_limited(write, key) {
             results.push(seen::delete(&mut plan, record, key, context.as_ref()));
             continue;

@@ -214,7 +214,28 @@ impl<'a> Run<'a> {
         if self.has_erased(namespace) {
             return Ok(RecordState::default());
         }
-        Ok(RecordState::new(key, self.shard.read_record(&mut self.keys, namespace, key)?.as_ref()))
+        let record = self.shard.read_record(&mut self.keys, namespace, key, true)?;
+        Ok(RecordState::new(key, record.as_ref()))
+    }
+
+    fn current_record(
+        &self,
+        namespace: NamespaceId,
+        key: &[u8],
+        checks_absence: bool,
+    ) -> Result<Option<Record>, StorageError> {
+        let changed = self.overlay.records.get(&namespace);
+        if let Some(changed) = changed.and_then(|records| records.get(key)) {
+            return Ok(changed.record.clone());
+        }
+        if self.has_erased(namespace) {
+            return Ok(None);
+        }
+        let mut keys = self.read_keys.borrow_mut();
+        let record = self.shard.read_record(&mut keys, namespace, key, checks_absence)?;
+        let state = RecordState::new(key, record.as_ref());
+        self.overlay.read.borrow_mut().insert(Key::from_slice(keys.record(namespace, key)), state);
+        Ok(record)
     }
 
     /// Returns the shard, unless this run has dropped the results of requests.
@@ -309,18 +330,15 @@ impl ShardState for Run<'_> {
     type Error = StorageError;
 
     fn record(&self, namespace: NamespaceId, key: &[u8]) -> Result<Option<Record>, StorageError> {
-        let changed = self.overlay.records.get(&namespace);
-        if let Some(changed) = changed.and_then(|records| records.get(key)) {
-            return Ok(changed.record.clone());
-        }
-        if self.has_erased(namespace) {
-            return Ok(None);
-        }
-        let mut keys = self.read_keys.borrow_mut();
-        let record = self.shard.read_record(&mut keys, namespace, key)?;
-        let state = RecordState::new(key, record.as_ref());
-        self.overlay.read.borrow_mut().insert(Key::from_slice(keys.record(namespace, key)), state);
-        Ok(record)
+        self.current_record(namespace, key, true)
+    }
+
+    fn record_to_overwrite(
+        &self,
+        namespace: NamespaceId,
+        key: &[u8],
+    ) -> Result<Option<Record>, StorageError> {
+        self.current_record(namespace, key, false)
     }
 
     fn elements(

@@ -154,7 +154,7 @@ fn pass_on_damage(parent: &Shard, census: &mut Census) -> Option<Finding> {
             second.tree.toggle(leaf, difference);
         }
         let problem = "a split found records that do not match the tree";
-        finding.get_or_insert(Finding::of(StorageError::mismatch(parent.id, namespace, problem)));
+        finding.get_or_insert(Finding::of(&StorageError::mismatch(parent.id, namespace, problem)));
     }
     finding
 }
