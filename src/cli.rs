@@ -18,7 +18,7 @@ use tombolo::{
 };
 use tombolo_commands::{DataCommand, Io, Pipes, arguments};
 use tombolo_net::TlsError;
-use tombolo_text::printable;
+use tombolo_text::{hide_secrets, printable};
 
 /// A multi-master replicated key-value database.
 #[derive(Debug, Parser)]
@@ -252,7 +252,7 @@ fn refuse(error: &anyhow::Error) -> ExitCode {
 
 fn fail(message: &str, code: ExitCode) -> ExitCode {
     // There is no other place to report that standard error is closed.
-    let _ = writeln!(std::io::stderr(), "error: {message}");
+    let _ = writeln!(std::io::stderr(), "error: {}", hide_secrets(message));
     code
 }
 
@@ -314,12 +314,13 @@ fn check(loaded: &LoadedConfig, is_tool: bool) -> Result<Vec<String>, String> {
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn run_server(args: &ServerArgs) -> ExitCode {
+    node::forbid_core_dumps();
     let (log, _flushed) = match LogQueue::start(std::io::stderr()) {
         Ok(started) => started,
         Err(error) => return fail(&format!("starting the log: {error}"), ExitCode::FAILURE),
     };
     let fail = |message: &str, code| {
-        log.push_last(format!("error: {message}\n").as_bytes());
+        log.push_last(format!("error: {}\n", hide_secrets(message)).as_bytes());
         code
     };
     let loaded = match args.load() {
@@ -352,7 +353,7 @@ fn run_server(args: &ServerArgs) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!(target: "tombolo::cli", error = format!("{error:#}"), "the node stopped");
+            tracing::error!(target: "tombolo::cli", error = hide_secrets(&format!("{error:#}")), "the node stopped");
             let is_invalid =
                 error.is::<InvalidKeyFile>() || error.is::<KeyProblem>() || error.is::<TlsError>();
             fail(&one_line(&error), if is_invalid { USAGE.into() } else { ExitCode::FAILURE })

@@ -722,3 +722,11 @@ fn the_configuration_in_the_deployment_guide_is_valid() {
 fn the_reference_page_matches_the_code() {
     crate::docs::assert_generated("docs/reference/config.md", &render_markdown());
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_budget_above_the_memory_limit_gets_a_warning() {
+    let dir = tempfile::tempdir().unwrap();
+    let check = tombolo_testing::tombolo("config check --set memory_bytes=4TiB").dir(&dir);
+    assert!(check.run().reports().contains("warning: memory_bytes is"));
+}

@@ -152,6 +152,27 @@ impl ClusterService for Cluster {
         Err(Status::unimplemented("this server only echoes"))
     }
 
+    async fn cancel_removal(
+        &self,
+        _: Request<v1::CancelRemovalRequest>,
+    ) -> Result<Response<v1::CancelRemovalResponse>, Status> {
+        Err(Status::unimplemented("this server has no placement"))
+    }
+
+    async fn cancel_move(
+        &self,
+        _: Request<v1::CancelMoveRequest>,
+    ) -> Result<Response<v1::CancelMoveResponse>, Status> {
+        Err(Status::unimplemented("this server has no placement"))
+    }
+
+    async fn recover_shards(
+        &self,
+        _: Request<v1::RecoverShardsRequest>,
+    ) -> Result<Response<v1::RecoverShardsResponse>, Status> {
+        Err(Status::unimplemented("this server has no placement"))
+    }
+
     async fn split_shards(
         &self,
         _: Request<v1::SplitShardsRequest>,

@@ -286,7 +286,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: The disk of {{ $labels.node }} in {{ $labels.region }} is nearly full, so its shards refuse writes.
+          summary: The disk of {{ $labels.node }} in {{ $labels.region }} is nearly full, so it cannot store writes.
           runbook: docs/operate/runbooks/disk-full.md
 
       - alert: TomboloDiskFilling

@@ -15,6 +15,7 @@
     "/tombolo.internal.v1.NodeService/Join",
     "/tombolo.internal.v1.NodeService/Probe",
     "/tombolo.internal.v1.NodeService/ReadIndex",
+    "/tombolo.internal.v1.NodeService/Recover",
     "/tombolo.internal.v1.NodeService/ReplaceHome",
     "/tombolo.internal.v1.NodeService/ReportProtection",
     "/tombolo.internal.v1.NodeSummaryService/SummarizeNode",

@@ -154,6 +154,9 @@ pub struct AppendRequest {
     /// The leader sends entries again that a follower in doubt has lost.
     #[prost(bool, tag = "7")]
     pub can_resend: bool,
+    /// The leader sends the receiver no entries, because its disk is nearly full.
+    #[prost(bool, tag = "8")]
+    pub is_withheld: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AppendsResponse {
@@ -3151,6 +3154,8 @@ pub struct ProbeRequest {
     /// The receiver's `regions_id`, if the caller has its regions.
     #[prost(fixed64, tag = "6")]
     pub known_regions_id: u64,
+    #[prost(message, optional, tag = "7")]
+    pub fence: ::core::option::Option<Fence>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ProbeResponse {
@@ -3199,6 +3204,8 @@ pub struct ProbeResponse {
     /// The id of the node's data directory; empty unless that is encrypted.
     #[prost(string, tag = "16")]
     pub encrypted_directory: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "17")]
+    pub fence: ::core::option::Option<Fence>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeStatus {
@@ -3380,6 +3387,96 @@ pub struct ClusterRegion {
     pub number: u32,
     #[prost(string, repeated, tag = "3")]
     pub link_addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// What forced recoveries have left behind.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Fence {
+    /// A hash of each data directory that was declared lost, in any region.
+    #[prost(fixed64, repeated, tag = "1")]
+    pub lost_directories: ::prost::alloc::vec::Vec<u64>,
+    /// No lock of this region is taken before this time, in milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "2")]
+    pub locks_resume_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecoverRequest {
+    #[prost(message, optional, tag = "1")]
+    pub identity: ::core::option::Option<Identity>,
+    #[prost(oneof = "recover_request::Step", tags = "2, 3, 4, 5")]
+    pub step: ::core::option::Option<recover_request::Step>,
+}
+/// Nested message and enum types in `RecoverRequest`.
+pub mod recover_request {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Step {
+        #[prost(message, tag = "2")]
+        Fence(super::Fence),
+        #[prost(message, tag = "3")]
+        Force(super::Force),
+        /// The next roster. Only the leader of the catalog's shard acts on this and on `region`.
+        #[prost(bytes, tag = "4")]
+        Roster(::prost::bytes::Bytes),
+        /// Gives a region without peers a new incarnation.
+        #[prost(bool, tag = "5")]
+        Region(bool),
+    }
+}
+/// Makes the receiver's replica the only voter.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Force {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// Above the votes of all survivors.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    /// The last index that any survivor takes for committed.
+    #[prost(uint64, tag = "3")]
+    pub committed: u64,
+    #[prost(uint64, repeated, tag = "4")]
+    pub survivors: ::prost::alloc::vec::Vec<u64>,
+    /// The last incarnation of the region that any survivor knows.
+    #[prost(uint32, tag = "5")]
+    pub incarnation: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RecoverResponse {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub roster: ::prost::bytes::Bytes,
+    #[prost(message, repeated, tag = "2")]
+    pub replicas: ::prost::alloc::vec::Vec<Survivor>,
+    #[prost(uint32, tag = "3")]
+    pub incarnation: u32,
+    #[prost(bool, tag = "4")]
+    pub is_regressed: bool,
+}
+/// A node's log of a shard, and its replica if that is open.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Survivor {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// Of its vote.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    #[prost(message, optional, tag = "3")]
+    pub last: ::core::option::Option<LogId>,
+    #[prost(uint64, tag = "4")]
+    pub committed: u64,
+    #[prost(bool, tag = "5")]
+    pub is_open: bool,
+    #[prost(bool, tag = "6")]
+    pub has_data: bool,
+    #[prost(bool, tag = "7")]
+    pub is_damaged: bool,
+    #[prost(bool, tag = "8")]
+    pub is_disputed: bool,
+    #[prost(bool, tag = "9")]
+    pub is_in_doubt: bool,
+    /// Two during a change.
+    #[prost(message, repeated, tag = "10")]
+    pub voters: ::prost::alloc::vec::Vec<Voters>,
+    /// 0 if the end of its log has no write of a client.
+    #[prost(uint64, tag = "11")]
+    pub last_write_ms: u64,
 }
 /// Generated client implementations.
 pub mod node_service_client {
@@ -3604,6 +3701,31 @@ pub mod node_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Takes a step of a forced recovery, and describes the node's replicas. Needs no leader.
+        pub async fn recover(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecoverRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecoverResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.internal.v1.NodeService/Recover",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.internal.v1.NodeService", "Recover"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -3658,6 +3780,11 @@ pub mod node_service_server {
             tonic::Response<super::ReplaceHomeResponse>,
             tonic::Status,
         >;
+        /// Takes a step of a forced recovery, and describes the node's replicas. Needs no leader.
+        async fn recover(
+            &self,
+            request: tonic::Request<super::RecoverRequest>,
+        ) -> std::result::Result<tonic::Response<super::RecoverResponse>, tonic::Status>;
     }
     /// Served on a node's Raft port.
     #[derive(Debug)]
@@ -3957,6 +4084,51 @@ pub mod node_service_server {
                     };
                     Box::pin(fut)
                 }
+                "/tombolo.internal.v1.NodeService/Recover" => {
+                    #[allow(non_camel_case_types)]
+                    struct RecoverSvc<T: NodeService>(pub Arc<T>);
+                    impl<
+                        T: NodeService,
+                    > tonic::server::UnaryService<super::RecoverRequest>
+                    for RecoverSvc<T> {
+                        type Response = super::RecoverResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RecoverRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as NodeService>::recover(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RecoverSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -4034,6 +4206,9 @@ pub struct LinkIdentity {
     /// The number of the region in the caller's `catalog.home`; 0 if it does not say.
     #[prost(uint32, tag = "20")]
     pub catalog_home: u32,
+    /// As in `Fence`.
+    #[prost(fixed64, repeated, tag = "21")]
+    pub lost_directories: ::prost::alloc::vec::Vec<u64>,
 }
 /// A shard's record of a region.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -2690,7 +2690,7 @@ pub struct Node {
     /// The newest release level that it supports; 0 if it did not respond.
     #[prost(uint32, tag = "13")]
     pub level: u32,
-    /// The free space on its disk, if that is nearly full. Its shards then refuse writes.
+    /// The free space on its disk, if that is nearly full. A shard refuses writes unless most of its voters have room.
     #[prost(uint64, optional, tag = "14")]
     pub low_disk_free_bytes: ::core::option::Option<u64>,
     /// It has another cluster key than the contacted node, so they reject each other's tokens.
@@ -2857,6 +2857,13 @@ pub struct RemoveNodeRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveNodeResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelRemovalRequest {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelRemovalResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinishUpgradeRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinishUpgradeResponse {}
@@ -2919,7 +2926,7 @@ pub struct GetPlacementResponse {
     /// Increases with every change of the nodes or of their shards.
     #[prost(uint64, tag = "9")]
     pub roster_version: u64,
-    /// The region is splitting its shards. Balancing waits for the end.
+    /// The region is splitting its shards. Balancing only fills nodes that have less than half of another's replicas.
     #[prost(bool, tag = "10")]
     pub splitting: bool,
 }
@@ -3041,6 +3048,57 @@ pub struct MoveReplicaRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MoveReplicaResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelMoveRequest {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelMoveResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecoverShardsRequest {
+    /// They must be off.
+    #[prost(uint64, repeated, tag = "1")]
+    pub lost_node_ids: ::prost::alloc::vec::Vec<u64>,
+    /// The node whose replicas are preferred, also in shards whose replicas differ; 0 for the latest of each shard.
+    #[prost(uint64, tag = "2")]
+    pub keep_node_id: u64,
+    /// Starts the shards that no surviving node has, without their data.
+    #[prost(bool, tag = "3")]
+    pub allow_empty: bool,
+    /// For how long no lock can be taken in the region, because a lost one may still be held. At most 24 hours.
+    #[prost(message, optional, tag = "4")]
+    pub lock_ttl: ::core::option::Option<::prost_types::Duration>,
+    /// Only returns the plan.
+    #[prost(bool, tag = "5")]
+    pub dry_run: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RecoverShardsResponse {
+    /// The shards that had no majority.
+    #[prost(message, repeated, tag = "1")]
+    pub shards: ::prost::alloc::vec::Vec<RecoveredShard>,
+    /// The regions that can return lost writes.
+    #[prost(string, repeated, tag = "2")]
+    pub other_regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecoveredShard {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// The node whose replica is kept.
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
+    /// No surviving node has its data.
+    #[prost(bool, tag = "3")]
+    pub empty: bool,
+    /// Of the last write of a client. Unset if the end of the replica's log has none.
+    #[prost(message, optional, tag = "4")]
+    pub last_write_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The log entries that are kept, although they are not known to be committed.
+    #[prost(uint64, tag = "5")]
+    pub unconfirmed_entries: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SplitShardsRequest {
     /// The wanted number of shards: the present one, doubled any number of times, and at most 1024.
     #[prost(uint32, tag = "1")]
@@ -3060,6 +3118,9 @@ pub struct ReloadMasterKeyRequest {
     /// 0 for all nodes of the region.
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
+    /// Changes to the first key even if the present one is missing, because it is lost.
+    #[prost(bool, tag = "2")]
+    pub replace: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReloadMasterKeyResponse {
@@ -3454,6 +3515,31 @@ pub mod cluster_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "RemoveNode"));
             self.inner.unary(req, path, codec).await
         }
+        /// Keeps a node that is leaving. Fails if it has left. Safe to repeat.
+        pub async fn cancel_removal(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CancelRemovalRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CancelRemovalResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.ClusterService/CancelRemoval",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.ClusterService", "CancelRemoval"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Allows the region to use everything that its new version can do. Fails if a node does not respond, or runs an older
         /// version. Afterwards, no node can return to that.
         pub async fn finish_upgrade(
@@ -3582,8 +3668,63 @@ pub mod cluster_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "MoveReplica"));
             self.inner.unary(req, path, codec).await
         }
+        /// Ends the running move of a shard. Fails once a new host votes. Unless placement is paused, a move that is needed
+        /// begins again. Safe to repeat.
+        pub async fn cancel_move(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CancelMoveRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CancelMoveResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.ClusterService/CancelMove",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.ClusterService", "CancelMove"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lets the shards that have lost their majority for good continue with one surviving replica each. Writes that only
+        /// the lost nodes had are lost, unless another region has them, and these nodes can never return. Needs no quorum, but
+        /// all other nodes. If there are other regions, this one accepts writes again after RecoverRegion in one of them. Safe
+        /// to repeat.
+        pub async fn recover_shards(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecoverShardsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecoverShardsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.ClusterService/RecoverShards",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.ClusterService", "RecoverShards"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Begins to split the shards of all regions, which cannot be undone; GetSplit shows the progress. Fails unless all
-        /// regions that are not fenced have release level 3, are active, and have finished their policy changes. Safe to repeat.
+        /// regions that are not fenced have release level 3, are active, and have finished their policy changes, or if a node
+        /// of this region lacks room. Safe to repeat.
         ///
         /// Every watcher then gets a snapshot, and may get an event again under the id of another shard. A commit whose keys
         /// share a shard without a hash tag may be refused afterwards.
@@ -3637,7 +3778,8 @@ pub mod cluster_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "ReloadMasterKey"));
             self.inner.unary(req, path, codec).await
         }
-        /// Gives encrypted nodes a new data key. They rewrite their files in the background, also after a restart, and then
+        /// Gives encrypted nodes a new data key, after they have changed to their first master key.
+        /// They rewrite their files in the background, also after a restart, and then
         /// destroy the older keys. ListNodes shows the progress. Repeating it begins the renewal again.
         pub async fn renew_data_keys(
             &mut self,
@@ -3720,6 +3862,14 @@ pub mod cluster_service_server {
             tonic::Response<super::RemoveNodeResponse>,
             tonic::Status,
         >;
+        /// Keeps a node that is leaving. Fails if it has left. Safe to repeat.
+        async fn cancel_removal(
+            &self,
+            request: tonic::Request<super::CancelRemovalRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CancelRemovalResponse>,
+            tonic::Status,
+        >;
         /// Allows the region to use everything that its new version can do. Fails if a node does not respond, or runs an older
         /// version. Afterwards, no node can return to that.
         async fn finish_upgrade(
@@ -3760,8 +3910,29 @@ pub mod cluster_service_server {
             tonic::Response<super::MoveReplicaResponse>,
             tonic::Status,
         >;
+        /// Ends the running move of a shard. Fails once a new host votes. Unless placement is paused, a move that is needed
+        /// begins again. Safe to repeat.
+        async fn cancel_move(
+            &self,
+            request: tonic::Request<super::CancelMoveRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CancelMoveResponse>,
+            tonic::Status,
+        >;
+        /// Lets the shards that have lost their majority for good continue with one surviving replica each. Writes that only
+        /// the lost nodes had are lost, unless another region has them, and these nodes can never return. Needs no quorum, but
+        /// all other nodes. If there are other regions, this one accepts writes again after RecoverRegion in one of them. Safe
+        /// to repeat.
+        async fn recover_shards(
+            &self,
+            request: tonic::Request<super::RecoverShardsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecoverShardsResponse>,
+            tonic::Status,
+        >;
         /// Begins to split the shards of all regions, which cannot be undone; GetSplit shows the progress. Fails unless all
-        /// regions that are not fenced have release level 3, are active, and have finished their policy changes. Safe to repeat.
+        /// regions that are not fenced have release level 3, are active, and have finished their policy changes, or if a node
+        /// of this region lacks room. Safe to repeat.
         ///
         /// Every watcher then gets a snapshot, and may get an event again under the id of another shard. A commit whose keys
         /// share a shard without a hash tag may be refused afterwards.
@@ -3781,7 +3952,8 @@ pub mod cluster_service_server {
             tonic::Response<super::ReloadMasterKeyResponse>,
             tonic::Status,
         >;
-        /// Gives encrypted nodes a new data key. They rewrite their files in the background, also after a restart, and then
+        /// Gives encrypted nodes a new data key, after they have changed to their first master key.
+        /// They rewrite their files in the background, also after a restart, and then
         /// destroy the older keys. ListNodes shows the progress. Repeating it begins the renewal again.
         async fn renew_data_keys(
             &self,
@@ -4093,6 +4265,51 @@ pub mod cluster_service_server {
                     };
                     Box::pin(fut)
                 }
+                "/tombolo.v1.ClusterService/CancelRemoval" => {
+                    #[allow(non_camel_case_types)]
+                    struct CancelRemovalSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::CancelRemovalRequest>
+                    for CancelRemovalSvc<T> {
+                        type Response = super::CancelRemovalResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CancelRemovalRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::cancel_removal(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CancelRemovalSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/tombolo.v1.ClusterService/FinishUpgrade" => {
                     #[allow(non_camel_case_types)]
                     struct FinishUpgradeSvc<T: ClusterService>(pub Arc<T>);
@@ -4319,6 +4536,96 @@ pub mod cluster_service_server {
                     };
                     Box::pin(fut)
                 }
+                "/tombolo.v1.ClusterService/CancelMove" => {
+                    #[allow(non_camel_case_types)]
+                    struct CancelMoveSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::CancelMoveRequest>
+                    for CancelMoveSvc<T> {
+                        type Response = super::CancelMoveResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CancelMoveRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::cancel_move(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CancelMoveSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.ClusterService/RecoverShards" => {
+                    #[allow(non_camel_case_types)]
+                    struct RecoverShardsSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::RecoverShardsRequest>
+                    for RecoverShardsSvc<T> {
+                        type Response = super::RecoverShardsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RecoverShardsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::recover_shards(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RecoverShardsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/tombolo.v1.ClusterService/SplitShards" => {
                     #[allow(non_camel_case_types)]
                     struct SplitShardsSvc<T: ClusterService>(pub Arc<T>);
@@ -4511,6 +4818,9 @@ pub struct ExportShardRequest {
     /// others.
     #[prost(bool, tag = "4")]
     pub catalog_only: bool,
+    /// Reads any replica as it is, so that no majority is needed. The result may lack acknowledged writes.
+    #[prost(bool, tag = "5")]
+    pub from_survivors: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExportShardResponse {

@@ -16,7 +16,7 @@ impl Admin {
     /// # Errors
     /// As any read, and `SHARD_SPLIT` if its children have its data.
     pub async fn export_shard(&self, shard: u32) -> Result<Streaming<v1::ExportShardResponse>> {
-        self.export(shard, false).await
+        self.export(v1::ExportShardRequest { shard, ..Default::default() }).await
     }
 
     /// Streams what the catalog's shard keeps after its split.
@@ -24,20 +24,20 @@ impl Admin {
     /// # Errors
     /// As any read.
     pub async fn export_catalog(&self, shard: u32) -> Result<Streaming<v1::ExportShardResponse>> {
-        self.export(shard, true).await
+        self.export(v1::ExportShardRequest { shard, catalog_only: true, ..Default::default() })
+            .await
     }
 
-    async fn export(
+    /// Streams the data of a shard, with all options.
+    ///
+    /// # Errors
+    /// As [`export_shard`](Self::export_shard).
+    pub async fn export(
         &self,
-        shard: u32,
-        catalog_only: bool,
+        request: v1::ExportShardRequest,
     ) -> Result<Streaming<v1::ExportShardResponse>> {
-        let request = v1::ExportShardRequest {
-            shard,
-            keeps_policies: true,
-            knows_splits: true,
-            catalog_only,
-        };
+        let request =
+            v1::ExportShardRequest { keeps_policies: true, knows_splits: true, ..request };
         let (plan, client) = (self.plan(Safety::Idempotent), &self.client);
         let export = client.call(plan, request, |node, request| async move {
             let client = BackupServiceClient::new(node.channel);

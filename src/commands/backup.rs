@@ -67,6 +67,9 @@ Examples:
         /// Encrypt to the public keys in this file, one per line
         #[arg(long, value_name = "FILE")]
         recipients_file: Vec<PathBuf>,
+        /// Read the surviving replicas as they are, without a majority; the backup may lack acknowledged writes
+        #[arg(long, conflicts_with = "keep")]
+        from_survivors: bool,
         #[command(flatten)]
         connection: Connection,
     },
@@ -187,7 +190,12 @@ impl From<BackupError> for Failure {
 pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit, Failure> {
     let (connection, mut is_incomplete) = (command.connection(), false);
     match command {
-        BackupCommand::Create { place, keep, encrypt_to, recipients_file, .. } => {
+        BackupCommand::Create {
+            place, keep, encrypt_to, recipients_file, from_survivors, ..
+        } => {
+            if connection.namespace.is_some() {
+                writeln!(io.err, "warning: a backup has all namespaces, not only the chosen one")?;
+            }
             let mut keys = encrypt_to.clone();
             for file in recipients_file {
                 keys.extend(Recipients::read_keys(file)?);
@@ -202,7 +210,7 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
                 target => target?,
             };
             let (client, _) = connection.connect(io, Some(TIMEOUT)).await?;
-            let created = match create(&client, &target, &recipients, io).await {
+            let created = match create(&client, &target, &recipients, *from_survivors, io).await {
                 Ok(created) => created,
                 Err(failure) => {
                     status::report(&client, status::failed(place, &failure), io).await?;
@@ -211,7 +219,11 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
             };
             let (name, summary) = &created;
             policies::note_missing(summary, io)?;
-            status::report(&client, status::complete(place, name, summary), io).await?;
+            policies::note_plain(summary, io)?;
+            // The region cannot record it, and it must not silence the alert for old backups.
+            if !from_survivors {
+                status::report(&client, status::complete(place, name, summary), io).await?;
+            }
             is_incomplete = policies::is_incomplete(summary);
             if keep.is_some() && is_incomplete {
                 writeln!(io.err, "older backups were kept, because this one lacks a namespace")?;
@@ -291,6 +303,7 @@ async fn create(
     client: &Client,
     target: &Target,
     recipients: &Recipients,
+    from_survivors: bool,
     io: &mut Io,
 ) -> Result<(String, Summary), Failure> {
     let cluster = client.cluster().await?;
@@ -298,7 +311,7 @@ async fn create(
     let (v1::GetClusterResponse { cluster_id, region, .. }, shards) =
         (cluster, map.tree().founding().into());
     let mut backup = Backup::begin(target, &cluster_id, &region, shards, recipients).await?;
-    store_shards(client, &mut backup, map, io).await?;
+    store_shards(client, &mut backup, map, from_survivors, io).await?;
     let summary = backup.finish(VERSION).await?;
     Ok((backup.name().to_owned(), summary))
 }
@@ -343,7 +356,8 @@ async fn verify(backup: &Backup<'_>, summary: &Summary, io: &mut Io) -> Result<(
         writeln!(io.out, "{}: {count} records", printable(&namespace))?;
     }
     policies::note_missing(summary, io)?;
-    writeln!(io.err, "{name} can be restored, and equals the region at that time")?;
+    let source = if summary.from_survivors { "the surviving replicas" } else { "the region" };
+    writeln!(io.err, "{name} can be restored, and equals {source} at that time")?;
     Ok(())
 }
 
@@ -400,6 +414,8 @@ fn print(backups: &[(String, Summary)], format: Format, io: &mut Io) -> Result<(
             let row = |(name, summary): &(String, Summary)| {
                 let Summary { region, complete_time, records, bytes, .. } = summary.clone();
                 let size = DecimalBytes(bytes).to_string();
+                let region =
+                    if summary.from_survivors { region + " (from survivors)" } else { region };
                 [name.clone(), region, complete_time, records.to_string(), size]
             };
             let header = ["NAME", "REGION", "COMPLETE", "RECORDS", "SIZE"];

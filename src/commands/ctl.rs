@@ -15,6 +15,7 @@ mod node;
 pub(crate) mod placement;
 pub(crate) mod region;
 mod repair;
+mod safety;
 mod shards;
 pub(crate) mod status;
 mod tasks;

@@ -82,6 +82,9 @@ pub enum Failure {
     Conflict { key: String, versions: usize },
     #[error("the cluster is not healthy")]
     Unhealthy,
+    /// Something would lose its majority or its redundancy.
+    #[error("{0}")]
+    Unsafe(&'static str),
     #[error("interrupted{0}")]
     Interrupted(String),
     /// An error of the client, with the input or output position where it occurred.
@@ -165,7 +168,7 @@ impl Failure {
         match self {
             Self::Usage(_) => Exit::Usage,
             Self::Absent(_) => Exit::Absent,
-            Self::CheckFailed(_) => Exit::CheckFailed,
+            Self::CheckFailed(_) | Self::Unsafe(_) => Exit::CheckFailed,
             Self::Conflict { .. } => Exit::Conflict,
             Self::Unhealthy => Exit::Unhealthy,
             Self::Interrupted(_) => Exit::Interrupted,
@@ -223,7 +226,7 @@ impl Failure {
         let (code, reason) = match self {
             Self::Usage(_) => ("INVALID_ARGUMENT", "USAGE"),
             Self::Absent(_) => ("NOT_FOUND", "KEY_ABSENT"),
-            Self::CheckFailed(_) => ("FAILED_PRECONDITION", "CHECK_FAILED"),
+            Self::CheckFailed(_) | Self::Unsafe(_) => ("FAILED_PRECONDITION", "CHECK_FAILED"),
             Self::Conflict { .. } => ("FAILED_PRECONDITION", "CONFLICT"),
             Self::Unhealthy => ("FAILED_PRECONDITION", "UNHEALTHY"),
             Self::Interrupted(_) => ("CANCELLED", "INTERRUPTED"),
@@ -244,6 +247,7 @@ impl Failure {
             | Self::CheckFailed(_)
             | Self::Conflict { .. }
             | Self::Unhealthy
+            | Self::Unsafe(_)
             | Self::Interrupted(_)
             | Self::SessionNotSaved(_)
             | Self::Unreachable(_)

@@ -98,6 +98,8 @@ pub(crate) struct LeaderContact {
     started: tokio::time::Instant,
     last: Mutex<Option<tokio::time::Instant>>,
     committed: AtomicU64,
+    /// See [`crate::room`].
+    is_withheld: AtomicBool,
     /// What each leader has reported about its own log; see [`crate::regression`].
     logs: LeaderLogs,
 }
@@ -114,7 +116,8 @@ pub(crate) struct LeaderLog {
 impl LeaderContact {
     fn new(logs: LeaderLogs) -> Self {
         let started = tokio::time::Instant::now();
-        Self { started, last: Mutex::default(), committed: AtomicU64::new(0), logs }
+        let (last, committed, is_withheld) = Default::default();
+        Self { started, last, committed, is_withheld, logs }
     }
 
     /// Records a request of the leader `from`.
@@ -122,12 +125,17 @@ impl LeaderContact {
         *self.last.lock() = Some(tokio::time::Instant::now());
         let committed = request.commit.map_or(0, |id| id.index);
         self.committed.fetch_max(committed, Ordering::Relaxed);
+        self.is_withheld.store(request.is_withheld, Ordering::Relaxed);
         let last = request.entries.last().and_then(|entry| entry.id);
         let created = last.filter(|entry| entry.node == from).map(types::log_id_from_wire);
         let mut logs = self.logs.lock();
         let log = logs.entry(from).or_default();
         log.created = log.created.max(created);
         log.durable = log.durable.max(request.durable.map(types::log_id_from_wire));
+    }
+
+    pub(crate) fn is_withheld(&self) -> bool {
+        self.is_withheld.load(Ordering::Relaxed)
     }
 
     pub(crate) fn within(&self, span: Duration) -> bool {
@@ -140,6 +148,8 @@ impl LeaderContact {
 pub enum NotReadyReason {
     /// The data of this replica was lost, dropped or damaged, and is being restored.
     Rebuilding,
+    /// This follower gets no entries, because its disk is nearly full.
+    Withheld,
     /// This follower has no contact with a leader.
     NoLeader,
     /// This leader gets no response from a majority.
@@ -503,6 +513,10 @@ impl Group {
         self.inner.transport.identities.directories()
     }
 
+    pub(crate) fn node_log(&self) -> &RaftLog {
+        &self.inner.node_log
+    }
+
     pub(crate) fn transport(&self) -> &Transport {
         &self.inner.transport
     }
@@ -763,7 +777,9 @@ impl Group {
     /// Returns the reason this node cannot serve the shard, based on contacts within `span`; `None`
     /// if it can.
     pub fn not_ready_reason(&self, span: Duration) -> Option<NotReadyReason> {
-        if self.rebuilding().is_some() {
+        if self.is_withheld() {
+            return Some(NotReadyReason::Withheld);
+        } else if self.rebuilding().is_some() {
             return Some(NotReadyReason::Rebuilding);
         }
         let contact = &self.inner.replica.contact;
@@ -863,7 +879,9 @@ impl Group {
         let Some(last) = metrics.last_log else { return vec![] };
         let followers = metrics.voters.iter().copied().filter(|voter| *voter != self.inner.node.0);
         let mut ready: Vec<(u64, NodeId)> = followers
-            .filter(|voter| metrics.has_acked_within(*voter, SILENCE_MAX))
+            .filter(|voter| {
+                metrics.has_acked_within(*voter, SILENCE_MAX) && !self.withholds(*voter)
+            })
             .filter_map(|voter| Some((metrics.matched.get(&voter).copied().flatten()?, voter)))
             .map(|(matched, voter)| (last.saturating_sub(matched), NodeId(voter)))
             .filter(|(lag, _)| *lag < lag_max)

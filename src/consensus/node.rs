@@ -29,10 +29,11 @@ use crate::bootstrap;
 use crate::checks::Checker;
 use crate::config::ConsensusConfig;
 use crate::dropped;
+use crate::fence::Fence;
 use crate::group::{Failures, Group, Node};
 use crate::healing;
 use crate::holes;
-use crate::log_store::has_state;
+use crate::log_store::{continue_from, has_state, until_synced};
 use crate::network::client::{MESSAGE_BYTES_MAX, Timeouts, Transport};
 use crate::network::identity::{Identities, IdentityError, Local};
 use crate::network::server::Server;
@@ -45,7 +46,7 @@ use crate::rebuild::{Rebuilder, discard_damaged};
 use crate::regression::{self, ReportedLogs};
 use crate::steward::Steward;
 use crate::stuck;
-use crate::types::run_blocking;
+use crate::types::{log_id_from_position, log_id_to_log, run_blocking};
 
 /// Timeout for a peer to receive one snapshot chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -62,6 +63,9 @@ pub enum StartError {
     /// The settings are invalid or contradict each other.
     #[error("{0}")]
     Config(String),
+    /// This data directory must not serve any more, or that cannot be ruled out.
+    #[error("{0}")]
+    Retired(String),
     /// The file with the peers' directory ids cannot be read or written.
     #[error("the file of known peers: {0}")]
     Identity(#[source] io::Error),
@@ -163,7 +167,7 @@ impl Inner {
     fn connect(&self, roster: &Roster, members: &BTreeSet<u64>) {
         let own = self.config.node_id;
         if roster.has_removed(own) && !members.contains(&own.0) {
-            self.node.failures.report(IdentityError::Removed(own.0).to_string());
+            self.server.identities.fence.retire(&IdentityError::Removed(own.0).to_string());
             return;
         }
         if self.config.level < roster.level {
@@ -228,7 +232,9 @@ impl Consensus {
             directory_id: config.directory_id.clone(),
             shard_count: u32::from(config.shard_count),
         };
-        let identities = Identities::open(local, &config.state_dir, &peers);
+        let fence = Fence::open(&config.state_dir, &config.directory_id, failures.clone());
+        let fence = fence.map_err(StartError::Retired)?;
+        let identities = Identities::open(local, &config.state_dir, &peers, fence);
         let identities = Arc::new(identities.map_err(StartError::Identity)?);
         let promise = config.raft.promise();
         let promised = record_promise(&config.state_dir, promise).map_err(StartError::Promise)?;
@@ -246,7 +252,6 @@ impl Consensus {
             timeouts,
             config.snapshot_bytes_per_second,
             helpers.clone(),
-            failures.clone(),
         ));
         let targets = others.map(|peer| config.target(peer.node_id, &peer.raft));
         transport
@@ -298,6 +303,7 @@ impl Consensus {
             receiver: Receiver::new(node.store.clone(), CHUNK_TIMEOUT),
             failures: node.failures.clone(),
             has_new_directory: config.has_new_directory,
+            has_joined: config.has_joined,
             is_unconfirmed: AtomicBool::new(config.is_new_region),
             logged_rejections: Mutex::default(),
         });
@@ -424,6 +430,22 @@ impl Consensus {
             return Err(io::Error::other(format!("the group of shard {shard} is open")));
         }
         dropped::drop_whole_log(&self.inner.node.log.group(u64::from(shard.0))).await
+    }
+
+    /// Purges what a closed replica has applied, before its data is discarded. It keeps its vote and the rest of its
+    /// log, and is rebuilt when it opens again.
+    ///
+    /// # Errors
+    /// If the log has failed.
+    pub async fn purge_applied(&self, closed: &Group) -> io::Result<()> {
+        if let Some(applied) = closed.store().applied() {
+            continue_from(closed.log(), log_id_to_log(&log_id_from_position(applied)))?;
+        }
+        until_synced(closed.log()).await
+    }
+
+    pub fn fence(&self) -> Fence {
+        self.inner.server.identities.fence.clone()
     }
 
     /// Whether the group of a shard is open, or this node has ever had a vote or an entry of it.

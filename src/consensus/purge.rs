@@ -161,7 +161,7 @@ impl Group {
 
     /// Whether this is the leader, and a responsive follower lacks the entry at `index`.
     pub fn has_follower_before(&self, index: u64) -> bool {
-        slowest_responsive_follower(&self.metrics()).is_some_and(|matched| matched < index)
+        slowest_responsive_follower(self).is_some_and(|matched| matched < index)
     }
 
     /// Releases the snapshot that the group has pinned for sending, unless a follower needs it.
@@ -249,7 +249,7 @@ fn purge_limit(group: &Group, bounds: &Bounds, purged: u64, flushed: u64) -> u64
         last_index_with(purged, flushed, |index| bytes <= group.log().bytes_after(index))
     };
     let usual = keeps(bounds.usual);
-    let follower = slowest_responsive_follower(&group.metrics());
+    let follower = slowest_responsive_follower(group);
     // After a snapshot, the follower continues from its last index.
     let sent = group.snapshots().last_index().filter(|_| follower < Some(purged));
     match follower.map(|matched| sent.unwrap_or(matched)) {
@@ -261,10 +261,16 @@ fn purge_limit(group: &Group, bounds: &Bounds, purged: u64, flushed: u64) -> u64
 /// Whether a responsive follower lacks purged entries.
 pub(crate) fn needs_snapshot(group: &Group) -> bool {
     let purged = group.log().state().purged.map_or(0, |purged| purged.index);
-    slowest_responsive_follower(&group.metrics()).is_some_and(|matched| matched < purged)
+    slowest_responsive_follower(group).is_some_and(|matched| matched < purged)
 }
 
-fn slowest_responsive_follower(metrics: &GroupMetrics) -> Option<u64> {
+fn slowest_responsive_follower(group: &Group) -> Option<u64> {
+    let mut metrics = group.metrics();
+    metrics.matched.retain(|peer, _| !group.withholds(*peer));
+    slowest_follower_in(&metrics)
+}
+
+fn slowest_follower_in(metrics: &GroupMetrics) -> Option<u64> {
     if !metrics.is_leader {
         return None;
     }
@@ -335,8 +341,8 @@ mod tests {
             acked_millis: BTreeMap::from([(2, Some(100)), (3, Some(60_000)), (4, None)]),
             ..GroupMetrics::default()
         };
-        assert_eq!(slowest_responsive_follower(&metrics), Some(70));
+        assert_eq!(slowest_follower_in(&metrics), Some(70));
         let follower = GroupMetrics { is_leader: false, ..metrics };
-        assert_eq!(slowest_responsive_follower(&follower), None);
+        assert_eq!(slowest_follower_in(&follower), None);
     }
 }

@@ -52,7 +52,7 @@ pub struct UnreadyRegions {
 /// The splits of this region, and this node's part in them.
 pub struct Splits {
     pub(crate) shards: Shards,
-    placement: Arc<Placement>,
+    pub(crate) placement: Arc<Placement>,
     /// Of all nodes that are splitting a shard, this one included.
     reports: Mutex<BTreeMap<NodeId, BTreeMap<ShardId, ShardSplit>>>,
     /// The wanted number of shards, and since when this node knows it.

@@ -18,7 +18,7 @@ use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 use tombolo_consensus::{Consensus, LeaderAnswer, StartError};
 use tombolo_core::ShardId;
-use tombolo_shard::{Role, Shards};
+use tombolo_shard::{Role, Shard, Shards};
 use tombolo_storage::Store;
 use tombolo_tasks::{Failure, Pass};
 
@@ -29,6 +29,10 @@ const LOG_TARGET: &str = "tombolo_shard::supervisor";
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
 /// The time until a drop that has failed is repeated.
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
+
+/// The time between two looks at a replica that gets no entries because the disk is nearly full.
+const ROOM_INTERVAL: Duration = Duration::from_secs(5);
+const DISCARDED_BYTES_MIN: u64 = 1 << 20;
 
 /// The steps of a drop, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,8 +122,9 @@ impl Supervisor {
     /// Opens and drops the replica of a shard, until its children have replaced it.
     async fn follow_roster(&self, id: ShardId) -> Result<(), StartError> {
         let rosters = self.shards.watch_located_nodes();
-        let mut worker = self.shards.tasks().worker("replicas").waking_on(rosters.clone());
-        while let Some(_pass) = worker.next_pass().await {
+        let worker = self.shards.tasks().worker("replicas").every(ROOM_INTERVAL);
+        let mut worker = worker.waking_on(rosters.clone());
+        while let Some(pass) = worker.next_pass().await {
             let (roster, topology) = (rosters.borrow().clone(), self.shards.topology());
             if roster.has_retired(id) {
                 break;
@@ -127,11 +132,47 @@ impl Supervisor {
             if Role::of(topology, &roster, id) == Role::Unassigned {
                 self.drop_while_unassigned(id).await?;
             } else if roster.nodes.contains_key(&topology.node) {
+                if let Some(shard) =
+                    self.shards.replica(id).ok().filter(|it| self.is_worth_discarding(it))
+                {
+                    pass.check_in(id, "discard outdated data", self.discard(&shard).await);
+                }
                 // A new node also applies the rosters from before it joined.
                 self.open(id).await?;
             }
         }
         Ok(())
+    }
+
+    /// Whether this full node has an outdated replica of a shard that has shrunk, and that a majority has elsewhere. It
+    /// gets no entries, so deletions free nothing here.
+    fn is_worth_discarding(&self, shard: &Shard) -> bool {
+        let (id, roster, own) = (shard.id(), self.shards.roster(), self.shards.topology().node);
+        let is_idle =
+            !roster.is_everywhere(id) && roster.next(id).is_none() && !roster.is_splitting();
+        let is_outdated = shard.group().is_withheld() && shard.group().rebuilding().is_none();
+        if !is_idle || !is_outdated || !self.shards.headroom().is_low() {
+            return false;
+        }
+        let Some(group) = self.shards.status_of(id).map(|it| it.group) else { return false };
+        let survey = self.splits.placement.survey_region();
+        let copies = group.voters.iter().filter(|&&it| it != own && survey.is_live(it, id)).count();
+        // Sizes are estimates.
+        let has_shrunk =
+            group.bytes + group.bytes / 4 + DISCARDED_BYTES_MIN < shard.store().disk_bytes();
+        has_shrunk && group.voters.len() < 2 * copies
+    }
+
+    async fn discard(&self, shard: &Shard) -> io::Result<()> {
+        let (id, store) = (shard.id(), self.store.clone());
+        tracing::warn!(target: LOG_TARGET, shard = %id, "discarding outdated data to make room for a smaller copy");
+        self.shards.close(id).await;
+        self.consensus.close(id).await;
+        self.consensus.purge_applied(shard.group()).await?;
+        tombolo_tasks::blocking(move || store.drop_shard(id))
+            .await
+            .map(drop)
+            .map_err(io::Error::other)
     }
 
     fn is_unassigned(&self, id: ShardId) -> bool {

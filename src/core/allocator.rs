@@ -8,8 +8,8 @@
 //! 1. Each shard gets its number of hosts, and lost hosts are replaced; shards with the fewest live
 //!    ones come first.
 //! 2. Each shard is spread over the zones.
-//! 3. Leaving nodes are emptied.
-//! 4. The nodes get equal numbers of replicas, unless shards are splitting.
+//! 3. Leaving nodes are emptied, and full ones give replicas away, one at a time.
+//! 4. The nodes get equal numbers of replicas. While shards split, only large differences count.
 //!
 //! Invariants:
 //! * No move lowers the number of live hosts, except to reach a smaller number of replicas or nodes.
@@ -130,6 +130,27 @@ pub fn move_replica(
     Ok(Some(roster.with_move(shard, next)))
 }
 
+/// Ends a shard's move with its former hosts. `None` if it is not moving.
+///
+/// # Errors
+/// If a new host may vote already.
+pub fn cancel_move(
+    roster: &Roster,
+    survey: &Survey,
+    shard: ShardId,
+) -> Result<Option<Roster>, RosterError> {
+    let Some(hosts) = roster.placement.shards.get(&shard).filter(|it| it.next.is_some()) else {
+        return Ok(None);
+    };
+    let group =
+        survey.group(shard).ok_or(RosterError::CannotMove { shard, blocker: Blocker::NoLeader })?;
+    // After an outdated report, the shard's leader only has to move the replica back.
+    if hosts.arriving().any(|node| group.voters.contains(&node)) {
+        return Err(RosterError::HasMoved(shard));
+    }
+    Ok(Some(roster.with_hosts(shard, hosts.present.clone())))
+}
+
 /// The next version of the roster, with hosts. No group is founded afterwards, so all must exist.
 fn placed(roster: &Roster, survey: &Survey) -> Option<Roster> {
     if roster.is_placed() {
@@ -183,10 +204,13 @@ fn is_hopeless(roster: &Roster, survey: &Survey, shard: ShardId, hosts: &Hosts) 
         let is_refused = group.copied_bytes.get(&node) == Some(&0);
         let is_full = survey.nodes.get(&node).is_some_and(|it| {
             let room = it.disk_free_bytes.saturating_sub(it.reserve_bytes);
-            it.is_disk_low || (is_refused && room <= group.bytes)
+            is_refused && room <= group.bytes
         });
         let needs_room = !roster.is_everywhere(shard) && !survey.is_live(node, shard);
-        survey.is_given_up(node) || roster.is_leaving(node) || (is_full && needs_room)
+        survey.is_given_up(node)
+            || roster.is_leaving(node)
+            || survey.is_full(node)
+            || (is_full && needs_room)
     };
     let voters = roster.voters_among(hosts.target(), &group.voters);
     let is_lost = |node: &&NodeId| !roster.nodes.contains_key(node) || survey.is_given_up(**node);

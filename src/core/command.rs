@@ -83,6 +83,8 @@ pub enum Command {
     Compare(Compare),
     Regain(Regain),
     ChangeIntegrity(Box<ChangeIntegrity>),
+    /// Tells a child which keys are its own, if a forced recovery has started it without its parent's data.
+    BeginChild(crate::split::Position),
 }
 
 /// The outcome of any command, as returned by the log. [`HasOutcome`] has the type for each
@@ -205,6 +207,7 @@ variants!(Command {
     COMPARE = Compare(it),
     43 = Regain(it),
     44 = ChangeIntegrity(it),
+    45 = BeginChild(it),
 } else kind => DecodeError::Version { what: "command", version: kind });
 
 impl Command {

@@ -85,6 +85,7 @@ pub fn execute<S: ShardState>(state: &mut S, command: &Command) -> Result<Outcom
         Command::ChangeAnnex(change) => annex::execute(state, change),
         Command::ChangeIntegrity(change) => integrity::execute(state, change),
         Command::Compare(_) => {}
+        Command::BeginChild(position) => state.set_position(*position),
         Command::ChangeResults(change) => duplicates::execute(state, change)?,
         Command::RecordMembers(members) => record_members(state, members),
         Command::StartOver(start) => {

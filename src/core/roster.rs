@@ -15,6 +15,7 @@
 
 mod encryption;
 mod placement;
+mod recovery;
 mod split;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -186,6 +187,12 @@ pub enum RosterError {
          node: let a new one join first"
     )]
     ReplacementTaken(NodeId),
+    #[error("node {0} has left already; to return, it needs an empty data directory and `--join`")]
+    HasLeft(NodeId),
+    #[error(
+        "the move of shard {0} is about to end, because a new host votes; move the replica back afterwards"
+    )]
+    HasMoved(ShardId),
     #[error("node {0} is the only one in this region")]
     LastNode(NodeId),
     #[error(
@@ -468,6 +475,20 @@ impl Roster {
         }
         next.check_leaders(groups)?;
         Ok(next)
+    }
+
+    /// Keeps a node that is leaving. `None` if it is not.
+    ///
+    /// # Errors
+    /// If it is not in the region.
+    pub fn cancel_removal(&self, id: NodeId) -> Result<Option<Self>, RosterError> {
+        if self.has_removed(id) && id.0 > 0 {
+            return Err(RosterError::HasLeft(id));
+        }
+        self.get(id)?;
+        Ok(self
+            .is_leaving(id)
+            .then(|| self.changed(|next| next.placement.leaving.retain(|it| *it != id))))
     }
 
     /// Removes a node for good, like [`remove`](Self::remove), because another one takes its place.

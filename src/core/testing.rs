@@ -495,6 +495,10 @@ impl ShardState for MemoryState {
         self.position
     }
 
+    fn set_position(&mut self, position: Position) {
+        self.position = Some(position);
+    }
+
     fn namespaces(&self) -> BTreeSet<NamespaceId> {
         let mut all: BTreeSet<NamespaceId> = self.records.keys().map(|(id, _)| *id).collect();
         all.extend(self.frontiers.keys().chain(self.staging.keys()));

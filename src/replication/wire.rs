@@ -181,6 +181,7 @@ pub(crate) fn link_identity(topology: &Topology, own: Member, to: &Region) -> pb
         from_joining: own.state.is_joining(),
         key_fingerprints: topology.key.fingerprints(),
         catalog_home: u32::from(topology.configured_home.0),
+        lost_directories: topology.fence.current().lost_directories,
     }
 }
 
@@ -247,6 +248,10 @@ pub(crate) fn check_identity(
         .map_err(Status::failed_precondition)?;
     match topology.region_named(&identity.from_region) {
         Some(region) if u32::from(region.id.0) == identity.from_region_number => {
+            // A node that was declared lost ends here, before it can adopt a decision about its region.
+            let fence =
+                pb::Fence { lost_directories: identity.lost_directories, locks_resume_ms: 0 };
+            topology.fence.join(&fence).map_err(|error| Status::unavailable(error.to_string()))?;
             let reporter = tombolo_shard::catalog::Reporter::Region(region.id);
             topology.regions.homes.report(reporter, identity.catalog_home);
             // Before any heartbeat, so that a new cluster's first writes have the newest level.

@@ -13,6 +13,7 @@
 //!
 //! Not here: settings that can change while the cluster runs; they are replicated with namespaces.
 
+mod cgroup;
 mod check;
 mod keys;
 mod load;
@@ -32,9 +33,11 @@ use tombolo_settings::{Setting, TIB, Value, Values, duration, settings};
 use tombolo_shard::{ClockConfig, LedgerConfig, PlacementConfig};
 
 pub use crate::traces::TracingConfig;
+pub(crate) use cgroup::cpu_limit;
 pub use check::Problem;
 pub use keys::{KEYS, documented_keys, render_markdown};
 pub use load::{ConfigError, FlagValue, LoadedConfig, Origin, process_env};
+pub(crate) use memory::budget_warning;
 pub use storage::{KeySettings, Storage};
 pub use tombolo_settings::{Key, Kind, Preset};
 

@@ -30,13 +30,14 @@ use self::{ports::Ports, stop::SlowStep};
 use crate::{
     clock_offset::{self, OffsetFile},
     cluster_key::ClusterKeys,
-    config::{BAD_CERTIFICATES, Config},
+    config::{BAD_CERTIFICATES, Config, budget_warning},
     encryption::{CheckedKey, DirectoryKeys},
     telemetry::Telemetry,
     traces::Traces,
 };
 
 pub use tombolo_control::{DropStep, SplitStep};
+pub use tombolo_encryption::forbid_core_dumps;
 
 /// Also of the modules below this one, because operators name it in queries.
 const LOG_TARGET: &str = module_path!();
@@ -80,7 +81,10 @@ pub async fn run(config: Config, telemetry: Telemetry) -> anyhow::Result<()> {
         () = signals.next() => None,
         failure = node.failed() => Some(failure),
     };
-    if let Some(failure) = failure {
+    let has_left = failure.is_some() && node.has_left(config.node_id);
+    if has_left {
+        tracing::info!("this node has left its region, and holds none of its shards any more");
+    } else if let Some(failure) = failure {
         let advice = if node.consensus.is_damaged() {
             // Spares the other shards an election.
             node.transfer_leadership(TRANSFER_TIMEOUT).await;
@@ -103,7 +107,7 @@ pub async fn run(config: Config, telemetry: Telemetry) -> anyhow::Result<()> {
         () = node.stop_with(&config, SlowStep::Skip) => tracing::info!("node stopped"),
         () = signals.next() => tracing::warn!("second signal: stopping at once"),
     }
-    if let Some(failure) = tasks.failure() {
+    if let Some(failure) = tasks.failure().filter(|_| !has_left) {
         bail!("a part of the node failed while it stopped: {failure}");
     }
     Ok(())
@@ -119,7 +123,9 @@ pub fn check_files(config: &Config, is_tool: bool) -> Result<Vec<String>, Vec<an
     let certificates = Security::check_node(tls, cluster_id, region, *node_id);
     let receiver = crate::traces::check_files(&config.tracing);
     match (read_keys(config, is_tool), certificates.context(BAD_CERTIFICATES), receiver) {
-        (Ok(keys), Ok(()), Ok(())) => Ok(keys.warnings),
+        (Ok(keys), Ok(()), Ok(())) => {
+            Ok(keys.warnings.into_iter().chain(budget_warning(config.memory_bytes)).collect())
+        }
         (keys, own, receiver) => {
             Err([keys.err(), own.err(), receiver.err()].into_iter().flatten().collect())
         }
@@ -251,6 +257,12 @@ impl Node {
     /// If a port is in use, the data directory belongs to another node, or data is damaged.
     pub async fn start(config: &Config, set_log_filter: SetLogFilter) -> anyhow::Result<Self> {
         Self::start_with(config, set_log_filter, false).await
+    }
+
+    /// Whether the node has retired after its removal, which it knew of. A node that was down is told by the others.
+    fn has_left(&self, id: u64) -> bool {
+        let (roster, id) = (self.shards().roster(), tombolo_core::NodeId(id));
+        self.consensus.fence().has_retired() && (roster.is_leaving(id) || roster.has_removed(id))
     }
 
     /// The Raft groups.

@@ -167,6 +167,7 @@ fn check_groups(groups: &[Group], timeout: Duration) -> Result<(), String> {
     let describe = |(reason, shards): (NotReadyReason, Vec<String>)| {
         let problem = match reason {
             NotReadyReason::Rebuilding => "this node is restoring damaged data in",
+            NotReadyReason::Withheld => "the disk is nearly full, so this node gets no writes in",
             NotReadyReason::NoLeader => "no contact with the leader of",
             NotReadyReason::NoMajority => {
                 "this node is the leader but has no contact with a majority in"
@@ -175,7 +176,7 @@ fn check_groups(groups: &[Group], timeout: Duration) -> Result<(), String> {
         };
         format!("{problem} {} of {} shards ({})", shards.len(), groups.len(), shards.join(", "))
     };
-    let reads = match reasons.contains_key(&NotReadyReason::Rebuilding) {
+    let reads = match reasons.keys().any(|it| *it <= NotReadyReason::Withheld) {
         true => "",
         false => "; causal and local reads still work",
     };

@@ -4,11 +4,13 @@
 
 pub(crate) mod allocate;
 pub(crate) mod api;
+mod disks;
 mod encryption;
 pub(crate) mod facts;
 mod keys;
 pub(crate) mod peer_monitor;
 pub(crate) mod protection;
+mod recovery;
 mod roster;
 pub(crate) mod splits;
 pub(crate) mod start_check;

@@ -91,6 +91,9 @@ pub enum ShardError {
     /// Use another node until this replica's data is restored.
     #[error("this node's data of shard {shard} was damaged and is being restored")]
     Rebuilding { shard: ShardId },
+    /// Use another node.
+    #[error("this node's data of shard {shard} is outdated, because its disk is nearly full")]
+    Withheld { shard: ShardId },
     /// Use another region, or try again.
     #[error("{}", StorageError::RecordsLost { shard: *shard })]
     RecordsLost { shard: ShardId },

@@ -1,8 +1,8 @@
 //! Refuses writes that add data while a disk is nearly full.
 //!
-//! A full disk would stop the Raft log, and with it the node. Below the reserve, only reads,
-//! deletes and background work continue. The leader also considers the disks of its group's other
-//! members, because they store its writes.
+//! A full disk would stop the Raft log, and with it the node. Below the reserve, a node gives up
+//! leading, and gets no entries (`tombolo-consensus`). If the other voters are no majority, only reads,
+//! deletes and background work continue.
 
 use std::{
     collections::BTreeMap,
@@ -52,7 +52,7 @@ impl Headroom {
             (false, true) => tracing::error!(
                 free_bytes,
                 reserve_bytes,
-                "the disk is nearly full: only reads and deletes are accepted"
+                "the disk is nearly full: its shards accept writes only if most of their voters have room"
             ),
             (true, false) => {
                 tracing::info!(free_bytes, "the disk has free space: writes are accepted again")
@@ -69,7 +69,7 @@ impl Headroom {
             tracing::error!(
                 %node,
                 free_bytes,
-                "another node's disk is nearly full: only reads and deletes are accepted in its shards"
+                "another node's disk is nearly full: its shards accept writes only if most of their voters have room"
             );
         }
         for node in previous.keys().filter(|node| !low.contains_key(node)) {
@@ -106,23 +106,29 @@ impl Headroom {
         self.is_low.load(Ordering::Relaxed)
     }
 
-    /// Fails while the disk of this node, or of another member of the shard's group, is nearly full.
+    /// `without_room` gets whether this node's disk is nearly full, and returns a voter that keeps the shard from growing.
     pub(crate) fn check(
         &self,
         shard: ShardId,
-        is_member: impl Fn(NodeId) -> bool,
+        without_room: impl FnOnce(bool) -> Option<NodeId>,
     ) -> Result<(), ShardError> {
-        let low = if self.is_low() {
-            Some((self.own, self.free_bytes()))
-        } else {
-            self.others
-                .lock()
-                .iter()
-                .map(|(node, free)| (*node, *free))
-                .find(|(node, _)| is_member(*node))
-        };
-        let Some((node, free_bytes)) = low else { return Ok(()) };
-        Err(ShardError::DiskFull { shard, node, free_bytes })
+        let is_low = self.is_low();
+        if !is_low && self.others.lock().is_empty() {
+            return Ok(());
+        }
+        match without_room(is_low) {
+            Some(node) => {
+                let other = self.others.lock().get(&node).copied().filter(|_| node != self.own);
+                Err(ShardError::DiskFull {
+                    shard,
+                    node,
+                    free_bytes: other.unwrap_or(self.free_bytes()),
+                })
+            }
+            // It is about to hand its leadership over.
+            None if is_low => Err(ShardError::NotLeader { shard, leader: None }),
+            None => Ok(()),
+        }
     }
 }
 
@@ -138,20 +144,20 @@ mod tests {
             headroom.observe(free);
             assert_eq!(headroom.is_low(), is_low, "{free}");
         }
-        let refused = headroom.check(ShardId(3), |_| true).unwrap_err().to_string();
+        let refused = headroom.check(ShardId(3), |_| Some(NodeId(1))).unwrap_err().to_string();
         assert!(refused.contains("node 1") && refused.contains("0 bytes are free"), "{refused}");
     }
 
     #[test]
-    fn writes_are_refused_while_another_members_disk_is_nearly_full() {
+    fn writes_are_refused_while_a_full_voter_is_needed() {
         let headroom = Headroom::new(NodeId(1), 800);
         headroom.observe(10_000);
         headroom.observe_others([(NodeId(2), 60), (NodeId(3), 70)]);
-        assert!(headroom.check(ShardId(1), |node| node == NodeId(4)).is_ok());
+        assert!(headroom.check(ShardId(1), |_| None).is_ok());
         assert!(!headroom.is_low(), "this node has enough space");
-        let refused = headroom.check(ShardId(0), |node| node == NodeId(3)).unwrap_err().to_string();
+        let refused = headroom.check(ShardId(0), |_| Some(NodeId(3))).unwrap_err().to_string();
         assert!(refused.contains("node 3") && refused.contains("70 bytes are free"), "{refused}");
         headroom.observe_others(None);
-        assert!(headroom.check(ShardId(0), |_| true).is_ok());
+        assert!(headroom.check(ShardId(0), |_| unreachable!()).is_ok());
     }
 }

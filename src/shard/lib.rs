@@ -71,7 +71,7 @@ pub use scrub::Scrubber;
 pub use shard::{Revision, Shard};
 pub use shards::{NotHere, Shards};
 pub use status::ShardStatus;
-pub use tombolo_consensus::{Balancer, FitNodes, Leadership};
+pub use tombolo_consensus::{Balancer, Disks, Fence, FitNodes, Leadership};
 pub use tombolo_core::command::WriteOutcome;
 pub use trust::StartCheck;
 pub use write::{WriteReply, WriteTraces};

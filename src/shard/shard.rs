@@ -220,20 +220,23 @@ impl Shard {
         Ok(())
     }
 
-    /// Fails while this replica's data is being restored or healed.
+    /// Fails while this replica's data is being restored or healed, or gets no entries because the disk is nearly full.
     ///
     /// # Errors
-    /// [`ShardError::Rebuilding`].
+    /// [`ShardError::Rebuilding`] or [`ShardError::Withheld`].
     pub fn check_not_rebuilding(&self) -> Result<(), ShardError> {
         match self.inner.group.rebuilding() {
             Some(_) => Err(ShardError::Rebuilding { shard: self.inner.id }),
+            None if self.inner.group.is_withheld() => {
+                Err(ShardError::Withheld { shard: self.inner.id })
+            }
             None => Ok(()),
         }
     }
 
-    /// Fails while the disk of a member of this shard's group is nearly full.
+    /// Fails while this node's disk is nearly full, or the voters with room are no majority.
     pub(crate) fn check_headroom(&self) -> Result<(), ShardError> {
-        self.inner.headroom.check(self.id(), |node| self.group().has_member(node))
+        self.inner.headroom.check(self.id(), |is_low| self.group().voter_without_room(is_low))
     }
 
     /// Records that a client has written.

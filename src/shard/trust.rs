@@ -238,13 +238,16 @@ impl Shards {
         }
     }
 
-    /// Fails if this node's users, roles and tokens may be from an old disk image, and lack
-    /// revocations that other regions have.
+    /// Fails if this node's users, roles and tokens may be from an old disk image, or get no changes because its disk is
+    /// nearly full, and so lack revocations.
     ///
     /// # Errors
-    /// [`ShardError::NotActive`].
+    /// [`ShardError::NotActive`] or [`ShardError::Withheld`].
     pub fn check_grants_trusted(&self) -> Result<(), ShardError> {
         let shard = self.catalog_shard();
+        if shard.group().is_withheld() {
+            return Err(ShardError::Withheld { shard: shard.id() });
+        }
         let member = shard.own_member();
         let is_old = matches!(member.state, MemberState::Regressed | MemberState::Recovering);
         if is_old { Err(ShardError::NotActive { shard: shard.id(), member }) } else { Ok(()) }

@@ -9,6 +9,7 @@ mod kills;
 mod markers;
 mod mixed;
 mod policy;
+mod secrets;
 mod start;
 mod stored;
 mod support;

@@ -228,7 +228,11 @@ async fn a_backup_is_restored_only_with_encryption() {
     source.client("us").namespace("orders").put(secret.clone(), "kept").await.unwrap();
     let place = TempDir::new().unwrap();
     let run = |cluster: &Cluster, line: &str| cluster.command("us", line).arg(place.path());
-    run(&source.cluster, "backup create").await.succeeds();
+    let warnings = run(&source.cluster, "backup create -n orders").await.reports();
+    assert!(
+        warnings.contains("is not encrypted") && warnings.contains("all namespaces"),
+        "{warnings}"
+    );
     let copy = run(&source.cluster, "backup restore -n orders --as default --rehome");
     copy.await.refuses("`orders` required encryption, but `default` does not");
     source.stop().await;

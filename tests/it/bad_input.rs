@@ -407,22 +407,6 @@ async fn a_full_small_disk_of_the_audit_log_stops_neither_data_calls_nor_operato
     assert!(!has("CreateNamespace", "carts"), "{lines:?}");
 }
 
-/// The leader replicates new data to all disks.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_nearly_full_disk_makes_a_region_refuse_new_data() {
-    let cluster = Cluster::start_prepared(&[("us", 3)], 1, async |nodes: &mut [TestNode]| {
-        nodes[2].config.storage.reserve_bytes = u64::MAX;
-    })
-    .await;
-    let client = cluster.client("us").await;
-    wait_until("writes are refused with the name of the node", async || {
-        let refused = client.namespace("default").put("k", "v").await.err();
-        refused.is_some_and(|error| error.to_string().contains("disk of node 3"))
-    })
-    .await;
-    cluster.stop().await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_nearly_full_disk_refuses_new_data_but_not_reads_and_deletions() {
     let mut cluster = Cluster::start(&[("us", 1)], 2).await;

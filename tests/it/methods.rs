@@ -104,6 +104,8 @@ async fn each_grant_opens_these_rpcs_and_no_others() {
     ]);
     assert_eq!(open_to(&channel, Some(&observer)).await, expected);
     expected.extend([
+        "ClusterService/CancelMove",
+        "ClusterService/CancelRemoval",
         "ClusterService/Compact",
         "ClusterService/DrainNode",
         "ClusterService/FinishUpgrade",

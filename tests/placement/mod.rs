@@ -3,8 +3,11 @@
 mod allocator;
 pub(crate) mod any_node;
 pub(crate) mod backups;
+mod full_disks;
+mod guards;
 mod killed_moves;
 mod operations;
+mod recovery;
 mod regions;
 mod replicas;
 mod requests;

@@ -8,8 +8,7 @@ use tombolo_proto::v1::{
     self as pb, cluster_service_client::ClusterServiceClient, kv_service_client::KvServiceClient,
 };
 use tombolo_testing::{
-    Cluster, SMALL_FILES, Server, TestNode, Writing, channel, copy_dir, in_time, put_request,
-    server_ports,
+    Cluster, SMALL_FILES, Server, TestNode, Writing, channel, copy_dir, in_time, server_ports,
 };
 
 const US: &str = "us";
@@ -359,26 +358,19 @@ async fn one_damaged_node_of_seven_restores_only_its_own_shards() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_nearly_full_disk_blocks_only_the_shards_on_it_and_receives_no_replica() {
+async fn a_nearly_full_disk_blocks_no_shard_and_receives_no_replica() {
     let mut cluster = start_with_spare(5, no_balancing).await;
     let (hosted, other) = (cluster.data_shards()[0], cluster.data_shards()[1]);
     cluster.move_replica(hosted, 2, 3).await;
-    // One leader refuses the writes of one shard, and accepts those of another.
     cluster.make_leader(0).await;
     cluster.nodes[3].stop().await;
     cluster.nodes[3].config.storage.reserve_bytes = u64::MAX;
     cluster.nodes[3].start().await;
-    cluster.wait_ready().await;
-
-    let values = cluster.client(US).await.namespace("default");
-    let is_refused = async || {
-        let refused = values.put(keys(&cluster, hosted).remove(0), "value").await.err();
-        refused.is_some_and(|error| error.to_string().contains("disk of node 4"))
-    };
-    cluster.wait_in(US, "writes are refused with the name of the node", is_refused).await;
+    let is_withheld =
+        async || cluster.nodes[3].running().shards().catalog_shard().group().is_withheld();
+    cluster.wait_in(US, "the full node gets no entries", is_withheld).await;
+    fill(&cluster, hosted).await;
     fill(&cluster, other).await;
-    let put = put_request(keys(&cluster, other).remove(0), "through the full node");
-    KvServiceClient::new(channel(&cluster.nodes[3]).await).put(put).await.unwrap();
 
     let request = pb::MoveReplicaRequest { shard: other.0.into(), from_node_id: 2, to_node_id: 4 };
     let mut service = ClusterServiceClient::new(channel(&cluster.nodes[0]).await);

@@ -323,35 +323,6 @@ async fn every_node_with_an_old_disk_image_ends_and_can_be_replaced() {
 }
 
 #[tokio::test]
-async fn a_full_disk_of_any_node_stops_only_new_data() {
-    let mut region = Region::start().await;
-    let keys = region.client.namespace("default");
-    for role in ROLES {
-        region.nodes[role].kill().await;
-        region.nodes[role].start_again(&["--set=storage.reserve_bytes=1125899906842624"]);
-        let node = format!("node {}", region.ids[role]);
-        wait_until("the region rejects new data", async || {
-            let refused = keys.put("extra", "value").await.err();
-            refused.is_some_and(|it| {
-                it.reason() == Some("DISK_FULL") && it.to_string().contains(&node)
-            })
-        })
-        .await;
-        keys.delete("extra").await.expect("deleted");
-        region.check().await;
-
-        region.nodes[role].kill().await;
-        region.nodes[role].start_again(&[]);
-        // The leader of each shard has to learn it.
-        for key in &region.acknowledged {
-            let is_accepted = async || keys.put(key.clone(), "value").await.is_ok();
-            wait_until("the region accepts new data", is_accepted).await;
-        }
-        region.check().await;
-    }
-}
-
-#[tokio::test]
 async fn a_whole_region_returns_from_old_disk_images() {
     let mut region = Region::start().await;
     let links = region.nodes.iter().map(Server::link).collect();

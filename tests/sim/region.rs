@@ -196,6 +196,10 @@ impl ShardState for Data {
         self.memory.position
     }
 
+    fn set_position(&mut self, position: Position) {
+        self.memory.set_position(position);
+    }
+
     fn namespaces(&self) -> BTreeSet<NamespaceId> {
         self.memory.namespaces()
     }

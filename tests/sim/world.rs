@@ -729,6 +729,7 @@ impl World {
             | Command::EraseDeleted(_)
             | Command::Compare(_)
             | Command::Regain(_)
+            | Command::BeginChild(_)
             | Command::ChangeIntegrity(_)
             | Command::ChangeRoster(_) => "other command".to_owned(),
         };

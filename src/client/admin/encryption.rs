@@ -18,7 +18,19 @@ impl Admin {
     /// [`Error::NotFound`](crate::Error::NotFound) for an unknown node; otherwise as any write. Safe
     /// to repeat.
     pub async fn reload_master_key(&self, node_id: Option<u64>) -> Result<Vec<v1::NodeKeyChange>> {
-        let request = v1::ReloadMasterKeyRequest { node_id: node_id.unwrap_or(0) };
+        self.reload(node_id, false).await
+    }
+
+    /// Like [`reload_master_key`](Self::reload_master_key), for nodes whose present key is lost.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn replace_master_key(&self, node_id: Option<u64>) -> Result<Vec<v1::NodeKeyChange>> {
+        self.reload(node_id, true).await
+    }
+
+    async fn reload(&self, node_id: Option<u64>, replace: bool) -> Result<Vec<v1::NodeKeyChange>> {
+        let request = v1::ReloadMasterKeyRequest { node_id: node_id.unwrap_or(0), replace };
         // A slow attempt must not be repeated on another node.
         let mut plan = self.plan(Safety::NotIdempotent);
         plan.deadline = plan.deadline.max(self.client.deadline(Some(Duration::from_secs(60))));
@@ -36,7 +48,9 @@ impl Admin {
     /// Repeating it begins the renewal again.
     pub async fn renew_data_keys(&self, node_id: Option<u64>) -> Result<Vec<v1::NodeKeyChange>> {
         let request = v1::RenewDataKeysRequest { node_id: node_id.unwrap_or(0) };
-        let plan = self.plan(Safety::NotIdempotent);
+        let mut plan = self.plan(Safety::NotIdempotent);
+        // The nodes read their master keys first.
+        plan.deadline = plan.deadline.max(self.client.deadline(Some(Duration::from_secs(60))));
         let renew = self.client.call(plan, request, |node, request| async move {
             ClusterServiceClient::new(node.channel).renew_data_keys(request).await
         });

@@ -49,6 +49,44 @@ impl Admin {
         call_any!(self, Safety::Deduplicated, ClusterServiceClient, move_replica, request).map(drop)
     }
 
+    /// Ends the running move of a shard. Unless placement is paused, a move that is needed begins again.
+    ///
+    /// # Errors
+    /// If a new host votes already, and as any write. Idempotent.
+    pub async fn cancel_move(&self, shard: u32) -> Result<()> {
+        let request = v1::CancelMoveRequest { shard };
+        call_any!(self, Safety::Deduplicated, ClusterServiceClient, cancel_move, request).map(drop)
+    }
+
+    /// Keeps a node that is leaving.
+    ///
+    /// # Errors
+    /// If it has left, and as any write. Idempotent.
+    pub async fn cancel_removal(&self, node_id: u64) -> Result<()> {
+        let request = v1::CancelRemovalRequest { node_id };
+        call_any!(self, Safety::Deduplicated, ClusterServiceClient, cancel_removal, request)
+            .map(drop)
+    }
+
+    /// Lets the shards that have lost their majority for good continue with one surviving replica each. That can lose
+    /// acknowledged writes. The deadline is at least a minute.
+    ///
+    /// # Errors
+    /// If a lost node responds, another one does not, or no shard has lost its majority. Safe to repeat.
+    pub async fn recover_shards(
+        &self,
+        request: v1::RecoverShardsRequest,
+    ) -> Result<v1::RecoverShardsResponse> {
+        // A slow attempt must not be repeated on another node.
+        let mut plan = self.plan(Safety::NotIdempotent);
+        plan.deadline =
+            plan.deadline.max(self.client.deadline(Some(std::time::Duration::from_secs(60))));
+        let recover = self.client.call(plan, request, |node, request| async move {
+            ClusterServiceClient::new(node.channel).recover_shards(request).await
+        });
+        recover.await
+    }
+
     async fn update_placement(&self, replicas: Option<u32>, paused: Option<bool>) -> Result<()> {
         let request = v1::UpdatePlacementRequest { replicas, paused };
         call_any!(self, Safety::Deduplicated, ClusterServiceClient, update_placement, request)

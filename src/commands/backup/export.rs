@@ -19,13 +19,14 @@ pub(super) async fn store_shards(
     client: &Client,
     backup: &mut Backup<'_>,
     mut map: ShardMap,
+    from_survivors: bool,
     io: &mut Io,
 ) -> Result<(), Failure> {
     let (tree, mut number) = (map.tree(), 0);
     let mut pending: Vec<_> = tree.ids_at(tree.founding()).collect();
     pending.sort_by_key(|&id| Reverse((id == tree.catalog(), id)));
     while let Some(id) = pending.pop() {
-        let empty = ShardIndex { shard: id.0.into(), ..ShardIndex::default() };
+        let empty = ShardIndex { shard: id.0.into(), from_survivors, ..ShardIndex::default() };
         if backup.shard(empty.shard).await?.is_some_and(|it| !it.catalog_only) {
             number += map.leaves_of(id).len();
         } else if !map.has_split(id)
@@ -40,7 +41,8 @@ pub(super) async fn store_shards(
     }
     let shard = tree.catalog().0.into();
     if map.has_split(tree.catalog()) && backup.shard(shard).await?.is_none() {
-        let empty = ShardIndex { shard, catalog_only: true, ..ShardIndex::default() };
+        let empty =
+            ShardIndex { shard, catalog_only: true, from_survivors, ..ShardIndex::default() };
         store_shard(client, backup, empty, io).await?;
     }
     Ok(())
@@ -56,11 +58,10 @@ async fn store_shard(
     let mut attempt = 1;
     loop {
         let (admin, mut index) = (client.admin(), empty.clone());
-        let opened = match index.catalog_only {
-            true => admin.export_catalog(index.shard).await,
-            false => admin.export_shard(index.shard).await,
-        };
-        let messages = match opened {
+        let ShardIndex { shard, catalog_only, from_survivors, .. } = index;
+        let request =
+            v1::ExportShardRequest { shard, catalog_only, from_survivors, ..Default::default() };
+        let messages = match admin.export(request).await {
             Err(error) if error.reason() == Some(SHARD_SPLIT) => return Ok(None),
             opened => opened?,
         };

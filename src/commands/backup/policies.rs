@@ -25,6 +25,27 @@ pub(super) fn note_missing(summary: &Summary, io: &mut Io) -> Result<(), Failure
     for text in summary.policies.keys().filter_map(|name| missing_text(summary, name)) {
         writeln!(io.err, "warning: {text}")?;
     }
+    if summary.from_survivors {
+        writeln!(
+            io.err,
+            "warning: this backup was read without a majority, and may lack acknowledged writes"
+        )?;
+    }
+    Ok(())
+}
+
+/// Warns if namespaces that require encryption are stored without it.
+pub(super) fn note_plain(summary: &Summary, io: &mut Io) -> Result<(), Failure> {
+    let is_plain = |it: &tombolo_backup::Residency| {
+        it.require_encryption && !it.missing && summary.recipients.is_empty()
+    };
+    for (name, _) in summary.policies.iter().filter(|it| is_plain(it.1)) {
+        let name = printable(name);
+        writeln!(
+            io.err,
+            "warning: `{name}` requires encryption, but this backup is not encrypted; use --encrypt-to"
+        )?;
+    }
     Ok(())
 }
 

@@ -53,12 +53,12 @@ pub(super) fn confirm_split(count: u32, io: &mut Io) -> Result<(), Failure> {
     Ok(())
 }
 
-fn is_interactive(io: &Io) -> bool {
+pub(super) fn is_interactive(io: &Io) -> bool {
     io.out_is_tty && io.err_is_tty && std::io::stdin().is_terminal()
 }
 
 /// Reads a line.
-fn is_answer(expected: &str, io: &mut Io) -> std::io::Result<bool> {
+pub(super) fn is_answer(expected: &str, io: &mut Io) -> std::io::Result<bool> {
     io.err.flush()?;
     let mut answer = Vec::new();
     BufReader::new(io.input.by_ref().take(ANSWER_BYTES_MAX)).read_until(b'\n', &mut answer)?;

@@ -40,7 +40,13 @@ Examples:
     #[command(after_long_help = "\
 Example:
   tombolo ctl encryption reload")]
-    Reload(ChosenNodes),
+    Reload {
+        /// The present key is lost: take the first one although it is missing
+        #[arg(long)]
+        replace: bool,
+        #[command(flatten)]
+        nodes: ChosenNodes,
+    },
     /// Replaces the data keys, by rewriting all files in the background
     ///
     /// A node destroys an older data key when no file uses it any more. It continues after a
@@ -70,7 +76,9 @@ pub struct ChosenNodes {
 impl EncryptionCommand {
     pub(super) const fn nodes(&self) -> &ChosenNodes {
         match self {
-            Self::Status { nodes, .. } | Self::Reload(nodes) | Self::Renew { nodes, .. } => nodes,
+            Self::Status { nodes, .. } | Self::Reload { nodes, .. } | Self::Renew { nodes, .. } => {
+                nodes
+            }
         }
     }
 }
@@ -80,7 +88,10 @@ pub(crate) async fn encryption(command: &EncryptionCommand, io: &mut Io) -> Resu
     let admin = connection.admin(io).await?;
     let (mut nodes, wait) = match *command {
         EncryptionCommand::Status { wait, .. } => (read(&admin, *node).await?, wait),
-        EncryptionCommand::Reload(_) => (changed(admin.reload_master_key(*node).await)?, false),
+        EncryptionCommand::Reload { replace: true, .. } => {
+            (changed(admin.replace_master_key(*node).await)?, false)
+        }
+        EncryptionCommand::Reload { .. } => (changed(admin.reload_master_key(*node).await)?, false),
         EncryptionCommand::Renew { wait, .. } => {
             (changed(admin.renew_data_keys(*node).await)?, wait)
         }

@@ -1,13 +1,20 @@
 //! `ctl node`: lists, drains, removes and replaces the nodes of a region.
 
-use std::{collections::BTreeMap, io::Write};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::Write,
+};
 
 use clap::Subcommand;
 use serde::Serialize;
 use tombolo_client::{Admin, Error, proto as v1};
 use tombolo_core::roster::voter_count;
 
-use super::{placement, waiting::Waiting};
+use super::{
+    placement,
+    safety::{Guard, Region, warn},
+    waiting::Waiting,
+};
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
@@ -20,6 +27,23 @@ pub enum NodeCommand {
 Example:
   tombolo ctl node list")]
     List {
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Checks that every shard keeps its majority if these nodes stop; exits with 4 if not
+    #[command(after_long_help = "\
+Examples:
+  tombolo ctl node safe-to-stop 2 5
+  tombolo ctl node safe-to-stop --zone b --wait")]
+    SafeToStop {
+        #[arg(value_name = "NODE", required_unless_present = "zone")]
+        nodes: Vec<u64>,
+        /// Also all nodes in this zone
+        #[arg(long, value_name = "ZONE")]
+        zone: Option<String>,
+        /// Wait until it is safe, for an hour or --timeout
+        #[arg(long)]
+        wait: bool,
         #[command(flatten)]
         connection: Connection,
     },
@@ -36,6 +60,8 @@ Example:
         /// Wait until the node leads no shard, for an hour or --timeout
         #[arg(long)]
         wait: bool,
+        #[command(flatten)]
+        guard: Guard,
         #[command(flatten)]
         connection: Connection,
     },
@@ -54,14 +80,20 @@ Example:
     /// Its replicas move to other nodes first, and then its server stops by itself. Refused if a shard
     /// could lose its majority.
     #[command(after_long_help = "\
-Example:
-  tombolo ctl node remove 3 --wait")]
+Examples:
+  tombolo ctl node remove 3 --wait
+  tombolo ctl node remove 3 --cancel")]
     Remove {
         #[arg(value_name = "NODE")]
         node: u64,
         /// Wait until no shard has a replica there, for an hour or --timeout
         #[arg(long)]
         wait: bool,
+        /// Keep a node that is still leaving
+        #[arg(long, conflicts_with_all = ["wait", "if_safe"])]
+        cancel: bool,
+        #[command(flatten)]
+        guard: Guard,
         #[command(flatten)]
         connection: Connection,
     },
@@ -80,6 +112,8 @@ Example:
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
+        guard: Guard,
+        #[command(flatten)]
         connection: Connection,
     },
 }
@@ -88,6 +122,7 @@ impl NodeCommand {
     pub(crate) fn connection(&self) -> &Connection {
         match self {
             Self::List { connection }
+            | Self::SafeToStop { connection, .. }
             | Self::Drain { connection, .. }
             | Self::Undrain { connection, .. }
             | Self::Remove { connection, .. }
@@ -111,15 +146,30 @@ pub(crate) async fn node(command: &NodeCommand, io: &mut Io) -> Result<Exit, Fai
             admin.drain_node(node, false).await?;
             return Ok(Exit::Ok);
         }
-        NodeCommand::Drain { node, wait, .. } => {
+        NodeCommand::SafeToStop { ref nodes, ref zone, wait, .. } => {
+            let waiting = wait.then(|| Waiting::new(connection));
+            return Box::pin(safe_to_stop(&admin, nodes, zone.as_deref(), waiting, io)).await;
+        }
+        NodeCommand::Remove { node, cancel: true, .. } => {
+            let cancelled = admin.cancel_removal(node).await.map_err(Failure::from);
+            cancelled.map_err(|it| {
+                it.if_unimplemented("the server's release cannot cancel a removal")
+            })?;
+            return Ok(Exit::Ok);
+        }
+        NodeCommand::Drain { node, wait, guard, .. } => {
+            guard
+                .check(Region::read(&admin).await.map(|it| it.risks_of_stop(&[node].into())), io)?;
             admin.drain_node(node, true).await?;
             (Goal::Drained(node), wait)
         }
-        NodeCommand::Remove { node, wait, .. } => {
+        NodeCommand::Remove { node, wait, guard, .. } => {
+            guard.check(Region::read(&admin).await.map(|it| it.risks_of_removal(node)), io)?;
             admin.remove_node(node, None).await?;
             (Goal::Removed(node), wait)
         }
-        NodeCommand::Replace { node, by, wait, .. } => {
+        NodeCommand::Replace { node, by, wait, guard, .. } => {
+            guard.check(Region::read(&admin).await.map(|it| it.risks_of_removal(node)), io)?;
             admin.remove_node(node, Some(by)).await?;
             (Goal::Removed(node), wait)
         }
@@ -128,6 +178,39 @@ pub(crate) async fn node(command: &NodeCommand, io: &mut Io) -> Result<Exit, Fai
         return Ok(Exit::Ok);
     }
     Box::pin(wait(&admin, goal, Waiting::new(connection), io)).await
+}
+
+async fn safe_to_stop(
+    admin: &Admin,
+    named: &[u64],
+    zone: Option<&str>,
+    waiting: Option<Waiting>,
+    io: &mut Io,
+) -> Result<Exit, Failure> {
+    loop {
+        let region = Region::read(admin).await?;
+        if let Some(id) = named.iter().find(|id| region.nodes.iter().all(|it| it.node_id != **id)) {
+            return Err(Failure::Usage(format!("there is no node {id} in this region")));
+        }
+        let in_zone = region.nodes.iter().filter(|it| zone == Some(&it.zone)).map(|it| it.node_id);
+        let mut stopped = BTreeSet::from_iter(in_zone);
+        if zone.is_some() && stopped.is_empty() {
+            return Err(Failure::Usage("no node of this region is in that zone".to_owned()));
+        }
+        stopped.extend(named);
+        let risks = region.risks_of_stop(&stopped);
+        if risks.is_empty() {
+            writeln!(io.err, "every shard keeps its majority")?;
+            return Ok(Exit::Ok);
+        }
+        match &waiting {
+            Some(waiting) if waiting.next_poll().await => {}
+            _ => {
+                warn(&risks, io)?;
+                return Err(Failure::Unsafe("it is not safe to stop these nodes"));
+            }
+        }
+    }
 }
 
 /// The state of a node that `--wait` waits for.

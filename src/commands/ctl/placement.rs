@@ -59,6 +59,18 @@ Example:
         #[command(flatten)]
         connection: Connection,
     },
+    /// Ends the running move of a shard, unless a new host votes already
+    ///
+    /// Unless placement is paused, a move that is needed begins again.
+    #[command(after_long_help = "\
+Example:
+  tombolo ctl placement cancel 31")]
+    Cancel {
+        #[arg(value_name = "SHARD")]
+        shard: u32,
+        #[command(flatten)]
+        connection: Connection,
+    },
     /// Moves one replica of a shard to another node
     ///
     /// Unless placement is paused, balancing may move it again.
@@ -89,6 +101,7 @@ impl PlacementCommand {
             | Self::Replicas { connection, .. }
             | Self::Pause { connection }
             | Self::Resume { connection }
+            | Self::Cancel { connection, .. }
             | Self::Move { connection, .. } => connection,
         }
     }
@@ -110,8 +123,22 @@ async fn execute(command: &PlacementCommand, io: &mut Io) -> Result<Exit, Failur
         }
         PlacementCommand::Pause { .. } => admin.pause_placement().await.map(|()| None)?,
         PlacementCommand::Resume { .. } => admin.resume_placement().await.map(|()| None)?,
+        PlacementCommand::Cancel { shard, .. } => {
+            let text = "the server's release cannot cancel a move";
+            admin
+                .cancel_move(shard)
+                .await
+                .map_err(|it| Failure::from(it).if_unimplemented(text))?;
+            None
+        }
         PlacementCommand::Move { shard, from, to, wait, .. } => {
-            admin.move_replica(shard, from, to).await?;
+            let has_moved = |it: &v1::ShardPlacement| {
+                it.shard == shard && it.hosts.contains(&to) && !it.hosts.contains(&from)
+            };
+            // A command that was interrupted while it waited can be repeated.
+            if !wait || !admin.placement().await?.shards.iter().any(has_moved) {
+                admin.move_replica(shard, from, to).await?;
+            }
             wait.then_some(Goal::Moved { shard, to })
         }
     };

@@ -8,6 +8,7 @@ use tombolo_client::{Client, Dot, proto as v1};
 use tombolo_health::show::show_state;
 use tombolo_text::printable;
 
+use super::safety::{Guard, risks_without_region};
 use super::waiting::Waiting;
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
@@ -61,6 +62,8 @@ Example:
         #[arg(value_name = "REGION")]
         name: String,
         #[command(flatten)]
+        guard: Guard,
+        #[command(flatten)]
         connection: Connection,
     },
     /// Removes a region permanently; check `ctl at-risk` there first
@@ -73,6 +76,8 @@ Example:
         /// Give up the namespaces that only this region holds
         #[arg(long)]
         abandon: bool,
+        #[command(flatten)]
+        guard: Guard,
         #[command(flatten)]
         connection: Connection,
     },
@@ -169,6 +174,11 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
     let connection = command.connection();
     let (client, _) = connection.connect(io, None).await?;
     let admin = client.admin();
+    if let RegionCommand::Fence { name, guard, .. } | RegionCommand::Remove { name, guard, .. } =
+        command
+    {
+        guard.check(risks_without_region(&admin, name).await, io)?;
+    }
     let region = match command {
         RegionCommand::List { .. } => {
             let reply = admin.list_regions().await?;

@@ -1,6 +1,7 @@
-//! `ctl shards`: lists the shards of a region, and splits those of all regions.
+//! `ctl shards`: lists and recovers the shards of a region, and splits those of all regions.
 
 mod list;
+mod recover;
 mod show;
 
 use std::{io::Write, time::Duration};
@@ -8,6 +9,7 @@ use std::{io::Write, time::Duration};
 use clap::Subcommand;
 use serde::Serialize;
 use tombolo_client::{Admin, proto as v1};
+use tombolo_text::printable;
 
 pub(super) use self::show::counts;
 use super::{confirm::confirm_split, waiting::Waiting};
@@ -17,6 +19,9 @@ use crate::{
     io::Io,
     output::{Format, MessageJson, json},
 };
+
+/// So many idle replicas take a sixth of a core (`docs/reference/performance.md`).
+const REPLICAS_PER_NODE_MAX: u32 = 256;
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum ShardsCommand {
@@ -29,6 +34,7 @@ Example:
         connection: Connection,
     },
     Split(Split),
+    Recover(recover::Recover),
 }
 
 /// Doubles the shards of all regions, once or several times, while clients continue
@@ -68,7 +74,9 @@ struct SplitJson {
 
 impl ShardsCommand {
     pub(crate) fn connection(&self) -> &Connection {
-        let (Self::List { connection } | Self::Split(Split { connection, .. })) = self;
+        let (Self::List { connection }
+        | Self::Split(Split { connection, .. })
+        | Self::Recover(recover::Recover { connection, .. })) = self;
         connection
     }
 }
@@ -79,6 +87,11 @@ pub(crate) async fn shards(command: &ShardsCommand, io: &mut Io) -> Result<Exit,
     let result = match command {
         ShardsCommand::List { .. } => Box::pin(list::list(&admin, connection.format(io), io)).await,
         ShardsCommand::Split(args) => Box::pin(split(&admin, args, io)).await,
+        ShardsCommand::Recover(args) => {
+            let recovered = Box::pin(recover::recover(&admin, args, io)).await;
+            return recovered
+                .map_err(|it| it.if_unimplemented("the server's release cannot force a recovery"));
+        }
     };
     let text = "the server's release cannot split shards; `tombolo ctl status --shards` lists them";
     result.map_err(|it| it.if_unimplemented(text))
@@ -91,6 +104,7 @@ async fn split(admin: &Admin, args: &Split, io: &mut Io) -> Result<Exit, Failure
     if previous_count < count {
         let cluster = admin.cluster().await?.cluster_id;
         show::print_plan(&cluster, (previous_count, count), &status, &mut io.err)?;
+        check_capacity(admin, count, &status, io).await?;
         if !dry_run {
             if !args.yes {
                 confirm_split(count, io)?;
@@ -125,6 +139,34 @@ async fn split(admin: &Admin, args: &Split, io: &mut Io) -> Result<Exit, Failure
         }
     }
     Ok(Exit::Ok)
+}
+
+/// Fails if a region lacks room, and warns if this one has too few nodes.
+async fn check_capacity(
+    admin: &Admin,
+    count: u32,
+    status: &v1::GetSplitResponse,
+    io: &mut Io,
+) -> Result<(), Failure> {
+    let lacks_room = |it: &&v1::RegionSplit| {
+        it.progress.as_ref().is_some_and(|it| !it.nodes_without_room.is_empty())
+    };
+    if let Some(full) = status.regions.iter().find(lacks_room) {
+        return Err(Failure::Other(format!(
+            "nothing was split: region {} lacks room",
+            printable(&full.region)
+        )));
+    }
+    let placement = super::placement::read(admin).await?.unwrap_or_default();
+    let nodes = u32::try_from(placement.nodes.len()).unwrap_or(u32::MAX).max(1);
+    let share = count * placement.replicas.min(nodes) / nodes;
+    if REPLICAS_PER_NODE_MAX < share {
+        writeln!(
+            io.err,
+            "warning: each node would have {share} replicas; more than {REPLICAS_PER_NODE_MAX} keep a node busy while it is idle, so add nodes first"
+        )?;
+    }
+    Ok(())
 }
 
 /// Returns the last status; `None` if the time is up.

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use serde::Serialize;
 use tokio::time::Instant;
-use tombolo_client::{Client, proto as v1};
+use tombolo_client::{Client, Code, proto as v1};
 use tombolo_core::VersionVector;
 use tombolo_text::printable;
 
@@ -205,7 +205,9 @@ async fn damaged_replicas(pair: &Pair) -> Result<Vec<String>, Failure> {
             matches!(it.state(), v1::DamageState::Healing | v1::DamageState::Disputed)
         };
         let nodes = match client.admin().list_nodes().await {
-            Err(error) if error.code() == tombolo_client::Code::PermissionDenied => continue,
+            Err(error) if matches!(error.code(), Code::PermissionDenied | Code::Unimplemented) => {
+                continue;
+            }
             listed => listed?,
         };
         let damaged = nodes.into_iter().filter(|it| it.damage.iter().any(is_open));

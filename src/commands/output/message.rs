@@ -22,7 +22,7 @@ printed! {
     BackgroundTask ClusterEvent GetLoadResponse GetSplitResponse NodeEncryption SlowCall
     AtRisk ConflictStats GetClusterResponse PolicyPlan
     DataSize FailedBackup GetOverviewResponse GetPlacementResponse Link MergeError NamespacePolicy Node
-    PolicyVersion Region Problem RegionChange RegionProgress Shard Tombstones Trial User VerifiedBackup
+    PolicyVersion RecoverShardsResponse Region Problem RegionChange RegionProgress Shard Tombstones Trial User VerifiedBackup
 }
 
 /// A message in the JSON form of the HTTP API.

@@ -230,6 +230,7 @@ pub(super) fn append_to_wire(
         commit: request.leader_commit.as_ref().map(log_id_to_wire),
         durable: log.durable().map(|last| log_id_to_wire(&log_id_from_log(last))),
         can_resend: true,
+        is_withheld: false,
     }
 }
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, Stream, StreamExt, stream};
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
 };
@@ -35,7 +36,6 @@ use tombolo_tasks::{RateLimiter, Tasks};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::group::Failures;
 use crate::lazy::Commits;
 use crate::lease::Lease;
 use crate::network::appends::{
@@ -47,6 +47,7 @@ use crate::network::identity::{Identities, was_removed};
 use crate::network::snapshot::TRANSFERS_MAX;
 use crate::network::votes::{VoteProtocol, VoteStream};
 use crate::raft_core::Cores;
+use crate::room::Disks;
 use crate::snapshot::SnapshotData;
 use crate::state_machine::ShardSnapshot;
 use crate::types::{
@@ -101,7 +102,7 @@ pub(crate) struct Transport {
     pub(super) snapshot_bytes_per_second: u64,
     pub(crate) appends_sent: AppendsSent,
     pub(crate) tasks: Tasks,
-    failures: Failures,
+    pub(crate) disks: RwLock<Disks>,
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
 }
 
@@ -119,7 +120,6 @@ impl Transport {
         timeouts: Timeouts,
         snapshot_bytes_per_second: u64,
         tasks: Tasks,
-        failures: Failures,
     ) -> Self {
         Self {
             identities,
@@ -130,7 +130,7 @@ impl Transport {
             snapshot_bytes_per_second,
             appends_sent: AppendsSent::default(),
             tasks,
-            failures,
+            disks: RwLock::default(),
             peers: RwLock::default(),
         }
     }
@@ -194,7 +194,7 @@ impl Transport {
         if self.faults.is_partitioned(node) {
             return Err(unreachable(format!("partitioned from node {node}")));
         }
-        let peer = self.peers.read().get(&node).cloned();
+        let peer = self.peers.read().get(&node).filter(|_| !self.identities.is_lost(node)).cloned();
         peer.ok_or_else(|| unreachable(format!("node {node} is not in this region")))
     }
 
@@ -248,11 +248,11 @@ impl Transport {
         Ok(answer)
     }
 
-    /// Reports a failure if a peer has rejected this node because it was removed from the region. It
+    /// Retires this node if a peer has rejected it because it was removed from the region. It
     /// would otherwise try to win elections forever.
     fn watch_for_removal(&self, status: &Status) {
         if was_removed(status) {
-            self.failures.report(status.message().to_owned());
+            self.identities.fence.retire(status.message());
         }
     }
 
@@ -478,7 +478,23 @@ impl Connection {
     fn append_request(&self, request: AppendEntriesRequest<TypeConfig>) -> pb::AppendRequest {
         let committed = request.leader_commit.map_or(0, |committed| committed.index);
         self.announced.fetch_max(committed, Ordering::AcqRel);
-        append_to_wire(request, &self.log)
+        pb::AppendRequest { is_withheld: self.is_withheld(), ..append_to_wire(request, &self.log) }
+    }
+
+    /// See [`crate::room`].
+    fn is_withheld(&self) -> bool {
+        let disks = self.transport.disks.read();
+        let cores =
+            self.cores.get().filter(|_| disks.full.contains(&self.target)).and_then(Weak::upgrade);
+        let metrics = cores.map(|it| it.current().metrics().borrow_watched().clone());
+        metrics.is_some_and(|it| disks.withholds(&it, &self.log, self.target))
+    }
+
+    fn check_room(&self) -> RpcResult<()> {
+        match self.is_withheld() {
+            true => Err(unreachable(format!("the disk of node {} is nearly full", self.target))),
+            false => Ok(()),
+        }
     }
 
     /// Decodes the answer to a message that was sent at `sent_at`, and extends the lease by what the
@@ -521,6 +537,7 @@ impl Connection {
         &self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> RpcResult<StreamAppendResult<TypeConfig>> {
+        self.check_room()?;
         let peer = self.transport.peer(self.target)?;
         let (vote, sent_at) = (request.vote, Instant::now());
         let sent = &self.transport.appends_sent;
@@ -687,6 +704,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        self.check_room()?;
         let SnapshotData::Outgoing(outgoing) = snapshot.snapshot else {
             return Err(
                 RPCError::from(NetworkError::from_string("the snapshot cannot be sent")).into()

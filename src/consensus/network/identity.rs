@@ -24,6 +24,8 @@ use tombolo_files::Access;
 use tombolo_proto::internal::v1 as pb;
 use tonic::Status;
 
+use crate::fence::Fence;
+
 const FILE: &str = "peers";
 const FILE_HEADER: &str = "tombolo peers 1";
 
@@ -104,6 +106,7 @@ pub(crate) fn was_removed(status: &Status) -> bool {
 /// This node's identity, and the known directory ids of its peers.
 #[derive(Debug)]
 pub(crate) struct Identities {
+    pub(crate) fence: Fence,
     local: Local,
     file: PathBuf,
     known: Mutex<Known>,
@@ -122,13 +125,24 @@ struct Known {
 
 impl Identities {
     /// Loads the directory ids stored in `dir`. Those of other nodes stay in the file.
-    pub(crate) fn open(local: Local, dir: &Path, peers: &[u64]) -> Result<Self, io::Error> {
+    pub(crate) fn open(
+        local: Local,
+        dir: &Path,
+        peers: &[u64],
+        fence: Fence,
+    ) -> Result<Self, io::Error> {
         tombolo_files::create_dir(dir)?;
         let file = dir.join(FILE);
         let mut known = read_file(&file)?;
         let peers = peers.iter().map(|peer| (*peer, known.remove(peer))).collect();
         let region_joins = Mutex::new(local.region_joins);
-        Ok(Self { local, file, known: Mutex::new(Known { peers, roster: None }), region_joins })
+        Ok(Self {
+            fence,
+            local,
+            file,
+            known: Mutex::new(Known { peers, roster: None }),
+            region_joins,
+        })
     }
 
     /// Stops stating and comparing whether the region joins a cluster.
@@ -173,6 +187,16 @@ impl Identities {
     /// Whether the directory id of `peer` is known, so that messages can be addressed to it.
     pub(crate) fn is_known(&self, peer: u64) -> bool {
         self.known.lock().peers.get(&peer).is_some_and(Option::is_some)
+    }
+
+    /// Whether a forced recovery has declared a peer lost. A group may still list it.
+    pub(crate) fn is_lost(&self, peer: u64) -> bool {
+        self.known
+            .lock()
+            .peers
+            .get(&peer)
+            .and_then(Option::as_deref)
+            .is_some_and(|it| self.fence.has(it))
     }
 
     /// Returns the identity to send to `peer`.
@@ -227,6 +251,9 @@ impl Identities {
 
     /// Compares a peer's directory id with the known one, or stores it.
     pub(crate) fn verify_directory(&self, node: u64, directory: &str) -> Result<(), IdentityError> {
+        if self.fence.has(directory) {
+            return Err(IdentityError::Removed(node));
+        }
         let mut known = self.known.lock();
         let Known { peers, roster } = &mut *known;
         let is_used = roster.as_ref().map(|it| it.has_used(NodeId(node)));
@@ -325,7 +352,7 @@ mod tests {
             shard_count: 4,
         };
         let peers: Vec<u64> = [1, 2, 3].into_iter().filter(|peer| *peer != node_id).collect();
-        Identities::open(local, dir, &peers).unwrap()
+        Identities::open(local, dir, &peers, Fence::default()).unwrap()
     }
 
     #[test]

@@ -57,6 +57,7 @@ pub struct Server {
     pub(crate) failures: Failures,
     /// Whether this is the first start with the data directory.
     pub(crate) has_new_directory: bool,
+    pub(crate) has_joined: bool,
     /// Whether this node has created its region, and may have belonged to another one before.
     pub(crate) is_unconfirmed: AtomicBool,
     /// The last rejection that was logged. The others send several messages a second until they know
@@ -105,14 +106,14 @@ impl Server {
         };
         let from = accepted.inspect_err(|error| {
             self.log_rejection(error, identity);
-            if self.is_unconfirmed.load(atomic::Ordering::Acquire)
-                && let Some(it) = identity.filter(|it| self.identities.is_for_other_directory(it))
-            {
+            let is_proven = !matches!(error, IdentityError::Certificate { .. });
+            if let Some(it) = identity.filter(|it| is_proven && self.stands_in_for_callee(it)) {
                 let (node, region, cluster) = (it.to_node, &it.region, &it.cluster_id);
-                self.failures.report(format!(
+                self.identities.fence.retire(&format!(
                     "this is the address of node {node} of region `{region}` in cluster `{cluster}`, \
                      and has a new data directory: to replace that node, move this directory away, and \
-                     start with `--join`"
+                     start with `--join`; if that region is given up, stop its nodes, and delete the file \
+                     peers/retired here"
                 ));
             }
             let own = self.identities.local().node_id;
@@ -123,6 +124,26 @@ impl Server {
         })?;
         self.faults.check(from)?;
         Ok(from)
+    }
+
+    /// Whether this node has founded a region, although the caller knows it as a node of an older one. It has then
+    /// lost its disk. A region with further nodes, another name or a restored backup was founded on purpose.
+    fn stands_in_for_callee(&self, caller: &pb::Identity) -> bool {
+        let (identities, local) = (&self.identities, self.identities.local());
+        let is_alone =
+            caller.region == local.region && !self.has_joined && identities.nodes().len() == 1;
+        let is_restored = |group: &Group| {
+            group
+                .store()
+                .members()
+                .iter()
+                .any(|(id, it)| u32::from(id.0) == local.region_number && 1 < it.incarnation)
+        };
+        let is_alone = is_alone && !self.groups.all().iter().any(is_restored);
+        // A removed node may call the former address of another.
+        let is_former = caller.cluster_id != local.cluster_id || caller.to_node == local.node_id;
+        identities.is_for_other_directory(caller)
+            && ((is_alone && is_former) || self.is_unconfirmed.load(atomic::Ordering::Acquire))
     }
 
     /// Logs the reason a message was rejected, unless that was done a moment ago.
@@ -149,8 +170,12 @@ impl Server {
         let first = first_message(&mut requests).await?;
         let from = self.accept(&extensions, first.identity.as_ref())?;
         let (groups, faults) = (self.groups.clone(), self.faults.clone());
+        let identities = self.identities.clone();
         let handle = move |request: pb::AppendRequest| {
-            let group = open_group(&groups, request.group);
+            let group = match identities.is_lost(from) {
+                true => Err(IdentityError::Removed(from).into()),
+                false => open_group(&groups, request.group),
+            };
             let faults = faults.clone();
             let answer = async move {
                 faults.check(from)?;

@@ -26,6 +26,7 @@ const LATE_FLUSH_WAIT_MAX: Duration = Duration::from_secs(1);
 pub(super) fn is_absent(splits: &Splits, node: NodeId) -> bool {
     splits.shards.topology().node(node).is_none()
         || Some(SILENCE_MAX) <= splits.placement.silence_of(node)
+        || splits.placement.node_status(node).is_some_and(|it| it.is_disk_low)
 }
 
 fn present_voters(splits: &Splits, shard: &Shard) -> Vec<NodeId> {

@@ -17,7 +17,7 @@ impl Planner<'_> {
         let shards: Vec<ShardId> = self.idle.iter().copied().filter(is_movable).collect();
         let pause = self.available.iter().find_map(|&node| self.absence(node));
         let mut receivers = self.available.clone();
-        receivers.retain(|&node| self.load(node).copies == 0);
+        receivers.retain(|&node| self.load(node).copies == 0 && !self.survey.is_full(node));
         receivers.sort_by_key(|&node| self.load(node).replicas);
         let mut offers = BTreeMap::new();
         for to in receivers {
@@ -57,7 +57,8 @@ impl Planner<'_> {
 
     /// A replica of the fullest node; one for which `to` has room, if there is any.
     fn best_offer(&self, offers: &Offers, to: NodeId) -> Option<(ShardId, NodeId)> {
-        let least = self.load(to).replicas + 2;
+        // During a split, the numbers change anyway. But it may wait for long, and must not keep a new node empty.
+        let least = self.load(to).replicas * if self.roster.is_splitting() { 2 } else { 1 } + 2;
         let mut donors: Vec<_> =
             offers.iter().filter(|(from, _)| least <= self.load(**from).replicas).collect();
         donors.sort_by_cached_key(|(from, _)| Reverse(self.load(**from).replicas));

@@ -79,7 +79,7 @@ impl<'a> Planner<'a> {
         shards.sort_by_cached_key(|&shard| {
             self.roster.hosts(shard).iter().filter(|it| self.survey.is_live(**it, shard)).count()
         });
-        for step in [Self::repair, Self::spread, Self::evacuate] {
+        for step in [Self::repair, Self::spread, Self::evacuate, Self::relieve] {
             for &shard in &shards {
                 if self.idle.contains(&shard) {
                     let proposal = step(&self, shard, self.roster.hosts(shard));
@@ -87,7 +87,7 @@ impl<'a> Planner<'a> {
                 }
             }
         }
-        if !self.roster.placement.is_paused && !self.roster.is_splitting() {
+        if !self.roster.placement.is_paused {
             self.balance();
         }
         (self.roster, self.blocked)
@@ -181,11 +181,47 @@ impl<'a> Planner<'a> {
     }
 
     /// Replaces a leaving host. The spread gets worse only if no node is left that would keep it.
-    fn evacuate(&self, shard: ShardId, mut hosts: BTreeSet<NodeId>) -> Proposal {
+    fn evacuate(&self, shard: ShardId, hosts: BTreeSet<NodeId>) -> Proposal {
         let leaving = hosts.iter().copied().find(|&node| self.roster.is_leaving(node));
-        let Some(from) = leaving else { return Ok(None) };
+        leaving.map_or(Ok(None), |from| self.replace(shard, hosts, from))
+    }
+
+    /// Replaces a host that lacks room. Only one that is full is worth a worse spread, or a report that it cannot be.
+    fn relieve(&self, shard: ShardId, mut hosts: BTreeSet<NodeId>) -> Proposal {
+        let is_catalog = shard == self.survey.catalog;
+        let lacks_room = |&node: &NodeId| match is_catalog {
+            true => self.survey.is_full(node),
+            false => self.survey.is_crowded(node) && !self.is_freeing_space(node),
+        };
+        let from =
+            hosts.iter().copied().filter(lacks_room).max_by_key(|&it| self.survey.is_full(it));
+        let Some(from) = from else { return Ok(None) };
+        if self.survey.is_full(from) {
+            return self.replace(shard, hosts, from);
+        }
         hosts.remove(&from);
-        let least = self.candidates(&hosts, usize::MAX).map(|it| self.in_zone_of(it, &hosts)).min();
+        // If every node hosts every shard, the node is its own only target.
+        let target = self
+            .target(shard, &hosts, Some(self.in_zone_of(from, &hosts)))
+            .ok()
+            .filter(|it| *it != from);
+        Ok(target.map(|node| hosts.into_iter().chain([node]).collect()))
+    }
+
+    /// Whether a replica is leaving a node, or has left and is not dropped yet.
+    fn is_freeing_space(&self, node: NodeId) -> bool {
+        let mut shards =
+            self.roster.placement.shards.iter().filter(|(id, _)| **id != self.survey.catalog);
+        shards.any(|(&id, hosts)| {
+            !hosts.target().contains(&node)
+                && (hosts.present.contains(&node) || self.survey.is_live(node, id))
+        })
+    }
+
+    fn replace(&self, shard: ShardId, mut hosts: BTreeSet<NodeId>, from: NodeId) -> Proposal {
+        let others = Vec::from_iter(self.candidates(&hosts, usize::MAX));
+        hosts.remove(&from);
+        let least = others.into_iter().map(|it| self.in_zone_of(it, &hosts)).min();
         let limit = self.in_zone_of(from, &hosts).max(least.unwrap_or(0));
         hosts.insert(self.target(shard, &hosts, Some(limit))?);
         Ok(Some(hosts))
@@ -225,13 +261,14 @@ impl<'a> Planner<'a> {
             return replicas.min(self.staying_count());
         }
         let mut sizes = BTreeMap::<_, usize>::new();
-        for &node in &self.available {
+        let able = Vec::from_iter(self.available.iter().filter(|it| !self.survey.is_full(**it)));
+        for &&node in &able {
             *sizes.entry(self.zone(node)).or_default() += 1;
         }
         // With zones of 3, 1 and 1 nodes, three voters survive the loss of any zone, and five do not.
         let is_lopsided =
             3 <= sizes.len() && sizes.values().map(|it| it.min(&2)).sum::<usize>() < 5;
-        let count = if is_lopsided && replicas < 5 { 3 } else { voter_count(self.available.len()) };
+        let count = if is_lopsided && replicas < 5 { 3 } else { voter_count(able.len()) };
         count.max(3).min(self.staying_count())
     }
 
@@ -240,7 +277,7 @@ impl<'a> Planner<'a> {
         let mut kept = BTreeSet::new();
         for _ in 0..count {
             let rank = |&node: &NodeId| {
-                let is_down = self.survey.is_down(&self.roster, node);
+                let is_down = self.survey.is_down(&self.roster, node) || self.survey.is_full(node);
                 let is_live = self.survey.is_live(node, shard);
                 (is_down, !is_live, self.in_zone_of(node, &kept), self.load(node).replicas)
             };
@@ -314,8 +351,9 @@ impl<'a> Planner<'a> {
             .max(status.reserve_bytes)
             .saturating_add(self.load(node).copy_bytes)
             .saturating_add(self.survey.bytes(shard));
-        let has_room = !status.is_disk_low && needed < status.disk_free_bytes;
-        if has_room || shard == self.survey.catalog { Ok(()) } else { Err(Blocker::Full(node)) }
+        // A voter of the catalog's shard has its data already.
+        let has_room = needed < status.disk_free_bytes || shard == self.survey.catalog;
+        if has_room && !status.is_disk_low { Ok(()) } else { Err(Blocker::Full(node)) }
     }
 
     fn check_voters(&self, shard: ShardId, next: &BTreeSet<NodeId>) -> Result<(), Blocker> {

@@ -99,6 +99,18 @@ impl Survey {
         self.nodes.contains_key(&node) && !self.silent.contains_key(&node)
     }
 
+    /// Whether a node has less free space than its reserve.
+    pub fn is_full(&self, node: NodeId) -> bool {
+        self.responds(node) && self.nodes.get(&node).is_some_and(|it| it.is_disk_low)
+    }
+
+    /// Whether a node is full, or uses more of its disk than a move would let it.
+    pub(super) fn is_crowded(&self, node: NodeId) -> bool {
+        let free_percent = 100 - self.limits.max_disk_percent.min(100);
+        let is_above = |it: &NodeStatus| it.disk_free_bytes < it.disk_bytes / 100 * free_percent;
+        self.is_full(node) || (self.responds(node) && self.nodes.get(&node).is_some_and(is_above))
+    }
+
     /// Whether a node responds, and has the data of a shard.
     pub fn is_live(&self, node: NodeId, shard: ShardId) -> bool {
         !self.silent.contains_key(&node)

@@ -286,3 +286,34 @@ fn a_node_that_votes_can_replace_another_unless_replicas_would_be_lost() {
     assert!(matches!(replace(&region, 2, 4), Err(RosterError::OtherIsSilent { .. })));
     assert!(replace(&region, 3, 4).unwrap().has_removed(NodeId(3)));
 }
+
+#[test]
+fn a_full_or_crowded_node_gives_its_replicas_away_one_at_a_time() {
+    for is_full in [true, false] {
+        let mut region = Region::found("---", 5);
+        region.settle();
+        let status = region.status(3);
+        (status.is_disk_low, status.disk_free_bytes) = (is_full, status.disk_bytes / 100);
+        assert_eq!(reasons(&region), Vec::from_iter(is_full.then_some("no node has room")));
+        region.join('-');
+        region.step();
+        let leaves =
+            |id: &u16| region.roster.next(ShardId(*id)).is_some_and(|it| !it.contains(&NodeId(3)));
+        assert_eq!((1..5).filter(leaves).count(), 1);
+        region.settle();
+        assert_eq!(region.counts(), [4, 4, 0, 4]);
+        assert_eq!(region.roster.hosts(CATALOG).contains(&NodeId(3)), !is_full);
+    }
+}
+
+#[test]
+fn a_split_that_waits_does_not_keep_a_new_node_empty() {
+    let mut region = Region::found("---", 9);
+    region.settle();
+    let decision =
+        crate::roster::SplitDecision { tree: crate::split::ShardTree::new(9), count: 18 };
+    region.roster = region.roster.decide_split(&decision).unwrap();
+    region.join('-');
+    region.settle();
+    assert!(3 <= region.counts()[3], "{:?}", region.counts());
+}

@@ -141,6 +141,7 @@ pub trait ShardState {
     fn set_sealed(&mut self, sealed: Sealed);
     /// The keys of a child; `None` in a founding shard.
     fn position(&self) -> Option<Position>;
+    fn set_position(&mut self, position: Position);
     /// The namespaces of which the shard may have keys, also in the ledger or for review.
     fn namespaces(&self) -> BTreeSet<NamespaceId>;
 

@@ -69,7 +69,7 @@ impl Sealed {
     /// times, so nothing that these inherit may change until the shard's roster has them.
     pub fn rejects(&self, command: &Command, roster: impl FnOnce() -> Roster) -> bool {
         let namespace = match command {
-            Command::Seal(_) | Command::Compare(_) => return false,
+            Command::Seal(_) | Command::Compare(_) | Command::BeginChild(_) => return false,
             _ if !self.is_catalog() => return true,
             Command::ChangeRoster(_)
             | Command::RecordMembers(_)

@@ -4,12 +4,23 @@ use std::path::Path;
 
 use tombolo_settings::{FALLBACK_MEMORY_BYTES, MIB};
 
+use super::cgroup::{memory_limit, read_file};
+
 pub(super) const BUDGET_MIN: i64 = 128 * MIB;
 pub(super) const DEFAULT_RULE: &str =
     "3/4 of the container's limit, or else 1/4 of the machine's memory";
 
 pub(super) fn default_budget() -> i64 {
-    budget(|path| std::fs::read_to_string(path).ok())
+    budget(read_file)
+}
+
+/// Says if a budget exceeds the memory that this process can get.
+pub(crate) fn budget_warning(budget: u64) -> Option<String> {
+    let limit = memory_limit(&read_file).into_iter().chain(machine_bytes(&read_file)).min()?;
+    (limit.unsigned_abs() < budget).then(|| {
+        let (budget, limit) = (budget >> 20, limit >> 20);
+        format!("memory_bytes is {budget} MiB, but this process can use only {limit} MiB, so it may be killed")
+    })
 }
 
 /// Bounds the default of a key that also concerns the disk.
@@ -25,7 +36,7 @@ pub(super) fn bounded(key: &str, share: i64, reserve: Option<i64>) -> i64 {
 /// A container is for the node alone. A machine also has other programs, and the page cache.
 fn budget(read: impl Fn(&Path) -> Option<String>) -> i64 {
     let Some(machine) = machine_bytes(&read) else { return FALLBACK_MEMORY_BYTES };
-    let limit = cgroup_limit(&read).filter(|&limit| limit < machine);
+    let limit = memory_limit(&read).filter(|&limit| limit < machine);
     (limit.map_or(machine / 4, |limit| limit / 4 * 3) / MIB * MIB).max(BUDGET_MIN)
 }
 
@@ -33,22 +44,6 @@ fn machine_bytes(read: &impl Fn(&Path) -> Option<String>) -> Option<i64> {
     let text = read(Path::new("/proc/meminfo"))?;
     let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:")?.strip_suffix("kB"))?;
     total.trim().parse::<i64>().ok()?.checked_mul(1024)
-}
-
-/// The lowest limit of this process's control group and of those above it, in version 1 or 2.
-fn cgroup_limit(read: &impl Fn(&Path) -> Option<String>) -> Option<i64> {
-    let limit_of = |line: &str| {
-        let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
-        let (root, files): (_, &[&str]) = match controllers {
-            "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
-            "memory" => ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"]),
-            _ => return None,
-        };
-        let folders = Path::new(group).ancestors().map(|it| Path::new(root).join(it));
-        let paths = folders.flat_map(|folder| files.iter().map(move |file| folder.join(file)));
-        paths.filter_map(|path| read(&path)?.trim().parse::<i64>().ok()).min()
-    };
-    read(Path::new("/proc/self/cgroup"))?.lines().filter_map(limit_of).min()
 }
 
 #[cfg(test)]

@@ -50,6 +50,8 @@ enum Reload {
     Routine,
     /// The node then also goes back to a former key. An outdated file alone must not undo a change.
     Requested,
+    /// The present key is lost, so the node takes any.
+    Replacing,
 }
 
 impl NodeKeys {
@@ -116,7 +118,7 @@ impl NodeKeys {
     fn change_to(&self, masters: &MasterKeys, cause: Reload) -> Result<bool, String> {
         let (present, ids) = (self.keyring.master_key(), masters.ids());
         let has_former = self.status.lock().former_keys.iter().any(|it| ids.contains(it));
-        let changed = if has_former && cause == Reload::Requested {
+        let changed = if cause == Reload::Replacing || (has_former && cause == Reload::Requested) {
             self.keyring.replace_master_key(masters)
         } else {
             self.keyring.use_master_keys(masters)
@@ -126,7 +128,7 @@ impl NodeKeys {
                 "{error}; put that key back, or run `tombolo ctl encryption reload` to go back to \
                  the earlier keys"
             ),
-            KeyError::Wrong { .. } => format!("{error}; keep the old key below the new one"),
+            KeyError::Wrong { .. } => format!("{error}; keep the old key below the new one, or if it is lost, run `tombolo ctl encryption reload --replace`"),
             _ => error.to_string(),
         })?;
         self.status.lock().former_keys.extend(has_changed.then_some(present));
@@ -179,7 +181,14 @@ impl Encryption for NodeKeys {
         self.reload(Reload::Requested).await
     }
 
+    async fn replace_master_key(&self) -> Result<(), String> {
+        self.reload(Reload::Replacing).await
+    }
+
     async fn renew_data_keys(&self) -> Result<(), String> {
+        // Otherwise, a master key that has leaked would protect the new data key.
+        let reloaded = self.reload(Reload::Routine).await;
+        reloaded.map_err(|error| format!("cannot read the master key first: {error}"))?;
         let keys = self.clone();
         blocking(move || {
             let _lock = keys.hold_lock()?;

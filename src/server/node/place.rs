@@ -56,6 +56,7 @@ pub(super) fn topology(config: &Config, key: TokenKey) -> anyhow::Result<Topolog
     let others = config.nodes.iter().filter(|node| node.id != config.node_id);
     let others = others.map(|node| node.raft.clone());
     Ok(Topology {
+        fence: tombolo_shard::Fence::default(),
         cluster_id: config.cluster_id.clone(),
         key,
         region: region_id(&config.region)?,

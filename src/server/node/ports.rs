@@ -140,7 +140,11 @@ impl Node {
             tracer: self.traces.tracer(),
             overview: overview.clone(),
             links: links.statuses(),
-            machine: Machine { memory_limit_bytes: config.memory_bytes, disk },
+            machine: Machine {
+                memory_limit_bytes: config.memory_bytes,
+                cpu_limit_cores: crate::config::cpu_limit,
+                disk,
+            },
             files: self.directory_keys.files.clone(),
         };
         ActivityApi::start(backend.gateway(), sources, &self.stop_streams)

@@ -32,7 +32,7 @@ use super::{
 use crate::{
     assignment, ballast,
     cluster_key::ClusterKeys,
-    config::{BAD_CERTIFICATES, Config},
+    config::{BAD_CERTIFICATES, Config, budget_warning},
     directory::{self, Directory},
     encryption::{CheckedKey, DirectoryKeys},
     readiness,
@@ -53,7 +53,7 @@ impl Node {
     ) -> anyhow::Result<Self> {
         let master_key = CheckedKey::read(config).await?;
         let keys = load_cluster_keys(config, &master_key)?;
-        for warning in &keys.warnings {
+        for warning in keys.warnings.iter().chain(&budget_warning(config.memory_bytes)) {
             tracing::warn!(target: LOG_TARGET, "{warning}");
         }
         let clock_offset = open_clock_offset(config)?;
@@ -278,6 +278,7 @@ impl Data {
                 .context("cannot start the Raft groups")?;
         // Until now, the writes may have been only in the Raft log.
         topology.joins &= !loaded_shards.iter().any(|data| has_own_writes(data, topology.region));
+        topology.fence = consensus.fence();
         let topology = Arc::new(topology);
         drop(loaded_shards);
         let (node_id, node_count) = (topology.node, topology.nodes().len());

@@ -116,16 +116,19 @@ impl BackupApi {
         limit: ReplyLimit,
         call: &CallOptions,
     ) -> Result<ExportStream, Status> {
-        let latest = Consistency::Linearizable;
+        let consistency =
+            if request.from_survivors { Consistency::Local } else { Consistency::Linearizable };
         // Fails if the region does not have all data yet.
         let namespace =
             if request.catalog_only { NamespaceId::CATALOG } else { NamespaceId::DEFAULT };
-        self.gateway.prepare_read(&shard, namespace, &latest, call.deadline).await?;
+        self.gateway.prepare_read(&shard, namespace, &consistency, call.deadline).await?;
         let member = shard.own_member();
         if member.state != MemberState::Active {
             return Err(self.gateway.status(ShardError::NotActive { shard: shard.id(), member }));
         }
-        self.gateway.refresh_catalog(call.deadline).await?;
+        if !request.from_survivors {
+            self.gateway.refresh_catalog(call.deadline).await?;
+        }
         self.check_caller(request.knows_splits)?;
         if request.catalog_only
             && !(shard.is_sealed() && shard.id() == shard.topology().catalog_shard())
@@ -134,7 +137,9 @@ impl BackupApi {
             return Err(Reason::RequestInvalid.status(text, &[]));
         }
         let policies = shard.topology().policies.current();
-        for &namespace in policies.namespaces.keys().filter(|_| !request.catalog_only) {
+        for &namespace in
+            policies.namespaces.keys().filter(|_| !request.catalog_only && !request.from_survivors)
+        {
             // Until the shard has recorded a new namespace's policy, it would count as missing.
             shard.settled_policy(namespace, call.deadline).await;
         }

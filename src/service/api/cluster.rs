@@ -4,7 +4,7 @@ mod compact;
 pub(crate) mod encryption;
 pub(crate) mod placement;
 mod replicas;
-mod split;
+pub(crate) mod split;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -377,6 +377,14 @@ impl ClusterService for ClusterApi {
         self.change_roster(&request, change).await
     }
 
+    async fn cancel_removal(
+        &self,
+        request: Request<pb::CancelRemovalRequest>,
+    ) -> Result<Response<pb::CancelRemovalResponse>, Status> {
+        let node = NodeId(request.get_ref().node_id);
+        self.change_roster(&request, |roster| roster.cancel_removal(node)).await
+    }
+
     async fn finish_upgrade(
         &self,
         request: Request<pb::FinishUpgradeRequest>,
@@ -421,6 +429,23 @@ impl ClusterService for ClusterApi {
         self.change_roster(&request, change).await
     }
 
+    async fn cancel_move(
+        &self,
+        request: Request<pb::CancelMoveRequest>,
+    ) -> Result<Response<pb::CancelMoveResponse>, Status> {
+        let id = self.gateway.shard_of_number(request.get_ref().shard.into())?;
+        let survey = || self.gateway.placement().survey_region();
+        self.change_roster(&request, |roster| allocator::cancel_move(roster, &survey(), id)).await
+    }
+
+    async fn recover_shards(
+        &self,
+        request: Request<pb::RecoverShardsRequest>,
+    ) -> Result<Response<pb::RecoverShardsResponse>, Status> {
+        let deadline = self.gateway.call_options(&request).deadline;
+        self.nodes.recover_shards(request.get_ref(), deadline).await.map(Response::new)
+    }
+
     async fn split_shards(
         &self,
         request: Request<pb::SplitShardsRequest>,
@@ -437,7 +462,11 @@ impl ClusterService for ClusterApi {
         &self,
         request: Request<pb::ReloadMasterKeyRequest>,
     ) -> Result<Response<pb::ReloadMasterKeyResponse>, Status> {
-        let change = (KeyChange::ReloadMasterKey, request.get_ref().node_id);
+        let &pb::ReloadMasterKeyRequest { node_id, replace } = request.get_ref();
+        let change = (
+            if replace { KeyChange::ReplaceMasterKey } else { KeyChange::ReloadMasterKey },
+            node_id,
+        );
         let keys = self.encryption.as_deref();
         let nodes = change_keys(&self.nodes, keys, &request, change, |it| it.nodes).await?;
         Ok(Response::new(pb::ReloadMasterKeyResponse { nodes }))

@@ -261,9 +261,12 @@ methods! {
         DrainNode Admin Always operate Leader(DrainNodeRequest -> DrainNodeResponse),
         FinishUpgrade Admin Always operate Leader(FinishUpgradeRequest -> FinishUpgradeResponse),
         RemoveNode Admin Always operate Leader(RemoveNodeRequest -> RemoveNodeResponse),
+        CancelRemoval Admin Always operate Leader(CancelRemovalRequest -> CancelRemovalResponse),
         GetPlacement Admin Never observe,
         UpdatePlacement Admin Always operate Leader(UpdatePlacementRequest -> UpdatePlacementResponse),
         MoveReplica Admin Always operate Leader(MoveReplicaRequest -> MoveReplicaResponse),
+        CancelMove Admin Always operate Leader(CancelMoveRequest -> CancelMoveResponse),
+        RecoverShards Admin Always admin,
         SplitShards Admin Always admin Leader(SplitShardsRequest -> SplitShardsResponse),
     }
     "tombolo.v1.RegionService" {
@@ -351,6 +354,7 @@ methods! {
         Join Internal Always peer,
         ReportProtection Internal Never peer,
         ReplaceHome Internal Never peer,
+        Recover Internal Never peer,
     }
     "tombolo.internal.v1.NodeSummaryService" {
         SummarizeNode Internal Never peer,

@@ -385,7 +385,7 @@ reasons! {
         "The watcher read nothing for `watch.stall_timeout` and was disconnected."
         "Watch again with the last resume token; read events faster, or watch fewer keys."
     DiskFull "DISK_FULL" ResourceExhausted Never 0
-        "The disk of a node is nearly full; its shards refuse writes, reads still work."
+        "Too many nodes of the shard have a nearly full disk or are down, so it refuses writes; reads still work."
         "Free or add disk space, or delete keys; `ctl compact` frees their space at once."
     Deadline "DEADLINE" DeadlineExceeded SameRequestId 0
         "The request did not finish before its deadline; a write may still take effect."

@@ -335,6 +335,7 @@ mod tests {
         };
         let regions = (1..).zip(["us", "eu", "ap"]).map(region).collect();
         Topology {
+            fence: tombolo_shard::Fence::default(),
             cluster_id: "test".to_owned(),
             key: TokenKey::without_secret("test"),
             region: RegionId(1),

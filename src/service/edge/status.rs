@@ -117,7 +117,9 @@ pub(crate) fn shard_error_status(topology: &Topology, error: ShardError) -> Stat
         ShardError::SourceRejected { shard } => Reason::Internal.status(text, &for_shard(shard)),
         ShardError::DeadlineExceeded { shard } => Reason::Deadline.status(text, &for_shard(shard)),
         ShardError::Stopped { shard } => Reason::ReplicaFailed.status(text, &for_shard(shard)),
-        ShardError::Rebuilding { shard } | ShardError::RecordsLost { shard } => {
+        ShardError::Rebuilding { shard }
+        | ShardError::Withheld { shard }
+        | ShardError::RecordsLost { shard } => {
             Reason::ShardRebuilding.status(text, &for_shard(shard))
         }
         ShardError::TooLarge { .. } => Reason::BatchTooLarge.status(text, &[]),

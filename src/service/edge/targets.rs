@@ -87,6 +87,14 @@ fn target_of(method: &str, message: Bytes) -> Option<String> {
                 other => format!("node:{} replacement:{other}", request.node_id),
             }
         }
+        "CancelRemoval" => format!("node:{}", decode!(CancelRemovalRequest).node_id),
+        "CancelMove" => format!("shard:{}", decode!(CancelMoveRequest).shard),
+        "RecoverShards" => {
+            let it = decode!(RecoverShardsRequest);
+            let lost =
+                String::from_iter(it.lost_node_ids.iter().take(64).map(|id| format!(" lost:{id}")));
+            format!("shards{lost}{}", if it.dry_run { " dry_run:true" } else { "" })
+        }
         "UpdatePlacement" => {
             let request = decode!(UpdatePlacementRequest);
             let replicas = request.replicas.map(|it| format!(" replicas:{it}")).unwrap_or_default();

@@ -162,6 +162,7 @@ impl NodeApi {
             shard.check_not_rebuilding().is_err() && shards.role(shard.id()).is_host()
         });
         self.fit.disk_hangs()
+            || shards.headroom().is_low()
             || shards.clock().state() == ClockState::Outside
             || lacks_data
             || self.checks.is_draining()
@@ -250,12 +251,22 @@ impl NodeService for NodeApi {
         Ok(Response::new(pb::ReplaceHomeResponse {}))
     }
 
+    async fn recover(
+        &self,
+        request: Request<pb::RecoverRequest>,
+    ) -> Result<Response<pb::RecoverResponse>, Status> {
+        let (_, extensions, message) = request.into_parts();
+        Self::check_identity(&self.gateway, &extensions, message.identity)?;
+        self.nodes.recover_here(message.step).await.map(Response::new)
+    }
+
     async fn probe(
         &self,
         request: Request<pb::ProbeRequest>,
     ) -> Result<Response<pb::ProbeResponse>, Status> {
         let (_, extensions, message) = request.into_parts();
         Self::check_identity(&self.gateway, &extensions, message.identity)?;
+        self.nodes.learn_fence(message.fence);
         self.nodes.learn_roster(message.roster);
         self.nodes.await_roster(message.await_roster_version).await;
         let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
@@ -290,6 +301,7 @@ impl NodeService for NodeApi {
             regions: regions.iter().map(encode_region).collect(),
             regions_id: self.regions_id,
             encrypted_directory: self.nodes.encrypted_directory(),
+            fence: Some(topology.fence.current()),
         }))
     }
 

@@ -11,8 +11,8 @@
 //! [`tombolo_shard::Balancer`].
 //!
 //! Invariants:
-//! * A node transfers leadership only if probes confirm that its clock is wrong, and only to a node
-//!   whose clock is accurate.
+//! * A node transfers leadership only if it is drained or full, or probes confirm that its clock is wrong, and
+//!   only to a node whose clock is accurate, and which has room.
 //! * A node whose clock is wrong does not campaign while a shard has a leader. After
 //!   `LEADERLESS_MAX` without one it does, because it may be the only node with the whole log. It
 //!   then brings the others up to date and transfers leadership, without accepting writes.
@@ -49,9 +49,6 @@ const CLOSE_PEERS_MAX: usize = 16;
 const INTERVAL_DISTANT: Duration = Duration::from_millis(2500);
 /// Slower responses are too imprecise to compare clocks.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a report that a node's disk is nearly full stays valid after the last response. A node
-/// that has stopped must not keep the others from writing.
-const LOW_DISK_AGE_MAX: Duration = Duration::from_secs(5);
 /// How long a node must not respond before the log reports it.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Rounds without a response after which a node that has moved reports it.
@@ -67,8 +64,8 @@ pub struct PeerMonitor {
     nodes: Arc<Nodes>,
     /// The nodes that are fit to lead, updated after each probe.
     fit: FitNodes,
-    /// Nodes whose disks are nearly full: the free bytes, and the time of the report.
-    low_disks: BTreeMap<NodeId, (u64, Instant)>,
+    /// Nodes whose disks are nearly full: their free bytes.
+    low_disks: BTreeMap<NodeId, u64>,
     /// The nodes that do not respond.
     silent: BTreeMap<NodeId, Silence>,
     /// The results of the last round.
@@ -151,7 +148,9 @@ impl PeerMonitor {
                 self.gateway.placement().restart_silences();
             }
             let is_drained = self.gateway.topology().is_drained();
-            if is_drained || (state == ClockState::Outside && reached_majority) {
+            let is_full = self.gateway.shards().headroom().is_low()
+                && results.values().any(|it| it.low_disk_free_bytes.is_none());
+            if is_drained || is_full || (state == ClockState::Outside && reached_majority) {
                 self.step_down().await;
             } else if state != ClockState::Outside {
                 self.resume_campaigning();
@@ -294,6 +293,7 @@ impl PeerMonitor {
             erased_namespaces: purges.to_ask(node.id).iter().map(|it| it.0).collect(),
             identity,
             roster: self.roster_for(node.id),
+            fence: Some(self.gateway.topology().fence.current()),
             known_regions_id: self.last.get(&node.id).map_or(0, |last| last.regions_id),
             ..Default::default()
         };
@@ -301,6 +301,7 @@ impl PeerMonitor {
         let mut response = client.probe(request).await?.into_inner();
         let received_us = self.clock().monotonic_us();
         self.clock().add_sample(node.id, sent_us, received_us, response.wall_us);
+        self.nodes.learn_fence(response.fence.take());
         statuses::record(control, node.id, &mut response);
         for internal::ErasureReport { namespace, report } in response.erasures.drain(..) {
             purges.record_report(node.id, NamespaceId(namespace), report);
@@ -361,23 +362,24 @@ impl PeerMonitor {
         }
     }
 
-    /// A report stays valid for [`LOW_DISK_AGE_MAX`] after its node stopped responding, because the
-    /// node may still store entries.
+    /// A report stays valid while its node is silent, so that a restart does not bring it a backlog of entries.
     fn record_low_disks(&mut self, results: &Responses) {
         for (node, response) in results {
             match response.low_disk_free_bytes {
-                Some(free) => self.low_disks.insert(*node, (free, Instant::now())),
+                Some(free) => self.low_disks.insert(*node, free),
                 None => self.low_disks.remove(node),
             };
         }
-        self.low_disks.retain(|_, (_, reported_at)| reported_at.elapsed() < LOW_DISK_AGE_MAX);
-        let low = self.low_disks.iter().map(|(node, (free, _))| (*node, *free));
-        self.gateway.shards().headroom().observe_others(low);
+        let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
+        self.low_disks.retain(|node, _| topology.node(*node).is_some());
+        shards.catalog_shard().group().observe_disks(self.nodes.disks(&self.low_disks, results));
+        shards.headroom().observe_others(self.low_disks.clone());
     }
 
     /// Stops campaigning, and transfers the leadership of the shards that this node leads.
     async fn step_down(&self) {
-        let (accurate, shards) = (self.nodes_with_accurate_clocks(), self.gateway.shards());
+        let (mut accurate, shards) = (self.nodes_with_accurate_clocks(), self.gateway.shards());
+        accurate.retain(|node| !self.low_disks.contains_key(node));
         for shard in shards.local_replicas() {
             let group = shard.group();
             group.suppress_elections(group.had_leader_within(LEADERLESS_MAX));
@@ -388,8 +390,9 @@ impl PeerMonitor {
         }
         let mut successors = self.fit.successors();
         successors.push(accurate);
+        let is_full = shards.headroom().is_low();
         let shards = shards.transfer_leadership(&successors, TRANSFER_TIMEOUT).await;
-        if shards > 0 {
+        if shards > 0 && !is_full {
             tracing::warn!(target: LOG_TARGET, shards, "cannot transfer leadership to a node with an accurate clock");
         }
     }

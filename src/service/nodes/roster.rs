@@ -40,6 +40,8 @@ impl Nodes {
                     Reason::UpgradeNeeded.status(text, &[("regions", region)])
                 }
                 RosterError::IdUsed { .. }
+                | RosterError::HasLeft(_)
+                | RosterError::HasMoved(_)
                 | RosterError::NoZone
                 | RosterError::NotEncrypted(_)
                 | RosterError::NotErased(_)

@@ -110,6 +110,9 @@ impl LockCommit<'_> {
             if lock.action != LockAction::Release {
                 verdict.map_err(|refusal| self.refused(refusal))?;
             }
+            if lock.action == LockAction::Take && !is_holder {
+                self.check_not_recovered()?;
+            }
             let write = self.write_after(&record);
             let reply =
                 values.write(shard, namespace, &write, WriteKind::Plain, call.deadline).await?;
@@ -126,6 +129,20 @@ impl LockCommit<'_> {
                 return Ok(self.not_committed(&record, Some(encode_revision(reply.revision))));
             }
         }
+    }
+
+    /// Fails while a lock that a forced recovery has lost may still be held.
+    fn check_not_recovered(&self) -> Result<(), Status> {
+        let resume_ms = self.shard.topology().fence.current().locks_resume_ms;
+        let left_ms = resume_ms.saturating_sub(self.shard.clock().wall_us() / 1000);
+        if left_ms == 0 {
+            return Ok(());
+        }
+        let text = format!(
+            "after a forced recovery, no lock can be taken for another {} s",
+            left_ms.div_ceil(1000)
+        );
+        Err(Reason::Overloaded.status(text, &[]))
     }
 
     /// Whether this region refuses the commit of a client that is not the holder in this record.

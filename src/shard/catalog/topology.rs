@@ -231,6 +231,7 @@ impl Regions {
 /// `policies` and `encrypted` change while the process runs.
 #[derive(Clone, Debug)]
 pub struct Topology {
+    pub fence: crate::Fence,
     pub cluster_id: String,
     /// Derived from the cluster's secret.
     pub key: TokenKey,

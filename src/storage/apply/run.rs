@@ -38,9 +38,9 @@ use crate::{
     StorageError,
     changes::Logged,
     in_memory,
-    layout::{Keys, Kind},
+    layout::{Keys, Kind, Meta},
     pairs::{Batch, Key},
-    shard::{ApplyState, Shard, View},
+    shard::{ApplyState, Shard, View, encode_meta},
 };
 
 /// More lookups in the change log would take too long on a thread that must not block.
@@ -553,6 +553,11 @@ impl ShardState for Run<'_> {
 
     fn position(&self) -> Option<split::Position> {
         self.position
+    }
+
+    fn set_position(&mut self, position: split::Position) {
+        self.position = Some(position);
+        self.batch.put(self.keys.meta(Meta::Position), encode_meta(&position));
     }
 
     fn namespaces(&self) -> BTreeSet<NamespaceId> {

@@ -166,6 +166,7 @@ impl Run<'_> {
                     pending_leaves.add(changes);
                 }
             }
+            view.position = self.position;
             view.frontiers.extend(overlay.frontiers);
             view.trimmed.extend(overlay.trimmed);
             view.branches.extend(overlay.branches);

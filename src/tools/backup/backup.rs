@@ -80,6 +80,9 @@ pub struct Summary {
     /// The namespaces with a policy, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub policies: BTreeMap<String, Residency>,
+    /// Whether a shard was read without a majority, so that it may lack acknowledged writes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub from_survivors: bool,
 }
 
 impl Summary {
@@ -453,6 +456,7 @@ impl<'a> Backup<'a> {
             recipients,
             level,
             policies,
+            from_survivors: indexes.iter().any(|it| it.from_survivors),
         };
         if self.target.create(&self.object(SUMMARY), json(&summary)).await? {
             return Ok(summary);

@@ -16,6 +16,9 @@ pub struct ShardIndex {
     /// Whether this is the catalog's shard after its split. The cuts of users' namespaces are then empty.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub catalog_only: bool,
+    /// Whether it was read without a majority, so that it may lack acknowledged writes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub from_survivors: bool,
     pub parts: Vec<PartEntry>,
     /// Records, deletions included.
     pub records: u64,

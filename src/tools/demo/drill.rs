@@ -5,13 +5,14 @@
 //! acknowledged write is lost. If the repair added nodes, the drill kills another one first. Without
 //! the repair, the check fails: `--skip-repair` shows it.
 //!
-//! Modules: `region_loss`, `failover`, `disk_full`, `scale_out`, `split` and `upgrade_rollback` are the
+//! Modules: `region_loss`, `majority_loss`, `failover`, `disk_full`, `scale_out`, `split` and `upgrade_rollback` are the
 //! drills of those names; the others are here.
 //!
 //! Not here: the guarantees of the database under faults (`tour`).
 
 mod disk_full;
 mod failover;
+mod majority_loss;
 mod region_loss;
 mod scale_out;
 mod split;
@@ -69,6 +70,8 @@ enum Drill {
     Split,
     /// A machine is lost, and another one replaces it
     NodeLoss,
+    /// Two of three machines are lost, and the third is made to continue
+    MajorityLoss,
     /// A machine keeps running, but its disk is lost
     DiskLoss,
     /// A region is lost, and returns with the data of another one
@@ -104,6 +107,7 @@ pub async fn run(args: DrillArgs, out: &mut (dyn Write + Send)) -> anyhow::Resul
         Drill::ScaleOut => rehearsal.scale_out().await,
         Drill::Split => rehearsal.split().await,
         Drill::NodeLoss => rehearsal.lose_node().await,
+        Drill::MajorityLoss => rehearsal.lose_majority().await,
         Drill::DiskLoss => rehearsal.lose_disk().await,
         Drill::RegionLoss => rehearsal.lose_region().await,
         Drill::Failover => rehearsal.fail_over().await,

@@ -21,7 +21,7 @@ pub use crate::{
     keyring::{DataKeyId, DataKeyInfo, KeyUse, Keyring},
     master::{MasterKeyId, MasterKeys},
     small_files::{SmallFile, SmallFiles},
-    source::KeySource,
+    source::{KeySource, forbid_core_dumps},
 };
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process_group, setrlimit};
 use zeroize::Zeroizing;
 
 use crate::{KeyError, MasterKeys};
@@ -52,9 +52,10 @@ impl KeySource {
     /// # Errors
     /// If that fails, or gives anything but keys.
     pub fn read(&self) -> Result<MasterKeys, KeyError> {
+        forbid_core_dumps();
         match self {
             Self::File(path) => {
-                let origin = path.display().to_string();
+                let origin = tombolo_text::hide_secrets(&path.display().to_string());
                 match tombolo_text::read(path, BYTES_MAX as u64).map(Zeroizing::new) {
                     Ok(content) => MasterKeys::parse(&content, &origin),
                     Err(error) => Err(KeyError::Invalid { origin, detail: error.to_string() }),
@@ -78,6 +79,32 @@ impl fmt::Debug for KeySource {
     }
 }
 
+/// Keeps this process's memory, and so its keys, out of core dumps.
+pub fn forbid_core_dumps() {
+    // A limit does not stop a handler such as systemd-coredump, but the filter leaves it only the registers.
+    let _ = std::fs::write("/proc/self/coredump_filter", "0");
+    let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
+}
+
+/// Leads a process group, and kills it when this process ends, however that happens.
+struct Watchdog(Child);
+
+impl Watchdog {
+    /// `None` without a shell, as in the container image, where all processes end together.
+    fn start() -> Option<Self> {
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", "read _; kill -KILL 0"]).stdin(Stdio::piped());
+        shell.stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).spawn().ok().map(Self)
+    }
+}
+
+impl Drop for Watchdog {
+    /// Spares the group: an agent that the command has started may stay.
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
 /// Returns the standard output of a command that succeeds in time.
 pub(crate) fn run(
     line: &str,
@@ -85,19 +112,21 @@ pub(crate) fn run(
     timeout: Duration,
 ) -> io::Result<Zeroizing<Vec<u8>>> {
     let (program, arguments) = program_of(line);
+    let watchdog = Watchdog::start();
+    let group = watchdog.as_ref().map(|it| Pid::from_child(&it.0));
     let mut child = Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(if shows_messages { Stdio::inherit() } else { Stdio::null() })
-        .process_group(0)
+        .process_group(Pid::as_raw(group))
         .spawn()
         .map_err(|error| io::Error::other(format!("cannot start {program}: {error}")))?;
     // It never grows, which would leave copies in memory.
     let mut output = Zeroizing::new(Vec::with_capacity(BYTES_MAX + 1));
     let status = collect(&mut child, &mut output, timeout).inspect_err(|_| {
         // These fail only if the processes have ended.
-        let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
+        let _ = kill_process_group(group.unwrap_or(Pid::from_child(&child)), Signal::KILL);
         let _ = child.kill().and_then(|()| child.wait());
     })?;
     let hint = match status.code() {

@@ -107,8 +107,8 @@ impl Facts<'_> {
         let mut add = |code: Code, text| problems.push(code.problem(self.node(node), text));
         if let Some(free) = node.low_disk_free_bytes {
             let text = format!(
-                "the disk of node {id} is nearly full ({} MiB free), so its shards refuse writes: \
-                 free some space",
+                "the disk of node {id} is nearly full ({} MiB free), so it cannot store writes: \
+                 free some space, or add a node",
                 free >> 20
             );
             add(Code::DiskLow, text);

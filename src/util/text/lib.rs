@@ -12,6 +12,7 @@
 mod encoding;
 mod file;
 mod printable;
+mod secrets;
 mod value;
 
 pub use encoding::{Decoder, Encoding, decode};
@@ -19,4 +20,5 @@ pub use file::{
     ReadError, SMALL_FILE_BYTES_MAX, read, read_from, read_pem, read_text, read_text_from,
 };
 pub use printable::{lookalike_hint, printable};
+pub use secrets::hide_secrets;
 pub use value::{DURATION_MAX, expand_home, parse_duration, parse_size, parse_time};

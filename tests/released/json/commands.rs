@@ -8,7 +8,7 @@ use super::{case_files, script};
 use crate::released::{Version, source};
 
 /// These accept `-o json` for their errors, and print nothing else in JSON.
-const WITHOUT_JSON: [&str; 20] = [
+const WITHOUT_JSON: [&str; 22] = [
     "backup delete",
     "backup restore",
     "backup verify",
@@ -20,6 +20,8 @@ const WITHOUT_JSON: [&str; 20] = [
     "ctl namespace export",
     "ctl node drain",
     "ctl node remove",
+    "ctl node safe-to-stop",
+    "ctl placement cancel",
     "ctl node replace",
     "ctl node undrain",
     "ctl placement move",

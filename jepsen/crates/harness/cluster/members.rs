@@ -46,6 +46,11 @@ impl Cluster {
         self.ids().by_host.get(host).copied().unwrap_or_default()
     }
 
+    /// Follows a forced recovery of the catalog's shard.
+    pub(crate) fn skip_ids(&self, region: &str) {
+        *self.ids().last.entry(region.to_owned()).or_default() += 100;
+    }
+
     /// The first host of a region.
     pub(crate) fn first_host(&self, region: &str) -> anyhow::Result<&NodePlan> {
         self.layout.nodes_of(region).next().with_context(|| format!("no region {region}"))

@@ -22,6 +22,8 @@ use tombolo_proto::v1::{GetPlacementResponse as Placement, Membership};
 const COMMAND_TIMEOUT: &str = "--timeout=20s";
 /// Time from SIGTERM to SIGKILL.
 const STOP_GRACE: Duration = Duration::from_secs(10);
+/// A move takes about as long.
+const CANCEL_WITHIN_MS: u64 = 2000;
 /// Part of the message with which a removed node exits.
 const REMOVED: [&str; 1] = ["was removed from its region"];
 
@@ -50,7 +52,10 @@ impl Actor<'_> {
             Operation::Rebuild => self.rebuild_node().await?,
             Operation::Upgrade => self.upgrade_node().await?,
             Operation::FinishUpgrade => self.insist(here, "ctl upgrade finish").await,
-            Operation::Move => self.move_replica().await,
+            Operation::Move => self.move_replica(false).await,
+            Operation::CancelMove => self.move_replica(true).await,
+            Operation::CancelRemoval => self.cancel_removal().await?,
+            Operation::Force => self.force(last).await?,
             Operation::Split => {
                 let count =
                     self.until(async |_| Ok(cluster.shard_counts(&node.region).await?.0)).await;
@@ -174,6 +179,59 @@ impl Actor<'_> {
         .await;
     }
 
+    /// Returns false if a refusal says that it is too late.
+    async fn cancel(&mut self, line: &str, refusals: &[&str]) -> bool {
+        let here = To::Region(&self.node.region);
+        self.until(async |it| match it.attempt(here, line).await {
+            Err(error) if refusals.iter().any(|it| error.to_string().contains(it)) => Ok(false),
+            result => result.map(|_| true),
+        })
+        .await
+    }
+
+    async fn cancel_removal(&mut self) -> anyhow::Result<()> {
+        let (id, here) = (self.cluster.node_id(&self.node.name), To::Region(&self.node.region));
+        self.stage.excuse(&self.node.name, &REMOVED);
+        self.insist(here, &format!("ctl node remove {id}")).await;
+        sleep(Duration::from_millis(self.rng.random_range(0..CANCEL_WITHIN_MS))).await;
+        if !self.cancel(&format!("ctl node remove {id} --cancel"), &["has left already"]).await {
+            self.remove_node().await;
+            self.replace_node().await?;
+        }
+        self.insist(here, "ctl placement status --wait").await;
+        Ok(())
+    }
+
+    async fn force(&mut self, region: &str) -> anyhow::Result<()> {
+        let (stage, cluster) = (self.stage, self.cluster);
+        let (_, former) = self.until(async |it| it.record_of(region).await).await;
+        let nodes = Vec::from_iter(cluster.layout.nodes_of(region).map(|it| &*it.name));
+        // The last one, so that no fault has its control while it waits for those of the others.
+        let (&survivor, lost) = nodes.split_last().context("no nodes")?;
+        let (mut controls, mut ids) = (Vec::new(), Vec::new());
+        for &node in lost {
+            controls.push(stage.controls[node].lock().await);
+            stage.kill(node).await?;
+            ids.push(cluster.node_id(node).to_string());
+        }
+        let line = format!("ctl shards recover --lost {} --yes --allow-empty", ids.join(","));
+        self.until(async |_| cluster.run(survivor, &Vec::from_iter(line.split(' '))).await).await;
+        cluster.skip_ids(region);
+        for &node in lost {
+            self.until(async |_| cluster.wipe(node).await).await;
+            cluster.join(node, survivor).await?;
+            // The next node must not take its id.
+            let id = cluster.node_id(node);
+            let has_joined = |it: Placement| {
+                it.nodes.iter().find(|it| it.node_id == id).map(drop).context("no new node")
+            };
+            self.until(async |_| has_joined(cluster.placement(survivor).await?)).await;
+        }
+        drop(controls);
+        self.recover(region, former).await;
+        cluster.wait_for_voters(survivor, &cluster.ids_of(region)).await
+    }
+
     async fn replace_node(&mut self) -> anyhow::Result<()> {
         let (cluster, node) = (self.cluster, self.node);
         let others = cluster.layout.nodes_of(&node.region).filter(|it| it.name != node.name);
@@ -239,23 +297,35 @@ impl Actor<'_> {
         stage.wait_ready(node).await
     }
 
-    async fn move_replica(&mut self) {
+    async fn move_replica(&mut self, cancels: bool) {
         let here = To::Region(&self.node.region);
-        self.until(async |it| {
-            let Placement { shards, nodes, .. } = &it.placement().await?;
-            let zone = |id: u64| nodes.iter().find(|it| it.node_id == id).map(|it| &it.zone);
-            let hosted = shards.iter().filter(|it| !it.catalog);
-            let hosted =
-                hosted.flat_map(|shard| shard.hosts.iter().map(move |&from| (shard, from)));
-            let moves = hosted
-                .flat_map(|(shard, from)| nodes.iter().map(move |to| (shard, from, to.node_id)));
-            let moves = moves
-                .filter(|&(shard, from, to)| !shard.hosts.contains(&to) && zone(from) == zone(to));
-            let (shard, from, to) = moves.choose(&mut it.rng).context("no replica can move")?;
-            it.attempt(here, &format!("ctl placement move {} --from {from} --to {to}", shard.shard))
+        let shard = self
+            .until(async |it| {
+                let Placement { shards, nodes, .. } = &it.placement().await?;
+                let zone = |id: u64| nodes.iter().find(|it| it.node_id == id).map(|it| &it.zone);
+                let hosted = shards.iter().filter(|it| !it.catalog);
+                let hosted =
+                    hosted.flat_map(|shard| shard.hosts.iter().map(move |&from| (shard, from)));
+                let moves = hosted.flat_map(|(shard, from)| {
+                    nodes.iter().map(move |to| (shard, from, to.node_id))
+                });
+                let moves = moves.filter(|&(shard, from, to)| {
+                    !shard.hosts.contains(&to) && zone(from) == zone(to)
+                });
+                let (shard, from, to) = moves.choose(&mut it.rng).context("no replica can move")?;
+                it.attempt(
+                    here,
+                    &format!("ctl placement move {} --from {from} --to {to}", shard.shard),
+                )
                 .await
-        })
-        .await;
+                .map(|_| shard.shard)
+            })
+            .await;
+        if cancels {
+            sleep(Duration::from_millis(self.rng.random_range(0..CANCEL_WITHIN_MS))).await;
+            self.cancel(&format!("ctl placement cancel {shard}"), &["about to end", "SHARD_SPLIT"])
+                .await;
+        }
         self.insist(here, "ctl placement status --wait").await;
     }
 

@@ -37,6 +37,9 @@ pub(super) enum Operation {
     Upgrade,
     FinishUpgrade,
     Move,
+    CancelMove,
+    /// A node is removed and kept after all, or replaced if that is too late.
+    CancelRemoval,
     Split,
     Compact,
     Repair,
@@ -49,6 +52,8 @@ pub(super) enum Operation {
     Recover,
     /// The spare region starts from old images of its disks, and is recovered.
     OldImages,
+    /// The spare region loses two of its three nodes, and the third is forced to continue.
+    Force,
     /// The spare region is fenced, and added again.
     Fence,
     /// The spare region gets the clients' namespace and erases it, in either order.
@@ -123,6 +128,9 @@ pub(crate) struct Script {
     pub(crate) is_outdated: bool,
     /// The program of the last release, with which the nodes with odd ids begin.
     pub(super) old_program: Option<PathBuf>,
+    /// Whether it has that program if there is one.
+    #[serde(default)]
+    has_two_releases: bool,
     /// Whether the cluster idles in the end, until its slowest cleanup is due.
     pub(super) ends_quietly: bool,
     pub(super) rounds: Vec<Vec<Action>>,
@@ -152,11 +160,12 @@ impl Script {
 
     /// Whether calls may fail, because a node or a link is down at some time.
     pub(crate) fn stops_nodes(&self) -> bool {
-        use Operation::{Rebuild, Rejoin, Replace, Upgrade};
+        use Operation::{CancelRemoval, Force, Rebuild, Rejoin, Replace, Upgrade};
         let stops = |it: &Action| {
             matches!(
                 it.kind,
-                Kind::Fault(_) | Kind::Operation(Rejoin | Replace | Rebuild | Upgrade)
+                Kind::Fault(_)
+                    | Kind::Operation(Rejoin | Replace | Rebuild | Upgrade | CancelRemoval | Force)
             )
         };
         self.rounds.iter().flatten().any(stops)
@@ -176,6 +185,16 @@ impl Script {
         let one_node = if nodes >= 3 { own } else { Claim::Nodes(region) };
         let (is_possible, claim) = match operation {
             Rejoin | Replace | Rebuild => (nodes >= 3, Claim::Nodes(region)),
+            // The last release has none of these.
+            CancelRemoval => (nodes >= 3 && !self.has_two_releases, Claim::Nodes(region)),
+            CancelMove => (nodes > 3 && !self.has_two_releases, Claim::Own(Move)),
+            Force => {
+                let spare = plan.regions - 1;
+                (
+                    plan.has_spare() && plan.nodes_in(spare) == 3 && !self.has_two_releases,
+                    Claim::Nodes(spare),
+                )
+            }
             Upgrade => (true, one_node),
             NewMasterKey => (self.encrypts_files, one_node),
             Restore | Recover | OldImages | Fence => {
@@ -206,6 +225,7 @@ impl Script {
         let mut deck = Operation::value_variants().to_vec();
         // Most clusters do not allow these.
         deck.extend([Operation::Move, Operation::Split, Operation::Move]);
+        deck.extend([Operation::Force, Operation::CancelMove, Operation::Force]);
         deck.shuffle(rng);
         // The bound is a multiple of every region's size.
         let first_node = rng.random_range(0..usize::from(ZONED_NODES) * 2);
@@ -264,6 +284,7 @@ pub(crate) fn plan(base: &Plan, seed: u64, old_program: Option<&Path>) -> Plan {
         encrypts_files: rng.random_ratio(2, 5),
         is_outdated: nodes == 3 && !has_two_releases && rng.random_ratio(1, 2),
         old_program: old_program.filter(|_| has_two_releases).map(Path::to_owned),
+        has_two_releases,
         ends_quietly: false,
         rounds: Vec::new(),
     };

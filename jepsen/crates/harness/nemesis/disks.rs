@@ -125,7 +125,17 @@ impl FaultInjector {
         sleep(duration).await;
         let mut count = rejections();
         let new = count - rejections_before;
-        effect.add(new > 0, format!("{new} writes were rejected with {DISK_FULL}"));
+        let (id, admin) =
+            (self.cluster.node_id(&node), self.cluster.library_with(region, None).await?.admin());
+        let nodes = admin.list_nodes().await.unwrap_or_default();
+        // It counts as down, so writes are rejected only if its shards need it.
+        let is_reported =
+            nodes.iter().any(|it| it.node_id == id && it.low_disk_free_bytes.is_some());
+        let is_noticed = is_reported || self.cluster.exited_unexpectedly(&node);
+        effect.add(
+            is_noticed,
+            format!("{node} was full, and {new} writes were rejected with {DISK_FULL}"),
+        );
         drop(filler);
         let freed = Instant::now();
         loop {

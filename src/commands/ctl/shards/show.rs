@@ -46,7 +46,7 @@ pub(super) fn print_plan(
                 format!("about {}", DecimalBytes(it.room_bytes))
             }
             Some(it) => format!(
-                "about {}; the split would wait for more room on {}",
+                "about {}; more than there is on {}",
                 DecimalBytes(it.room_bytes),
                 list("node", &it.nodes_without_room)
             ),

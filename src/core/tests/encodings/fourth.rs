@@ -6,12 +6,13 @@ use tombolo_core::{
     command::{Advance, Compare, Merge, Regain},
     integrity::{ChangeIntegrity, Integrity, IntegrityChange, Loss},
     repair::Recall,
+    split::Position,
     staging::Basis,
 };
 
 use super::{EU, NAMESPACE, Sample, TIME, US, branches, diffs, third::sample_at, vector};
 
-pub(super) fn samples() -> [Sample; 3] {
+pub(super) fn samples() -> [Sample; 4] {
     let (namespace, rule, local, source, time) = (NAMESPACE, Rule::Map, US, EU, TIME);
     let loss = Loss { leaves: [7, 300].into(), frontier: vector(), is_compared: true };
     let integrity = Integrity {
@@ -54,5 +55,10 @@ pub(super) fn samples() -> [Sample; 3] {
         sample_at(4, "commands", &commands.map(|it| it.to_bytes()).to_vec()),
         sample_at(4, "integrity", &integrity),
         sample_at(4, "basis", &basis),
+        sample_at(
+            4,
+            "begin a child",
+            &vec![Command::BeginChild(Position { index: 2, count: 4 }).to_bytes()],
+        ),
     ]
 }

@@ -10,6 +10,8 @@ use crate::metrics_process::{cpu_seconds, io_bytes, status_bytes};
 pub struct Machine {
     pub memory_limit_bytes: u64,
     /// May block.
+    pub cpu_limit_cores: fn() -> Option<f64>,
+    /// May block.
     pub disk: Box<dyn Fn() -> DiskUse + Send + Sync>,
 }
 
@@ -40,7 +42,7 @@ impl Reading {
     pub(super) fn of(machine: &Machine) -> Self {
         let disk = (machine.disk)();
         let levels = pb::NodeResources {
-            cpu_limit_cores: std::thread::available_parallelism().ok().map(|it| it.get() as f64),
+            cpu_limit_cores: (machine.cpu_limit_cores)(),
             memory_bytes: status_bytes("VmRSS:"),
             memory_limit_bytes: Some(machine.memory_limit_bytes),
             disk_used_bytes: Some(disk.used_bytes),

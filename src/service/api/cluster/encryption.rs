@@ -24,7 +24,10 @@ pub trait Encryption: Debug + Send + Sync {
     /// Reads the key source again, and changes to its first key.
     async fn reload_master_key(&self) -> Result<(), String>;
 
-    /// Creates a data key, and begins to rewrite the files of the older ones.
+    /// The same, even if the source lacks the present key.
+    async fn replace_master_key(&self) -> Result<(), String>;
+
+    /// Reloads the master key, creates a data key, and begins to rewrite the files of the older ones.
     async fn renew_data_keys(&self) -> Result<(), String>;
 }
 
@@ -35,6 +38,7 @@ pub(crate) fn status_of(keys: Option<&dyn Encryption>) -> pb::NodeEncryption {
 #[derive(Clone, Copy)]
 pub(super) enum KeyChange {
     ReloadMasterKey,
+    ReplaceMasterKey,
     RenewDataKeys,
 }
 
@@ -74,6 +78,7 @@ async fn change_here(
 ) -> pb::NodeKeyChange {
     let changed = match (keys, change) {
         (Some(keys), KeyChange::ReloadMasterKey) => keys.reload_master_key().await,
+        (Some(keys), KeyChange::ReplaceMasterKey) => keys.replace_master_key().await,
         (Some(keys), KeyChange::RenewDataKeys) => keys.renew_data_keys().await,
         (None, _) => Ok(()),
     };

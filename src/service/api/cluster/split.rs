@@ -5,7 +5,10 @@
 
 use tokio::time::Instant;
 use tombolo_control::Control;
-use tombolo_core::{MemberState, RegionId, roster::SplitDecision, split::ShardTree};
+use tombolo_core::{
+    MemberState, NodeId, RegionId, ShardId, allocator::NodeStatus, roster::SplitDecision,
+    split::ShardTree,
+};
 use tombolo_health::show::list;
 use tombolo_proto::v1 as pb;
 use tombolo_shard::Shards;
@@ -31,12 +34,36 @@ pub(super) async fn decide(
     check_members(shards, &unready.not_active)?;
     check_levels(shards, unready.below_level)?;
     check_policies(shards)?;
+    let full = nodes_without_room(nodes.gateway().control());
+    if !full.is_empty() {
+        let text =
+            format!("a split needs room for one more shard, which {} lacks", list("node", &full));
+        return Err(Reason::NodeNeeded.status(text, &[]));
+    }
     if !request.dry_run {
         let decided = splits.decide(SplitDecision { tree, count }, deadline).await;
         decided.map_err(|error| nodes.nodes_status(error))?;
         nodes.await_roster_everywhere(deadline).await;
     }
     Ok(response)
+}
+
+/// The room that a node needs to split a shard.
+pub(crate) fn room_for(shards: &Shards, id: ShardId) -> u64 {
+    // A leader of an earlier release reports only the size of its replica.
+    let status = shards.status_of(id).filter(|_| shards.topology().splits.map().is_leaf(id));
+    status.map_or(0, |it| it.split_bytes.max(it.group.bytes))
+}
+
+pub(crate) fn nodes_without_room(Control { shards, placement, .. }: &Control) -> Vec<u64> {
+    let survey = placement.survey_region();
+    let lacks_room = |(id, node): &(&NodeId, &NodeStatus)| {
+        let free = node.disk_free_bytes.saturating_sub(node.reserve_bytes);
+        let is_short =
+            node.disk_bytes > 0 && node.replicas.iter().any(|&id| free < room_for(shards, id));
+        survey.responds(**id) && (node.is_disk_low || is_short)
+    };
+    survey.nodes.iter().filter(lacks_room).map(|(id, _)| id.0).collect()
 }
 
 fn check_count(tree: ShardTree, present: u16, wanted: u32) -> Result<u16, String> {

@@ -3,40 +3,26 @@
 use std::{fmt::Write as _, time::SystemTime};
 
 use tombolo_control::{Control, ShardSplit, SplitPhase};
-use tombolo_core::{NodeId, ShardId, allocator::NodeStatus};
+use tombolo_core::ShardId;
 use tombolo_proto::v1 as pb;
 
 use super::Overview;
+use crate::api::cluster::split::{nodes_without_room, room_for};
 use crate::edge::convert::to_millis;
 
 impl Overview {
     /// The progress of this region.
     pub(super) fn split_progress(&self) -> pb::SplitProgress {
-        let Control { shards, splits, placement, .. } = self.gateway.control();
-        let (progress, survey) = (splits.progress(), placement.survey_region());
-        let map = shards.topology().splits.map();
-        let size = |&id: &ShardId| {
-            // A leader of an earlier release reports only the size of its replica.
-            let status = shards.status_of(id).filter(|_| map.is_leaf(id));
-            status.map_or(0, |it| it.split_bytes.max(it.group.bytes))
-        };
-        let lacks_room = |(_, node): &(&NodeId, &NodeStatus)| {
-            let free = node.disk_free_bytes.saturating_sub(node.reserve_bytes);
-            node.disk_bytes > 0 && node.replicas.iter().any(|id| free < size(id))
-        };
+        let control @ Control { shards, splits, .. } = self.gateway.control();
+        let (progress, map) = (splits.progress(), shards.topology().splits.map());
         let mut progress = pb::SplitProgress {
             shard_count: progress.count.into(),
             wanted_count: progress.wanted.into(),
             finished: progress.is_finished,
             shards: progress.shards.into_iter().map(encode_shard).collect(),
             idle_seconds: 0.0,
-            room_bytes: map.leaves().iter().map(size).max().unwrap_or(0),
-            nodes_without_room: survey
-                .nodes
-                .iter()
-                .filter(lacks_room)
-                .map(|(id, _)| id.0)
-                .collect(),
+            room_bytes: map.leaves().iter().map(|&id| room_for(shards, id)).max().unwrap_or(0),
+            nodes_without_room: nodes_without_room(control),
         };
         if let Some(onset) = state_of(&progress).and_then(|it| self.past.lock().onsets.get(&it)) {
             progress.idle_seconds = to_millis(SystemTime::now()).saturating_sub(onset) as f64 / 1e3;

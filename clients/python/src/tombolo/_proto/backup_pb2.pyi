@@ -10,16 +10,18 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ExportShardRequest(_message.Message):
-    __slots__ = ("shard", "keeps_policies", "knows_splits", "catalog_only")
+    __slots__ = ("shard", "keeps_policies", "knows_splits", "catalog_only", "from_survivors")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     KEEPS_POLICIES_FIELD_NUMBER: _ClassVar[int]
     KNOWS_SPLITS_FIELD_NUMBER: _ClassVar[int]
     CATALOG_ONLY_FIELD_NUMBER: _ClassVar[int]
+    FROM_SURVIVORS_FIELD_NUMBER: _ClassVar[int]
     shard: int
     keeps_policies: bool
     knows_splits: bool
     catalog_only: bool
-    def __init__(self, shard: _Optional[int] = ..., keeps_policies: _Optional[bool] = ..., knows_splits: _Optional[bool] = ..., catalog_only: _Optional[bool] = ...) -> None: ...
+    from_survivors: bool
+    def __init__(self, shard: _Optional[int] = ..., keeps_policies: _Optional[bool] = ..., knows_splits: _Optional[bool] = ..., catalog_only: _Optional[bool] = ..., from_survivors: _Optional[bool] = ...) -> None: ...
 
 class ExportShardResponse(_message.Message):
     __slots__ = ("cut", "items", "continued")

@@ -1,5 +1,6 @@
 import datetime
 
+from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
@@ -276,6 +277,16 @@ class RemoveNodeResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class CancelRemovalRequest(_message.Message):
+    __slots__ = ("node_id",)
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    def __init__(self, node_id: _Optional[int] = ...) -> None: ...
+
+class CancelRemovalResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class FinishUpgradeRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
@@ -444,6 +455,52 @@ class MoveReplicaResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class CancelMoveRequest(_message.Message):
+    __slots__ = ("shard",)
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    def __init__(self, shard: _Optional[int] = ...) -> None: ...
+
+class CancelMoveResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class RecoverShardsRequest(_message.Message):
+    __slots__ = ("lost_node_ids", "keep_node_id", "allow_empty", "lock_ttl", "dry_run")
+    LOST_NODE_IDS_FIELD_NUMBER: _ClassVar[int]
+    KEEP_NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    ALLOW_EMPTY_FIELD_NUMBER: _ClassVar[int]
+    LOCK_TTL_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    lost_node_ids: _containers.RepeatedScalarFieldContainer[int]
+    keep_node_id: int
+    allow_empty: bool
+    lock_ttl: _duration_pb2.Duration
+    dry_run: bool
+    def __init__(self, lost_node_ids: _Optional[_Iterable[int]] = ..., keep_node_id: _Optional[int] = ..., allow_empty: _Optional[bool] = ..., lock_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., dry_run: _Optional[bool] = ...) -> None: ...
+
+class RecoverShardsResponse(_message.Message):
+    __slots__ = ("shards", "other_regions")
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    OTHER_REGIONS_FIELD_NUMBER: _ClassVar[int]
+    shards: _containers.RepeatedCompositeFieldContainer[RecoveredShard]
+    other_regions: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, shards: _Optional[_Iterable[_Union[RecoveredShard, _Mapping]]] = ..., other_regions: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class RecoveredShard(_message.Message):
+    __slots__ = ("shard", "node_id", "empty", "last_write_time", "unconfirmed_entries")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    EMPTY_FIELD_NUMBER: _ClassVar[int]
+    LAST_WRITE_TIME_FIELD_NUMBER: _ClassVar[int]
+    UNCONFIRMED_ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    node_id: int
+    empty: bool
+    last_write_time: _timestamp_pb2.Timestamp
+    unconfirmed_entries: int
+    def __init__(self, shard: _Optional[int] = ..., node_id: _Optional[int] = ..., empty: _Optional[bool] = ..., last_write_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., unconfirmed_entries: _Optional[int] = ...) -> None: ...
+
 class SplitShardsRequest(_message.Message):
     __slots__ = ("count", "dry_run")
     COUNT_FIELD_NUMBER: _ClassVar[int]
@@ -459,10 +516,12 @@ class SplitShardsResponse(_message.Message):
     def __init__(self, previous_count: _Optional[int] = ...) -> None: ...
 
 class ReloadMasterKeyRequest(_message.Message):
-    __slots__ = ("node_id",)
+    __slots__ = ("node_id", "replace")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    REPLACE_FIELD_NUMBER: _ClassVar[int]
     node_id: int
-    def __init__(self, node_id: _Optional[int] = ...) -> None: ...
+    replace: bool
+    def __init__(self, node_id: _Optional[int] = ..., replace: _Optional[bool] = ...) -> None: ...
 
 class ReloadMasterKeyResponse(_message.Message):
     __slots__ = ("nodes",)
