@@ -205,6 +205,7 @@ impl Store {
         let lock = lock(&db_dir)?;
         let files = Files::new(&db_dir, keyring);
         files.check_keyring(&db_dir)?;
+        files.check_manifest(&db_dir)?;
         let options = db_options(StoreConfig::default(), &files);
         let db = DB::open_for_read_only(&options, &db_dir, false)
             .map_err(|error| open_error(dir, &error))?;

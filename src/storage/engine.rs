@@ -139,6 +139,7 @@ impl Engine {
         let mut options = db_options(config, files);
         // A missing file only affects the shards in it.
         options.set_paranoid_checks(false);
+        files.check_manifest(dir)?;
         let db = DB::open_for_read_only(&options, dir, false);
         let db = db.map_err(|error| StorageError::engine(None, &error))?;
         if format::is_format_5(&db, dir) {
@@ -207,6 +208,7 @@ impl Store {
         let pause = CompactionPause::of(&mut options);
         let open = || {
             let found = names_in(&db_dir)?;
+            files.check_manifest(&db_dir)?;
             let db = DB::open(&options, &db_dir).map_err(|error| open_error(dir, &error))?;
             format::upgrade(&db, dir)?;
             let version = check_format(&db, dir)?;

@@ -17,6 +17,7 @@ use crate::StorageError;
 /// The file with the name of the manifest.
 pub(crate) const CURRENT: &str = "CURRENT";
 const MANIFEST_PREFIX: &str = "MANIFEST-";
+const MANIFEST_BLOCK_BYTES: usize = 32 << 10;
 
 /// Access to the files below a store's directory. The default is for plain files.
 #[derive(Clone, Default)]
@@ -118,6 +119,27 @@ impl Files {
         if is_damaged {
             self.replace(&path, format!("{manifest}\n").as_bytes())?;
             tracing::warn!(file = %path.display(), "repaired a damaged file");
+        }
+        Ok(())
+    }
+
+    /// Finds the damage at which RocksDB 11 loops forever while it opens `db`: a record of the manifest with a
+    /// type that only recycled logs have. It reports all other damage, and all errors of reading, itself.
+    pub(crate) fn check_manifest(&self, db: &Path) -> Result<(), StorageError> {
+        let current = self.read(&db.join(CURRENT)).ok().filter(|it| is_manifest_line(it));
+        let Some(current) = current else { return Ok(()) };
+        let location = String::from_utf8_lossy(&current).trim_end().to_owned();
+        let manifest = self.read(&db.join(&location)).unwrap_or_default();
+        for mut block in manifest.chunks(MANIFEST_BLOCK_BYTES) {
+            // A record begins with its checksum, length and type.
+            while let [_, _, _, _, low, high, kind, rest @ ..] = block {
+                if matches!(kind, 5..=8 | 11 | 131) {
+                    let detail = format!("a record has the impossible type {kind}");
+                    return Err(StorageError::Corrupt { shard: None, location, detail });
+                }
+                block =
+                    rest.get(usize::from(u16::from_le_bytes([*low, *high]))..).unwrap_or_default();
+            }
         }
         Ok(())
     }

@@ -79,6 +79,7 @@ pub fn has_format_5(dir: &Path) -> bool {
     let db_dir = dir.join("db");
     let config = StoreConfig { block_cache_bytes: 1 << 20, ..StoreConfig::default() };
     db_dir.join("CURRENT").exists()
+        && Files::default().check_manifest(&db_dir).is_ok()
         && DB::open_for_read_only(&db_options(config, &Files::default()), &db_dir, false)
             .is_ok_and(|db| is_format_5(&db, dir))
 }

@@ -118,6 +118,26 @@ fn a_store_with_a_damaged_manifest_or_damaged_properties_is_replaced_when_it_ope
 }
 
 #[test]
+fn a_store_is_replaced_if_a_record_of_its_manifest_looks_like_one_of_a_recycled_log() {
+    for kind in [5, 6, 7, 8, 11, 131] {
+        let (dir, _) = two_shards();
+        let db = dir.path().join("db");
+        let path = db.join(fs::read_to_string(db.join("CURRENT")).unwrap().trim_end());
+        let mut manifest = fs::read(&path).unwrap();
+        let second = 7 + usize::from(u16::from_le_bytes([manifest[4], manifest[5]]));
+        manifest[second + 6] = kind;
+        fs::write(&path, manifest).unwrap();
+        assert!(!crate::format::has_format_5(dir.path()));
+
+        let (store, shard) = open(dir.path());
+
+        assert_eq!(shard.applied(), None, "type {kind}: it starts empty");
+        assert!(dir.path().join("damaged-1").exists(), "type {kind}");
+        assert!(!matches!(store.salvage(SHARD, 1), Ok(Some(_))), "type {kind}");
+    }
+}
+
+#[test]
 fn several_damaged_stores_are_kept() {
     let (dir, table) = two_shards();
     flip_bit(&table, 1);
