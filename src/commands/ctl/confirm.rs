@@ -34,23 +34,24 @@ pub(super) async fn confirm_deletion(
         "This deletes the namespace `{name}` and {contents} in every region of the cluster \
          `{cluster}`.\nType its name to confirm: "
     )?;
-    if !is_answer(name, io)? {
-        return Err(Failure::Other("not confirmed; nothing was deleted".to_owned()));
-    }
+    expect_answer(name, "deleted", io)?;
     Ok(Some(namespace.etag))
 }
 
-/// Asks for the number of shards. Fails on any other answer, and without a terminal.
-pub(super) fn confirm_split(count: u32, io: &mut Io) -> Result<(), Failure> {
+/// Asks a question. Fails on any other answer, and without a terminal, and then says that nothing was `done`.
+pub(super) fn confirm(
+    question: &str,
+    answer: &str,
+    done: &str,
+    io: &mut Io,
+) -> Result<(), Failure> {
     if !is_interactive(io) {
-        let text = "nothing was split: there is no terminal to ask on, so confirm with --yes";
-        return Err(Failure::Usage(text.to_owned()));
+        return Err(Failure::Usage(format!(
+            "nothing was {done}: there is no terminal to ask on, so confirm with --yes"
+        )));
     }
-    write!(io.err, "Type the new number of shards to confirm: ")?;
-    if !is_answer(&count.to_string(), io)? {
-        return Err(Failure::Other("not confirmed; nothing was split".to_owned()));
-    }
-    Ok(())
+    write!(io.err, "{question}: ")?;
+    expect_answer(answer, done, io)
 }
 
 pub(super) fn is_interactive(io: &Io) -> bool {
@@ -58,9 +59,12 @@ pub(super) fn is_interactive(io: &Io) -> bool {
 }
 
 /// Reads a line.
-pub(super) fn is_answer(expected: &str, io: &mut Io) -> std::io::Result<bool> {
+fn expect_answer(expected: &str, done: &str, io: &mut Io) -> Result<(), Failure> {
     io.err.flush()?;
     let mut answer = Vec::new();
     BufReader::new(io.input.by_ref().take(ANSWER_BYTES_MAX)).read_until(b'\n', &mut answer)?;
-    Ok(answer.trim_ascii() == expected.as_bytes())
+    if answer.trim_ascii() != expected.as_bytes() {
+        return Err(Failure::Other(format!("not confirmed; nothing was {done}")));
+    }
+    Ok(())
 }

@@ -7,7 +7,7 @@ use tombolo_client::{Admin, Error, proto as v1};
 use tombolo_core::roster::list;
 use tombolo_text::printable;
 
-use super::confirm::{is_answer, is_interactive};
+use super::confirm::{confirm, is_interactive};
 use crate::exit::Failure;
 use crate::io::Io;
 
@@ -40,10 +40,7 @@ impl Guard {
         } else if self.if_safe {
             return Err(Failure::Unsafe("that is not safe, so nothing was changed"));
         } else if is_interactive(io) {
-            write!(io.err, "Type yes to continue: ")?;
-            if !is_answer("yes", io)? {
-                return Err(Failure::Other("not confirmed; nothing was changed".to_owned()));
-            }
+            confirm("Type yes to continue", "yes", "changed", io)?;
         }
         Ok(())
     }

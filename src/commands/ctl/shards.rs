@@ -12,7 +12,7 @@ use tombolo_client::{Admin, proto as v1};
 use tombolo_text::printable;
 
 pub(super) use self::show::counts;
-use super::{confirm::confirm_split, waiting::Waiting};
+use super::{confirm::confirm, waiting::Waiting};
 use crate::{
     connection::Connection,
     exit::{Exit, Failure},
@@ -107,7 +107,12 @@ async fn split(admin: &Admin, args: &Split, io: &mut Io) -> Result<Exit, Failure
         check_capacity(admin, count, &status, io).await?;
         if !dry_run {
             if !args.yes {
-                confirm_split(count, io)?;
+                confirm(
+                    "Type the new number of shards to confirm",
+                    &count.to_string(),
+                    "split",
+                    io,
+                )?;
             }
             admin.split_shards(count).await?;
             (status.wanted_count, status.finished) = (count, false);

@@ -8,7 +8,7 @@ use tombolo_text::{parse_duration, printable};
 
 use crate::{
     connection::Connection,
-    ctl::confirm::{is_answer, is_interactive},
+    ctl::confirm::confirm,
     exit::{Exit, Failure},
     io::Io,
     output::{MessageJson, json, table},
@@ -64,7 +64,10 @@ pub(super) async fn recover(admin: &Admin, args: &Recover, io: &mut Io) -> Resul
     preview(&reply, &mut io.err)?;
     if !args.dry_run {
         if !args.yes {
-            confirm(&region, io)?;
+            let question = format!(
+                "Type the region's name, `{region}`, to confirm that the lost nodes are off"
+            );
+            confirm(&question, &region, "changed", io)?;
         }
         reply =
             admin.recover_shards(v1::RecoverShardsRequest { dry_run: false, ..request }).await?;
@@ -122,17 +125,4 @@ fn preview(plan: &v1::RecoverShardsResponse, out: &mut dyn Write) -> std::io::Re
         out,
         "Changes of users and tokens may be lost in the same way: repeat recent revocations.\n"
     )
-}
-
-fn confirm(region: &str, io: &mut Io) -> Result<(), Failure> {
-    if !is_interactive(io) {
-        let text = "nothing was changed: there is no terminal to ask on, so confirm with --yes";
-        return Err(Failure::Usage(text.to_owned()));
-    }
-    write!(io.err, "Type the region's name, `{region}`, to confirm that the lost nodes are off: ")?;
-    if is_answer(region, io)? {
-        Ok(())
-    } else {
-        Err(Failure::Other("not confirmed; nothing was changed".to_owned()))
-    }
 }
