@@ -81,12 +81,18 @@ fn the_first_shard_that_starts_over_copies_all_shards_once() {
 #[test]
 fn replaying_the_log_does_not_recreate_a_removed_copy() {
     let (_dir, store, shard) = fresh();
+    store.engine.db.set_options(&[("disable_auto_compactions", "true")]).unwrap();
     run(&shard, &[put_one("a")]);
     run(&shard, &[start_over()]);
     let copy = only_copy(&store);
     let linked = copy.reclaimable_bytes().unwrap();
     store.engine.db.compact_range(None::<&[u8]>, None::<&[u8]>);
-    assert!(linked < copy.reclaimable_bytes().unwrap(), "the store has replaced its files");
+    // Whichever thread of RocksDB uses a replaced file last deletes it, perhaps after the compaction has returned.
+    let has_grown = |_| {
+        std::thread::sleep(std::time::Duration::from_millis(1));
+        linked < copy.reclaimable_bytes().unwrap()
+    };
+    assert!((0..60_000).any(has_grown), "the store has replaced its files");
     store.remove_copy(&copy).unwrap();
     let crashed = crashed(&store);
     drop((store, shard));
