@@ -112,7 +112,7 @@ pub(crate) struct Target {
     /// The certificates to use, if connections are encrypted.
     tls: Option<TlsFiles>,
     /// The name in the servers' certificates, if not their host.
-    server_name: Option<String>,
+    pub(crate) server_name: Option<String>,
     /// The file with the context's token.
     token_file: Option<PathBuf>,
 }

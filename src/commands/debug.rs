@@ -14,6 +14,7 @@ use futures::{StreamExt as _, stream};
 use serde::Serialize;
 use tombolo_client::{Client, ClientConfig, Code, Error, proto as v1};
 use tombolo_files::{Access, PreparedFile};
+use tombolo_net::region_dns_name;
 use tombolo_text::printable;
 
 use self::bundle::Bundle;
@@ -80,12 +81,21 @@ pub(crate) async fn zip(args: &DebugZip, io: &mut Io) -> Result<Exit, Failure> {
 
     let (config, _) = args.connection.client_config(io, None)?;
     let mut bundle = Bundle::new(BUNDLE_BYTES_MAX);
-    let regions = find_regions(&config, &args.region, &mut bundle).await?;
-    let mut reports = stream::iter(regions)
-        .map(|(name, endpoints)| {
-            let config = ClientConfig { endpoints, regions: Vec::new(), ..config.clone() };
-            async move { (Box::pin(read_region(&name, config)).await, name) }
-        })
+    let mut regions = find_regions(&config, &args.region, &mut bundle).await?;
+    // If the certificates are checked for the name of one region, those of the others have their own.
+    let server_name = args.connection.resolve(io)?.server_name.unwrap_or_default();
+    let domain = regions.iter().find_map(|(name, _)| server_name.strip_prefix(&format!("{name}.")));
+    regions.retain(|(name, _)| args.region.is_empty() || args.region.contains(name));
+    let mut configs = Vec::new();
+    for (name, endpoints) in regions {
+        let mut connection = args.connection.clone();
+        connection.server_name =
+            domain.map(|it| region_dns_name(&name, it)).or(connection.server_name);
+        let (config, _) = connection.client_config(io, None)?;
+        configs.push((name, ClientConfig { endpoints, regions: Vec::new(), ..config }));
+    }
+    let mut reports = stream::iter(configs)
+        .map(|(name, config)| async move { (Box::pin(read_region(&name, config)).await, name) })
         .buffered(CALLS_MAX);
     let (mut nodes, mut denial) = (0, None);
     while let Some((report, region)) = reports.next().await {
@@ -135,8 +145,8 @@ pub(crate) async fn zip(args: &DebugZip, io: &mut Io) -> Result<Exit, Failure> {
     Ok(Exit::Ok)
 }
 
-/// The regions to call, with their addresses. Those that the user has given come before those that the
-/// contacted region has learned.
+/// All regions, with their addresses; fails if a `wanted` one is missing. Those that the user has given come
+/// before those that the contacted region has learned.
 async fn find_regions(
     config: &ClientConfig,
     wanted: &[String],
@@ -164,7 +174,6 @@ async fn find_regions(
         let text = format!("there is no region `{unknown}` (available: {})", names.join(", "));
         return Err(Failure::Usage(text));
     }
-    regions.retain(|(name, _)| wanted.is_empty() || wanted.contains(name));
     Ok(regions)
 }
 

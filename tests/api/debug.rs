@@ -7,7 +7,7 @@ use tokio::{
     net::TcpListener,
 };
 use tombolo_client::{Operations, TlsFiles, proto::Verb};
-use tombolo_testing::{Cluster, security_to, tombolo, wait_until, world::marker};
+use tombolo_testing::{Certificates, Cluster, security_to, tombolo, wait_until, world::marker};
 use tonic::transport::{Server, server::TcpIncoming};
 
 use crate::api::history::{audited, connect, run, token_with};
@@ -171,4 +171,20 @@ async fn a_bundle_needs_a_grant_and_has_no_secret_key_or_value() {
     }
     let calls = audited(node, "GetDebugInfo");
     assert!(calls.contains(&"user:operator OK".to_owned()), "{calls:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_tls_each_region_is_called_by_its_own_name() {
+    let (certificates, dir) = (Certificates::new(), tempfile::tempdir().unwrap());
+    let cluster =
+        Cluster::start_configured(&[("us", 1), ("eu", 1)], 1, |it| certificates.protect(it)).await;
+    let us = certificates.client_of(&cluster, "us", "admin").await;
+    us.namespace("default").put("key", "value").ack_regions(1).await.unwrap();
+    wait_until("us knows the address of eu", async || {
+        !us.admin().get_region("eu").await.unwrap().client_addresses.is_empty()
+    })
+    .await;
+    let line = format!("debug zip {} -o json", dir.path().join("debug.zip").display());
+    assert_eq!(certificates.command_of(&cluster, "us", "admin", &line).await.json()["nodes"], 2);
+    cluster.stop().await;
 }
