@@ -12,7 +12,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use tokio::{runtime::Runtime, signal::unix::SignalKind};
 use tombolo::{
     InvalidKeyFile, KeyProblem, assignment,
-    config::{self, Config, FlagValue, LoadedConfig},
+    config::{self, Config, FlagValue, LoadedConfig, Origin},
     node, stored,
     telemetry::{self, LogQueue},
 };
@@ -369,7 +369,10 @@ async fn assign(args: &ServerArgs, loaded: LoadedConfig) -> anyhow::Result<Confi
     // The assignment records the addresses and the number of shards.
     node::check_machine(&loaded.config).await?;
     match &loaded.config.join_at {
-        Some(address) => assignment::join(&loaded.config, address).await?,
+        Some(address) => {
+            let is_set = |key: &str| loaded.origin(key).is_some_and(|it| *it != Origin::Default);
+            assignment::join(&loaded.config, address, is_set).await?;
+        }
         None => assignment::found(&loaded.config)?,
     }
     Ok(args.load()?.config)

@@ -173,6 +173,13 @@ impl ClusterService for Cluster {
         Err(Status::unimplemented("this server has no placement"))
     }
 
+    async fn cancel_split(
+        &self,
+        _: Request<v1::CancelSplitRequest>,
+    ) -> Result<Response<v1::CancelSplitResponse>, Status> {
+        Err(Status::unimplemented("this server only echoes"))
+    }
+
     async fn split_shards(
         &self,
         _: Request<v1::SplitShardsRequest>,

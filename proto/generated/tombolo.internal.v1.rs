@@ -3344,6 +3344,13 @@ pub struct JoinRequest {
     /// Whether the caller's data directory is encrypted.
     #[prost(bool, tag = "7")]
     pub encrypted: bool,
+    /// What the caller's settings demand of the region; empty and 0 if they say nothing.
+    #[prost(string, tag = "8")]
+    pub cluster_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "9")]
+    pub region: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "10")]
+    pub shard_count: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinResponse {
@@ -4252,7 +4259,8 @@ pub struct LinkSplit {
     /// The number of shards that the region should have.
     #[prost(uint32, tag = "1")]
     pub wanted_count: u32,
-    /// The same number, authenticated with the cluster key. Empty unless the region is active.
+    /// The part of that number which cannot be cancelled, authenticated with the cluster key. Empty unless the region is
+    /// active.
     #[prost(bytes = "bytes", tag = "2")]
     pub decision: ::prost::bytes::Bytes,
     /// Of the link's shard.
@@ -4261,6 +4269,9 @@ pub struct LinkSplit {
     /// The numbers of the other regions that have prepared the link's shard.
     #[prost(uint32, repeated, tag = "4")]
     pub prepared_regions: ::prost::alloc::vec::Vec<u32>,
+    /// The whole decision, authenticated in the same way. Empty from release 0.4.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub whole_decision: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PullRequest {

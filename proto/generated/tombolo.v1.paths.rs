@@ -22,6 +22,7 @@
     "/tombolo.v1.BackupService/RecordBackup",
     "/tombolo.v1.ClusterService/CancelMove",
     "/tombolo.v1.ClusterService/CancelRemoval",
+    "/tombolo.v1.ClusterService/CancelSplit",
     "/tombolo.v1.ClusterService/Compact",
     "/tombolo.v1.ClusterService/DrainNode",
     "/tombolo.v1.ClusterService/FinishUpgrade",

@@ -3114,6 +3114,19 @@ pub struct SplitShardsResponse {
     pub previous_count: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelSplitRequest {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelSplitResponse {
+    /// The number of shards that was wanted before. If it equals `count`, the request has changed nothing.
+    #[prost(uint32, tag = "1")]
+    pub previous_count: u32,
+    #[prost(uint32, tag = "2")]
+    pub count: u32,
+    /// As in SplitProgress.
+    #[prost(uint32, tag = "3")]
+    pub round: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReloadMasterKeyRequest {
     /// 0 for all nodes of the region.
     #[prost(uint64, tag = "1")]
@@ -3722,7 +3735,7 @@ pub mod cluster_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "RecoverShards"));
             self.inner.unary(req, path, codec).await
         }
-        /// Begins to split the shards of all regions, which cannot be undone; GetSplit shows the progress. Fails unless all
+        /// Begins to split the shards of all regions, which never merge again; GetSplit shows the progress. Fails unless all
         /// regions that are not fenced have release level 3, are active, and have finished their policy changes, or if a node
         /// of this region lacks room. Safe to repeat.
         ///
@@ -3750,6 +3763,33 @@ pub mod cluster_service_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "SplitShards"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Gives up the doublings of a running split in which no shard is about to be sealed. Fails if that leaves nothing to
+        /// give up, or if the split began below release level 4. A region that has not heard of this may still begin a
+        /// doubling, which all regions then finish; GetSplit shows the result. Safe to repeat.
+        pub async fn cancel_split(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CancelSplitRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CancelSplitResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.ClusterService/CancelSplit",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.ClusterService", "CancelSplit"));
             self.inner.unary(req, path, codec).await
         }
         /// Lets encrypted nodes read their key file or run their key command now, and change to its first key. A node refuses
@@ -3930,7 +3970,7 @@ pub mod cluster_service_server {
             tonic::Response<super::RecoverShardsResponse>,
             tonic::Status,
         >;
-        /// Begins to split the shards of all regions, which cannot be undone; GetSplit shows the progress. Fails unless all
+        /// Begins to split the shards of all regions, which never merge again; GetSplit shows the progress. Fails unless all
         /// regions that are not fenced have release level 3, are active, and have finished their policy changes, or if a node
         /// of this region lacks room. Safe to repeat.
         ///
@@ -3941,6 +3981,16 @@ pub mod cluster_service_server {
             request: tonic::Request<super::SplitShardsRequest>,
         ) -> std::result::Result<
             tonic::Response<super::SplitShardsResponse>,
+            tonic::Status,
+        >;
+        /// Gives up the doublings of a running split in which no shard is about to be sealed. Fails if that leaves nothing to
+        /// give up, or if the split began below release level 4. A region that has not heard of this may still begin a
+        /// doubling, which all regions then finish; GetSplit shows the result. Safe to repeat.
+        async fn cancel_split(
+            &self,
+            request: tonic::Request<super::CancelSplitRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CancelSplitResponse>,
             tonic::Status,
         >;
         /// Lets encrypted nodes read their key file or run their key command now, and change to its first key. A node refuses
@@ -4656,6 +4706,51 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SplitShardsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.ClusterService/CancelSplit" => {
+                    #[allow(non_camel_case_types)]
+                    struct CancelSplitSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::CancelSplitRequest>
+                    for CancelSplitSvc<T> {
+                        type Response = super::CancelSplitResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CancelSplitRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::cancel_split(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CancelSplitSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -8352,7 +8447,7 @@ pub struct RegionLink {
 pub struct GetSplitRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetSplitResponse {
-    /// The highest number of shards that any region is known to want.
+    /// The highest number of shards that any region is known to want in the latest round.
     #[prost(uint32, tag = "1")]
     pub wanted_count: u32,
     /// All `regions` report that they have this number, and have finished.
@@ -8361,6 +8456,9 @@ pub struct GetSplitResponse {
     /// The regions that are neither fenced nor removed, in order of their numbers.
     #[prost(message, repeated, tag = "3")]
     pub regions: ::prost::alloc::vec::Vec<RegionSplit>,
+    /// The highest of all regions; see SplitProgress.
+    #[prost(uint32, tag = "4")]
+    pub round: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RegionSplit {
@@ -8396,6 +8494,9 @@ pub struct SplitProgress {
     /// The nodes with less free space than the largest copy that they must make.
     #[prost(uint64, repeated, tag = "7")]
     pub nodes_without_room: ::prost::alloc::vec::Vec<u64>,
+    /// Rises when a split is cancelled, and when the next one begins. So it is odd if the last split was cancelled.
+    #[prost(uint32, tag = "8")]
+    pub round: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShardSplit {

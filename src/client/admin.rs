@@ -66,6 +66,13 @@ impl Admin {
         Plan { target: Target::AnyNode, safety, deadline, may_wait: safety != Safety::Idempotent }
     }
 
+    /// For a call that may take a minute. A slow attempt must not be repeated on another node.
+    fn slow_plan(&self) -> Plan {
+        let plan = self.plan(Safety::NotIdempotent);
+        let deadline = self.client.deadline(Some(std::time::Duration::from_secs(60)));
+        Plan { deadline: plan.deadline.max(deadline), ..plan }
+    }
+
     /// Returns the region's status and topology.
     ///
     /// # Errors

@@ -418,6 +418,11 @@ async fn namespace(command: &NamespaceCommand, io: &mut Io) -> Result<Exit, Fail
         }
         NamespaceCommand::Delete { name, wait, etag, yes, connection } => {
             let (client, _) = connection.connect(io, None).await?;
+            if *wait && Box::pin(namespace::is_gone(&client, name)).await {
+                // The command is repeated. This fails for a name that never existed.
+                Box::pin(namespace::report(&client, connection, name, true, io)).await?;
+                return Ok(Exit::Ok);
+            }
             let confirmed = if *yes { None } else { confirm_deletion(&client, name, io).await? };
             let etag = etag.clone().or(confirmed);
             match wait {

@@ -12,6 +12,7 @@
 //! (`tombolo-replication`).
 
 mod children;
+mod decision;
 mod hooks;
 mod prepare;
 mod progress;
@@ -25,11 +26,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tombolo_core::{
-    MemberState, NodeId, RegionId, ShardId,
-    level::SPLITS,
-    roster::{Roster, RosterError, SplitDecision},
-};
+use tombolo_core::{MemberState, NodeId, RegionId, ShardId, level::SPLITS};
 use tombolo_shard::Shards;
 
 pub(crate) use self::splitter::Splitter;
@@ -37,7 +34,7 @@ pub use self::{
     hooks::SplitStep,
     progress::{ShardSplit, SplitPhase, SplitProgress},
 };
-use crate::placement::{NodesError, Placement};
+use crate::placement::Placement;
 
 const LOG_TARGET: &str = "tombolo_shard::split";
 
@@ -55,8 +52,8 @@ pub struct Splits {
     pub(crate) placement: Arc<Placement>,
     /// Of all nodes that are splitting a shard, this one included.
     reports: Mutex<BTreeMap<NodeId, BTreeMap<ShardId, ShardSplit>>>,
-    /// The wanted number of shards, and since when this node knows it.
-    decision: Mutex<Option<(u16, Instant)>>,
+    /// The round and the wanted number of shards, and since when this node knows them.
+    decision: Mutex<Option<((u32, u16), Instant)>>,
     /// The step before which a test suspends splits, and whether one has reached it.
     suspension: Mutex<Option<(SplitStep, bool)>>,
 }
@@ -78,29 +75,6 @@ impl Splits {
         let all = own.map(|state| (topology.region, state)).into_iter().chain(peers);
         let not_active = all.filter(|&(_, state)| state != MemberState::Active).collect();
         UnreadyRegions { below_level, not_active }
-    }
-
-    /// Records a decision in the roster, on the leader of the catalog's shard. Returns whether it is new.
-    ///
-    /// # Errors
-    /// See [`Placement::change_roster`].
-    pub async fn decide(
-        &self,
-        decision: SplitDecision,
-        deadline: Instant,
-    ) -> Result<bool, NodesError> {
-        let decide = |roster: &Roster| {
-            if roster.level < SPLITS {
-                return Err(RosterError::NoPlacement);
-            }
-            let next = roster.decide_split(&decision);
-            Ok((next.is_some(), next))
-        };
-        let is_new = self.placement.change_roster(deadline, decide).await?;
-        if is_new {
-            tracing::info!(target: LOG_TARGET, shards = decision.count, "this region begins to split its shards");
-        }
-        Ok(is_new)
     }
 
     /// The shards that this node is splitting.
@@ -129,10 +103,11 @@ impl Splits {
         };
     }
 
-    /// The time since the first call with this number of shards.
-    fn age_of_decision(&self, count: u16) -> Duration {
-        let mut decision = self.decision.lock();
-        decision.take_if(|(known, _)| *known < count);
-        decision.get_or_insert_with(|| (count, Instant::now())).1.elapsed()
+    /// The time since the first call under the present decision.
+    fn age_of_decision(&self) -> Duration {
+        let present = self.shards.split_decision();
+        let (present, mut decision) = ((present.round, present.count), self.decision.lock());
+        decision.take_if(|(known, _)| *known < present);
+        decision.get_or_insert_with(|| (present, Instant::now())).1.elapsed()
     }
 }

@@ -96,6 +96,8 @@ pub const FIELD_RESTORES: u32 = THIRD;
 pub const WIDE_SCHEMAS: u32 = THIRD;
 /// Replicas are compared, and regions tell lost records from deleted ones ([`crate::integrity`]).
 pub const HEALING: u32 = FOURTH;
+/// A split can be cancelled. The roster has a longer form.
+pub const SPLIT_CANCELLATIONS: u32 = FOURTH;
 
 /// The code of the newest level that this version supports.
 pub const NEWEST: u32 = FOURTH;

@@ -26,12 +26,12 @@ use xxhash_rust::xxh3::xxh3_64;
 pub use self::placement::{
     Hosts, Placement, REPLICAS_MAX, REPLICAS_MIN, Wanted, ZONE_BYTES_MAX, is_zone,
 };
-pub use self::split::SplitDecision;
 use crate::{
     allocator::Blocker,
     codec::{AddedFlag, Codec, DecodeError, Reader, Writer, fields},
     id::{NodeId, ShardId},
-    level::{LOCAL, PLACEMENT, outdated, released, understood},
+    level::{LOCAL, PLACEMENT, SPLIT_CANCELLATIONS, outdated, released, understood},
+    split::SplitDecision,
 };
 
 /// Maximum number of voters in a shard that every node has. More would make every write slower.
@@ -67,7 +67,7 @@ pub struct Roster {
     pub placement: Placement,
     /// Whether all of `nodes` are known to encrypt their files. False below level 3.
     pub is_encrypted: bool,
-    /// `None` if the cluster has never split.
+    /// `None` if no split was ever decided.
     pub split: Option<SplitDecision>,
 }
 
@@ -193,6 +193,11 @@ pub enum RosterError {
         "the move of shard {0} is about to end, because a new host votes; move the replica back afterwards"
     )]
     HasMoved(ShardId),
+    #[error(
+        "the split into {0} shards can no longer be cancelled: a region has begun to seal shards for it, or it began \
+         below release level 4"
+    )]
+    SplitIsFixed(u16),
     #[error("node {0} is the only one in this region")]
     LastNode(NodeId),
     #[error(
@@ -651,7 +656,10 @@ impl Codec for Roster {
             self.placement.encode(writer);
             self.skipped_ids.encode(writer);
             AddedFlag(self.is_encrypted).encode(writer);
-            self.split.encode(writer);
+            self.split.map(|it| (it.tree, it.count)).encode(writer);
+        }
+        if let Some(split) = self.split.filter(|_| SPLIT_CANCELLATIONS <= self.level) {
+            ((split.fixed, split.peak), split.round).encode(writer);
         }
     }
 
@@ -663,7 +671,11 @@ impl Codec for Roster {
             if PLACEMENT <= level { Codec::decode(reader)? } else { (0, Placement::default()) };
         let skipped_ids = if PLACEMENT <= level { Codec::decode(reader)? } else { BTreeSet::new() };
         let is_encrypted = PLACEMENT <= level && AddedFlag::decode(reader)?.0;
-        let split = if PLACEMENT <= level { Codec::decode(reader)? } else { None };
+        let split: Option<_> = if PLACEMENT <= level { Codec::decode(reader)? } else { None };
+        let mut split = split.map(|(tree, count)| SplitDecision::fixed_at(tree, count));
+        if let Some(split) = split.as_mut().filter(|_| SPLIT_CANCELLATIONS <= level) {
+            ((split.fixed, split.peak), split.round) = Codec::decode(reader)?;
+        }
         Ok(Self {
             version,
             level,

@@ -7,12 +7,14 @@
 //!
 //! Not here: when a shard splits (`tombolo-control`), and copying its data (`tombolo-storage`).
 
+mod decision;
 mod inherited;
 mod map;
 mod seal;
 mod tree;
 
 pub use self::{
+    decision::SplitDecision,
     inherited::{WriteRange, WriteSet},
     map::ShardMap,
     seal::{Seal, SealRefusal, Sealed},

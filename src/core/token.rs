@@ -31,7 +31,7 @@ use crate::{
     id::{NamespaceId, RegionId, ShardId},
     members::Member,
     small_map::SmallMap,
-    split::ShardTree,
+    split::{ShardTree, SplitDecision},
     vector::VersionVector,
 };
 
@@ -57,6 +57,7 @@ const PAGE: u8 = 0x33;
 const DECISION: u8 = 0x41;
 const POLICY: u8 = 0x51;
 const SPLIT: u8 = 0x61;
+const WHOLE_SPLIT: u8 = 0x62;
 const MAC_BYTES: usize = 8;
 
 /// The key that authenticates a cluster's tokens, the same in all regions.
@@ -224,6 +225,31 @@ pub fn decode_split(key: &TokenKey, token: &Bytes) -> Result<u16, DecodeError> {
     let count = reader.u16()?;
     reader.finish()?;
     Ok(count)
+}
+
+/// Like [`encode_split`], with all that a cancellation needs.
+pub fn encode_whole_split(key: &TokenKey, decision: SplitDecision) -> Bytes {
+    let SplitDecision { count, fixed, peak, round, .. } = decision;
+    let writer = with_room_for_mac(|writer| {
+        writer.u8(WHOLE_SPLIT);
+        ((count, fixed), (peak, round)).encode(writer);
+    });
+    authenticate(key, writer, &[])
+}
+
+/// Decodes the output of [`encode_whole_split`].
+///
+/// # Errors
+/// If the token is invalid, or of another cluster.
+pub fn decode_whole_split(
+    key: &TokenKey,
+    tree: ShardTree,
+    token: &Bytes,
+) -> Result<SplitDecision, DecodeError> {
+    let mut reader = verify(key, "decision to split", token, WHOLE_SPLIT, 64, &[])?;
+    let ((count, fixed), (peak, round)) = Codec::decode(&mut reader)?;
+    reader.finish()?;
+    Ok(SplitDecision { tree, count, fixed, peak, round })
 }
 
 /// The signature of an entry of a namespace's policy.

@@ -66,6 +66,7 @@ pub(crate) const TABLE: &[(Method, &str, &str)] = &[
     (Method::GET, "/v1/shards", "ListShards"),
     (Method::POST, "/v1/shards:recover", "RecoverShards"),
     (Method::POST, "/v1/shards:split", "SplitShards"),
+    (Method::POST, "/v1/shards:cancelSplit", "CancelSplit"),
     (Method::GET, "/v1/split", "GetSplit"),
     (Method::POST, "/v1/shards/{shard}:export", "ExportShard"),
     (Method::POST, "/v1/shards/{shard}:import", "ImportShard"),

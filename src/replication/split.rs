@@ -2,7 +2,9 @@
 //!
 //! Invariants:
 //! * Data passes only between shards with the same id, and users' data only while neither is sealed.
-//! * A region adopts only a decision that an active peer has signed with the cluster's key.
+//! * A region adopts only a decision that a peer has signed with the cluster's key. A peer that is not active cannot
+//!   ask for more shards than this region has ever wanted. It must still be heard, because it may have sealed or
+//!   cancelled just before, and cannot recover until both have the same shards.
 //!
 //! Not here: preparing and sealing (`tombolo-control`), and when a link asks (`puller/splitting`).
 
@@ -13,8 +15,8 @@ use tombolo_control::Control;
 use tombolo_core::{
     MemberState, NamespaceId, RegionId, ShardId,
     level::SPLITS,
-    roster::SplitDecision,
-    token::{decode_split, encode_split},
+    split::SplitDecision,
+    token::{decode_split, decode_whole_split, encode_split, encode_whole_split},
 };
 use tombolo_proto::internal::v1::{self as pb, LinkSplitStage};
 use tombolo_shard::{PeerSplit, Shard, Shards, catalog::Topology};
@@ -57,11 +59,16 @@ pub(crate) fn state_of(shard: &Shard) -> Option<pb::LinkSplit> {
 /// A state with the decision, which is signed with the present key, so that it outlasts a rotation.
 pub(crate) fn with_decision(shard: &Shard, stage: LinkSplitStage) -> pb::LinkSplit {
     let topology = shard.topology();
-    let (count, is_active) =
-        (topology.splits.wanted(), shard.own_member().state == MemberState::Active);
+    let (own, is_active) =
+        (topology.splits.decision(), shard.own_member().state == MemberState::Active);
     pb::LinkSplit {
-        wanted_count: count.into(),
-        decision: if is_active { encode_split(&topology.key, count) } else { Default::default() },
+        wanted_count: own.count.into(),
+        decision: if is_active {
+            encode_split(&topology.key, own.fixed)
+        } else {
+            Default::default()
+        },
+        whole_decision: encode_whole_split(&topology.key, own),
         stage: stage.into(),
         prepared_regions: Vec::new(),
     }
@@ -97,24 +104,38 @@ pub(crate) fn mismatch(
 
 /// Records a peer's state of a shard, and what it passes on from regions that this one does not hear.
 pub(crate) fn record_state(shard: &Shard, peer: RegionId, state: &pb::LinkSplit) {
-    let peers = shard.peers();
+    let (peers, topology) = (shard.peers(), shard.topology());
+    // Otherwise a copy may be that of a cancelled split.
+    let is_due = topology.splits.must_split(shard.id());
     let stage = match state.stage() {
-        LinkSplitStage::Unspecified | LinkSplitStage::Absent => PeerSplit::Unprepared,
-        LinkSplitStage::Prepared => PeerSplit::Prepared,
+        LinkSplitStage::Prepared if is_due => PeerSplit::Prepared,
+        LinkSplitStage::Unspecified | LinkSplitStage::Absent | LinkSplitStage::Prepared => {
+            PeerSplit::Unprepared
+        }
         LinkSplitStage::Sealed => PeerSplit::Sealed,
     };
     peers.splits.record(peer, stage);
-    let topology = shard.topology();
     for region in state.prepared_regions.iter().filter_map(|&it| wire::decode_region(it).ok()) {
         let is_third =
             region != peer && region != topology.region && topology.region(region).is_some();
-        if is_third
+        if is_due
+            && is_third
             && !peers.has_link_from(region)
             && peers.splits.of(region) == PeerSplit::Unprepared
         {
             peers.splits.record(region, PeerSplit::Prepared);
         }
     }
+}
+
+/// A peer's decision, if it is signed and valid.
+pub(crate) fn decision_in(topology: &Topology, state: &pb::LinkSplit) -> Option<SplitDecision> {
+    let (key, tree) = (&topology.key, topology.tree());
+    let fixed = |_| decode_split(key, &state.decision).map(|it| SplitDecision::fixed_at(tree, it));
+    decode_whole_split(key, tree, &state.whole_decision)
+        .or_else(fixed)
+        .ok()
+        .filter(SplitDecision::is_valid)
 }
 
 /// Hands a peer's decision to [`adopt_decisions`], if it is new and valid.
@@ -125,13 +146,23 @@ pub(crate) fn offer_decision(
     state: &pb::LinkSplit,
 ) {
     let topology = shards.topology();
-    if u32::from(topology.splits.wanted()) < state.wanted_count
+    let own = topology.splits.decision();
+    let Some(mut decision) = decision_in(topology, state) else { return };
+    if decode_split(&topology.key, &state.decision).is_err() {
+        if !topology.splits.is_decided() {
+            return;
+        }
+        for count in [&mut decision.fixed, &mut decision.count, &mut decision.peak] {
+            *count = own.peak.min(*count);
+        }
+    }
+    if !own.includes(decision)
         && shards.catalog_shard().store().members().get(peer).state <= MemberState::Active
-        && let Ok(count) = decode_split(&topology.key, &state.decision)
-        && topology.tree().counts().any(|it| it == count)
     {
-        let raise = |offered: &mut u16| std::mem::replace(offered, count.max(*offered)) < count;
-        statuses.offered_count.send_if_modified(raise);
+        statuses.offered_split.send_if_modified(|offered| {
+            let joined = offered.map_or(decision, |it| it.join(decision));
+            offered.replace(joined) != Some(joined)
+        });
     }
 }
 
@@ -142,18 +173,21 @@ pub(crate) fn offer_decision(
 pub(crate) async fn adopt_decisions(control: Control, statuses: Arc<LinkStatuses>) {
     let Control { shards, splits, .. } = control;
     let worker = shards.tasks().worker("split decisions");
-    let mut worker = worker.waking_on(statuses.offered_count.subscribe());
+    let mut worker = worker.waking_on(statuses.offered_split.subscribe());
     while let Some(mut pass) = worker.next_pass().await {
-        let count = *statuses.offered_count.borrow();
-        if count <= shards.wanted_count() {
+        let offered = *statuses.offered_split.borrow();
+        let Some(decision) = offered.filter(|it| shards.roster().decide_split(*it).is_some())
+        else {
             continue;
-        }
+        };
         pass.pause_for(RETRY_INTERVAL);
         if SPLITS <= shards.roster().level {
-            let decision = SplitDecision { tree: shards.topology().tree(), count };
-            let decided = splits.decide(decision, Instant::now() + INGEST_TIMEOUT).await;
+            let decided = splits.adopt(decision, Instant::now() + INGEST_TIMEOUT).await;
             if pass.check("adopt a decision to split", decided).is_some() {
-                tracing::info!(count, "adopted another region's decision to split the shards");
+                tracing::info!(
+                    count = decision.count,
+                    "adopted another region's decision to split the shards"
+                );
             }
         }
     }

@@ -8,7 +8,7 @@ use std::{
 
 use parking_lot::{Mutex, RwLock};
 use tokio::{sync::watch, time::Instant};
-use tombolo_core::{Member, NamespaceId, RegionId, ShardId};
+use tombolo_core::{Member, NamespaceId, RegionId, ShardId, split::SplitDecision};
 use tombolo_shard::catalog::Region;
 
 use crate::{
@@ -174,8 +174,8 @@ pub struct LinkStatuses {
     repair_requests: Mutex<BTreeSet<LinkKey>>,
     pub(crate) receive_budget: Arc<ReceiveBudget>,
     pub(crate) awaited: AwaitedPeers,
-    /// The highest number of shards that another region is known to have decided on.
-    pub(crate) offered_count: watch::Sender<u16>,
+    /// The join of the other regions' decisions to split.
+    pub(crate) offered_split: watch::Sender<Option<SplitDecision>>,
     client_addresses: Mutex<BTreeMap<RegionId, Vec<String>>>,
     /// The shards whose peers have another cluster key.
     other_keys: Mutex<BTreeSet<(RegionId, ShardId)>>,

@@ -8,6 +8,7 @@
 //! Invariants:
 //! * A new region has a random cluster id. A node that lost its disk and is started again does not
 //!   mistake its new region for the old one, and neither do others.
+//! * Whatever could keep a node from starting is checked before a region admits it.
 //! * A node that asks to join gets the same id however often it asks, because its directory has an id
 //!   before the first request.
 //!
@@ -27,6 +28,7 @@ use tonic::{Code, Status};
 
 use crate::{
     config::{self, BAD_CERTIFICATES, Config},
+    directory,
     encryption::CheckedKey,
 };
 
@@ -165,8 +167,11 @@ fn random() -> String {
 /// # Errors
 /// If it cannot be written, or no other machine could reach the node.
 pub fn found(config: &Config) -> anyhow::Result<()> {
+    directory::check_unowned(&config.data_dir)?;
     if planned_directory_id(&config.data_dir).is_some() {
-        bail!("this node has begun to join a region: start it with --join again");
+        bail!(
+            "this node has begun to join a region: start it with --join again, or empty its data directory"
+        );
     }
     let node = own_node(config)?;
     let (name, link) = (config.region.clone(), vec![node.link.clone()]);
@@ -198,19 +203,31 @@ pub fn found(config: &Config) -> anyhow::Result<()> {
 }
 
 /// Asks the region of the node at `address` to admit this one, until it answers, and assigns the data
-/// directory accordingly.
+/// directory accordingly. The region must agree with the settings for which `is_set` holds.
 ///
 /// # Errors
 /// If the region refuses, or the directory cannot be written.
-pub async fn join(config: &Config, address: &str) -> anyhow::Result<()> {
+pub async fn join(
+    config: &Config,
+    address: &str,
+    is_set: impl Fn(&str) -> bool,
+) -> anyhow::Result<()> {
     // Before anything is written.
+    directory::check_unowned(&config.data_dir)?;
     own_node(config)?;
     let security =
         Security::of_node(&config.tls, &config.cluster_id, &config.region, config.node_id)
             .context(BAD_CERTIFICATES)?
             .to_region(&config.region);
     let locked = CheckedKey::read(config).await?.lock()?;
-    let request = join_request(config, directory_id(&config.data_dir)?)?;
+    let is_first_try = planned_directory_id(&config.data_dir).is_none();
+    let text = |key, value: &String| if is_set(key) { value.clone() } else { String::new() };
+    let request = pb::JoinRequest {
+        cluster_id: text("cluster_id", &config.cluster_id),
+        region: text("region", &config.region),
+        shard_count: if is_set("shards") { config.shards.into() } else { 0 },
+        ..join_request(config, directory_id(&config.data_dir)?)?
+    };
     let mut reported = String::new();
     let admitted = loop {
         match ask(address, &security, &request).await {
@@ -222,7 +239,19 @@ pub async fn join(config: &Config, address: &str) -> anyhow::Result<()> {
                 }
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
-            Err(status) => bail!("the region refuses this node: {}", status.message()),
+            Err(status) => {
+                // Otherwise, an earlier request may have been granted.
+                if is_first_try && reported.is_empty() && status.code() != Code::Internal {
+                    fs::remove_file(config.data_dir.join(ID_FILE))
+                        .context("cannot remove the directory's id")?;
+                }
+                if status.code() == Code::Unimplemented {
+                    bail!(
+                        "{address} admits no nodes: name the Raft port, which follows the client port by default"
+                    );
+                }
+                bail!("the region refuses this node: {}", status.message());
+            }
         }
     };
     let assignment = Assignment { tls_domain: config.tls.domain.clone(), ..decode(admitted)? };
@@ -266,6 +295,7 @@ fn join_request(config: &Config, directory: String) -> anyhow::Result<pb::JoinRe
         is_member: false,
         encrypted: config.storage.key_source().is_some(),
         zone: config.zone.clone().unwrap_or_default(),
+        ..Default::default()
     })
 }
 

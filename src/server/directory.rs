@@ -185,6 +185,20 @@ fn claim(config: &Config, log: &RaftLog) -> anyhow::Result<(String, bool)> {
     Ok((found.directory_id, false))
 }
 
+/// Checks that a data directory belongs to no node, before it is given to a region.
+pub(crate) fn check_unowned(dir: &Path) -> anyhow::Result<()> {
+    let Some(Identity { cluster_id, region, node_id, .. }) =
+        RaftLog::identity_in(&dir.join("raft"))
+    else {
+        return Ok(());
+    };
+    bail!(
+        "the data directory {} belongs to node {node_id} of cluster `{cluster_id}`, region `{region}`: start it \
+         with that node's --config, or choose another data_dir",
+        dir.display()
+    )
+}
+
 /// Checks that the configuration fits the data directory, before anything is written to it.
 pub(crate) fn check_owner(config: &Config) -> anyhow::Result<()> {
     let dir = &config.data_dir;
@@ -228,7 +242,7 @@ fn compare_identity(config: &Config, found: &Identity) -> anyhow::Result<()> {
         bail!(
             "the data directory {dir} was created with {0} shards, but the configuration has {1}; \
              this setting cannot change, even after a split: set shards = {0}, and use \
-             `tombolo ctl shards split` to get more",
+             `tombolo ctl shards split` to get more; if the other nodes have always had {1}, empty this directory",
             found.shard_count,
             config.shards
         );

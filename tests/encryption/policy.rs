@@ -23,7 +23,8 @@ async fn refusal(cluster: &Cluster, raft: String) -> String {
     plain(&mut config);
     config.data_dir = dir.path().join("data");
     config.nodes[0].raft = raft;
-    let joined = in_time("an answer", assignment::join(&config, &config.listen.raft)).await;
+    let joined =
+        in_time("an answer", assignment::join(&config, &config.listen.raft, |_| false)).await;
     joined.expect_err("refused").to_string()
 }
 

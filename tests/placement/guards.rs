@@ -1,7 +1,10 @@
 //! Commands that take something out of service warn first, and long changes can be cancelled.
 
+use tombolo_client::proto::RegionState;
 use tombolo_core::NodeId;
-use tombolo_testing::{Cluster, Server, US_AND_EU, wait_for_voters};
+use tombolo_testing::{
+    Cluster, SMALL_FILES, Server, US_AND_EU, port_after, server_ports, wait_for_voters, wait_until,
+};
 
 const US: &str = "us";
 
@@ -81,4 +84,93 @@ async fn a_removed_node_exits_with_0_and_a_wiped_first_node_never_serves_again()
         second.kill().await;
         first.start_again(&[]);
     }
+}
+
+#[tokio::test]
+async fn a_refused_start_changes_neither_the_region_nor_a_data_directory() {
+    let data = tempfile::tempdir().unwrap();
+    let first = Server::start(data.path().join("1"), None);
+    let client = first.client().await;
+    let mut second = Server::start(data.path().join("2"), Some(&first));
+    second.client().await;
+    second.kill().await;
+
+    let start = |dir: &str, ports, more: &[String]| {
+        let listen = ["client", "raft", "link", "http"].iter().zip(0..);
+        let listen =
+            listen.map(|(name, at)| format!("--set=listen.{name}={}", port_after(ports, at)));
+        let arguments = listen.chain(more.to_vec()).chain(SMALL_FILES.map(str::to_owned));
+        Server::start_with(data.path().join(dir), ports, &Vec::from_iter(arguments))
+    };
+    let join = |offset| format!("--join={}", port_after(first.ports(), offset));
+    let (taken, free) = (second.ports(), server_ports());
+    for (ports, more, problem) in [
+        (taken, vec![join(1), "--shards=7".to_owned()], "it has shards = 3"),
+        (taken, vec![join(1), "--set=cluster_id=other".to_owned()], "the configuration has other"),
+        (
+            free,
+            vec![join(1), format!("--set=listen.http={}", second.http())],
+            "node 2 has the address",
+        ),
+        (free, vec![join(0)], "name the Raft port"),
+    ] {
+        let log = start("new", ports, &more).failure().await;
+        assert!(log.contains(problem), "{log}");
+    }
+    // Like the directory of a node with a configuration file.
+    let (assignment, aside) = (second.data_dir.join("cluster.toml"), data.path().join("aside"));
+    std::fs::rename(&assignment, &aside).unwrap();
+    for more in [vec![join(1)], vec![]] {
+        let log = start("2", taken, &more).failure().await;
+        assert!(log.contains("belongs to node 2 of cluster") && !assignment.exists(), "{log}");
+    }
+    let nodes = client.admin().list_nodes().await.unwrap();
+    assert_eq!(Vec::from_iter(nodes.iter().map(|it| it.node_id)), [1, 2]);
+    std::fs::rename(&aside, &assignment).unwrap();
+    second.start_again(&[]);
+    second.client().await;
+    start("new", free, &[]).client().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_that_wait_can_be_repeated() {
+    let cluster = Cluster::start(&US_AND_EU, 1).await;
+    cluster.wait_for_newest_level().await;
+    let ctl = async |line: &str| cluster.command(US, &format!("ctl {line}")).await;
+    let twice = async |line: &str| {
+        for _ in 0..2 {
+            let outcome = ctl(&format!("{line} --wait")).await;
+            assert!(outcome.is_success(), "{line}: {}", outcome.text());
+        }
+    };
+    let admin = cluster.client(US).await.admin();
+    let etag = async || admin.get_namespace("stock").await.unwrap().etag;
+    assert!(ctl("namespace create stock").await.is_success());
+    twice("namespace update stock --regions us,eu --home eu").await;
+    twice("namespace move-home stock --from eu --to us").await;
+    ctl("namespace move-home stock --from ue --to us --wait").await.fails(2, "no home");
+    let outdated = etag().await;
+    twice(&format!("namespace update stock --priority low --etag {outdated}")).await;
+    ctl(&format!("namespace update stock --priority high --etag {outdated} --wait"))
+        .await
+        .fails(4, "etag");
+    twice("namespace move-home stock --to eu").await;
+    twice(&format!("namespace failover stock --etag {}", etag().await)).await;
+    twice("namespace delete stock --yes").await;
+    assert!(cluster.command("eu", "ctl namespace delete stock --yes --wait").await.is_success());
+    ctl("namespace delete never --yes --wait").await.fails(1, "no namespace");
+
+    ctl("region fence eu").await.reports();
+    twice("region add eu").await;
+    ctl("region add eu --number 9 --wait").await.fails(2, "already a member");
+    wait_until("eu is up", async || {
+        admin.get_region("eu").await.unwrap().state() == RegionState::Up
+    })
+    .await;
+    ctl("region recover eu --wait --if-safe").await.fails(4, "may need no recovery");
+    cluster
+        .command("eu", "ctl region move-catalog eu --force --if-safe")
+        .await
+        .fails(4, "without us, only eu holds");
+    cluster.stop().await;
 }

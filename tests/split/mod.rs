@@ -1,6 +1,7 @@
 //! Clusters whose shards split.
 
 mod backups;
+mod cancel;
 mod commands;
 mod nodes;
 mod policies;

@@ -868,6 +868,13 @@ impl ClusterService for Node {
         Err(Status::unimplemented("this server has no placement"))
     }
 
+    async fn cancel_split(
+        &self,
+        _: Request<v1::CancelSplitRequest>,
+    ) -> Result<Response<v1::CancelSplitResponse>, Status> {
+        Err(Status::unimplemented("this server cannot split"))
+    }
+
     async fn split_shards(
         &self,
         _: Request<v1::SplitShardsRequest>,

@@ -109,7 +109,7 @@ impl Cluster {
         (config.node_id, config.zone) = (id, zone_setting(zone));
         config.join_at = Some(address.clone());
         configure(&mut config);
-        in_time("the node has joined", assignment::join(&config, &address))
+        in_time("the node has joined", assignment::join(&config, &address, |_| false))
             .await
             .expect("admitted");
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tokio::time::Instant;
 pub use tombolo::node::SplitStep;
-use tombolo_core::{ShardId, roster::SplitDecision};
+use tombolo_core::ShardId;
 
 use crate::{Cluster, TIMEOUT, TestNode};
 
@@ -29,9 +29,7 @@ impl Cluster {
         let region = &self.nodes[0].config.region;
         self.wait_in(region, "the split is decided", async || {
             for control in self.running_in(region).map(|it| it.running().control()) {
-                let (topology, deadline) = (control.shards.topology(), Instant::now() + TIMEOUT);
-                let decision = SplitDecision { tree: topology.tree(), count };
-                if control.splits.decide(decision, deadline).await.is_ok() {
+                if control.splits.decide(count, Instant::now() + TIMEOUT).await.is_ok() {
                     return true;
                 }
             }

@@ -18,7 +18,7 @@ mod shrinking;
 
 pub(crate) use self::overlaps::Overlaps;
 use self::script::{Action, Kind, install};
-pub(crate) use self::script::{Script, installed_program, plan};
+pub(crate) use self::script::{Script, action_names, installed_program, plan};
 pub(crate) use self::shrinking::shrink;
 use crate::cluster::Cluster;
 use crate::nemesis::Injection;

@@ -135,6 +135,9 @@ enum Command {
         /// The program of the last release. In half of the histories, some nodes run it.
         #[arg(long, value_name = "FILE")]
         old_server: Option<PathBuf>,
+        /// Skip the seeds that have none of these operations or faults, as in `force,disk-full`.
+        #[arg(long, value_name = "ACTIONS", value_delimiter = ',', value_parser = generator::action_names())]
+        with: Vec<String>,
         /// Do not shrink.
         #[arg(long)]
         keep_whole: bool,
@@ -309,7 +312,7 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
             let plans = plans.filter(|plan| plan.unsupported_reason().is_none());
             common.batch()?.run(plans.take_while(is_in_time), &mut out)
         }
-        Command::Generate { mut common, runs, minutes, old_server, keep_whole } => {
+        Command::Generate { mut common, runs, minutes, old_server, with, keep_whole } => {
             common.network = Some(NetworkKind::Virtual);
             let (base, started) = (common.plan(&mut out)?, Instant::now());
             let old =
@@ -318,8 +321,10 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
             let runs = runs.unwrap_or(if minutes.is_some() { usize::MAX } else { 1 });
             let is_in_time =
                 |_: &u64| minutes.is_none_or(|it| started.elapsed() < Duration::from_secs(60) * it);
-            let seeds = (base.seed..=u64::MAX).take(runs).take_while(is_in_time);
+            let seeds = (base.seed..=u64::MAX).take_while(is_in_time);
             let plans = seeds.map(|seed| generator::plan(&base, seed, old.as_deref()));
+            let is_chosen = |script: &generator::Script| with.is_empty() || script.has_any(&with);
+            let plans = plans.filter(|it| it.script.as_ref().is_some_and(is_chosen)).take(runs);
             Batch { is_verbose: runs == 1, shrinks: !keep_whole, ..common.batch()? }
                 .run(plans, &mut out)
         }

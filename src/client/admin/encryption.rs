@@ -1,12 +1,9 @@
 //! The keys of encrypted nodes. [`Admin::list_nodes`] shows them.
 
-use std::time::Duration;
-
 use tombolo_proto::v1::{self, cluster_service_client::ClusterServiceClient};
 
 use crate::admin::Admin;
 use crate::error::Result;
-use crate::retry::Safety;
 
 impl Admin {
     /// Lets one node of the region, or all if `None`, read the key file or run the key command now, and
@@ -31,10 +28,7 @@ impl Admin {
 
     async fn reload(&self, node_id: Option<u64>, replace: bool) -> Result<Vec<v1::NodeKeyChange>> {
         let request = v1::ReloadMasterKeyRequest { node_id: node_id.unwrap_or(0), replace };
-        // A slow attempt must not be repeated on another node.
-        let mut plan = self.plan(Safety::NotIdempotent);
-        plan.deadline = plan.deadline.max(self.client.deadline(Some(Duration::from_secs(60))));
-        let reload = self.client.call(plan, request, |node, request| async move {
+        let reload = self.client.call(self.slow_plan(), request, |node, request| async move {
             ClusterServiceClient::new(node.channel).reload_master_key(request).await
         });
         Ok(reload.await?.nodes)
@@ -48,10 +42,8 @@ impl Admin {
     /// Repeating it begins the renewal again.
     pub async fn renew_data_keys(&self, node_id: Option<u64>) -> Result<Vec<v1::NodeKeyChange>> {
         let request = v1::RenewDataKeysRequest { node_id: node_id.unwrap_or(0) };
-        let mut plan = self.plan(Safety::NotIdempotent);
         // The nodes read their master keys first.
-        plan.deadline = plan.deadline.max(self.client.deadline(Some(Duration::from_secs(60))));
-        let renew = self.client.call(plan, request, |node, request| async move {
+        let renew = self.client.call(self.slow_plan(), request, |node, request| async move {
             ClusterServiceClient::new(node.channel).renew_data_keys(request).await
         });
         Ok(renew.await?.nodes)

@@ -77,11 +77,7 @@ impl Admin {
         &self,
         request: v1::RecoverShardsRequest,
     ) -> Result<v1::RecoverShardsResponse> {
-        // A slow attempt must not be repeated on another node.
-        let mut plan = self.plan(Safety::NotIdempotent);
-        plan.deadline =
-            plan.deadline.max(self.client.deadline(Some(std::time::Duration::from_secs(60))));
-        let recover = self.client.call(plan, request, |node, request| async move {
+        let recover = self.client.call(self.slow_plan(), request, |node, request| async move {
             ClusterServiceClient::new(node.channel).recover_shards(request).await
         });
         recover.await

@@ -10,7 +10,7 @@ use crate::error::Result;
 use crate::retry::Safety;
 
 impl Admin {
-    /// Begins to split the shards of all regions until each has `count`, which cannot be undone. Returns
+    /// Begins to split the shards of all regions until each has `count`, and shards never merge. Returns
     /// the number that was wanted before.
     ///
     /// # Errors
@@ -25,6 +25,16 @@ impl Admin {
     /// The same.
     pub async fn check_split(&self, count: u32) -> Result<u32> {
         self.request_split(v1::SplitShardsRequest { count, dry_run: true }).await
+    }
+
+    /// Gives up the doublings of a running split in which no shard is about to be sealed. Another region may begin one
+    /// before it hears of that, so wait until [`split_status`](Self::split_status) has finished. That omits fenced regions.
+    ///
+    /// # Errors
+    /// If the split has no such doubling, and as any write. Idempotent.
+    pub async fn cancel_split(&self) -> Result<v1::CancelSplitResponse> {
+        let request = v1::CancelSplitRequest {};
+        call_any!(self, Safety::Deduplicated, ClusterServiceClient, cancel_split, request)
     }
 
     /// Returns how far each region has split its shards, and what it waits for.

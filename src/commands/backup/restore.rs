@@ -62,9 +62,6 @@ pub(super) async fn restore_region(
         backup.claim_incarnation(used.last().copied().unwrap_or(1), present).await?
     };
     let mut has_changed = before.iter().any(|it| it.incarnation != incarnation || it.restoring);
-    if has_changed && !has_peers {
-        writeln!(io.err, "region {} has no others, and starts a new cluster", local.name)?;
-    }
     let request = |shard| v1::ImportShardRequest { incarnation, ..import_request(shard) };
     // Nothing is restored if one of the shards has data. From now on, none splits.
     let begin = |shard| v1::ImportShardRequest { await_finish: true, ..request(shard) };
@@ -77,6 +74,9 @@ pub(super) async fn restore_region(
             backup.release_incarnation(incarnation).await;
         }
         return Err(error.into());
+    }
+    if has_changed && !has_peers {
+        writeln!(io.err, "region {} has no others, and starts a new cluster", local.name)?;
     }
     for cut in &plan.recorded {
         let record = |shard| v1::ImportShardRequest {

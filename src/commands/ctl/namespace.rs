@@ -23,7 +23,7 @@ pub(super) use self::change::print_warnings;
 use self::change::{Change, Changer, Consent};
 use self::settings::Settings;
 pub(super) use self::show::policy_json;
-pub(super) use self::status::delete_and_wait;
+pub(super) use self::status::{delete_and_wait, is_gone, report};
 use self::values::save_attachments;
 pub(super) use self::values::{Values, show_values};
 use crate::connection::Connection;
@@ -248,7 +248,7 @@ pub(super) async fn policy(command: &PolicyCommand, io: &mut Io) -> Result<Exit,
             show::history(&admin.list_policy_versions(name).await?, format, &mut io.out)?;
         }
         PolicyCommand::Status { name, wait, .. } => {
-            Box::pin(status::report(&client, connection, name, *wait, io)).await?;
+            Box::pin(report(&client, connection, name, *wait, io)).await?;
         }
         PolicyCommand::LateWrites { name, limit, .. } => {
             let mut page = admin.list_late_writes(name, String::new()).await?;

@@ -190,7 +190,7 @@ async fn safe_to_stop(
     loop {
         let region = Region::read(admin).await?;
         if let Some(id) = named.iter().find(|id| region.nodes.iter().all(|it| it.node_id != **id)) {
-            return Err(Failure::Usage(format!("there is no node {id} in this region")));
+            return Err(Failure::Usage(format!("this region has no node {id}")));
         }
         let in_zone = region.nodes.iter().filter(|it| zone == Some(&it.zone)).map(|it| it.node_id);
         let mut stopped = BTreeSet::from_iter(in_zone);

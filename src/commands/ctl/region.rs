@@ -8,7 +8,7 @@ use tombolo_client::{Client, Dot, proto as v1};
 use tombolo_health::show::show_state;
 use tombolo_text::printable;
 
-use super::safety::{Guard, risks_without_region};
+use super::safety::{Guard, risks_of_recovery, risks_without_home, risks_without_region};
 use super::waiting::Waiting;
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
@@ -117,6 +117,8 @@ Examples:
         #[arg(long)]
         force: bool,
         #[command(flatten)]
+        guard: Guard,
+        #[command(flatten)]
         connection: Connection,
     },
     /// Gives a region a new incarnation, because its data has regressed
@@ -132,6 +134,8 @@ Example:
         /// Wait until the region is active, for an hour or --timeout
         #[arg(long)]
         wait: bool,
+        #[command(flatten)]
+        guard: Guard,
         #[command(flatten)]
         connection: Connection,
     },
@@ -174,10 +178,21 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
     let connection = command.connection();
     let (client, _) = connection.connect(io, None).await?;
     let admin = client.admin();
-    if let RegionCommand::Fence { name, guard, .. } | RegionCommand::Remove { name, guard, .. } =
-        command
-    {
-        guard.check(risks_without_region(&admin, name).await, io)?;
+    match command {
+        RegionCommand::Fence { name, guard, .. } | RegionCommand::Remove { name, guard, .. } => {
+            guard.check(risks_without_region(&admin, name).await, io)?;
+        }
+        RegionCommand::MoveCatalog { force: true, guard, .. } => {
+            guard.check(risks_without_home(&admin).await, io)?
+        }
+        RegionCommand::Recover { name, guard, .. } => {
+            guard.check(risks_of_recovery(&admin, name).await, io)?
+        }
+        RegionCommand::List { .. }
+        | RegionCommand::Add { .. }
+        | RegionCommand::Label { .. }
+        | RegionCommand::MoveCatalog { .. }
+        | RegionCommand::Review { .. } => {}
     }
     let region = match command {
         RegionCommand::List { .. } => {
@@ -188,8 +203,25 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
         RegionCommand::Review { only, limit, dismiss, .. } => {
             return review(&client, only.as_deref(), *limit, *dismiss, connection, io).await;
         }
-        RegionCommand::Add { name, number, links, .. } => {
-            admin.add_region(name, *number, links.clone()).await?
+        RegionCommand::Add { name, number, links, wait, .. } => {
+            match admin.add_region(name, *number, links.clone()).await {
+                // The command is repeated, and what it would wait for has happened.
+                Err(error) if *wait && error.reason() == Some("REGION_INVALID") => {
+                    let is_added = |it: &v1::Region| {
+                        it.membership() == v1::Membership::Active
+                            && [0, it.number].contains(number)
+                            && links.iter().all(|link| it.link_addresses.contains(link))
+                    };
+                    let region = admin.get_region(name).await.ok().filter(is_added).ok_or(error)?;
+                    let name = printable(name);
+                    writeln!(
+                        io.err,
+                        "note: {name} is a member already; if it has lost data, run `tombolo ctl region recover {name}`"
+                    )?;
+                    Some(region)
+                }
+                added => added?,
+            }
         }
         RegionCommand::Label { name, labels, remove, dry_run, .. } => {
             let request = v1::LabelRegionRequest {

@@ -32,8 +32,12 @@ impl Guard {
         risks: Result<Vec<String>, Error>,
         io: &mut Io,
     ) -> Result<(), Failure> {
-        // The command itself reports a region that does not respond.
-        let risks = if self.if_safe { risks? } else { risks.unwrap_or_default() };
+        let risks = match risks {
+            Err(error) if !self.if_safe => {
+                vec![format!("cannot check whether that is safe: {error}")]
+            }
+            known => known?,
+        };
         warn(&risks, io)?;
         if risks.is_empty() || self.yes {
             return Ok(());
@@ -146,4 +150,27 @@ pub(super) async fn risks_without_region(admin: &Admin, name: &str) -> Result<Ve
         None => format!("without {name}, no active region holds {}", list("namespace", &names)),
     };
     Ok(left.into_iter().map(describe).collect())
+}
+
+/// The same for the catalog's home, unless that is the contacted region.
+pub(super) async fn risks_without_home(admin: &Admin) -> Result<Vec<String>, Error> {
+    match admin.list_regions().await?.regions.iter().find(|it| it.catalog_home && !it.local) {
+        Some(home) => risks_without_region(admin, &home.name).await,
+        None => Ok(Vec::new()),
+    }
+}
+
+/// The links of a region that has lost data usually do not open.
+pub(super) async fn risks_of_recovery(admin: &Admin, name: &str) -> Result<Vec<String>, Error> {
+    let is_healthy = |it: &v1::Region| {
+        it.name == name
+            && !it.local
+            && it.membership() == v1::Membership::Active
+            && it.state() == v1::RegionState::Up
+    };
+    let risk = format!(
+        "{name} is active and replicates, so it may need no recovery, or have finished it; a recovery stops its \
+         clients until it has heard from all other regions"
+    );
+    Ok(Vec::from_iter(admin.list_regions().await?.regions.iter().any(is_healthy).then_some(risk)))
 }

@@ -39,17 +39,22 @@ Example:
 
 /// Doubles the shards of all regions, once or several times, while clients continue
 ///
-/// A split cannot be undone. The command first says what it needs and what changes for
-/// applications, and asks. Repeat it with --wait to follow a split that has begun.
+/// Shards never merge, so a split can be cancelled only until its first shard is sealed. The
+/// command first says what it needs and what changes for applications, and asks. Repeat it with
+/// --wait to follow a split that has begun.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   tombolo ctl shards split 24 --dry-run
-  tombolo ctl shards split 24 --wait")]
+  tombolo ctl shards split 24 --wait
+  tombolo ctl shards split --cancel --wait")]
 pub struct Split {
     /// The new number of shards: the present one times 2, 4, 8 and so on
-    #[arg(value_name = "NUMBER")]
-    count: u32,
+    #[arg(value_name = "NUMBER", required_unless_present = "cancel")]
+    count: Option<u32>,
+    /// Give up the running split, except for the doublings in which a shard is sealed
+    #[arg(long, conflicts_with_all = ["count", "dry_run"])]
+    cancel: bool,
     /// Only check that the cluster can split, and say what would happen
     #[arg(long)]
     dry_run: bool,
@@ -86,7 +91,14 @@ pub(crate) async fn shards(command: &ShardsCommand, io: &mut Io) -> Result<Exit,
     let admin = connection.admin(io).await?;
     let result = match command {
         ShardsCommand::List { .. } => Box::pin(list::list(&admin, connection.format(io), io)).await,
-        ShardsCommand::Split(args) => Box::pin(split(&admin, args, io)).await,
+        ShardsCommand::Split(args @ Split { count: Some(count), .. }) => {
+            Box::pin(split(&admin, *count, args, io)).await
+        }
+        ShardsCommand::Split(args) => {
+            let cancelled = Box::pin(cancel(&admin, args, io)).await;
+            return cancelled
+                .map_err(|it| it.if_unimplemented("the server's release cannot cancel a split"));
+        }
         ShardsCommand::Recover(args) => {
             let recovered = Box::pin(recover::recover(&admin, args, io)).await;
             return recovered
@@ -97,13 +109,16 @@ pub(crate) async fn shards(command: &ShardsCommand, io: &mut Io) -> Result<Exit,
     result.map_err(|it| it.if_unimplemented(text))
 }
 
-async fn split(admin: &Admin, args: &Split, io: &mut Io) -> Result<Exit, Failure> {
-    let &Split { count, dry_run, .. } = args;
+async fn split(admin: &Admin, count: u32, args: &Split, io: &mut Io) -> Result<Exit, Failure> {
+    let dry_run = args.dry_run;
     let previous_count = admin.check_split(count).await?;
     let mut status = admin.split_status().await?;
+    let v1::GetClusterResponse { cluster_id, region, .. } = admin.cluster().await?;
+    let own =
+        status.regions.iter().find(|it| it.region == region).and_then(|it| it.progress.as_ref());
+    let mut round = own.map_or(0, |it| it.round);
     if previous_count < count {
-        let cluster = admin.cluster().await?.cluster_id;
-        show::print_plan(&cluster, (previous_count, count), &status, &mut io.err)?;
+        show::print_plan(&cluster_id, (previous_count, count), &status, &mut io.err)?;
         check_capacity(admin, count, &status, io).await?;
         if !dry_run {
             if !args.yes {
@@ -115,33 +130,70 @@ async fn split(admin: &Admin, args: &Split, io: &mut Io) -> Result<Exit, Failure
                 )?;
             }
             admin.split_shards(count).await?;
-            (status.wanted_count, status.finished) = (count, false);
+            round = round.next_multiple_of(2);
+            (status.wanted_count, status.round, status.finished) = (count, round, false);
             // The split has begun, so a failure to read its progress must not look like a refusal.
             status = admin.split_status().await.unwrap_or(status);
         }
     }
     if args.wait && !dry_run {
-        let timeout = args.connection.timeout.unwrap_or(Duration::MAX);
-        let Some(last) = wait(admin, count, timeout, io).await? else {
+        let Some(last) = wait(admin, (round, count), args, io).await? else {
             return Ok(Exit::Unavailable);
         };
         status = last;
     }
+    let text = if dry_run && previous_count < count {
+        "dry run: the split can begin, and nothing was changed".to_owned()
+    } else if status.finished && count <= status.wanted_count {
+        format!("every region has {}", show::shards(status.wanted_count))
+    } else {
+        format!("splitting into {count} shards: run `tombolo ctl shards list` to follow it")
+    };
+    let split = MessageJson::new(&status);
+    print(&text, &SplitJson { previous_count, count, dry_run, split }, args, io)
+}
+
+async fn cancel(admin: &Admin, args: &Split, io: &mut Io) -> Result<Exit, Failure> {
+    let v1::CancelSplitResponse { previous_count, count, round } = admin.cancel_split().await?;
+    // The cancellation is recorded, so a failure to read its progress must not look like a refusal.
+    let mut status = admin.split_status().await.unwrap_or_default();
+    let shards = show::shards(count);
+    // The round is odd after a cancellation.
+    if !status.finished && (round % 2 == 0 || round < status.round) {
+        return Err(Failure::Other(format!(
+            "nothing was cancelled: this region wants {shards}, and knows of no split to more; if another region has \
+             begun one, run the command there"
+        )));
+    }
+    if args.wait {
+        let Some(last) = wait(admin, (round, count), args, io).await? else {
+            return Ok(Exit::Unavailable);
+        };
+        status = last;
+    }
+    let text = if round <= status.round && count < status.wanted_count {
+        return Err(Failure::Other(format!(
+            "the cancellation came too late for another region, so all regions split into {} shards",
+            status.wanted_count
+        )));
+    } else if status.finished && round <= status.round {
+        let what =
+            if count < previous_count { "the split is cancelled" } else { "no split is running" };
+        format!("{what}: every region has {shards}")
+    } else {
+        format!(
+            "the split ends at {shards}, unless another region has begun to seal more: run `tombolo ctl shards \
+             list` to follow it"
+        )
+    };
+    let split = MessageJson::new(&status);
+    print(&text, &SplitJson { previous_count, count, dry_run: false, split }, args, io)
+}
+
+fn print(text: &str, fields: &SplitJson, args: &Split, io: &mut Io) -> Result<Exit, Failure> {
     match args.connection.format(io) {
-        format @ (Format::Json | Format::Jsonl) => {
-            let split = MessageJson::new(&status);
-            json(&mut io.out, format, &SplitJson { previous_count, count, dry_run, split })?;
-        }
-        Format::Table | Format::Raw => {
-            let text = if dry_run && previous_count < count {
-                "dry run: the split can begin, and nothing was changed".to_owned()
-            } else if has_reached(&status, count) {
-                format!("every region has {}", show::shards(status.wanted_count))
-            } else {
-                format!("splitting into {count} shards: run `tombolo ctl shards list` to follow it")
-            };
-            writeln!(io.out, "{text}")?;
-        }
+        format @ (Format::Json | Format::Jsonl) => json(&mut io.out, format, fields)?,
+        Format::Table | Format::Raw => writeln!(io.out, "{text}")?,
     }
     Ok(Exit::Ok)
 }
@@ -174,19 +226,26 @@ async fn check_capacity(
     Ok(())
 }
 
-/// Returns the last status; `None` if the time is up.
+/// Waits for at least this number of shards, decided in this round. Returns the last status; `None` if the time is up.
 async fn wait(
     admin: &Admin,
-    count: u32,
-    timeout: Duration,
+    (round, count): (u32, u32),
+    args: &Split,
     io: &mut Io,
 ) -> Result<Option<v1::GetSplitResponse>, Failure> {
+    let timeout = args.connection.timeout.unwrap_or(Duration::MAX);
     let (mut waiting, mut steady) = (Waiting::with_timeout(timeout), show::Steady::default());
     loop {
         match admin.split_status().await {
-            Ok(status) if has_reached(&status, count) => return Ok(Some(status)),
             // The node has just started, and has not applied the decision again.
-            Ok(status) if status.wanted_count < count => {}
+            Ok(status) if (status.round, status.wanted_count) < (round, count) => {}
+            Ok(status) if status.wanted_count < count => {
+                let end = show::shards(status.wanted_count);
+                return Err(Failure::Other(format!("the split was cancelled, and ends at {end}")));
+            }
+            Ok(status) if status.finished || (args.cancel && count < status.wanted_count) => {
+                return Ok(Some(status));
+            }
             Ok(status) => waiting.report(steady.progress(status), io)?,
             Err(error) if error.is_retryable() => {
                 waiting.report(vec![format!("waiting  {error}")], io)?;
@@ -197,8 +256,4 @@ async fn wait(
             return Ok(None);
         }
     }
-}
-
-const fn has_reached(status: &v1::GetSplitResponse, count: u32) -> bool {
-    status.finished && count <= status.wanted_count
 }

@@ -57,7 +57,7 @@ pub(crate) enum IdentityError {
     Removed(u64),
     #[error(
         "node {node} has a different data directory than before: start it with an empty one and \
-         `--join`, so that it gets a new node id"
+         `--join` or `join_at`, so that it gets a new node id; with TLS, its certificate needs that id"
     )]
     OtherDirectory { node: u64 },
     #[error("the caller's certificate is not that of node {node} of region `{region}`")]

@@ -112,7 +112,7 @@ impl Server {
                 self.identities.fence.retire(&format!(
                     "this is the address of node {node} of region `{region}` in cluster `{cluster}`, \
                      and has a new data directory: to replace that node, move this directory away, and \
-                     start with `--join`; if that region is given up, stop its nodes, and delete the file \
+                     start with `--join` or `join_at`; if that region is given up, stop its nodes, and delete the file \
                      peers/retired here"
                 ));
             }

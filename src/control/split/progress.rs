@@ -39,7 +39,7 @@ pub struct ShardSplit {
     pub waits_for: Option<String>,
     /// Whether it is prepared, and the seal need not wait for its flush.
     pub is_flushed: bool,
-    /// Whether it leads the shard, and seals it as soon as the voters have flushed.
+    /// Whether it leads the shard, and seals it as soon as the roster allows that and the voters have flushed.
     pub awaits_flushes: bool,
 }
 
@@ -49,6 +49,8 @@ pub struct SplitProgress {
     /// The number of shards with users' keys in the roster.
     pub count: u16,
     pub wanted: u16,
+    /// [`tombolo_core::split::SplitDecision::round`].
+    pub round: u32,
     pub is_finished: bool,
     /// Those of the roster's shards that must split.
     pub shards: BTreeMap<ShardId, ShardSplit>,
@@ -64,6 +66,7 @@ impl Splits {
         SplitProgress {
             count: replaced.count().try_into().unwrap_or(u16::MAX),
             wanted,
+            round: roster.split_decision(known.tree()).round,
             is_finished: due.is_empty(),
             shards: due.into_iter().map(|id| (id, of_shard(self, &roster, &known, id))).collect(),
         }

@@ -85,6 +85,9 @@ pub(super) async fn seal(
     if let Some(&region) = shard.unprepared_regions().first() {
         return Err(Wait::Region(topology.region_name(region)));
     }
+    if !splits.shards.split_decision().allows_seal(id) {
+        return Err(Wait::Catalog);
+    }
     if let Some(voter) = awaited {
         return Err(Wait::Flush(voter));
     }
@@ -111,7 +114,7 @@ fn check_region(splits: &Splits, shard: &Shard, rules: &Rules) -> Result<(), Wai
     if late_voter(splits, shard, |it| SplitPhase::Prepared <= it.phase).is_some() {
         return Err(Wait::Voters);
     }
-    if splits.age_of_decision(shards.wanted_count()) < shards.topology().placement.split_delay {
+    if splits.age_of_decision() < shards.topology().placement.split_delay {
         return Err(Wait::Clients);
     }
     // The copy also learns rules from writes, so it can be complete while this node's catalog lags.

@@ -119,14 +119,18 @@ impl<'a> Splitter<'a> {
         if self.has_turn() {
             return self.prepare(shard).await;
         }
+        if !self.shards.topology().splits.must_split(self.id) {
+            // The copy of a cancelled split does not count as abandoned.
+            self.copier = Copier::default();
+            shard.peers().splits.forget_prepared();
+        }
         abandon(shard).await.map(|()| rest)
     }
 
     /// Whether this is the first of this node's shards that must split.
     fn has_turn(&self) -> bool {
         let roster = self.shards.roster();
-        let Some(decision) = &roster.split else { return false };
-        self.splits.age_of_decision(decision.count);
+        self.splits.age_of_decision();
         let own = self.shards.topology().node;
         let hosted = roster.to_split().filter(|&id| roster.hosts(id).contains(&own));
         // So that a test can let another region seal all shards first.
@@ -186,7 +190,7 @@ impl<'a> Splitter<'a> {
             shard.set_prepared(false);
             self.flush_wait = Stopwatch::default();
         }
-        let awaits_flushes = matches!(next, Err(Wait::Flush(_)));
+        let awaits_flushes = matches!(next, Err(Wait::Catalog | Wait::Flush(_)));
         self.flush_wait.set(awaits_flushes, Instant::now());
         let report = shard.filter(|_| !is_idle).map(|shard| {
             let copy = shard.store().preparation().map(|it| (it.copied_bytes, it.total_bytes));

@@ -19,6 +19,8 @@ pub(crate) enum Wait {
     Restore,
     Clients,
     Region(String),
+    /// For the record that the split can no longer be cancelled.
+    Catalog,
     /// The last condition of a seal.
     Flush(NodeId),
     Refused(SealRefusal),
@@ -46,6 +48,9 @@ impl Wait {
             Self::Restore => format!("a backup is being restored into shard {shard}"),
             Self::Clients => "clients are learning the new number of shards".to_owned(),
             Self::Region(region) => format!("region {region} has not prepared shard {shard}"),
+            Self::Catalog => {
+                format!("the catalog's shard has not allowed the seal of shard {shard} yet")
+            }
             Self::Flush(voter) => format!("node {voter} flushes before the seal of shard {shard}"),
             Self::Refused(refusal) => format!("shard {shard} cannot be sealed yet: {refusal}"),
             Self::Failed(problem) | Self::Broken(problem) => {

@@ -310,9 +310,8 @@ fn a_full_or_crowded_node_gives_its_replicas_away_one_at_a_time() {
 fn a_split_that_waits_does_not_keep_a_new_node_empty() {
     let mut region = Region::found("---", 9);
     region.settle();
-    let decision =
-        crate::roster::SplitDecision { tree: crate::split::ShardTree::new(9), count: 18 };
-    region.roster = region.roster.decide_split(&decision).unwrap();
+    let decision = crate::split::SplitDecision::fixed_at(crate::split::ShardTree::new(9), 18);
+    region.roster = region.roster.decide_split(decision).unwrap();
     region.join('-');
     region.settle();
     assert!(3 <= region.counts()[3], "{:?}", region.counts());

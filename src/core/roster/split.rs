@@ -4,31 +4,29 @@ use std::{collections::BTreeSet, iter::successors};
 
 use super::{Hosts, Roster};
 use crate::{
-    codec::fields,
     id::{NodeId, ShardId},
-    split::{ShardMap, ShardTree},
+    level::SPLIT_CANCELLATIONS,
+    split::{ShardMap, ShardTree, SplitDecision},
 };
 
-/// An operator's decision to split the shards of all regions. It stays when they have split.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SplitDecision {
-    pub tree: ShardTree,
-    /// The wanted number of shards. It never falls.
-    pub count: u16,
-}
-
-fields!(SplitDecision { tree, count });
-
 impl Roster {
-    /// The number of shards that the region should have.
-    pub fn wanted_count(&self, tree: ShardTree) -> u16 {
-        self.split.as_ref().map_or(tree.founding(), |it| it.count)
+    pub fn split_decision(&self, tree: ShardTree) -> SplitDecision {
+        self.split.unwrap_or(SplitDecision::initial(tree))
     }
 
-    /// Records a decision; `None` unless it wants more shards than the present one.
-    pub fn decide_split(&self, decision: &SplitDecision) -> Option<Self> {
-        let present = self.wanted_count(decision.tree);
-        (present < decision.count).then(|| self.changed(|it| it.split = Some(decision.clone())))
+    /// The number of shards that the region should have.
+    pub fn wanted_count(&self, tree: ShardTree) -> u16 {
+        self.split_decision(tree).count
+    }
+
+    /// Joins a decision with the present one; `None` if that changes nothing.
+    pub fn decide_split(&self, decision: SplitDecision) -> Option<Self> {
+        let present = self.split_decision(decision.tree);
+        let mut next = present.join(decision);
+        if self.level < SPLIT_CANCELLATIONS {
+            next = SplitDecision::fixed_at(next.tree, next.count);
+        }
+        (next != present).then(|| self.changed(|it| it.split = Some(next)))
     }
 
     /// The shards that their children have replaced. Others may be sealed already.
@@ -57,7 +55,8 @@ impl Roster {
 
     /// Whether the region has fewer shards than it should.
     pub fn is_splitting(&self) -> bool {
-        self.split.is_some() && (!self.is_placed() || self.to_split().next().is_some())
+        self.split.is_some_and(|it| it.tree.founding() < it.count)
+            && (!self.is_placed() || self.to_split().next().is_some())
     }
 
     /// The hosts of a shard. A child has those of its parent until it replaces that.

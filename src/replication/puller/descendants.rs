@@ -47,9 +47,9 @@ impl Puller {
     /// Repeats the check until this region seals the shard. A descendant may have had no leader at the first
     /// contact, or may get the lost writes later, from a third region.
     pub(super) async fn keep_checking_descendants(&self) {
-        self.until_split_is_due().await;
         let mut backoff = Backoff::new(self.config.retry_min, self.config.retry_max);
         while !self.shard.is_sealed() {
+            self.until_split_is_due().await;
             let checked = Box::pin(self.check_descendants(self.shard.own_member())).await;
             if let Err(PullError::Regressed(reason)) = checked {
                 self.stop_writing(&reason).await;

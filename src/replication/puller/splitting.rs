@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tombolo_backoff::Backoff;
-use tombolo_core::{MemberState, NamespaceId};
+use tombolo_core::{MemberState, NamespaceId, split::SplitDecision};
 use tombolo_proto::internal::v1 as pb;
 use tombolo_shard::PeerSplit;
 
@@ -36,8 +36,8 @@ impl Puller {
 
     pub(super) async fn until_split_is_due(&self) {
         let splits = &self.shard.topology().splits;
-        let mut wanted = splits.watch_wanted();
-        while !splits.must_split(self.shard.id()) && wanted.changed().await.is_ok() {}
+        let mut decisions = splits.watch_decision();
+        while !splits.must_split(self.shard.id()) && decisions.changed().await.is_ok() {}
     }
 
     async fn announce_decisions(&self) {
@@ -48,13 +48,13 @@ impl Puller {
         {
             return;
         }
-        let (mut wanted, mut address) = (topology.splits.watch_wanted(), None);
-        let mut known = u32::from(topology.tree().founding());
+        let (mut decisions, mut address) = (topology.splits.watch_decision(), None);
+        let mut known = SplitDecision::initial(topology.tree());
         let mut backoff = Backoff::new(self.config.retry_min, self.config.retry_max);
-        while wanted.wait_for(|&it| known < u32::from(it)).await.is_ok() {
-            match self.exchange_state(&mut address).await.filter(|&it| known < it) {
-                Some(count) => {
-                    known = count;
+        while decisions.wait_for(|&it| !known.includes(it)).await.is_ok() {
+            match self.exchange_state(&mut address).await.filter(|&it| !known.includes(it)) {
+                Some(decision) => {
+                    known = known.join(decision);
                     backoff.reset();
                 }
                 None => sleep(backoff.next_pause()).await,
@@ -63,10 +63,10 @@ impl Puller {
     }
 
     async fn announce_prepared(&self) {
-        self.until_split_is_due().await;
         let (shard, mut address) = (&self.shard, None);
         let mut backoff = Backoff::new(CHECK_INTERVAL, PREPARED_INTERVAL_MAX);
         while !shard.is_sealed() {
+            self.until_split_is_due().await;
             if shard.is_prepared() && shard.peers().splits.of(self.peer.id) != PeerSplit::Sealed {
                 self.exchange_state(&mut address).await;
                 sleep(backoff.next_pause()).await;
@@ -77,8 +77,8 @@ impl Puller {
         }
     }
 
-    /// Returns the number of shards that the peer wants, if it answers. `leader` is where it last did.
-    async fn exchange_state(&self, leader: &mut Option<String>) -> Option<u32> {
+    /// Returns the peer's decision, if it answers. `leader` is where it last did.
+    async fn exchange_state(&self, leader: &mut Option<String>) -> Option<SplitDecision> {
         let mut search = self.leader_search();
         search.follow(leader.take().as_deref());
         while let Some(address) = search.next() {
@@ -86,7 +86,7 @@ impl Puller {
             match Box::pin(self.send_open(&address, open)).await {
                 Ok((_, opened)) => {
                     *leader = Some(address);
-                    return opened.split.map(|it| it.wanted_count);
+                    return split::decision_in(self.shard.topology(), &opened.split?);
                 }
                 Err(PullError::Splitting(_)) => break,
                 Err(error) => search.follow(error.leader_hint()),

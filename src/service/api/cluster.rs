@@ -458,6 +458,15 @@ impl ClusterService for ClusterApi {
         self.gateway.on_catalog_leader(call, message, local).await.map(Response::new)
     }
 
+    async fn cancel_split(
+        &self,
+        request: Request<pb::CancelSplitRequest>,
+    ) -> Result<Response<pb::CancelSplitResponse>, Status> {
+        let call = &self.gateway.call_options(&request);
+        let local = || split::cancel(&self.nodes, call.deadline);
+        self.gateway.on_catalog_leader(call, request.get_ref(), local).await.map(Response::new)
+    }
+
     async fn reload_master_key(
         &self,
         request: Request<pb::ReloadMasterKeyRequest>,

@@ -268,6 +268,7 @@ methods! {
         CancelMove Admin Always operate Leader(CancelMoveRequest -> CancelMoveResponse),
         RecoverShards Admin Always admin,
         SplitShards Admin Always admin Leader(SplitShardsRequest -> SplitShardsResponse),
+        CancelSplit Admin Always admin Leader(CancelSplitRequest -> CancelSplitResponse),
     }
     "tombolo.v1.RegionService" {
         ListRegions Admin Never observe,

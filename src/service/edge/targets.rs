@@ -109,6 +109,7 @@ fn target_of(method: &str, message: Bytes) -> Option<String> {
             let it = decode!(SplitShardsRequest);
             format!("shards:{}{}", it.count, if it.dry_run { " dry_run:true" } else { "" })
         }
+        "CancelSplit" => "shards".to_owned(),
         "Compact" => node_or_all(decode!(CompactRequest).node_id),
         "ReloadMasterKey" => node_or_all(decode!(ReloadMasterKeyRequest).node_id),
         "RenewDataKeys" => node_or_all(decode!(RenewDataKeysRequest).node_id),

@@ -133,10 +133,41 @@ impl NodeApi {
         if let Err(error) = self.gateway.shards().roster().check_level(request.level) {
             return refuse(error.to_string());
         }
+        let shards = Some(request.shard_count).filter(|it| *it > 0).map(|it| it.to_string());
+        for (key, own, configured) in [
+            ("cluster_id", &topology.cluster_id, request.cluster_id),
+            ("region", &region, request.region),
+            ("shards", &topology.tree().founding().to_string(), shards.unwrap_or_default()),
+        ] {
+            if !configured.is_empty() && configured != *own {
+                return refuse(format!(
+                    "it has {key} = {own}, but the configuration has {configured}: correct or remove that setting"
+                ));
+            }
+        }
         let addresses = decode_addresses(request.addresses.unwrap_or_default());
         let Addresses { client, raft, link, http } = &addresses;
         if let Some(bad) = [client, raft, link, http].into_iter().find(|it| !is_address(it, 1)) {
             return refuse(format!("`{bad}` is not an address that others can connect to"));
+        }
+        // A node with the same Raft address is replaced. Members may be swapping their addresses.
+        let roster = self.gateway.shards().roster();
+        let is_new = !request.is_member
+            && roster.nodes.values().all(|it| it.known_directory() != Some(&request.directory));
+        for (id, node) in roster.nodes.iter().filter(|(_, it)| is_new && it.addresses.raft != *raft)
+        {
+            let taken = [
+                &node.addresses.client,
+                &node.addresses.raft,
+                &node.addresses.link,
+                &node.addresses.http,
+            ];
+            if let Some(used) = [client, raft, link, http].into_iter().find(|it| taken.contains(it))
+            {
+                return refuse(format!(
+                    "node {id} has the address {used}: choose other ports, or remove that node"
+                ));
+            }
         }
         if is_loopback(&topology.addresses.raft) && !is_loopback(raft) {
             return refuse(format!(

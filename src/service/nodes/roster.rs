@@ -42,6 +42,7 @@ impl Nodes {
                 RosterError::IdUsed { .. }
                 | RosterError::HasLeft(_)
                 | RosterError::HasMoved(_)
+                | RosterError::SplitIsFixed(_)
                 | RosterError::NoZone
                 | RosterError::NotEncrypted(_)
                 | RosterError::NotErased(_)
@@ -149,6 +150,7 @@ impl Nodes {
             is_member: true,
             encrypted: topology.encrypted.node,
             zone: topology.zone.clone().unwrap_or_default(),
+            ..Default::default()
         };
         // The leader may not know this node's new address. Then this node does not know the leader.
         // If there is none, all others must get the address, so that they can elect one.

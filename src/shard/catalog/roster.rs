@@ -13,6 +13,8 @@ use tombolo_core::{
     roster::{Applicant, Roster},
 };
 
+use tombolo_core::split::SplitDecision;
+
 use crate::shards::Shards;
 
 impl Shards {
@@ -22,9 +24,13 @@ impl Shards {
         if applied.version < remembered.version { remembered } else { applied }
     }
 
+    pub fn split_decision(&self) -> SplitDecision {
+        self.roster().split_decision(self.topology().tree())
+    }
+
     /// The number of shards that the region should have.
     pub fn wanted_count(&self) -> u16 {
-        self.roster().wanted_count(self.topology().tree())
+        self.split_decision().count
     }
 
     pub fn applied_roster(&self) -> Arc<Roster> {

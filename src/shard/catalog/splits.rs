@@ -10,7 +10,7 @@ use tokio::{sync::watch, time::Instant};
 use tombolo_core::{
     ShardId,
     roster::Roster,
-    split::{ShardMap, ShardTree},
+    split::{ShardMap, ShardTree, SplitDecision},
 };
 
 /// How long new shards may take to elect their leaders, and to connect their links.
@@ -23,7 +23,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(600);
 pub struct KnownSplits {
     tree: ShardTree,
     map: watch::Sender<Arc<ShardMap>>,
-    wanted: watch::Sender<u16>,
+    decision: watch::Sender<SplitDecision>,
     recent: Arc<Mutex<RecentSeals>>,
 }
 
@@ -40,7 +40,7 @@ impl KnownSplits {
         Self {
             tree,
             map: watch::Sender::new(Arc::new(ShardMap::new(tree))),
-            wanted: watch::Sender::new(tree.founding()),
+            decision: watch::Sender::new(SplitDecision::initial(tree)),
             recent: Arc::default(),
         }
     }
@@ -58,23 +58,23 @@ impl KnownSplits {
         self.map.subscribe()
     }
 
-    /// [`Roster::wanted_count`], a moment after the roster has changed.
-    pub fn wanted(&self) -> u16 {
-        *self.wanted.borrow()
+    /// [`Roster::split_decision`], a moment after the roster has changed.
+    pub fn decision(&self) -> SplitDecision {
+        *self.decision.borrow()
     }
 
-    pub fn watch_wanted(&self) -> watch::Receiver<u16> {
-        self.wanted.subscribe()
+    pub fn watch_decision(&self) -> watch::Receiver<SplitDecision> {
+        self.decision.subscribe()
     }
 
-    /// Whether a split was ever decided. It may have finished.
+    /// Whether a split was ever decided. It may have finished, or been cancelled.
     pub fn is_decided(&self) -> bool {
-        self.tree.founding() < self.wanted()
+        self.tree.founding() < self.decision().peak
     }
 
     /// Whether the wanted number of shards requires that a shard splits. It may have done so.
     pub fn must_split(&self, id: ShardId) -> bool {
-        self.tree.position(id).is_some_and(|it| it.count < self.wanted())
+        self.tree.position(id).is_some_and(|it| it.count < self.decision().count)
     }
 
     pub fn has_split(&self, id: ShardId) -> bool {
@@ -112,15 +112,15 @@ impl KnownSplits {
     }
 
     pub fn follow(&self, roster: &Roster) {
-        let count = roster.wanted_count(self.tree);
-        if self.wanted() < count {
-            self.wanted.send_modify(|wanted| *wanted = count.max(*wanted));
+        let decision = roster.split_decision(self.tree);
+        if !self.decision().includes(decision) {
+            self.decision.send_modify(|known| *known = known.join(decision));
         }
         let map = roster.shard_map(self.tree);
         for parent in map.parents() {
             self.learn(parent);
         }
-        self.recent.lock().are_expected = map.count() < usize::from(count);
+        self.recent.lock().are_expected = map.count() < usize::from(decision.count);
     }
 
     pub(super) fn shard_of(&self, key: &[u8]) -> ShardId {

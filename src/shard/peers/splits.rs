@@ -35,6 +35,11 @@ impl PeerSplits {
         self.states.lock().insert(region, state);
     }
 
+    /// After a cancellation, the regions delete their copies.
+    pub fn forget_prepared(&self) {
+        self.states.lock().retain(|_, it| *it != PeerSplit::Prepared);
+    }
+
     /// The regions that have prepared or sealed the shard.
     pub fn prepared(&self) -> Vec<RegionId> {
         let states = self.states.lock();

@@ -56,9 +56,9 @@ impl Actor<'_> {
             Operation::CancelMove => self.move_replica(true).await,
             Operation::CancelRemoval => self.cancel_removal().await?,
             Operation::Force => self.force(last).await?,
+            Operation::CancelSplit => self.cancel_split(other).await,
             Operation::Split => {
-                let count =
-                    self.until(async |_| Ok(cluster.shard_counts(&node.region).await?.0)).await;
+                let count = self.shard_count().await;
                 self.insist(here, &format!("ctl shards split {} --yes --wait", 2 * count)).await;
             }
             Operation::Compact => self.insist(here, "ctl compact").await,
@@ -179,10 +179,13 @@ impl Actor<'_> {
         .await;
     }
 
+    async fn shard_count(&mut self) -> u32 {
+        self.until(async |it| Ok(it.cluster.shard_counts(&it.node.region).await?.0)).await
+    }
+
     /// Returns false if a refusal says that it is too late.
-    async fn cancel(&mut self, line: &str, refusals: &[&str]) -> bool {
-        let here = To::Region(&self.node.region);
-        self.until(async |it| match it.attempt(here, line).await {
+    async fn cancel(&mut self, to: To<'_>, line: &str, refusals: &[&str]) -> bool {
+        self.until(async |it| match it.attempt(to, line).await {
             Err(error) if refusals.iter().any(|it| error.to_string().contains(it)) => Ok(false),
             result => result.map(|_| true),
         })
@@ -194,12 +197,30 @@ impl Actor<'_> {
         self.stage.excuse(&self.node.name, &REMOVED);
         self.insist(here, &format!("ctl node remove {id}")).await;
         sleep(Duration::from_millis(self.rng.random_range(0..CANCEL_WITHIN_MS))).await;
-        if !self.cancel(&format!("ctl node remove {id} --cancel"), &["has left already"]).await {
+        if !self
+            .cancel(here, &format!("ctl node remove {id} --cancel"), &["has left already"])
+            .await
+        {
             self.remove_node().await;
             self.replace_node().await?;
         }
         self.insist(here, "ctl placement status --wait").await;
         Ok(())
+    }
+
+    async fn cancel_split(&mut self, other: &str) {
+        let here = To::Region(&self.node.region);
+        let count = self.shard_count().await << self.rng.random_range(1..=2);
+        self.insist(here, &format!("ctl shards split {count} --yes")).await;
+        sleep(Duration::from_millis(self.rng.random_range(0..CANCEL_WITHIN_MS))).await;
+        let too_late = ["can no longer be cancelled", "too late"];
+        if self.rng.random() {
+            // That region may not have heard of the split, or may be lost.
+            self.attempt(To::Region(other), "ctl shards split --cancel").await.ok();
+        }
+        while !self.cancel(here, "ctl shards split --cancel --wait", &too_late).await {
+            sleep(RETRY_INTERVAL).await;
+        }
     }
 
     async fn force(&mut self, region: &str) -> anyhow::Result<()> {
@@ -323,8 +344,12 @@ impl Actor<'_> {
             .await;
         if cancels {
             sleep(Duration::from_millis(self.rng.random_range(0..CANCEL_WITHIN_MS))).await;
-            self.cancel(&format!("ctl placement cancel {shard}"), &["about to end", "SHARD_SPLIT"])
-                .await;
+            self.cancel(
+                here,
+                &format!("ctl placement cancel {shard}"),
+                &["about to end", "SHARD_SPLIT"],
+            )
+            .await;
         }
         self.insist(here, "ctl placement status --wait").await;
     }

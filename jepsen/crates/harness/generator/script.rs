@@ -2,6 +2,7 @@
 
 use crate::plan::{Plan, Rule, Workload, ZONED_NODES, cli_name};
 use clap::ValueEnum;
+use clap::builder::PossibleValuesParser;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
@@ -41,6 +42,8 @@ pub(super) enum Operation {
     /// A node is removed and kept after all, or replaced if that is too late.
     CancelRemoval,
     Split,
+    /// A split of one or two doublings is cancelled, which may be too late for some.
+    CancelSplit,
     Compact,
     Repair,
     Backup,
@@ -103,6 +106,13 @@ impl Kind {
     }
 }
 
+pub(crate) fn action_names() -> PossibleValuesParser {
+    let operations = Operation::value_variants().iter().filter_map(ValueEnum::to_possible_value);
+    PossibleValuesParser::new(
+        operations.chain(Fault::value_variants().iter().filter_map(ValueEnum::to_possible_value)),
+    )
+}
+
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Action {
     pub(super) kind: Kind,
@@ -158,6 +168,11 @@ impl Script {
         Ok(install(node, old.unwrap_or(&plan.program))?)
     }
 
+    /// Whether it has an operation or a fault with one of these names.
+    pub(crate) fn has_any(&self, names: &[String]) -> bool {
+        self.rounds.iter().flatten().any(|it| names.contains(&it.kind.name()))
+    }
+
     /// Whether calls may fail, because a node or a link is down at some time.
     pub(crate) fn stops_nodes(&self) -> bool {
         use Operation::{CancelRemoval, Force, Rebuild, Rejoin, Replace, Upgrade};
@@ -188,6 +203,7 @@ impl Script {
             // The last release has none of these.
             CancelRemoval => (nodes >= 3 && !self.has_two_releases, Claim::Nodes(region)),
             CancelMove => (nodes > 3 && !self.has_two_releases, Claim::Own(Move)),
+            CancelSplit => (!self.has_two_releases, Claim::Own(Split)),
             Force => {
                 let spare = plan.regions - 1;
                 (

@@ -96,6 +96,22 @@ impl<'a> Changer<'a> {
         self.options.etag.clone().unwrap_or_default()
     }
 
+    /// A command with `--wait` can be repeated, although it has outdated its own etag. `check` is its dry run
+    /// without one, and only counts if nothing is left to change.
+    async fn or_repeated<R>(
+        &self,
+        reply: Result<R, Error>,
+        check: impl Future<Output = Result<R, Error>>,
+        changes: fn(&R) -> bool,
+    ) -> Result<R, Error> {
+        match reply {
+            Err(error) if self.options.wait && error.reason() == Some("ETAG_MISMATCH") => {
+                Box::pin(check).await.ok().filter(|it| !changes(it)).ok_or(error)
+            }
+            reply => reply,
+        }
+    }
+
     pub(super) async fn apply(
         &self,
         wanted: v1::Namespace,
@@ -146,7 +162,14 @@ impl<'a> Changer<'a> {
                 stepwise: self.options.wait,
                 ..Default::default()
             };
-            let reply = match self.admin.update_namespace(request).await {
+            let namespace = Some(v1::Namespace { etag: String::new(), ..wanted.clone() });
+            let check =
+                v1::UpdateNamespaceRequest { namespace, validate_only: true, ..request.clone() };
+            let reply = self.admin.update_namespace(request).await;
+            let reply = match self
+                .or_repeated(reply, self.admin.update_namespace(check), |it| it.changed)
+                .await
+            {
                 Err(error) if self.options.wait && error.reason() == Some("POLICY_BUSY") => {
                     if self.waiting.time_left().is_zero() {
                         return Err(Failure::Unreachable(error.to_string()));
@@ -177,10 +200,11 @@ impl<'a> Changer<'a> {
                     "failover is manual until the last one; if this command ends early, repeat it"
                 )?;
             }
+            let without = if self.options.etag.is_some() { " without --etag" } else { "" };
             self.wait(&wanted.name, |it| it.finished).await.map_err(|failure| match failure {
-                Failure::Unreachable(text) => {
-                    Failure::Unreachable(format!("{text}; repeat the command for the other steps"))
-                }
+                Failure::Unreachable(text) => Failure::Unreachable(format!(
+                    "{text}; repeat the command{without} for the other steps"
+                )),
                 failure => failure,
             })?;
             // The change of another operator ends this one.
@@ -198,8 +222,12 @@ impl<'a> Changer<'a> {
         let mut wanted = self.admin.get_namespace(name).await?;
         let homes = &mut wanted.policy.get_or_insert_default().writes.get_or_insert_default().homes;
         let is_home = |region: &str| homes.iter().any(|home| home.region == region);
+        let is_repeated = match from.filter(|it| self.options.wait && !is_home(it) && is_home(to)) {
+            Some(former) => self.admin.get_region(former).await.is_ok(),
+            None => false,
+        };
         match from {
-            Some(from) if !is_home(from) => {
+            Some(from) if !is_home(from) && !is_repeated => {
                 return Err(Failure::Usage(format!("`{from}` is no home of `{name}`")));
             }
             None if homes.iter().any(|home| home.region != homes[0].region) => {
@@ -231,7 +259,10 @@ impl<'a> Changer<'a> {
             validate_only: self.options.dry_run,
             ..Default::default()
         };
-        let reply = self.admin.fail_over(request).await?;
+        let check =
+            v1::FailOverRequest { etag: String::new(), validate_only: true, ..request.clone() };
+        let reply = self.admin.fail_over(request).await;
+        let reply = self.or_repeated(reply, self.admin.fail_over(check), |it| it.changed).await?;
         let warning = "writes that the former home has not replicated become late writes";
         let how = match reply.awaits_holders {
             true => "once it has the writes of the other holders, and the former home has stopped",
@@ -260,7 +291,14 @@ impl<'a> Changer<'a> {
             validate_only: self.options.dry_run,
             ..Default::default()
         };
-        let reply = self.admin.reclaim_rights(request).await?;
+        let check = v1::ReclaimRightsRequest {
+            etag: String::new(),
+            validate_only: true,
+            ..request.clone()
+        };
+        let reply = self.admin.reclaim_rights(request).await;
+        let reply =
+            self.or_repeated(reply, self.admin.reclaim_rights(check), |it| it.changed).await?;
         let step = format!("give the rights of {from} to {}", to.unwrap_or("a holder"));
         let warning =
             format!("what {from} subtracted without replicating it can be subtracted again");

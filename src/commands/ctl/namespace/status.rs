@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tombolo_client::Client;
+use tombolo_client::{Client, Error};
 use tombolo_core::level;
 
 use super::{change, show};
@@ -10,10 +10,12 @@ use crate::{
     connection::Connection, ctl::waiting::Waiting, exit::Failure, io::Io, sink::STATE_NAMESPACE,
 };
 
+/// No namespace has this one.
+const NO_ETAG: &str = "none";
 /// The time for the search for sinks.
 const SINKS_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(super) async fn report(
+pub(crate) async fn report(
     client: &Client,
     connection: &Connection,
     name: &str,
@@ -45,6 +47,17 @@ async fn unsealed_positions(client: &Client, namespace: &str) -> Vec<String> {
         )
     };
     unsealed.map(describe).collect()
+}
+
+/// Whether a namespace is gone for certain. Only the catalog's home knows that its name is not in use again, so this
+/// sends it a deletion that cannot succeed.
+pub(crate) async fn is_gone(client: &Client, name: &str) -> bool {
+    let admin = client.admin();
+    matches!(admin.get_namespace(name).await, Err(Error::NotFound { .. }))
+        && matches!(
+            admin.delete_namespace(name, Some(NO_ETAG.to_owned())).await,
+            Err(Error::NotFound { .. })
+        )
 }
 
 pub(crate) async fn delete_and_wait(

@@ -59,7 +59,7 @@ pub(super) async fn list(admin: &Admin, format: Format, io: &mut Io) -> Result<E
     let rows = placement.shards.iter().map(|it| row(tree, it, splits));
     let header = ["SHARD", "KEYS", "LEADER", "HOSTS", "DATA", "SPLIT"];
     table_with_optional(&mut io.out, header, rows, &["SPLIT"])?;
-    if !status.finished && founding_shard_count < status.wanted_count {
+    if !status.finished && (founding_shard_count < status.wanted_count || 0 < status.round) {
         writeln!(io.out)?;
         for line in show::progress(&status) {
             writeln!(io.out, "{}", printable(&line))?;

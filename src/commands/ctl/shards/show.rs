@@ -35,7 +35,7 @@ pub(super) fn print_plan(
     writeln!(
         out,
         "This splits the shards in every region of the cluster `{}`: {}.\n\
-         It cannot be undone: shards never merge.\n\n\
+         It cannot be undone once the first shard is sealed: shards never merge.\n\n\
          Each node copies its data once for each doubling, and needs room for one more shard:",
         printable(cluster),
         Vec::from_iter(counts.map(|it| it.to_string())).join(" -> ")
@@ -65,7 +65,8 @@ pub(super) fn shards(count: u32) -> String {
 pub(crate) fn counts<'a>(
     regions: impl Iterator<Item = (&'a str, &'a v1::SplitProgress)> + Clone,
 ) -> String {
-    let wanted = regions.clone().map(|(_, it)| it.wanted_count).max().unwrap_or(0);
+    let (_, wanted) =
+        regions.clone().map(|(_, it)| (it.round, it.wanted_count)).max().unwrap_or_default();
     let parts = regions.enumerate().map(|(index, (name, it))| {
         format!("{name} {} of {wanted}{}", it.shard_count, if index == 0 { " shards" } else { "" })
     });
@@ -75,7 +76,7 @@ pub(crate) fn counts<'a>(
 /// The progress of all regions, in a line of counts and lines of details.
 pub(super) fn progress(status: &v1::GetSplitResponse) -> Vec<String> {
     let known = status.regions.iter().filter_map(|it| Some((&*it.region, it.progress.as_ref()?)));
-    let details = status.regions.iter().flat_map(|it| details(it, status.wanted_count));
+    let details = status.regions.iter().flat_map(|it| details(it, status));
     once(counts(known)).chain(details).collect()
 }
 
@@ -105,13 +106,15 @@ impl Steady {
     }
 }
 
-fn details(region: &v1::RegionSplit, wanted: u32) -> Vec<String> {
+fn details(region: &v1::RegionSplit, status: &v1::GetSplitResponse) -> Vec<String> {
     let waiting = |reason: &str| format!("waiting  {}: {reason}", region.region);
     let Some(progress) = &region.progress else {
         return vec![waiting(&format!("no report: {}", region.error))];
     };
-    if progress.wanted_count < wanted {
-        return vec![waiting("it has not heard of the split yet")];
+    if (progress.round, progress.wanted_count) < (status.round, status.wanted_count) {
+        let is_cancelled = progress.round < status.round && status.round % 2 == 1;
+        let news = if is_cancelled { "cancellation" } else { "split" };
+        return vec![waiting(&format!("it has not heard of the {news} yet"))];
     }
     let line = |it: &v1::ShardSplit| {
         if !it.waits_for.is_empty() {

@@ -10,7 +10,8 @@ use crate::{
     late::LateWrite,
     level,
     policy::{NamespacePolicy, Version},
-    roster::{Hosts, SplitDecision},
+    roster::Hosts,
+    split::SplitDecision,
     split::{Seal, SealRefusal, ShardTree},
     typed::{Action, Mutation, share_in},
 };
@@ -123,7 +124,7 @@ fn the_shard_of_the_catalog_goes_on_without_changing_what_its_children_inherit()
     }
     assert_eq!(catalog.child(ShardId(1)), child);
 
-    catalog.roster.split = Some(SplitDecision { tree: ShardTree::new(1), count: 2 });
+    catalog.roster.split = Some(SplitDecision::fixed_at(ShardTree::new(1), 2));
     catalog.roster.placement.shards = [1, 2].map(|id| (ShardId(id), Hosts::default())).into();
     catalog.drop_user_data();
     assert_eq!(delayed.map(|it| apply(&mut catalog, it)), [const { Outcome::Done }; 3]);

@@ -5,14 +5,16 @@ use tombolo_core::{
     codec::Added,
     command::{Advance, Compare, Merge, Regain},
     integrity::{ChangeIntegrity, Integrity, IntegrityChange, Loss},
+    level::FOURTH,
     repair::Recall,
-    split::Position,
+    roster::Roster,
+    split::{Position, ShardTree, SplitDecision},
     staging::Basis,
 };
 
-use super::{EU, NAMESPACE, Sample, TIME, US, branches, diffs, third::sample_at, vector};
+use super::{EU, NAMESPACE, Sample, TIME, US, branches, diffs, roster, third::sample_at, vector};
 
-pub(super) fn samples() -> [Sample; 4] {
+pub(super) fn samples() -> [Sample; 5] {
     let (namespace, rule, local, source, time) = (NAMESPACE, Rule::Map, US, EU, TIME);
     let loss = Loss { leaves: [7, 300].into(), frontier: vector(), is_compared: true };
     let integrity = Integrity {
@@ -51,6 +53,8 @@ pub(super) fn samples() -> [Sample; 4] {
     ];
     let recall = Added(Some(Recall { by_receiver: true, by_source: false, is_active: true }));
     let basis = Basis { recall, rule, applied: vector(), source_frontier: vector() };
+    let split =
+        SplitDecision { tree: ShardTree::new(3), count: 12, fixed: 6, peak: 384, round: 300 };
     [
         sample_at(4, "commands", &commands.map(|it| it.to_bytes()).to_vec()),
         sample_at(4, "integrity", &integrity),
@@ -60,5 +64,6 @@ pub(super) fn samples() -> [Sample; 4] {
             "begin a child",
             &vec![Command::BeginChild(Position { index: 2, count: 4 }).to_bytes()],
         ),
+        sample_at(4, "roster", &Roster { level: FOURTH, split: Some(split), ..roster() }),
     ]
 }

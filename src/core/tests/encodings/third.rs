@@ -15,8 +15,8 @@ use tombolo_core::{
     level::THIRD,
     policy::{Epoch, EpochKind, Homes, NamespacePolicy, Recorded, Stage},
     record::Count,
-    roster::{Hosts, Placement, Roster, SplitDecision},
-    split::{Position, Seal, Sealed, ShardTree},
+    roster::{Hosts, Placement, Roster},
+    split::{Position, Seal, Sealed, ShardTree, SplitDecision},
     typed::{Action, MutationError, RejectedMutation},
 };
 
@@ -152,7 +152,7 @@ pub(super) fn samples() -> Vec<Sample> {
         shared_level: THIRD,
         skipped_ids: [NodeId(5)].into(),
         placement: placement(),
-        split: Some(SplitDecision { tree: ShardTree::new(3), count: 384 }),
+        split: Some(SplitDecision::fixed_at(ShardTree::new(3), 384)),
         ..roster()
     };
     let mark =

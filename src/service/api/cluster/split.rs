@@ -1,4 +1,4 @@
-//! `ClusterService.SplitShards`: checks and records the decision to split.
+//! `ClusterService.SplitShards` and `CancelSplit`: checks and records the decision to split.
 //!
 //! The checks only keep a split from beginning when it would have to wait. Its safety does not depend on
 //! them, because a failover or a recovery can begin at any time.
@@ -6,8 +6,7 @@
 use tokio::time::Instant;
 use tombolo_control::Control;
 use tombolo_core::{
-    MemberState, NodeId, RegionId, ShardId, allocator::NodeStatus, roster::SplitDecision,
-    split::ShardTree,
+    MemberState, NodeId, RegionId, ShardId, allocator::NodeStatus, split::ShardTree,
 };
 use tombolo_health::show::list;
 use tombolo_proto::v1 as pb;
@@ -41,11 +40,31 @@ pub(super) async fn decide(
         return Err(Reason::NodeNeeded.status(text, &[]));
     }
     if !request.dry_run {
-        let decided = splits.decide(SplitDecision { tree, count }, deadline).await;
+        let decided = splits.decide(count, deadline).await;
         decided.map_err(|error| nodes.nodes_status(error))?;
         nodes.await_roster_everywhere(deadline).await;
     }
     Ok(response)
+}
+
+/// Runs on the leader of the catalog's shard.
+pub(super) async fn cancel(
+    nodes: &Nodes,
+    deadline: Instant,
+) -> Result<pb::CancelSplitResponse, Status> {
+    let shards = nodes.gateway().shards();
+    if shards.catalog_shard().own_member().state.is_excluded() {
+        let name = shards.topology().local_name();
+        let text = format!(
+            "region {name} is fenced or removed, and cannot cancel a split; use another region"
+        );
+        return Err(Reason::RegionFenced.status(text, &[("region", name)]));
+    }
+    let cancelled = nodes.gateway().control().splits.cancel(deadline).await;
+    let [before, after] = cancelled.map_err(|error| nodes.nodes_status(error))?;
+    nodes.await_roster_everywhere(deadline).await;
+    let (previous_count, count) = (before.count.into(), after.count.into());
+    Ok(pb::CancelSplitResponse { previous_count, count, round: after.round })
 }
 
 /// The room that a node needs to split a shard.

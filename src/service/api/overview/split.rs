@@ -18,6 +18,7 @@ impl Overview {
         let mut progress = pb::SplitProgress {
             shard_count: progress.count.into(),
             wanted_count: progress.wanted.into(),
+            round: progress.round,
             finished: progress.is_finished,
             shards: progress.shards.into_iter().map(encode_shard).collect(),
             idle_seconds: 0.0,
@@ -35,6 +36,9 @@ impl Overview {
 /// of a fault, so the restart of a node does not hide a stall.
 pub(super) fn state_of(progress: &pb::SplitProgress) -> Option<String> {
     let mut state = format!("split {}", progress.shard_count);
+    if 0 < progress.round {
+        write!(state, " in round {}", progress.round).ok()?;
+    }
     for it in progress.shards.iter().filter(|it| it.phase() != pb::SplitPhase::Queued) {
         // A copy that waits still grows with the clients' writes.
         let is_copying = it.phase() == pb::SplitPhase::Preparing && it.waits_for.is_empty();
@@ -64,10 +68,12 @@ fn encode_shard((id, split): (ShardId, ShardSplit)) -> pb::ShardSplit {
 pub(super) fn of_all_regions(regions: Vec<pb::RegionOverview>) -> pb::GetSplitResponse {
     let regions = Vec::from_iter(regions.into_iter().filter_map(of_region));
     let progress = || regions.iter().map(|it| it.progress.as_ref());
-    let wanted_count = progress().flatten().map(|it| it.wanted_count).max().unwrap_or(0);
-    let is_done = |it: &pb::SplitProgress| it.finished && it.wanted_count == wanted_count;
+    let decision = |it: &pb::SplitProgress| (it.round, it.wanted_count);
+    let latest @ (round, wanted_count) =
+        progress().flatten().map(decision).max().unwrap_or_default();
+    let is_done = |it: &pb::SplitProgress| it.finished && decision(it) == latest;
     let finished = progress().all(|it| it.is_some_and(is_done));
-    pb::GetSplitResponse { wanted_count, finished, regions }
+    pb::GetSplitResponse { wanted_count, finished, regions, round }
 }
 
 /// `None` if another region is fenced or removed.

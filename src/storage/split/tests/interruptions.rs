@@ -3,7 +3,8 @@
 use tombolo_core::{
     command::ChangeRoster,
     merkle::leaf_of,
-    roster::{Hosts, Roster, SplitDecision},
+    roster::{Hosts, Roster},
+    split::SplitDecision,
 };
 
 use super::*;
@@ -11,7 +12,7 @@ use crate::StoreConfig;
 
 /// Applies the roster in which the children replace the catalog's shard.
 fn replace(parent: &ShardStore) {
-    let split = Some(SplitDecision { tree: tree(), count: 2 });
+    let split = Some(SplitDecision::fixed_at(tree(), 2));
     let mut roster = Roster { version: 1, level: level::THIRD, split, ..Roster::default() };
     roster.placement.shards.extend(CHILDREN.map(|id| (id, Hosts::default())));
     run(parent, &[Command::ChangeRoster(ChangeRoster(roster))]);

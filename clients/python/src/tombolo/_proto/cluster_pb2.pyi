@@ -515,6 +515,20 @@ class SplitShardsResponse(_message.Message):
     previous_count: int
     def __init__(self, previous_count: _Optional[int] = ...) -> None: ...
 
+class CancelSplitRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class CancelSplitResponse(_message.Message):
+    __slots__ = ("previous_count", "count", "round")
+    PREVIOUS_COUNT_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    previous_count: int
+    count: int
+    round: int
+    def __init__(self, previous_count: _Optional[int] = ..., count: _Optional[int] = ..., round: _Optional[int] = ...) -> None: ...
+
 class ReloadMasterKeyRequest(_message.Message):
     __slots__ = ("node_id", "replace")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]

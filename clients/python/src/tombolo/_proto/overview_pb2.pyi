@@ -281,14 +281,16 @@ class GetSplitRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class GetSplitResponse(_message.Message):
-    __slots__ = ("wanted_count", "finished", "regions")
+    __slots__ = ("wanted_count", "finished", "regions", "round")
     WANTED_COUNT_FIELD_NUMBER: _ClassVar[int]
     FINISHED_FIELD_NUMBER: _ClassVar[int]
     REGIONS_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
     wanted_count: int
     finished: bool
     regions: _containers.RepeatedCompositeFieldContainer[RegionSplit]
-    def __init__(self, wanted_count: _Optional[int] = ..., finished: _Optional[bool] = ..., regions: _Optional[_Iterable[_Union[RegionSplit, _Mapping]]] = ...) -> None: ...
+    round: int
+    def __init__(self, wanted_count: _Optional[int] = ..., finished: _Optional[bool] = ..., regions: _Optional[_Iterable[_Union[RegionSplit, _Mapping]]] = ..., round: _Optional[int] = ...) -> None: ...
 
 class RegionSplit(_message.Message):
     __slots__ = ("region", "progress", "error")
@@ -301,7 +303,7 @@ class RegionSplit(_message.Message):
     def __init__(self, region: _Optional[str] = ..., progress: _Optional[_Union[SplitProgress, _Mapping]] = ..., error: _Optional[str] = ...) -> None: ...
 
 class SplitProgress(_message.Message):
-    __slots__ = ("shard_count", "wanted_count", "finished", "shards", "idle_seconds", "room_bytes", "nodes_without_room")
+    __slots__ = ("shard_count", "wanted_count", "finished", "shards", "idle_seconds", "room_bytes", "nodes_without_room", "round")
     SHARD_COUNT_FIELD_NUMBER: _ClassVar[int]
     WANTED_COUNT_FIELD_NUMBER: _ClassVar[int]
     FINISHED_FIELD_NUMBER: _ClassVar[int]
@@ -309,6 +311,7 @@ class SplitProgress(_message.Message):
     IDLE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     ROOM_BYTES_FIELD_NUMBER: _ClassVar[int]
     NODES_WITHOUT_ROOM_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
     shard_count: int
     wanted_count: int
     finished: bool
@@ -316,7 +319,8 @@ class SplitProgress(_message.Message):
     idle_seconds: float
     room_bytes: int
     nodes_without_room: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, shard_count: _Optional[int] = ..., wanted_count: _Optional[int] = ..., finished: _Optional[bool] = ..., shards: _Optional[_Iterable[_Union[ShardSplit, _Mapping]]] = ..., idle_seconds: _Optional[float] = ..., room_bytes: _Optional[int] = ..., nodes_without_room: _Optional[_Iterable[int]] = ...) -> None: ...
+    round: int
+    def __init__(self, shard_count: _Optional[int] = ..., wanted_count: _Optional[int] = ..., finished: _Optional[bool] = ..., shards: _Optional[_Iterable[_Union[ShardSplit, _Mapping]]] = ..., idle_seconds: _Optional[float] = ..., room_bytes: _Optional[int] = ..., nodes_without_room: _Optional[_Iterable[int]] = ..., round: _Optional[int] = ...) -> None: ...
 
 class ShardSplit(_message.Message):
     __slots__ = ("shard", "phase", "copied_bytes", "total_bytes", "waits_for")

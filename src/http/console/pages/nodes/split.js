@@ -23,12 +23,14 @@ function step({ shard, phase, copiedBytes, totalBytes, waitsFor }) {
 export function Split({ overview }) {
   const regions = overview.regions.filter(isMember);
   const splits = regions.flatMap((it) => it.report?.split ?? []);
-  const wanted = Math.max(...splits.map((it) => it.wantedCount));
+  const round = Math.max(...splits.map((it) => it.round));
+  const wanted = Math.max(...splits.filter((it) => it.round === round).map((it) => it.wantedCount));
   if (splits.every((it) => it.finished && it.wantedCount === wanted)) return null;
   /** @param {RegionOverview} it */
   const state = (it) => {
     const split = splitOf(it);
     if (!split) return ['idle', 'no report'];
+    if (split.round < round && round % 2 === 1) return ['idle', 'not yet cancelled'];
     if (split.wantedCount < wanted) return ['idle', 'not begun'];
     const stalled = overview.problems.some(({ code, subject }) => code === 'SPLIT_STALLED' && subject.region === it.region.name);
     return stalled ? ['warn', `stalled for ${duration(split.idleSeconds)}`] : split.finished ? ['ok', 'finished'] : ['info', 'splitting'];

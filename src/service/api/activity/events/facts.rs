@@ -5,10 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use tombolo_core::{
-    MemberState, level,
-    roster::{Roster, SplitDecision},
-};
+use tombolo_core::{MemberState, level, roster::Roster, split::SplitDecision};
 use tombolo_health::{Code, show::list};
 use tombolo_proto::v1::{self as pb, ClusterEvent};
 use tombolo_shard::{Shards, catalog::Namespaces};
@@ -83,16 +80,20 @@ pub(super) fn roster(roster: &Roster) -> Facts {
 }
 
 fn add_splits(facts: &mut Facts, roster: &Roster) {
-    let Some(SplitDecision { tree, count }) = roster.split else { return };
-    let text = format!("the region began to split into {count} shards");
-    facts.add(event("split", format!("split decided {count}"), "", text), None);
+    let Some(decision @ SplitDecision { tree, count, round, .. }) = roster.split else { return };
+    let text = match decision.is_cancelled() {
+        true => format!("the split was cancelled, and ends at {count} shards"),
+        false => format!("the region began to split into {count} shards"),
+    };
+    let again = if round == 0 { String::new() } else { format!(" in round {round}") };
+    facts.add(event("split", format!("split decided {count}{again}"), "", text), None);
     for parent in roster.shard_map(tree).parents() {
         let children = list("shard", tree.children(parent).into_iter().flatten());
         let text = format!("shard {parent} was split into {children}");
         facts.add(event("split", format!("split of {parent}"), "", text), None).shard =
             Some(parent.0.into());
     }
-    if !roster.is_splitting() {
+    if !roster.is_splitting() && tree.founding() < count {
         let text = format!("the region now has {count} shards");
         facts.add(event("split", format!("split reached {count}"), "", text), None);
     }
