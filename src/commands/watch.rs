@@ -18,19 +18,21 @@ use bytes::Bytes;
 use consumer::Consumer;
 use futures::StreamExt;
 use serde::Serialize;
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tombolo_client::{
-    Change, ConcurrentWrites, Dot, Entry, Error, PreviousState, ResetReason, Token, Version,
-    WatchEvent, WatchItem, WatchStream, proto,
+    Change, Client, ConcurrentWrites, Dot, Entry, Error, PreviousState, ResetReason, Token,
+    Version, WatchEvent, WatchItem, WatchStream, proto,
 };
 use tombolo_text::{SMALL_FILE_BYTES_MAX, parse_duration, printable, read_text};
 
 /// Interval between two updates of the position file.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+const REGION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a batch waits for more events after its first one.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// Size at which a batch ends with the next token. No token points into a commit.
@@ -106,7 +108,7 @@ pub(crate) async fn watch(args: &Watch, io: &mut Io) -> Result<Exit, Failure> {
     let range = encoding.range(args.from.as_deref(), args.to.as_deref())?;
     let mut consumer = Consumer::new(&args.command)?;
     let token = args.token()?;
-    let (_client, keys) = args.connection.connect(io, None).await?;
+    let (client, keys) = args.connection.connect(io, None).await?;
     let stream = args.open(keys.watch().prefix(prefix).range(range), token.clone());
     let mut interrupt = std::mem::replace(&mut io.interrupt, Box::pin(std::future::pending()));
     let format = match consumer {
@@ -118,7 +120,7 @@ pub(crate) async fn watch(args: &Watch, io: &mut Io) -> Result<Exit, Failure> {
     let follow = async {
         match &mut consumer {
             Some(consumer) => follower.feed(consumer).await,
-            None => follower.run(io).await,
+            None => follower.run(&mut io.out).await,
         }
     };
     let result = tokio::select! {
@@ -126,6 +128,7 @@ pub(crate) async fn watch(args: &Watch, io: &mut Io) -> Result<Exit, Failure> {
         biased;
         () = &mut interrupt => Err(Failure::Interrupted(String::new())),
         result = follow => result,
+        never = report_wrong_region(&client, &mut io.err) => match never {},
     };
     // Lines that were not written must not be covered by the token.
     io.out.flush()?;
@@ -140,6 +143,21 @@ pub(crate) async fn watch(args: &Watch, io: &mut Io) -> Result<Exit, Failure> {
     writeln!(io.err, "resume token: {}", base64(&position))?;
     follower.save(position)?;
     result
+}
+
+/// The watch outlasts a region that was created again, because the other regions may recover it. Unless they do, it
+/// waits for ever, so this says why.
+async fn report_wrong_region(client: &Client, err: &mut (dyn Write + Send)) -> Infallible {
+    let mut was_wrong = false;
+    loop {
+        tokio::time::sleep(REGION_CHECK_INTERVAL).await;
+        let refusal = client.cluster().await.err().filter(|it| it.reason() == Some("WRONG_REGION"));
+        if let Some(error) = refusal.as_ref().filter(|_| !was_wrong) {
+            // A closed standard error does not end the watch.
+            writeln!(err, "waiting: {}", printable(&error.to_string())).ok();
+        }
+        was_wrong = refusal.is_some();
+    }
 }
 
 /// Whether a file holds the position of a watch, or does not exist yet. Access tokens are no base64.
@@ -241,22 +259,22 @@ struct Follower<'a> {
 }
 
 impl Follower<'_> {
-    async fn run(&mut self, io: &mut Io) -> Result<Exit, Failure> {
+    async fn run(&mut self, out: &mut (dyn Write + Send)) -> Result<Exit, Failure> {
         let mut ticks = tokio::time::interval(SAVE_INTERVAL);
         loop {
             let item = tokio::select! {
                 item = self.stream.next() => item,
                 _ = ticks.tick() => {
-                    io.out.flush()?;
+                    out.flush()?;
                     self.save(self.stream.token().clone())?;
                     continue;
                 }
             };
             let Some(item) = item else { return Ok(Exit::Ok) };
             let item = item?;
-            let is_last = self.show(&item, &mut io.out)?;
+            let is_last = self.show(&item, out)?;
             if item.token.is_some() {
-                io.out.flush()?;
+                out.flush()?;
             }
             if is_last {
                 return Ok(Exit::Ok);

@@ -333,12 +333,15 @@ async fn a_client_does_not_use_a_region_that_was_created_again_at_its_address() 
     let client = cluster.client("us").await;
     let keys = client.namespace("default");
     keys.put("k", "v").await.unwrap();
+    let watch = cluster.command("us", "watch --snapshot -o jsonl").spawn();
+    watch.first_line().await;
     let node = cluster.node("us");
     node.stop().await;
     std::fs::remove_dir_all(&node.config.data_dir).unwrap();
     node.start().await;
     cluster.wait_ready().await;
 
+    watch.wait_for_output("waiting: the client has connected to another region").await;
     assert_reason(&keys.get("k").deadline(SHORT).await.unwrap_err(), "WRONG_REGION");
     assert_reason(&keys.put("k", "w").deadline(SHORT).await.unwrap_err(), "WRONG_REGION");
     assert_reason(&keys.scan().deadline(SHORT).collect().await.unwrap_err(), "WRONG_REGION");

@@ -3,7 +3,10 @@
 use tombolo_testing::{Home, demo_ports, sized};
 
 fn drill(arguments: &[&str], code: i32, expected: &str) {
-    let outcome = Home::new().command("drill").args(arguments).run_without_limit();
+    let home = Home::new();
+    // As in the shell of an operator.
+    let variables = [("TOMBOLO_CA", "ca.crt"), ("TOMBOLO_TOKEN", "of another cluster")];
+    let outcome = home.command("drill").args(arguments).envs(&variables).run_without_limit();
     assert!(outcome.code == Some(code) && outcome.out.contains(expected), "{outcome:?}");
 }
 

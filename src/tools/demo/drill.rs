@@ -317,6 +317,12 @@ impl Rehearsal<'_> {
         let begin = Instant::now();
         let mut command = Command::new(&self.program);
         command.args(arguments).args(["-o", "table", "-e", endpoints]);
+        // The operator's certificates and token belong to a real cluster.
+        for (name, _) in
+            std::env::vars_os().filter(|(it, _)| it.to_string_lossy().starts_with("TOMBOLO_"))
+        {
+            command.env_remove(name);
+        }
         let output = tokio::time::timeout(TIMEOUT, command.kill_on_drop(true).output());
         let output = output.await.context("the command takes too long")??;
         for text in [&output.stderr, &output.stdout] {

@@ -15,7 +15,7 @@ mod documents;
 mod encryption;
 pub(crate) mod growth;
 pub(crate) mod load;
-mod observe;
+pub(crate) mod observe;
 mod policies;
 mod steps;
 

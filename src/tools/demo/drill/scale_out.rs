@@ -1,7 +1,13 @@
 //! A region gets a second node in each of its three zones, and then loses a zone.
 
+use std::time::Duration;
+
 use super::{Rehearsal, free_ports, verify};
 use crate::tour::growth::{SHARDS, ZONES, check_shares};
+use crate::tour::observe::eventually;
+
+/// The node that is asked may have older reports than the one that has called the placement stable.
+const REPORTS_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Rehearsal<'_> {
     pub(super) async fn scale_out(&mut self) -> anyhow::Result<String> {
@@ -22,7 +28,12 @@ impl Rehearsal<'_> {
             }
             self.run(&["ctl", "placement", "status", "--wait"]).await?;
         }
-        check_shares(&self.connect(&[first]).await?.admin().placement().await?)?;
+        let admin = self.connect(&[first]).await?.admin();
+        let check = || async {
+            let placement = admin.placement().await.map_err(|error| error.to_string())?;
+            check_shares(&placement).map_err(|error| error.to_string())
+        };
+        eventually(REPORTS_TIMEOUT, check).await?;
         for name in [first, &format!("{first}2")] {
             self.kill(name, &format!("zone {first} is lost")).await?;
         }

@@ -24,7 +24,7 @@ const CONCURRENT_BATCHES: usize = 4;
 
 /// Polls until `check` returns `Ok`. After `timeout`, fails with its last `Err`, which describes
 /// what is missing.
-pub(super) async fn eventually<T, F>(timeout: Duration, check: impl Fn() -> F) -> anyhow::Result<T>
+pub(crate) async fn eventually<T, F>(timeout: Duration, check: impl Fn() -> F) -> anyhow::Result<T>
 where
     F: Future<Output = Result<T, String>>,
 {
