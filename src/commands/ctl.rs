@@ -398,7 +398,7 @@ async fn namespace(command: &NamespaceCommand, io: &mut Io) -> Result<Exit, Fail
             print_warnings(&reply.plan.unwrap_or_default(), io)?;
             print_namespace(reply.namespace.unwrap_or_default(), connection.format(io), io)?;
         }
-        NamespaceCommand::Policy(command) => return policy(command, io).await,
+        NamespaceCommand::Policy(command) => return Box::pin(policy(command, io)).await,
         NamespaceCommand::List { connection } => {
             let (client, _) = connection.connect(io, None).await?;
             let namespaces = client.admin().list_namespaces().await?;

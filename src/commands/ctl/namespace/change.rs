@@ -106,7 +106,7 @@ impl<'a> Changer<'a> {
     ) -> Result<R, Error> {
         match reply {
             Err(error) if self.options.wait && error.reason() == Some("ETAG_MISMATCH") => {
-                Box::pin(check).await.ok().filter(|it| !changes(it)).ok_or(error)
+                check.await.ok().filter(|it| !changes(it)).ok_or(error)
             }
             reply => reply,
         }
@@ -167,7 +167,7 @@ impl<'a> Changer<'a> {
                 v1::UpdateNamespaceRequest { namespace, validate_only: true, ..request.clone() };
             let reply = self.admin.update_namespace(request).await;
             let reply = match self
-                .or_repeated(reply, self.admin.update_namespace(check), |it| it.changed)
+                .or_repeated(reply, Box::pin(self.admin.update_namespace(check)), |it| it.changed)
                 .await
             {
                 Err(error) if self.options.wait && error.reason() == Some("POLICY_BUSY") => {
@@ -241,7 +241,7 @@ impl<'a> Changer<'a> {
             to.clone_into(&mut home.region);
         }
         let paths = vec!["policy.writes.homes".to_owned()];
-        self.update(wanted, paths, Consent { erase: false, move_home: true }, io).await
+        Box::pin(self.update(wanted, paths, Consent { erase: false, move_home: true }, io)).await
     }
 
     pub(super) async fn fail_over(
@@ -262,7 +262,8 @@ impl<'a> Changer<'a> {
         let check =
             v1::FailOverRequest { etag: String::new(), validate_only: true, ..request.clone() };
         let reply = self.admin.fail_over(request).await;
-        let reply = self.or_repeated(reply, self.admin.fail_over(check), |it| it.changed).await?;
+        let reply =
+            self.or_repeated(reply, Box::pin(self.admin.fail_over(check)), |it| it.changed).await?;
         let warning = "writes that the former home has not replicated become late writes";
         let how = match reply.awaits_holders {
             true => "once it has the writes of the other holders, and the former home has stopped",
@@ -297,8 +298,9 @@ impl<'a> Changer<'a> {
             ..request.clone()
         };
         let reply = self.admin.reclaim_rights(request).await;
-        let reply =
-            self.or_repeated(reply, self.admin.reclaim_rights(check), |it| it.changed).await?;
+        let reply = self
+            .or_repeated(reply, Box::pin(self.admin.reclaim_rights(check)), |it| it.changed)
+            .await?;
         let step = format!("give the rights of {from} to {}", to.unwrap_or("a holder"));
         let warning =
             format!("what {from} subtracted without replicating it can be subtracted again");
