@@ -22,7 +22,9 @@ async fn refusal(cluster: &Cluster, raft: String) -> String {
     let (mut config, dir) = (cluster.nodes[0].config.clone(), TempDir::new().expect("created"));
     plain(&mut config);
     config.data_dir = dir.path().join("data");
-    config.nodes[0].raft = raft;
+    let node = &mut config.nodes[0];
+    [node.client, node.link, node.http] = [(); 3].map(|()| free_address());
+    node.raft = raft;
     let joined =
         in_time("an answer", assignment::join(&config, &config.listen.raft, |_| false)).await;
     joined.expect_err("refused").to_string()

@@ -50,7 +50,7 @@ async fn a_stalled_split_leaves_nothing_behind_and_another_can_follow() {
     cluster.suspend_splits_before("eu", None);
     split(&cluster, "us", "2 --yes --wait").await.shows("every region has 2 shards");
     for region in ["us", "eu"] {
-        cluster.command(region, "get early").await.fails(3, "not found");
+        cluster.command(region, "get early").await.fails(3, "is absent");
         cluster.command(region, "get late -o raw").await.shows("2");
     }
     verify(&cluster).await;
