@@ -26,6 +26,8 @@ pub(crate) struct Lifetime {
     /// Spares each read the lock of `closing`.
     is_closed: AtomicBool,
     closing: CancellationToken,
+    /// Fires with `closing`, or when the node has stopped its groups.
+    last_entry: CancellationToken,
     work: TaskTracker,
 }
 
@@ -44,6 +46,7 @@ impl Lifetime {
     pub(crate) async fn close(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
         self.closing.cancel();
+        self.last_entry.cancel();
         self.work.close();
         self.work.wait().await;
     }
@@ -65,6 +68,13 @@ impl Shard {
     /// Waits until this replica begins to close. Cancellation safe.
     pub async fn closed(&self) {
         self.inner.lifetime.closing.cancelled().await;
+    }
+
+    /// Waits until this replica gets no more entries. Returns the error for a request that needs some.
+    /// Cancellation safe.
+    pub async fn out_of_entries(&self) -> ShardError {
+        self.inner.lifetime.last_entry.cancelled().await;
+        self.closed_error()
     }
 
     /// Runs `work`, and drops it when this replica closes. Closing waits for that, so the future must
@@ -90,6 +100,11 @@ impl Shard {
 }
 
 impl Shards {
+    /// Sends the requests that wait for entries to other nodes, because the groups have stopped.
+    pub fn end_waits_for_entries(&self) {
+        self.local_replicas().for_each(|it| it.inner.lifetime.last_entry.cancel());
+    }
+
     /// Runs `work` once for every present and future replica, [while it is open](Shard::while_open), in
     /// the caller's task. A new replica has no data at first. Never returns.
     pub async fn in_each_replica<F: Future<Output = ()>>(&self, mut work: impl FnMut(Shard) -> F) {

@@ -370,7 +370,7 @@ impl Shard {
             let changed = tokio::select! {
                 changed = tokio::time::timeout_at(deadline, applied.changed()) => changed,
                 () = self.sealed(), if !namespace.is_system() => return Err(self.split_error()),
-                () = self.closed() => return self.check_open(),
+                error = self.out_of_entries() => return Err(error),
             };
             if !matches!(changed, Ok(Ok(()))) {
                 let needed = needed.clone();

@@ -85,6 +85,7 @@ impl Node {
         self.stop_ports.cancel();
         // Also ends the peers' append streams, which would keep the Raft port open.
         slow.run("the Raft groups did not stop in time", self.consensus.shutdown()).await;
+        self.shards().end_waits_for_entries();
         if timeout(config.drain.timeout, self.tasks.wait()).await.is_err() {
             tracing::warn!(target: LOG_TARGET, "some streams did not end in time");
         }

@@ -477,8 +477,7 @@ impl Gateway {
                     Err(self.status(ShardError::DeadlineExceeded { shard: shard.id() }))
                 }
             },
-            // A replica that has left its group gets no more entries.
-            () = shard.closed() => Err(self.no_leader(shard)),
+            _ = shard.out_of_entries() => Err(self.no_leader(shard)),
         }
     }
 
