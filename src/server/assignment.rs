@@ -8,7 +8,7 @@
 //! Invariants:
 //! * A new region has a random cluster id. A node that lost its disk and is started again does not
 //!   mistake its new region for the old one, and neither do others.
-//! * Whatever could keep a node from starting is checked before a region admits it.
+//! * A directory that belongs to a node is never given to a region.
 //! * A node that asks to join gets the same id however often it asks, because its directory has an id
 //!   before the first request.
 //!

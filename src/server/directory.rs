@@ -242,7 +242,7 @@ fn compare_identity(config: &Config, found: &Identity) -> anyhow::Result<()> {
         bail!(
             "the data directory {dir} was created with {0} shards, but the configuration has {1}; \
              this setting cannot change, even after a split: set shards = {0}, and use \
-             `tombolo ctl shards split` to get more; if the other nodes have always had {1}, empty this directory",
+             `tombolo ctl shards split` to get more",
             found.shard_count,
             config.shards
         );
