@@ -3080,6 +3080,9 @@ pub struct RecoverShardsResponse {
     /// The regions that can return lost writes.
     #[prost(string, repeated, tag = "2")]
     pub other_regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The number of the next node that joins; 0 after a dry run.
+    #[prost(uint64, tag = "3")]
+    pub next_node_id: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecoveredShard {
@@ -3112,6 +3115,9 @@ pub struct SplitShardsResponse {
     /// The number that was wanted before. If it equals `count`, the request has changed nothing.
     #[prost(uint32, tag = "1")]
     pub previous_count: u32,
+    /// As in SplitProgress, after the request.
+    #[prost(uint32, tag = "2")]
+    pub round: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CancelSplitRequest {}

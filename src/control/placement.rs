@@ -11,6 +11,7 @@ mod survey;
 use std::{
     collections::BTreeMap,
     sync::{OnceLock, Weak},
+    time::Duration,
 };
 
 use parking_lot::RwLock;
@@ -63,6 +64,9 @@ pub struct Placement {
 }
 
 impl Placement {
+    /// How long a background task waits for a change of the roster.
+    pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+
     pub(crate) fn new(shards: Shards) -> Self {
         Self { shards, probed: RwLock::default(), other_nodes: OnceLock::new() }
     }

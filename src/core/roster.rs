@@ -97,6 +97,12 @@ pub struct Addresses {
     pub http: String,
 }
 
+impl Addresses {
+    pub const fn all(&self) -> [&String; 4] {
+        [&self.client, &self.raft, &self.link, &self.http]
+    }
+}
+
 /// A node that asks to join.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applicant {
@@ -163,6 +169,8 @@ pub enum RosterError {
     OtherId(NodeId),
     #[error("node {0} has the same address and is running")]
     AddressUsed(NodeId),
+    #[error("node {0} has the address {1}: choose other ports, or remove that node")]
+    PortUsed(NodeId, String),
     #[error("node {0} cannot take the place of itself: name the lost node first, then the new one")]
     OwnReplacement(NodeId),
     #[error(
@@ -378,7 +386,7 @@ impl Roster {
     /// replaces that one: the operator has replaced a disk or a machine. `None` if nothing changes.
     ///
     /// # Errors
-    /// If the id was used before, another running node has the address, or only this node lacks a zone.
+    /// If the id was used before, another node has one of the addresses and stays, or only this node lacks a zone.
     pub fn admit(
         &self,
         applicant: &Applicant,
@@ -405,6 +413,12 @@ impl Roster {
         let replaced = self.nodes.iter().find(has_address).map(|(id, _)| *id);
         if let Some(replaced) = replaced.filter(|replaced| responds(*replaced)) {
             return Err(RosterError::AddressUsed(replaced));
+        }
+        for (other, node) in self.nodes.iter().filter(|it| !has_address(it)) {
+            let taken = node.addresses.all();
+            if let Some(used) = addresses.all().into_iter().find(|it| taken.contains(it)) {
+                return Err(RosterError::PortUsed(*other, used.clone()));
+            }
         }
         if zone.is_none() && self.has_zones() {
             return Err(RosterError::NoZone);

@@ -79,7 +79,8 @@ async fn the_survivor_of_the_only_region_is_backed_up_serves_again_and_grows() {
             .contains("may lack acknowledged writes")
     );
 
-    assert!(run("ctl shards recover --lost 2,3 --yes --lock-ttl 1h").await.is_success());
+    let recovered = run("ctl shards recover --lost 2,3 --yes --lock-ttl 1h").await;
+    assert_eq!(recovered.json()["nextNodeId"], "104");
     cluster.wait_ready().await;
     assert_eq!(values(&us, "default").await, before);
     fill(&us).await;

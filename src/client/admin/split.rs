@@ -16,7 +16,7 @@ impl Admin {
     /// # Errors
     /// If doubling does not lead to `count`, if a region cannot split yet, and as any write. Idempotent.
     pub async fn split_shards(&self, count: u32) -> Result<u32> {
-        self.request_split(v1::SplitShardsRequest { count, dry_run: false }).await
+        Ok(self.request_split(count, false).await?.previous_count)
     }
 
     /// Makes the checks of [`split_shards`](Self::split_shards), and changes nothing.
@@ -24,7 +24,20 @@ impl Admin {
     /// # Errors
     /// The same.
     pub async fn check_split(&self, count: u32) -> Result<u32> {
-        self.request_split(v1::SplitShardsRequest { count, dry_run: true }).await
+        Ok(self.request_split(count, true).await?.previous_count)
+    }
+
+    /// [`split_shards`](Self::split_shards), or its dry run, with the whole reply.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn request_split(
+        &self,
+        count: u32,
+        dry_run: bool,
+    ) -> Result<v1::SplitShardsResponse> {
+        let request = v1::SplitShardsRequest { count, dry_run };
+        call_any!(self, Safety::Deduplicated, ClusterServiceClient, split_shards, request)
     }
 
     /// Gives up the doublings of a running split in which no shard is about to be sealed. Another region may begin one
@@ -44,10 +57,5 @@ impl Admin {
     pub async fn split_status(&self) -> Result<v1::GetSplitResponse> {
         let request = v1::GetSplitRequest {};
         call_any!(self, Safety::Idempotent, OverviewServiceClient, get_split, request)
-    }
-
-    async fn request_split(&self, request: v1::SplitShardsRequest) -> Result<u32> {
-        call_any!(self, Safety::Deduplicated, ClusterServiceClient, split_shards, request)
-            .map(|reply: v1::SplitShardsResponse| reply.previous_count)
     }
 }

@@ -9,6 +9,7 @@ use std::{io::Write, time::Duration};
 use clap::Subcommand;
 use serde::Serialize;
 use tombolo_client::{Admin, proto as v1};
+use tombolo_core::split::SplitDecision;
 use tombolo_text::printable;
 
 pub(super) use self::show::counts;
@@ -111,13 +112,11 @@ pub(crate) async fn shards(command: &ShardsCommand, io: &mut Io) -> Result<Exit,
 
 async fn split(admin: &Admin, count: u32, args: &Split, io: &mut Io) -> Result<Exit, Failure> {
     let dry_run = args.dry_run;
-    let previous_count = admin.check_split(count).await?;
+    let v1::SplitShardsResponse { previous_count, mut round } =
+        admin.request_split(count, true).await?;
     let mut status = admin.split_status().await?;
-    let v1::GetClusterResponse { cluster_id, region, .. } = admin.cluster().await?;
-    let own =
-        status.regions.iter().find(|it| it.region == region).and_then(|it| it.progress.as_ref());
-    let mut round = own.map_or(0, |it| it.round);
     if previous_count < count {
+        let cluster_id = admin.cluster().await?.cluster_id;
         show::print_plan(&cluster_id, (previous_count, count), &status, &mut io.err)?;
         check_capacity(admin, count, &status, io).await?;
         if !dry_run {
@@ -129,8 +128,7 @@ async fn split(admin: &Admin, count: u32, args: &Split, io: &mut Io) -> Result<E
                     io,
                 )?;
             }
-            admin.split_shards(count).await?;
-            round = round.next_multiple_of(2);
+            round = admin.request_split(count, false).await?.round;
             (status.wanted_count, status.round, status.finished) = (count, round, false);
             // The split has begun, so a failure to read its progress must not look like a refusal.
             status = admin.split_status().await.unwrap_or(status);
@@ -158,8 +156,7 @@ async fn cancel(admin: &Admin, args: &Split, io: &mut Io) -> Result<Exit, Failur
     // The cancellation is recorded, so a failure to read its progress must not look like a refusal.
     let mut status = admin.split_status().await.unwrap_or_default();
     let shards = show::shards(count);
-    // The round is odd after a cancellation.
-    if !status.finished && (round % 2 == 0 || round < status.round) {
+    if !status.finished && (!SplitDecision::cancels(round) || round < status.round) {
         return Err(Failure::Other(format!(
             "nothing was cancelled: this region wants {shards}, and knows of no split to more; if another region has \
              begun one, run the command there"

@@ -1,7 +1,5 @@
 //! Changes the roster's decision to split. All of this runs on the leader of the catalog's shard.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 use tombolo_core::{
     ShardId,
@@ -11,16 +9,14 @@ use tombolo_core::{
 };
 
 use super::{LOG_TARGET, Splits};
-use crate::placement::NodesError;
-
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::placement::{NodesError, Placement};
 
 impl Splits {
-    /// Wants at least `count` shards.
+    /// Wants at least `count` shards. Returns the resulting decision.
     ///
     /// # Errors
     /// See [`crate::Placement::change_roster`].
-    pub async fn decide(&self, count: u16, deadline: Instant) -> Result<(), NodesError> {
+    pub async fn decide(&self, count: u16, deadline: Instant) -> Result<SplitDecision, NodesError> {
         let can_cancel = SPLIT_CANCELLATIONS <= self.shards.topology().written_level();
         let raise = |_: &Roster, it: SplitDecision| {
             Ok(if can_cancel {
@@ -29,7 +25,7 @@ impl Splits {
                 SplitDecision::fixed_at(it.tree, count)
             })
         };
-        self.change_decision(deadline, raise).await.map(drop)
+        self.change_decision(deadline, raise).await.map(|[_, after]| after)
     }
 
     /// Includes the decision of another region.
@@ -65,7 +61,7 @@ impl Splits {
         };
         let (roster, present) = (self.shards.roster(), self.shards.split_decision());
         if self.shards.catalog_shard().is_leader() && allow(&roster, present) != present {
-            let deadline = Instant::now() + CHANGE_TIMEOUT;
+            let deadline = Instant::now() + Placement::CHANGE_TIMEOUT;
             self.change_decision(deadline, |roster, it| Ok(allow(roster, it))).await?;
         }
         Ok(())

@@ -1,16 +1,15 @@
 //! Replaces sealed parents by their children in the roster.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use tokio::time::Instant;
 use tombolo_core::{NodeId, ShardId, allocator::GroupReport, roster::Roster};
 use tombolo_shard::Shards;
 
 use super::{ShardSplit, SplitPhase, SplitStep, Splits, seal::is_absent};
-use crate::placement::NodesError;
+use crate::placement::{NodesError, Placement};
 
 const LOG_TARGET: &str = "tombolo_shard::split::replace";
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Splits {
     /// The nodes whose next report may let this one flush for a seal, or seal or replace a shard.
@@ -49,7 +48,11 @@ impl Splits {
                 let next = roster.replace_parent(parent, [&first, &second]);
                 Ok((next.is_some(), next))
             };
-            if self.placement.change_roster(Instant::now() + CHANGE_TIMEOUT, replace).await? {
+            if self
+                .placement
+                .change_roster(Instant::now() + Placement::CHANGE_TIMEOUT, replace)
+                .await?
+            {
                 tracing::info!(target: LOG_TARGET, shard = %parent, children = ?children.map(|it| it.0), "a shard has split");
                 if !shards.roster().is_splitting() {
                     tracing::info!(target: LOG_TARGET, shards = shards.wanted_count(), "this region has split its shards");

@@ -36,7 +36,12 @@ impl SplitDecision {
 
     /// Whether the last split was cancelled, wholly or in part.
     pub const fn is_cancelled(&self) -> bool {
-        self.round % 2 == 1
+        Self::cancels(self.round)
+    }
+
+    /// Whether a cancellation has begun this round.
+    pub const fn cancels(round: u32) -> bool {
+        round % 2 == 1
     }
 
     /// Whether the tree has its numbers, and they are in order.

@@ -10,7 +10,7 @@ use std::{
 };
 
 use tokio::time::Instant;
-use tombolo_control::Control;
+use tombolo_control::{Control, Placement};
 use tombolo_core::{
     NodeId, ShardId,
     allocator::{Blocker, plan},
@@ -26,7 +26,6 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL_MOVING: Duration = Duration::from_millis(200);
 /// If more nodes take part in moves, the regular probes must do.
 const WATCHED_MAX: usize = 32;
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Never returns. Cancellation safe.
 pub async fn place_shards(nodes: Arc<Nodes>) {
@@ -69,7 +68,8 @@ async fn step(control: &Control, pass: &Pass<'_>) -> BTreeMap<ShardId, Blocker> 
             let is_current = next.follows(latest);
             Ok((is_current, is_current.then(|| next.clone())))
         };
-        let changed = placement.change_roster(Instant::now() + CHANGE_TIMEOUT, change).await;
+        let changed =
+            placement.change_roster(Instant::now() + Placement::CHANGE_TIMEOUT, change).await;
         if pass.check("change the placement", changed) == Some(true) {
             log_moves(&present, &next);
         }

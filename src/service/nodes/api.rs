@@ -146,30 +146,10 @@ impl NodeApi {
             }
         }
         let addresses = decode_addresses(request.addresses.unwrap_or_default());
-        let Addresses { client, raft, link, http } = &addresses;
-        if let Some(bad) = [client, raft, link, http].into_iter().find(|it| !is_address(it, 1)) {
+        if let Some(bad) = addresses.all().into_iter().find(|it| !is_address(it, 1)) {
             return refuse(format!("`{bad}` is not an address that others can connect to"));
         }
-        // A node with the same Raft address is replaced. Members may be swapping their addresses.
-        let roster = self.gateway.shards().roster();
-        let is_new = !request.is_member
-            && roster.nodes.values().all(|it| it.known_directory() != Some(&request.directory));
-        for (id, node) in roster.nodes.iter().filter(|(_, it)| is_new && it.addresses.raft != *raft)
-        {
-            let taken = [
-                &node.addresses.client,
-                &node.addresses.raft,
-                &node.addresses.link,
-                &node.addresses.http,
-            ];
-            if let Some(used) = [client, raft, link, http].into_iter().find(|it| taken.contains(it))
-            {
-                return refuse(format!(
-                    "node {id} has the address {used}: choose other ports, or remove that node"
-                ));
-            }
-        }
-        if is_loopback(&topology.addresses.raft) && !is_loopback(raft) {
+        if is_loopback(&topology.addresses.raft) && !is_loopback(&addresses.raft) {
             return refuse(format!(
                 "the nodes of region `{region}` are only reachable on their own machine, at {}; \
                  restart them with --listen and an address that others can reach",

@@ -70,7 +70,7 @@ impl Nodes {
                 "no shard has lost its majority; remove lost nodes with `tombolo ctl node remove`",
             ));
         }
-        let mut shards = BTreeMap::new();
+        let (mut shards, mut next_node_id) = (BTreeMap::new(), 0);
         if request.dry_run {
             shards.extend(plan.choices.iter().map(|(&id, it)| (id, describe(it))));
             let homeless = |id: ShardId| pb::RecoveredShard {
@@ -84,18 +84,19 @@ impl Nodes {
             let mut waits_for = String::new();
             // Leaves time for the reply.
             let until = deadline - deadline.saturating_duration_since(Instant::now()) / 10;
-            timeout_at(until, recovery.run(fence, &mut shards, &mut waits_for)).await.map_err(
-                |_| {
+            next_node_id = timeout_at(until, recovery.run(fence, &mut shards, &mut waits_for))
+                .await
+                .map_err(|_| {
                     Reason::NodeNeeded.status(
                         format!("the recovery is not finished: {waits_for}; repeat it"),
                         &[],
                     )
-                },
-            )??;
+                })??;
         }
         let peers = self.gateway.topology().peers();
         let other_regions = peers.into_iter().map(|it| it.name).collect();
-        Ok(pb::RecoverShardsResponse { shards: shards.into_values().collect(), other_regions })
+        let shards = shards.into_values().collect();
+        Ok(pb::RecoverShardsResponse { shards, other_regions, next_node_id })
     }
 
     /// Takes the fence in a probe, or in its response.
@@ -284,13 +285,13 @@ impl Recovery<'_> {
         Ok((roster, plan))
     }
 
-    /// Adds the forced shards to `forced`, and keeps `waits_for` current.
+    /// Adds the forced shards to `forced`, and keeps `waits_for` current. Returns the next node's number.
     async fn run(
         &self,
         fence: internal::Fence,
         forced: &mut BTreeMap<ShardId, pb::RecoveredShard>,
         waits_for: &mut String,
-    ) -> Result<(), Status> {
+    ) -> Result<u64, Status> {
         let topology = self.nodes.gateway.topology();
         // The incarnation that the forced entries end.
         let mut ended = None;
@@ -327,7 +328,7 @@ impl Recovery<'_> {
             } else if is_regressed && topology.peers().is_empty() {
                 ("recovering the region", self.ask_all(Some(Step::Region(true))).await.map(drop))
             } else {
-                return Ok(());
+                return Ok(roster.next_id);
             };
             *waits_for =
                 result.map_or_else(|it| format!("{step}: {}", it.message()), |()| step.to_owned());

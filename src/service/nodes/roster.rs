@@ -44,6 +44,7 @@ impl Nodes {
                 | RosterError::HasMoved(_)
                 | RosterError::SplitIsFixed(_)
                 | RosterError::NoZone
+                | RosterError::PortUsed(..)
                 | RosterError::NotEncrypted(_)
                 | RosterError::NotErased(_)
                 | RosterError::LeavingReplacement(_)

@@ -184,7 +184,8 @@ impl Actor<'_> {
     }
 
     /// Returns false if a refusal says that it is too late.
-    async fn cancel(&mut self, to: To<'_>, line: &str, refusals: &[&str]) -> bool {
+    async fn cancel(&mut self, line: &str, refusals: &[&str]) -> bool {
+        let to = To::Region(&self.node.region);
         self.until(async |it| match it.attempt(to, line).await {
             Err(error) if refusals.iter().any(|it| error.to_string().contains(it)) => Ok(false),
             result => result.map(|_| true),
@@ -197,10 +198,7 @@ impl Actor<'_> {
         self.stage.excuse(&self.node.name, &REMOVED);
         self.insist(here, &format!("ctl node remove {id}")).await;
         sleep(Duration::from_millis(self.rng.random_range(0..CANCEL_WITHIN_MS))).await;
-        if !self
-            .cancel(here, &format!("ctl node remove {id} --cancel"), &["has left already"])
-            .await
-        {
+        if !self.cancel(&format!("ctl node remove {id} --cancel"), &["has left already"]).await {
             self.remove_node().await;
             self.replace_node().await?;
         }
@@ -218,7 +216,7 @@ impl Actor<'_> {
             // That region may not have heard of the split, or may be lost.
             self.attempt(To::Region(other), "ctl shards split --cancel").await.ok();
         }
-        while !self.cancel(here, "ctl shards split --cancel --wait", &too_late).await {
+        while !self.cancel("ctl shards split --cancel --wait", &too_late).await {
             sleep(RETRY_INTERVAL).await;
         }
     }
@@ -344,12 +342,8 @@ impl Actor<'_> {
             .await;
         if cancels {
             sleep(Duration::from_millis(self.rng.random_range(0..CANCEL_WITHIN_MS))).await;
-            self.cancel(
-                here,
-                &format!("ctl placement cancel {shard}"),
-                &["about to end", "SHARD_SPLIT"],
-            )
-            .await;
+            self.cancel(&format!("ctl placement cancel {shard}"), &["about to end", "SHARD_SPLIT"])
+                .await;
         }
         self.insist(here, "ctl placement status --wait").await;
     }

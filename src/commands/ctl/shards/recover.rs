@@ -80,7 +80,8 @@ pub(super) async fn recover(admin: &Admin, args: &Recover, io: &mut Io) -> Resul
     } else {
         writeln!(
             io.out,
-            "every shard has a majority again; let new nodes join to restore the replicas"
+            "every shard has a majority again; let new nodes join to restore the replicas, beginning with node {}",
+            reply.next_node_id
         )?;
     }
     if !args.dry_run && !reply.other_regions.is_empty() {

@@ -8,6 +8,7 @@ use std::{
 
 use indicatif::DecimalBytes;
 use tombolo_client::proto as v1;
+use tombolo_core::split::SplitDecision;
 use tombolo_health::show::list;
 use tombolo_text::printable;
 
@@ -112,7 +113,7 @@ fn details(region: &v1::RegionSplit, status: &v1::GetSplitResponse) -> Vec<Strin
         return vec![waiting(&format!("no report: {}", region.error))];
     };
     if (progress.round, progress.wanted_count) < (status.round, status.wanted_count) {
-        let is_cancelled = progress.round < status.round && status.round % 2 == 1;
+        let is_cancelled = progress.round < status.round && SplitDecision::cancels(status.round);
         let news = if is_cancelled { "cancellation" } else { "split" };
         return vec![waiting(&format!("it has not heard of the {news} yet"))];
     }

@@ -63,7 +63,8 @@ impl Region {
 
     pub(super) fn join(&mut self, zone: char) {
         let (name, zone) = (self.roster.next_id.to_string(), (zone != '-').then(|| zone.into()));
-        let addresses = Addresses { raft: name.clone(), ..Addresses::default() };
+        let [client, raft, link, http] = [1, 2, 3, 4].map(|port| format!("{name}:{port}"));
+        let addresses = Addresses { client, raft, link, http };
         let applicant = Applicant { directory: name, addresses, id: None, zone };
         let (id, next) = self.roster.admit(&applicant, |_| true).unwrap();
         self.roster = next.unwrap();

@@ -6,7 +6,9 @@
 use tokio::time::Instant;
 use tombolo_control::Control;
 use tombolo_core::{
-    MemberState, NodeId, RegionId, ShardId, allocator::NodeStatus, split::ShardTree,
+    MemberState, NodeId, RegionId, ShardId,
+    allocator::NodeStatus,
+    split::{ShardTree, SplitDecision},
 };
 use tombolo_health::show::list;
 use tombolo_proto::v1 as pb;
@@ -22,8 +24,8 @@ pub(super) async fn decide(
     deadline: Instant,
 ) -> Result<pb::SplitShardsResponse, Status> {
     let Control { shards, splits, .. } = nodes.gateway().control();
-    let (tree, previous) = (shards.topology().tree(), shards.wanted_count());
-    let response = pb::SplitShardsResponse { previous_count: previous.into() };
+    let SplitDecision { tree, count: previous, round, .. } = shards.split_decision();
+    let mut response = pb::SplitShardsResponse { previous_count: previous.into(), round };
     if request.count == response.previous_count {
         return Ok(response);
     }
@@ -41,7 +43,7 @@ pub(super) async fn decide(
     }
     if !request.dry_run {
         let decided = splits.decide(count, deadline).await;
-        decided.map_err(|error| nodes.nodes_status(error))?;
+        response.round = decided.map_err(|error| nodes.nodes_status(error))?.round;
         nodes.await_roster_everywhere(deadline).await;
     }
     Ok(response)

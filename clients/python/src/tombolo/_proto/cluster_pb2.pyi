@@ -480,12 +480,14 @@ class RecoverShardsRequest(_message.Message):
     def __init__(self, lost_node_ids: _Optional[_Iterable[int]] = ..., keep_node_id: _Optional[int] = ..., allow_empty: _Optional[bool] = ..., lock_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., dry_run: _Optional[bool] = ...) -> None: ...
 
 class RecoverShardsResponse(_message.Message):
-    __slots__ = ("shards", "other_regions")
+    __slots__ = ("shards", "other_regions", "next_node_id")
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     OTHER_REGIONS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_NODE_ID_FIELD_NUMBER: _ClassVar[int]
     shards: _containers.RepeatedCompositeFieldContainer[RecoveredShard]
     other_regions: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, shards: _Optional[_Iterable[_Union[RecoveredShard, _Mapping]]] = ..., other_regions: _Optional[_Iterable[str]] = ...) -> None: ...
+    next_node_id: int
+    def __init__(self, shards: _Optional[_Iterable[_Union[RecoveredShard, _Mapping]]] = ..., other_regions: _Optional[_Iterable[str]] = ..., next_node_id: _Optional[int] = ...) -> None: ...
 
 class RecoveredShard(_message.Message):
     __slots__ = ("shard", "node_id", "empty", "last_write_time", "unconfirmed_entries")
@@ -510,10 +512,12 @@ class SplitShardsRequest(_message.Message):
     def __init__(self, count: _Optional[int] = ..., dry_run: _Optional[bool] = ...) -> None: ...
 
 class SplitShardsResponse(_message.Message):
-    __slots__ = ("previous_count",)
+    __slots__ = ("previous_count", "round")
     PREVIOUS_COUNT_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
     previous_count: int
-    def __init__(self, previous_count: _Optional[int] = ...) -> None: ...
+    round: int
+    def __init__(self, previous_count: _Optional[int] = ..., round: _Optional[int] = ...) -> None: ...
 
 class CancelSplitRequest(_message.Message):
     __slots__ = ()
