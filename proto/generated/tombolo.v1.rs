@@ -1893,6 +1893,10 @@ pub struct WatchRequest {
     /// Needs a leader in each shard.
     #[prost(bool, tag = "11")]
     pub linearizable: bool,
+    /// When a shard splits, its changes continue in the children, without a snapshot. The client must store the shard
+    /// with each key, and must not keep one copy for each shard. Ignored below release level 4.
+    #[prost(bool, tag = "12")]
+    pub continue_at_splits: bool,
     /// The start of the stream. By default, it contains only new changes.
     #[prost(oneof = "watch_request::Start", tags = "4, 5")]
     pub start: ::core::option::Option<watch_request::Start>,
@@ -1924,7 +1928,7 @@ pub struct WatchResponse {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchEvent {
-    /// A key moves to another shard only when its shard splits; see `RESET_REASON_SPLIT`.
+    /// A key moves to another shard only when its shard splits; see `continue_at_splits` and `RESET_REASON_SPLIT`.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     #[prost(oneof = "watch_event::Body", tags = "2, 3, 4, 5, 6")]
@@ -2260,6 +2264,7 @@ pub enum ResetReason {
     StartedOver = 2,
     /// The shard has split, or is a child of one that has. The parent's `Reset` comes first. Each child then has a
     /// `Reset`, a snapshot and a `SnapshotDone`. The parent's snapshot is empty, and its `SnapshotDone` comes last.
+    /// With `continue_at_splits`, this is postponed until a child needs a snapshot. The parent then has the child's reason.
     Split = 3,
 }
 impl ResetReason {
@@ -9541,6 +9546,9 @@ pub struct CreateNamespaceResponse {
 pub struct GetNamespaceRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
+    /// Returns the definition with which the contacted node serves the namespace. Needs no quorum if it has one.
+    #[prost(bool, tag = "2")]
+    pub local: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetNamespaceResponse {

@@ -444,7 +444,13 @@ impl Admin {
     /// # Errors
     /// [`Error::NotFound`], or as any read.
     pub async fn get_namespace(&self, name: impl Into<String>) -> Result<v1::Namespace> {
-        let request = v1::GetNamespaceRequest { name: name.into() };
+        self.read_namespace(v1::GetNamespaceRequest { name: name.into(), local: false }).await
+    }
+
+    pub(crate) async fn read_namespace(
+        &self,
+        request: v1::GetNamespaceRequest,
+    ) -> Result<v1::Namespace> {
         let reply =
             call_any!(self, Safety::Idempotent, NamespaceServiceClient, get_namespace, request)?;
         reply.namespace.ok_or_else(|| Error::protocol("no namespace in the reply"))

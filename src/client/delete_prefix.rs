@@ -146,7 +146,7 @@ impl Cursor {
         let keys = self.deletion.keys.clone();
         let rule = match self.rule {
             Some(rule) => rule,
-            None => *self.rule.insert(keys.rule().await?),
+            None => *self.rule.insert(keys.read_rule(true).await?),
         };
         if rule == v1::Rule::Bounded {
             let name = keys.name();

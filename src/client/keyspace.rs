@@ -69,10 +69,16 @@ impl Keyspace {
     /// # Errors
     /// [`Error::NotFound`], or as any read.
     pub async fn rule(&self) -> Result<v1::Rule> {
+        self.read_rule(false).await
+    }
+
+    /// With `local`, a node answers without the catalog's quorum.
+    pub(crate) async fn read_rule(&self, local: bool) -> Result<v1::Rule> {
+        let request = v1::GetNamespaceRequest { name: self.name().to_owned(), local };
         let until = Instant::now() + self.client.deadline(None);
         match &self.client.inner.regions {
             Some(regions) => Box::pin(regions.rule(&self.name, until)).await,
-            None => Ok(Box::pin(self.client.admin().get_namespace(self.name())).await?.rule()),
+            None => Ok(Box::pin(self.client.admin().read_namespace(request)).await?.rule()),
         }
     }
 

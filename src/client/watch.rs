@@ -82,7 +82,8 @@ pub struct Watch {
 
 impl Watch {
     pub(crate) fn new(call: CallOptions, namespace: String) -> Self {
-        let request = v1::WatchRequest { namespace, ..Default::default() };
+        let request =
+            v1::WatchRequest { namespace, continue_at_splits: true, ..Default::default() };
         Self {
             call,
             request,
@@ -158,6 +159,13 @@ impl Watch {
     /// value is exactly what the write assigned. Snapshots still have whole documents.
     pub fn fields(mut self) -> Self {
         self.by_field = true;
+        self
+    }
+
+    /// When a shard splits, sends a reset and snapshots of its children, and skips the changes in between. For
+    /// programs that keep one copy for each shard. By default, the changes continue, and name the children.
+    pub fn reset_at_splits(mut self) -> Self {
+        self.request.continue_at_splits = false;
         self
     }
 

@@ -76,6 +76,9 @@ pub struct Watch {
     /// With the rule json, print the fields that each write has changed instead of the document
     #[arg(long)]
     pub fields: bool,
+    /// When a shard splits, take a snapshot of its children instead of continuing with their changes
+    #[arg(long)]
+    pub reset_at_splits: bool,
     /// Only writes that originate in this region
     #[arg(long, conflicts_with_all = ["remote", "origin"])]
     pub local: bool,
@@ -236,6 +239,9 @@ impl Watch {
         }
         if self.fields {
             watch = watch.fields();
+        }
+        if self.reset_at_splits {
+            watch = watch.reset_at_splits();
         }
         if self.local {
             watch = watch.local_only();

@@ -7,6 +7,8 @@
 //!
 //! Not here: which nodes hold a shard (`tombolo-control`).
 
+use std::ops::Range;
+
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::id::ShardId;
@@ -17,12 +19,14 @@ pub const SHARDS_MAX: u16 = 1024;
 /// The part of a key that decides its shard: the bytes between the first `{` and the next `}` if
 /// there are any (as in Redis Cluster), else the whole key.
 pub fn hash_tag(key: &[u8]) -> &[u8] {
-    let Some(open) = key.iter().position(|&byte| byte == b'{') else { return key };
-    let rest = &key[open + 1..];
-    match rest.iter().position(|&byte| byte == b'}') {
-        Some(length) if length > 0 => &rest[..length],
-        Some(_) | None => key,
-    }
+    tag_position(key).map_or(key, |tag| &key[tag])
+}
+
+/// Where the tag of a key is, without its braces.
+pub(crate) fn tag_position(key: &[u8]) -> Option<Range<usize>> {
+    let start = key.iter().position(|&byte| byte == b'{')? + 1;
+    let length = key[start..].iter().position(|&byte| byte == b'}')?;
+    (length > 0).then_some(start..start + length)
 }
 
 /// The shard that holds `key` in a cluster of `shard_count` shards (at least 1).

@@ -98,6 +98,8 @@ pub const WIDE_SCHEMAS: u32 = THIRD;
 pub const HEALING: u32 = FOURTH;
 /// A split can be cancelled. The roster has a longer form.
 pub const SPLIT_CANCELLATIONS: u32 = FOURTH;
+/// Watchers continue across splits, and skip the shards without their hash tag. Their tokens need it.
+pub const CONTINUED_FEEDS: u32 = FOURTH;
 
 /// The code of the newest level that this version supports.
 pub const NEWEST: u32 = FOURTH;

@@ -10,6 +10,7 @@
 mod decision;
 mod inherited;
 mod map;
+mod range;
 mod seal;
 mod tree;
 
@@ -17,6 +18,7 @@ pub use self::{
     decision::SplitDecision,
     inherited::{WriteRange, WriteSet},
     map::ShardMap,
+    range::RangeShards,
     seal::{Seal, SealRefusal, Sealed},
     tree::{Position, SHARD_IDS_MAX, ShardTree, owns},
 };

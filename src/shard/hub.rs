@@ -57,10 +57,10 @@ impl WatchHub {
         topic
     }
 
-    /// A shard whose changes do not reach this node, because it has had no contact with a leader
+    /// The shards whose changes do not reach this node, because they have had no contact with a leader
     /// for a long time.
-    pub fn leaderless(&self) -> Option<ShardId> {
-        self.leaderless.lock().first().copied()
+    pub fn leaderless(&self) -> BTreeSet<ShardId> {
+        self.leaderless.lock().clone()
     }
 
     /// Wakes watchers until `shutdown` fires.

@@ -8,14 +8,15 @@ use bytes::Bytes;
 use futures::{TryStreamExt as _, future::join_all};
 use serde_json::{Value, json};
 use tombolo::config::Config;
-use tombolo_client::Keyspace;
+use tombolo_client::{Consistency, Keyspace, WatchEvent};
 use tombolo_core::ShardId;
 use tombolo_proto::v1::{
     self as pb, kv_service_client::KvServiceClient, watch_event::Body,
     watch_service_client::WatchServiceClient,
 };
 use tombolo_testing::{
-    Cluster, TIMEOUT, TestNode, channel, first_error, in_time, metric, wait_until, world::reason,
+    Cluster, TIMEOUT, TestNode, channel, first_error, in_time, metric, wait_until,
+    world::{held_by_all, reason},
 };
 use tonic::{
     Request, Status, Streaming,
@@ -321,5 +322,42 @@ async fn a_node_without_a_shard_stays_ready_and_names_it_when_its_majority_is_lo
         pb::ScanRequest { consistency: Some(pb::ReadConsistency { level }), ..scan_request() };
     assert_eq!(scan(node, Request::new(local)).await.unwrap().len(), 1);
     assert!(node.running().is_ready(), "{}", cluster.describe_placement("us"));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_within_a_tag_need_neither_other_shards_nor_the_catalog() {
+    let (mut cluster, shard) = start(|_| {}).await;
+    cluster.wait_for_newest_level().await;
+    cluster.move_replica(shard, 0, SPARE).await;
+    let prefix = format!("{{{}}}/", cluster.keys_in(shard, "u", 1)[0]);
+    let client = cluster.client("us").await;
+    let (name, rule, policy) = ("orders".into(), pb::Rule::Lww.into(), Some(held_by_all()));
+    client
+        .admin()
+        .create(pb::Namespace { name, rule, policy, ..Default::default() }, 0)
+        .await
+        .unwrap();
+    put_all(&client.namespace("orders"), &[1, 2].map(|it| format!("{prefix}{it}")), "tea").await;
+    // Two hosts of the shard remain, and one voter of the catalog.
+    for index in [0, 1] {
+        cluster.nodes[index].stop().await;
+    }
+
+    let space = cluster.nodes[SPARE].client().await.namespace("orders");
+    let scan = space.scan().consistency(Consistency::Linearizable);
+    assert!(scan.clone().count().await.unwrap_err().is_retryable());
+    assert_eq!(scan.prefix(&prefix).count().await.unwrap(), 2);
+    let mut watch = space.watch().prefix(&prefix).linearizable().snapshot().stream();
+    let mut next = async || in_time("an event", watch.try_next()).await.unwrap().unwrap().event;
+    let mut ends = Vec::new();
+    while ends.last() != Some(&0) {
+        if let WatchEvent::SnapshotDone { shards_left, .. } = next().await {
+            ends.push(shards_left);
+        }
+    }
+    assert_eq!(ends, [1, 0], "every shard ends its snapshot");
+    assert_eq!(space.delete_prefix(&prefix).await.unwrap().deleted, 2);
+    assert!(matches!(next().await, WatchEvent::Change(it) if it.version.is_none()));
     cluster.stop().await;
 }

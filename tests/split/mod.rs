@@ -3,6 +3,7 @@
 mod backups;
 mod cancel;
 mod commands;
+mod feeds;
 mod nodes;
 mod policies;
 mod python;

@@ -1,4 +1,4 @@
-//! Watchers and sinks whose shards split.
+//! The snapshots that watchers and sinks get when their shards split.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -22,33 +22,33 @@ use crate::values::sink::harness::{self, Webhook, create, key_of, status};
 
 type Rows = BTreeMap<String, String>;
 
-fn text(bytes: &[u8]) -> String {
+pub(super) fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-async fn rows(client: &Client, namespace: &str) -> Rows {
+pub(super) async fn rows(client: &Client, namespace: &str) -> Rows {
     values(client, namespace).await.iter().map(|(key, it)| (text(key), text(&it[0]))).collect()
 }
 
-async fn next(stream: &mut WatchStream) -> WatchEvent {
+pub(super) async fn next(stream: &mut WatchStream) -> WatchEvent {
     in_time("an event arrives", stream.try_next()).await.unwrap().unwrap().event
 }
 
 /// A consumer that drops the keys of a shard at its reset.
 #[derive(Default)]
-struct Consumer {
+pub(super) struct Consumer {
     keys: BTreeMap<String, (u32, String)>,
     /// The resets, and the ends of snapshots.
-    steps: Vec<String>,
+    pub(super) steps: Vec<String>,
 }
 
 impl Consumer {
-    async fn read_snapshot(&mut self, stream: &mut WatchStream) {
+    pub(super) async fn read_snapshot(&mut self, stream: &mut WatchStream) {
         in_time("the snapshot ends", async { while !self.apply(next(stream).await) {} }).await;
     }
 
     /// Returns whether the event ends the last snapshot.
-    fn apply(&mut self, event: WatchEvent) -> bool {
+    pub(super) fn apply(&mut self, event: WatchEvent) -> bool {
         match event {
             WatchEvent::Entry { shard, entry, .. } => {
                 self.keys.extend(entry.value().map(|it| (text(&entry.key), (shard, text(it)))));
@@ -67,20 +67,25 @@ impl Consumer {
         false
     }
 
-    fn rows(&self) -> Rows {
+    pub(super) fn rows(&self) -> Rows {
         self.keys.iter().map(|(key, it)| (key.clone(), it.1.clone())).collect()
     }
 }
 
 /// A sink of the namespace `default`, and its receiver.
-struct Sink {
+pub(super) struct Sink {
     name: &'static str,
-    webhook: Webhook,
-    process: Process,
+    pub(super) webhook: Webhook,
+    pub(super) process: Process,
 }
 
 impl Sink {
-    fn start(program: &Path, cluster: &Cluster, name: &'static str, webhook: Webhook) -> Self {
+    pub(super) fn start(
+        program: &Path,
+        cluster: &Cluster,
+        name: &'static str,
+        webhook: Webhook,
+    ) -> Self {
         let line = format!("sink run {name} -n default --webhook {}", webhook.url);
         let process = Invocation::of(program).words(&line).at(&cluster.addresses("us")[0]).spawn();
         Self { name, webhook, process }
@@ -109,7 +114,7 @@ impl Sink {
         (last.into_iter().map(|(key, it)| (key.to_owned(), value(it))).collect(), removed)
     }
 
-    async fn wait_until_streaming(&self, cluster: &Cluster, expected: &Rows) {
+    pub(super) async fn wait_until_streaming(&self, cluster: &Cluster, expected: &Rows) {
         let (name, endpoint) = (self.name, &cluster.addresses("us")[0]);
         wait_until(&format!("sink {name} has the data"), async || self.copy().0 == *expected).await;
         let streams = async || status(name, endpoint).await["state"] == "streaming";
@@ -169,7 +174,7 @@ async fn follow_two_doublings(sinks: &Path, mut watch: impl AsyncFnMut(&Cluster)
 async fn sinks_and_a_stopped_watcher_end_equal_to_the_data_after_two_doublings() {
     let (mut consumer, mut token) = (Consumer::default(), None);
     Box::pin(follow_two_doublings(&program(), async |cluster| {
-        let watch = cluster.client("us").await.namespace("default").watch();
+        let watch = cluster.client("us").await.namespace("default").watch().reset_at_splits();
         let mut stream = match token.take() {
             Some(token) => watch.resume(token).stream(),
             None => watch.snapshot().stream(),
@@ -247,7 +252,7 @@ async fn a_token_waits_for_a_region_to_split_whose_late_commit_arrives_once_in_e
     let (cluster, us, eu) = Cluster::start_pair(1).await;
     cluster.wait_for_newest_level().await;
     create(&[&us, &eu], "tags", Rule::Set).await;
-    let mut in_us = us.namespace("tags").watch().stream();
+    let mut in_us = us.namespace("tags").watch().reset_at_splits().stream();
     next(&mut in_us).await;
     cluster.suspend_splits_before("eu", Some(SplitStep::Seal));
     cluster.begin_split(2).await;

@@ -95,7 +95,7 @@ fn apply(copy: &mut Replica, event: WatchEvent) {
             Some(value) => _ = copy.insert(entry.key.clone(), (value.clone(), shard)),
             None => _ = copy.remove(&entry.key),
         },
-        // The shard has split, or its log no longer has the missing changes. Its keys are sent again.
+        // The log no longer has the missing changes of the shard or its children. Its keys are sent again.
         WatchEvent::Reset { shard, reason } => {
             println!("shard {shard} is sent again: {reason:?}");
             copy.retain(|_, (_, key_shard)| *key_shard != shard);

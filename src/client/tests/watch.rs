@@ -192,6 +192,7 @@ async fn every_option_of_a_watch_is_sent() {
         start_key: "pa".into(),
         origin_regions: vec!["eu".into(), "ap".into()],
         previous: true,
+        continue_at_splits: true,
         checkpoint_interval: Some(interval),
         start: Some(Start::ResumeToken("where".into())),
         ..Default::default()

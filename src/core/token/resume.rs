@@ -3,7 +3,7 @@
 //! Vectors are valid in every region, so a watcher can resume in any of them.
 //!
 //! A token has the first format, which lists the founding shards, until the watcher passes a split. The
-//! second one adds the ids of the shards, and the pending events of splits.
+//! second one adds the ids of the shards, and the pending events of splits. The third one adds the inherited shards.
 
 use bytes::Bytes;
 
@@ -23,6 +23,7 @@ pub const RESUME_TOKEN_BYTES_MAX: usize = 1 << 20;
 
 const RESUME: u8 = 0x41;
 const RESUME_AFTER_SPLIT: u8 = 0x43;
+const RESUME_INHERITED: u8 = 0x44;
 const START: u8 = 0;
 const BEFORE: u8 = 1;
 const LIVE: u8 = 2;
@@ -47,9 +48,10 @@ impl ResumeToken {
     pub fn fits(&self, tree: ShardTree) -> bool {
         let ids = || self.cursors.iter().map(|&(id, _)| id);
         let map = ShardMap::with_shards(tree, ids());
+        let PendingSplits { children, parents, inherited } = &self.splits;
         ids().eq(map.leaves())
-            && self.splits.children.iter().all(|&id| map.is_leaf(id))
-            && self.splits.parents.iter().all(|&id| map.has_split(id))
+            && children.difference(parents).all(|&id| map.is_leaf(id))
+            && parents.union(inherited).all(|&id| map.has_split(id))
     }
 
     /// Decodes the output of [`encode`](Self::encode).
@@ -57,8 +59,8 @@ impl ResumeToken {
     /// # Errors
     /// If the token is invalid, too long, or of another cluster.
     pub fn decode(key: &TokenKey, token: &Bytes) -> Result<Self, DecodeError> {
-        let has_ids = token.first() == Some(&RESUME_AFTER_SPLIT);
-        let kind = if has_ids { RESUME_AFTER_SPLIT } else { RESUME };
+        let later = token.first().filter(|it| [RESUME_AFTER_SPLIT, RESUME_INHERITED].contains(it));
+        let (kind, has_ids) = (later.copied().unwrap_or(RESUME), later.is_some());
         let mut reader = verify(key, "resume token", token, kind, RESUME_TOKEN_BYTES_MAX, &[])?;
         let namespace = NamespaceId(reader.u32()?);
         let filter = reader.fixed64()?;
@@ -71,8 +73,14 @@ impl ResumeToken {
             let id = if has_ids { ShardId::decode(&mut reader)? } else { ShardId(number) };
             cursors.push((id, decode_cursor(&mut reader)?));
         }
-        let splits = if has_ids { Codec::decode(&mut reader)? } else { PendingSplits::default() };
-        if has_ids != needs_ids(&cursors, &splits) {
+        let mut splits = PendingSplits::default();
+        if has_ids {
+            (splits.children, splits.parents) = Codec::decode(&mut reader)?;
+        }
+        if kind == RESUME_INHERITED {
+            splits.inherited = Codec::decode(&mut reader)?;
+        }
+        if kind != kind_of(&cursors, &splits) {
             return Err(reader.invalid(kind.into()));
         }
         reader.finish()?;
@@ -89,8 +97,9 @@ pub fn encode_resume(
     splits: &PendingSplits,
 ) -> Bytes {
     let mut writer = Writer::with_capacity(32 + cursors.len() * 32);
-    let has_ids = needs_ids(cursors, splits);
-    writer.u8(if has_ids { RESUME_AFTER_SPLIT } else { RESUME });
+    let kind = kind_of(cursors, splits);
+    let has_ids = kind != RESUME;
+    writer.u8(kind);
     writer.varint(u64::from(namespace.0));
     writer.fixed64(filter);
     writer.count(cursors.len());
@@ -109,14 +118,25 @@ pub fn encode_resume(
         cursor.delivered.encode(&mut writer);
     }
     if has_ids {
-        splits.encode(&mut writer);
+        splits.children.encode(&mut writer);
+        splits.parents.encode(&mut writer);
+    }
+    if kind == RESUME_INHERITED {
+        splits.inherited.encode(&mut writer);
     }
     authenticate(key, writer, &[])
 }
 
-fn needs_ids(cursors: &[impl ShardCursor], splits: &PendingSplits) -> bool {
-    *splits != PendingSplits::default()
-        || cursors.iter().zip(0..).any(|(it, number)| it.shard() != ShardId(number))
+/// The earliest format that can express a position.
+fn kind_of(cursors: &[impl ShardCursor], splits: &PendingSplits) -> u8 {
+    let is_founding = cursors.iter().zip(0..).all(|(it, number)| it.shard() == ShardId(number));
+    if !splits.inherited.is_empty() {
+        RESUME_INHERITED
+    } else if is_founding && *splits == PendingSplits::default() {
+        RESUME
+    } else {
+        RESUME_AFTER_SPLIT
+    }
 }
 
 fn decode_cursor(reader: &mut Reader) -> Result<Cursor, DecodeError> {
@@ -164,13 +184,14 @@ mod tests {
 
     fn any_token() -> impl Strategy<Value = ResumeToken> {
         let cursors = prop::collection::vec(any_cursor(), 0..6);
-        (any::<u32>(), any::<u64>(), cursors, 0..2_u16).prop_map(
+        (any::<u32>(), any::<u64>(), cursors, 0..3_u16).prop_map(
             |(namespace, filter, cursors, first)| ResumeToken {
                 namespace: NamespaceId(namespace),
                 filter,
                 cursors: (first..).map(ShardId).zip(cursors).collect(),
                 splits: PendingSplits {
                     parents: (0..first).map(ShardId).collect(),
+                    inherited: (1..first).map(ShardId).collect(),
                     ..Default::default()
                 },
             },
@@ -208,7 +229,7 @@ mod tests {
         #[test]
         fn decoding_random_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             let _ = ResumeToken::decode(&prod(), &Bytes::from(bytes.clone()));
-            for kind in [RESUME, RESUME_AFTER_SPLIT] {
+            for kind in [RESUME, RESUME_AFTER_SPLIT, RESUME_INHERITED] {
                 let mut forged = Writer::default();
                 forged.u8(kind);
                 forged.raw(&bytes);

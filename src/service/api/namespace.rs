@@ -294,8 +294,10 @@ impl NamespaceService for NamespaceApi {
         request: Request<pb::GetNamespaceRequest>,
     ) -> Result<Response<pb::GetNamespaceResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        let name = request.into_inner().name;
-        self.gateway.refresh_catalog(call.deadline).await?;
+        let pb::GetNamespaceRequest { name, local } = request.into_inner();
+        if !local {
+            self.gateway.refresh_catalog(call.deadline).await?;
+        }
         let namespace = self.gateway.definition(&name, call).await?;
         let namespace = Some(self.encode(&namespace)?);
         Ok(Response::new(pb::GetNamespaceResponse { namespace }))

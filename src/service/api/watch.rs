@@ -9,6 +9,7 @@
 //! * A stream ends with a status that has the reason and the token to resume from, unless the token
 //!   is too long.
 //! * When the node stops, the last token also covers the changes that the filter has excluded.
+//! * A token has all shards. Those that cannot have keys of the range are not read, and have empty snapshots.
 //! * Snapshots are sent one shard after the other, so that a token has few keys.
 //!
 //! Not here: which change comes next (`tombolo_core::feed`), and reading it (`tombolo-shard`).
@@ -38,6 +39,7 @@ use tombolo_core::{
     Rule, ShardId,
     access::Verb,
     feed::{Cursor, PendingSplits, ShardCursor as _},
+    split::RangeShards,
     token::encode_resume,
 };
 use tombolo_proto::v1::{self as pb, watch_service_server::WatchService};
@@ -130,10 +132,12 @@ impl WatchService for WatchApi {
         let reply_limit = ReplyLimit::of(&request);
         let message = request.into_inner();
         let namespace = shared.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
-        for shard in shared.gateway.shards().data_ids().filter_map(|id| shared.gateway.local(id)) {
+        let shards = request::decode_shards(&shared.gateway, &message);
+        let leaves = shards.leaves(&shared.gateway.topology().splits.map());
+        for shard in leaves.into_iter().filter_map(|id| shared.gateway.local(id)) {
             shard.check_not_rebuilding().map_err(|error| shared.gateway.status(error))?;
         }
-        shared.gateway.require_all_held(namespace.id, call.deadline).await?;
+        shared.gateway.require_all_held(namespace.id, &shards, call.deadline).await?;
         let start = StartFeed { namespace: namespace.id.0, linearizable: message.linearizable };
         let mut request = request::decode(&shared.gateway, &namespace, message)?;
         if let Some(bytes_max) = &mut request.feed.previous_bytes_max {
@@ -144,7 +148,7 @@ impl WatchService for WatchApi {
             let text = format!("this node has {} watchers, the limit", shared.config.max_watchers);
             return Err(Reason::Overloaded.status(text, &[]));
         };
-        let mut heads = source::read_heads(&shared.gateway, &start, call.deadline).await?;
+        let mut heads = source::read_heads(&shared.gateway, &shards, &start, call.deadline).await?;
         let at_heads = || heads.iter().map(|(&id, it)| (id, Cursor::live(it.frontier.clone())));
         let (cursors, splits) =
             request.start.unwrap_or_else(|| (at_heads().collect(), PendingSplits::default()));
@@ -157,7 +161,9 @@ impl WatchService for WatchApi {
         let progress = Progress::default();
         let watcher = Watcher {
             feeds: feeds.collect(),
+            shards,
             splits,
+            continues: request.continues,
             later_heads: heads.into_iter().collect(),
             heads: shared.heads.subscribe(namespace.id),
             filter: request.feed.filter.fingerprint(),
@@ -251,7 +257,10 @@ struct Watcher {
     filter: u64,
     /// In order of the shards.
     feeds: Vec<ShardFeed>,
+    shards: RangeShards,
     splits: PendingSplits,
+    /// Whether the client has asked to continue at splits.
+    continues: bool,
     /// The heads at the start of the watch, of the children that have no feed yet.
     later_heads: BTreeMap<ShardId, FeedHead>,
     heads: Heads,
@@ -356,16 +365,24 @@ impl Watcher {
         if shards.catalog().current().with_id(self.namespace.id).is_none() {
             return Err(EndReason::NamespaceDeleted(self.namespace.name.clone()));
         }
-        if let Some(shard) = self.shared.hub.leaderless()
-            && shards.ids().any(|id| id == shard)
-        {
+        // A watcher of all keys also depends on the catalog's shard.
+        let is_needed = |&id: &ShardId| {
+            shards.ids().any(|it| it == id)
+                && (self.shards == RangeShards::default()
+                    || self.shards.leaves(&self.shard_map()) == [id])
+        };
+        if let Some(shard) = self.shared.hub.leaderless().into_iter().find(is_needed) {
             return Err(ShardError::NotLeader { shard, leader: None }.into());
         }
-        if let Some(silent) = self.shared.heads.silent() {
+        if let Some(silent) = self.shared.heads.silent(|id| self.reads(id)) {
             return Err(self.shared.gateway.no_host(&silent).into());
         }
         // The other shards refuse the next read.
-        for shard in shards.data_ids().filter_map(|id| self.shared.gateway.local(id)) {
+        for shard in shards
+            .data_ids()
+            .filter(|&id| self.reads(id))
+            .filter_map(|id| self.shared.gateway.local(id))
+        {
             let verdict = shard.check_feed(self.namespace.id);
             if shard.check_open().is_ok() && !self.shard_map().has_split(shard.id()) {
                 verdict?;
@@ -383,7 +400,7 @@ impl Watcher {
             self.shards_waiting = 0;
             for index in 0..self.feeds.len() {
                 let id = self.feeds[index].id;
-                if !map.has_reached(id) {
+                if !map.has_reached(id) && self.reads(id) {
                     // The token is from a region that has split further.
                     self.shards_waiting += 1;
                     continue;
@@ -396,7 +413,7 @@ impl Watcher {
                     Err(EndReason::Shard(_) | EndReason::Hosts(_))
                         if self.shard_map().has_split(id) =>
                     {
-                        self.rewind();
+                        self.abandon_batch().await?;
                         has_advanced = true;
                         break;
                     }
@@ -404,6 +421,10 @@ impl Watcher {
                 };
                 has_advanced |= moved;
                 snapshot_advanced |= is_snapshot && moved;
+                // Their resets precede their snapshots.
+                if !self.splits.children.is_empty() {
+                    break;
+                }
             }
             if !has_advanced {
                 return Ok(());
@@ -421,6 +442,9 @@ impl Watcher {
         self.wait_for_client().await?;
         let (batch, _memory) = self.reserve_batch(index).await?;
         let moved = batch.moved;
+        if self.reset_inherited(index, &batch).await? {
+            return Ok(true);
+        }
         self.shards_waiting += u32::from(batch.waits);
         self.send_batch(index, batch).await?;
         Ok(moved)

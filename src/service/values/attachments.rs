@@ -49,7 +49,7 @@ impl Values {
         let namespace = namespace.ok_or_else(|| {
             Reason::NamespaceNotFound.status("the namespace has not arrived", &[])
         })?;
-        self.gateway.require_all_held(id, deadline).await?;
+        self.gateway.require_all_held(id, &Default::default(), deadline).await?;
         match message.is_module {
             true => merge::trial(self, &namespace, &message.content, deadline).await,
             false => schema::trial(self, &namespace, &message.content, deadline).await,

@@ -155,7 +155,12 @@ impl Feed {
             let items = items.map_err(|error| self.explain(error))?;
             let was_exact = self.encoder.is_exact();
             let reasons = reset_reasons(&items, chunks.get_ref());
-            Box::pin(self.process(&items, &reasons)).await?;
+            let mut rest = &items[..];
+            while !rest.is_empty() {
+                let begun;
+                (begun, rest) = rest.split_at(self.begin_children(rest));
+                Box::pin(self.process(begun, &reasons)).await?;
+            }
             if was_exact && !self.encoder.is_exact() {
                 self.monitor.log(INEXACT.to_owned());
             }

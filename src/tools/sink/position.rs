@@ -163,6 +163,21 @@ impl Shard {
         self.seen.clear();
     }
 
+    /// What a child with these keys, in base64, continues from.
+    pub(crate) fn take_part(&mut self, owns: impl Fn(&str) -> bool) -> Self {
+        let (ahead, rest) = std::mem::take(&mut self.ahead).into_iter().partition(|it| owns(it));
+        self.ahead = rest;
+        Self { ahead, split: self.split.clone(), seen: self.seen.clone(), ..*self }
+    }
+
+    /// Takes over a part of the parent. An interrupted run may have stored keys under this shard.
+    pub(crate) fn continue_from(&mut self, mut part: Self) {
+        if part.in_snapshot || self.in_snapshot {
+            part.ahead.append(&mut self.ahead);
+        }
+        *self = Self { generation: part.generation.max(self.generation), ..part };
+    }
+
     pub(crate) fn see(&mut self, dot: Dot) {
         match self.seen.iter_mut().find(|it| is_actor_of(it, dot)) {
             Some((_, _, seq)) => *seq = dot.seq.max(*seq),

@@ -19,8 +19,8 @@ const STEADY_POLLS: u32 = 4;
 
 const CONSEQUENCES: &str = "\
 What changes for applications:
-- With each doubling, every watcher and sink gets a snapshot, and misses the single changes in
-  between.
+- Watchers and sinks of release 0.5 continue at release level 4. Others get a snapshot with each
+  doubling, and miss the single changes in between.
 - An event may be repeated under the id of a new shard. Identify events by key and dot.
 - A commit whose keys share a shard without a hash tag may become visible in two steps, and may be
   refused afterwards. Give such keys a common tag, as in `{cart7}/items`.";

@@ -471,8 +471,14 @@ fn hashes_and_tokens_never_change() {
             (ShardId(301), cursor(Progress::Live)),
             (ShardId(302), cursor(Progress::Start)),
         ],
-        splits: PendingSplits { children: [ShardId(302)].into(), parents: [ShardId(150)].into() },
+        splits: PendingSplits {
+            children: [ShardId(302)].into(),
+            parents: [ShardId(150)].into(),
+            ..Default::default()
+        },
     };
+    let splits = PendingSplits { inherited: [ShardId(150)].into(), ..Default::default() };
+    let continued = ResumeToken { splits, ..after_split.clone() };
     let context = encode_context(&key, NAMESPACE, b"key", &vector());
     let member = Member { incarnation: 3, state: MemberState::Active };
     let decision = encode_decision(&key, EU.region, member);
@@ -496,6 +502,7 @@ fn hashes_and_tokens_never_change() {
         ("token set", set.to_vec()),
         ("resume token", resume.to_vec()),
         ("resume token after a split", after_split.encode(&key).to_vec()),
+        ("resume token with an inherited shard", continued.encode(&key).to_vec()),
         ("context", context.to_vec()),
         ("decision", decision.to_vec()),
         ("decision to split", encode_split(&key, 384).to_vec()),

@@ -1,6 +1,6 @@
 //! Scans: merge pages of all shards into one ordered stream.
 //!
-//! A scan pins a snapshot of every shard when it opens. Shards are pinned one after the other, so
+//! A scan pins a snapshot of every shard when it opens, or only of that of its hash tag. Shards are pinned one after the other, so
 //! there is no common snapshot of all. A scan that continues from a page token pins new snapshots.
 //! Pins keep old versions of a whole store, so a scan ends if its client reads nothing for
 //! [`STALL_TIMEOUT`], or a pinned replica is dropped or splits. The client can then continue.
@@ -158,9 +158,8 @@ impl Scan {
 
     /// Begins again with new snapshots. Only before the first response.
     async fn restart(&mut self) -> Result<(), Status> {
-        let (indexes, deadline) = (self.pins.indexes.clone(), Instant::now() + REPIN_TIMEOUT);
         self.pins =
-            Box::pin(Pins::open(&self.gateway, self.namespace.id, indexes, deadline)).await?;
+            Box::pin(self.pins.reopen(self.namespace.id, Instant::now() + REPIN_TIMEOUT)).await?;
         self.seek()
     }
 

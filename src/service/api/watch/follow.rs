@@ -56,9 +56,10 @@ impl RemoteHeads {
         Arc::clone(self.namespaces.lock().entry(namespace).or_insert_with(add))
     }
 
-    /// The shards of which no host has reached both its leader and this node for a long time, if any.
-    pub(super) fn silent(&self) -> Option<Vec<ShardId>> {
-        Some(self.silent.lock().clone()).filter(|it| !it.is_empty())
+    /// The `needed` shards of which no host has reached both its leader and this node for a long time, if any.
+    pub(super) fn silent(&self, needed: impl Fn(ShardId) -> bool) -> Option<Vec<ShardId>> {
+        Some(Vec::from_iter(self.silent.lock().iter().copied().filter(|&id| needed(id))))
+            .filter(|it| !it.is_empty())
     }
 
     fn watched(&self) -> Vec<u32> {
@@ -166,7 +167,7 @@ impl Follower {
         *shared.heads.silent.lock() =
             self.sources.iter().filter(|(_, it)| is_silent(it)).map(|(&id, _)| id).collect();
         // A new replica may have woken the watchers before they used it.
-        if has_arrived || shared.heads.silent().is_some() {
+        if has_arrived || shared.heads.silent(|_| true).is_some() {
             shared.hub.wake_all();
         }
     }

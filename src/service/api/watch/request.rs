@@ -9,6 +9,8 @@ use tombolo_core::{
     catalog::Namespace,
     element,
     feed::{Cursor, Filter, Origins, PendingSplits},
+    level::CONTINUED_FEEDS,
+    split::RangeShards,
     token::ResumeToken,
 };
 use tombolo_proto::v1 as pb;
@@ -38,6 +40,15 @@ pub(super) struct WatchRequest {
     /// `None` for the heads of the shards.
     pub(super) start: Option<Start>,
     pub(super) checkpoint_interval: Duration,
+    pub(super) continues: bool,
+}
+
+/// The shards that a watcher reads. A node of an earlier release would reset those that it has skipped.
+pub(super) fn decode_shards(gateway: &Gateway, message: &pb::WatchRequest) -> RangeShards {
+    let range = decode_range(message)
+        .ok()
+        .filter(|_| CONTINUED_FEEDS <= gateway.topology().written_level());
+    range.map(|(start, end)| RangeShards::of(&start, end.as_deref())).unwrap_or_default()
 }
 
 /// Validates and decodes a request.
@@ -61,7 +72,7 @@ pub(super) fn decode(
         message.previous.then(|| message_bytes_max.saturating_sub(OVERHEAD_BYTES));
     let feed =
         FeedRequest { namespace: namespace.id, rule: namespace.rule, filter, previous_bytes_max };
-    Ok(WatchRequest { feed, start, checkpoint_interval })
+    Ok(WatchRequest { feed, start, checkpoint_interval, continues: message.continue_at_splits })
 }
 
 /// The first key, and the exclusive end.

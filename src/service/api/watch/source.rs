@@ -11,6 +11,7 @@ use tombolo_core::{
     Record, ShardId,
     document::Nodes,
     feed::{Cursor, Feed, ShardCursor},
+    split::RangeShards,
 };
 use tombolo_shard::{FeedBatch, FeedHead, Shard, WatchHub};
 use tombolo_tasks::blocking;
@@ -64,6 +65,10 @@ impl ShardCursor for ShardFeed {
     fn cursor(&self) -> &Cursor {
         self.feed.cursor()
     }
+
+    fn rewind(&mut self, cursor: Cursor) {
+        (self.feed, self.was_at_head) = (Feed::new(cursor), false);
+    }
 }
 
 impl ShardFeed {
@@ -73,28 +78,26 @@ impl ShardFeed {
         Self { id, feed: Feed::new(cursor), index: head.map_or(0, |it| it.index), was_at_head }
     }
 
-    pub(super) fn rewind(&mut self, cursor: Cursor) {
-        (self.feed, self.was_at_head) = (Feed::new(cursor), false);
-    }
-
     pub(super) fn observe(&mut self, head: &FeedHead) {
         self.index = self.index.max(head.index);
         self.was_at_head = self.cursor().delivered == head.frontier;
     }
 }
 
-/// The head of every shard. Starts over if one has split.
+/// The head of every shard; an empty one of those that are not read. Starts over if one has split.
 pub(super) async fn read_heads(
     gateway: &Gateway,
+    shards: &RangeShards,
     question: &StartFeed,
     deadline: Instant,
 ) -> Result<BTreeMap<ShardId, FeedHead>, Status> {
     let splits = &gateway.topology().splits;
     loop {
         let map = splits.map();
-        let heads = read_heads_of(gateway, map.leaves(), question, deadline).await;
+        let heads = read_heads_of(gateway, shards.leaves(&map), question, deadline).await;
         if heads.is_ok() || map == splits.map() {
-            return heads;
+            let empty = map.leaves().into_iter().map(|id| (id, FeedHead::default()));
+            return Ok(empty.chain(heads?).collect());
         }
     }
 }
@@ -130,7 +133,7 @@ where
     let _turn = shared.remote_reads.acquire().await;
     let (gateway, deadline) = (&*shared.gateway, Instant::now() + WatchHub::LEADERLESS_MAX);
     loop {
-        if let Some(silent) = shared.heads.silent() {
+        if let Some(silent) = shared.heads.silent(|id| id == shard) {
             return Err(gateway.no_host(&silent));
         }
         match ask_shard(gateway, shard, &question, deadline).await {
@@ -143,6 +146,11 @@ where
 }
 
 impl Watcher {
+    /// Whether a shard can have keys of the watcher's range.
+    pub(super) fn reads(&self, id: ShardId) -> bool {
+        self.shards.includes(self.shared.gateway.topology().tree(), id)
+    }
+
     /// Whether a shard has nothing to send. If its head is not known yet, that will wake the watcher.
     pub(super) fn is_idle(&self, index: usize) -> bool {
         let feed = &self.feeds[index];
@@ -154,7 +162,7 @@ impl Watcher {
                 heads.get(&feed.id).is_none_or(|it| it.is_served && it.frontier == cursor.delivered)
             }
         };
-        cursor.is_live() && feed.was_at_head && is_at_head()
+        cursor.is_live() && (!self.reads(feed.id) || (feed.was_at_head && is_at_head()))
     }
 
     /// This node's replica, if it may serve a feed.
@@ -191,6 +199,16 @@ impl Watcher {
 
     /// `None` if a host must be asked.
     async fn read_local(&mut self, index: usize) -> Result<Option<Read>, EndReason> {
+        if !self.reads(self.feeds[index].id) {
+            let before = self.feeds[index].cursor().clone();
+            self.feeds[index].rewind(Cursor::live(before.delivered.clone()));
+            self.unsent = Some((index, before));
+            return Ok(Some(Read::Batch(Box::new(FeedBatch {
+                is_done: true,
+                moved: true,
+                ..Default::default()
+            }))));
+        }
         let Some(shard) = self.local(index) else { return Ok(None) };
         let (request, own) = (Arc::clone(&self.request), &mut self.feeds[index]);
         let before = own.cursor().clone();

@@ -13,12 +13,13 @@ use tokio::time::Instant;
 use tombolo_core::{
     NamespaceId, RegionId,
     policy::{Recorded, Stage},
+    split::RangeShards,
 };
 use tombolo_shard::{Consistency, Shard, ShardError};
 use tonic::Status;
 
 use crate::edge::{
-    ask::{Question, ask_all_shards},
+    ask::{Question, ask_leaves},
     gateway::{CallOptions, Gateway},
     reason::Reason,
 };
@@ -86,14 +87,19 @@ impl Gateway {
         .await
     }
 
-    /// Like [`Self::require_held`], for all shards.
+    /// Like [`Self::require_held`], for all shards of a range.
     pub(crate) async fn require_all_held(
         &self,
         namespace: NamespaceId,
+        shards: &RangeShards,
         deadline: Instant,
     ) -> Result<(), Status> {
-        self.require_of_all(RequireHeld { namespace: namespace.0, may_be_leaving: false }, deadline)
-            .await
+        self.require_of_all(
+            RequireHeld { namespace: namespace.0, may_be_leaving: false },
+            shards,
+            deadline,
+        )
+        .await
     }
 
     /// Like [`Self::require_all_held`], but also accepts a region that has not handed its data over yet.
@@ -102,17 +108,29 @@ impl Gateway {
         namespace: NamespaceId,
         deadline: Instant,
     ) -> Result<(), Status> {
-        self.require_of_all(RequireHeld { namespace: namespace.0, may_be_leaving: true }, deadline)
-            .await
+        self.require_of_all(
+            RequireHeld { namespace: namespace.0, may_be_leaving: true },
+            &RangeShards::default(),
+            deadline,
+        )
+        .await
     }
 
-    async fn require_of_all(&self, question: RequireHeld, deadline: Instant) -> Result<(), Status> {
+    async fn require_of_all(
+        &self,
+        question: RequireHeld,
+        shards: &RangeShards,
+        deadline: Instant,
+    ) -> Result<(), Status> {
         // Without a policy, every region holds a namespace. The check after each read finds a new one.
         let id = NamespaceId(question.namespace);
         if self.shards().local_replicas().all(|shard| shard.policy(id).is_none()) {
             return Ok(());
         }
-        ask_all_shards(self, &question, deadline).await.all().map(drop)
+        ask_leaves(self, shards.leaves(&self.topology().splits.map()), &question, deadline)
+            .await
+            .all()
+            .map(drop)
     }
 
     /// Like [`Self::require_held`], for the shards that this node serves, such as the catalog's. For

@@ -102,6 +102,9 @@ impl Feed {
     ) {
         let Some(key) = self.split_key(shard) else { return };
         self.repeated = Some(shard);
+        if !self.has_key_now(shard, &key) {
+            return;
+        }
         if let Some(state) = states.get(&key).filter(|it| !it.partial && next != Some(&key)) {
             self.announce(shard, &key, true);
             let place = self.place(shard);
@@ -110,6 +113,7 @@ impl Feed {
     }
 
     pub(super) async fn snapshot_done(&mut self, shard: u32, is_last: bool) -> Result<()> {
+        self.take_back_keys(shard);
         let place = self.place(shard);
         let ahead = self.position.shard(shard).ahead.iter();
         let ahead: Vec<Bytes> = ahead.filter_map(|it| unbase64(it).ok()).collect();
@@ -173,7 +177,11 @@ impl Feed {
                         Some((element, &state)),
                     ));
                 }
-                WatchEvent::SnapshotDone { shard: done, .. } if *done == shard => return Ok(()),
+                WatchEvent::SnapshotDone { shard: done, shards_left }
+                    if *done == shard || *shards_left == 0 =>
+                {
+                    return Ok(());
+                }
                 _ => {}
             }
             if self.part.is_full() {
@@ -194,8 +202,12 @@ impl Feed {
             ResetReason::Split => ("split", "it has split"),
             ResetReason::Unspecified => ("other", "the region cannot continue from its position"),
         };
-        // A child, or a parent in the first snapshot, has no position to lose.
-        if reason != ResetReason::Split || self.position.shard(shard).has_seen_any() {
+        // A new child, or a parent in the first snapshot, has no position to lose. Other children lose it with their parent.
+        let follows_parent =
+            self.parent(shard).is_some_and(|it| self.position.shard(it).in_snapshot);
+        if reason != ResetReason::Split
+            || (self.position.shard(shard).has_seen_any() && !follows_parent)
+        {
             self.monitor.log(format!(
             "warning: shard {shard} gets a new snapshot, because {cause}; the receiver may have \
              missed deletions"

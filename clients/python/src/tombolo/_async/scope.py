@@ -85,9 +85,10 @@ class Scope:
             return Trip(self.router, self.timeout(timeout))
         return FailoverTrip(self.regions, self.namespace, purpose, self.timeout(timeout))
 
-    async def info(self) -> NamespaceInfo:
+    async def info(self, local: bool = False) -> NamespaceInfo:
+        """With `local`, a node answers without the catalog's quorum."""
         if self.regions is None:
-            return await read_namespace(self.router, self.namespace, self.timeout())
+            return await read_namespace(self.router, self.namespace, self.timeout(), local)
         return await self.regions.refresh(self.namespace, monotonic() + self.timeout())
 
     async def shard_count(self) -> int:

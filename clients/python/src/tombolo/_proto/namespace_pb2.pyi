@@ -85,10 +85,12 @@ class CreateNamespaceResponse(_message.Message):
     def __init__(self, namespace: _Optional[_Union[Namespace, _Mapping]] = ..., plan: _Optional[_Union[_policy_pb2.PolicyPlan, _Mapping]] = ...) -> None: ...
 
 class GetNamespaceRequest(_message.Message):
-    __slots__ = ("name",)
+    __slots__ = ("name", "local")
     NAME_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_FIELD_NUMBER: _ClassVar[int]
     name: str
-    def __init__(self, name: _Optional[str] = ...) -> None: ...
+    local: bool
+    def __init__(self, name: _Optional[str] = ..., local: _Optional[bool] = ...) -> None: ...
 
 class GetNamespaceResponse(_message.Message):
     __slots__ = ("namespace",)

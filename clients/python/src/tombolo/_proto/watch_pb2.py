@@ -18,53 +18,53 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from tombolo._proto import types_pb2 as tombolo_dot___proto_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1atombolo/_proto/watch.proto\x12\x0etombolo._proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1atombolo/_proto/types.proto\"\xd1\x02\n\x0cWatchRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x11\n\tstart_key\x18\x02 \x01(\x0c\x12\x0f\n\x07\x65nd_key\x18\x03 \x01(\x0c\x12\x16\n\x0cresume_token\x18\x04 \x01(\x0cH\x00\x12,\n\x08snapshot\x18\x05 \x01(\x0b\x32\x18.tombolo._proto.SnapshotH\x00\x12\x33\n\rorigin_filter\x18\x06 \x01(\x0e\x32\x1c.tombolo._proto.OriginFilter\x12\x0e\n\x06prefix\x18\x07 \x01(\x0c\x12\x16\n\x0eorigin_regions\x18\x08 \x03(\t\x12\x10\n\x08previous\x18\t \x01(\x08\x12\x36\n\x13\x63heckpoint_interval\x18\n \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0clinearizable\x18\x0b \x01(\x08\x42\x07\n\x05start\"\n\n\x08Snapshot\"Q\n\rWatchResponse\x12\x14\n\x0cresume_token\x18\x01 \x01(\x0c\x12*\n\x06\x65vents\x18\x02 \x03(\x0b\x32\x1a.tombolo._proto.WatchEvent\"\x97\x02\n\nWatchEvent\x12\r\n\x05shard\x18\x01 \x01(\r\x12(\n\x06\x63hange\x18\x02 \x01(\x0b\x32\x16.tombolo._proto.ChangeH\x00\x12\x37\n\x0esnapshot_entry\x18\x03 \x01(\x0b\x32\x1d.tombolo._proto.SnapshotEntryH\x00\x12\x35\n\rsnapshot_done\x18\x04 \x01(\x0b\x32\x1c.tombolo._proto.SnapshotDoneH\x00\x12&\n\x05reset\x18\x05 \x01(\x0b\x32\x15.tombolo._proto.ResetH\x00\x12\x30\n\ncheckpoint\x18\x06 \x01(\x0b\x32\x1a.tombolo._proto.CheckpointH\x00\x42\x06\n\x04\x62ody\"\xfd\x03\n\x06\x43hange\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12(\n\x04kind\x18\x02 \x01(\x0e\x32\x1a.tombolo._proto.ChangeKind\x12 \n\x03\x64ot\x18\x03 \x01(\x0b\x32\x13.tombolo._proto.Dot\x12(\n\x07version\x18\x04 \x01(\x0b\x32\x17.tombolo._proto.Version\x12\x15\n\rorigin_region\x18\x05 \x01(\t\x12.\n\nwrite_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0bhybrid_time\x18\x07 \x01(\x06\x12\'\n\nsupersedes\x18\x08 \x03(\x0b\x32\x13.tombolo._proto.Dot\x12*\n\x08previous\x18\t \x03(\x0b\x32\x18.tombolo._proto.Previous\x12\x30\n\x08\x63onflict\x18\n \x01(\x0b\x32\x1e.tombolo._proto.ChangeConflict\x12*\n\x05group\x18\x0b \x01(\x0b\x32\x1b.tombolo._proto.ChangeGroup\x12\x0f\n\x07\x63urrent\x18\x0c \x01(\x08\x12(\n\x07\x65lement\x18\r \x01(\x0b\x32\x17.tombolo._proto.Element\x12&\n\x06\x66ields\x18\x0e \x03(\x0b\x32\x16.tombolo._proto.Change\"\x83\x01\n\x07\x45lement\x12\x12\n\nfield_path\x18\x01 \x03(\t\x12)\n\x04kind\x18\x02 \x01(\x0e\x32\x1b.tombolo._proto.ElementKind\x12\x0e\n\x06member\x18\x03 \x01(\x0c\x12\x14\n\x0cshare_region\x18\x04 \x01(\t\x12\x13\n\x0bshare_total\x18\x05 \x01(\x12\"\x84\x01\n\x08Previous\x12 \n\x03\x64ot\x18\x01 \x01(\x0b\x32\x13.tombolo._proto.Dot\x12,\n\x05state\x18\x02 \x01(\x0e\x32\x1d.tombolo._proto.PreviousState\x12(\n\x07version\x18\x03 \x01(\x0b\x32\x17.tombolo._proto.Version\"\x99\x01\n\x0e\x43hangeConflict\x12$\n\x07lost_to\x18\x01 \x01(\x0b\x32\x13.tombolo._proto.Dot\x12\x11\n\tledger_id\x18\x02 \x01(\t\x12)\n\x04\x62\x65\x61t\x18\x03 \x03(\x0b\x32\x1b.tombolo._proto.BeatenWrite\x12#\n\x06\x62\x65side\x18\x04 \x03(\x0b\x32\x13.tombolo._proto.Dot\"B\n\x0b\x42\x65\x61tenWrite\x12 \n\x03\x64ot\x18\x01 \x01(\x0b\x32\x13.tombolo._proto.Dot\x12\x11\n\tledger_id\x18\x02 \x01(\t\".\n\x0b\x43hangeGroup\x12\x11\n\tfirst_seq\x18\x01 \x01(\x04\x12\x0c\n\x04size\x18\x02 \x01(\r\"\x9d\x01\n\rSnapshotEntry\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12)\n\x08versions\x18\x02 \x03(\x0b\x32\x17.tombolo._proto.Version\x12*\n\x08\x64\x65letion\x18\x03 \x01(\x0b\x32\x18.tombolo._proto.Deletion\x12(\n\x07\x65lement\x18\x04 \x01(\x0b\x32\x17.tombolo._proto.Element\"\x88\x01\n\x08\x44\x65letion\x12 \n\x03\x64ot\x18\x01 \x01(\x0b\x32\x13.tombolo._proto.Dot\x12\x15\n\rorigin_region\x18\x02 \x01(\t\x12.\n\nwrite_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0bhybrid_time\x18\x04 \x01(\x06\"#\n\x0cSnapshotDone\x12\x13\n\x0bshards_left\x18\x01 \x01(\r\"4\n\x05Reset\x12+\n\x06reason\x18\x01 \x01(\x0e\x32\x1b.tombolo._proto.ResetReason\"$\n\nCheckpoint\x12\x16\n\x0eshards_waiting\x18\x01 \x01(\r*`\n\x0cOriginFilter\x12\x1d\n\x19ORIGIN_FILTER_UNSPECIFIED\x10\x00\x12\x17\n\x13ORIGIN_FILTER_LOCAL\x10\x01\x12\x18\n\x14ORIGIN_FILTER_REMOTE\x10\x02*V\n\nChangeKind\x12\x1b\n\x17\x43HANGE_KIND_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x43HANGE_KIND_PUT\x10\x01\x12\x16\n\x12\x43HANGE_KIND_DELETE\x10\x02*\xb9\x01\n\x0b\x45lementKind\x12\x1c\n\x18\x45LEMENT_KIND_UNSPECIFIED\x10\x00\x12\x19\n\x15\x45LEMENT_KIND_REGISTER\x10\x01\x12\x18\n\x14\x45LEMENT_KIND_COUNTER\x10\x02\x12\x14\n\x10\x45LEMENT_KIND_SET\x10\x03\x12\x15\n\x11\x45LEMENT_KIND_FLAG\x10\x04\x12\x14\n\x10\x45LEMENT_KIND_MAX\x10\x05\x12\x14\n\x10\x45LEMENT_KIND_MIN\x10\x06*\x9f\x01\n\rPreviousState\x12\x1e\n\x1aPREVIOUS_STATE_UNSPECIFIED\x10\x00\x12\x18\n\x14PREVIOUS_STATE_VALUE\x10\x01\x12\x1a\n\x16PREVIOUS_STATE_DELETED\x10\x02\x12\x1a\n\x16PREVIOUS_STATE_UNKNOWN\x10\x03\x12\x1c\n\x18PREVIOUS_STATE_TOO_LARGE\x10\x04*\x81\x01\n\x0bResetReason\x12\x1c\n\x18RESET_REASON_UNSPECIFIED\x10\x00\x12\x1d\n\x19RESET_REASON_HISTORY_GONE\x10\x01\x12\x1d\n\x19RESET_REASON_STARTED_OVER\x10\x02\x12\x16\n\x12RESET_REASON_SPLIT\x10\x03\x32V\n\x0cWatchService\x12\x46\n\x05Watch\x12\x1c.tombolo._proto.WatchRequest\x1a\x1d.tombolo._proto.WatchResponse0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1atombolo/_proto/watch.proto\x12\x0etombolo._proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1atombolo/_proto/types.proto\"\xed\x02\n\x0cWatchRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x11\n\tstart_key\x18\x02 \x01(\x0c\x12\x0f\n\x07\x65nd_key\x18\x03 \x01(\x0c\x12\x16\n\x0cresume_token\x18\x04 \x01(\x0cH\x00\x12,\n\x08snapshot\x18\x05 \x01(\x0b\x32\x18.tombolo._proto.SnapshotH\x00\x12\x33\n\rorigin_filter\x18\x06 \x01(\x0e\x32\x1c.tombolo._proto.OriginFilter\x12\x0e\n\x06prefix\x18\x07 \x01(\x0c\x12\x16\n\x0eorigin_regions\x18\x08 \x03(\t\x12\x10\n\x08previous\x18\t \x01(\x08\x12\x36\n\x13\x63heckpoint_interval\x18\n \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0clinearizable\x18\x0b \x01(\x08\x12\x1a\n\x12\x63ontinue_at_splits\x18\x0c \x01(\x08\x42\x07\n\x05start\"\n\n\x08Snapshot\"Q\n\rWatchResponse\x12\x14\n\x0cresume_token\x18\x01 \x01(\x0c\x12*\n\x06\x65vents\x18\x02 \x03(\x0b\x32\x1a.tombolo._proto.WatchEvent\"\x97\x02\n\nWatchEvent\x12\r\n\x05shard\x18\x01 \x01(\r\x12(\n\x06\x63hange\x18\x02 \x01(\x0b\x32\x16.tombolo._proto.ChangeH\x00\x12\x37\n\x0esnapshot_entry\x18\x03 \x01(\x0b\x32\x1d.tombolo._proto.SnapshotEntryH\x00\x12\x35\n\rsnapshot_done\x18\x04 \x01(\x0b\x32\x1c.tombolo._proto.SnapshotDoneH\x00\x12&\n\x05reset\x18\x05 \x01(\x0b\x32\x15.tombolo._proto.ResetH\x00\x12\x30\n\ncheckpoint\x18\x06 \x01(\x0b\x32\x1a.tombolo._proto.CheckpointH\x00\x42\x06\n\x04\x62ody\"\xfd\x03\n\x06\x43hange\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12(\n\x04kind\x18\x02 \x01(\x0e\x32\x1a.tombolo._proto.ChangeKind\x12 \n\x03\x64ot\x18\x03 \x01(\x0b\x32\x13.tombolo._proto.Dot\x12(\n\x07version\x18\x04 \x01(\x0b\x32\x17.tombolo._proto.Version\x12\x15\n\rorigin_region\x18\x05 \x01(\t\x12.\n\nwrite_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0bhybrid_time\x18\x07 \x01(\x06\x12\'\n\nsupersedes\x18\x08 \x03(\x0b\x32\x13.tombolo._proto.Dot\x12*\n\x08previous\x18\t \x03(\x0b\x32\x18.tombolo._proto.Previous\x12\x30\n\x08\x63onflict\x18\n \x01(\x0b\x32\x1e.tombolo._proto.ChangeConflict\x12*\n\x05group\x18\x0b \x01(\x0b\x32\x1b.tombolo._proto.ChangeGroup\x12\x0f\n\x07\x63urrent\x18\x0c \x01(\x08\x12(\n\x07\x65lement\x18\r \x01(\x0b\x32\x17.tombolo._proto.Element\x12&\n\x06\x66ields\x18\x0e \x03(\x0b\x32\x16.tombolo._proto.Change\"\x83\x01\n\x07\x45lement\x12\x12\n\nfield_path\x18\x01 \x03(\t\x12)\n\x04kind\x18\x02 \x01(\x0e\x32\x1b.tombolo._proto.ElementKind\x12\x0e\n\x06member\x18\x03 \x01(\x0c\x12\x14\n\x0cshare_region\x18\x04 \x01(\t\x12\x13\n\x0bshare_total\x18\x05 \x01(\x12\"\x84\x01\n\x08Previous\x12 \n\x03\x64ot\x18\x01 \x01(\x0b\x32\x13.tombolo._proto.Dot\x12,\n\x05state\x18\x02 \x01(\x0e\x32\x1d.tombolo._proto.PreviousState\x12(\n\x07version\x18\x03 \x01(\x0b\x32\x17.tombolo._proto.Version\"\x99\x01\n\x0e\x43hangeConflict\x12$\n\x07lost_to\x18\x01 \x01(\x0b\x32\x13.tombolo._proto.Dot\x12\x11\n\tledger_id\x18\x02 \x01(\t\x12)\n\x04\x62\x65\x61t\x18\x03 \x03(\x0b\x32\x1b.tombolo._proto.BeatenWrite\x12#\n\x06\x62\x65side\x18\x04 \x03(\x0b\x32\x13.tombolo._proto.Dot\"B\n\x0b\x42\x65\x61tenWrite\x12 \n\x03\x64ot\x18\x01 \x01(\x0b\x32\x13.tombolo._proto.Dot\x12\x11\n\tledger_id\x18\x02 \x01(\t\".\n\x0b\x43hangeGroup\x12\x11\n\tfirst_seq\x18\x01 \x01(\x04\x12\x0c\n\x04size\x18\x02 \x01(\r\"\x9d\x01\n\rSnapshotEntry\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12)\n\x08versions\x18\x02 \x03(\x0b\x32\x17.tombolo._proto.Version\x12*\n\x08\x64\x65letion\x18\x03 \x01(\x0b\x32\x18.tombolo._proto.Deletion\x12(\n\x07\x65lement\x18\x04 \x01(\x0b\x32\x17.tombolo._proto.Element\"\x88\x01\n\x08\x44\x65letion\x12 \n\x03\x64ot\x18\x01 \x01(\x0b\x32\x13.tombolo._proto.Dot\x12\x15\n\rorigin_region\x18\x02 \x01(\t\x12.\n\nwrite_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0bhybrid_time\x18\x04 \x01(\x06\"#\n\x0cSnapshotDone\x12\x13\n\x0bshards_left\x18\x01 \x01(\r\"4\n\x05Reset\x12+\n\x06reason\x18\x01 \x01(\x0e\x32\x1b.tombolo._proto.ResetReason\"$\n\nCheckpoint\x12\x16\n\x0eshards_waiting\x18\x01 \x01(\r*`\n\x0cOriginFilter\x12\x1d\n\x19ORIGIN_FILTER_UNSPECIFIED\x10\x00\x12\x17\n\x13ORIGIN_FILTER_LOCAL\x10\x01\x12\x18\n\x14ORIGIN_FILTER_REMOTE\x10\x02*V\n\nChangeKind\x12\x1b\n\x17\x43HANGE_KIND_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x43HANGE_KIND_PUT\x10\x01\x12\x16\n\x12\x43HANGE_KIND_DELETE\x10\x02*\xb9\x01\n\x0b\x45lementKind\x12\x1c\n\x18\x45LEMENT_KIND_UNSPECIFIED\x10\x00\x12\x19\n\x15\x45LEMENT_KIND_REGISTER\x10\x01\x12\x18\n\x14\x45LEMENT_KIND_COUNTER\x10\x02\x12\x14\n\x10\x45LEMENT_KIND_SET\x10\x03\x12\x15\n\x11\x45LEMENT_KIND_FLAG\x10\x04\x12\x14\n\x10\x45LEMENT_KIND_MAX\x10\x05\x12\x14\n\x10\x45LEMENT_KIND_MIN\x10\x06*\x9f\x01\n\rPreviousState\x12\x1e\n\x1aPREVIOUS_STATE_UNSPECIFIED\x10\x00\x12\x18\n\x14PREVIOUS_STATE_VALUE\x10\x01\x12\x1a\n\x16PREVIOUS_STATE_DELETED\x10\x02\x12\x1a\n\x16PREVIOUS_STATE_UNKNOWN\x10\x03\x12\x1c\n\x18PREVIOUS_STATE_TOO_LARGE\x10\x04*\x81\x01\n\x0bResetReason\x12\x1c\n\x18RESET_REASON_UNSPECIFIED\x10\x00\x12\x1d\n\x19RESET_REASON_HISTORY_GONE\x10\x01\x12\x1d\n\x19RESET_REASON_STARTED_OVER\x10\x02\x12\x16\n\x12RESET_REASON_SPLIT\x10\x03\x32V\n\x0cWatchService\x12\x46\n\x05Watch\x12\x1c.tombolo._proto.WatchRequest\x1a\x1d.tombolo._proto.WatchResponse0\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tombolo._proto.watch_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ORIGINFILTER']._serialized_start=2337
-  _globals['_ORIGINFILTER']._serialized_end=2433
-  _globals['_CHANGEKIND']._serialized_start=2435
-  _globals['_CHANGEKIND']._serialized_end=2521
-  _globals['_ELEMENTKIND']._serialized_start=2524
-  _globals['_ELEMENTKIND']._serialized_end=2709
-  _globals['_PREVIOUSSTATE']._serialized_start=2712
-  _globals['_PREVIOUSSTATE']._serialized_end=2871
-  _globals['_RESETREASON']._serialized_start=2874
-  _globals['_RESETREASON']._serialized_end=3003
+  _globals['_ORIGINFILTER']._serialized_start=2365
+  _globals['_ORIGINFILTER']._serialized_end=2461
+  _globals['_CHANGEKIND']._serialized_start=2463
+  _globals['_CHANGEKIND']._serialized_end=2549
+  _globals['_ELEMENTKIND']._serialized_start=2552
+  _globals['_ELEMENTKIND']._serialized_end=2737
+  _globals['_PREVIOUSSTATE']._serialized_start=2740
+  _globals['_PREVIOUSSTATE']._serialized_end=2899
+  _globals['_RESETREASON']._serialized_start=2902
+  _globals['_RESETREASON']._serialized_end=3031
   _globals['_WATCHREQUEST']._serialized_start=140
-  _globals['_WATCHREQUEST']._serialized_end=477
-  _globals['_SNAPSHOT']._serialized_start=479
-  _globals['_SNAPSHOT']._serialized_end=489
-  _globals['_WATCHRESPONSE']._serialized_start=491
-  _globals['_WATCHRESPONSE']._serialized_end=572
-  _globals['_WATCHEVENT']._serialized_start=575
-  _globals['_WATCHEVENT']._serialized_end=854
-  _globals['_CHANGE']._serialized_start=857
-  _globals['_CHANGE']._serialized_end=1366
-  _globals['_ELEMENT']._serialized_start=1369
-  _globals['_ELEMENT']._serialized_end=1500
-  _globals['_PREVIOUS']._serialized_start=1503
-  _globals['_PREVIOUS']._serialized_end=1635
-  _globals['_CHANGECONFLICT']._serialized_start=1638
-  _globals['_CHANGECONFLICT']._serialized_end=1791
-  _globals['_BEATENWRITE']._serialized_start=1793
-  _globals['_BEATENWRITE']._serialized_end=1859
-  _globals['_CHANGEGROUP']._serialized_start=1861
-  _globals['_CHANGEGROUP']._serialized_end=1907
-  _globals['_SNAPSHOTENTRY']._serialized_start=1910
-  _globals['_SNAPSHOTENTRY']._serialized_end=2067
-  _globals['_DELETION']._serialized_start=2070
-  _globals['_DELETION']._serialized_end=2206
-  _globals['_SNAPSHOTDONE']._serialized_start=2208
-  _globals['_SNAPSHOTDONE']._serialized_end=2243
-  _globals['_RESET']._serialized_start=2245
-  _globals['_RESET']._serialized_end=2297
-  _globals['_CHECKPOINT']._serialized_start=2299
-  _globals['_CHECKPOINT']._serialized_end=2335
-  _globals['_WATCHSERVICE']._serialized_start=3005
-  _globals['_WATCHSERVICE']._serialized_end=3091
+  _globals['_WATCHREQUEST']._serialized_end=505
+  _globals['_SNAPSHOT']._serialized_start=507
+  _globals['_SNAPSHOT']._serialized_end=517
+  _globals['_WATCHRESPONSE']._serialized_start=519
+  _globals['_WATCHRESPONSE']._serialized_end=600
+  _globals['_WATCHEVENT']._serialized_start=603
+  _globals['_WATCHEVENT']._serialized_end=882
+  _globals['_CHANGE']._serialized_start=885
+  _globals['_CHANGE']._serialized_end=1394
+  _globals['_ELEMENT']._serialized_start=1397
+  _globals['_ELEMENT']._serialized_end=1528
+  _globals['_PREVIOUS']._serialized_start=1531
+  _globals['_PREVIOUS']._serialized_end=1663
+  _globals['_CHANGECONFLICT']._serialized_start=1666
+  _globals['_CHANGECONFLICT']._serialized_end=1819
+  _globals['_BEATENWRITE']._serialized_start=1821
+  _globals['_BEATENWRITE']._serialized_end=1887
+  _globals['_CHANGEGROUP']._serialized_start=1889
+  _globals['_CHANGEGROUP']._serialized_end=1935
+  _globals['_SNAPSHOTENTRY']._serialized_start=1938
+  _globals['_SNAPSHOTENTRY']._serialized_end=2095
+  _globals['_DELETION']._serialized_start=2098
+  _globals['_DELETION']._serialized_end=2234
+  _globals['_SNAPSHOTDONE']._serialized_start=2236
+  _globals['_SNAPSHOTDONE']._serialized_end=2271
+  _globals['_RESET']._serialized_start=2273
+  _globals['_RESET']._serialized_end=2325
+  _globals['_CHECKPOINT']._serialized_start=2327
+  _globals['_CHECKPOINT']._serialized_end=2363
+  _globals['_WATCHSERVICE']._serialized_start=3033
+  _globals['_WATCHSERVICE']._serialized_end=3119
 # @@protoc_insertion_point(module_scope)

@@ -72,7 +72,7 @@ RESET_REASON_STARTED_OVER: ResetReason
 RESET_REASON_SPLIT: ResetReason
 
 class WatchRequest(_message.Message):
-    __slots__ = ("namespace", "start_key", "end_key", "resume_token", "snapshot", "origin_filter", "prefix", "origin_regions", "previous", "checkpoint_interval", "linearizable")
+    __slots__ = ("namespace", "start_key", "end_key", "resume_token", "snapshot", "origin_filter", "prefix", "origin_regions", "previous", "checkpoint_interval", "linearizable", "continue_at_splits")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     START_KEY_FIELD_NUMBER: _ClassVar[int]
     END_KEY_FIELD_NUMBER: _ClassVar[int]
@@ -84,6 +84,7 @@ class WatchRequest(_message.Message):
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
     CHECKPOINT_INTERVAL_FIELD_NUMBER: _ClassVar[int]
     LINEARIZABLE_FIELD_NUMBER: _ClassVar[int]
+    CONTINUE_AT_SPLITS_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     start_key: bytes
     end_key: bytes
@@ -95,7 +96,8 @@ class WatchRequest(_message.Message):
     previous: bool
     checkpoint_interval: _duration_pb2.Duration
     linearizable: bool
-    def __init__(self, namespace: _Optional[str] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., resume_token: _Optional[bytes] = ..., snapshot: _Optional[_Union[Snapshot, _Mapping]] = ..., origin_filter: _Optional[_Union[OriginFilter, str]] = ..., prefix: _Optional[bytes] = ..., origin_regions: _Optional[_Iterable[str]] = ..., previous: _Optional[bool] = ..., checkpoint_interval: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., linearizable: _Optional[bool] = ...) -> None: ...
+    continue_at_splits: bool
+    def __init__(self, namespace: _Optional[str] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., resume_token: _Optional[bytes] = ..., snapshot: _Optional[_Union[Snapshot, _Mapping]] = ..., origin_filter: _Optional[_Union[OriginFilter, str]] = ..., prefix: _Optional[bytes] = ..., origin_regions: _Optional[_Iterable[str]] = ..., previous: _Optional[bool] = ..., checkpoint_interval: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., linearizable: _Optional[bool] = ..., continue_at_splits: _Optional[bool] = ...) -> None: ...
 
 class Snapshot(_message.Message):
     __slots__ = ()

@@ -135,6 +135,7 @@ class Namespace(Keys):
         origin: Literal["local", "remote"] | None = None,
         origin_regions: Iterable[str] = (),
         previous: bool = False,
+        reset_at_splits: bool = False,
         checkpoints: bool = False,
         checkpoint_interval: Duration = 10,
         give_up_after: Duration | None = None,
@@ -143,6 +144,7 @@ class Namespace(Keys):
 
         The watch continues after the token `resume` if there is one, else begins with the present state if `snapshot`
         is set, else with the next change. It outlasts an outage, unless that is longer than `give_up_after`.
+        When a shard splits, its changes continue in the children; `reset_at_splits` sends snapshots of these instead.
         """
         if origin not in _ORIGINS:
             raise InvalidArgumentError(f"`origin` must be 'local' or 'remote', not {origin!r}; see `origin_regions`")
@@ -151,6 +153,7 @@ class Namespace(Keys):
             origin_filter=_ORIGINS[origin],
             origin_regions=[origin_regions] if isinstance(origin_regions, str) else origin_regions,
             previous=previous,
+            continue_at_splits=not reset_at_splits,
             checkpoint_interval=encode.duration(checkpoint_interval, "checkpoint_interval"),
         )
         request.prefix, request.start_key, request.end_key = encode.key_range(prefix, start, end)

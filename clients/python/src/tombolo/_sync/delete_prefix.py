@@ -29,7 +29,7 @@ _TOO_LARGE = ("TOO_MANY_ELEMENTS", "MESSAGE_TOO_LARGE")
 
 def delete_prefix(scope: Scope, prefix: bytes, dry_run: bool) -> Deletion:
     """The reads of `scope` must be linearizable."""
-    rule, runtime = (scope.info()).rule, scope.router.runtime
+    rule, runtime = (scope.info(local=True)).rule, scope.router.runtime
     if rule == "bounded":
         message = f"the bounded counters of `{scope.namespace}` cannot be deleted; subtract, or delete the namespace"
         raise TypeMismatchError(message, reason="TYPE_MISMATCH")

@@ -86,9 +86,10 @@ class Scope:
             return Trip(self.router, self.timeout(timeout))
         return FailoverTrip(self.regions, self.namespace, purpose, self.timeout(timeout))
 
-    def info(self) -> NamespaceInfo:
+    def info(self, local: bool = False) -> NamespaceInfo:
+        """With `local`, a node answers without the catalog's quorum."""
         if self.regions is None:
-            return read_namespace(self.router, self.namespace, self.timeout())
+            return read_namespace(self.router, self.namespace, self.timeout(), local)
         return self.regions.refresh(self.namespace, monotonic() + self.timeout())
 
     def shard_count(self) -> int:

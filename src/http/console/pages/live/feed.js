@@ -86,7 +86,7 @@ class Feed {
     let rested = Date.now();
     try {
       const signal = AbortSignal.any([stop, silence.signal]);
-      for await (const message of stream(path, { ...query, resumeToken: this.#token, checkpointInterval: '1s' }, signal)) {
+      for await (const message of stream(path, { ...query, resumeToken: this.#token, checkpointInterval: '1s', continueAtSplits: 'true' }, signal)) {
         if (stop.aborted) return;
         clearTimeout(timer);
         timer = setTimeout(() => silence.abort(), SILENCE_MS);

@@ -1,10 +1,10 @@
-//! A pinned snapshot of every shard, on this node or on a host.
+//! A pinned snapshot of every shard of a range, on this node or on a host.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures::{FutureExt as _, future};
 use tokio::time::Instant;
-use tombolo_core::{NamespaceId, ShardId, VersionVector};
+use tombolo_core::{NamespaceId, ShardId, VersionVector, split::RangeShards};
 use tombolo_shard::catalog::Node;
 use tombolo_storage::{ScanPage, ScanRange};
 use tonic::Status;
@@ -20,8 +20,9 @@ pub(super) struct Pins {
     gateway: Arc<Gateway>,
     local: LocalPins,
     remote: Vec<Arc<RemotePins>>,
+    shards: RangeShards,
     /// The log index that each replica had to have applied.
-    pub(super) indexes: BTreeMap<ShardId, u64>,
+    indexes: BTreeMap<ShardId, u64>,
 }
 
 impl Pins {
@@ -30,21 +31,33 @@ impl Pins {
     pub(super) async fn open(
         gateway: &Arc<Gateway>,
         namespace: NamespaceId,
+        shards: RangeShards,
         indexes: BTreeMap<ShardId, u64>,
         deadline: Instant,
     ) -> Result<Self, Status> {
         let attempt = || async {
             let map = gateway.topology().splits.map();
             let index = |id| (id, indexes.get(&id).copied().unwrap_or(0));
-            let of_leaves: BTreeMap<_, _> = map.leaves().into_iter().map(index).collect();
-            Self::open_leaves(gateway, namespace, &of_leaves, deadline).await
+            let of_leaves: BTreeMap<_, _> = shards.leaves(&map).into_iter().map(index).collect();
+            Self::open_leaves(gateway, namespace, &shards, &of_leaves, deadline).await
         };
         gateway.across_splits(attempt).await
+    }
+
+    /// Pins the same shards, or their descendants, again.
+    pub(super) async fn reopen(
+        &self,
+        namespace: NamespaceId,
+        deadline: Instant,
+    ) -> Result<Self, Status> {
+        Self::open(&self.gateway, namespace, self.shards.clone(), self.indexes.clone(), deadline)
+            .await
     }
 
     async fn open_leaves(
         gateway: &Arc<Gateway>,
         namespace: NamespaceId,
+        shards: &RangeShards,
         indexes: &BTreeMap<ShardId, u64>,
         deadline: Instant,
     ) -> Result<Self, Status> {
@@ -67,7 +80,13 @@ impl Pins {
         let mut remote: Vec<_> = hosts.all()?.into_values().collect();
         remote.sort_by_key(Arc::as_ptr);
         remote.dedup_by(|left, right| Arc::ptr_eq(left, right));
-        Ok(Self { gateway: Arc::clone(gateway), local, remote, indexes: indexes.clone() })
+        Ok(Self {
+            gateway: Arc::clone(gateway),
+            local,
+            remote,
+            shards: shards.clone(),
+            indexes: indexes.clone(),
+        })
     }
 
     pub(super) fn frontiers(&self) -> BTreeMap<ShardId, VersionVector> {

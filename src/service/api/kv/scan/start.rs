@@ -4,7 +4,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures::{Stream, future};
 use tokio::time::{Instant, timeout_at};
-use tombolo_core::{NamespaceId, ShardId, access::Verb, catalog::Namespace, token::SessionToken};
+use tombolo_core::{
+    NamespaceId, ShardId, access::Verb, catalog::Namespace, split::RangeShards, token::SessionToken,
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::Shard;
 use tombolo_trace::Stage;
@@ -35,12 +37,13 @@ impl KvApi {
         let session = gateway.session(&message.session_token)?;
         let namespace = gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
         tombolo_trace::set_target(&namespace.name, None);
-        gateway.require_all_held(namespace.id, deadline).await?;
         let (start, end) = key_range(&message.prefix, &message.start_key, &message.end_key)?;
+        let shards = RangeShards::of(&start, end.as_deref());
+        gateway.require_all_held(namespace.id, &shards, deadline).await?;
         namespace.check_range(Verb::Read, &start, end.as_deref())?;
         let question = PrepareScan { namespace: namespace.id.0, scan: message };
         let indexes =
-            match question.in_all_shards(&self.values, &namespace, &session, deadline).await {
+            match question.in_shards(&self.values, &shards, &namespace, &session, deadline).await {
                 Ok(indexes) => indexes,
                 Err(status) => {
                     return Err(gateway.with_valid_token(status, &session, deadline).await);
@@ -58,7 +61,7 @@ impl KvApi {
         };
         drop(admission);
         let memory = reserve_until(&gateway.memory().replies, BUFFER_BYTES_MAX, deadline).await?;
-        let pins = Pins::open(gateway, namespace.id, indexes, deadline).await?;
+        let pins = Pins::open(gateway, namespace.id, shards, indexes, deadline).await?;
         let scan = Scan::new(Arc::clone(gateway), namespace, question.scan, session, memory, pins)?;
         Ok(scan.spawn((permit, own_permit)))
     }
@@ -74,15 +77,16 @@ pub(crate) struct PrepareScan {
 }
 
 impl PrepareScan {
-    async fn in_all_shards(
+    async fn in_shards(
         &self,
         values: &Values,
+        shards: &RangeShards,
         namespace: &Namespace,
         session: &SessionToken,
         deadline: Instant,
     ) -> Result<BTreeMap<ShardId, u64>, Status> {
         let (gateway, mut local, mut remote) = (values.gateway(), Vec::new(), Vec::new());
-        for id in gateway.shards().data_ids() {
+        for id in shards.leaves(&gateway.topology().splits.map()) {
             let Some(shard) = gateway.local(id) else {
                 remote.push(id);
                 continue;
