@@ -70,6 +70,7 @@ mod session;
 mod token;
 mod touch;
 mod trace;
+mod transaction;
 mod transit;
 mod types;
 mod unchanged;
@@ -103,6 +104,7 @@ pub use tombolo_trace::{InvalidTraceparent, TraceContext};
 pub use tonic::{Code, Status, Streaming};
 pub use touch::{Touch, TouchOutcome};
 pub use trace::{TraceSource, in_trace};
+pub use transaction::{RunTransaction, Transaction};
 pub use types::{
     Consistency, Dot, DotError, Entry, GetResult, HybridTime, IntoBytes, Revision, Value, Version,
     WriteOutcome,

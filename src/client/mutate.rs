@@ -148,6 +148,10 @@ impl Operations {
         self
     }
 
+    pub(crate) fn append(&mut self, later: Self) {
+        self.operations.extend(later.operations);
+    }
+
     pub(crate) fn into_proto(self) -> Vec<v1::Operation> {
         self.operations
     }

@@ -41,6 +41,7 @@ mod streams;
 mod support;
 mod tls;
 mod touch;
+mod transactions;
 mod typed;
 mod upgrades;
 mod user_limits;

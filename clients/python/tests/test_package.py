@@ -67,6 +67,10 @@ def test_the_first_programs_run_from_the_wheel_on_a_fresh_server(installed, serv
     check_program(start + "".join(programs) + end, server, tmp_path, path=installed)
 
 
+def test_the_guide_to_transactions(installed, server, tmp_path):
+    check_program("".join(examples(MANUAL.with_name("transactions.md"))), server, tmp_path, path=installed)
+
+
 def test_the_examples_in_the_manual(installed, demo, secure, connect):
     # Conflicts for the examples to settle.
     us, eu = (connect("sync", endpoints).with_session(tombolo.Session()) for endpoints in demo.regions.values())

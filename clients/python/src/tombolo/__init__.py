@@ -31,6 +31,7 @@ from ._sync.client import Client, Namespace
 from ._sync.conflicts import Conflicts
 from ._sync.lock import Lock
 from ._sync.policy import NamespacePolicy
+from ._sync.transaction import Transaction
 from ._sync.watch import Watch
 from ._types import (
     CommitResult,
@@ -157,6 +158,7 @@ __all__ = [
     "SnapshotEntry",
     "SplitStatus",
     "TomboloError",
+    "Transaction",
     "Trial",
     "TypeMismatchError",
     "UnavailableError",

@@ -5,6 +5,7 @@ from ._async.client import Client, Namespace
 from ._async.conflicts import Conflicts
 from ._async.lock import Lock
 from ._async.policy import NamespacePolicy
+from ._async.transaction import Transaction
 from ._async.watch import Watch
 
-__all__ = ["BulkWriter", "Client", "Conflicts", "Lock", "Namespace", "NamespacePolicy", "Watch"]
+__all__ = ["BulkWriter", "Client", "Conflicts", "Lock", "Namespace", "NamespacePolicy", "Transaction", "Watch"]

@@ -221,7 +221,7 @@ fn run(seed: u64, mutant: Option<Mutant>) -> Result<(), &'static str> {
     }
     world.regions[0] = ShardMap::with_shards(tree, tree.ids_at(wanted));
     (0..10 * usize::from(wanted))
-        .try_for_each(|choice| world.step(&key, 0, choice, seed % 5 > 0))?;
+        .try_for_each(|choice| world.step(&key, 0, choice, !seed.is_multiple_of(5)))?;
     assert_eq!(world.token.splits.shards_left(&world.token.cursors), 0);
     if world.receiver.rows.keys().eq(&world.data) { Ok(()) } else { Err("the copy differs") }
 }

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 from time import monotonic
-from typing import Literal
+from typing import Literal, TypeVar
 
 from typing_extensions import Unpack
 
@@ -34,8 +34,10 @@ from .regions import Regions
 from .router import Router
 from .scope import Scope
 from .touch import touch
+from .transaction import Transaction, run
 from .watch import Watch
 
+T = TypeVar("T")
 _ORIGINS = {None: None, "local": watch_pb2.ORIGIN_FILTER_LOCAL, "remote": watch_pb2.ORIGIN_FILTER_REMOTE}
 
 
@@ -101,6 +103,15 @@ class Namespace(Keys):
         for key, value in items.items() if isinstance(items, Mapping) else items:
             batch.put(key, value, ttl=ttl)
         await write_all(self._scope, list(enumerate(batch._writes)))
+
+    async def transaction(
+        self, function: Callable[[Transaction], Awaitable[T]], *, timeout: Duration | None = None, ack_regions: int = 0
+    ) -> T:
+        """Calls `function`, commits its writes if no key that it has read has changed, and returns its result.
+
+        After a conflict it calls `function` again, so that must have no other effects. An exception writes nothing.
+        """
+        return await run(self._scope, function, self._scope.timeout(timeout), ack_regions)
 
     def bulk_writer(self) -> BulkWriter:
         """Writes any number of keys with bounded memory, at a lower cost for each than single calls."""

@@ -1,0 +1,93 @@
+"""Functions that run again after a conflict."""
+
+import asyncio
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import tombolo
+import tombolo.asyncio
+
+
+@pytest.fixture
+def keys(demo, connect):
+    return connect("sync", demo.regions["us"])
+
+
+def test_concurrent_transfers_keep_the_total(keys, key):
+    accounts = [f"{{{key}}}/{number}" for number in range(3)]
+
+    def transfer(number):
+        source, target = accounts[number % 3], accounts[(number + 1) % 3]
+
+        def move(tx):
+            tx.put_json(source, tx.get_json(source, 0) - number)
+            tx.put_json(target, tx.get_json(target, 0) + number)
+
+        keys.transaction(move, timeout=60)
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(transfer, range(12)))
+    assert [keys.get_json(account) for account in accounts] == [8, -4, -4]
+
+
+def test_an_attempt_reads_its_own_writes_and_an_exception_writes_nothing(keys, key):
+    attempts = []
+
+    def fail(tx):
+        attempts.append(tx)
+        tx.put(key, "new")
+        assert (tx.get(key), tx.read(key).value) == (b"new", None)
+        tx.delete(key)
+        assert tx.get_many([key]) == [None]
+        tx.put(key, "newer")
+        raise KeyError
+
+    with pytest.raises(KeyError):
+        keys.transaction(fail)
+    assert (keys.get(key), len(attempts)) == (None, 1)
+    with pytest.raises(tombolo.InvalidArgumentError):
+        attempts[0].put(key, "late")
+
+
+def test_an_exception_after_reads_of_two_moments_is_not_raised(keys, key):
+    first, second = f"{{{key}}}/1", f"{{{key}}}/2"
+
+    def compare(tx):
+        one = tx.get(first)
+        keys.commit(tombolo.Batch().check_absent(first).put(first, "v").put(second, "v"))
+        assert one == tx.get(second)
+        return one
+
+    assert keys.transaction(compare) == b"v"
+
+
+def test_endless_conflicts_end_at_the_timeout(keys, key):
+    def disturb(tx):
+        tx.get(key)
+        keys.put(key, "other")
+        time.sleep(2)
+        tx.put(key, "own")
+
+    with pytest.raises(tombolo.ConflictMovedError):
+        keys.transaction(disturb, timeout=6)
+    assert keys.get(key) == b"other"
+
+
+def test_a_coroutine_mutates_typed_values_but_cannot_read_them(demo, keys, key):
+    keys.create_namespace("transaction-counters", "counter", exist_ok=True)
+
+    async def add(tx):
+        for amount in (1, 2):
+            tx.mutate(key, tombolo.Operations().incr(amount))
+
+    async def main():
+        async with tombolo.asyncio.Client(demo.regions["us"]) as db:
+            counters = db.namespace("transaction-counters")
+            await counters.transaction(add)
+            assert await counters.get_counter(key) == 3
+            with pytest.raises(tombolo.TypeMismatchError):
+                await counters.transaction(lambda tx: tx.get(key))
+
+    asyncio.run(main())
