@@ -80,6 +80,7 @@ pub(crate) fn change() -> Change {
         branch: tombolo_core::branch::Branch::default(),
         first_seq: 1_000_001,
         depends_on,
+        commit: Vec::new(),
         request: None,
         deltas: vec![delta(1, 1_000_001, vec![Dot { actor: actor(2), seq: 5 }])],
     }

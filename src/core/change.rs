@@ -30,6 +30,9 @@ pub struct Change {
     pub depends_on: VersionVector,
     /// The client's request, if it had an id. Its tags are in the siblings.
     pub request: Option<RequestKey>,
+    /// If it is a part of a commit over several shards, the hashes of all keys that the commit writes. One for each
+    /// part would not do, because a split can divide a part. Needs a request.
+    pub commit: Vec<u64>,
     /// At least one.
     pub deltas: Vec<Delta>,
 }
@@ -37,6 +40,8 @@ pub struct Change {
 const CHANGE_VERSION: u8 = 9;
 /// The same format, with the request after the dependencies.
 const CHANGE_REQUESTED_VERSION: u8 = 10;
+/// The same format, with the commit's hashes after the request. One flipped bit would make 11 of the others.
+const CHANGE_PART_VERSION: u8 = 12;
 
 impl Change {
     /// The dot of the first delta.
@@ -61,14 +66,20 @@ impl Change {
     }
 
     fn write_to(&self, writer: &mut Writer) {
-        let is_requested = self.request.is_some();
-        writer.u8(if is_requested { CHANGE_REQUESTED_VERSION } else { CHANGE_VERSION });
+        writer.u8(match self.request {
+            None => CHANGE_VERSION,
+            Some(_) if self.commit.is_empty() => CHANGE_REQUESTED_VERSION,
+            Some(_) => CHANGE_PART_VERSION,
+        });
         self.actor.encode(writer);
         self.branch.encode(writer);
         writer.varint(self.first_seq);
         self.depends_on.encode(writer);
         if let Some(request) = &self.request {
             request.encode(writer);
+            if !self.commit.is_empty() {
+                self.commit.encode(writer);
+            }
         }
         writer.count(self.deltas.len());
         for delta in &self.deltas {
@@ -91,9 +102,10 @@ impl Change {
     /// too large.
     pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new("change", bytes);
-        let is_requested = match reader.u8()? {
-            CHANGE_VERSION => false,
-            CHANGE_REQUESTED_VERSION => true,
+        let (is_requested, is_part) = match reader.u8()? {
+            CHANGE_VERSION => (false, false),
+            CHANGE_REQUESTED_VERSION => (true, false),
+            CHANGE_PART_VERSION => (true, true),
             version => return Err(DecodeError::Version { what: "change", version }),
         };
         let actor = Actor::decode(&mut reader)?;
@@ -104,9 +116,13 @@ impl Change {
         }
         let depends_on = VersionVector::decode(&mut reader)?;
         let request = if is_requested { Some(RequestKey::decode(&mut reader)?) } else { None };
+        let commit = if is_part { Vec::decode(&mut reader)? } else { Vec::new() };
+        if is_part && commit.is_empty() {
+            return Err(reader.invalid(0));
+        }
         let deltas = decode_deltas(&mut reader, actor, branch, first_seq, request)?;
         reader.finish()?;
-        Ok(Self { actor, branch, first_seq, depends_on, request, deltas })
+        Ok(Self { actor, branch, first_seq, depends_on, request, commit, deltas })
     }
 }
 
@@ -230,7 +246,10 @@ pub(crate) mod tests {
                 };
                 let deltas = deltas.into_iter().enumerate().map(delta).collect();
                 let branch = Branch { id: 5, since: first_seq, follows: 4 };
-                Change { actor, branch, first_seq, depends_on, request, deltas }
+                let commit = Vec::from_iter(
+                    request.iter().map(|it| it.fingerprint).filter(|it| it % 2 == 0),
+                );
+                Change { actor, branch, first_seq, depends_on, request, commit, deltas }
             },
         )
     }

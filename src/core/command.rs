@@ -28,7 +28,7 @@ pub use self::{
         Regain, SourceRejected, Stage, StopReason,
     },
     request_result::{Answer, RequestResult},
-    trail::{ChangeResults, OwnAddition, ResultsChange, Reverse, Trail},
+    trail::{ChangeResults, OwnAddition, ResultsChange, Reverse, Spread, Trail},
     write::{
         Check, Condition, FailedCheck, Operation, Rejection, Write, WriteOutcome, WriteResult,
     },

@@ -14,12 +14,14 @@
 //! (`tombolo-shard`).
 
 mod annex;
+mod commit;
 mod document;
 mod duplicates;
 mod expire;
 pub mod format5;
 mod ingest;
 mod integrity;
+mod locks;
 mod plan;
 mod policy;
 mod repair;
@@ -32,6 +34,8 @@ mod unseen;
 mod write;
 
 pub use self::{
+    commit::execute_step,
+    locks::execute_beside_parts,
     state::{Erasure, ShardState, needs_review},
     write::{SIBLINGS_BYTES_MAX, SIBLINGS_MAX},
 };

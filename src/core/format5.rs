@@ -72,7 +72,18 @@ pub fn decode_change(bytes: Bytes) -> Result<(Change, VersionVector), DecodeErro
     reader.finish()?;
     let seen = depends_on.iter().map(|(actor, seq)| (actor, seq.saturating_sub(excess.get(actor))));
     let seen = seen.filter(|(_, seq)| *seq > 0).collect();
-    Ok((Change { actor, branch: BRANCH, first_seq, depends_on, request, deltas }, seen))
+    Ok((
+        Change {
+            actor,
+            branch: BRANCH,
+            first_seq,
+            depends_on,
+            request,
+            commit: Vec::new(),
+            deltas,
+        },
+        seen,
+    ))
 }
 
 /// A command of format 5.

@@ -55,6 +55,10 @@ pub enum Invariant {
     HomeComplete,
     EpochWins,
     NeverNegative,
+    CommitWhole,
+    Serializable,
+    CommitsEnd,
+    TornListed,
 }
 
 impl Invariant {
@@ -74,6 +78,16 @@ impl Invariant {
             }
             Self::WriteWins => {
                 "a write without a context replaces everything that it has seen of its key"
+            }
+            Self::CommitWhole => {
+                "a commit has all its writes or none in its region and its backups, as its reply says"
+            }
+            Self::Serializable => {
+                "in a region, commits, linearizable reads and received changes are strictly serializable"
+            }
+            Self::CommitsEnd => "without faults, no commit, lock or link waits for ever",
+            Self::TornListed => {
+                "a commit is incomplete in another region only after a loss, and is then listed"
             }
             Self::NoDotReuse => "no two writes have the same dot",
             Self::FrontierSound => {
@@ -334,6 +348,7 @@ mod tests {
             branch: crate::branch::Branch::default(),
             first_seq: seq,
             depends_on: VersionVector::new(),
+            commit: Vec::new(),
             request: None,
             deltas: vec![delta(dot(1, seq), 1, "v", &[])],
         };

@@ -33,8 +33,17 @@ pub(crate) fn tag_position(key: &[u8]) -> Option<Range<usize>> {
 ///
 /// Maps the hash to the range by multiplication, which distributes keys evenly for every count.
 pub fn shard_of_key(key: &[u8], shard_count: u16) -> ShardId {
-    let hash = u128::from(xxh3_64(hash_tag(key)));
-    let shard = (hash * u128::from(shard_count)) >> 64;
+    shard_of_hash(hash_of_key(key), shard_count)
+}
+
+/// Each shard has a range of these hashes.
+pub fn hash_of_key(key: &[u8]) -> u64 {
+    xxh3_64(hash_tag(key))
+}
+
+/// As [`shard_of_key`].
+pub fn shard_of_hash(hash: u64, shard_count: u16) -> ShardId {
+    let shard = (u128::from(hash) * u128::from(shard_count)) >> 64;
     #[allow(
         clippy::cast_possible_truncation,
         reason = "the product's high word is below the count"

@@ -9,7 +9,7 @@
 //! and maps), [`document`], [`token`], [`hlc`] and [`clock_guard`]. [`outgoing`], [`pending`], [`relay`],
 //! [`repair`] and [`staging`] implement replication, [`feed`] change feeds, [`members`] the
 //! rules of membership for regions, and [`roster`] those for nodes; [`allocator`] assigns shards to them,
-//! and [`split`] divides shards.
+//! [`split`] divides shards, and [`commit`] spans several.
 //! [`reports`] and [`stability`] determine which data may be dropped, and
 //! [`invariant`] defines the invariants of a cluster. [`access`] decides what callers may do,
 //! and [`policy`] where a namespace may be and who writes it.
@@ -28,6 +28,7 @@ pub mod change;
 pub mod clock_guard;
 pub mod codec;
 pub mod command;
+pub mod commit;
 pub mod document;
 pub mod element;
 pub mod execute;

@@ -154,6 +154,7 @@ mod tests {
             branch: crate::branch::Branch::default(),
             first_seq: seq,
             depends_on,
+            commit: Vec::new(),
             request: None,
             deltas: vec![delta],
         }

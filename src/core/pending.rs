@@ -120,6 +120,7 @@ mod tests {
             branch: crate::branch::Branch::default(),
             first_seq: seq,
             depends_on,
+            commit: Vec::new(),
             request: None,
             deltas: vec![delta],
         }

@@ -16,6 +16,7 @@ use crate::{
     change::Change,
     codec::Added,
     command::{Advance, AdvanceOutcome, Command, Fold, LinkSetting, Outcome, RequestResult, Stage},
+    commit::{Attempt, CommitState, Marks, Parts, Prepared, Verdict},
     execute::{Erasure, ShardState, execute, needs_review},
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId, RegionId, RequestId},
@@ -61,6 +62,9 @@ pub struct MemoryState {
     pub requests: BTreeMap<RequestId, RequestResult>,
     pub sealed: Option<Arc<Sealed>>,
     pub position: Option<Position>,
+    pub parts: Parts,
+    pub verdicts: BTreeMap<Attempt, Verdict>,
+    pub commit_marks: Marks,
 }
 
 impl MemoryState {
@@ -627,6 +631,37 @@ impl ShardState for MemoryState {
 
     fn remove_request_result(&mut self, request: RequestId) {
         self.requests.remove(&request);
+    }
+}
+
+impl CommitState for MemoryState {
+    fn parts(&self) -> &Parts {
+        &self.parts
+    }
+
+    fn put_part(&mut self, attempt: Attempt, prepared: Prepared) {
+        self.parts.insert(attempt, prepared);
+    }
+
+    fn remove_part(&mut self, attempt: Attempt) -> Option<Prepared> {
+        self.parts.remove(attempt)
+    }
+
+    fn verdict(&self, attempt: Attempt) -> Result<Option<Verdict>, Infallible> {
+        Ok(self.verdicts.get(&attempt).cloned())
+    }
+
+    fn set_verdict(&mut self, attempt: Attempt, verdict: Option<Verdict>) {
+        self.verdicts.remove(&attempt);
+        self.verdicts.extend(verdict.map(|it| (attempt, it)));
+    }
+
+    fn marks(&self) -> Marks {
+        self.commit_marks
+    }
+
+    fn set_marks(&mut self, marks: Marks) {
+        self.commit_marks = marks;
     }
 }
 

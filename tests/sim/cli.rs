@@ -7,7 +7,7 @@ use std::{
 };
 
 use clap::Parser;
-use tombolo_sim::{Counts, History, Mutant, World, catalog, check_history, policy};
+use tombolo_sim::{Counts, History, Mutant, World, catalog, check_history, commits, policy};
 
 /// Runs seeded histories of regions and checks every invariant after every step.
 #[derive(Parser)]
@@ -46,6 +46,12 @@ struct Arguments {
     /// Enable this bug in the histories of the catalog
     #[arg(long, requires = "catalog")]
     catalog_mutant: Option<catalog::Mutant>,
+    /// Run histories of commits over several shards
+    #[arg(long, conflicts_with_all = ["regions", "mutant", "policies", "catalog", "documents", "splits"])]
+    commits: bool,
+    /// Enable this bug in the histories of commits
+    #[arg(long, requires = "commits")]
+    commit_mutant: Option<commits::Mutant>,
     /// Print the events of the first history
     #[arg(long)]
     verbose: bool,
@@ -114,11 +120,34 @@ fn run_catalog(arguments: &Arguments, out: &mut impl Write) -> io::Result<ExitCo
     Ok(ExitCode::SUCCESS)
 }
 
+fn run_commits(arguments: &Arguments, out: &mut impl Write) -> io::Result<ExitCode> {
+    let mut counts = commits::Counts::new();
+    for seed in arguments.seeds() {
+        let (mut lines, is_traced) = (Vec::new(), arguments.verbose && seed == arguments.seed);
+        let result = commits::check(
+            seed,
+            arguments.commit_mutant,
+            &mut counts,
+            is_traced.then_some(&mut lines),
+        );
+        lines.iter().try_for_each(|line| writeln!(out, "{line}"))?;
+        if let Err(failure) = result {
+            writeln!(out, "{failure}")?;
+            return Ok(ExitCode::FAILURE);
+        }
+    }
+    counts.iter().try_for_each(|(name, count)| writeln!(out, "{count:>10} {name}"))?;
+    Ok(ExitCode::SUCCESS)
+}
+
 fn main() -> io::Result<ExitCode> {
     let arguments = Arguments::parse();
     let mut out = io::stdout().lock();
     if arguments.catalog {
         return run_catalog(&arguments, &mut out);
+    }
+    if arguments.commits {
+        return run_commits(&arguments, &mut out);
     }
     if arguments.policies {
         return run_policies(&arguments, &mut out);

@@ -18,12 +18,13 @@
 //! * The checks are effective: every [`Mutant`] is caught (`tests/regions.rs`).
 //!
 //! Reading order: [`step`], [`region`], [`link`], [`repair`], [`world`], [`oracle`], [`split`]. Namespace
-//! policies have a simulation of their own, [`policy`], and so has the [`catalog`].
+//! policies have a simulation of their own, [`policy`], and so have the [`catalog`] and [`commits`] over several shards.
 //!
 //! Not here: Raft, disks, and the tasks around the core, which `tests/it` tests with real nodes.
 //! See `docs/internals/testing.md`.
 
 pub mod catalog;
+pub mod commits;
 pub mod damage;
 pub mod documents;
 pub mod link;

@@ -870,7 +870,7 @@ impl World {
                         }
                         return Ok(());
                     }
-                    Some(StopReason::SourceRejected | StopReason::NotHeld) => {
+                    Some(StopReason::SourceRejected | StopReason::NotHeld | StopReason::Locked) => {
                         self.counts.rejected_commands += 1
                     }
                     Some(StopReason::Gap | StopReason::Dependency | StopReason::TooManyActors)

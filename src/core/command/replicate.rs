@@ -63,6 +63,8 @@ pub enum StopReason {
     SourceRejected,
     /// This region does not hold the namespace, or is still copying it.
     NotHeld,
+    /// A prepared part has locked one of its keys ([`crate::commit`]).
+    Locked,
 }
 
 /// The command had no effect, because the source is fenced or removed, or one of the two regions

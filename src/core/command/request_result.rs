@@ -35,6 +35,27 @@ pub enum Answer {
     MutationRejected(RejectedMutation),
 }
 
+impl Answer {
+    /// Joins the failures of two parts of a request as one shard would report them: checks precede mutations.
+    pub(crate) fn with_failure(self, other: Option<Self>) -> Self {
+        match (self, other) {
+            (Self::ChecksFailed(mut checks), Some(Self::ChecksFailed(more))) => {
+                checks.extend(more);
+                checks.sort_unstable();
+                checks.dedup();
+                Self::ChecksFailed(checks)
+            }
+            (Self::MutationRejected(own), Some(Self::MutationRejected(other)))
+                if other.mutation < own.mutation =>
+            {
+                Self::MutationRejected(other)
+            }
+            (_, Some(checks @ Self::ChecksFailed(_))) => checks,
+            (own, _) => own,
+        }
+    }
+}
+
 const RESULT_VERSION: u8 = 3;
 /// Marks a trail before the answer. No answer begins with this byte.
 const TRAIL: u8 = 0xff;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::{Answer, RequestResult};
 use crate::{
-    codec::{fields, variants},
+    codec::{Added, fields, variants},
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId, RequestId},
     members::Members,
@@ -26,6 +26,22 @@ pub struct Trail {
     pub duplicates: Vec<Dot>,
     /// What this region has added, and not reversed.
     pub additions: Vec<OwnAddition>,
+    pub spread: Added<Spread>,
+}
+
+/// Where a commit over several shards has written. If its region is lost, an unconfirmed one may be incomplete.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Spread {
+    /// See [`crate::Change::commit`].
+    pub hashes: Vec<u64>,
+    /// Whether the shards with these hashes have the request's result in this region.
+    pub is_confirmed: bool,
+}
+
+impl Spread {
+    pub(crate) fn of(hashes: &[u64]) -> Added<Self> {
+        Added((!hashes.is_empty()).then(|| Self { hashes: hashes.to_vec(), is_confirmed: false }))
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,11 +55,22 @@ pub struct OwnAddition {
 
 impl Trail {
     pub(crate) const fn new(namespace: NamespaceId, is_addition: bool) -> Self {
-        Self { namespace, is_addition, duplicates: Vec::new(), additions: Vec::new() }
+        Self {
+            namespace,
+            is_addition,
+            duplicates: Vec::new(),
+            additions: Vec::new(),
+            spread: Added(None),
+        }
     }
 }
 
 impl RequestResult {
+    /// `None` unless this is the result of one part of its request.
+    pub fn spread(&self) -> Option<&Spread> {
+        self.trail.as_ref()?.spread.0.as_ref()
+    }
+
     /// The first write of each known execution, beginning with that of the answer. None without a trail.
     pub fn executions(&self) -> impl Iterator<Item = Dot> {
         let first = if let Answer::Written { first, .. } = self.answer { first } else { None };
@@ -118,7 +145,8 @@ pub struct Reverse {
     pub members: Members,
 }
 
-fields!(Trail { namespace, is_addition, duplicates, additions });
+fields!(Trail { namespace, is_addition, duplicates, additions, spread });
+fields!(Spread { hashes, is_confirmed });
 fields!(OwnAddition { share, seq, amount });
 fields!(ChangeResults { namespace, rule, local, time, change });
 variants!(ResultsChange { 0 = Keep(it), 1 = Reverse(it) });

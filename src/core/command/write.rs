@@ -247,9 +247,11 @@ impl Write {
 
     /// The users' keys that it checks or writes.
     pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
-        let written = self.operations.iter().map(|it| &it.key);
-        let mutated = self.mutations.iter().map(|it| &it.key);
-        written.chain(mutated).chain(self.checks.iter().map(|it| &it.key)).map(|key| &key[..])
+        self.written_keys().chain(self.checks.iter().map(|it| &it.key)).map(|key| &key[..])
+    }
+
+    pub fn written_keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.operations.iter().map(|it| &it.key).chain(self.mutations.iter().map(|it| &it.key))
     }
 
     /// Identifies the request and its content, if it has an id.

@@ -129,7 +129,7 @@ impl Seen<'_> {
             return Ok(!has_seen(context, record));
         }
         // An empty context has seen the node absent, as it is now.
-        if context.is_empty() || plan.level() < level::WHOLE_DOCUMENTS {
+        if context.is_empty() || plan.level() < level::WHOLE_DOCUMENTS || !plan.searches_log {
             return Ok(false);
         }
         let found = match self.unseen.take() {

@@ -15,7 +15,8 @@ use super::{
 };
 use crate::{
     command::{
-        Answer, ChangeResults, OwnAddition, RequestResult, ResultsChange, Reverse, Trail, Write,
+        Answer, ChangeResults, OwnAddition, RequestResult, ResultsChange, Reverse, Spread, Trail,
+        Write,
     },
     element::{Element, Part, user_key},
     id::{Actor, RequestId},
@@ -94,7 +95,11 @@ fn keep<S: ShardState>(
         }
         mine => RequestResult {
             executed_at: theirs.executed_at.max(scope.time),
-            trail: Some(Trail { additions: Vec::new(), ..trail.clone() }),
+            trail: Some(Trail {
+                additions: Vec::new(),
+                spread: Spread::of(theirs.spread().map_or(&[], |it| &it.hashes)),
+                ..trail.clone()
+            }),
             ..theirs.clone()
         }
         .replacing(mine.as_ref()),

@@ -12,7 +12,8 @@ use crate::{
     branch::Branch,
     change::Change,
     command::{
-        Answer, Ingest, IngestOutcome, RequestResult, Reverse, StopReason, Trail, WriteResult,
+        Answer, Ingest, IngestOutcome, RequestResult, Reverse, Spread, StopReason, Trail,
+        WriteResult,
     },
     document::is_root,
     id::{Dot, NamespaceId, RequestId},
@@ -239,8 +240,10 @@ fn store_result<S: ShardState>(
     // Retention starts now, because a change may arrive late, or have been written with a slow
     // clock.
     let (executed_at, fingerprint) = (change.time().max(now), request.fingerprint);
-    let trail = (level::REQUEST_TRAILS <= state.level())
-        .then(|| Trail::new(namespace, !additions.is_empty()));
+    let trail = (level::REQUEST_TRAILS <= state.level()).then(|| Trail {
+        spread: Spread::of(&change.commit),
+        ..Trail::new(namespace, !additions.is_empty())
+    });
     let result = RequestResult { executed_at, fingerprint, answer, trail };
     state.put_request_result(request.id, &result.replacing(early.as_ref()));
     Ok(None)

@@ -54,6 +54,8 @@ pub(super) struct Plan<'a, S: ShardState> {
     /// The rights that the writes lack. With any, the plan must not be executed.
     shortfall: Option<Shortfall>,
     pub(super) search_budget: SearchBudget,
+    /// False if the same writes have passed the search before, and their keys were locked since.
+    pub(super) searches_log: bool,
 }
 
 /// The siblings that a write removes.
@@ -89,6 +91,7 @@ impl<'a, S: ShardState> Plan<'a, S> {
             ledger: Vec::new(),
             shortfall: None,
             search_budget: SearchBudget::FULL,
+            searches_log: true,
         }
     }
 
@@ -167,11 +170,6 @@ impl<'a, S: ShardState> Plan<'a, S> {
     /// The dot of the next write.
     pub(super) fn next_dot(&self) -> Dot {
         Dot { actor: self.actor, seq: self.first_seq + self.deltas.len() as u64 }
-    }
-
-    /// The dot of the first write, if any is planned.
-    pub(super) fn first_dot(&self) -> Option<Dot> {
-        Some(self.deltas.first()?.sibling.dot)
     }
 
     /// The record of a key as it was before the plan, if a planned write has changed it.
@@ -304,6 +302,7 @@ impl<'a, S: ShardState> Plan<'a, S> {
             branch,
             first_seq: self.first_seq,
             depends_on,
+            commit: Vec::new(),
             request: self.tags.request(),
             deltas: self.deltas,
         };
@@ -320,6 +319,17 @@ pub(super) struct PlannedChange {
 }
 
 impl PlannedChange {
+    /// See [`Change::commit`].
+    pub(super) fn in_commit(mut self, hashes: &[u64]) -> Self {
+        self.change.commit = hashes.to_vec();
+        self
+    }
+
+    /// The dot of the first write, if there is any.
+    pub(super) fn first_dot(&self) -> Option<Dot> {
+        Some(self.change.deltas.first()?.sibling.dot)
+    }
+
     pub(super) fn execute<S: ShardState>(self, state: &mut S) {
         for (key, record) in self.records.into_entries() {
             state.put_record(self.namespace, &key, record);

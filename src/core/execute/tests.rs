@@ -23,6 +23,7 @@ use crate::{
     vector::{ACTORS_MAX, VersionVector},
 };
 
+mod commits;
 mod lost;
 mod once;
 mod split;
@@ -799,6 +800,7 @@ fn starting_over_drops_all_data_but_keeps_values_that_others_lack_for_review() {
         branch: Branch::default(),
         first_seq: 1,
         depends_on: VersionVector::new(),
+        commit: Vec::new(),
         request: None,
         deltas: vec![Delta {
             key: Bytes::from_static(b"theirs"),

@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::{
     ShardState, document, format5,
-    plan::{Plan, Replacement, Scope},
+    plan::{Plan, PlannedChange, Replacement, Scope},
     repair::{fold_in, fold_in_values},
     seen,
     typed::{self, ELEMENT_BYTES_MAX},
@@ -15,11 +15,12 @@ use crate::{
     bounded::Shortfall,
     command::{
         Answer, Condition, Extent, FailedCheck, Operation, Rejection, RequestResult, Write,
-        WriteOutcome,
+        WriteOutcome, WriteResult,
         typed::{Mutation, MutationError, RejectedMutation},
     },
     document::node_key,
     element,
+    hlc::HybridTime,
     id::Dot,
     ledger::Cause,
     record::{Content, Eviction, Record, Rule, Sibling},
@@ -39,44 +40,13 @@ pub(super) fn execute<S: ShardState>(
     state: &mut S,
     write: &Write,
 ) -> Result<Result<WriteOutcome, Rejection>, S::Error> {
-    if let Some(member) = write_obstacle(state, write.actor) {
-        return Ok(Err(Rejection::NotActive(member)));
-    }
-    let policy = state.policy(write.namespace);
-    if let Some(Err(refusal)) = policy.as_ref().map(|it| it.check_read()) {
-        return Ok(Err(Rejection::Refused(refusal)));
-    }
-    fold_in_keys(state, write)?;
-    let (request, mut early) = (write.request_key(), None);
-    if let Some(request) = request
-        && let Some(before) = state.request_result(request.id)?
-    {
-        if before.fingerprint != request.fingerprint {
-            return Ok(Err(Rejection::RequestReused));
-        }
-        if !before.is_early(&state.frontier(write.namespace)) {
-            return repeated_outcome(state, write, before.answer).map(Ok);
-        }
-        early = Some(before);
-    }
-    // After the stored result: a refusal says that the request had no effect.
-    if state.position().is_some_and(|it| !write.keys().all(|key| it.contains(key))) {
-        return Ok(Err(Rejection::ForeignKey));
-    }
-    if let Some(Err(refusal)) = policy.map(|it| it.check_write(write.keys())) {
-        return Ok(Err(Rejection::Refused(refusal)));
-    }
-    if super::integrity::needs_lost_record(state, write) {
-        return Ok(Err(Rejection::RecordsLost));
-    }
-    let frontier = state.frontier(write.namespace);
-    let needed = context_ahead(write, &frontier);
-    let is_covered = needed.is_empty()
-        || (state.is_format_5() && format5::records_cover_contexts(state, write, &frontier)?);
-    if !is_covered {
-        return Ok(Err(Rejection::ContextAhead { needed, frontier }));
-    }
-    let failed = failed_checks(state, write)?;
+    let request = write.request_key();
+    let early = match admit(state, write, request)? {
+        Ok(Admission::New(early)) => early,
+        Ok(Admission::Repeated(answer)) => return repeated_outcome(state, write, answer).map(Ok),
+        Err(rejection) => return Ok(Err(rejection)),
+    };
+    let failed = failed_checks(state, write, write.time)?;
     let (first, mut outcome) = if failed.is_empty() {
         match write_all(state, write, request)? {
             Ok(executed) => executed,
@@ -106,6 +76,63 @@ pub(super) fn execute<S: ShardState>(
         }
     }
     Ok(Ok(outcome))
+}
+
+/// A write that may have an outcome.
+pub(super) enum Admission {
+    /// With the result that a repair has brought before its write, if any.
+    New(Option<RequestResult>),
+    Repeated(Answer),
+}
+
+/// Everything that precedes the checks of a write.
+pub(super) fn admit<S: ShardState>(
+    state: &mut S,
+    write: &Write,
+    request: Option<RequestKey>,
+) -> Result<Result<Admission, Rejection>, S::Error> {
+    if let Some(member) = write_obstacle(state, write.actor) {
+        return Ok(Err(Rejection::NotActive(member)));
+    }
+    let policy = state.policy(write.namespace);
+    if let Some(Err(refusal)) = policy.as_ref().map(|it| it.check_read()) {
+        return Ok(Err(Rejection::Refused(refusal)));
+    }
+    fold_in_keys(state, write)?;
+    let has_foreign_key =
+        state.position().is_some_and(|it| !write.keys().all(|key| it.contains(key)));
+    let mut early = None;
+    if let Some(request) = request
+        && let Some(before) = state.request_result(request.id)?
+    {
+        if before.fingerprint != request.fingerprint {
+            return Ok(Err(Rejection::RequestReused));
+        }
+        // The result of a part says nothing about the keys of other shards.
+        let is_partial = has_foreign_key && before.spread().is_some();
+        if !is_partial && !before.is_early(&state.frontier(write.namespace)) {
+            return Ok(Ok(Admission::Repeated(before.answer)));
+        }
+        early = Some(before);
+    }
+    // After the stored result: a refusal says that the request had no effect.
+    if has_foreign_key {
+        return Ok(Err(Rejection::ForeignKey));
+    }
+    if let Some(Err(refusal)) = policy.map(|it| it.check_write(write.keys())) {
+        return Ok(Err(Rejection::Refused(refusal)));
+    }
+    if super::integrity::needs_lost_record(state, write) {
+        return Ok(Err(Rejection::RecordsLost));
+    }
+    let frontier = state.frontier(write.namespace);
+    let needed = context_ahead(write, &frontier);
+    let is_covered = needed.is_empty()
+        || (state.is_format_5() && format5::records_cover_contexts(state, write, &frontier)?);
+    if !is_covered {
+        return Ok(Err(Rejection::ContextAhead { needed, frontier }));
+    }
+    Ok(Ok(Admission::New(early)))
 }
 
 /// Folds in the staged records for the keys of a write.
@@ -176,24 +203,28 @@ fn context_ahead(write: &Write, frontier: &VersionVector) -> VersionVector {
     needed
 }
 
-fn failed_checks<S: ShardState>(state: &S, write: &Write) -> Result<Vec<FailedCheck>, S::Error> {
+pub(super) fn failed_checks<S: ShardState>(
+    state: &S,
+    write: &Write,
+    now: HybridTime,
+) -> Result<Vec<FailedCheck>, S::Error> {
     let mut failed = Vec::new();
     for (index, check) in write.checks.iter().enumerate() {
         let (holds, actual) = if write.rule == Rule::Json {
-            (document::holds(state, write.namespace, check, write.time)?, None)
+            (document::holds(state, write.namespace, check, now)?, None)
         } else if let Condition::FieldCurrent(_, path) = &check.condition {
             let field = state.record(write.namespace, &node_key(&check.key, path))?;
-            (check.condition.holds(field.as_ref(), write.time), None)
+            (check.condition.holds(field.as_ref(), now), None)
         } else if write.rule.is_typed() {
             let prefix = element::prefix(&check.key, &[]);
             let end = element::prefix_end(&prefix);
-            let first = typed::visible_elements(prefix, 1, write.time, |from, limit| {
+            let first = typed::visible_elements(prefix, 1, now, |from, limit| {
                 state.elements(write.namespace, from, end.as_deref(), limit)
             })?;
             (check.condition.holds_for_typed(!first.is_empty()), None)
         } else {
             let actual = state.record(write.namespace, &check.key)?;
-            (check.condition.holds(actual.as_ref(), write.time), actual)
+            (check.condition.holds(actual.as_ref(), now), actual)
         };
         if !holds {
             failed.push(FailedCheck { check: index, actual });
@@ -211,20 +242,36 @@ fn write_all<S: ShardState>(
     write: &Write,
     request: Option<RequestKey>,
 ) -> Result<Result<Executed, Shortfall>, S::Error> {
-    let rejected = |mutation, error| {
-        Ok((None, WriteOutcome::MutationRejected(RejectedMutation { mutation, error })))
-    };
     let scope = Scope { namespace: write.namespace, rule: write.rule, time: write.time };
     let mut plan = Plan::new(&*state, scope, write.actor, request).with_extent(write.extent);
     if let Some(results) = typed::bounded::earlier_results(&plan, &write.mutations)? {
         return Ok(Ok((None, WriteOutcome::Written(results))));
     }
+    let mut results = match plan_all(&*state, write, &mut plan)? {
+        Ok(results) => results,
+        Err(rejected) => return Ok(Ok((None, WriteOutcome::MutationRejected(rejected)))),
+    };
+    if let Some(shortfall) = plan.take_shortfall() {
+        return Ok(Err(shortfall));
+    }
+    let planned = plan.finish();
+    let first = execute_plan(state, write, planned, &mut results);
+    Ok(Ok((first, WriteOutcome::Written(results))))
+}
+
+/// Plans all operations and mutations, and returns their results.
+pub(super) fn plan_all<S: ShardState>(
+    state: &S,
+    write: &Write,
+    plan: &mut Plan<'_, S>,
+) -> Result<Result<Vec<WriteResult>, RejectedMutation>, S::Error> {
+    let rejected = |mutation, error| Ok(Err(RejectedMutation { mutation, error }));
     let mut results = Vec::with_capacity(write.operations.len() + write.mutations.len());
     for Operation { key, content, context } in &write.operations {
         let is_blind = write.rule == Rule::Lww && context.is_none() && content.is_present();
         let record = if is_blind { plan.record_to_overwrite(key)? } else { plan.record(key)? };
         if *content == Content::Tombstone && seen::is_limited(write, key) {
-            results.push(seen::delete(&mut plan, record, key, context.as_ref()));
+            results.push(seen::delete(plan, record, key, context.as_ref()));
             continue;
         }
         let supersedes = record.superseded_by(context.as_ref());
@@ -246,25 +293,32 @@ fn write_all<S: ShardState>(
         bytes_max = bytes_max.max(bytes);
     }
     for (index, mutation) in write.mutations.iter().enumerate() {
-        match typed::mutate(&mut plan, mutation, write.mutations[..index].last())? {
+        match typed::mutate(plan, mutation, write.mutations[..index].last())? {
             Ok(written) => results.push(written),
-            Err(error) => return Ok(rejected(index, error)),
+            Err(error) => return rejected(index, error),
         }
         let elements = plan.len() - write.operations.len();
         if elements > write.extent.elements_max() || plan.bytes() > bytes_max {
-            return Ok(rejected(index, MutationError::TooManyElements));
+            return rejected(index, MutationError::TooManyElements);
         }
     }
-    if let Some(shortfall) = plan.take_shortfall() {
-        return Ok(Err(shortfall));
-    }
-    let first = plan.first_dot();
-    plan.finish().execute(state);
+    Ok(Ok(results))
+}
+
+/// Executes the plan of a write, completes its results, and returns its first dot.
+pub(super) fn execute_plan<S: ShardState>(
+    state: &mut S,
+    write: &Write,
+    planned: PlannedChange,
+    results: &mut [WriteResult],
+) -> Option<Dot> {
+    let first = planned.first_dot();
+    planned.execute(state);
     // The context of an element is everything that this region has applied.
     for result in results.iter_mut().skip(write.operations.len()) {
         result.context = state.frontier(write.namespace);
     }
-    Ok(Ok((first, WriteOutcome::Written(results))))
+    first
 }
 
 /// The oldest of the siblings that a write of `content` keeps, as many as exceed the limits. A deletion

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::ShardTree;
-use crate::id::ShardId;
+use crate::{id::ShardId, key_hash::hash_of_key};
 
 /// The shards that have split. The *leaves* below them cover every key once.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,9 +62,13 @@ impl ShardMap {
 
     /// The leaf with a key of a user's namespace.
     pub fn shard_of(&self, user_key: &[u8]) -> ShardId {
+        self.shard_of_hash(hash_of_key(user_key))
+    }
+
+    pub fn shard_of_hash(&self, hash: u64) -> ShardId {
         let mut count = self.tree.founding();
         loop {
-            let id = self.tree.shard_at(count, user_key);
+            let id = self.tree.shard_with(count, hash);
             if !self.has_split(id) {
                 return id;
             }

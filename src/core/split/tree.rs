@@ -12,7 +12,7 @@ use crate::{
     codec::{Codec, DecodeError, Reader, Writer, fields},
     element::user_key,
     id::ShardId,
-    key_hash::{SHARDS_MAX, shard_of_key},
+    key_hash::{SHARDS_MAX, hash_of_key, shard_of_hash, shard_of_key},
     record::Rule,
 };
 
@@ -70,7 +70,11 @@ impl ShardTree {
 
     /// The shard of a key in a cluster with one of these [`counts`](Self::counts).
     pub fn shard_at(self, count: u16, user_key: &[u8]) -> ShardId {
-        ShardId(count - self.founding + shard_of_key(user_key, count).0)
+        self.shard_with(count, hash_of_key(user_key))
+    }
+
+    pub(super) fn shard_with(self, count: u16, hash: u64) -> ShardId {
+        ShardId(count - self.founding + shard_of_hash(hash, count).0)
     }
 
     /// The shard of the catalog. It keeps the system namespaces when it splits.

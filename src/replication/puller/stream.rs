@@ -390,8 +390,10 @@ impl<'a> Stream<'a> {
         }
         match outcome.stopped {
             None | Some(StopReason::Dependency) => {}
-            // The batch is dropped. If the shard holds the namespace again, it must be sent again.
-            Some(StopReason::NotHeld) => self.resubscribe(|_, other, _| other == id).await?,
+            // The batch is dropped. It must be sent again, when the shard holds the namespace or has unlocked the key.
+            Some(StopReason::NotHeld | StopReason::Locked) => {
+                self.resubscribe(|_, other, _| other == id).await?
+            }
             Some(StopReason::Gap) => return Err(broken("the stream has a gap")),
             Some(StopReason::OwnChangeUnknown) => return Err(RepairError::OwnChangeUnknown.into()),
             Some(StopReason::SourceRejected) => {

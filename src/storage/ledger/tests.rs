@@ -201,6 +201,7 @@ fn a_dropped_value_is_recorded_at_the_time_of_its_arrival() {
         branch: tombolo_core::branch::Branch::default(),
         first_seq: 1,
         depends_on: VersionVector::new(),
+        commit: Vec::new(),
         deltas: vec![delta],
     };
     let Command::Ingest(mut ingest) = ingest(LWW, LOCAL, vec![change]) else { panic!() };

@@ -62,6 +62,7 @@ fn first_change(namespace: NamespaceId, shard: ShardId, marker: &str) -> pull_re
         branch: Branch { id: 1, since: 1, follows: 0 },
         first_seq: 1,
         depends_on: VersionVector::new(),
+        commit: Vec::new(),
         request: None,
         deltas: vec![Delta { key, sibling, supersedes: Vec::new(), evicted }],
     };

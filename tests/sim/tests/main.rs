@@ -1,6 +1,7 @@
 //! The seeds of every test run. The command line runs any number of them.
 
 mod catalog;
+mod commits;
 mod policies;
 mod regions;
 mod splits;

@@ -1,20 +1,23 @@
 //! The samples that need release level 4.
 
 use tombolo_core::{
-    Command, Rule,
+    Change, Command, Rule,
     codec::Added,
-    command::{Advance, Compare, Merge, Regain},
+    command::{Advance, Compare, Merge, Regain, Spread},
     integrity::{ChangeIntegrity, Integrity, IntegrityChange, Loss},
     level::FOURTH,
     repair::Recall,
+    request::RequestKey,
     roster::Roster,
     split::{Position, ShardTree, SplitDecision},
     staging::Basis,
 };
 
-use super::{EU, NAMESPACE, Sample, TIME, US, branches, diffs, roster, third::sample_at, vector};
+use super::{
+    EU, NAMESPACE, REQUEST, Sample, TIME, US, branches, diffs, roster, third::sample_at, vector,
+};
 
-pub(super) fn samples() -> [Sample; 5] {
+pub(super) fn samples() -> [Sample; 7] {
     let (namespace, rule, local, source, time) = (NAMESPACE, Rule::Map, US, EU, TIME);
     let loss = Loss { leaves: [7, 300].into(), frontier: vector(), is_compared: true };
     let integrity = Integrity {
@@ -55,6 +58,8 @@ pub(super) fn samples() -> [Sample; 5] {
     let basis = Basis { recall, rule, applied: vector(), source_frontier: vector() };
     let split =
         SplitDecision { tree: ShardTree::new(3), count: 12, fixed: 6, peak: 384, round: 300 };
+    let request = Some(RequestKey { id: REQUEST, fingerprint: 0xf1f2 });
+    let part = Change { commit: vec![7, u64::MAX], ..super::change(request) };
     [
         sample_at(4, "commands", &commands.map(|it| it.to_bytes()).to_vec()),
         sample_at(4, "integrity", &integrity),
@@ -65,5 +70,7 @@ pub(super) fn samples() -> [Sample; 5] {
             &vec![Command::BeginChild(Position { index: 2, count: 4 }).to_bytes()],
         ),
         sample_at(4, "roster", &Roster { level: FOURTH, split: Some(split), ..roster() }),
+        sample_at(4, "change of a part", &part.to_bytes()),
+        sample_at(4, "spread", &Added(Some(Spread { hashes: part.commit, is_confirmed: true }))),
     ]
 }

@@ -145,7 +145,15 @@ fn change(request: Option<RequestKey>) -> Change {
     });
     let branch = Branch { id: 9, since: 2, follows: 0 };
     let deltas = deltas.collect();
-    Change { actor: EU, branch, first_seq: 130, depends_on: vector(), request, deltas }
+    Change {
+        actor: EU,
+        branch,
+        first_seq: 130,
+        depends_on: vector(),
+        request,
+        commit: Vec::new(),
+        deltas,
+    }
 }
 
 fn diffs() -> Vec<RecordDiff> {

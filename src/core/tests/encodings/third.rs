@@ -84,6 +84,7 @@ fn results() -> Sample {
         is_addition: true,
         duplicates: vec![dot(EU, 129)],
         additions,
+        spread: tombolo_core::codec::Added(None),
     });
     let answer =
         Answer::MutationRejected(RejectedMutation { mutation: 2, error: MutationError::Absent });
