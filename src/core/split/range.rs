@@ -3,13 +3,17 @@
 use bytes::Bytes;
 
 use super::{ShardMap, ShardTree};
-use crate::{element::prefix_end, id::ShardId, key_hash::tag_position};
+use crate::{
+    element::prefix_end,
+    id::ShardId,
+    key_hash::{hash_of_key, tag_position},
+};
 
 /// All shards, or those of one hash tag.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeShards {
-    /// The common prefix of all keys, up to the end of their tag.
-    tagged: Option<Bytes>,
+    /// The hash that all keys have.
+    hash: Option<u64>,
 }
 
 impl RangeShards {
@@ -17,15 +21,23 @@ impl RangeShards {
     pub fn of(start: &Bytes, end: Option<&[u8]>) -> Self {
         let has_all_keys =
             |prefix: &Bytes| end.zip(prefix_end(prefix)).is_some_and(|(end, limit)| *end <= *limit);
-        Self { tagged: tag_position(start).map(|tag| start.slice(..=tag.end)).filter(has_all_keys) }
+        let tagged = tag_position(start).map(|tag| start.slice(..=tag.end)).filter(has_all_keys);
+        Self { hash: tagged.map(|prefix| hash_of_key(&prefix)) }
     }
 
+    /// Whether a shard can have keys of the range, in a region that has that shard.
     pub fn includes(&self, tree: ShardTree, id: ShardId) -> bool {
-        self.tagged.as_ref().is_none_or(|key| tree.contains(id, key))
+        let has = |hash| tree.position(id).is_some_and(|it| tree.shard_with(it.count, hash) == id);
+        self.hash.is_none_or(has)
+    }
+
+    /// Whether a reader depends on one of the region's groups. A reader of all keys also needs the catalog's.
+    pub fn needs(&self, map: &ShardMap, id: ShardId) -> bool {
+        self.hash.is_none_or(|hash| map.shard_of_hash(hash) == id)
     }
 
     pub fn leaves(&self, map: &ShardMap) -> Vec<ShardId> {
-        self.tagged.as_ref().map_or_else(|| map.leaves(), |key| vec![map.shard_of(key)])
+        self.hash.map_or_else(|| map.leaves(), |hash| vec![map.shard_of_hash(hash)])
     }
 }
 
@@ -50,6 +62,16 @@ mod tests {
             assert_eq!(count(start, Some(end)), 8, "{start}");
         }
         assert_eq!(count("{u7}", None), 8);
+    }
+
+    #[test]
+    fn a_tag_does_not_need_the_shard_that_it_has_left() {
+        let mut map = ShardMap::new(ShardTree::new(1));
+        map.split(ShardId(0));
+        let tagged = RangeShards::of(&"{u7}".into(), Some(b"{u7~"));
+        let needed = Vec::from_iter(map.groups().into_iter().filter(|&id| tagged.needs(&map, id)));
+        assert_eq!(needed, [map.shard_of(b"{u7}")]);
+        assert!(RangeShards::default().needs(&map, ShardId(0)));
     }
 
     proptest! {

@@ -235,13 +235,15 @@ fn a_receiver_removes_exactly_the_deleted_keys() {
 
 #[test]
 fn each_shorter_order_damages_a_copy() {
-    for (mutant, damage) in [
-        (Mutant::NoChildReset, "the copy differs"),
-        (Mutant::NoParentDone, "the copy differs"),
-        (Mutant::EarlyParentDone, "an existing key was removed"),
-        (Mutant::NoInheritedReset, "the copy differs"),
+    // Every fifth history has no sweep, which would change the damage. Only the others inherit shards.
+    for (mutant, damage, step) in [
+        (Mutant::NoChildReset, "the copy differs", 5),
+        (Mutant::NoParentDone, "the copy differs", 5),
+        (Mutant::EarlyParentDone, "an existing key was removed", 5),
+        (Mutant::NoInheritedReset, "the copy differs", 1),
     ] {
-        assert!((0..HISTORIES).any(|seed| run(seed, Some(mutant)) == Err(damage)), "{mutant:?}");
+        let found = (0..HISTORIES).step_by(step).find_map(|seed| run(seed, Some(mutant)).err());
+        assert_eq!(found, Some(damage), "{mutant:?}");
     }
 }
 
