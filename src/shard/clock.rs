@@ -11,6 +11,8 @@
 //! * Values expire by the time of most nodes, even on a node whose clock is outside.
 //! * A timestamp of another region beyond the bound does not advance the clock. It is counted, and
 //!   the region is logged once.
+//! * A node reports another region's clock only while it hears that region. Heartbeats carry the
+//!   time, so the report follows the leaders also without writes.
 //!
 //! Not here: probing the other nodes, and handing over leadership (`tombolo-service`).
 
@@ -39,8 +41,9 @@ const READ_US_MAX: u64 = 200;
 const READ_ATTEMPTS: u32 = 8;
 /// A region's clock counts as corrected if no timestamp was rejected for this long.
 const CORRECTED_AFTER: Duration = Duration::from_secs(10);
-/// The same if this node hears nothing of that region, because other nodes pull from it.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
+/// The same if this node hears nothing of that region, because other nodes pull from it. A link has
+/// several heartbeats in this time.
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(20);
 
 /// A node's clock, shared by its shards.
 #[derive(Debug)]
@@ -112,17 +115,28 @@ pub struct NodeClock {
     pub uncertainty_us: u64,
 }
 
-/// The clock of another region, judged by the timestamps of its changes.
+/// The clock of another region, judged by the timestamps of its changes and heartbeats.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RegionClock {
-    /// Timestamps that were too far ahead, since this process started.
+    /// Changes whose timestamps were too far ahead, since this process started.
     pub rejected: u64,
-    /// How far the last of them was ahead; 0 once the clock is corrected.
+    /// How far the last rejected timestamp was ahead; 0 once the clock is corrected.
     pub ahead_ms: u64,
     rejected_at: Option<Instant>,
 }
 
 impl RegionClock {
+    /// Begins or prolongs the report.
+    fn reject(&mut self, error: ClockSkewError) -> Option<RegionClockChange> {
+        self.rejected_at = Some(Instant::now());
+        let is_new = std::mem::replace(&mut self.ahead_ms, error.ahead_ms) == 0;
+        is_new.then_some(RegionClockChange::TooFarAhead(error))
+    }
+
+    fn accept(&mut self) -> Option<RegionClockChange> {
+        self.end_after(CORRECTED_AFTER).then_some(RegionClockChange::Corrected)
+    }
+
     /// Counts the clock as corrected if no timestamp was rejected for this time. Returns whether that is new.
     fn end_after(&mut self, time: Duration) -> bool {
         self.rejected_at.is_none_or(|at| at.elapsed() > time)
@@ -237,22 +251,15 @@ impl Clock {
         let (mut hybrid, mut regions) = (self.hybrid.lock(), self.regions.lock());
         let mut changes = Vec::new();
         for (region, time) in times {
-            match hybrid.observe(time, wall_ms, self.bound_ms) {
-                Ok(()) => {
-                    if regions.get_mut(&region).is_some_and(|it| it.end_after(CORRECTED_AFTER)) {
-                        changes.push((region, RegionClockChange::Corrected));
-                    }
-                }
+            let change = match hybrid.observe(time, wall_ms, self.bound_ms) {
+                Ok(()) => regions.get_mut(&region).and_then(RegionClock::accept),
                 Err(error) => {
                     let clock = regions.entry(region).or_default();
-                    if clock.ahead_ms == 0 {
-                        changes.push((region, RegionClockChange::TooFarAhead(error)));
-                    }
                     clock.rejected = clock.rejected.saturating_add(1);
-                    clock.ahead_ms = error.ahead_ms;
-                    clock.rejected_at = Some(Instant::now());
+                    clock.reject(error)
                 }
-            }
+            };
+            changes.extend(change.map(|it| (region, it)));
         }
         changes
     }
@@ -325,15 +332,12 @@ impl Clock {
         comparison.offsets.iter().map(clock).collect()
     }
 
-    /// Takes a region's present time from a heartbeat, which only prolongs or ends a report on its clock.
+    /// Takes a region's present time from a heartbeat. It is not counted, and never advances this clock.
     pub(crate) fn recheck(&self, region: RegionId, time: HybridTime) -> Option<RegionClockChange> {
-        let is_ahead = self.majority_ms() + self.bound_ms < time.physical_ms();
-        let mut regions = self.regions.lock();
-        let clock = regions.get_mut(&region)?;
-        if is_ahead {
-            clock.rejected_at = Some(Instant::now());
+        match HybridClock::default().observe(time, self.majority_ms(), self.bound_ms) {
+            Ok(()) => self.regions.lock().get_mut(&region)?.accept(),
+            Err(error) => self.regions.lock().entry(region).or_default().reject(error),
         }
-        clock.end_after(CORRECTED_AFTER).then_some(RegionClockChange::Corrected)
     }
 
     /// The clocks of other regions that have been too far ahead.

@@ -387,7 +387,7 @@ impl Shard {
         self.log_clocks(self.inner.clock.observe(times));
     }
 
-    /// Takes the time in a region's heartbeat, which shows without a write that a clock is corrected.
+    /// Takes the time in a region's heartbeat, which shows without a write whether its clock is wrong.
     pub fn recheck_clock(&self, region: RegionId, time: HybridTime) {
         self.log_clocks(self.inner.clock.recheck(region, time).map(|it| (region, it)));
     }

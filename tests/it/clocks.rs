@@ -260,3 +260,24 @@ async fn an_idle_region_is_no_longer_reported_as_ahead_when_either_clock_is_corr
         cluster.stop().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_report_on_the_clock_of_an_idle_region_moves_with_the_leadership() {
+    let cluster = Cluster::start(&[("us", 3), ("eu", 1)], 1).await;
+    let reports = async |index: usize| {
+        let regions = cluster.nodes[index].running().clock().regions();
+        regions.values().any(|it| it.ahead_ms > 0)
+    };
+    cluster.make_leader(0).await;
+    set_clock_offset(&cluster.nodes[3], HOURS_MS);
+    cluster.client("eu").await.namespace("default").put("k", "v").ack_regions(1).await.unwrap();
+    assert!(reports(0).await);
+
+    cluster.make_leader(1).await;
+    wait_until("the new leader reports the clock", async || reports(1).await).await;
+    set_clock_offset(&cluster.nodes[3], 0);
+    for index in 0..3 {
+        wait_until("the report ends", async || !reports(index).await).await;
+    }
+    cluster.stop().await;
+}
