@@ -82,9 +82,7 @@ pub async fn run(config: Config, telemetry: Telemetry) -> anyhow::Result<()> {
         failure = node.failed() => Some(failure),
     };
     let has_left = failure.is_some() && node.has_left(config.node_id);
-    if has_left {
-        tracing::info!("this node has left its region, and holds none of its shards any more");
-    } else if let Some(failure) = failure {
+    if let Some(failure) = failure.filter(|_| !has_left) {
         let advice = if node.consensus.is_damaged() {
             // Spares the other shards an election.
             node.transfer_leadership(TRANSFER_TIMEOUT).await;
@@ -103,8 +101,9 @@ pub async fn run(config: Config, telemetry: Telemetry) -> anyhow::Result<()> {
     }
     notify_systemd(sd_notify::NotifyState::Stopping);
     let tasks = node.tasks.clone();
+    let reason = if has_left { "it was removed from its region" } else { "it received a signal" };
     tokio::select! {
-        () = node.stop_with(&config, SlowStep::Skip) => tracing::info!("node stopped"),
+        () = node.stop_with(&config, SlowStep::Skip) => tracing::info!(reason, "node stopped"),
         () = signals.next() => tracing::warn!("second signal: stopping at once"),
     }
     if let Some(failure) = tasks.failure().filter(|_| !has_left) {

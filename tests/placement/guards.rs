@@ -74,6 +74,8 @@ async fn a_removed_node_exits_with_0_and_a_wiped_first_node_never_serves_again()
     wait_for_voters(&client, &[1, 2, 3]).await;
     assert!(first.command("ctl node remove 3 --wait").await.is_success());
     assert!(third.process.end().await.is_success(), "{}", third.log());
+    let log = third.log();
+    assert!(log.lines().next_back().unwrap().contains("was removed from its region"), "{log}");
 
     second.kill().await;
     first.lose_data().await;
