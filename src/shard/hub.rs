@@ -57,10 +57,10 @@ impl WatchHub {
         topic
     }
 
-    /// The shards whose changes do not reach this node, because they have had no contact with a leader
+    /// One of these shards whose changes do not reach this node, because it has had no contact with a leader
     /// for a long time.
-    pub fn leaderless(&self) -> BTreeSet<ShardId> {
-        self.leaderless.lock().clone()
+    pub fn leaderless(&self, is_needed: impl Fn(ShardId) -> bool) -> Option<ShardId> {
+        self.leaderless.lock().iter().copied().find(|&id| is_needed(id))
     }
 
     /// Wakes watchers until `shutdown` fires.

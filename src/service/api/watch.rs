@@ -132,14 +132,15 @@ impl WatchService for WatchApi {
         let reply_limit = ReplyLimit::of(&request);
         let message = request.into_inner();
         let namespace = shared.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
-        let shards = request::decode_shards(&shared.gateway, &message);
+        let range = request::decode_range(&message)?;
+        let shards = request::shards_of(&shared.gateway, &range);
         let leaves = shards.leaves(&shared.gateway.topology().splits.map());
         for shard in leaves.into_iter().filter_map(|id| shared.gateway.local(id)) {
             shard.check_not_rebuilding().map_err(|error| shared.gateway.status(error))?;
         }
         shared.gateway.require_all_held(namespace.id, &shards, call.deadline).await?;
         let start = StartFeed { namespace: namespace.id.0, linearizable: message.linearizable };
-        let mut request = request::decode(&shared.gateway, &namespace, message)?;
+        let mut request = request::decode(&shared.gateway, &namespace, range, message)?;
         if let Some(bytes_max) = &mut request.feed.previous_bytes_max {
             *bytes_max = reply_limit.bytes_max().min(*bytes_max);
         }
@@ -365,24 +366,18 @@ impl Watcher {
         if shards.catalog().current().with_id(self.namespace.id).is_none() {
             return Err(EndReason::NamespaceDeleted(self.namespace.name.clone()));
         }
-        // A watcher of all keys also depends on the catalog's shard.
-        let is_needed = |&id: &ShardId| {
-            shards.ids().any(|it| it == id)
-                && (self.shards == RangeShards::default()
-                    || self.shards.leaves(&self.shard_map()) == [id])
-        };
-        if let Some(shard) = self.shared.hub.leaderless().into_iter().find(is_needed) {
+        let map = self.shard_map();
+        let needs = |id| self.shards.needs(&map, id);
+        let is_needed_group = |id| needs(id) && shards.ids().any(|it| it == id);
+        if let Some(shard) = self.shared.hub.leaderless(is_needed_group) {
             return Err(ShardError::NotLeader { shard, leader: None }.into());
         }
-        if let Some(silent) = self.shared.heads.silent(|id| self.reads(id)) {
+        if let Some(silent) = self.shared.heads.silent(needs) {
             return Err(self.shared.gateway.no_host(&silent).into());
         }
         // The other shards refuse the next read.
-        for shard in shards
-            .data_ids()
-            .filter(|&id| self.reads(id))
-            .filter_map(|id| self.shared.gateway.local(id))
-        {
+        let needed = shards.data_ids().filter(|&id| needs(id));
+        for shard in needed.filter_map(|id| self.shared.gateway.local(id)) {
             let verdict = shard.check_feed(self.namespace.id);
             if shard.check_open().is_ok() && !self.shard_map().has_split(shard.id()) {
                 verdict?;

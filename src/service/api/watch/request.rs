@@ -34,6 +34,9 @@ const OVERHEAD_BYTES: usize = 64 << 10;
 /// A cursor for each shard, and the pending events of splits.
 type Start = (Vec<(ShardId, Cursor)>, PendingSplits);
 
+/// The first key, and the exclusive end.
+type KeyRange = (Bytes, Option<Bytes>);
+
 /// A validated request.
 pub(super) struct WatchRequest {
     pub(super) feed: FeedRequest,
@@ -44,20 +47,20 @@ pub(super) struct WatchRequest {
 }
 
 /// The shards that a watcher reads. A node of an earlier release would reset those that it has skipped.
-pub(super) fn decode_shards(gateway: &Gateway, message: &pb::WatchRequest) -> RangeShards {
-    let range = decode_range(message)
-        .ok()
-        .filter(|_| CONTINUED_FEEDS <= gateway.topology().written_level());
-    range.map(|(start, end)| RangeShards::of(&start, end.as_deref())).unwrap_or_default()
+pub(super) fn shards_of(gateway: &Gateway, (start, end): &KeyRange) -> RangeShards {
+    match CONTINUED_FEEDS <= gateway.topology().written_level() {
+        true => RangeShards::of(start, end.as_deref()),
+        false => RangeShards::default(),
+    }
 }
 
-/// Validates and decodes a request.
+/// Validates and decodes the rest of a request.
 pub(super) fn decode(
     gateway: &Gateway,
     namespace: &Allowed,
+    (mut start, mut end): KeyRange,
     message: pb::WatchRequest,
 ) -> Result<WatchRequest, Status> {
-    let (mut start, mut end) = decode_range(&message)?;
     namespace.check_range(Verb::Read, &start, end.as_deref())?;
     if namespace.rule.is_typed() {
         // Typed values are stored under encoded element keys; the encoding preserves key order.
@@ -75,8 +78,7 @@ pub(super) fn decode(
     Ok(WatchRequest { feed, start, checkpoint_interval, continues: message.continue_at_splits })
 }
 
-/// The first key, and the exclusive end.
-fn decode_range(message: &pb::WatchRequest) -> Result<(Bytes, Option<Bytes>), Status> {
+pub(super) fn decode_range(message: &pb::WatchRequest) -> Result<KeyRange, Status> {
     let (start, end) = key_range(&message.prefix, &message.start_key, &message.end_key)?;
     if end.as_ref().is_some_and(|end| *end <= start) {
         return Err(invalid("the key range is empty: `end_key` must be greater than `start_key`"));

@@ -35,12 +35,7 @@ impl Pins {
         indexes: BTreeMap<ShardId, u64>,
         deadline: Instant,
     ) -> Result<Self, Status> {
-        let attempt = || async {
-            let map = gateway.topology().splits.map();
-            let index = |id| (id, indexes.get(&id).copied().unwrap_or(0));
-            let of_leaves: BTreeMap<_, _> = shards.leaves(&map).into_iter().map(index).collect();
-            Self::open_leaves(gateway, namespace, &shards, &of_leaves, deadline).await
-        };
+        let attempt = || Self::open_leaves(gateway, namespace, &shards, &indexes, deadline);
         gateway.across_splits(attempt).await
     }
 
@@ -61,6 +56,9 @@ impl Pins {
         indexes: &BTreeMap<ShardId, u64>,
         deadline: Instant,
     ) -> Result<Self, Status> {
+        let leaves = shards.leaves(&gateway.topology().splits.map()).into_iter();
+        let indexes: BTreeMap<_, _> =
+            leaves.map(|id| (id, indexes.get(&id).copied().unwrap_or(0))).collect();
         let of = |ids: &[ShardId]| ids.iter().map(|id| (*id, indexes[id])).collect::<Vec<_>>();
         let own: Vec<_> =
             indexes.keys().copied().filter(|&id| gateway.local(id).is_some()).collect();
@@ -80,13 +78,7 @@ impl Pins {
         let mut remote: Vec<_> = hosts.all()?.into_values().collect();
         remote.sort_by_key(Arc::as_ptr);
         remote.dedup_by(|left, right| Arc::ptr_eq(left, right));
-        Ok(Self {
-            gateway: Arc::clone(gateway),
-            local,
-            remote,
-            shards: shards.clone(),
-            indexes: indexes.clone(),
-        })
+        Ok(Self { gateway: Arc::clone(gateway), local, remote, shards: shards.clone(), indexes })
     }
 
     pub(super) fn frontiers(&self) -> BTreeMap<ShardId, VersionVector> {
