@@ -14,7 +14,9 @@
 //! Not here: the format of histories (`tombolo-jepsen-history`), whether the planned faults were
 //! injected (the harness).
 
+mod bank;
 mod document;
+mod lists;
 mod lock;
 mod op;
 mod register;
@@ -28,7 +30,9 @@ mod stock;
 mod testing;
 mod wgl;
 
+pub use bank::check_banks;
 pub use document::check_documents;
+pub use lists::check_lists;
 pub use lock::check_locks;
 pub use op::{MalformedHistory, Op, Outcome, pair};
 pub use register::check_registers;

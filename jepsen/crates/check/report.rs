@@ -25,6 +25,8 @@ pub enum Verdict {
 pub enum FindingKind {
     /// No order of a key's operations explains their results.
     NotLinearizable,
+    /// No order of transactions that agrees with real time explains their results.
+    NotSerializable,
     /// A read lacks an element that its region had acknowledged or returned before.
     StaleRead,
     /// A session's read lacks an element that the session had added or read before.
@@ -34,6 +36,8 @@ pub enum FindingKind {
     LostAdd,
     /// A read returned a value that was never written, or whose write was rejected.
     ThinAir,
+    /// An element was appended twice.
+    Duplicate,
     /// A deleted element has reappeared.
     Resurrection,
     /// A bounded counter is negative, or more was subtracted than added.
@@ -42,6 +46,8 @@ pub enum FindingKind {
     LockViolation,
     /// A document has only a part of a write.
     TornDocument,
+    /// The balances of a bank have only a part of a transfer.
+    TornCommit,
     /// A sink has left out a write, or delivered it after a later one.
     Misdelivered,
     /// Data has reached a region that must not hold it.
@@ -60,14 +66,17 @@ impl FindingKind {
     pub fn verdict(self) -> Verdict {
         match self {
             Self::NotLinearizable
+            | Self::NotSerializable
             | Self::StaleRead
             | Self::SessionViolation
             | Self::LostAdd
             | Self::ThinAir
+            | Self::Duplicate
             | Self::Resurrection
             | Self::Oversold
             | Self::LockViolation
             | Self::TornDocument
+            | Self::TornCommit
             | Self::Misdelivered
             | Self::Leak
             | Self::Diverged => Verdict::Invalid,
