@@ -12,7 +12,7 @@ use crate::workload::documents::document_of;
 use crate::workload::members::elements;
 use crate::workload::register::{read, single_value, strongest_consistency};
 use crate::workload::set::parse_key;
-use crate::workload::{NAMESPACE, Worker};
+use crate::workload::{NAMESPACE, Worker, transactions};
 use anyhow::Context;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,7 +64,7 @@ pub(crate) async fn converge(
     for region in plan.region_names().iter().filter(|_| plan.has_zones()) {
         cluster.wait_until_stable(region).await.context(Violation("replicas keep moving"))?;
     }
-    if plan.workload.has_registers() {
+    if plan.workload.has_registers() || plan.workload.has_transactions() {
         for (key, region) in &keys_and_regions {
             if !read_once(cluster, recorder, key, region).await? {
                 problems.push(format!("{key} cannot be read in {region}"));
@@ -94,7 +94,7 @@ pub(crate) async fn converge(
     Ok(Convergence { converged_ms: converged.then_some(converged_ms), problems, verified })
 }
 
-/// Retries a linearizable read of a key until it succeeds. Returns false if it never does.
+/// Retries a linearizable read of a key or a group until it succeeds. Returns false if it never does.
 async fn read_once(
     cluster: &Cluster,
     recorder: &Arc<Recorder>,
@@ -106,8 +106,15 @@ async fn read_once(
         let mut worker =
             Worker::new(&cluster.plan, cluster.client(node).await?, recorder, u64::from(attempt));
         let (key, consistency) = (key.to_owned(), strongest_consistency(&cluster.plan));
-        let reading = async move { read(&mut worker, &key, consistency).await.is_some() };
-        if cluster.client_thread(region)?.run(reading).await? {
+        let thread = cluster.client_thread(region)?;
+        let reading = if cluster.plan.workload.has_transactions() {
+            let keys = cluster.library(region).await?.namespace(NAMESPACE);
+            let groups = transactions::Shared::new(&cluster.plan, keys);
+            thread.spawn(async move { groups.read_all(&mut worker, key).await })
+        } else {
+            thread.spawn(async move { read(&mut worker, &key, consistency).await.is_some() })
+        };
+        if reading.await? {
             return Ok(true);
         }
         sleep(POLL_INTERVAL).await;
@@ -141,13 +148,16 @@ async fn read_all_contents(
 async fn read_contents(client: &Client, workload: Workload) -> Result<Contents, String> {
     let values = workload.has_registers()
         || workload.has_members()
+        || workload.has_transactions()
         || matches!(workload, Workload::Typed | Workload::Stock | Workload::Documents);
     let scanned = client.scan(NAMESPACE, "", Consistency::Local, !values, SCAN_TIMEOUT).await;
     let scanned = scanned.map_err(|failure| failure.message().to_owned())?;
     let mut contents = Contents::new();
     for result in scanned.results {
         let value = match workload {
-            Workload::Documents => document_of(&result.versions),
+            Workload::Documents | Workload::Bank | Workload::ListAppend => {
+                document_of(&result.versions)
+            }
             Workload::Members | Workload::Fields => json!(elements(&result.versions)),
             _ if values => {
                 json!(single_value(&result.versions).map_err(|it| it.message().to_owned())?)
@@ -186,6 +196,7 @@ fn record(
                 Value::Null
             }
             Workload::Stock => json!(0),
+            Workload::Bank | Workload::ListAppend => json!({}),
             Workload::GSet
             | Workload::Delete
             | Workload::Sessions
@@ -207,6 +218,10 @@ fn record(
                 | Workload::Fields
                 | Workload::Lock => {
                     values_by_key.insert(key.clone(), value.clone());
+                }
+                Workload::Bank | Workload::ListAppend => {
+                    let (group, name) = transactions::parse_key(key);
+                    values_by_key.entry(group.to_owned()).or_default()[name] = value.clone();
                 }
                 Workload::Typed => {
                     values_by_key

@@ -34,7 +34,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tombolo_demo::layout::NodePlan;
@@ -59,7 +59,7 @@ const RESTARTS_MAX: u32 = 40;
 /// What the actions of a history share.
 struct Stage<'a> {
     cluster: &'a Cluster,
-    recorder: &'a Recorder,
+    recorder: &'a Arc<Recorder>,
     /// By node, held by whoever stops or starts it.
     controls: BTreeMap<&'a str, tokio::sync::Mutex<()>>,
     /// By node, parts of the messages with which it may exit in this round.
@@ -83,7 +83,7 @@ struct Actor<'a> {
 pub(crate) async fn perform(
     script: &Script,
     cluster: &Cluster,
-    recorder: &Recorder,
+    recorder: &Arc<Recorder>,
     injections: &mut Vec<Injection>,
 ) -> anyhow::Result<()> {
     let controls = cluster.layout.nodes.iter().map(|it| (&*it.name, Default::default())).collect();

@@ -7,7 +7,7 @@
 //! In virtual time, each run has a process of its own, and the scheduler provides network, disks and clocks.
 //!
 //! Invariants:
-//! * Clients attempt each operation once, except those of locks, which use the client library.
+//! * Clients attempt each operation once, except those of locks and transactions, which use the client library.
 //! * A run is `valid` only if every fault had a proven effect, and every checker has finished.
 //! * No process, namespace, mount or device outlives this process, even after SIGKILL.
 //! * All traffic stays within the namespaces, or on loopback.
@@ -138,6 +138,9 @@ enum Command {
         /// Skip the seeds that have none of these operations or faults, as in `force,disk-full`.
         #[arg(long, value_name = "ACTIONS", value_delimiter = ',', value_parser = generator::action_names())]
         with: Vec<String>,
+        /// Choose among these workloads [default: all but `bank` and `list-append`].
+        #[arg(long, value_enum, value_name = "WORKLOADS", value_delimiter = ',')]
+        workload: Vec<Workload>,
         /// Do not shrink.
         #[arg(long)]
         keep_whole: bool,
@@ -312,7 +315,7 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
             let plans = plans.filter(|plan| plan.unsupported_reason().is_none());
             common.batch()?.run(plans.take_while(is_in_time), &mut out)
         }
-        Command::Generate { mut common, runs, minutes, old_server, with, keep_whole } => {
+        Command::Generate { mut common, runs, minutes, old_server, with, workload, keep_whole } => {
             common.network = Some(NetworkKind::Virtual);
             let (base, started) = (common.plan(&mut out)?, Instant::now());
             let old =
@@ -322,7 +325,8 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
             let is_in_time =
                 |_: &u64| minutes.is_none_or(|it| started.elapsed() < Duration::from_secs(60) * it);
             let seeds = (base.seed..=u64::MAX).take_while(is_in_time);
-            let plans = seeds.map(|seed| generator::plan(&base, seed, old.as_deref()));
+            let workloads = if workload.is_empty() { Workload::of_seeds() } else { &workload[..] };
+            let plans = seeds.map(|seed| generator::plan(&base, seed, workloads, old.as_deref()));
             let is_chosen = |script: &generator::Script| with.is_empty() || script.has_any(&with);
             let plans = plans.filter(|it| it.script.as_ref().is_some_and(is_chosen)).take(runs);
             Batch { is_verbose: runs == 1, shrinks: !keep_whole, ..common.batch()? }

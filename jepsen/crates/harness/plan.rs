@@ -70,9 +70,23 @@ pub(crate) enum Workload {
     Documents,
     /// Like `register`, while a sink in each region delivers all writes, and is killed repeatedly.
     Sink,
+    /// Transfers between accounts in several shards, and reads all balances, in transactions.
+    Bank,
+    /// Reads lists in several shards, and appends to them, in transactions.
+    ListAppend,
 }
 
 impl Workload {
+    /// Those among which a seed chooses by default. Another one would change the runs of all seeds.
+    pub(crate) fn of_seeds() -> &'static [Self] {
+        &Self::value_variants()[..=Self::Sink as usize]
+    }
+
+    /// Whether it commits over several shards, which needs release level 4 in all regions.
+    pub(crate) fn has_transactions(self) -> bool {
+        matches!(self, Self::Bank | Self::ListAppend)
+    }
+
     /// Whether its namespace has a policy, which needs release level 2 in all regions.
     pub(crate) fn has_policy(self) -> bool {
         matches!(self, Self::Home | Self::Stock | Self::Residency | Self::Lock | Self::Documents)
@@ -233,6 +247,8 @@ pub(crate) enum Sabotage {
     Resurrection,
     /// Sessions switch regions without sending their tokens.
     ForgottenTokens,
+    /// Transactions on lists check only the keys that they write, which allows write skew.
+    UncheckedReads,
 }
 
 impl Sabotage {
@@ -243,6 +259,7 @@ impl Sabotage {
             Self::LostAdd => FindingKind::LostAdd,
             Self::Resurrection => FindingKind::Resurrection,
             Self::ForgottenTokens => FindingKind::SessionViolation,
+            Self::UncheckedReads => FindingKind::NotSerializable,
         }
     }
 }
@@ -451,6 +468,8 @@ impl Plan {
             | Workload::Home
             | Workload::Lock
             | Workload::Sink
+            | Workload::Bank
+            | Workload::ListAppend
             | Workload::Residency => 256 << 10,
         }
     }

@@ -27,8 +27,8 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tombolo_jepsen_check::{
-    Op, Outcome, Report, STEPS_MAX, Verdict, check_deliveries, check_documents, check_locks,
-    check_registers, check_sessions, check_sets, check_stock, pair,
+    Op, Outcome, Report, STEPS_MAX, Verdict, check_banks, check_deliveries, check_documents,
+    check_lists, check_locks, check_registers, check_sessions, check_sets, check_stock, pair,
 };
 use tombolo_jepsen_history::History;
 use tombolo_proto::v1;
@@ -153,6 +153,8 @@ fn check(plan: &Plan, history: &History, nodes: &[String]) -> Report {
         Workload::Stock => check_stock(history, nodes),
         Workload::Sessions => check_sessions(history, nodes),
         Workload::Lock => check_locks(history),
+        Workload::Bank => check_banks(history, nodes),
+        Workload::ListAppend => check_lists(history, nodes),
         Workload::Documents => {
             check_documents(history, nodes, plan.script.as_ref().is_some_and(|it| it.is_outdated))
         }
@@ -239,7 +241,10 @@ async fn inject_sabotage(
     recorder: &Recorder,
 ) -> anyhow::Result<()> {
     let (f, is_write) = match plan.sabotage {
-        None | Some(Sabotage::LocalReads | Sabotage::ForgottenTokens) => return Ok(()),
+        None
+        | Some(Sabotage::LocalReads | Sabotage::ForgottenTokens | Sabotage::UncheckedReads) => {
+            return Ok(());
+        }
         Some(Sabotage::LostAdd) => ("add", false),
         Some(Sabotage::Resurrection) => ("remove", true),
     };
@@ -366,6 +371,7 @@ fn check_regions(report: &mut RunReport, ops: &[Op]) {
     }
     if report.plan.nemesis == Bridge
         && !report.plan.workload.has_registers()
+        && !report.plan.workload.has_transactions()
         && !report.plan.workload.has_policy()
     {
         for injection in report.injections.clone() {
@@ -414,6 +420,8 @@ fn find_shortages(plan: &Plan, regions: &[String], ops: &[Op]) -> Vec<String> {
     let kinds: &[&str] = match plan.workload {
         Workload::Stock => &["restock", "sell", "read"],
         Workload::Lock => &["acquire", "held"],
+        Workload::Bank => &["transfer", "read"],
+        Workload::ListAppend => &["append", "read"],
         Workload::Documents => &["put", "patch", "delete", "read"],
         Workload::Register | Workload::Home | Workload::Sink => &["read", "write", "cas", "delete"],
         Workload::GSet | Workload::Sessions | Workload::Typed => &["add", "read"],

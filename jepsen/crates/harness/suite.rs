@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 type QuickRun = (Workload, Nemesis, usize, u16, u64);
 
 /// At most 20 minutes on two cores: every workload, every kind of nemesis, 2, 3 and 5 regions.
-const QUICK: [QuickRun; 33] = [
+const QUICK: [QuickRun; 35] = [
     (Workload::Register, Nemesis::Partition, 2, 3, 18),
     (Workload::Register, Nemesis::LeaderKill, 2, 3, 18),
     (Workload::Register, Nemesis::Pause, 2, 3, 20),
@@ -44,6 +44,8 @@ const QUICK: [QuickRun; 33] = [
     (Workload::Register, Nemesis::Zones, 1, ZONED_NODES, ZONES_SECS),
     (Workload::Register, Nemesis::Split, 2, 3, SPLIT_SECS),
     (Workload::Register, Nemesis::Renewal, 1, 3, 10),
+    (Workload::Bank, Nemesis::Split, 2, 3, SPLIT_SECS),
+    (Workload::ListAppend, Nemesis::Mixed, 1, 3, 24),
 ];
 
 /// The last quick runs: workload, nemesis, seconds, and whether the clients are busy. The others of
@@ -56,12 +58,13 @@ const QUICK_LAST: [(Workload, Nemesis, u64, bool); 4] = [
 ];
 
 /// Runs with an injected error, which the checkers must detect.
-const SABOTAGE_RUNS: [(Workload, Nemesis, Sabotage); 4] = [
+const SABOTAGE_RUNS: [(Workload, Nemesis, Sabotage); 5] = [
     // Only a partitioned node returns values that are stale enough.
     (Workload::Register, Nemesis::Partition, Sabotage::LocalReads),
     (Workload::GSet, Nemesis::None, Sabotage::LostAdd),
     (Workload::Delete, Nemesis::None, Sabotage::Resurrection),
     (Workload::Sessions, Nemesis::None, Sabotage::ForgottenTokens),
+    (Workload::ListAppend, Nemesis::None, Sabotage::UncheckedReads),
 ];
 const SABOTAGE_SECS: u64 = 8;
 const NIGHTLY_SECS: u64 = 40;
@@ -93,9 +96,12 @@ pub(crate) fn quick(base: &Plan) -> Vec<Plan> {
                 | Workload::Lock
                 | Workload::Documents
                 | Workload::Sink => Rule::Lww,
-                Workload::GSet | Workload::Delete | Workload::Sessions | Workload::Residency => {
-                    rules[number % rules.len()]
-                }
+                Workload::GSet
+                | Workload::Delete
+                | Workload::Sessions
+                | Workload::Residency
+                | Workload::Bank
+                | Workload::ListAppend => rules[number % rules.len()],
             };
             let seed = base.seed + number as u64;
             Plan { workload, nemesis, regions, nodes, secs, rule, seed, ..base.clone() }
@@ -114,7 +120,7 @@ pub(crate) fn quick(base: &Plan) -> Vec<Plan> {
 pub(crate) fn past(base: &Plan) -> impl Iterator<Item = Plan> + use<> {
     let base = base.clone();
     (base.seed..).map(move |seed| {
-        let workloads = Workload::value_variants();
+        let workloads = Workload::of_seeds();
         let workload = workloads[usize::try_from(seed).unwrap_or(0) % workloads.len()];
         let rule = if seed.is_multiple_of(3) { Rule::Siblings } else { Rule::Lww };
         // The modulus is not that of the workloads, so that each meets both sizes.

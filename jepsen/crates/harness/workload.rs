@@ -17,6 +17,7 @@ pub(crate) mod register;
 mod sessions;
 pub(crate) mod set;
 mod stock;
+pub(crate) mod transactions;
 
 use crate::client::{Client, Consistency, Failure, WriteResult};
 use crate::cluster::Cluster;
@@ -27,6 +28,7 @@ use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -116,6 +118,11 @@ pub(crate) async fn start(
     let sets = set::Shared::new(&cluster.layout.shape.regions, plan);
     let (sessions, counters) = (sessions::Shared::new(plan), Arc::default());
     let document_writes = Arc::default();
+    let mut groups = BTreeMap::new();
+    for region in plan.holders().into_iter().filter(|_| plan.workload.has_transactions()) {
+        let keys = cluster.library(&region).await?.namespace(NAMESPACE);
+        groups.insert(region, transactions::Shared::new(plan, keys));
+    }
     let rate = match plan.script {
         Some(_) => GENERATED_RATE,
         None if plan.busy => busy::RATE,
@@ -156,6 +163,12 @@ pub(crate) async fn start(
                 let keys = cluster.library(&node.region).await?.namespace(NAMESPACE);
                 thread.spawn(lock::run(worker, role, pace, keys))
             }
+            Workload::Bank | Workload::ListAppend => thread.spawn(transactions::run(
+                worker,
+                role,
+                pace,
+                Arc::clone(&groups[&node.region]),
+            )),
         });
     }
     if plan.busy {

@@ -8,11 +8,13 @@ use super::{Actor, RETRY_INTERVAL};
 use crate::disk::Damage;
 use crate::nemesis::{DAMAGE, LOAD_TIME};
 use crate::plan::Workload;
-use crate::workload::NAMESPACE;
-use anyhow::{Context, ensure};
+use crate::recorder::Operation as ClientOperation;
+use crate::workload::transactions::{balances, bank_of};
+use crate::workload::{NAMESPACE, Worker};
+use anyhow::{Context, anyhow, ensure};
 use rand::Rng;
 use rand::seq::IteratorRandom;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::fs;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -64,20 +66,20 @@ impl Actor<'_> {
             Operation::Compact => self.insist(here, "ctl compact").await,
             Operation::Repair => self.insist(here, &format!("ctl repair {other} --wait")).await,
             Operation::Backup => {
-                let place = self.back_up(&name).await;
+                let place = self.back_up(&name).await?;
                 self.insist(here, &format!("backup verify {place}")).await;
             }
             Operation::RestoreAs => {
                 self.create_namespace(&name, "").await;
                 self.insist(here, &format!("put key {name} -n {name}")).await;
-                let place = self.back_up(&name).await;
+                let place = self.back_up(&name).await?;
                 self.create_namespace(&format!("{name}-copy"), "").await;
                 self.insist(here, &format!("backup restore {place} -n {name} --as {name}-copy"))
                     .await;
                 self.expect(here, &format!("get key -n {name}-copy"), &name).await?;
             }
             Operation::Restore => {
-                let place = self.back_up(&name).await;
+                let place = self.back_up(&name).await?;
                 self.lose_region(last, Some(&place)).await?;
             }
             Operation::Recover => self.lose_region(last, None).await?,
@@ -348,11 +350,32 @@ impl Actor<'_> {
         self.insist(here, "ctl placement status --wait").await;
     }
 
-    /// Returns the place of the backup.
-    async fn back_up(&mut self, name: &str) -> String {
-        let place = self.cluster.layout.data_dir.join("backups").join(name).display().to_string();
-        self.insist(To::Region(&self.node.region), &format!("backup create {place}")).await;
-        place
+    /// Returns the place of the backup. With a bank, the backup is also a read of this region's accounts.
+    async fn back_up(&mut self, name: &str) -> anyhow::Result<String> {
+        let (cluster, node) = (self.cluster, self.node);
+        let place = cluster.layout.data_dir.join("backups").join(name).display().to_string();
+        let (here, create) = (To::Region(&node.region), format!("backup create {place}"));
+        if cluster.plan.workload != Workload::Bank {
+            self.insist(here, &create).await;
+            return Ok(place);
+        }
+        let worker =
+            Worker::new(&cluster.plan, cluster.client(&node.name).await?, self.stage.recorder, 0);
+        let (key, copy) = (bank_of(&cluster.plan, &node.region), format!("{name}-bank"));
+        let read = ClientOperation { f: "backup", key, value: Value::Null };
+        worker.record_call(&read);
+        self.insist(here, &create).await;
+        self.create_namespace(&copy, "").await;
+        self.insist(here, &format!("backup restore {place} -n {NAMESPACE} --as {copy}")).await;
+        let thread = cluster.client_thread(&node.region)?;
+        let scan = async |_: &mut Self| {
+            let (client, copy, bank) = (worker.client.clone(), copy.clone(), read.key.clone());
+            let found = thread.run(async move { balances(&client, &copy, &bank).await }).await?;
+            found.map_err(|it| anyhow!("reading the restored bank: {}", it.message()))
+        };
+        let found = self.until(scan).await;
+        worker.record_read(&read, found, None);
+        Ok(place)
     }
 
     /// Runs a command in this region until the record of another region meets a condition.

@@ -282,23 +282,29 @@ fn pick<T: Copy>(choices: &[T], rng: &mut StdRng) -> T {
     choices[rng.random_range(0..choices.len())]
 }
 
-/// The history of a seed. `old_program` changes nothing else in it.
-pub(crate) fn plan(base: &Plan, seed: u64, old_program: Option<&Path>) -> Plan {
+/// The history of a seed, with one of these workloads. `old_program` changes nothing else in it.
+pub(crate) fn plan(
+    base: &Plan,
+    seed: u64,
+    workloads: &[Workload],
+    old_program: Option<&Path>,
+) -> Plan {
     let rng = &mut StdRng::seed_from_u64(seed);
-    let workload = pick(Workload::value_variants(), rng);
+    let workload = pick(workloads, rng);
     let has_spare = workload == Workload::Residency || rng.random_ratio(3, 5);
     let needs_two = workload.has_home()
         || matches!(workload, Workload::Sessions | Workload::Stock | Workload::Documents);
     let with_clients = rng.random_range(1 + usize::from(needs_two)..=3 - usize::from(has_spare));
-    let (nodes, has_two_releases) =
-        (pick(&[1, 3, 3, 3, 4, 4, ZONED_NODES], rng), rng.random::<bool>());
+    let nodes = pick(&[1, 3, 3, 3, 4, 4, ZONED_NODES], rng);
+    let may_be_old = !workload.has_transactions();
+    let has_two_releases = may_be_old && rng.random::<bool>();
     let mut script = Script {
         peer_nodes: pick(&[1, 1, 3], rng),
         workers: pick(&[1, 1, 1, 2], rng),
         has_spare,
         has_grants: rng.random_ratio(1, 3),
         encrypts_files: rng.random_ratio(2, 5),
-        is_outdated: nodes == 3 && !has_two_releases && rng.random_ratio(1, 2),
+        is_outdated: may_be_old && nodes == 3 && !has_two_releases && rng.random_ratio(1, 2),
         old_program: old_program.filter(|_| has_two_releases).map(Path::to_owned),
         has_two_releases,
         ends_quietly: false,
@@ -335,10 +341,22 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
+    fn seeds_that_have_found_faults_keep_their_histories() {
+        for (seed, name, action) in [
+            (80123, "register-generated-short-log-3x4-seed80123", "disk-full"),
+            (90286, "g-set-generated-3x4-seed90286", "cancel-removal"),
+        ] {
+            let plan = plan(&Plan::example(), seed, Workload::of_seeds(), None);
+            assert_eq!(plan.name(), name);
+            assert!(plan.script.unwrap().has_any(&[action.into()]));
+        }
+    }
+
+    #[test]
     fn seeds_draw_every_action_and_no_round_takes_two_disks_of_a_region() {
         let mut drawn = BTreeSet::new();
         for seed in 0..300 {
-            let plan = plan(&Plan::example(), seed, None);
+            let plan = plan(&Plan::example(), seed, Workload::value_variants(), None);
             assert_eq!(plan.unsupported_reason(), None);
             let text = serde_json::to_string(&plan).unwrap();
             let script = serde_json::from_str::<Plan>(&text).unwrap().script.unwrap();

@@ -50,9 +50,7 @@ impl Shared {
         let slots = regions.iter().map(of_region).collect();
         let consistency = match plan.sabotage {
             Some(Sabotage::LocalReads) => Consistency::Local,
-            Some(Sabotage::LostAdd | Sabotage::Resurrection | Sabotage::ForgottenTokens) | None => {
-                strongest_consistency(plan)
-            }
+            _ => strongest_consistency(plan),
         };
         Arc::new(Self {
             consistency,
