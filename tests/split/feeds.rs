@@ -3,15 +3,17 @@
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
 use bytes::Bytes;
+use futures::TryStreamExt as _;
 use rustix::process::Signal;
 use tombolo::config::Config;
 use tombolo_client::{
     Client, Keyspace, Operations, WatchEvent, WatchStream,
-    proto::{ResetReason, Rule},
+    proto::{ResetReason, Rule, Verb},
 };
-use tombolo_core::ShardId;
+use tombolo_core::{ShardId, level::CONTINUED_FEEDS};
 use tombolo_testing::{
-    Cluster, SplitStep, Writing, frequent_cleanup, in_time, program, put_all, wait_until,
+    Certificates, Cluster, SplitStep, US_AND_EU, Writing, assert_reason, create_user,
+    frequent_cleanup, grant, in_time, program, put_all, wait_until, wait_until_equal,
     wait_until_no_tombstones,
 };
 
@@ -239,6 +241,82 @@ async fn a_token_continues_in_a_region_that_has_split_and_in_one_that_has_not() 
     cluster.suspend_splits_before("eu", None);
     assert_eq!(changes(&mut from_us, 1).await, puts(&["eu"]));
     assert_eq!(changes(&mut from_eu, 1).await, puts(&["us"]));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reset_in_a_region_that_has_not_split_removes_the_keys_of_another_regions_children() {
+    let cluster = Cluster::start_configured(&US_AND_EU, 1, |config| {
+        frequent_cleanup(config);
+        config.watch.history_bytes = 16 << 10;
+    })
+    .await;
+    cluster.wait_for_newest_level().await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+    create(&[&us, &eu], "sinks", Rule::Lww).await;
+    let (keys, positions) = (us.namespace(NAME), us.namespace("sinks"));
+    let in_eu = |webhook| Sink::start_at(&program(), &cluster.addresses("eu")[0], "copy", webhook);
+    keys.put("kept", "v").ack_regions(1).await.unwrap();
+    let mut sink = Sink::start(&program(), &cluster, "copy", Webhook::start().await);
+    sink.wait_until_streaming(&cluster, &rows(&us, NAME).await).await;
+    sink.process.end_with(Signal::TERM).await.succeeds();
+    let old_position = positions.get("copy").await.unwrap().value().unwrap().clone();
+    let old_token = token_of_now(&keys).await;
+    wait_until("the log is trimmed", async || {
+        keys.put("filler", "v".repeat(8 << 10)).await.unwrap();
+        let mut stream = keys.watch().resume(old_token.clone()).stream();
+        next(&mut stream).await;
+        matches!(next(&mut stream).await, WatchEvent::Reset { .. })
+    })
+    .await;
+    keys.put("filler", "last").await.unwrap();
+    wait_until_equal(&us, &eu, NAME).await;
+    wait_until_equal(&us, &eu, "sinks").await;
+    let mut sink = in_eu(sink.webhook);
+    sink.wait_until_streaming(&cluster, &rows(&us, NAME).await).await;
+
+    cluster.suspend_splits_before("us", Some(SplitStep::Seal));
+    cluster.begin_split(2).await;
+    cluster.wait_for_split("eu", 2).await;
+    eu.namespace(NAME).put("only in eu", "v").await.unwrap();
+    let delivered = sink.webhook.wait_for_text("only in eu", "v").await;
+    assert_ne!(delivered["source"]["shard"], 0);
+    sink.process.end_with(Signal::TERM).await.succeeds();
+
+    // The position in `us` lags behind, and names no child.
+    positions.put("copy", old_position).await.unwrap();
+    let sink = Sink::start(&program(), &cluster, "copy", sink.webhook);
+    sink.wait_until_streaming(&cluster, &rows(&us, NAME).await).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_tls_a_watcher_continues_in_the_children_and_only_within_its_grant() {
+    let certificates = Certificates::new();
+    let cluster = Cluster::start_configured(&[("us", 3)], 1, |it| certificates.protect(it)).await;
+    let has_level = || {
+        let mut nodes = cluster.nodes.iter().map(|it| it.running().shards().topology());
+        nodes.all(|it| CONTINUED_FEEDS <= it.written_level())
+    };
+    wait_until("the release level is known", async || has_level()).await;
+    let admin = certificates.client_of(&cluster, "us", "admin").await;
+    create_user(&admin, "app", vec![grant(Verb::Read, NAME, "own/")]).await;
+    let (all, own) = (admin.namespace(NAME), certificates.client_of(&cluster, "us", "app").await);
+    let watch = || own.namespace(NAME).watch().prefix("own/");
+    let mut live = watch().linearizable().stream();
+    next(&mut live).await;
+    let (token, mut expected) = (live.token().clone(), Vec::new());
+    for count in [2, 4] {
+        cluster.split(count).await;
+        for key in (10..20).map(|it| format!("own/{count}{it}")) {
+            put_all(&all, [(format!("other/{key}"), "v"), (key.clone(), "v")]).await;
+            expected.push((key, true));
+        }
+    }
+    assert_eq!(changes(&mut live, 20).await, expected);
+    assert_eq!(changes(&mut watch().resume(token).stream(), 20).await, expected);
+    let mut whole = own.namespace(NAME).watch().resume(live.token().clone()).stream();
+    assert_reason(&whole.try_next().await.unwrap_err(), "PERMISSION_DENIED");
     cluster.stop().await;
 }
 

@@ -86,8 +86,17 @@ impl Sink {
         name: &'static str,
         webhook: Webhook,
     ) -> Self {
+        Self::start_at(program, &cluster.addresses("us")[0], name, webhook)
+    }
+
+    pub(super) fn start_at(
+        program: &Path,
+        endpoint: &str,
+        name: &'static str,
+        webhook: Webhook,
+    ) -> Self {
         let line = format!("sink run {name} -n default --webhook {}", webhook.url);
-        let process = Invocation::of(program).words(&line).at(&cluster.addresses("us")[0]).spawn();
+        let process = Invocation::of(program).words(&line).at(endpoint).spawn();
         Self { name, webhook, process }
     }
 

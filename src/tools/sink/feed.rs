@@ -23,7 +23,7 @@ use futures::{StreamExt, future::try_join_all};
 use tokio::sync::mpsc;
 use tombolo_client::{
     Change, GetResult, Keyspace, WatchEvent, WatchItem, WatchStream,
-    proto::{ResetReason, Rule},
+    proto::{GetClusterResponse, ResetReason, Rule},
 };
 use tombolo_core::split::ShardTree;
 use tombolo_json::{base64, unbase64};
@@ -35,6 +35,7 @@ use crate::{
     monitor::Monitor,
     now_ms,
     position::Position,
+    run::tree_of,
 };
 
 /// Items that are processed together; the limit of a batch read.
@@ -94,6 +95,8 @@ pub(crate) struct Feed {
     keys: Keyspace,
     rule: Rule,
     tree: ShardTree,
+    /// The number of shards after the split that was running when this feed began.
+    shard_count: u16,
     options: Arc<Options>,
     encoder: Encoder,
     monitor: Monitor,
@@ -115,7 +118,7 @@ impl Feed {
     pub(crate) fn new(
         keys: Keyspace,
         rule: Rule,
-        tree: ShardTree,
+        cluster: &GetClusterResponse,
         options: Arc<Options>,
         position: Position,
         monitor: Monitor,
@@ -127,7 +130,8 @@ impl Feed {
         Self {
             keys,
             rule,
-            tree,
+            tree: tree_of(cluster),
+            shard_count: cluster.shard_count.try_into().unwrap_or(u16::MAX),
             options,
             encoder,
             monitor,

@@ -157,7 +157,7 @@ impl Sink {
         };
         let position = lease.position.lock().clone();
         let from = if position.token.is_empty() { "a snapshot" } else { "the stored position" };
-        let (namespace, region, tree) = (&options.namespace, &cluster.region, tree_of(&cluster));
+        let (namespace, region) = (&options.namespace, &cluster.region);
         monitor.log(format!(
             "delivering `{namespace}` of region {region} to {receiver}, starting with {from}"
         ));
@@ -167,7 +167,8 @@ impl Sink {
 
         let (sender, parts) = mpsc::channel(QUEUE_PARTS);
         let keys = client.namespace(namespace.clone());
-        let feed = Feed::new(keys, rule, tree, options.clone(), position, monitor.clone(), sender);
+        let feed =
+            Feed::new(keys, rule, &cluster, options.clone(), position, monitor.clone(), sender);
         let mut feeds = JoinSet::new();
         feeds.spawn(feed.run());
         let result = {
@@ -209,7 +210,7 @@ impl Sink {
     }
 }
 
-fn tree_of(cluster: &GetClusterResponse) -> ShardTree {
+pub(crate) fn tree_of(cluster: &GetClusterResponse) -> ShardTree {
     // A server of a release without splits reports only one count.
     let founding = Some(cluster.founding_shard_count).filter(|&it| it > 0);
     ShardTree::new(founding.unwrap_or(cluster.shard_count).try_into().unwrap_or(u16::MAX))

@@ -22,8 +22,12 @@ use tombolo_client::{
 use tombolo_core::key::KEY_BYTES_MAX;
 use tombolo_json::{base64, unbase64};
 
-use super::{CHUNK_ITEMS, Feed, GIVE_UP_AFTER, read_key};
-use crate::{Error, Result, event::Write, now_ms};
+use super::{CHUNK_ITEMS, Feed, GIVE_UP_AFTER, read_key, split::has_key};
+use crate::{
+    Error, Result,
+    event::{Place, Write},
+    now_ms,
+};
 
 impl Feed {
     pub(super) fn entry(
@@ -102,7 +106,7 @@ impl Feed {
     ) {
         let Some(key) = self.split_key(shard) else { return };
         self.repeated = Some(shard);
-        if !self.has_key_now(shard, &key) {
+        if !has_key(self.tree, shard, &key) {
             return;
         }
         if let Some(state) = states.get(&key).filter(|it| !it.partial && next != Some(&key)) {
@@ -113,7 +117,7 @@ impl Feed {
     }
 
     pub(super) async fn snapshot_done(&mut self, shard: u32, is_last: bool) -> Result<()> {
-        self.take_back_keys(shard);
+        let children = self.take_back_children(shard);
         let place = self.place(shard);
         let ahead = self.position.shard(shard).ahead.iter();
         let ahead: Vec<Bytes> = ahead.filter_map(|it| unbase64(it).ok()).collect();
@@ -136,6 +140,10 @@ impl Feed {
         let position = self.position.shard(shard);
         position.in_snapshot = false;
         position.ahead.clear();
+        // In a snapshot of all shards, `min_generation` covers them.
+        for child in children.into_iter().filter(|_| self.position.first_generation.is_none()) {
+            self.part.push(self.encoder.snapshot_completed(Place { shard: child, ..place }, None));
+        }
         // The receiver may have keys under ids that no position names, as after a restore from before a split.
         let min_generation = self.position.first_generation.filter(|_| is_last);
         if is_last {

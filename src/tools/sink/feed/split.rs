@@ -4,10 +4,8 @@
 //! end of a snapshot deletes or repeats the keys that the sink remembers under that shard, and a parent's snapshot is
 //! empty.
 
-use std::iter::successors;
-
 use tombolo_client::{WatchEvent, WatchItem};
-use tombolo_core::ShardId;
+use tombolo_core::{ShardId, split::ShardTree};
 use tombolo_json::unbase64;
 
 use super::Feed;
@@ -36,30 +34,33 @@ impl Feed {
         }
     }
 
-    /// The parent of a child that has had neither a reset nor a write. The position may name such a child nevertheless.
+    /// The parent of a child that has had neither a reset nor a write since the parent's last reset. The position may
+    /// name such a child nevertheless.
     fn unbegun_parent(&self, shard: u32) -> Option<u32> {
         let (parent, shards) = (self.parent(shard)?, &self.position.shards);
         let generation = shards.get(&parent).map_or(0, |it| it.generation);
-        let has_begun =
-            shards.get(&shard).is_some_and(|it| it.has_seen_any() || generation < it.generation);
+        let has_begun = shards
+            .get(&shard)
+            .is_some_and(|it| (generation, false) < (it.generation, it.has_seen_any()));
         (!has_begun).then_some(parent)
     }
 
-    /// Whether a key is in a shard, and has not passed to a child.
-    pub(super) fn has_key_now(&self, shard: u32, key: &[u8]) -> bool {
-        let contains = |id: u32| id.try_into().is_ok_and(|id| self.tree.contains(ShardId(id), key));
-        let mut begun = self.position.shards.iter().filter(|(_, it)| it.has_seen_any());
-        contains(shard) && !begun.any(|(&id, _)| self.parent(id) == Some(shard) && contains(id))
-    }
-
-    /// Moves the keys that an earlier run has delivered ahead in descendants of a shard, in a region that had split.
-    pub(super) fn take_back_keys(&mut self, shard: u32) {
-        let is_below =
-            |id: &u32| successors(self.parent(*id), |&it| self.parent(it)).any(|it| it == shard);
-        for id in Vec::from_iter(self.position.shards.keys().copied().filter(is_below)) {
-            let ahead = std::mem::take(&mut self.position.shard(id).ahead);
-            self.position.shard(shard).ahead.extend(ahead);
+    /// Takes back what an earlier run has delivered under the children of a shard, in a region that had split it.
+    /// Returns the children whose keys the shard's snapshot replaces.
+    pub(super) fn take_back_children(&mut self, shard: u32) -> Vec<u32> {
+        let generation = self.position.shard(shard).generation;
+        let id = shard.try_into().map(ShardId).ok();
+        let id =
+            id.filter(|&it| self.tree.position(it).is_some_and(|it| it.count < self.shard_count));
+        let children = id.and_then(|it| self.tree.children(it)).into_iter().flatten();
+        let mut children = Vec::from_iter(children.map(|it| u32::from(it.0)));
+        for child in &children {
+            let ahead = self.position.shards.get_mut(child).map(|it| std::mem::take(&mut it.ahead));
+            self.position.shard(shard).ahead.extend(ahead.into_iter().flatten());
         }
+        children
+            .retain(|it| self.position.shards.get(it).is_none_or(|it| it.generation < generation));
+        children
     }
 
     pub(super) fn parent(&self, shard: u32) -> Option<u32> {
@@ -68,13 +69,15 @@ impl Feed {
 
     /// Moves to a child what is known of its keys under the parent's id.
     pub(super) fn inherit(&mut self, shard: u32) {
-        let (Some(parent), Ok(id), tree) = (self.parent(shard), shard.try_into(), self.tree) else {
-            return;
-        };
-        let owns = |key: &[u8]| tree.contains(ShardId(id), key);
+        let (Some(parent), tree) = (self.parent(shard), self.tree) else { return };
+        let owns = |key: &[u8]| has_key(tree, shard, key);
         self.encoder.move_keys(parent, shard, owns);
         let part =
             self.position.shard(parent).take_part(|key| unbase64(key).is_ok_and(|key| owns(&key)));
         self.position.shard(shard).continue_from(part);
     }
+}
+
+pub(super) fn has_key(tree: ShardTree, shard: u32, key: &[u8]) -> bool {
+    shard.try_into().is_ok_and(|id| tree.contains(ShardId(id), key))
 }
