@@ -147,9 +147,7 @@ pub(crate) fn offer_decision(
 ) {
     let topology = shards.topology();
     let own = topology.splits.decision();
-    let Some(mut decision) = decision_in(topology, state).filter(|it| !own.includes(*it)) else {
-        return;
-    };
+    let Some(mut decision) = decision_in(topology, state) else { return };
     if decode_split(&topology.key, &state.decision).is_err() {
         if !topology.splits.is_decided() {
             return;

@@ -243,7 +243,7 @@ fn compare_identity(config: &Config, found: &Identity) -> anyhow::Result<()> {
             "the data directory {dir} was created with {0} shards, but the configuration has {1}; \
              this setting cannot change, even after a split: set shards = {0}, and use \
              `tombolo ctl shards split` to get more; if the region's other nodes are running with {1}, \
-             this node has never served, and needs an empty data directory",
+             this directory has none of their data: choose another data_dir",
             found.shard_count,
             config.shards
         );

@@ -162,7 +162,8 @@ async fn each_invalid_request_has_its_own_reason_and_changes_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_commit_across_shards_is_refused_and_names_two_keys() {
-    let cluster = Cluster::start(&[("us", 1)], 64).await;
+    let cluster =
+        Cluster::start_configured(&[("us", 1)], 64, |it| tombolo_testing::at_level(it, 3)).await;
     let mut kv = stub(&cluster).await;
     let remove = |key: &'static str| pb::Write {
         key: key.into(),
@@ -339,7 +340,9 @@ async fn a_node_refuses_to_start_on_used_ports_or_with_the_data_of_another_node(
     assert!(start(&other).await.contains("belongs to node `1`"));
     let mut other = free_ports.clone();
     other.shards = 3;
-    assert!(start(&other).await.contains("created with 2 shards"));
+    let refused = start(&other).await;
+    assert!(refused.contains("created with 2 shards"), "{refused}");
+    assert!(refused.contains("running with 3, this directory has none of their data"), "{refused}");
     let mut other = free_ports;
     other.region = "eu".to_owned();
     assert!(start(&other).await.contains("belongs to region `us`"));
