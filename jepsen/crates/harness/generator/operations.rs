@@ -157,6 +157,15 @@ impl Actor<'_> {
         self.until(async |it| it.attempt(to, line).await).await;
     }
 
+    /// Returns false if a refusal shows that nothing is left to do.
+    async fn insist_unless(&mut self, to: To<'_>, line: &str, refusals: &[&str]) -> bool {
+        self.until(async |it| match it.attempt(to, line).await {
+            Err(error) if refusals.iter().any(|it| error.to_string().contains(it)) => Ok(false),
+            result => result.map(|_| true),
+        })
+        .await
+    }
+
     /// The first answer must be the right one.
     async fn expect(&mut self, to: To<'_>, line: &str, expected: &str) -> anyhow::Result<()> {
         let found = self.until(async |it| it.attempt(to, line).await).await;
@@ -187,12 +196,7 @@ impl Actor<'_> {
 
     /// Returns false if a refusal says that it is too late.
     async fn cancel(&mut self, line: &str, refusals: &[&str]) -> bool {
-        let to = To::Region(&self.node.region);
-        self.until(async |it| match it.attempt(to, line).await {
-            Err(error) if refusals.iter().any(|it| error.to_string().contains(it)) => Ok(false),
-            result => result.map(|_| true),
-        })
-        .await
+        self.insist_unless(To::Region(&self.node.region), line, refusals).await
     }
 
     async fn cancel_removal(&mut self) -> anyhow::Result<()> {
@@ -366,7 +370,9 @@ impl Actor<'_> {
         worker.record_call(&read);
         self.insist(here, &create).await;
         self.create_namespace(&copy, "").await;
-        self.insist(here, &format!("backup restore {place} -n {NAMESPACE} --as {copy}")).await;
+        // The checker decides whether the bank may have been empty.
+        let restore = format!("backup restore {place} -n {NAMESPACE} --as {copy}");
+        self.insist_unless(here, &restore, &["has no data of namespace"]).await;
         let thread = cluster.client_thread(&node.region)?;
         let scan = async |_: &mut Self| {
             let (client, copy, bank) = (worker.client.clone(), copy.clone(), read.key.clone());
@@ -475,13 +481,8 @@ impl Actor<'_> {
         Ok(())
     }
 
-    /// Repeats a command until it succeeds, or a refusal shows that nothing is left to do.
     async fn ask_catalog(&mut self, line: &str, refusal: &str) {
-        self.until(async |it| match it.attempt(To::Catalog, line).await {
-            Err(error) if !error.to_string().contains(refusal) => Err(error),
-            _ => Ok(()),
-        })
-        .await;
+        self.insist_unless(To::Catalog, line, &[refusal]).await;
     }
 
     /// Returns when the catalog's home has it.
