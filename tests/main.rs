@@ -4,6 +4,7 @@
 
 mod api;
 mod cli;
+mod commits;
 mod compiler;
 mod config;
 mod docs;

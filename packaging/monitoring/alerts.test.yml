@@ -468,6 +468,19 @@ tests:
         exp_samples:
           - { labels: '{alertname="TomboloKeyRenewalSlow", region="us", node="us-1"}', value: 1 }
 
+  - name: commits wait briefly for one shard, and long for another
+    interval: 1m
+    input_series:
+      - { series: 'tombolo_commit_stuck_seconds{region="us", node="us-1", shard="1"}', values: 12 0x3 }
+      - { series: 'tombolo_commit_stuck_seconds{region="us", node="us-1", shard="3"}', values: 12+60x3 }
+      - { series: 'tombolo_commit_stuck_seconds{region="us", node="us-2", shard="3"}', values: 0x3 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 0m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{alertname="TomboloCommitsStuck", region="us", shard="3"}', value: 1 }
+
   - name: one task recovers, and another keeps failing
     interval: 1m
     input_series:

@@ -47,6 +47,15 @@ groups:
           summary: A shard in {{ $labels.region }} has changed its leader more than 10 times in 15 minutes.
           runbook: docs/operate/runbooks/no-quorum.md
 
+      - alert: TomboloCommitsStuck
+        expr: |
+          max by (cluster, region, shard) (tombolo_commit_stuck_seconds) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Commits in {{ $labels.region }} wait for shard {{ $labels.shard }}, and keep keys of other shards locked.
+          runbook: docs/operate/runbooks/commits-stuck.md
+
       # Not counted: mistakes of clients, redirects to a leader, and limits of single users.
       - alert: TomboloRequestsFailing
         expr: |

@@ -5346,6 +5346,25 @@ pub struct ListMarksResponse {
     #[prost(bytes = "bytes", tag = "4")]
     pub next: ::prost::bytes::Bytes,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadFinishedRequest {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(uint32, tag = "2")]
+    pub namespace: u32,
+    /// The incarnation that executed the commits. Another one refuses.
+    #[prost(uint32, tag = "3")]
+    pub incarnation: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadFinishedResponse {
+    /// Covers the shard's part of each commit that was decided before the call, unless it is `prepared`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub frontier: ::prost::bytes::Bytes,
+    /// An encoded list of request ids.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prepared: ::prost::bytes::Bytes,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetSealingKeyRequest {
     #[prost(uint32, tag = "1")]
@@ -5642,6 +5661,33 @@ pub mod holder_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Tells how far a shard has finished its parts of commits over several shards. Linearizable, and only for holders.
+        pub async fn read_finished(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadFinishedRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadFinishedResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.internal.v1.HolderService/ReadFinished",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("tombolo.internal.v1.HolderService", "ReadFinished"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns the size of a namespace in this region.
         pub async fn describe(
             &mut self,
@@ -5762,6 +5808,14 @@ pub mod holder_service_server {
             request: tonic::Request<super::ListMarksRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ListMarksResponse>,
+            tonic::Status,
+        >;
+        /// Tells how far a shard has finished its parts of commits over several shards. Linearizable, and only for holders.
+        async fn read_finished(
+            &self,
+            request: tonic::Request<super::ReadFinishedRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadFinishedResponse>,
             tonic::Status,
         >;
         /// Returns the size of a namespace in this region.
@@ -6175,6 +6229,51 @@ pub mod holder_service_server {
                     };
                     Box::pin(fut)
                 }
+                "/tombolo.internal.v1.HolderService/ReadFinished" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadFinishedSvc<T: HolderService>(pub Arc<T>);
+                    impl<
+                        T: HolderService,
+                    > tonic::server::UnaryService<super::ReadFinishedRequest>
+                    for ReadFinishedSvc<T> {
+                        type Response = super::ReadFinishedResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadFinishedRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as HolderService>::read_finished(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadFinishedSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/tombolo.internal.v1.HolderService/Describe" => {
                     #[allow(non_camel_case_types)]
                     struct DescribeSvc<T: HolderService>(pub Arc<T>);
@@ -6413,6 +6512,9 @@ pub struct ShardFigures {
     /// Only namespaces with writes at risk.
     #[prost(message, repeated, tag = "5")]
     pub at_risk: ::prost::alloc::vec::Vec<NamespaceRisk>,
+    /// For each shard whose decision stuck commits wait for, the age of the oldest one in seconds.
+    #[prost(map = "uint32, double", tag = "6")]
+    pub stuck_commits: ::std::collections::HashMap<u32, f64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NamespaceRisk {

@@ -786,7 +786,8 @@ pub struct Touch {}
 pub struct CommitRequest {
     #[prost(string, tag = "1")]
     pub namespace: ::prost::alloc::string::String,
-    /// At most 128 checks and writes in total, all in one shard.
+    /// At most 128 checks and writes in total. Their keys need one shard below release level 4, for bounded counters,
+    /// and with `replaces_in_place`.
     #[prost(message, repeated, tag = "2")]
     pub checks: ::prost::alloc::vec::Vec<Check>,
     #[prost(message, repeated, tag = "3")]
@@ -1111,7 +1112,8 @@ pub mod kv_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.KvService", "Mutate"));
             self.inner.unary(req, path, codec).await
         }
-        /// Applies several writes to keys of one shard atomically, if all checks succeed.
+        /// Applies several writes to keys of one namespace atomically, if all checks succeed. Other regions, watchers and
+        /// reads that are not linearizable may see it arrive in parts, unless its keys have one hash tag.
         pub async fn commit(
             &mut self,
             request: impl tonic::IntoRequest<super::CommitRequest>,
@@ -1266,7 +1268,8 @@ pub mod kv_service_server {
             &self,
             request: tonic::Request<super::MutateRequest>,
         ) -> std::result::Result<tonic::Response<super::MutateResponse>, tonic::Status>;
-        /// Applies several writes to keys of one shard atomically, if all checks succeed.
+        /// Applies several writes to keys of one namespace atomically, if all checks succeed. Other regions, watchers and
+        /// reads that are not linearizable may see it arrive in parts, unless its keys have one hash tag.
         async fn commit(
             &self,
             request: tonic::Request<super::CommitRequest>,
@@ -3750,8 +3753,8 @@ pub mod cluster_service_client {
         /// regions that are not fenced have release level 3, are active, and have finished their policy changes, or if a node
         /// of this region lacks room. Safe to repeat.
         ///
-        /// Every watcher then gets a snapshot, and may get an event again under the id of another shard. A commit whose keys
-        /// share a shard without a hash tag may be refused afterwards.
+        /// A watcher may then get an event again under the id of another shard, and gets a snapshot unless it has set
+        /// `continue_at_splits`. Below release level 4, a commit whose keys share no hash tag may be refused afterwards.
         pub async fn split_shards(
             &mut self,
             request: impl tonic::IntoRequest<super::SplitShardsRequest>,
@@ -3985,8 +3988,8 @@ pub mod cluster_service_server {
         /// regions that are not fenced have release level 3, are active, and have finished their policy changes, or if a node
         /// of this region lacks room. Safe to repeat.
         ///
-        /// Every watcher then gets a snapshot, and may get an event again under the id of another shard. A commit whose keys
-        /// share a shard without a hash tag may be refused afterwards.
+        /// A watcher may then get an event again under the id of another shard, and gets a snapshot unless it has set
+        /// `continue_at_splits`. Below release level 4, a commit whose keys share no hash tag may be refused afterwards.
         async fn split_shards(
             &self,
             request: tonic::Request<super::SplitShardsRequest>,
@@ -4910,6 +4913,39 @@ pub mod cluster_service_server {
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PinRegionRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PinRegionResponse {
+    /// One for each shard with users' keys. None below release level 4, which has no commits over several shards.
+    #[prost(message, repeated, tag = "1")]
+    pub pins: ::prost::alloc::vec::Vec<ShardPin>,
+}
+/// A snapshot of the users' namespaces in one replica.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardPin {
+    /// The same for all shards.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(uint32, tag = "2")]
+    pub shard: u32,
+    /// The node that has the snapshot.
+    #[prost(uint64, tag = "3")]
+    pub node_id: u64,
+    /// Changes whenever the shard takes part in a commit over several shards. Children inherit it.
+    #[prost(uint64, tag = "4")]
+    pub commit_steps: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeepPinsRequest {
+    /// As in `ShardPin`.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(bool, tag = "2")]
+    pub release: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeepPinsResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExportShardRequest {
     #[prost(uint32, tag = "1")]
     pub shard: u32,
@@ -4927,6 +4963,11 @@ pub struct ExportShardRequest {
     /// Reads any replica as it is, so that no majority is needed. The result may lack acknowledged writes.
     #[prost(bool, tag = "5")]
     pub from_survivors: bool,
+    /// The pin of this shard or of an ancestor; an empty one if `PinRegion` has returned none. If the snapshot is gone, the
+    /// shard is read as it is now, unless its `commit_steps` have changed: then the call fails with PIN_LOST. Without a
+    /// pin, the exports of several shards may have only parts of a commit.
+    #[prost(message, optional, tag = "6")]
+    pub pin: ::core::option::Option<ShardPin>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExportShardResponse {
@@ -5226,6 +5267,57 @@ pub mod backup_service_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
+        /// Takes a snapshot of every shard, so that together they have all or nothing of each commit that this region has
+        /// executed. It may delay commits over several shards for a moment.
+        pub async fn pin_region(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PinRegionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PinRegionResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.BackupService/PinRegion",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.BackupService", "PinRegion"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Keeps the snapshots of `PinRegion` for another minute, or releases them. Without it, they end after a minute.
+        pub async fn keep_pins(
+            &mut self,
+            request: impl tonic::IntoRequest<super::KeepPinsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::KeepPinsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.BackupService/KeepPins",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.BackupService", "KeepPins"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Streams the data of a shard: for each namespace its state at one moment, then its records.
         pub async fn export_shard(
             &mut self,
@@ -5318,6 +5410,23 @@ pub mod backup_service_server {
     /// Generated trait containing gRPC methods that should be implemented for use with BackupServiceServer.
     #[async_trait]
     pub trait BackupService: std::marker::Send + std::marker::Sync + 'static {
+        /// Takes a snapshot of every shard, so that together they have all or nothing of each commit that this region has
+        /// executed. It may delay commits over several shards for a moment.
+        async fn pin_region(
+            &self,
+            request: tonic::Request<super::PinRegionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PinRegionResponse>,
+            tonic::Status,
+        >;
+        /// Keeps the snapshots of `PinRegion` for another minute, or releases them. Without it, they end after a minute.
+        async fn keep_pins(
+            &self,
+            request: tonic::Request<super::KeepPinsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::KeepPinsResponse>,
+            tonic::Status,
+        >;
         /// Server streaming response type for the ExportShard method.
         type ExportShardStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::ExportShardResponse, tonic::Status>,
@@ -5428,6 +5537,96 @@ pub mod backup_service_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
+                "/tombolo.v1.BackupService/PinRegion" => {
+                    #[allow(non_camel_case_types)]
+                    struct PinRegionSvc<T: BackupService>(pub Arc<T>);
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::PinRegionRequest>
+                    for PinRegionSvc<T> {
+                        type Response = super::PinRegionResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PinRegionRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as BackupService>::pin_region(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PinRegionSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.BackupService/KeepPins" => {
+                    #[allow(non_camel_case_types)]
+                    struct KeepPinsSvc<T: BackupService>(pub Arc<T>);
+                    impl<
+                        T: BackupService,
+                    > tonic::server::UnaryService<super::KeepPinsRequest>
+                    for KeepPinsSvc<T> {
+                        type Response = super::KeepPinsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::KeepPinsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as BackupService>::keep_pins(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = KeepPinsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/tombolo.v1.BackupService/ExportShard" => {
                     #[allow(non_camel_case_types)]
                     struct ExportShardSvc<T: BackupService>(pub Arc<T>);
@@ -6183,6 +6382,70 @@ pub struct DismissReviewsRequest {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DismissReviewsResponse {
     /// Nodes of this region that did not respond, or else shards without a steady leader.
+    #[prost(string, repeated, tag = "1")]
+    pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListIncompleteCommitsRequest {
+    /// Empty for all namespaces.
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// Only the commits that this region executed; empty means all.
+    #[prost(string, tag = "2")]
+    pub origin_region: ::prost::alloc::string::String,
+    /// The maximum number of commits; 0 means 100.
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListIncompleteCommitsResponse {
+    /// The newest first.
+    #[prost(message, repeated, tag = "1")]
+    pub commits: ::prost::alloc::vec::Vec<IncompleteCommit>,
+    /// Shards that did not answer in time. Commits with a part in one of them may be missing.
+    #[prost(string, repeated, tag = "2")]
+    pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// There are more commits. They are listed after these have been dismissed.
+    #[prost(bool, tag = "3")]
+    pub more: bool,
+    /// When a shard last had more incomplete commits than `replication.change_log_bytes` allows, and forgot some. Commits
+    /// that arrived before then may be missing. Absent if that has never happened.
+    #[prost(message, optional, tag = "4")]
+    pub over_budget_time: ::core::option::Option<::prost_types::Timestamp>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IncompleteCommit {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub request_id: ::core::option::Option<RequestId>,
+    /// The region that executed it.
+    #[prost(string, tag = "3")]
+    pub origin_region: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "4")]
+    pub commit_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The shards that have their part.
+    #[prost(uint32, repeated, tag = "5")]
+    pub shards: ::prost::alloc::vec::Vec<u32>,
+    /// The shards that lack their part.
+    #[prost(uint32, repeated, tag = "6")]
+    pub missing_shards: ::prost::alloc::vec::Vec<u32>,
+    /// The keys that it has changed in this region, as far as the change log still has them. The keys of the missing parts
+    /// are unknown.
+    #[prost(bytes = "bytes", repeated, tag = "7")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DismissIncompleteCommitsRequest {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// At most 10,000.
+    #[prost(message, repeated, tag = "2")]
+    pub request_ids: ::prost::alloc::vec::Vec<RequestId>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DismissIncompleteCommitsResponse {
+    /// Shards that did not answer in time.
     #[prost(string, repeated, tag = "1")]
     pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -6952,6 +7215,64 @@ pub mod region_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "ListAtRisk"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the commits over several shards of which this region has only some parts, as after the loss of the region
+        /// that executed them. The list may include commits that are whole, or whose other parts are on their way.
+        pub async fn list_incomplete_commits(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListIncompleteCommitsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListIncompleteCommitsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.RegionService/ListIncompleteCommits",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("tombolo.v1.RegionService", "ListIncompleteCommits"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Takes commits off that list in this region. Changes no keys.
+        pub async fn dismiss_incomplete_commits(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DismissIncompleteCommitsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DismissIncompleteCommitsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.RegionService/DismissIncompleteCommits",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "tombolo.v1.RegionService",
+                        "DismissIncompleteCommits",
+                    ),
+                );
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -7131,6 +7452,23 @@ pub mod region_service_server {
             request: tonic::Request<super::ListAtRiskRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ListAtRiskResponse>,
+            tonic::Status,
+        >;
+        /// Lists the commits over several shards of which this region has only some parts, as after the loss of the region
+        /// that executed them. The list may include commits that are whole, or whose other parts are on their way.
+        async fn list_incomplete_commits(
+            &self,
+            request: tonic::Request<super::ListIncompleteCommitsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListIncompleteCommitsResponse>,
+            tonic::Status,
+        >;
+        /// Takes commits off that list in this region. Changes no keys.
+        async fn dismiss_incomplete_commits(
+            &self,
+            request: tonic::Request<super::DismissIncompleteCommitsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DismissIncompleteCommitsResponse>,
             tonic::Status,
         >;
     }
@@ -8113,6 +8451,106 @@ pub mod region_service_server {
                     };
                     Box::pin(fut)
                 }
+                "/tombolo.v1.RegionService/ListIncompleteCommits" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListIncompleteCommitsSvc<T: RegionService>(pub Arc<T>);
+                    impl<
+                        T: RegionService,
+                    > tonic::server::UnaryService<super::ListIncompleteCommitsRequest>
+                    for ListIncompleteCommitsSvc<T> {
+                        type Response = super::ListIncompleteCommitsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListIncompleteCommitsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as RegionService>::list_incomplete_commits(
+                                        &inner,
+                                        request,
+                                    )
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListIncompleteCommitsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.RegionService/DismissIncompleteCommits" => {
+                    #[allow(non_camel_case_types)]
+                    struct DismissIncompleteCommitsSvc<T: RegionService>(pub Arc<T>);
+                    impl<
+                        T: RegionService,
+                    > tonic::server::UnaryService<super::DismissIncompleteCommitsRequest>
+                    for DismissIncompleteCommitsSvc<T> {
+                        type Response = super::DismissIncompleteCommitsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                super::DismissIncompleteCommitsRequest,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as RegionService>::dismiss_incomplete_commits(
+                                        &inner,
+                                        request,
+                                    )
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DismissIncompleteCommitsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -8208,7 +8646,7 @@ pub struct Problem {
     /// * Of a node: NODE_UNREACHABLE, NODE_NOT_READY, NODE_DRAINED, DISK_LOW, CLOCK_OUTSIDE, CLOCK_UNDECIDED,
     ///   CERTIFICATE_NOT_LOADED, CERTIFICATE_EXPIRING, MASTER_KEY_UNAVAILABLE, KEY_RENEWAL_FAILING, NODE_NOT_ENCRYPTED,
     ///   TASK_FAILING, DATA_DAMAGED, DATA_HEALED.
-    /// * Of a shard: SHARD_NO_LEADER, SHARD_FAILED, REPLICAS_DIFFER, RECORDS_LOST.
+    /// * Of a shard: SHARD_NO_LEADER, SHARD_FAILED, REPLICAS_DIFFER, RECORDS_LOST, COMMITS_STUCK.
     /// * Of a region: REGION_UNREACHABLE, REGION_DEGRADED, REGION_JOINING, REGION_RECOVERING, REGION_REGRESSED,
     ///   REGION_FENCED, REGION_CLOCK_AHEAD, CLUSTER_KEY_DIFFERS, ACCESS_CONTROL_MISSING, BACKUP_FAILED, TWO_VOTERS,
     ///   CATALOG_BLOCKED, CATALOG_COLLISION, SPLIT_STALLED.

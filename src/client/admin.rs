@@ -342,6 +342,37 @@ impl Admin {
         call_any!(self, Safety::Idempotent, RegionServiceClient, dismiss_reviews, request)
     }
 
+    /// Lists the commits over several shards of which this region has only some parts.
+    ///
+    /// # Errors
+    /// As any read.
+    pub async fn list_incomplete_commits(
+        &self,
+        request: v1::ListIncompleteCommitsRequest,
+    ) -> Result<v1::ListIncompleteCommitsResponse> {
+        call_any!(self, Safety::Idempotent, RegionServiceClient, list_incomplete_commits, request)
+    }
+
+    /// Takes commits off the list of [`list_incomplete_commits`](Self::list_incomplete_commits).
+    ///
+    /// # Errors
+    /// As any write. Idempotent.
+    pub async fn dismiss_incomplete_commits(
+        &self,
+        namespace: impl Into<String>,
+        request_ids: Vec<v1::RequestId>,
+    ) -> Result<v1::DismissIncompleteCommitsResponse> {
+        let request =
+            v1::DismissIncompleteCommitsRequest { namespace: namespace.into(), request_ids };
+        call_any!(
+            self,
+            Safety::Idempotent,
+            RegionServiceClient,
+            dismiss_incomplete_commits,
+            request
+        )
+    }
+
     /// Lists writes that no other region has applied yet, at most `limit` per shard, and counts all
     /// of them. `None` for all namespaces.
     ///

@@ -7,10 +7,33 @@ use tonic::{Code, Status, Streaming};
 use tonic_types::StatusExt as _;
 
 use crate::admin::{Admin, call_any};
+use crate::client::Plan;
 use crate::error::Result;
 use crate::retry::Safety;
 
 impl Admin {
+    /// Takes snapshots of all shards that tear no commit, for [`export`](Self::export). They last a minute.
+    ///
+    /// # Errors
+    /// As any read.
+    pub async fn pin_region(&self) -> Result<Vec<v1::ShardPin>> {
+        // A second attempt beside a slow one would delay commits for longer.
+        let plan = Plan { may_wait: true, ..self.plan(Safety::Idempotent) };
+        let pin = self.client.call(plan, v1::PinRegionRequest {}, |node, request| async move {
+            BackupServiceClient::new(node.channel).pin_region(request).await
+        });
+        Ok(pin.await?.pins)
+    }
+
+    /// Keeps the pins with this id for another minute, or releases them.
+    ///
+    /// # Errors
+    /// As any read.
+    pub async fn keep_pins(&self, id: u64, release: bool) -> Result<()> {
+        let request = v1::KeepPinsRequest { id, release };
+        call_any!(self, Safety::Idempotent, BackupServiceClient, keep_pins, request).map(drop)
+    }
+
     /// Streams the data of a shard, from any node.
     ///
     /// # Errors

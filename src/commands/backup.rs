@@ -1,5 +1,6 @@
 //! `backup`: creates, lists, verifies, restores and deletes backups.
 
+mod cut;
 mod export;
 mod notes;
 mod policies;
@@ -24,6 +25,7 @@ use tombolo_client::{
 use tombolo_core::{ShardId, split::ShardMap};
 use tombolo_text::printable;
 
+use self::cut::store_at_one_cut;
 use self::export::store_shards;
 use self::notes::open_target;
 use self::restore::restore_region;
@@ -46,8 +48,8 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 pub enum BackupCommand {
     /// Writes all data of the region to a directory or an object storage
     ///
-    /// Clients can continue to write. Each namespace is consistent within a shard. An
-    /// interrupted backup continues where it was: repeat the command. The command names the
+    /// Clients can continue to write. The backup has all or nothing of each commit that
+    /// this region has executed. If the command is interrupted, repeat it. The command names the
     /// namespaces that the region does not hold, and the regions to back up for them.
     #[command(after_long_help = "\
 Examples:
@@ -67,7 +69,7 @@ Examples:
         /// Encrypt to the public keys in this file, one per line
         #[arg(long, value_name = "FILE")]
         recipients_file: Vec<PathBuf>,
-        /// Read the surviving replicas as they are, without a majority; the backup may lack acknowledged writes
+        /// Read the surviving replicas as they are, without a majority; the backup may lack acknowledged writes, and parts of commits
         #[arg(long, conflicts_with = "keep")]
         from_survivors: bool,
         #[command(flatten)]
@@ -182,6 +184,7 @@ impl From<BackupError> for Failure {
             BackupError::Store { source: StoreError::Other(_), .. }
             | BackupError::Taken { .. }
             | BackupError::Damaged { .. }
+            | BackupError::Mixed(_)
             | BackupError::Version(_) => Self::Other(text),
         }
     }
@@ -311,7 +314,10 @@ async fn create(
     let (v1::GetClusterResponse { cluster_id, region, .. }, shards) =
         (cluster, map.tree().founding().into());
     let mut backup = Backup::begin(target, &cluster_id, &region, shards, recipients).await?;
-    store_shards(client, &mut backup, map, from_survivors, io).await?;
+    match from_survivors {
+        true => store_shards(client, &mut backup, map, None, io).await?,
+        false => store_at_one_cut(client, &mut backup, &map, io).await?,
+    }
     let summary = backup.finish(VERSION).await?;
     Ok((backup.name().to_owned(), summary))
 }

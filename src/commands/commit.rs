@@ -1,4 +1,4 @@
-//! `commit`: writes several keys of one shard atomically.
+//! `commit`: writes several keys atomically.
 
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
@@ -23,17 +23,17 @@ use tombolo_core::typed::ELEMENTS_MAX;
 /// Maximum size of the JSON form: room for the largest commit in base64, saved as UTF-16.
 const DOCUMENT_BYTES_MAX: u64 = 3 * ENTRY_BYTES_MAX as u64;
 
-/// Writes several keys of one shard atomically, if all checks hold
+/// Writes several keys atomically, if all checks hold
 ///
-/// Keys with the same hash tag share a shard, as in {cart-7}:items and {cart-7}:total. Pairs are
-/// split at the first =. Values are taken literally.
+/// Keys with one hash tag, as in {cart-7}:items and {cart-7}:total, are cheaper, and also reach other
+/// regions together. Pairs are split at the first =. Values are taken literally.
 #[derive(Clone, Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("expiring").args(["put", "mutate"]).multiple(true))]
 #[command(after_long_help = "\
 Examples:
   tombolo commit --check-absent '{cart-7}:lock' --put '{cart-7}:lock=me' --ttl 30s
   tombolo commit --put '{cart-7}:items=3 lemons' --context-token \"{cart-7}:items=$context\"
-  tombolo commit --mutate '{bank}:ada=add=-5' --mutate '{bank}:bob=add=5' -n accounts
+  tombolo commit --mutate 'ada=add=-5' --mutate 'bob=add=5' -n accounts
   tombolo commit - < commit.json")]
 pub struct Commit {
     /// Read checks and writes as JSON from standard input

@@ -72,6 +72,7 @@ impl Group {
                 Command::Write(write) if !write.namespace.is_system() => {
                     Some(write.time.physical_ms())
                 }
+                Command::Step(step) => Some(step.part()?.write.time.physical_ms()),
                 _ => None,
             })
         };

@@ -23,6 +23,7 @@ pub enum AnnexKey {
     LateIndex,
     LateWrite(Dot),
     FencingCounter,
+    CommitsForgotten,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,6 +36,8 @@ pub enum AnnexEntry {
     LateWrite(LateWrite),
     /// See [`crate::lock::fencing`]. Only in the annex of the catalog's namespace, in any shard.
     FencingCounter(u64),
+    /// When the shard last dropped the result of a commit that may be incomplete. Needs release level 4.
+    CommitsForgotten(HybridTime),
 }
 
 impl AnnexEntry {
@@ -74,6 +77,8 @@ pub enum AnnexChange {
     DropLate(Vec<Dot>),
     /// Advances [`AnnexEntry::FencingCounter`].
     RaiseFencingCounter(u64),
+    /// Sets [`AnnexEntry::CommitsForgotten`].
+    NoteForgotten(HybridTime),
 }
 
 /// Stands for a prefix in calls to other regions, which may have ceased to be holders.
@@ -92,6 +97,7 @@ variants!(AnnexEntry {
     2 = LateIndex(it),
     3 = LateWrite(it),
     4 = FencingCounter(it),
+    5 = CommitsForgotten(it),
 });
 fields!(ChangeAnnex { namespace, local, change });
 variants!(AnnexChange {
@@ -101,4 +107,5 @@ variants!(AnnexChange {
     3 = KeepLate(it),
     4 = DropLate(it),
     5 = RaiseFencingCounter(it),
+    6 = NoteForgotten(it),
 });

@@ -36,6 +36,7 @@ pub use self::{
 use crate::{
     annex::ChangeAnnex,
     codec::{Codec, DecodeError, Reader, Writer, variants},
+    commit::{Step, StepOutcome},
     format5,
     id::{Actor, RegionId, RequestId},
     integrity::ChangeIntegrity,
@@ -85,6 +86,8 @@ pub enum Command {
     ChangeIntegrity(Box<ChangeIntegrity>),
     /// Tells a child which keys are its own, if a forced recovery has started it without its parent's data.
     BeginChild(crate::split::Position),
+    /// Needs the release level [`COMMITS`](level::COMMITS) in all regions.
+    Step(Box<Step>),
 }
 
 /// The outcome of any command, as returned by the log. [`HasOutcome`] has the type for each
@@ -110,6 +113,9 @@ pub enum Outcome {
     /// Whether the result was written.
     SettleMerged(bool),
     Seal(Result<(), SealRefusal>),
+    Step(Box<StepOutcome>),
+    /// The command had no effect, and can be repeated when the prepared parts have finished.
+    Locked,
     /// The command had no effect, because the shard has split. Any command can have this outcome.
     Sealed,
     /// The outcome of all other commands.
@@ -208,6 +214,7 @@ variants!(Command {
     43 = Regain(it),
     44 = ChangeIntegrity(it),
     45 = BeginChild(it),
+    46 = Step(it),
 } else kind => DecodeError::Version { what: "command", version: kind });
 
 impl Command {

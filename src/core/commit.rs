@@ -8,21 +8,24 @@
 //! * The first verdict of an attempt stays. Once it is forgotten, the attempt counts as aborted.
 //! * Nothing changes a locked key, so a part that was prepared can be executed.
 //! * A shard does not split while it has a prepared part. Its children inherit verdicts and [`Marks`].
-//! * Nothing that holds a lock waits for a link, or for a lock with a lower hash.
+//! * An attempt with a prepared part never waits for another region, and waits only for locks with higher hashes.
 //!
 //! Not here: the effect of each step, and of other commands on locked keys ([`mod@crate::execute`]).
 
 mod coordinator;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 
-pub use self::coordinator::{Call, Reply, Shards, coordinate, forget, resolve};
+pub use self::coordinator::{Call, Reply, Shards, coordinate, resolve};
 use crate::{
+    codec::{Codec, DecodeError, Reader, Writer, fields, variants},
     command::{Answer, Rejection, Write, WriteResult},
     element::user_key,
-    execute::ShardState,
     hlc::HybridTime,
     id::{Actor, NamespaceId, RequestId},
     key_hash::hash_of_key,
@@ -111,6 +114,14 @@ pub enum Verdict {
     Aborted,
 }
 
+impl Verdict {
+    /// The hashes of the parts that must have finished before the verdict is forgotten.
+    pub fn awaited(&self) -> impl Iterator<Item = u64> {
+        let numbers = if let Self::Committed(numbers) = self { Some(numbers) } else { None };
+        numbers.into_iter().flat_map(BTreeMap::keys).copied()
+    }
+}
+
 /// A command of the protocol. Its leader [stamps](Self::stamp) it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
@@ -122,18 +133,28 @@ pub enum Step {
     Finish { attempt: Attempt, verdict: Verdict, time: HybridTime },
     /// Returns the verdict, and aborts an attempt that has none.
     Resolve(Attempt),
-    /// Drops a verdict whose parts have all finished.
-    Forget(Attempt),
+    /// Drops verdicts whose parts have all finished.
+    Forget(Vec<Attempt>),
     /// Notes that every shard of the region has its part of a request ([`crate::command::Spread`]).
     Confirm(RequestId),
 }
 
 impl Step {
+    /// The part that it evaluates.
+    pub fn part(&self) -> Option<&Part> {
+        match self {
+            Self::Prepare { part, .. } | Self::Decide { part, .. } => Some(part),
+            Self::Finish { .. } | Self::Resolve(_) | Self::Forget(_) | Self::Confirm(_) => None,
+        }
+    }
+
     /// Adds what the leader knows when it proposes the step.
     pub fn stamp(&mut self, actor: Actor, now: HybridTime) {
         match self {
             Self::Prepare { part, .. } | Self::Decide { part, .. } => {
-                (part.write.actor, part.checked_at) = (actor, now.max(part.write.time));
+                (part.write.actor, part.checked_at) = (actor, now);
+                // An attempt must be later than the floor, even after the clocks were set back.
+                part.write.time = part.write.time.min(now);
             }
             Self::Finish { time, .. } => *time = now,
             Self::Resolve(_) | Self::Forget(_) | Self::Confirm(_) => {}
@@ -150,9 +171,11 @@ pub enum Vote {
     /// With positions in the request.
     Failed(Answer),
     Refused(Rejection),
-    /// The decider has no result of the request, and another part was refused.
+    /// The shard's leader has answered with an error.
+    Declined,
+    /// The decider has not executed the request, and another part was refused.
     Abstained,
-    /// Another attempt has one of its keys. Nothing was recorded.
+    /// Another attempt has one of its keys, or the shard takes no parts for a moment.
     Locked,
 }
 
@@ -162,6 +185,11 @@ pub struct StepOutcome {
     pub verdict: Option<Verdict>,
     /// Absent if the step has not looked at a part.
     pub vote: Option<Vote>,
+}
+
+impl StepOutcome {
+    /// For a part that a leader has not proposed, and that needs another attempt.
+    pub const LOCKED: Self = Self { verdict: None, vote: Some(Vote::Locked) };
 }
 
 /// A stored part.
@@ -177,23 +205,27 @@ pub struct Prepared {
 /// The prepared parts of a shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Parts {
-    by_attempt: BTreeMap<Attempt, Prepared>,
+    by_attempt: BTreeMap<Attempt, Arc<Prepared>>,
     /// By users' keys. A lock covers all elements of a typed value.
     locks: BTreeMap<NamespaceId, BTreeMap<Bytes, Attempt>>,
 }
 
 impl Parts {
     pub fn get(&self, attempt: Attempt) -> Option<&Prepared> {
-        self.by_attempt.get(&attempt)
+        self.by_attempt.get(&attempt).map(Arc::as_ref)
     }
 
     /// The oldest first.
     pub fn iter(&self) -> impl Iterator<Item = (Attempt, &Prepared)> {
-        self.by_attempt.iter().map(|(attempt, prepared)| (*attempt, prepared))
+        self.by_attempt.iter().map(|(attempt, prepared)| (*attempt, prepared.as_ref()))
     }
 
     pub fn is_empty(&self) -> bool {
         self.by_attempt.is_empty()
+    }
+
+    pub fn any_in(&self, namespace: NamespaceId) -> Option<Attempt> {
+        self.locks.get(&namespace)?.values().next().copied()
     }
 
     pub fn has_any_in(&self, namespace: NamespaceId) -> bool {
@@ -204,7 +236,7 @@ impl Parts {
         let write = &prepared.part.write;
         let locks = write.keys().map(|key| (Bytes::copy_from_slice(key), attempt));
         self.locks.entry(write.namespace).or_default().extend(locks);
-        self.by_attempt.insert(attempt, prepared);
+        self.by_attempt.insert(attempt, Arc::new(prepared));
     }
 
     pub fn remove(&mut self, attempt: Attempt) -> Option<Prepared> {
@@ -215,7 +247,7 @@ impl Parts {
         if locks.is_empty() {
             self.locks.remove(&write.namespace);
         }
-        Some(prepared)
+        Some(Arc::unwrap_or_clone(prepared))
     }
 
     /// The attempt that has locked a user's key.
@@ -230,16 +262,16 @@ impl Parts {
         self.holder_of(namespace, key).filter(|&it| self.get(it).is_some_and(writes))
     }
 
-    pub fn locks_any_of(&self, write: &Write) -> bool {
-        write.keys().any(|key| self.holder_of(write.namespace, key).is_some())
+    /// The first attempt that has locked a key of a write.
+    pub fn holder_of_any(&self, write: &Write) -> Option<Attempt> {
+        let locks = self.locks.get(&write.namespace)?;
+        write.keys().find_map(|key| locks.get(key).copied())
     }
 
-    /// Whether the value with this record is locked.
-    pub fn locks_record(&self, namespace: NamespaceId, stored_key: &Bytes) -> bool {
-        let any = self.locks.get(&namespace).and_then(|it| self.get(*it.values().next()?));
-        any.is_some_and(|it| {
-            self.holder_of(namespace, &user_key(it.part.write.rule, stored_key)).is_some()
-        })
+    /// The attempt that has locked the value with this record.
+    pub fn holder_of_record(&self, namespace: NamespaceId, stored_key: &Bytes) -> Option<Attempt> {
+        let rule = self.get(self.any_in(namespace)?)?.part.write.rule;
+        self.holder_of(namespace, &user_key(rule, stored_key))
     }
 }
 
@@ -253,13 +285,86 @@ pub struct Marks {
     pub steps: u64,
 }
 
-/// The state of a shard that takes part in commits.
-pub trait CommitState: ShardState {
-    fn parts(&self) -> &Parts;
-    fn put_part(&mut self, attempt: Attempt, prepared: Prepared);
-    fn remove_part(&mut self, attempt: Attempt) -> Option<Prepared>;
-    fn verdict(&self, attempt: Attempt) -> Result<Option<Verdict>, Self::Error>;
-    fn set_verdict(&mut self, attempt: Attempt, verdict: Option<Verdict>);
-    fn marks(&self) -> Marks;
-    fn set_marks(&mut self, marks: Marks);
+fields!(Attempt { time, number });
+fields!(Part { hash, write, checked_at, request, written, checks, mutations });
+fields!(Prepared { part, decider, number });
+fields!(Marks { floor, steps });
+fields!(StepOutcome { verdict, vote });
+variants!(Verdict { 0 = Aborted, 1 = Committed(numbers) });
+
+impl Codec for Step {
+    const BYTES_MIN: usize = 1;
+
+    fn encode(&self, writer: &mut Writer) {
+        macro_rules! put {
+            ($tag:literal, $($field:ident),+) => {{
+                writer.u8($tag);
+                $($field.encode(writer);)+
+            }};
+        }
+        match self {
+            Self::Prepare { attempt, part, decider } => put!(0, attempt, part, decider),
+            Self::Decide { attempt, part, verdict, failure } => {
+                put!(1, attempt, part, verdict, failure)
+            }
+            Self::Finish { attempt, verdict, time } => put!(2, attempt, verdict, time),
+            Self::Resolve(attempt) => put!(3, attempt),
+            Self::Forget(attempts) => put!(4, attempts),
+            Self::Confirm(request) => put!(5, request),
+        }
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        macro_rules! take {
+            ($variant:ident, $($field:ident),+) => {
+                Self::$variant { $($field: Codec::decode(reader)?),+ }
+            };
+        }
+        Ok(match reader.u8()? {
+            0 => take!(Prepare, attempt, part, decider),
+            1 => take!(Decide, attempt, part, verdict, failure),
+            2 => take!(Finish, attempt, verdict, time),
+            3 => Self::Resolve(Codec::decode(reader)?),
+            4 => Self::Forget(Codec::decode(reader)?),
+            5 => Self::Confirm(Codec::decode(reader)?),
+            tag => return Err(reader.invalid(tag.into())),
+        })
+    }
+}
+
+/// Only for messages between nodes, which send the reason of a refusal as a status.
+impl Codec for Vote {
+    const BYTES_MIN: usize = 1;
+
+    fn encode(&self, writer: &mut Writer) {
+        match self {
+            Self::Prepared(number) => {
+                writer.u8(0);
+                number.encode(writer);
+            }
+            Self::Done(results) => {
+                writer.u8(1);
+                results.encode(writer);
+            }
+            Self::Failed(answer) => {
+                writer.u8(2);
+                answer.encode(writer);
+            }
+            Self::Refused(_) | Self::Declined => writer.u8(3),
+            Self::Abstained => writer.u8(4),
+            Self::Locked => writer.u8(5),
+        }
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(match reader.u8()? {
+            0 => Self::Prepared(Codec::decode(reader)?),
+            1 => Self::Done(Codec::decode(reader)?),
+            2 => Self::Failed(Codec::decode(reader)?),
+            3 => Self::Declined,
+            4 => Self::Abstained,
+            5 => Self::Locked,
+            tag => return Err(reader.invalid(tag.into())),
+        })
+    }
 }

@@ -34,8 +34,7 @@ mod unseen;
 mod write;
 
 pub use self::{
-    commit::execute_step,
-    locks::execute_beside_parts,
+    locks::obstacle_of,
     state::{Erasure, ShardState, needs_review},
     write::{SIBLINGS_BYTES_MAX, SIBLINGS_MAX},
 };
@@ -54,7 +53,13 @@ pub fn execute<S: ShardState>(state: &mut S, command: &Command) -> Result<Outcom
     if state.sealed().is_some_and(|it| it.rejects(command, || state.roster())) {
         return Ok(Outcome::Sealed);
     }
+    if state.parts().is_empty() { run(state, command) } else { locks::execute(state, command) }
+}
+
+/// Executes a command that no prepared part obstructs.
+fn run<S: ShardState>(state: &mut S, command: &Command) -> Result<Outcome, S::Error> {
     match command {
+        Command::Step(step) => return commit::execute(state, step),
         Command::Seal(seal) => return Ok(Outcome::Seal(seal::execute(state, seal))),
         Command::Write(write) => return write::execute(state, write).map(Outcome::Write),
         Command::Ingest(ingest) => return ingest::execute(state, ingest).map(Outcome::Ingest),

@@ -100,6 +100,8 @@ pub const HEALING: u32 = FOURTH;
 pub const SPLIT_CANCELLATIONS: u32 = FOURTH;
 /// Watchers continue across splits, and skip the shards without their hash tag. Their tokens need it.
 pub const CONTINUED_FEEDS: u32 = FOURTH;
+/// A commit may have keys of several shards ([`crate::commit`]).
+pub const COMMITS: u32 = FOURTH;
 
 /// The code of the newest level that this version supports.
 pub const NEWEST: u32 = FOURTH;

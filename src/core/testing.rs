@@ -16,7 +16,7 @@ use crate::{
     change::Change,
     codec::Added,
     command::{Advance, AdvanceOutcome, Command, Fold, LinkSetting, Outcome, RequestResult, Stage},
-    commit::{Attempt, CommitState, Marks, Parts, Prepared, Verdict},
+    commit::{Attempt, Marks, Parts, Prepared, Verdict},
     execute::{Erasure, ShardState, execute, needs_review},
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId, RegionId, RequestId},
@@ -467,6 +467,35 @@ impl ShardState for MemoryState {
         Ok(self.changes.get(&(namespace, actor, first_seq)).map(Change::to_bytes))
     }
 
+    fn parts(&self) -> &Parts {
+        &self.parts
+    }
+
+    fn put_part(&mut self, attempt: Attempt, prepared: Prepared) {
+        self.parts.insert(attempt, prepared);
+    }
+
+    fn remove_part(&mut self, attempt: Attempt) -> Option<Prepared> {
+        self.parts.remove(attempt)
+    }
+
+    fn verdict(&self, attempt: Attempt) -> Result<Option<Verdict>, Infallible> {
+        Ok(self.verdicts.get(&attempt).cloned())
+    }
+
+    fn set_verdict(&mut self, attempt: Attempt, verdict: Option<Verdict>) {
+        self.verdicts.remove(&attempt);
+        self.verdicts.extend(verdict.map(|it| (attempt, it)));
+    }
+
+    fn marks(&self) -> Marks {
+        self.commit_marks
+    }
+
+    fn set_marks(&mut self, marks: Marks) {
+        self.commit_marks = marks;
+    }
+
     fn set_link(&mut self, peer: RegionId, setting: LinkSetting) {
         self.links.insert(peer, setting);
     }
@@ -631,37 +660,6 @@ impl ShardState for MemoryState {
 
     fn remove_request_result(&mut self, request: RequestId) {
         self.requests.remove(&request);
-    }
-}
-
-impl CommitState for MemoryState {
-    fn parts(&self) -> &Parts {
-        &self.parts
-    }
-
-    fn put_part(&mut self, attempt: Attempt, prepared: Prepared) {
-        self.parts.insert(attempt, prepared);
-    }
-
-    fn remove_part(&mut self, attempt: Attempt) -> Option<Prepared> {
-        self.parts.remove(attempt)
-    }
-
-    fn verdict(&self, attempt: Attempt) -> Result<Option<Verdict>, Infallible> {
-        Ok(self.verdicts.get(&attempt).cloned())
-    }
-
-    fn set_verdict(&mut self, attempt: Attempt, verdict: Option<Verdict>) {
-        self.verdicts.remove(&attempt);
-        self.verdicts.extend(verdict.map(|it| (attempt, it)));
-    }
-
-    fn marks(&self) -> Marks {
-        self.commit_marks
-    }
-
-    fn set_marks(&mut self, marks: Marks) {
-        self.commit_marks = marks;
     }
 }
 

@@ -2,9 +2,12 @@
 
 use std::sync::Arc;
 
+use tokio_util::sync::CancellationToken;
 use tombolo_replication::LinkChannels;
 
-use crate::{edge::gateway::Gateway, holders::RegionCalls, nodes::Nodes, values::Values};
+use crate::{
+    api::backup::Pins, edge::gateway::Gateway, holders::RegionCalls, nodes::Nodes, values::Values,
+};
 
 /// The shared parts of a node. Each service is made from the one that it needs.
 #[derive(Clone)]
@@ -13,16 +16,18 @@ pub struct Backend {
     nodes: Arc<Nodes>,
     regions: Arc<RegionCalls>,
     values: Arc<Values>,
+    pins: Arc<Pins>,
 }
 
 impl Backend {
-    /// Calls to other regions use `links`.
-    pub fn new(gateway: Arc<Gateway>, links: LinkChannels) -> Self {
+    /// Calls to other regions use `links`. The snapshots for backups end when `stop` fires.
+    pub fn new(gateway: Arc<Gateway>, links: LinkChannels, stop: CancellationToken) -> Self {
         let nodes = Arc::new(Nodes::new(Arc::clone(&gateway)));
         gateway.placement().connect(Arc::<Nodes>::downgrade(&nodes));
         let regions = Arc::new(RegionCalls::new(Arc::clone(&nodes), links));
         let values = Arc::new(Values::new(Arc::clone(&regions)));
-        Self { gateway, nodes, regions, values }
+        let pins = Arc::new(Pins::new(Arc::clone(&gateway), stop));
+        Self { gateway, nodes, regions, values, pins }
     }
 
     pub fn gateway(&self) -> Arc<Gateway> {
@@ -39,5 +44,9 @@ impl Backend {
 
     pub fn values(&self) -> Arc<Values> {
         Arc::clone(&self.values)
+    }
+
+    pub(crate) fn pins(&self) -> Arc<Pins> {
+        Arc::clone(&self.pins)
     }
 }

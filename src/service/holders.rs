@@ -2,6 +2,7 @@
 //!
 //! * `api`: the service. Nothing else here uses `values`, which calls the other modules.
 //! * `call`: finds a node of another region that answers.
+//! * `commits`: whether this region has all parts of commits over several shards.
 //! * `fencing`: the counters that number the holders of locks.
 //! * `home`: forwarded writes, and the frontiers for global reads.
 //! * `lease`: the confirmations under `read_only`, and automatic failover.
@@ -15,6 +16,7 @@
 
 pub(crate) mod api;
 mod call;
+pub(crate) mod commits;
 pub(crate) mod describe;
 pub(crate) mod fencing;
 pub(crate) mod home;
@@ -52,6 +54,16 @@ impl RegionCalls {
     }
 
     pub(crate) const fn gateway(&self) -> &Arc<Gateway> {
+        &self.gateway
+    }
+
+    pub(crate) const fn nodes(&self) -> &Arc<Nodes> {
+        &self.nodes
+    }
+}
+
+impl AsRef<Gateway> for RegionCalls {
+    fn as_ref(&self) -> &Gateway {
         &self.gateway
     }
 }

@@ -65,5 +65,6 @@ pub use questions::QuestionApi;
 pub use router::{ClientRouter, ClientService, for_client_port, for_raft_port};
 pub use values::{
     Values,
+    commit::clean_up_commits,
     merge::{MergeMetrics, settle_with_functions},
 };

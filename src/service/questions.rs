@@ -42,6 +42,7 @@ macro_rules! questions {
 
 questions! {
     crate::api::backup::IsUsed => gateway,
+    crate::api::backup::PinShard => pins,
     crate::api::conflict::CountLedger => gateway,
     crate::api::conflict::DescribeOpen => values,
     crate::api::conflict::IsStale => gateway,
@@ -49,6 +50,7 @@ questions! {
     crate::api::conflict::ListLate => gateway,
     crate::api::conflict::ListLedger => gateway,
     crate::api::conflict::ListOpen => gateway,
+    crate::api::region::commits::ListIncomplete => regions,
     crate::api::region::leaders::LeaderTerm => gateway,
     crate::api::kv::scan::start::PrepareScan => values,
     crate::api::watch::questions::ReadDocuments => gateway,
@@ -56,6 +58,8 @@ questions! {
     crate::api::watch::questions::StartFeed => gateway,
     crate::edge::gateway::RequireHeld => gateway,
     crate::edge::gateway::SurvivingWrites => gateway,
+    crate::holders::commits::ConfirmParts => gateway,
+    crate::holders::commits::FindParts => regions,
     crate::holders::describe::DescribeShard => gateway,
     crate::nodes::facts::AnsweringHolders => gateway,
     crate::nodes::facts::Facts => gateway,
@@ -63,6 +67,11 @@ questions! {
     crate::nodes::start_check::ComparedMember => gateway,
     crate::values::TryModule => values,
     crate::values::TrySchema => values,
+    crate::values::commit::leader::CatchUp => values,
+    crate::values::commit::leader::ListParts => values,
+    crate::values::commit::leader::MayBeLate => values,
+    crate::values::commit::leader::ReadChecked => values,
+    crate::values::commit::leader::TakeStep => values,
     crate::values::ledger::FindEntry => gateway,
 }
 

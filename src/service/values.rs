@@ -4,7 +4,7 @@
 //! * `conditional`: turns writes with HTTP's conditions into commits.
 //! * `consistency`: the waits before a read.
 //! * `seen`: deletions with a context under `lww`.
-//! * `span`: commits with keys of several shards.
+//! * `commit`: commits with keys of several shards; `span` refuses those that cannot be divided.
 //! * `forwarded`: passes them the writes that other regions have forwarded.
 //! * `write`: the path that all these writes take on the leader.
 //! * `scope`, `typed`, `documents`: plain values, typed values and JSON documents in messages.
@@ -15,6 +15,7 @@
 //! Not here: the gRPC handlers (`api`), and the effect of a write ([`tombolo_core::execute`]).
 
 mod attachments;
+pub(crate) mod commit;
 mod conditional;
 mod consistency;
 pub(crate) mod documents;

@@ -7,6 +7,7 @@
 //!
 //! Not here: getting back the disk space (`compact`).
 
+mod commits;
 mod deleted;
 mod kept;
 mod late;
@@ -17,7 +18,7 @@ mod sweep;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -37,6 +38,7 @@ use tombolo_core::{
 use tombolo_storage::StorageError;
 use tombolo_tasks::{Pass, blocking};
 
+pub use self::commits::{AppliedPart, Confirmer};
 pub(crate) use self::state::Cleanup;
 use self::{kept::Blocked, late::LateLimit, state::Progress};
 use crate::{config::LedgerConfig, error::ShardError, shard::Shard, shards::Shards};
@@ -71,13 +73,15 @@ pub(crate) enum Garbage {
     Ledger,
     /// Kept for some time, to recognize repeated requests.
     RequestResults,
+    /// The same for commits over several shards, which also wait for their other parts.
+    CommitResults,
     /// The change log is trimmed to what some region still needs, or to its budget. A part of it is
     /// kept longer, for watchers.
     Changes,
 }
 
 impl Garbage {
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 9] = [
         Self::ExpiredValues,
         Self::OverdueConflicts,
         Self::DeletedNamespaces,
@@ -85,6 +89,7 @@ impl Garbage {
         Self::Tombstones,
         Self::Ledger,
         Self::RequestResults,
+        Self::CommitResults,
         Self::Changes,
     ];
 
@@ -98,6 +103,7 @@ impl Garbage {
             Self::Tombstones => "tombstones",
             Self::Ledger => "ledger",
             Self::RequestResults => "request_results",
+            Self::CommitResults => "commit_results",
             Self::Changes => "changes",
         }
     }
@@ -112,6 +118,7 @@ impl Garbage {
             Self::Tombstones => "collect tombstones",
             Self::Ledger => "prune the ledger",
             Self::RequestResults => "prune the results of requests",
+            Self::CommitResults => "prune the results of commits",
             Self::Changes => "trim the change log",
         }
     }
@@ -166,11 +173,12 @@ impl Horizon {
 pub struct Collector {
     shards: Shards,
     config: CollectConfig,
+    confirmer: Arc<dyn Confirmer>,
 }
 
 impl Collector {
-    pub fn new(shards: Shards, config: CollectConfig) -> Self {
-        Self { shards, config }
+    pub fn new(shards: Shards, config: CollectConfig, confirmer: Arc<dyn Confirmer>) -> Self {
+        Self { shards, config, confirmer }
     }
 
     /// Collects until `shutdown` fires.
@@ -178,6 +186,7 @@ impl Collector {
         for kind in Garbage::ALL {
             let (shards, config, stop) =
                 (self.shards.clone(), self.config.clone(), shutdown.clone());
+            let confirmer = Arc::clone(&self.confirmer);
             self.shards.spawn_in_each_replica("cleanup", &shutdown, move |shard| {
                 let cleaner = Cleaner {
                     shards: shards.clone(),
@@ -186,6 +195,7 @@ impl Collector {
                     shard,
                     kind,
                     config: config.clone(),
+                    confirmer: Arc::clone(&confirmer),
                 };
                 stop.clone().run_until_cancelled_owned(cleaner.run()).map(drop)
             });
@@ -216,6 +226,7 @@ struct Cleaner {
     ages: repeats::Ages,
     kind: Garbage,
     config: CollectConfig,
+    confirmer: Arc<dyn Confirmer>,
     progress: Arc<Progress>,
 }
 
@@ -230,7 +241,9 @@ impl Drop for Cleaner {
 impl Cleaner {
     async fn run(self) {
         let (name, interval, retention) = match self.kind {
-            Garbage::RequestResults => ("request cleanup", REQUEST_INTERVAL, REQUEST_RETENTION),
+            Garbage::RequestResults | Garbage::CommitResults => {
+                ("request cleanup", REQUEST_INTERVAL, REQUEST_RETENTION)
+            }
             _ => ("cleanup", self.config.interval, self.config.ledger.retention),
         };
         let (mut worker, mut horizon) = (self.shards.tasks().worker(name), Horizon::default());
@@ -254,8 +267,10 @@ impl Cleaner {
 
     fn may_collect(&self) -> bool {
         // Unless the region is active, its data may be incomplete.
-        let needs_all_data =
-            !matches!(self.kind, Garbage::Ledger | Garbage::RequestResults | Garbage::Changes);
+        let needs_all_data = !matches!(
+            self.kind,
+            Garbage::Ledger | Garbage::RequestResults | Garbage::CommitResults | Garbage::Changes
+        );
         self.shard.is_leader()
             && (!self.shard.is_sealed() || self.continues_after_seal())
             // Without the catalog, the namespaces are unknown.
@@ -286,6 +301,7 @@ impl Cleaner {
             Garbage::Tombstones => self.collect_tombstones(pass).await,
             Garbage::Ledger => self.prune_conflicts(before).await,
             Garbage::RequestResults => self.prune_request_results(before).await,
+            Garbage::CommitResults => self.prune_commit_results(before).await,
             Garbage::Changes => {
                 let trimmed = self.trim_change_logs().await;
                 // Here, because these passes are always short.
@@ -495,11 +511,15 @@ impl Cleaner {
 
     async fn prune_request_results(&self, before: HybridTime) -> Result<(), ShardError> {
         let search = |(): &()| {
-            self.shard.store().search_requests(
-                before,
-                REQUESTS_PER_CLIENT,
-                self.may_have_duplicate(),
-            )
+            let commits = self.shards.cleanup.progress_of(Garbage::CommitResults, self.shard.id());
+            let is_awaited = self.awaits_holder();
+            self.shard.store().search_requests(before, REQUESTS_PER_CLIENT, move |result| {
+                if result.spread().is_some() {
+                    commits.is_wanted.store(true, Ordering::Relaxed);
+                    return true;
+                }
+                is_awaited(result)
+            })
         };
         let remove = |(): &(), found: Vec<RequestId>, _| {
             commands(&found, REQUESTS_PER_COMMAND, Command::RemoveRequestResults)

@@ -61,6 +61,9 @@ pub enum ShardError {
     /// Try again: the deadline passed before anything was proposed.
     #[error("the deadline passed while waiting for shard {shard}")]
     DeadlineExceeded { shard: ShardId },
+    /// Try again when `decider` has a leader.
+    #[error("an unfinished commit has locked keys of shard {shard}, and waits for shard {decider}")]
+    Locked { shard: ShardId, decider: ShardId },
     /// Split the write: it does not fit in one log entry.
     #[error("the write to shard {shard} is too large: {reason}")]
     TooLarge { shard: ShardId, reason: String },

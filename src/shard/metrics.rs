@@ -34,6 +34,7 @@ impl Collector for Shards {
         self.write_retained(&mut out)?;
         self.write_conflicts(&mut out)?;
         self.write_waiting(&mut out)?;
+        self.write_stuck_commits(&mut out)?;
         self.catalog_shard().inner.timings.write(self.topology(), &mut out)?;
         self.write_cleanup(&mut out)?;
         self.write_clocks(&mut out)?;

@@ -180,7 +180,8 @@ impl Shard {
         }
     }
 
-    fn applied_revision(&self) -> Revision {
+    /// The last entry that this replica has applied.
+    pub fn applied_revision(&self) -> Revision {
         let applied = self.inner.store.applied();
         Revision {
             shard: self.inner.id,

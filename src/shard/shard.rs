@@ -14,6 +14,7 @@ use std::{
 use crate::{
     catalog::Topology,
     clock::Clock,
+    commit::Queue,
     damage::Readings,
     error::ShardError,
     headroom::Headroom,
@@ -83,6 +84,7 @@ pub(crate) struct Inner {
     pub(crate) in_place: Mutex<Marks>,
     pub(crate) leases: Leases,
     pub(crate) lock_terms: LockTerms,
+    pub(crate) queue: Queue,
     /// See [`Shard::send_at_once`].
     pub(crate) urgent: watch::Sender<Urgent>,
     pub(crate) waits: Waits,
@@ -123,6 +125,7 @@ impl Shard {
             in_place: Mutex::default(),
             leases: Leases::default(),
             lock_terms: LockTerms::default(),
+            queue: Queue::default(),
             urgent: watch::Sender::default(),
             waits: Waits::default(),
             traces,

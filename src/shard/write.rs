@@ -13,8 +13,8 @@ use tombolo_core::{
     clock_guard::ClockState,
     command::{
         Advance, AdvanceOutcome, HasOutcome, Ingest, IngestOutcome, LinkSetting, Merge,
-        MergeOutcome, Rejection, RemoveReviewed, SourceRejected, Stage, StartOver, Write,
-        WriteOutcome,
+        MergeOutcome, Rejection, RemoveReviewed, SourceRejected, Stage, StartOver, StopReason,
+        Write, WriteOutcome,
     },
     repair::{RecordDiff, SiblingDiff},
     retention::change_only_removes,
@@ -32,6 +32,8 @@ use crate::{
 
 /// How long a write waits for the first comparison of the leader's clock.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a batch of changes waits for a lock, before its link turns to other namespaces.
+const INGEST_WAIT_MAX: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The outcome of a write, and its position in the log.
@@ -62,18 +64,19 @@ impl Shard {
         fixed_time: Option<HybridTime>,
         deadline: Instant,
     ) -> Result<WriteReply, ShardError> {
-        self.check_unsealed(write.namespace)?;
-        self.check_seeded()?;
-        self.require_trusted(deadline).await?;
-        if self.policy(write.namespace).is_some() {
-            let _stage = tombolo_trace::enter(tombolo_trace::Stage::Policy);
-            // On the heap, so that the futures of other writes stay small.
-            Box::pin(self.admit_write(write, deadline)).await?;
-        }
-        self.check_disk_space(write).await?;
-        self.record_write();
+        self.admit(write, deadline).await?;
         let (mut actor, mut time) = (self.actor(), self.next_timestamp(deadline).await?);
+        let mut _place = None;
         loop {
+            if !self.store().parts().is_empty()
+                && self.is_leader()
+                && let Some(place) = Box::pin(self.wait_for_keys(write, deadline)).await?
+            {
+                _place = Some(place);
+                // The wait may have been long.
+                Box::pin(self.admit(write, deadline)).await?;
+                time = self.next_timestamp(deadline).await?;
+            }
             time = fixed_time.unwrap_or(time);
             let bytes = match Bug::UncheckedWrite.is_on() {
                 true => Write { checks: Vec::new(), ..write.clone() }.to_command_bytes(actor, time),
@@ -85,6 +88,9 @@ impl Shard {
             self.check_unsealed(write.namespace)?;
             self.traces().add_local(time);
             let proposed = self.propose_decodable(bytes, deadline).await?;
+            if matches!(proposed.0, Outcome::Locked) {
+                continue;
+            }
             let (outcome, revision) = self.outcome_of::<Write>(proposed)?;
             match outcome {
                 Ok(outcome) => {
@@ -96,26 +102,11 @@ impl Shard {
                     }
                     return Ok(WriteReply { outcome, revision });
                 }
-                Err(Rejection::RequestReused) => {
-                    return Err(ShardError::RequestReused { shard: self.inner.id });
-                }
                 Err(Rejection::ContextAhead { needed, .. }) => {
+                    // Parts must not wait for another region behind this write.
+                    _place = None;
                     self.wait_applied(write.namespace, &needed, deadline).await?;
                     time = self.next_timestamp(deadline).await?;
-                }
-                Err(Rejection::Refused(refusal)) => {
-                    return Err(self.refused(write.namespace, refusal));
-                }
-                Err(Rejection::ForeignKey) => {
-                    let (shard, what) = (self.inner.id, "shard for a key");
-                    let error = tombolo_core::DecodeError::Invalid { what, value: shard.0.into() };
-                    return Err(ShardError::InvalidCommand { shard, error });
-                }
-                Err(Rejection::LacksRights(shortfall)) => {
-                    return Err(ShardError::LacksRights { shard: self.inner.id, shortfall });
-                }
-                Err(Rejection::RecordsLost) => {
-                    return Err(ShardError::RecordsLost { shard: self.inner.id });
                 }
                 Err(Rejection::Unfinished) => {
                     return Box::pin(self.finish_deletion(write, (actor, time), deadline)).await;
@@ -124,10 +115,44 @@ impl Shard {
                 Err(Rejection::NotActive(member)) if member.state == MemberState::Active => {
                     actor.incarnation = member.incarnation;
                 }
-                Err(Rejection::NotActive(member)) => {
-                    return Err(ShardError::NotActive { shard: self.inner.id, member });
-                }
+                Err(rejection) => return Err(self.rejected(write.namespace, rejection)),
             }
+        }
+    }
+
+    /// What the leader checks before it proposes a client's write, or a part of one.
+    pub(crate) async fn admit(&self, write: &Write, deadline: Instant) -> Result<(), ShardError> {
+        self.check_unsealed(write.namespace)?;
+        self.check_seeded()?;
+        self.require_trusted(deadline).await?;
+        if self.policy(write.namespace).is_some() {
+            let _stage = tombolo_trace::enter(tombolo_trace::Stage::Policy);
+            // On the heap, so that the futures of other writes stay small.
+            Box::pin(self.admit_write(write, deadline)).await?;
+        }
+        self.check_disk_space(write).await?;
+        self.record_write();
+        Ok(())
+    }
+
+    /// The error for a write that is not proposed again.
+    pub(crate) fn rejected(&self, namespace: NamespaceId, rejection: Rejection) -> ShardError {
+        let shard = self.inner.id;
+        match rejection {
+            Rejection::RequestReused => ShardError::RequestReused { shard },
+            Rejection::Refused(refusal) => self.refused(namespace, refusal),
+            Rejection::ForeignKey => {
+                let (what, value) = ("shard for a key", shard.0.into());
+                let error = tombolo_core::DecodeError::Invalid { what, value };
+                ShardError::InvalidCommand { shard, error }
+            }
+            Rejection::LacksRights(shortfall) => ShardError::LacksRights { shard, shortfall },
+            Rejection::RecordsLost => ShardError::RecordsLost { shard },
+            Rejection::NotActive(member) => ShardError::NotActive { shard, member },
+            Rejection::ContextAhead { needed, frontier } => {
+                ShardError::NotCaughtUp { shard, needed: needed.into(), frontier: frontier.into() }
+            }
+            Rejection::Unfinished => ShardError::SplitMidway { shard },
         }
     }
 
@@ -141,6 +166,10 @@ impl Shard {
         loop {
             let bytes = write.to_command_bytes(actor, time);
             let proposed = match self.propose_decodable(bytes, deadline).await {
+                Ok((Outcome::Locked, _)) if self.wait_for_keys(write, deadline).await.is_ok() => {
+                    continue;
+                }
+                Ok((Outcome::Locked, _)) => break,
                 Ok(proposed) => proposed,
                 Err(ShardError::Split { shard }) => return Err(ShardError::SplitMidway { shard }),
                 Err(_) => break,
@@ -355,7 +384,10 @@ impl Shard {
     /// a start, waits for the first comparison.
     ///
     /// Cancellation safe: it proposes nothing.
-    pub(crate) async fn next_timestamp(&self, deadline: Instant) -> Result<HybridTime, ShardError> {
+    ///
+    /// # Errors
+    /// [`ShardError::ClockOutOfBounds`], or [`ShardError::NotLeader`] on a follower.
+    pub async fn next_timestamp(&self, deadline: Instant) -> Result<HybridTime, ShardError> {
         let (shard, clock) = (self.inner.id, &self.inner.clock);
         if let Ok(time) = clock.next_timestamp() {
             return Ok(time);
@@ -466,7 +498,41 @@ impl Shard {
         Ok((outcome, revision))
     }
 
+    /// Proposes a command, and again after the prepared parts that have obstructed it.
     pub async fn propose(
+        &self,
+        command: &Command,
+        deadline: Instant,
+    ) -> Result<(Outcome, Revision), ShardError> {
+        let (mut _place, mut applied) = (None, 0);
+        loop {
+            match self.propose_once(command, deadline).await? {
+                (Outcome::Locked, _) => {}
+                (Outcome::Ingest(mut ingested), revision) => {
+                    // A repetition has skipped what was applied before the lock.
+                    ingested.applied += applied;
+                    ingested.repeated = ingested.repeated.saturating_sub(applied);
+                    if ingested.stopped != Some(StopReason::Locked) {
+                        return Ok((Outcome::Ingest(ingested), revision));
+                    }
+                    applied = ingested.applied;
+                    // A link must not end for a stuck commit, because it also serves other namespaces.
+                    let until = deadline.min(Instant::now() + INGEST_WAIT_MAX);
+                    match Box::pin(self.wait_unobstructed(command, until)).await {
+                        Ok(place) if Instant::now() + INGEST_WAIT_MAX < deadline => {
+                            _place = Some(place)
+                        }
+                        Ok(_) | Err(_) => return Ok((Outcome::Ingest(ingested), revision)),
+                    }
+                    continue;
+                }
+                executed => return Ok(executed),
+            }
+            _place = Some(Box::pin(self.wait_unobstructed(command, deadline)).await?);
+        }
+    }
+
+    pub(crate) async fn propose_once(
         &self,
         command: &Command,
         deadline: Instant,

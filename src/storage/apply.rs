@@ -44,6 +44,7 @@ pub(crate) use self::{erase::DROPPED_BY_REPAIR, tally::Tally};
 use crate::{
     Position, ShardStore, StorageError,
     changes::Logged,
+    commits::CommitChanges,
     in_memory::in_memory,
     layout::Keys,
     ledger::LedgerChanges,
@@ -172,6 +173,7 @@ struct Run<'a> {
     /// The command after whose entry the run ends.
     compare: Option<Compare>,
     overlay: Overlay,
+    commits: CommitChanges,
     /// The namespaces that the run has erased. Their stored data is ignored.
     erased: BTreeSet<NamespaceId>,
     /// Whether the region has started over in the run. The stored results of requests are ignored.

@@ -85,7 +85,7 @@ impl Audit {
                 let entry = entry.map_err(|it| StorageError::value(shard, "ledger entry", &it))?;
                 self.digest ^= hash_pair(key, &entry.to_bytes());
             }
-            Kind::Annex => self.digest ^= hash_pair(key, value),
+            Kind::Annex | Kind::Part | Kind::Verdict => self.digest ^= hash_pair(key, value),
             _ => {}
         }
         Ok(())

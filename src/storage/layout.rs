@@ -14,6 +14,7 @@ use smallvec::SmallVec;
 use tombolo_core::{
     Actor, Dot, HybridTime, NamespaceId, RegionId, RequestId, ShardId,
     annex::AnnexKey,
+    commit::Attempt,
     ledger::{LedgerId, LedgerPosition},
     merkle,
 };
@@ -75,11 +76,15 @@ pub(crate) enum Kind {
     DedupBlock = 15,
     /// What the shard keeps about a namespace beside its data.
     Annex = 16,
+    /// Prepared parts of commits over several shards.
+    Part = 17,
+    /// The verdicts of such commits, by the time of their attempts.
+    Verdict = 18,
 }
 
 impl Kind {
     /// The kinds that have the data of namespaces. Their keys begin with the namespace.
-    pub(crate) const DATA: [Self; 12] = [
+    pub(crate) const DATA: [Self; 13] = [
         Self::Record,
         Self::Change,
         Self::Ledger,
@@ -92,6 +97,7 @@ impl Kind {
         Self::Staged,
         Self::StagedLeaf,
         Self::Annex,
+        Self::Part,
     ];
 
     /// A namespace has no other kinds without one of these, or without metadata.
@@ -100,7 +106,7 @@ impl Kind {
 
     /// The kind of a key; `None` if it is unknown.
     pub(crate) fn of(key: &[u8]) -> Option<Self> {
-        let others = [Self::Meta, Self::Dedup, Self::Review, Self::DedupBlock];
+        let others = [Self::Meta, Self::Dedup, Self::Review, Self::DedupBlock, Self::Verdict];
         Self::DATA.into_iter().chain(others).find(|&kind| is_kind(key, kind))
     }
 }
@@ -140,6 +146,8 @@ pub(crate) enum Meta {
     Ancestors,
     /// See [`tombolo_core::integrity`].
     Integrity(NamespaceId),
+    /// See [`tombolo_core::commit::Marks`].
+    Commits,
 }
 
 impl Meta {
@@ -168,6 +176,7 @@ impl Meta {
             [13] => Some(Self::Seal),
             [14] => Some(Self::Position),
             [15] => Some(Self::Ancestors),
+            [17] => Some(Self::Commits),
             [3, rest @ ..] => Some(Self::Frontier(namespace(rest)?)),
             [4, rest @ ..] => Some(Self::Trimmed(namespace(rest)?)),
             [5, rest @ ..] => Some(Self::Staging(namespace(rest)?)),
@@ -235,6 +244,7 @@ impl Keys {
             Meta::Seal => (13, None),
             Meta::Position => (14, None),
             Meta::Ancestors => (15, None),
+            Meta::Commits => (17, None),
             Meta::Frontier(namespace) => (3, Some(namespace)),
             Meta::Trimmed(namespace) => (4, Some(namespace)),
             Meta::Staging(namespace) => (5, Some(namespace)),
@@ -318,7 +328,7 @@ impl Keys {
     }
 
     /// The ranges of a namespace's data, without values for review and metadata.
-    pub(crate) fn data_ranges(&mut self, namespace: NamespaceId) -> [Range<Vec<u8>>; 12] {
+    pub(crate) fn data_ranges(&mut self, namespace: NamespaceId) -> [Range<Vec<u8>>; 13] {
         Kind::DATA.map(|kind| self.range(kind, namespace, b"", None))
     }
 
@@ -330,6 +340,7 @@ impl Keys {
             AnnexKey::LateIndex => 2,
             AnnexKey::LateWrite(_) => 3,
             AnnexKey::FencingCounter => 4,
+            AnnexKey::CommitsForgotten => 5,
         };
         self.in_namespace(Kind::Annex, namespace, &[tag]);
         if let AnnexKey::LateWrite(dot) = key {
@@ -337,6 +348,22 @@ impl Keys {
             self.buffer.extend_from_slice(&dot.actor.incarnation.to_be_bytes());
             self.buffer.extend_from_slice(&dot.seq.to_be_bytes());
         }
+        &self.buffer
+    }
+
+    pub(crate) fn part(&mut self, namespace: NamespaceId, attempt: Attempt) -> &[u8] {
+        self.in_namespace(Kind::Part, namespace, b"");
+        self.ending_with(attempt)
+    }
+
+    pub(crate) fn verdict(&mut self, attempt: Attempt) -> &[u8] {
+        self.start(Kind::Verdict);
+        self.ending_with(attempt)
+    }
+
+    fn ending_with(&mut self, attempt: Attempt) -> &[u8] {
+        self.buffer.extend_from_slice(&attempt.time.to_bits().to_be_bytes());
+        self.buffer.extend_from_slice(&attempt.number.to_be_bytes());
         &self.buffer
     }
 
@@ -479,6 +506,13 @@ pub(crate) fn parse_open_conflict(key: &[u8]) -> Option<(HybridTime, &[u8])> {
 /// Parses the key of a ledger entry's head: its namespace and position.
 pub(crate) fn parse_ledger_by_time(key: &[u8]) -> Option<(NamespaceId, LedgerPosition)> {
     Some((key_namespace(key)?, LedgerPosition::from_bytes(key.get(RECORD_PREFIX_BYTES..)?)?))
+}
+
+/// The attempt in the key of a part or a verdict.
+pub(crate) fn attempt_in(key: &[u8]) -> Option<Attempt> {
+    let (rest, number) = key.split_last_chunk()?;
+    let time = HybridTime::from_bits(u64::from_be_bytes(*rest.last_chunk()?));
+    Some(Attempt { time, number: u64::from_be_bytes(*number) })
 }
 
 /// The user's key in a review key.
@@ -634,6 +668,7 @@ mod tests {
             Meta::Seal,
             Meta::Position,
             Meta::Ancestors,
+            Meta::Commits,
             Meta::Policy(namespace),
         ];
         for meta in all {

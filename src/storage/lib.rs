@@ -39,6 +39,7 @@ mod changes;
 mod checkpoints;
 #[cfg(target_os = "linux")]
 mod checksum;
+mod commits;
 mod compaction;
 mod config;
 mod copy;

@@ -17,6 +17,7 @@ use tombolo_core::{
     branch::Branches,
     codec::{Added, Codec, Reader, Writer},
     command::LinkSetting,
+    commit::{self, Parts},
     feed::Extent,
     integrity::Integrity,
     members::Members,
@@ -217,6 +218,8 @@ pub(crate) struct View {
     /// Ended incarnations of which no region has more events than this shard.
     pub(crate) closed: BTreeMap<NamespaceId, BTreeSet<Actor>>,
     pub(crate) integrity: BTreeMap<NamespaceId, Arc<Integrity>>,
+    pub(crate) parts: Arc<Parts>,
+    pub(crate) commit_marks: commit::Marks,
     /// The progress of repairs.
     pub(crate) staging: BTreeMap<NamespaceId, Staging>,
     /// The settings of the links to other regions.
@@ -356,7 +359,7 @@ impl Shard {
     }
 
     fn load_view(&self) -> Result<View, StorageError> {
-        let mut view = View::default();
+        let mut view = View { parts: self.load_parts()?, ..View::default() };
         let mut pairs = self.pairs.iterate(Keys::new(self.id).kind_range(Kind::Meta), true);
         pairs.seek_to_first();
         while let Some((key, value)) = pairs.item() {
@@ -393,6 +396,7 @@ impl Shard {
                     let recorded = decode_meta(self.id, "policy", value)?;
                     view.policies.insert(namespace, Arc::new(recorded));
                 }
+                Some(Meta::Commits) => view.commit_marks = decode_meta(self.id, "marks", value)?,
                 Some(Meta::Members) => view.members = decode_meta(self.id, "members", value)?,
                 Some(Meta::Roster) => {
                     view.roster = Arc::new(decode_meta(self.id, "roster", value)?);

@@ -92,7 +92,7 @@ impl Claim {
                 }
                 progress.applied = Some(value);
             }
-            Meta::Integrity(_) => format::allow_level(db, level::HEALING)?,
+            Meta::Integrity(_) | Meta::Commits => format::allow_level(db, level::HEALING)?,
             Meta::Membership => progress.membership = Some(value),
             Meta::Packed => format::allow_packing(db)?,
             Meta::Roster => {

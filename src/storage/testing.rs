@@ -312,6 +312,9 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
                         let recorded = decode_meta(inner.id, "policy", value).unwrap();
                         state.policies.insert(namespace, std::sync::Arc::new(recorded));
                     }
+                    Some(Meta::Commits) => {
+                        state.commit_marks = decode_meta(inner.id, "marks", value).unwrap();
+                    }
                     Some(Meta::Links) => {
                         state.links = decode_meta(inner.id, "links", value).unwrap();
                     }
@@ -407,8 +410,16 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
                     AnnexEntry::LateIndex(_) => AnnexKey::LateIndex,
                     AnnexEntry::LateWrite(write) => AnnexKey::LateWrite(write.sibling.dot),
                     AnnexEntry::FencingCounter(_) => AnnexKey::FencingCounter,
+                    AnnexEntry::CommitsForgotten(_) => AnnexKey::CommitsForgotten,
                 };
                 state.annex.insert((namespace(), key), entry);
+            }
+            kind if kind == Kind::Part as u8 => {
+                let (attempt, prepared) = inner.decode_pair("part", key, &value).unwrap();
+                state.parts.insert(attempt, prepared);
+            }
+            kind if kind == Kind::Verdict as u8 => {
+                state.verdicts.extend([inner.decode_pair("verdict", key, &value).unwrap()]);
             }
             kind if kind == Kind::Tree as u8 || kind == Kind::Hash as u8 => {}
             kind => panic!("unknown kind {kind}"),

@@ -121,10 +121,10 @@ async fn a_trace_follows_a_put_to_the_leader_and_other_regions_without_its_data(
 
     // The message of this error quotes keys.
     let refused = caller();
-    let commit = (0..20).fold(keys.commit(), |commit, it| commit.put(format!("{secret}{it}"), "v"));
+    let commit = keys.commit().put(secret.clone(), "v").delete(secret.clone());
     assert!(in_trace(refused, commit).await.unwrap_err().to_string().contains(&secret));
     let span = receiver.wait_for(refused, &["Commit"]).await;
-    assert_eq!(span.attribute("tombolo.reason").unwrap(), "CROSS_SHARD_BATCH");
+    assert_eq!(span.attribute("tombolo.reason").unwrap(), "REQUEST_INVALID");
 
     // A third region relays the trace with the change.
     world.cut("us", "ap");

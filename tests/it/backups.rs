@@ -1,5 +1,7 @@
 //! What clients of a cluster see after it was restored from a backup.
 
+mod cuts;
+
 use futures::StreamExt as _;
 use tempfile::TempDir;
 use tombolo_client::{Session, WatchEvent};

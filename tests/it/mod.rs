@@ -1,7 +1,7 @@
 //! Tests of clusters that run in the test process, with real disks and sockets. `tests/processes`
 //! has the tests that need separate processes.
 
-mod access;
+pub(crate) mod access;
 mod audit;
 mod backups;
 mod bad_input;
@@ -40,6 +40,7 @@ mod stores;
 mod streams;
 mod support;
 mod tls;
+mod torn_commits;
 mod touch;
 mod transactions;
 mod typed;

@@ -14,6 +14,7 @@ use tombolo_core::{
     annex::{AnnexEntry, AnnexKey},
     branch::{Branch, Branches},
     command::{LinkSetting, RequestResult},
+    commit::{Attempt, Marks, Parts, Prepared, Verdict},
     element::user_key,
     integrity::Integrity,
     ledger::{LedgerEntry, LedgerPosition},
@@ -303,6 +304,34 @@ impl ShardState for Data {
 
     fn remove_request_result(&mut self, request: RequestId) {
         self.memory.remove_request_result(request);
+    }
+
+    fn parts(&self) -> &Parts {
+        self.memory.parts()
+    }
+
+    fn put_part(&mut self, attempt: Attempt, prepared: Prepared) {
+        self.memory.put_part(attempt, prepared);
+    }
+
+    fn remove_part(&mut self, attempt: Attempt) -> Option<Prepared> {
+        self.memory.remove_part(attempt)
+    }
+
+    fn verdict(&self, attempt: Attempt) -> Result<Option<Verdict>, Infallible> {
+        self.memory.verdict(attempt)
+    }
+
+    fn set_verdict(&mut self, attempt: Attempt, verdict: Option<Verdict>) {
+        self.memory.set_verdict(attempt, verdict);
+    }
+
+    fn marks(&self) -> Marks {
+        self.memory.marks()
+    }
+
+    fn set_marks(&mut self, marks: Marks) {
+        self.memory.set_marks(marks);
     }
 
     fn set_link(&mut self, peer: RegionId, setting: LinkSetting) {

@@ -730,6 +730,7 @@ impl World {
             | Command::Compare(_)
             | Command::Regain(_)
             | Command::BeginChild(_)
+            | Command::Step(_)
             | Command::ChangeIntegrity(_)
             | Command::ChangeRoster(_) => "other command".to_owned(),
         };

@@ -122,7 +122,9 @@ async fn callers_that_never_retry_see_no_error_and_each_addition_counts_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeated_addition_and_a_repeated_commit_over_both_children_return_their_first_results() {
-    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    // `tests/commits` has the same at level 4, which accepts the new commit.
+    let at_level_3 = |config: &mut Config| tombolo_testing::at_level(config, 3);
+    let cluster = Cluster::start_configured(&[("us", 1)], 1, at_level_3).await;
     let client = cluster.client("us").await;
     client.admin().create_namespace("counts", pb::Rule::Counter).await.unwrap();
     let (counts, keys) = (client.namespace("counts"), [3, 6].map(|it| key_in(&cluster, it)));

@@ -91,6 +91,8 @@ pub struct State {
     /// Keys whose values exceed one reply.
     pub partial: BTreeSet<Bytes>,
     pub namespaces: BTreeMap<String, v1::Namespace>,
+    /// The number of requests for a namespace's definition that accept a cached one.
+    pub local_definitions: usize,
     /// The request id that created each namespace.
     pub created_by: BTreeMap<String, Option<(u64, u64)>>,
     pub links: Vec<v1::Link>,
@@ -1364,6 +1366,35 @@ impl RegionService for Node {
         Ok(Response::new(v1::DismissReviewsResponse { unreachable: vec![] }))
     }
 
+    async fn list_incomplete_commits(
+        &self,
+        _: Request<v1::ListIncompleteCommitsRequest>,
+    ) -> Result<Response<v1::ListIncompleteCommitsResponse>, Status> {
+        let time = Some(prost_types::Timestamp { seconds: 1_700_000_000, nanos: 0 });
+        let commit = v1::IncompleteCommit {
+            namespace: "default".into(),
+            request_id: Some(v1::RequestId { client: 77, number: 3 }),
+            origin_region: "eu".into(),
+            commit_time: time,
+            shards: vec![0, 2],
+            missing_shards: vec![1],
+            keys: vec!["cart".into(), "\x1b[2Jlist".into()],
+        };
+        Ok(Response::new(v1::ListIncompleteCommitsResponse {
+            commits: vec![commit],
+            unreachable: vec!["shard 3".into()],
+            more: true,
+            over_budget_time: time,
+        }))
+    }
+
+    async fn dismiss_incomplete_commits(
+        &self,
+        _: Request<v1::DismissIncompleteCommitsRequest>,
+    ) -> Result<Response<v1::DismissIncompleteCommitsResponse>, Status> {
+        Ok(Response::new(v1::DismissIncompleteCommitsResponse::default()))
+    }
+
     async fn list_at_risk(
         &self,
         _: Request<v1::ListAtRiskRequest>,
@@ -1421,7 +1452,8 @@ impl NamespaceService for Node {
         &self,
         request: Request<v1::GetNamespaceRequest>,
     ) -> Result<Response<v1::GetNamespaceResponse>, Status> {
-        let name = request.into_inner().name;
+        let v1::GetNamespaceRequest { name, local } = request.into_inner();
+        self.state.lock().local_definitions += usize::from(local);
         match self.state.lock().namespaces.get(&name).cloned() {
             Some(namespace) => {
                 Ok(Response::new(v1::GetNamespaceResponse { namespace: Some(namespace) }))

@@ -2,7 +2,7 @@
 
 use std::{cmp::Reverse, io::Write};
 
-use tombolo_backup::{Backup, PartWriter, ShardIndex};
+use tombolo_backup::{Backup, Cut, PartWriter, ShardIndex};
 use tombolo_client::{Client, Code, Status, Streaming, proto as v1};
 use tombolo_core::split::ShardMap;
 use tombolo_text::printable;
@@ -14,23 +14,26 @@ use crate::io::Io;
 /// Exports of one shard. Each replica that moves, splits or fails can end one.
 const ATTEMPTS: u32 = 5;
 
-/// Stores the shards that the backup lacks, or their children, and the catalog last.
+/// Stores the shards that the backup lacks, or their children, and the catalog last. Without a cut, it reads the
+/// surviving replicas.
 pub(super) async fn store_shards(
     client: &Client,
     backup: &mut Backup<'_>,
     mut map: ShardMap,
-    from_survivors: bool,
+    cut: Option<&Cut>,
     io: &mut Io,
 ) -> Result<(), Failure> {
-    let (tree, mut number) = (map.tree(), 0);
+    let (tree, from_survivors, mut number) = (map.tree(), cut.is_none(), 0);
     let mut pending: Vec<_> = tree.ids_at(tree.founding()).collect();
     pending.sort_by_key(|&id| Reverse((id == tree.catalog(), id)));
     while let Some(id) = pending.pop() {
-        let empty = ShardIndex { shard: id.0.into(), from_survivors, ..ShardIndex::default() };
-        if backup.shard(empty.shard).await?.is_some_and(|it| !it.catalog_only) {
+        let shard = id.0.into();
+        let pin = cut.map(|it| it.pin_of(shard));
+        let request = v1::ExportShardRequest { shard, from_survivors, pin, ..Default::default() };
+        if backup.shard(shard).await?.is_some_and(|it| !it.catalog_only) {
             number += map.leaves_of(id).len();
         } else if !map.has_split(id)
-            && let Some(records) = store_shard(client, backup, empty, io).await?
+            && let Some(records) = store_shard(client, backup, request, io).await?
         {
             number += 1;
             writeln!(io.err, "shard {id}: {records} records ({number} of {} shards)", map.count())?;
@@ -41,9 +44,13 @@ pub(super) async fn store_shards(
     }
     let shard = tree.catalog().0.into();
     if map.has_split(tree.catalog()) && backup.shard(shard).await?.is_none() {
-        let empty =
-            ShardIndex { shard, catalog_only: true, from_survivors, ..ShardIndex::default() };
-        store_shard(client, backup, empty, io).await?;
+        let request = v1::ExportShardRequest {
+            shard,
+            catalog_only: true,
+            from_survivors,
+            ..Default::default()
+        };
+        store_shard(client, backup, request, io).await?;
     }
     Ok(())
 }
@@ -52,16 +59,21 @@ pub(super) async fn store_shards(
 async fn store_shard(
     client: &Client,
     backup: &mut Backup<'_>,
-    empty: ShardIndex,
+    request: v1::ExportShardRequest,
     io: &mut Io,
 ) -> Result<Option<u64>, Failure> {
+    let v1::ExportShardRequest { shard, catalog_only, from_survivors, pin, .. } = request;
+    let commit_steps = pin.map_or(0, |it| it.commit_steps);
     let mut attempt = 1;
     loop {
-        let (admin, mut index) = (client.admin(), empty.clone());
-        let ShardIndex { shard, catalog_only, from_survivors, .. } = index;
-        let request =
-            v1::ExportShardRequest { shard, catalog_only, from_survivors, ..Default::default() };
-        let messages = match admin.export(request).await {
+        let mut index = ShardIndex {
+            shard,
+            catalog_only,
+            from_survivors,
+            commit_steps,
+            ..ShardIndex::default()
+        };
+        let messages = match client.admin().export(request).await {
             Err(error) if error.reason() == Some(SHARD_SPLIT) => return Ok(None),
             opened => opened?,
         };

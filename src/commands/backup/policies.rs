@@ -28,7 +28,8 @@ pub(super) fn note_missing(summary: &Summary, io: &mut Io) -> Result<(), Failure
     if summary.from_survivors {
         writeln!(
             io.err,
-            "warning: this backup was read without a majority, and may lack acknowledged writes"
+            "warning: this backup was read without a majority, and may lack acknowledged writes, and \
+             parts of commits over several shards"
         )?;
     }
     Ok(())

@@ -1,10 +1,13 @@
 //! `ctl region`: lists, labels, adds, fences, removes and recovers regions, and moves the catalog.
 
+mod commits;
+
 use std::{collections::BTreeMap, io::Write};
 
 use clap::Subcommand;
 use serde::Serialize;
 use tombolo_client::{Client, Dot, proto as v1};
+use tombolo_core::level;
 use tombolo_health::show::show_state;
 use tombolo_text::printable;
 
@@ -54,7 +57,8 @@ Examples:
     /// Fences a region: the others continue without it, until it is added again
     ///
     /// For a region that is unreachable for too long: the others no longer keep tombstones for it.
-    /// Writes that only this region has can be reviewed there later.
+    /// Writes that only this region has can be reviewed there later. Afterwards, run `ctl region
+    /// incomplete-commits` in each remaining region.
     #[command(after_long_help = "\
 Example:
   tombolo ctl region fence eu")]
@@ -157,6 +161,15 @@ Examples:
         #[command(flatten)]
         connection: Connection,
     },
+    /// Lists commits over several shards of which this region has only some parts
+    ///
+    /// For use after the loss of a region, or of most nodes of a shard. A commit leaves the list when
+    /// its other parts arrive, when its client repeats it, or when it is dismissed.
+    #[command(after_long_help = "\
+Examples:
+  tombolo ctl region incomplete-commits --origin eu
+  tombolo ctl region incomplete-commits carts --origin eu --dismiss")]
+    IncompleteCommits(commits::IncompleteArgs),
 }
 
 impl RegionCommand {
@@ -170,6 +183,7 @@ impl RegionCommand {
             | Self::MoveCatalog { connection, .. }
             | Self::Recover { connection, .. }
             | Self::Review { connection, .. } => connection,
+            Self::IncompleteCommits(args) => &args.connection,
         }
     }
 }
@@ -192,7 +206,8 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
         | RegionCommand::Add { .. }
         | RegionCommand::Label { .. }
         | RegionCommand::MoveCatalog { .. }
-        | RegionCommand::Review { .. } => {}
+        | RegionCommand::Review { .. }
+        | RegionCommand::IncompleteCommits(_) => {}
     }
     let region = match command {
         RegionCommand::List { .. } => {
@@ -203,6 +218,7 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
         RegionCommand::Review { only, limit, dismiss, .. } => {
             return review(&client, only.as_deref(), *limit, *dismiss, connection, io).await;
         }
+        RegionCommand::IncompleteCommits(args) => return commits::list(&admin, args, io).await,
         RegionCommand::Add { name, number, links, wait, .. } => {
             match admin.add_region(name, *number, links.clone()).await {
                 // The command is repeated, and what it would wait for has happened.
@@ -243,7 +259,7 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
         }
         RegionCommand::Fence { name, .. } => {
             let reply = admin.fence(name).await?;
-            warn_of_dependents(name, &reply, io)?;
+            explain_fence(name, &reply, io)?;
             reply.region
         }
         RegionCommand::MoveCatalog { name, force, .. } => {
@@ -253,7 +269,7 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
             {
                 let name = printable(&former.name);
                 writeln!(io.err, "note: {name} is fenced until `tombolo ctl region add {name}`")?;
-                warn_of_dependents(&former.name, fenced, io)?;
+                explain_fence(&former.name, fenced, io)?;
             }
             reply.region
         }
@@ -288,18 +304,24 @@ fn show_labels(labels: BTreeMap<String, String>) -> String {
     labels.collect::<Vec<_>>().join(",")
 }
 
-fn warn_of_dependents(
-    name: &str,
-    reply: &v1::FenceRegionResponse,
-    io: &mut Io,
-) -> std::io::Result<()> {
+fn explain_fence(name: &str, reply: &v1::FenceRegionResponse, io: &mut Io) -> std::io::Result<()> {
     let held = reply.sole_holder_of.iter().map(|it| {
         format!("only {name} has all data of `{it}`, which is unavailable until it is added again")
     });
     let written = reply.home_of.iter().map(|it| {
         format!("{name} is a home of `{it}`; run `tombolo ctl namespace failover {it}` in another holder")
     });
-    held.chain(written).try_for_each(|text| writeln!(io.err, "warning: {}", printable(&text)))
+    held.chain(written).try_for_each(|text| writeln!(io.err, "warning: {}", printable(&text)))?;
+    // Earlier levels have no commits over several shards.
+    if reply.region.as_ref().is_some_and(|it| level::of_region(level::COMMITS) <= it.level) {
+        let name = printable(name);
+        writeln!(
+            io.err,
+            "note: commits of {name} may have arrived in part; run `tombolo ctl region \
+             incomplete-commits --origin {name}` in each remaining region"
+        )?;
+    }
+    Ok(())
 }
 
 /// Waits until the contacted region considers the other one active, in the incarnation that it began.

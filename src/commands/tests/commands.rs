@@ -774,6 +774,16 @@ async fn administrative_lists_are_printed_as_tables_and_json() {
     default    1      1     3       ap              cart
     ");
     assert_snapshot!(line("ctl at-risk --list 5").at(&region).await.text(), @r#"{"namespace":"default","shard":1,"nodeId":"1","count":"3","unheardRegions":["ap"],"writes":[{"key":"cart","dot":"1.1:7","isDelete":false}]}"#);
+    let incomplete = line("ctl region incomplete-commits").on_tty().at(&region).await;
+    assert_snapshot!(String::from_utf8_lossy(&incomplete.out), @r"
+    NAMESPACE  REQUEST  ORIGIN  TIME                  SHARDS  MISSING  KEYS
+    default    77:3     eu      2023-11-14T22:13:20Z  0,2     1        cart \x1b[2Jlist
+    ");
+    assert_snapshot!(incomplete.err, @"
+    warning: commits that arrived before 2023-11-14T22:13:20Z may be missing: there were more than `replication.change_log_bytes` allows
+    note: there are more commits; raise --limit, or dismiss these
+    incomplete: no response from shard 3
+    ");
     assert_snapshot!(line("ctl tombstones").on_tty().at(&region).await.text(), @"
     NAMESPACE  SHARD  NODE  TOMBSTONES  WAITING FOR
     default    0      1     7           ap,eu
@@ -831,7 +841,7 @@ fn help_texts_match_their_snapshots() {
       patch              Changes fields of a document in a namespace with the rule json
       watch              Prints changes, one line per event, until interrupted
       sink               Delivers the changes and conflicts of a namespace to Kafka or a webhook
-      commit             Writes several keys of one shard atomically, if all checks hold
+      commit             Writes several keys atomically, if all checks hold
       await-replication  Waits until other regions have applied everything that a session has seen
       load               Writes the records of a JSON, CSV or TSV file
       dump               Writes all records, one per line, sorted by key

@@ -12,7 +12,6 @@ use super::{Attempt, Part, Prepared, Step, StepOutcome, Verdict, Vote};
 use crate::{
     command::{Answer, Rejection, Write, WriteResult},
     id::RequestId,
-    record::Rule,
     split::ShardMap,
 };
 
@@ -37,13 +36,14 @@ pub enum Reply {
     /// With the results of all written parts, by their hashes.
     Committed(BTreeMap<u64, Vec<WriteResult>>),
     Failed(Answer),
-    Refused(Rejection),
+    /// The sender knows the reason from the votes of the last attempt.
+    Refused,
     /// Also if the region has some parts of the request, and cannot execute the others.
     Unknown,
 }
 
-/// Executes a write whose keys are in several shards. `begin` starts an attempt when the region has what the write's
-/// contexts have seen, after a pause unless it is the first. It returns `None` when the time is up.
+/// Executes a write whose keys are in several shards. `begin` starts an attempt. It waits for what the shards
+/// lacked in the previous one, and returns `None` when the time is up. Not for bounded counters.
 pub async fn coordinate<F>(
     shards: &impl Shards,
     write: &Write,
@@ -53,10 +53,7 @@ pub async fn coordinate<F>(
 where
     F: Future<Output = Option<(Attempt, ShardMap)>>,
 {
-    if write.rule == Rule::Bounded {
-        return Reply::Refused(Rejection::ForeignKey);
-    }
-    let (mut executed, mut in_order, mut is_committed) = (Executed::default(), false, false);
+    let (mut executed, mut in_order, mut has_effect) = (Executed::default(), false, false);
     while let Some((attempt, map)) = begin().await {
         let mut parts = Part::divide(write, id, attempt.time, &map);
         let Some(decider) = parts.pop() else { break };
@@ -86,12 +83,11 @@ where
         if executed.has_all_of(write) {
             return Reply::Committed(executed.results);
         }
-        is_committed |= verdict != Verdict::Aborted || !executed.results.is_empty();
-        let refusal = votes.into_iter().flatten().find(|it| matches!(it, Vote::Refused(_)));
-        match own_vote.filter(|it| is_final(it) && !is_committed).map(|own| (own, refusal)) {
-            Some((Vote::Failed(answer), _)) => return Reply::Failed(answer),
-            Some((Vote::Refused(rejection), _) | (_, Some(Vote::Refused(rejection)))) => {
-                return Reply::Refused(rejection);
+        has_effect |= verdict != Verdict::Aborted || !executed.results.is_empty();
+        match own_vote.filter(|it| is_final(it) && !has_effect) {
+            Some(Vote::Failed(answer)) => return Reply::Failed(answer),
+            Some(own) if votes.iter().flatten().chain([&own]).any(refuses) => {
+                return Reply::Refused;
             }
             Some(_) | None => {}
         }
@@ -104,17 +100,6 @@ pub async fn resolve(shards: &impl Shards, attempt: Attempt, prepared: &Prepared
     if let Some(verdict) = ask_verdict(shards, attempt, prepared.decider).await {
         shards.send(vec![finish(prepared.part.hash, attempt, &verdict)]).await;
     }
-}
-
-/// Drops an old verdict in the shard with the hash `own`, if all its parts can be finished.
-pub async fn forget(shards: &impl Shards, own: u64, attempt: Attempt, verdict: &Verdict) {
-    if let Verdict::Committed(prepared) = verdict {
-        let calls = prepared.keys().map(|&hash| finish(hash, attempt, verdict));
-        if shards.send(calls.collect()).await.contains(&None) {
-            return;
-        }
-    }
-    shards.send(vec![Call { hash: own, step: Step::Forget(attempt), waits: false }]).await;
 }
 
 /// The parts of a request that are known to have taken effect in the region.
@@ -144,6 +129,10 @@ const fn is_final(vote: &Vote) -> bool {
         vote,
         Vote::Locked | Vote::Refused(Rejection::ContextAhead { .. } | Rejection::ForeignKey)
     )
+}
+
+const fn refuses(vote: &Vote) -> bool {
+    matches!(vote, Vote::Refused(_) | Vote::Declined)
 }
 
 /// At once, or one after the other. Only the latter may wait for locks.
@@ -184,14 +173,20 @@ async fn decide(
             Vote::Failed(answer) => {
                 (failure, agrees) = (Some(answer.clone().with_failure(failure)), false)
             }
-            Vote::Refused(_) | Vote::Abstained | Vote::Locked => agrees = false,
+            Vote::Refused(_) | Vote::Declined | Vote::Abstained | Vote::Locked => agrees = false,
         }
     }
+    // A refused part may have been executed before, so the request must not count as failed.
+    let failure = failure.filter(|_| !votes.iter().flatten().any(refuses));
     let verdict = if agrees { Verdict::Committed(prepared) } else { Verdict::Aborted };
     let step = Step::Decide { attempt, part: Box::new(decider.clone()), verdict, failure };
     match shards.send(vec![Call { hash: decider.hash, step, waits: true }]).await.pop()? {
         Some(StepOutcome { verdict: Some(verdict), vote }) => Some((verdict, vote)),
-        Some(_) | None => Some((ask_verdict(shards, attempt, decider.hash).await?, None)),
+        unrecorded => {
+            let verdict = ask_verdict(shards, attempt, decider.hash).await?;
+            let vote = unrecorded.and_then(|it| it.vote).filter(|_| verdict == Verdict::Aborted);
+            Some((verdict, vote))
+        }
     }
 }
 

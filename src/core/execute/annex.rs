@@ -32,6 +32,10 @@ pub(super) fn execute<S: ShardState>(state: &mut S, command: &ChangeAnnex) {
                 state.set_annex(namespace, AnnexKey::FencingCounter, entry);
             }
         }
+        &AnnexChange::NoteForgotten(time) => {
+            let entry = Some(AnnexEntry::CommitsForgotten(time));
+            state.set_annex(namespace, AnnexKey::CommitsForgotten, entry);
+        }
         AnnexChange::NoteTakeover(takeover, lacking) => with_index(state, namespace, |_, index| {
             index.merge(takeover);
             index.lacking.join(lacking);

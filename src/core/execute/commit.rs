@@ -10,25 +10,21 @@ use super::{
 };
 use crate::{
     command::{
-        Answer, Rejection, RequestResult, Spread, WriteOutcome, WriteResult,
+        Answer, Outcome, Rejection, RequestResult, Spread, WriteOutcome, WriteResult,
         typed::RejectedMutation,
     },
-    commit::{Attempt, CommitState, Marks, Part, Prepared, Step, StepOutcome, Verdict, Vote},
+    commit::{Attempt, Marks, Part, Prepared, Step, StepOutcome, Verdict, Vote},
     hlc::HybridTime,
     id::RequestId,
+    level,
+    members::MemberState,
     record::Rule,
 };
 
-/// Executes one step. `None` if the shard is sealed.
-///
-/// # Errors
-/// Only if the state cannot be read. The replica must then stop.
-pub fn execute_step<S: CommitState>(
-    state: &mut S,
-    step: &Step,
-) -> Result<Option<StepOutcome>, S::Error> {
-    if state.sealed().is_some() {
-        return Ok(None);
+pub(super) fn execute<S: ShardState>(state: &mut S, step: &Step) -> Result<Outcome, S::Error> {
+    // A new leader may not know the region's level yet.
+    if state.level() < level::COMMITS {
+        return Ok(Outcome::Locked);
     }
     let (mut verdict, mut vote) = (None, None);
     match step {
@@ -42,6 +38,10 @@ pub fn execute_step<S: CommitState>(
                 verdict = vote.as_ref().and_then(|vote| record(state, *attempt, proposed, vote));
             }
         }
+        // It would reuse the dots of lost writes.
+        Step::Finish { attempt, .. } if has_regressed(state, *attempt) => {
+            return Ok(Outcome::Locked);
+        }
         Step::Finish { attempt, verdict, time } => vote = finish(state, *attempt, verdict, *time)?,
         &Step::Resolve(attempt) => {
             let known = verdict_of(state, attempt)?;
@@ -50,29 +50,34 @@ pub fn execute_step<S: CommitState>(
             }
             verdict = known.or(Some(Verdict::Aborted));
         }
-        &Step::Forget(attempt) => {
-            state.set_verdict(attempt, None);
-            state
-                .set_marks(Marks { floor: state.marks().floor.max(attempt.time), ..state.marks() });
+        Step::Forget(attempts) => {
+            attempts.iter().for_each(|&it| state.set_verdict(it, None));
+            let floor = attempts.iter().fold(state.marks().floor, |floor, it| floor.max(it.time));
+            state.set_marks(Marks { floor, ..state.marks() });
         }
         &Step::Confirm(request) => confirm(state, request)?,
     }
-    Ok(Some(StepOutcome { verdict, vote }))
+    Ok(Outcome::Step(Box::new(StepOutcome { verdict, vote })))
 }
 
-fn verdict_of<S: CommitState>(state: &S, attempt: Attempt) -> Result<Option<Verdict>, S::Error> {
+fn has_regressed<S: ShardState>(state: &S, attempt: Attempt) -> bool {
+    let region = state.parts().get(attempt).map(|it| it.part.write.actor.region);
+    region.is_some_and(|it| state.member(it).state == MemberState::Regressed)
+}
+
+fn verdict_of<S: ShardState>(state: &S, attempt: Attempt) -> Result<Option<Verdict>, S::Error> {
     let is_forgotten = attempt.time <= state.marks().floor;
     Ok(state.verdict(attempt)?.or(is_forgotten.then_some(Verdict::Aborted)))
 }
 
 /// Returns the new value of [`Marks::steps`].
-fn count_step(state: &mut impl CommitState) -> u64 {
+fn count_step(state: &mut impl ShardState) -> u64 {
     let steps = state.marks().steps + 1;
     state.set_marks(Marks { steps, ..state.marks() });
     steps
 }
 
-fn prepare<S: CommitState>(
+fn prepare<S: ShardState>(
     state: &mut S,
     attempt: Attempt,
     part: &Part,
@@ -89,14 +94,15 @@ fn prepare<S: CommitState>(
     Ok(Vote::Prepared(number))
 }
 
-fn decide<S: CommitState>(
+fn decide<S: ShardState>(
     state: &mut S,
     part: &Part,
     proposed: &Verdict,
     failure: Option<&Answer>,
 ) -> Result<Vote, S::Error> {
     let answer = match (evaluate(state, part)?, failure) {
-        (Ok(_) | Err(Vote::Locked), None) if *proposed == Verdict::Aborted => {
+        // Another part was refused, and may have a result that nobody has looked at.
+        (Ok(_) | Err(Vote::Locked | Vote::Failed(_)), None) if *proposed == Verdict::Aborted => {
             return Ok(Vote::Abstained);
         }
         (Ok(planned), None) => return write(state, part, planned, part.write.time),
@@ -117,7 +123,7 @@ fn decide<S: CommitState>(
 
 /// Stores the verdict that follows from the decider's vote. A refusal is stored, too, or a repeated `Decide` could commit.
 fn record(
-    state: &mut impl CommitState,
+    state: &mut impl ShardState,
     attempt: Attempt,
     proposed: &Verdict,
     vote: &Vote,
@@ -125,9 +131,11 @@ fn record(
     let verdict = match vote {
         Vote::Locked => return None,
         Vote::Done(_) => proposed.clone(),
-        Vote::Prepared(_) | Vote::Failed(_) | Vote::Refused(_) | Vote::Abstained => {
-            Verdict::Aborted
-        }
+        Vote::Prepared(_)
+        | Vote::Failed(_)
+        | Vote::Refused(_)
+        | Vote::Declined
+        | Vote::Abstained => Verdict::Aborted,
     };
     if verdict != Verdict::Aborted {
         count_step(state);
@@ -136,19 +144,23 @@ fn record(
     Some(verdict)
 }
 
-fn finish<S: CommitState>(
+fn finish<S: ShardState>(
     state: &mut S,
     attempt: Attempt,
     verdict: &Verdict,
     time: HybridTime,
 ) -> Result<Option<Vote>, S::Error> {
-    let Some(Prepared { part, number, .. }) = state.remove_part(attempt) else { return Ok(None) };
+    let Some(Prepared { mut part, number, .. }) = state.remove_part(attempt) else {
+        return Ok(None);
+    };
     let is_named = matches!(verdict, Verdict::Committed(prepared) if prepared.get(&part.hash) == Some(&number));
     if !is_named || part.write.written_keys().next().is_none() {
         return Ok(None);
     }
+    // A recovery may have begun a new incarnation.
+    part.write.actor.incarnation = state.member(part.write.actor.region).incarnation;
     Ok(Some(match plan(state, &part, false)? {
-        Ok(planned) => write(state, &part, planned, time.max(attempt.time))?,
+        Ok(planned) => write(state, &part, planned, time.max(part.write.time))?,
         // Only if the replica has lost a record since the `Prepare`.
         Err(vote) => vote,
     }))
@@ -167,7 +179,7 @@ fn confirm<S: ShardState>(state: &mut S, request: RequestId) -> Result<(), S::Er
 type Planned = (PlannedChange, Vec<WriteResult>);
 
 /// The plan of a part, or the reason why it is not executed now.
-fn evaluate<S: CommitState>(state: &mut S, part: &Part) -> Result<Result<Planned, Vote>, S::Error> {
+fn evaluate<S: ShardState>(state: &mut S, part: &Part) -> Result<Result<Planned, Vote>, S::Error> {
     let write = &part.write;
     // Before the stored result, which may be that of only the keys that are left here. The plan of a bounded counter
     // depends on more than its key, so its `Finish` could fail.
@@ -184,7 +196,7 @@ fn evaluate<S: CommitState>(state: &mut S, part: &Part) -> Result<Result<Planned
         Ok(Admission::Repeated(failure)) => return Ok(Err(Vote::Failed(failure))),
         Err(rejection) => return Ok(Err(Vote::Refused(rejection))),
     }
-    if state.parts().locks_any_of(write) {
+    if state.parts().holder_of_any(write).is_some() {
         return Ok(Err(Vote::Locked));
     }
     let failed = failed_checks(state, write, part.checked_at)?;

@@ -1,97 +1,74 @@
 //! Keeps commands from changing what a prepared part depends on ([`crate::commit`]).
 
-use super::execute;
+use std::borrow::Cow;
+
+use super::{ShardState, run};
 use crate::{
-    command::{Command, Outcome, ResultsChange, StopReason},
-    commit::{CommitState, Prepared},
+    command::{Command, Ingest, Outcome, ResultsChange, StopReason},
+    commit::{Attempt, Parts, Prepared},
 };
 
-/// Executes a command, without its keys that are locked. `None` if it must wait until parts have finished. An `Ingest`
-/// stops before the first change of a locked key.
-///
-/// # Errors
-/// As [`execute`].
-pub fn execute_beside_parts<S: CommitState>(
+/// Executes a command in a shard with parts, without its keys that are locked.
+pub(super) fn execute<S: ShardState>(
     state: &mut S,
     command: &Command,
-) -> Result<Option<Outcome>, S::Error> {
-    if state.parts().is_empty() {
-        return execute(state, command).map(Some);
+) -> Result<Outcome, S::Error> {
+    if let Command::Ingest(ingest) = command {
+        return ingest_unlocked(state, ingest);
     }
-    let Some(allowed) = restricted(state, command.clone()) else { return Ok(None) };
-    let mut outcome = execute(state, &allowed)?;
-    if let Outcome::Ingest(ingested) = &mut outcome
-        && allowed != *command
-    {
-        ingested.stopped.get_or_insert(StopReason::Locked);
+    if obstacle_of(state.parts(), command).is_some() && !is_harmless(state, command) {
+        return Ok(Outcome::Locked);
     }
-    if matches!(command, Command::StartOver(_) | Command::EraseDeleted(_)) {
+    let starts_over =
+        matches!(command, Command::StartOver(it) if state.members().is_new_incarnation(it.local));
+    let allowed = without_locked_keys(state.parts(), command);
+    let outcome = run(state, &allowed)?;
+    if starts_over || matches!(command, Command::EraseDeleted(_)) {
         let is_void = |Prepared { part, .. }: &Prepared| {
-            state.member(part.write.actor.region).incarnation != part.write.actor.incarnation
-                || state.policy(part.write.namespace).is_some_and(|it| it.is_deleted)
+            starts_over || state.policy(part.write.namespace).is_some_and(|it| it.is_deleted)
         };
         let void = Vec::from_iter(
             state.parts().iter().filter(|(_, it)| is_void(it)).map(|(attempt, _)| attempt),
         );
         void.into_iter().for_each(|attempt| _ = state.remove_part(attempt));
     }
-    Ok(Some(outcome))
+    Ok(outcome)
 }
 
-fn restricted<S: CommitState>(state: &S, mut command: Command) -> Option<Command> {
-    let parts = state.parts();
-    let must_wait = match &mut command {
-        Command::Write(write) => parts.locks_any_of(write),
+/// An attempt whose part must finish before a command can have its whole effect.
+pub fn obstacle_of(parts: &Parts, command: &Command) -> Option<Attempt> {
+    match command {
+        Command::Write(write) => parts.holder_of_any(write),
         Command::Ingest(it) => {
-            let frontier = state.frontier(it.namespace);
-            let first_locked = it.changes.iter().position(|change| {
-                !frontier.covers(change.last())
-                    && change
-                        .deltas
-                        .iter()
-                        .any(|delta| parts.locks_record(it.namespace, &delta.key))
-            });
-            it.changes.truncate(first_locked.unwrap_or(usize::MAX));
-            false
+            let mut deltas = it.changes.iter().flat_map(|change| &change.deltas);
+            deltas.find_map(|delta| parts.holder_of_record(it.namespace, &delta.key))
         }
-        Command::Expire(it) | Command::ExpireUnmarked(it) => {
-            it.values.retain(|(key, _)| !parts.locks_record(it.namespace, key));
-            false
-        }
-        Command::Settle(it) => {
-            it.keys.retain(|(key, _)| !parts.locks_record(it.namespace, key));
-            false
-        }
-        Command::Collect(it) => {
-            it.keys.retain(|key| !parts.locks_record(it.namespace, key));
-            false
-        }
-        Command::SettleMerged(it) => parts.locks_record(it.namespace, &it.key),
+        Command::SettleMerged(it) => parts.holder_of_record(it.namespace, &it.key),
         // A share that is left out would count as deleted.
         Command::ChangeResults(it) => match &it.change {
             ResultsChange::Reverse(due) => {
-                due.shares.iter().any(|key| parts.locks_record(it.namespace, key))
+                due.shares.iter().find_map(|key| parts.holder_of_record(it.namespace, key))
             }
-            ResultsChange::Keep(_) => false,
+            ResultsChange::Keep(_) => None,
         },
-        Command::Advance(it) => parts.has_any_in(it.namespace),
-        Command::Merge(it) => parts.has_any_in(it.namespace),
-        Command::Regain(it) => parts.has_any_in(it.0.namespace),
-        Command::TakeStep(it) => parts.has_any_in(it.namespace),
-        Command::RecordPolicy(it) => {
-            let namespace = it.policy.version.namespace;
-            parts.has_any_in(namespace)
-                && state
-                    .policy(namespace)
-                    .is_none_or(|present| !present.stamp().covers(it.policy.stamp()))
-        }
-        Command::RecordMembers(updates) => {
-            let is_own = |region| parts.iter().any(|(_, it)| it.part.write.actor.region == region);
-            updates
-                .iter()
-                .any(|(region, member)| is_own(region) && state.members().record(region, member))
-        }
-        Command::Seal(_) => true,
+        Command::Advance(it) => parts.any_in(it.namespace),
+        Command::Merge(it) => parts.any_in(it.namespace),
+        Command::Regain(it) => parts.any_in(it.0.namespace),
+        Command::TakeStep(it) => parts.any_in(it.namespace),
+        Command::RecordPolicy(it) => parts.any_in(it.policy.version.namespace),
+        // A region that has regressed cannot finish its parts, so only an exclusion waits for them.
+        Command::RecordMembers(updates) => parts.iter().find_map(|(attempt, it)| {
+            let own = updates.recorded(it.part.write.actor.region)?;
+            own.state.is_excluded().then_some(attempt)
+        }),
+        Command::Seal(_) => parts.iter().next().map(|(attempt, _)| attempt),
+        // These skip locked keys.
+        Command::Expire(_)
+        | Command::ExpireUnmarked(_)
+        | Command::Settle(_)
+        | Command::Collect(_) => None,
+        // It has its own vote for a lock.
+        Command::Step(_) => None,
         // A `Prepare` has folded in its keys, and staged records are invisible.
         Command::Stage(_)
         | Command::Fold(_)
@@ -108,7 +85,49 @@ fn restricted<S: CommitState>(state: &S, mut command: Command) -> Option<Command
         | Command::ChangeAnnex(_)
         | Command::Compare(_)
         | Command::ChangeIntegrity(_)
-        | Command::BeginChild(_) => false,
+        | Command::BeginChild(_) => None,
+    }
+}
+
+/// Whether a command records a policy that the shard has already.
+fn is_harmless<S: ShardState>(state: &S, command: &Command) -> bool {
+    let Command::RecordPolicy(it) = command else { return false };
+    let present = state.policy(it.policy.version.namespace);
+    present.is_some_and(|present| present.stamp().covers(it.policy.stamp()))
+}
+
+/// Stops before the first change of a locked key.
+fn ingest_unlocked<S: ShardState>(state: &mut S, ingest: &Ingest) -> Result<Outcome, S::Error> {
+    let (parts, frontier) = (state.parts(), state.frontier(ingest.namespace));
+    let is_locked = |key| parts.holder_of_record(ingest.namespace, key).is_some();
+    let first_locked = ingest.changes.iter().position(|change| {
+        !frontier.covers(change.last()) && change.deltas.iter().any(|it| is_locked(&it.key))
+    });
+    let Some(count) = first_locked else {
+        return super::ingest::execute(state, ingest).map(Outcome::Ingest);
     };
-    (!must_wait).then_some(command)
+    let unlocked = Ingest { changes: ingest.changes[..count].to_vec(), ..*ingest };
+    let mut outcome = super::ingest::execute(state, &unlocked)?;
+    outcome.stopped.get_or_insert(StopReason::Locked);
+    Ok(Outcome::Ingest(outcome))
+}
+
+fn without_locked_keys<'a>(parts: &Parts, command: &'a Command) -> Cow<'a, Command> {
+    let is_free = |namespace, key: &_| parts.holder_of_record(namespace, key).is_none();
+    let mut allowed = match command {
+        Command::Expire(_)
+        | Command::ExpireUnmarked(_)
+        | Command::Settle(_)
+        | Command::Collect(_) => command.clone(),
+        _ => return Cow::Borrowed(command),
+    };
+    match &mut allowed {
+        Command::Expire(it) | Command::ExpireUnmarked(it) => {
+            it.values.retain(|(key, _)| is_free(it.namespace, key));
+        }
+        Command::Settle(it) => it.keys.retain(|(key, _)| is_free(it.namespace, key)),
+        Command::Collect(it) => it.keys.retain(|key| is_free(it.namespace, key)),
+        _ => {}
+    }
+    Cow::Owned(allowed)
 }

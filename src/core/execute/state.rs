@@ -12,6 +12,7 @@ use crate::{
     branch::{Branch, Branches},
     change::Change,
     command::{LinkSetting, RequestResult},
+    commit::{Attempt, Marks, Parts, Prepared, Verdict},
     id::{Actor, Dot, NamespaceId, RegionId, RequestId},
     integrity::Integrity,
     ledger::{LedgerEntry, LedgerPosition, MarkChange},
@@ -124,6 +125,15 @@ pub trait ShardState {
     fn request_result(&self, request: RequestId) -> Result<Option<RequestResult>, Self::Error>;
     fn put_request_result(&mut self, request: RequestId, result: &RequestResult);
     fn remove_request_result(&mut self, request: RequestId);
+
+    /// Every command asks for them.
+    fn parts(&self) -> &Parts;
+    fn put_part(&mut self, attempt: Attempt, prepared: Prepared);
+    fn remove_part(&mut self, attempt: Attempt) -> Option<Prepared>;
+    fn verdict(&self, attempt: Attempt) -> Result<Option<Verdict>, Self::Error>;
+    fn set_verdict(&mut self, attempt: Attempt, verdict: Option<Verdict>);
+    fn marks(&self) -> Marks;
+    fn set_marks(&mut self, marks: Marks);
 
     fn set_link(&mut self, peer: RegionId, setting: LinkSetting);
     /// The nodes of this region; empty except in the shard of the catalog.

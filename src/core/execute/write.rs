@@ -100,7 +100,7 @@ pub(super) fn admit<S: ShardState>(
     }
     fold_in_keys(state, write)?;
     let has_foreign_key =
-        state.position().is_some_and(|it| !write.keys().all(|key| it.contains(key)));
+        || state.position().is_some_and(|it| !write.keys().all(|key| it.contains(key)));
     let mut early = None;
     if let Some(request) = request
         && let Some(before) = state.request_result(request.id)?
@@ -109,14 +109,14 @@ pub(super) fn admit<S: ShardState>(
             return Ok(Err(Rejection::RequestReused));
         }
         // The result of a part says nothing about the keys of other shards.
-        let is_partial = has_foreign_key && before.spread().is_some();
+        let is_partial = before.spread().is_some() && has_foreign_key();
         if !is_partial && !before.is_early(&state.frontier(write.namespace)) {
             return Ok(Ok(Admission::Repeated(before.answer)));
         }
         early = Some(before);
     }
     // After the stored result: a refusal says that the request had no effect.
-    if has_foreign_key {
+    if has_foreign_key() {
         return Ok(Err(Rejection::ForeignKey));
     }
     if let Some(Err(refusal)) = policy.map(|it| it.check_write(write.keys())) {

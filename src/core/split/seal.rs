@@ -75,7 +75,7 @@ impl Sealed {
             | Command::RecordMembers(_)
             | Command::RecordPolicy(_)
             | Command::EraseDeleted(_) => return false,
-            Command::TakeStep(_) | Command::ChangeAnnex(_) => return true,
+            Command::TakeStep(_) | Command::ChangeAnnex(_) | Command::Step(_) => return true,
             Command::StartOver(_) | Command::RemoveRequestResults(_) | Command::SetLink(..) => {
                 return !roster().has_replaced(self.seal.shard);
             }

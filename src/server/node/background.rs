@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tombolo_service::{Backend, copy_marks, settle_with_functions};
+use tombolo_service::{Backend, clean_up_commits, copy_marks, settle_with_functions};
 use tombolo_shard::{CollectConfig, Collector, Scrubber, Shards};
 
 use super::{Node, start::Data};
@@ -14,6 +14,7 @@ impl Node {
         let (tasks, shards, stop) = (&self.tasks, &data.shards, || self.stop_streams.clone());
         let interval = config.storage.cleanup_interval;
         tasks.spawn("merge functions", settle_with_functions(backend.values(), interval, stop()));
+        tasks.spawn("commits", clean_up_commits(backend.values(), stop()));
         tasks.spawn("marks", copy_marks(backend.regions(), interval, stop()));
         let collect_config = CollectConfig {
             interval,
@@ -21,7 +22,8 @@ impl Node {
             history_bytes: config.watch.history_bytes,
             ledger: config.ledger.clone(),
         };
-        tasks.spawn("cleanup", Collector::new(shards.clone(), collect_config).run(stop()));
+        let collector = Collector::new(shards.clone(), collect_config, backend.regions());
+        tasks.spawn("cleanup", collector.run(stop()));
         let scrubber = Scrubber::new(shards.clone(), config.storage.scrub_interval);
         tasks.spawn("scrub", scrubber.run(stop()));
         tasks.spawn("sizes", shards.clone().measure_sizes(stop()));

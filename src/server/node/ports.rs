@@ -107,7 +107,7 @@ impl Node {
     ) -> OverviewApi {
         let (cluster, files) = (self.cluster_api(backend), self.directory_keys.files.clone());
         let stop = self.stop_streams.clone();
-        OverviewApi::start(backend.nodes(), cluster, links, Arc::clone(metrics), files, stop)
+        OverviewApi::start(backend.regions(), cluster, links, Arc::clone(metrics), files, stop)
     }
 
     fn cluster_api(&self, backend: &Backend) -> ClusterApi {
@@ -254,7 +254,7 @@ impl Node {
         links: &Links,
         (namespaces, overview, watch, activity): (NamespaceApi, OverviewApi, WatchApi, ActivityApi),
     ) -> impl ClientService + use<> {
-        let regions = RegionApi::new(backend.nodes(), links.statuses(), links.comparer());
+        let regions = RegionApi::new(backend.regions(), links.statuses(), links.comparer());
         let (health, health_service) = tonic_health::server::health_reporter();
         let checks = Arc::clone(&self.checks);
         let worker = self.tasks.worker("health service").until(self.stop_ports.clone());
@@ -273,7 +273,7 @@ impl Node {
             .add_service(ActivityServiceServer::new(activity))
             .add_service(NamespaceServiceServer::new(namespaces))
             .add_service(AccessApi::service(backend.gateway()))
-            .add_service(BackupApi::service(backend.gateway()))
+            .add_service(BackupApi::service(backend))
             .add_service(health_service.max_decoding_message_size(HEALTH_REQUEST_BYTES_MAX))
             .add_service(reflection::v1())
             .add_service(reflection::v1alpha());

@@ -162,7 +162,7 @@ impl Node {
             data.directory_id.clone(),
             Arc::clone(&self.access),
         );
-        let backend = Backend::new(gateway, links.channels());
+        let backend = Backend::new(gateway, links.channels(), self.stop_streams.clone());
 
         let overview = self.start_overview(&backend, &links, &metrics);
         // Watchers have a service on the Raft and client ports.

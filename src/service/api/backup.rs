@@ -7,6 +7,7 @@
 //!
 //! Invariants:
 //! * Each namespace of a shard is exported at one moment.
+//! * Exports with the pins of one `PinRegion` tear no commit over several shards (`cut`).
 //! * A region imports only before it has data, and in an incarnation that has no writes in the backup.
 //!   Its own writes never get the dots of those in the backup.
 //! * Two backups are never mixed: keys that are deleted in one could return from the other.
@@ -21,13 +22,15 @@
 //! Not here: whether the other regions have given up writes of the backup. That is decided when the
 //! region is recovered ([`tombolo_core::members::Handshake::abandoned_write`]).
 
+mod cut;
 mod export;
 mod large_records;
 mod marks;
+mod pins;
 mod policy;
 mod relay;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::BoxStream};
@@ -56,12 +59,16 @@ use tombolo_shard::{Consistency, Shard, ShardError};
 use tombolo_tasks::{Pace, spawn_low_priority};
 use tonic::{Request, Response, Status};
 
+pub(crate) use self::{cut::PinShard, pins::Pins};
 use self::{
     export::Export,
     large_records::{check_no_large_records, divide, import_large_records},
+    pins::{Pin, Snapshots},
+    relay::Relay,
 };
 use crate::{
     api::namespace::catalog_error_status,
+    backend::Backend,
     edge::{
         ask::{Question, ask_all_shards},
         convert::{timestamp, timestamp_ms},
@@ -78,6 +85,8 @@ use crate::{
 const REPORT_CHARS_MAX: usize = 1000;
 /// Messages that wait for the connection.
 const MESSAGES_BUFFERED: usize = 4;
+/// A node that is slower gets the next renewal of its pins.
+const KEEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The source of imported data. No region has this number.
 const SOURCE: Actor = Actor { region: RegionId(u16::MAX), incarnation: 1 };
 /// A source without data. What has been staged from another one is then discarded.
@@ -88,12 +97,13 @@ type ExportStream = BoxStream<'static, Result<pb::ExportShardResponse, Status>>;
 /// Implements `BackupService`.
 pub struct BackupApi {
     gateway: Arc<Gateway>,
+    pins: Arc<Pins>,
 }
 
 impl BackupApi {
-    /// A service for the shards of `gateway`.
-    pub fn service(gateway: Arc<Gateway>) -> BackupServiceServer<Self> {
-        let api = Self { gateway };
+    /// The tonic service.
+    pub fn service(backend: &Backend) -> BackupServiceServer<Self> {
+        let api = Self { gateway: backend.gateway(), pins: backend.pins() };
         BackupServiceServer::new(api).max_decoding_message_size(IMPORT_BYTES_MAX)
     }
 
@@ -108,6 +118,33 @@ impl BackupApi {
         Err(Reason::RequestInvalid.status(text, &[]))
     }
 
+    /// The pin that an export names, if this node has it.
+    fn kept_pin(&self, id: ShardId, request: &pb::ExportShardRequest) -> Option<Arc<Pin>> {
+        let wanted = request.pin?;
+        self.pins.find(wanted.id, id).filter(|it| it.steps == Some(wanted.commit_steps))
+    }
+
+    /// The snapshots that an export reads: those that it names, or else new ones.
+    async fn pin_for(
+        &self,
+        shard: &Shard,
+        request: &pb::ExportShardRequest,
+    ) -> Result<Arc<Pin>, Status> {
+        let id = shard.id();
+        if let Some(kept) = self.kept_pin(id, request) {
+            return Ok(kept);
+        }
+        let pin = Pin::take(shard.clone()).await?;
+        if request.pin.is_some_and(|it| pin.steps != Some(it.commit_steps)) {
+            let text = format!(
+                "shard {id} has no snapshot for this backup, and has since taken part in a commit over \
+                 several shards"
+            );
+            return Err(Reason::PinLost.status(text, &[("shard", id.to_string())]));
+        }
+        Ok(Arc::new(pin))
+    }
+
     /// Begins to read this node's replica.
     async fn export(
         &self,
@@ -118,14 +155,9 @@ impl BackupApi {
     ) -> Result<ExportStream, Status> {
         let consistency =
             if request.from_survivors { Consistency::Local } else { Consistency::Linearizable };
-        // Fails if the region does not have all data yet.
         let namespace =
             if request.catalog_only { NamespaceId::CATALOG } else { NamespaceId::DEFAULT };
-        self.gateway.prepare_read(&shard, namespace, &consistency, call.deadline).await?;
-        let member = shard.own_member();
-        if member.state != MemberState::Active {
-            return Err(self.gateway.status(ShardError::NotActive { shard: shard.id(), member }));
-        }
+        catch_up(&self.gateway, &shard, namespace, &consistency, call.deadline).await?;
         if !request.from_survivors {
             self.gateway.refresh_catalog(call.deadline).await?;
         }
@@ -136,17 +168,15 @@ impl BackupApi {
             let text = "`catalog_only` is for the catalog's shard after its split";
             return Err(Reason::RequestInvalid.status(text, &[]));
         }
-        let policies = shard.topology().policies.current();
-        for &namespace in
-            policies.namespaces.keys().filter(|_| !request.catalog_only && !request.from_survivors)
-        {
-            // Until the shard has recorded a new namespace's policy, it would count as missing.
-            shard.settled_policy(namespace, call.deadline).await;
+        if !request.catalog_only && !request.from_survivors {
+            await_policies(&shard, call.deadline).await;
         }
         let export = Export { gateway: Arc::clone(&self.gateway), shard, request };
-        export.check_caller(policies.is_in_use)?;
+        export.check_caller(export.shard.topology().policies.current().is_in_use)?;
+        let pin = self.pin_for(&export.shard, &request).await?;
         let ((sender, messages), runtime) = (mpsc::channel(MESSAGES_BUFFERED), Handle::current());
-        let read = move || {
+        let errors = sender.clone();
+        let send_all = move |snapshots: &Snapshots<'_>| {
             // A slow caller must not keep the files of a dropped replica.
             let deliver = |message| {
                 runtime.block_on(async {
@@ -159,12 +189,17 @@ impl BackupApi {
                 })
             };
             let mut pace = Pace::default();
-            let result = export.run(|body| {
+            let result = export.run(snapshots, |body| {
                 pace.pause();
                 limit.split_export(body).into_iter().all(&deliver)
             });
-            if let Err(status) = export.finish().and(result) {
-                let _ = sender.blocking_send(Err(status));
+            export.finish().and(result)
+        };
+        let read = move || {
+            let result = pin.read(send_all);
+            drop(pin);
+            if let Err(status) = result {
+                let _ = errors.blocking_send(Err(status));
             }
         };
         // Clients' requests go first.
@@ -354,6 +389,30 @@ impl BackupApi {
     }
 }
 
+/// Prepares a replica for a snapshot. Fails if the region does not have all data yet.
+async fn catch_up(
+    gateway: &Gateway,
+    shard: &Shard,
+    namespace: NamespaceId,
+    consistency: &Consistency,
+    deadline: Instant,
+) -> Result<(), Status> {
+    gateway.prepare_read(shard, namespace, consistency, deadline).await?;
+    let member = shard.own_member();
+    if member.state != MemberState::Active {
+        return Err(gateway.status(ShardError::NotActive { shard: shard.id(), member }));
+    }
+    Ok(())
+}
+
+/// Until the shard has recorded a new namespace's policy, the namespace would count as missing.
+async fn await_policies(shard: &Shard, deadline: Instant) {
+    let policies = shard.topology().policies.current();
+    for &namespace in policies.namespaces.keys() {
+        shard.settled_policy(namespace, deadline).await;
+    }
+}
+
 /// Whether a shard has other data than that of the restore in this incarnation.
 #[derive(Clone, prost::Message)]
 pub(crate) struct IsUsed {
@@ -412,6 +471,26 @@ fn decode_records(namespace: NamespaceId, encoded: Vec<Bytes>) -> Result<Vec<Rec
 impl BackupService for BackupApi {
     type ExportShardStream = ExportStream;
 
+    async fn pin_region(
+        &self,
+        request: Request<pb::PinRegionRequest>,
+    ) -> Result<Response<pb::PinRegionResponse>, Status> {
+        let deadline = self.gateway.call_options(&request).deadline;
+        cut::pin_region(&self.pins, deadline).await.map(Response::new)
+    }
+
+    async fn keep_pins(
+        &self,
+        request: Request<pb::KeepPinsRequest>,
+    ) -> Result<Response<pb::KeepPinsResponse>, Status> {
+        match *request.get_ref() {
+            pb::KeepPinsRequest { id, release: true } => self.pins.release(id),
+            pb::KeepPinsRequest { id, release: false } => self.pins.renew(id),
+        }
+        self.gateway.call_other_nodes(&request, KEEP_TIMEOUT).await;
+        Ok(Response::new(pb::KeepPinsResponse {}))
+    }
+
     async fn export_shard(
         &self,
         request: Request<pb::ExportShardRequest>,
@@ -420,9 +499,15 @@ impl BackupService for BackupApi {
         let message = request.get_ref();
         self.check_caller(message.knows_splits)?;
         let id = self.gateway.shard_of_number(message.shard.into())?;
-        let mut response = Response::new(match self.gateway.local_for(id, call) {
-            Some(shard) => self.export(shard, *message, limit, call).await?,
-            None => relay::export(&self.gateway, (id, message), limit, call).await?,
+        let relay = Relay { gateway: &self.gateway, shard: id, message, limit, call };
+        let mut response = Response::new(if let Some(pin) = self.kept_pin(id, message) {
+            self.export(pin.shard.clone(), *message, limit, call).await?
+        } else if let Some(messages) = relay.to_pin().await {
+            messages
+        } else if let Some(shard) = self.gateway.local_for(id, call) {
+            self.export(shard, *message, limit, call).await?
+        } else {
+            relay.to_any_host().await?
         });
         // A backup reads nothing while it stores a part, and cannot resume.
         response.extensions_mut().insert(Uncounted);

@@ -61,8 +61,8 @@ use crate::{
         gateway::{Gateway, halfway_to},
         reason::Reason,
     },
+    holders::RegionCalls,
     metrics::Metrics,
-    nodes::Nodes,
 };
 
 /// How long a request waits for other regions.
@@ -97,17 +97,17 @@ impl OverviewApi {
     /// Starts to record the history, and to keep the last reports in `files`.
     /// The work runs until `shutdown` fires.
     pub fn start(
-        nodes: Arc<Nodes>,
+        calls: Arc<RegionCalls>,
         cluster: ClusterApi,
         links: &Links,
         metrics: Arc<Metrics>,
         files: SmallFiles,
         shutdown: CancellationToken,
     ) -> Self {
-        let tasks = nodes.gateway().shards().tasks().clone();
+        let tasks = calls.gateway().shards().tasks().clone();
         let overview = Arc::new(Overview {
-            gateway: Arc::clone(nodes.gateway()),
-            regions: RegionApi::new(nodes, links.statuses(), links.comparer()),
+            gateway: Arc::clone(calls.gateway()),
+            regions: RegionApi::new(calls, links.statuses(), links.comparer()),
             cluster,
             metrics,
             channels: links.channels(),

@@ -8,6 +8,7 @@
 //! (`membership`).
 
 mod catalog;
+pub(crate) mod commits;
 pub(crate) mod leaders;
 pub(crate) mod link;
 mod membership;
@@ -38,13 +39,13 @@ use crate::{
         reply_limit::ReplyLimit,
         status::region_not_found,
     },
-    nodes::Nodes,
+    holders::RegionCalls,
 };
 
 /// Implements `RegionService`.
 pub struct RegionApi {
     gateway: Arc<Gateway>,
-    nodes: Arc<Nodes>,
+    calls: Arc<RegionCalls>,
     pub(super) statuses: Arc<LinkStatuses>,
     comparer: Comparer,
     /// Held while an operator's decision is validated and written.
@@ -55,11 +56,11 @@ pub struct RegionApi {
 pub(crate) const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl RegionApi {
-    /// A service for the region of `nodes`, whose links report to `statuses`.
-    pub fn new(nodes: Arc<Nodes>, statuses: Arc<LinkStatuses>, comparer: Comparer) -> Self {
+    /// A service for the region of `calls`, whose links report to `statuses`.
+    pub fn new(calls: Arc<RegionCalls>, statuses: Arc<LinkStatuses>, comparer: Comparer) -> Self {
         Self {
-            gateway: Arc::clone(nodes.gateway()),
-            nodes,
+            gateway: Arc::clone(calls.gateway()),
+            calls,
             statuses,
             comparer,
             decision_lock: Mutex::default(),
@@ -150,7 +151,7 @@ impl RegionApi {
             clock_ahead_seconds: seen.clock_ahead_seconds,
             clock_rejected_changes: seen.clock_rejected_changes,
             other_cluster_key: seen.other_cluster_key,
-            lacks_access_control: self.nodes.lacks_access_control(region),
+            lacks_access_control: self.calls.nodes().lacks_access_control(region),
             labels: labels.into_iter().flatten().collect(),
             catalog_home: region.id == self.gateway.topology().catalog_home(),
             ..state
@@ -531,6 +532,22 @@ impl RegionService for RegionApi {
         shards.sort_by_cached_key(|row| (row.namespace.clone(), row.shard));
         let all = pb::ListAtRiskResponse { shards, unreachable };
         Ok(Response::new(ReplyLimit::of(&request).apply(all)))
+    }
+
+    async fn list_incomplete_commits(
+        &self,
+        request: Request<pb::ListIncompleteCommitsRequest>,
+    ) -> Result<Response<pb::ListIncompleteCommitsResponse>, Status> {
+        let call = &self.gateway.call_options(&request);
+        self.incomplete_commits(request.get_ref(), call).await.map(Response::new)
+    }
+
+    async fn dismiss_incomplete_commits(
+        &self,
+        request: Request<pb::DismissIncompleteCommitsRequest>,
+    ) -> Result<Response<pb::DismissIncompleteCommitsResponse>, Status> {
+        let call = &self.gateway.call_options(&request);
+        self.dismiss_commits(request.get_ref(), call).await.map(Response::new)
     }
 
     async fn list_reviews(

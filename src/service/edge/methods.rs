@@ -291,6 +291,8 @@ methods! {
         ListReviews Admin Data read EveryNode(ListReviewsRequest -> ListReviewsResponse),
         DismissReviews Admin Data write EveryNode(DismissReviewsRequest -> DismissReviewsResponse),
         ListAtRisk Admin Data read EveryNode(ListAtRiskRequest -> ListAtRiskResponse),
+        ListIncompleteCommits Admin Data read,
+        DismissIncompleteCommits Admin Data write,
     }
     "tombolo.v1.OverviewService" {
         GetOverview Admin Never observe,
@@ -304,6 +306,8 @@ methods! {
         ListTasks Admin Never observe EveryNode(ListTasksRequest -> ListTasksResponse),
     }
     "tombolo.v1.BackupService" {
+        PinRegion Admin Always admin,
+        KeepPins Admin Never admin EveryNode(KeepPinsRequest -> KeepPinsResponse),
         ExportShard Admin Always admin,
         ImportShard Admin Always admin Leader(ImportShardRequest -> ImportShardResponse),
         RecordBackup Admin Always admin Leader(RecordBackupRequest -> RecordBackupResponse),
@@ -382,6 +386,7 @@ methods! {
         ReadFrontier Internal Never peer,
         Confirm Internal Never peer,
         RaiseFencingCounter Internal Never peer,
+        ReadFinished Internal Never peer,
         RequestRights Internal Never peer,
         GetSealingKey Internal Never peer,
         ListMarks Internal Never peer,

@@ -176,8 +176,9 @@ reasons! {
         "Delete a large value or field with a request of its own. Below release level 3, remove its \
          elements page by page, as `tombolo delete --prefix` does."
     CrossShardBatch "CROSS_SHARD_BATCH" FailedPrecondition Never 0
-        "The keys of one atomic batch are in more than one shard, possibly since a split."
-        "Give keys that belong together the same hash tag, or send one batch for each shard."
+        "The keys of a commit are in several shards. That needs release level 4 in all regions, \
+         and is not possible with bounded counters or `replaces_in_place`."
+        "Finish the upgrade, give the keys one hash tag, or send one commit for each shard."
     BatchTooLarge "BATCH_TOO_LARGE" InvalidArgument Never 0
         "The batch has more operations or bytes than allowed."
         "Split the batch."
@@ -222,6 +223,10 @@ reasons! {
     RegionNotEmpty "REGION_NOT_EMPTY" FailedPrecondition Never 0
         "The region has data, so no backup can be restored in it."
         "Restore the backup in a new region, or a namespace of it under another name."
+    PinLost "PIN_LOST" FailedPrecondition Never 0
+        "A shard no longer has the snapshot for a backup, and has since taken part in a commit over \
+         several shards."
+        "Call `PinRegion` again, and export all shards again. `tombolo backup create` does so."
     NodeNeeded "NODE_NEEDED" FailedPrecondition Never 0
         "The node cannot be removed or drained, because the region needs it now."
         "Start the nodes that the message names, or let another node join first."

@@ -199,7 +199,7 @@ pub(super) fn interrupted(shard: ShardId, text: String) -> Status {
     Reason::OutcomeUnknown.status(text, &[(INTERRUPTED, shard.to_string())])
 }
 
-pub(super) fn shard_in(status: &Status, name: &str) -> Option<ShardId> {
+pub(crate) fn shard_in(status: &Status, name: &str) -> Option<ShardId> {
     metadata(status, name)?.parse().ok().map(ShardId)
 }
 

@@ -116,6 +116,10 @@ pub(crate) fn shard_error_status(topology: &Topology, error: ShardError) -> Stat
         }
         ShardError::SourceRejected { shard } => Reason::Internal.status(text, &for_shard(shard)),
         ShardError::DeadlineExceeded { shard } => Reason::Deadline.status(text, &for_shard(shard)),
+        ShardError::Locked { shard, decider } => {
+            let metadata = [("shard", shard.to_string()), ("awaited_shard", decider.to_string())];
+            Reason::Deadline.status(text, &metadata)
+        }
         ShardError::Stopped { shard } => Reason::ReplicaFailed.status(text, &for_shard(shard)),
         ShardError::Rebuilding { shard }
         | ShardError::Withheld { shard }

@@ -154,7 +154,7 @@ fn target_of(method: &str, message: Bytes) -> Option<String> {
         "RotateToken" => token(&decode!(RotateTokenRequest).id),
         "RevokeToken" => token(&decode!(RevokeTokenRequest).id),
         // They concern the node's own region.
-        "FinishUpgrade" | "GetDebugInfo" | "RecordBackup" => String::new(),
+        "FinishUpgrade" | "GetDebugInfo" | "PinRegion" | "RecordBackup" => String::new(),
         _ => return None,
     })
 }

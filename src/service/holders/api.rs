@@ -13,7 +13,7 @@ use tombolo_replication::{admit_call, is_from_region, with_leader_hint};
 use tonic::{Code, Request, Response, Status};
 use tonic_types::StatusExt as _;
 
-use super::{describe, fencing, home, lease, rights};
+use super::{commits, describe, fencing, home, lease, rights};
 use crate::{
     edge::{reason::Reason, wrong_port::WrongPort},
     values::Values,
@@ -143,6 +143,14 @@ impl HolderService for HolderApi {
     ) -> Result<Response<internal::ListMarksResponse>, Status> {
         let (caller, request) = self.admit(request)?;
         self.respond(super::marks::serve(self.values.gateway(), caller, request.into_inner()).await)
+    }
+
+    async fn read_finished(
+        &self,
+        request: Request<internal::ReadFinishedRequest>,
+    ) -> Result<Response<internal::ReadFinishedResponse>, Status> {
+        let (caller, request) = self.admit(request)?;
+        self.respond(commits::serve(self.values.gateway(), caller, request).await)
     }
 
     async fn describe(

@@ -42,7 +42,23 @@ impl Values {
                 let caught_up = shard.wait_applied(namespace.id, seen, deadline).await;
                 caught_up.map_err(|error| self.gateway.status(error))?;
             }
-            self.gateway.prepare_read(shard, namespace.id, &consistency, deadline).await
+            let revision =
+                self.gateway.prepare_read(shard, namespace.id, &consistency, deadline).await?;
+            if let (
+                ReadKeys::Listed(keys),
+                Consistency::Linearizable | Consistency::MaxStaleness(_),
+            ) = (keys, &consistency)
+                && !shard.store().parts().is_empty()
+            {
+                let finished = Box::pin(shard.wait_for_writers(
+                    (namespace.id, namespace.rule),
+                    keys,
+                    deadline,
+                ))
+                .await;
+                finished.map_err(|error| self.gateway.status(error))?;
+            }
+            Ok(revision)
         };
         // A region that has stopped holding the namespace never catches up.
         let refusal = || self.gateway.check_still_held(shard, namespace.id).err();

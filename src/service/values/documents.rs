@@ -17,7 +17,7 @@ use tombolo_proto::v1 as pb;
 use tonic::Status;
 
 pub(crate) use self::read::read_nodes;
-pub(super) use self::write::{PatchLocks, write_documents};
+pub(super) use self::write::{ATTEMPTS_MAX, PatchLocks, admit_documents, write_documents};
 use super::Scope;
 use crate::edge::reason::Reason;
 

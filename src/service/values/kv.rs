@@ -9,11 +9,14 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use tombolo_core::{
     Content, Dot, NamespaceId, RegionId, Rule, ShardId, VersionVector,
     access::Verb,
+    catalog::Namespace,
     command::{FailedCheck, Write, WriteResult},
     key::{BATCH_OPERATIONS_MAX, check_key},
+    level,
     lock::LockWrite,
     token::{SessionToken, encode_context},
 };
@@ -25,7 +28,7 @@ use super::{
     Scope, Values,
     lock::LockCommit,
     seen::deletions_of_seen,
-    span::span_of,
+    span::Span,
     typed::{MUTATIONS_MAX, encode_mutate_response, refusal_status},
     write::WriteKind,
 };
@@ -40,14 +43,14 @@ use crate::edge::{
 };
 
 /// A validated write, with the shard that executes it and the session that it belongs to.
-struct PreparedWrite {
-    namespace: Allowed,
-    shard: Shard,
-    /// The smallest shard with all keys. If that is an ancestor, only a repeated request can succeed.
-    span: ShardId,
-    write: Write,
-    session: SessionToken,
-    ack_regions: u32,
+pub(super) struct PreparedWrite {
+    pub(super) namespace: Allowed,
+    /// That of its first key.
+    pub(super) shard: Shard,
+    span: Span,
+    pub(super) write: Write,
+    pub(super) session: SessionToken,
+    pub(super) ack_regions: u32,
     kind: WriteKind,
 }
 
@@ -180,9 +183,12 @@ impl Values {
         let pb::CommitRequest { request_id, session_token, ack_regions, .. } = message;
         let mut prepared =
             self.prepare((namespace, shard), write, *request_id, session_token, *ack_regions)?;
-        if is_in_place(message, prepared.write.rule)? {
+        let is_in_place = is_in_place(message, prepared.write.rule)?;
+        if is_in_place {
             (prepared.kind, prepared.write.request) = (WriteKind::InPlace, None);
         }
+        prepared.span =
+            self.span_of(&prepared.write, &prepared.shard, is_in_place, call.deadline).await?;
         if let Some(lock) = LockWrite::of(&prepared.write)
             && session_token.is_empty()
             && *ack_regions == 0
@@ -199,16 +205,28 @@ impl Values {
             let (outcome, revision) = self.write_prepared(&prepared, call).await?;
             let response = match outcome {
                 Ok(results) => self.encode_committed(&prepared, &message.writes, &results),
-                Err(failed) if prepared.write.rule == Rule::Json => {
-                    let response = self.encode_not_committed(&prepared, failed);
-                    let PreparedWrite { shard, write, .. } = &prepared;
-                    Box::pin(self.with_checked_documents(shard, write, response)).await?
+                Err(failed) if prepared.span == Span::Divided => {
+                    self.read_checked(&prepared, &failed, call.deadline).boxed().await?
                 }
-                Err(failed) => self.encode_not_committed(&prepared, failed),
+                Err(failed) => {
+                    let PreparedWrite { namespace, shard, write, session, .. } = &prepared;
+                    let response =
+                        self.encode_not_committed((namespace, shard), write, session, failed);
+                    match write.rule {
+                        Rule::Json => {
+                            Box::pin(self.with_checked_documents(shard, write, response)).await?
+                        }
+                        _ => response,
+                    }
+                }
             };
             Ok(pb::CommitResponse { revision: Some(encode_revision(revision)), ..response })
         };
-        self.regions.write_at_home(prepared.target(), call, message, local).await
+        let response = self.regions.write_at_home(prepared.target(), call, message, local).await?;
+        if prepared.span == Span::Divided && response.committed {
+            self.await_parts_from_home(&prepared, &response, call.deadline).boxed().await?;
+        }
+        Ok(response)
     }
 
     /// The beginning of every write. Runs `execute` with this node's replica of the shard, or else forwards
@@ -227,7 +245,10 @@ impl Values {
     {
         let (key, verbs) = match keys {
             Keys::One(key) => (key, &[Verb::Write][..]),
-            Keys::Commit(commit) => (first_key(commit).unwrap_or_default(), KEYS),
+            Keys::Commit(commit) => {
+                let level = self.gateway.topology().written_level();
+                (first_key(commit, level).unwrap_or_default(), KEYS)
+            }
         };
         let attempt = move |id: ShardId, shard: Option<Shard>| async move {
             if let Keys::One(key) = keys {
@@ -259,7 +280,10 @@ impl Values {
         ack_regions: u32,
     ) -> Result<PreparedWrite, Status> {
         check_grants(&namespace, &write)?;
-        let span = span_of(&write, &shard, request_id.is_some())?;
+        if write.keys().next().is_none() {
+            return Err(Reason::RequestInvalid.status("the commit is empty", &[]));
+        }
+        let span = Span::Within(shard.id());
         tombolo_trace::set_target(&namespace.name, Some(shard.id().0));
         self.gateway.check_holders((&shard, namespace.id), "ack_regions", ack_regions)?;
         write.request = decode_request_id(request_id)?;
@@ -282,8 +306,9 @@ impl Values {
         prepared: &PreparedWrite,
         call: &CallOptions,
     ) -> Result<(Result<Vec<WriteResult>, Vec<FailedCheck>>, Revision), Status> {
-        let PreparedWrite { namespace, shard, write, session, .. } = prepared;
-        if prepared.span != shard.id() {
+        let PreparedWrite { namespace, shard, write, session, span, .. } = prepared;
+        let is_divided = *span == Span::Divided;
+        if !is_divided && *span != Span::Within(shard.id()) {
             Box::pin(self.require_repeated(shard, write, call.deadline)).await?;
         }
         if let Some(seen) = &session.seen(shard.topology().tree(), write.namespace, shard.id()) {
@@ -299,7 +324,9 @@ impl Values {
             check_grants(&self.gateway.renew(namespace)?, write)?;
         }
         let deletes_seen = deletions_of_seen(write).next().is_some();
-        let reply = if deletes_seen && prepared.kind == WriteKind::Plain {
+        let reply = if is_divided {
+            self.write_in_parts(prepared, call.deadline).boxed().await?
+        } else if deletes_seen && prepared.kind == WriteKind::Plain {
             Box::pin(self.delete_seen(shard, namespace, write, call.deadline)).await?
         } else {
             self.write(shard, namespace, write, prepared.kind, call.deadline).await?
@@ -398,12 +425,13 @@ impl Values {
     }
 
     /// The response to a commit whose checks failed, with the current values of their keys.
-    fn encode_not_committed(
+    pub(super) fn encode_not_committed(
         &self,
-        prepared: &PreparedWrite,
+        (namespace, shard): (&Namespace, &Shard),
+        write: &Write,
+        session: &SessionToken,
         failed: Vec<FailedCheck>,
     ) -> pb::CommitResponse {
-        let PreparedWrite { namespace, shard, write, session, .. } = prepared;
         let scope = Scope::new(&self.gateway, namespace.id);
         let mut seen = VersionVector::new();
         let mut failed_checks = Vec::with_capacity(failed.len());
@@ -433,24 +461,22 @@ impl Values {
     ) -> Result<(), Status> {
         let count = prepared.ack_regions as usize;
         let Some(dot) = write_dot(results, self.gateway.topology().region) else { return Ok(()) };
-        let awaited = AwaitedWrites {
-            namespace: Arc::clone(&prepared.namespace),
-            shard: prepared.shard.clone(),
-            needed: results.iter().map(|it| (it.dot.actor, it.dot.seq)).collect(),
-        };
         // The write is committed. On "not leader", the node that forwarded it would send it again.
         let call = &CallOptions { no_forward: false, ..call.clone() };
         let metadata = [("dot", dot.to_string())];
-        let (coverage, judge) = self.await_written(prepared, &awaited, call).await;
-        let status = match coverage {
+        let awaited = match prepared.span {
+            Span::Within(span) => self.await_written(prepared, span, results, call).await,
+            Span::Divided => self.await_parts(prepared, results, call).boxed().await,
+        };
+        let status = match awaited {
             // The wait was in one epoch, but a repeated request has the result of an earlier one.
-            Ok(_) if judge.may_be_late(&prepared.write, &awaited.needed) => {
+            Ok((_, true)) => {
                 let text = "the write is committed, but its home has changed since, and the new one may \
                             have opened without it; see `tombolo ctl namespace late-writes`";
                 Reason::AckRegionsPending.status(text, &metadata)
             }
-            Ok(coverage) if count <= coverage.applied.len() => return Ok(()),
-            Ok(coverage) => {
+            Ok((coverage, _)) if count <= coverage.applied.len() => return Ok(()),
+            Ok((coverage, _)) => {
                 let (topology, reason) = (self.gateway.topology(), Reason::AckRegionsPending);
                 pending_status(topology, reason, &coverage, count, &metadata)
             }
@@ -470,49 +496,65 @@ impl Values {
         Err(with_token(&status, "session_token", &self.token_after(prepared, results)))
     }
 
-    /// Waits in the shard that has executed a write, or wherever its keys have gone. Also returns the replica
-    /// that can tell whether the write is late.
+    /// Waits in the shard that has executed a write, or wherever its keys have gone. Also returns whether the write may
+    /// be late.
     async fn await_written(
         &self,
         prepared: &PreparedWrite,
-        awaited: &AwaitedWrites,
+        span: ShardId,
+        results: &[WriteResult],
         call: &CallOptions,
-    ) -> (Result<Coverage, Status>, Shard) {
+    ) -> Result<(Coverage, bool), Status> {
         let (gateway, count) = (&self.gateway, prepared.ack_regions as usize);
+        let awaited = &AwaitedWrites {
+            namespace: Arc::clone(&prepared.namespace),
+            shard: prepared.shard.clone(),
+            needed: results.iter().map(|it| (it.dot.actor, it.dot.seq)).collect(),
+        };
         let AwaitedWrites { namespace, shard, needed } = awaited;
         let has_policy = || shard.policy(namespace.id).is_some();
-        if prepared.span == shard.id() {
+        let judged =
+            |coverage, judge: &Shard| (coverage, judge.may_be_late(&prepared.write, needed));
+        if span == shard.id() {
             match gateway.await_shard(awaited, count, call).await {
                 Err(_) if gateway.has_split(shard.id()) => {}
                 Err(_) if gateway.has_moved(shard) && !has_policy() => {}
-                coverage => return (coverage, shard.clone()),
+                coverage => return Ok(judged(coverage?, shard)),
             }
         }
         let mut session = SessionToken::default();
-        session.observe(namespace.id, prepared.span, needed);
+        session.observe(namespace.id, span, needed);
         let coverage = gateway.await_session(namespace, &session, count, call).await;
         if !has_policy() {
-            return (coverage, shard.clone());
+            return Ok(judged(coverage?, shard));
         }
-        match gateway.successor(prepared.target().2, call.deadline).await {
-            Some(child) => (coverage, child),
-            None => (Err(gateway.no_leader(shard)), shard.clone()),
-        }
+        let child = gateway.successor(prepared.target().2, call.deadline).await;
+        let child = child.ok_or_else(|| gateway.no_leader(shard))?;
+        Ok(judged(coverage?, &child))
     }
 
     /// The session token after a write.
     fn token_after(&self, prepared: &PreparedWrite, results: &[WriteResult]) -> Bytes {
-        let mut seen = VersionVector::new();
-        results.iter().for_each(|written| seen.join(&written.context));
-        let PreparedWrite { namespace, span, session, .. } = prepared;
-        self.gateway.token(session.clone(), namespace, *span, &seen)
+        let PreparedWrite { namespace, span, write, session, .. } = prepared;
+        let mut session = session.clone();
+        match *span {
+            Span::Within(id) => {
+                results.iter().for_each(|it| session.observe(namespace.id, id, &it.context))
+            }
+            Span::Divided => changed_keys(write).zip(results).for_each(|(key, it)| {
+                session.observe(namespace.id, self.gateway.topology().shard_of(key), &it.context);
+            }),
+        }
+        self.gateway.session_token(session)
     }
 }
 
-/// The key by which a commit is routed.
-fn first_key(commit: &pb::CommitRequest) -> Option<&[u8]> {
+/// The key by which a commit is routed at this release level. Of several shards, only one with a written key is sure to
+/// have the request's result. Earlier releases begin with the checks.
+fn first_key(commit: &pb::CommitRequest, level: u32) -> Option<&[u8]> {
     let checked = commit.checks.first().map(|check| &check.key[..]);
-    checked.or_else(|| commit.writes.first().map(|write| &write.key[..]))
+    let written = commit.writes.first().map(|write| &write.key[..]);
+    if level::COMMITS <= level { written.or(checked) } else { checked.or(written) }
 }
 
 /// The number of a commit's checks and writes, if it is within the limits.
@@ -532,7 +574,7 @@ fn about_key(status: &Status, key: &[u8]) -> Status {
 }
 
 /// Checks that the caller may execute a write.
-fn check_grants(namespace: &Allowed, write: &Write) -> Result<(), Status> {
+pub(super) fn check_grants(namespace: &Allowed, write: &Write) -> Result<(), Status> {
     // Failed checks return values.
     write.checks.iter().try_for_each(|it| namespace.check_key(Verb::Read, &it.key))?;
     changed_keys(write).try_for_each(|key| namespace.check_key(Verb::Write, key))

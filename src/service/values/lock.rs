@@ -94,7 +94,12 @@ impl LockCommit<'_> {
             let latest = Consistency::Linearizable;
             let read =
                 self.gateway().prepare_read(shard, namespace.id, &latest, call.deadline).await?;
-            shard.check_active().map_err(|error| self.gateway().status(error))?;
+            let key = std::slice::from_ref(lock.key);
+            let finished =
+                shard.wait_for_writers((namespace.id, namespace.rule), key, call.deadline).await;
+            finished
+                .and_then(|()| shard.check_active())
+                .map_err(|error| self.gateway().status(error))?;
             let policy =
                 values.held_policy(shard, shard.policy(namespace.id), call.deadline).await?;
             let verdict = policy.map_or(Ok(()), |it| it.check_write([&lock.key[..]]));

@@ -29,6 +29,19 @@ pub(super) fn deletions_of_seen(write: &Write) -> impl Iterator<Item = &Operatio
     })
 }
 
+/// The write with a check for each of its [`deletions_of_seen`], after those of the client.
+pub(super) fn limit_deletions(write: &Write, has_level: bool) -> Write {
+    let mut limited = write.clone();
+    limited.checks.extend(deletions_of_seen(write).map(|deletion| Check {
+        key: deletion.key.clone(),
+        condition: match &deletion.context {
+            Some(context) if !has_level => Condition::ContextCurrent(context.clone()),
+            Some(_) | None => Condition::OnlySeen,
+        },
+    }));
+    limited
+}
+
 impl Values {
     /// Like [`Values::write`], for a write with [`deletions_of_seen`].
     pub(super) async fn delete_seen(
@@ -41,14 +54,7 @@ impl Values {
         self.gateway.require_leader(shard)?;
         let topology = self.gateway.topology();
         let has_level = level::SEEN_DELETIONS <= topology.levels.of(topology.region);
-        let mut limited = write.clone();
-        limited.checks.extend(deletions_of_seen(write).map(|deletion| Check {
-            key: deletion.key.clone(),
-            condition: match &deletion.context {
-                Some(context) if !has_level => Condition::ContextCurrent(context.clone()),
-                Some(_) | None => Condition::OnlySeen,
-            },
-        }));
+        let limited = limit_deletions(write, has_level);
         shard.mark_in_place(write.namespace);
         let mut reply = self.write(shard, namespace, &limited, WriteKind::Plain, deadline).await?;
 

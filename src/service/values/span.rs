@@ -1,29 +1,54 @@
-//! Refuses commits whose keys are in several shards, unless they were executed before a split separated
-//! the keys. Both children have the results of such requests.
+//! Decides what happens to a commit whose keys are in several shards. If it cannot be divided, it is refused, unless it
+//! was executed before a split separated the keys. Both children have the results of such requests.
 
-use bytes::Bytes;
+use std::time::Duration;
+
 use tokio::time::Instant;
-use tombolo_core::{ShardId, command::Write};
+use tombolo_core::{Rule, ShardId, command::Write, level};
 use tombolo_shard::Shard;
 use tonic::Status;
 
-use super::{Values, kv::changed_keys};
+use super::Values;
 use crate::edge::{reason::Reason, status::quoted};
 
-/// `shard` if it has all keys of a write that was routed to it. For a write with a request id, otherwise
-/// its nearest ancestor that had them.
-pub(super) fn span_of(write: &Write, shard: &Shard, has_id: bool) -> Result<ShardId, Status> {
-    match keys(write).count() {
-        0 => return Err(Reason::RequestInvalid.status("the commit is empty", &[])),
-        1 => return Ok(shard.id()),
-        _ => {}
-    }
-    let tree = shard.topology().tree();
-    let span = tree.lineage(shard.id()).find(|&id| keys(write).all(|key| tree.contains(id, key)));
-    span.filter(|&it| has_id || it == shard.id()).ok_or_else(|| cross_shard(write, shard))
+/// Other regions may stay below the level for days, so a refusal must not take long.
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Where the keys of a write are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Span {
+    /// In the shard that it was routed to, or else in this ancestor. Then only a repeated request can succeed.
+    Within(ShardId),
+    /// It is executed in parts (`commit`).
+    Divided,
 }
 
 impl Values {
+    /// For a commit that was routed to `shard`.
+    pub(super) async fn span_of(
+        &self,
+        write: &Write,
+        shard: &Shard,
+        is_in_place: bool,
+        deadline: Instant,
+    ) -> Result<Span, Status> {
+        let tree = shard.topology().tree();
+        let has_all = |id: &ShardId| write.keys().all(|key| tree.contains(*id, key));
+        if write.keys().nth(1).is_none() || has_all(&shard.id()) {
+            return Ok(Span::Within(shard.id()));
+        }
+        let until = deadline.min(Instant::now() + LEVEL_TIMEOUT);
+        let shards = self.gateway.shards();
+        if write.rule != Rule::Bounded
+            && !is_in_place
+            && Box::pin(shards.await_written_level(level::COMMITS, until)).await.is_empty()
+        {
+            return Ok(Span::Divided);
+        }
+        let ancestor = tree.lineage(shard.id()).find(has_all).filter(|_| write.request.is_some());
+        ancestor.map(Span::Within).ok_or_else(|| cross_shard(write, shard))
+    }
+
     /// Refuses a write with keys of other shards, unless this one has its result.
     pub(super) async fn require_repeated(
         &self,
@@ -38,17 +63,19 @@ impl Values {
     }
 }
 
-fn keys(write: &Write) -> impl Iterator<Item = &Bytes> {
-    write.checks.iter().map(|check| &check.key).chain(changed_keys(write))
-}
-
 fn cross_shard(write: &Write, shard: &Shard) -> Status {
     let [own, other] = [true, false].map(|is_own| {
-        let key = keys(write).find(|it| shard.topology().tree().contains(shard.id(), it) == is_own);
-        key.map(|it| quoted(it)).unwrap_or_default()
+        let key =
+            write.keys().find(|it| shard.topology().tree().contains(shard.id(), it) == is_own);
+        key.map(quoted).unwrap_or_default()
     });
+    let cause = match write.rule {
+        Rule::Bounded => "bounded counters need one",
+        _ if level::COMMITS <= shard.topology().written_level() => "`replaces_in_place` needs one",
+        _ => "not all regions have release level 4",
+    };
     let text = format!(
-        "keys {own} and {other} are in different shards; give them the same hash tag, as in \
+        "keys {own} and {other} are in different shards, and {cause}; give them the same hash tag, as in \
          `{{tag}}:name`"
     );
     Reason::CrossShardBatch.status(text, &[])

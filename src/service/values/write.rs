@@ -19,13 +19,18 @@ use tokio::time::Instant;
 use tombolo_core::{
     Rule,
     catalog::Namespace,
-    command::Write,
+    command::{Condition, Write},
     policy::{Recorded, Stage},
 };
 use tombolo_shard::{Consistency, Shard, WriteReply};
 use tonic::Status;
 
-use super::{Values, documents::write_documents, retention::needs_retention};
+use super::{
+    Values,
+    documents::{admit_documents, write_documents},
+    retention::needs_retention,
+    schema::InForce,
+};
 use crate::holders::rights::write_with_rights;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +54,52 @@ impl Values {
         kind: WriteKind,
         deadline: Instant,
     ) -> Result<WriteReply, Status> {
+        let (retained, schema) = self.admit(shard, namespace, write, kind, deadline).await?;
+        let write = retained.as_deref().unwrap_or(write);
+        let reply = match (kind, write.rule) {
+            (WriteKind::InPlace, _) => Box::pin(shard.write_in_place(write, deadline)).await,
+            (_, Rule::Bounded) => {
+                Box::pin(write_with_rights(&self.regions, shard, write, deadline)).await
+            }
+            (_, Rule::Json) => {
+                return Box::pin(write_documents(self, shard, schema, write, deadline)).await;
+            }
+            (_, _) => shard.write(write, deadline).await,
+        };
+        reply.map_err(|error| self.gateway.status(error))
+    }
+
+    /// The same steps for a part of a commit over several shards, up to the proposal.
+    pub(super) async fn admit_part(
+        &self,
+        shard: &Shard,
+        namespace: &Namespace,
+        write: &mut Write,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let (retained, schema) =
+            self.admit(shard, namespace, write, WriteKind::Plain, deadline).await?;
+        if let Some(retained) = retained {
+            *write = *retained;
+        }
+        if write.rule == Rule::Json {
+            *write = Box::pin(admit_documents(self, shard, schema, write, deadline)).await?;
+        }
+        if write.checks.iter().any(|it| it.condition == Condition::OnlySeen) {
+            shard.mark_in_place(write.namespace);
+        }
+        Ok(())
+    }
+
+    /// The first two steps. Returns the write with its deadlines if it has changed, and the schema in force.
+    async fn admit(
+        &self,
+        shard: &Shard,
+        namespace: &Namespace,
+        write: &Write,
+        kind: WriteKind,
+        deadline: Instant,
+    ) -> Result<(Option<Box<Write>>, Option<InForce>), Status> {
         let mut policy = shard.policy(write.namespace);
 
         let retained = if kind == WriteKind::Settlement {
@@ -67,18 +118,7 @@ impl Values {
             self.gateway.require_leader(shard)?;
             Box::pin(self.check_puts(shard, schema, write, deadline)).await?;
         }
-
-        let reply = match (kind, write.rule) {
-            (WriteKind::InPlace, _) => Box::pin(shard.write_in_place(write, deadline)).await,
-            (_, Rule::Bounded) => {
-                Box::pin(write_with_rights(&self.regions, shard, write, deadline)).await
-            }
-            (_, Rule::Json) => {
-                return Box::pin(write_documents(self, shard, schema, write, deadline)).await;
-            }
-            (_, _) => shard.write(write, deadline).await,
-        };
-        reply.map_err(|error| self.gateway.status(error))
+        Ok((retained, schema))
     }
 
     /// Waits a moment if the shard is about to record `policy`, and returns the one that it then obeys.

@@ -108,8 +108,8 @@ impl Cleaner {
     }
 
     /// Tells the results of additions that a holder may lack, whose duplicates can still arrive, or that are
-    /// yet to be reversed.
-    pub(super) fn may_have_duplicate(&self) -> impl Fn(&RequestResult) -> bool + Send + use<> {
+    /// yet to be reversed. Also those of parts of commits that a holder may lack: a repair must bring them along.
+    pub(super) fn awaits_holder(&self) -> impl Fn(&RequestResult) -> bool + Send + use<> {
         let (shard, without_trail) = (self.shard.clone(), self.may_meet_by_link());
         let budget = (self.config.change_log_bytes / LOG_BYTES_PER_RESULT).max(RESULTS_MIN);
         let (mut progress, unstable) = (BTreeMap::new(), Cell::new(0));
@@ -122,7 +122,9 @@ impl Cleaner {
         }
         move |result| {
             let Some(trail) = &result.trail else { return without_trail(result) };
-            let found = progress.get(&trail.namespace).filter(|_| trail.is_addition);
+            let found = progress
+                .get(&trail.namespace)
+                .filter(|_| trail.is_addition || result.spread().is_some());
             let Some((stable, closed, frontier)) = found else { return false };
             if result.winner(frontier).is_some() {
                 shard.expect_duplicates();
@@ -139,7 +141,7 @@ impl Cleaner {
                 tracing::warn!(
                     shard = %shard.id(),
                     budget,
-                    "too many additions wait for a holder; those that it has executed, too, may count twice"
+                    "too many results wait for a holder; additions that it has executed, too, may count twice"
                 );
             }
             earlier < budget

@@ -1,6 +1,9 @@
 //! What the collectors of a node share with each other, with metrics, and with operators.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::AtomicBool},
+};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
@@ -71,6 +74,8 @@ pub(super) struct Progress {
     passes: watch::Sender<u64>,
     /// Starts a pass before its time.
     pub(super) wake: Notify,
+    /// For the results of commits: the pass over the other results has seen one. Most shards need no second search.
+    pub(super) is_wanted: AtomicBool,
 }
 
 impl Progress {

@@ -102,7 +102,7 @@ impl Cleaner {
 
     /// Limits the processor time for data that must be kept, such as millions of tombstones while a
     /// region is down.
-    async fn pause_after(&self, skipped: &mut Skipped) {
+    pub(super) async fn pause_after(&self, skipped: &mut Skipped) {
         if SKIPPED_MAX <= skipped.0 {
             let Skipped(_, duration) = std::mem::take(skipped);
             // One pause after the other, so that the limit holds for the node.

@@ -40,7 +40,7 @@ impl WriteTraces {
     }
 
     /// Remembers the trace of the current request, if it is sampled, for its write at `time`.
-    pub(super) fn add_local(&self, time: HybridTime) {
+    pub(crate) fn add_local(&self, time: HybridTime) {
         if let Some(trace) = tombolo_trace::sampled() {
             self.add(Key::Local(time), trace);
         }

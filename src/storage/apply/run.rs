@@ -14,6 +14,7 @@ use tombolo_core::{
     annex::{AnnexEntry, AnnexKey},
     branch::{Branch, Branches},
     command::{self, Compare, LinkSetting, RequestResult, level_of_batch},
+    commit::{Attempt, Marks, Parts, Prepared, Verdict},
     decode_batch,
     execute::{Erasure, execute},
     integrity::Integrity,
@@ -37,6 +38,7 @@ use super::{
 use crate::{
     StorageError,
     changes::Logged,
+    commits::CommitChanges,
     in_memory,
     layout::{Keys, Kind, Meta},
     pairs::{Batch, Key},
@@ -52,10 +54,12 @@ impl<'a> Run<'a> {
         applying: &'a mut ApplyState,
         entries: &'a [ApplyEntry],
     ) -> Result<Self, StorageError> {
-        let (applied, mut is_packed, mut stores_roots, seal, position) = {
-            let view = shard.view.read();
-            (view.applied, view.is_packed, view.roots.is_some(), view.seal.clone(), view.position)
-        };
+        let view = shard.view.read();
+        let (applied, mut is_packed, mut stores_roots) =
+            (view.applied, view.is_packed, view.roots.is_some());
+        let (seal, position, commits) =
+            (view.seal.clone(), view.position, CommitChanges::new(&view));
+        drop(view);
         let mut last = applied.map(|applied| applied.index);
         let is_applied = |entry: &&ApplyEntry| Some(entry.position.index) <= last;
         let skipped = entries.iter().take_while(is_applied).count();
@@ -97,6 +101,7 @@ impl<'a> Run<'a> {
             stores_roots,
             compare: None,
             overlay: Overlay::default(),
+            commits,
             erased: BTreeSet::new(),
             started_over: false,
             links: None,
@@ -525,6 +530,35 @@ impl ShardState for Run<'_> {
 
     fn unstage(&mut self, namespace: NamespaceId, key: &Bytes) {
         self.overlay.staged.entry(namespace).or_default().keys.insert(key.clone(), None);
+    }
+
+    fn parts(&self) -> &Parts {
+        &self.commits.parts
+    }
+
+    fn put_part(&mut self, attempt: Attempt, prepared: Prepared) {
+        self.commits.put_part(attempt, prepared);
+    }
+
+    fn remove_part(&mut self, attempt: Attempt) -> Option<Prepared> {
+        self.commits.remove_part(attempt)
+    }
+
+    fn verdict(&self, attempt: Attempt) -> Result<Option<Verdict>, StorageError> {
+        let changed = self.commits.verdicts.get(&attempt);
+        changed.map_or_else(|| self.shard.verdict(attempt), |it| Ok(it.clone()))
+    }
+
+    fn set_verdict(&mut self, attempt: Attempt, verdict: Option<Verdict>) {
+        self.commits.verdicts.insert(attempt, verdict);
+    }
+
+    fn marks(&self) -> Marks {
+        self.commits.marks.unwrap_or_else(|| self.shard.view.read().commit_marks)
+    }
+
+    fn set_marks(&mut self, marks: Marks) {
+        self.commits.marks = Some(marks);
     }
 
     fn set_link(&mut self, peer: RegionId, setting: LinkSetting) {

@@ -40,6 +40,8 @@ impl Tally {
     pub(super) fn count_command(&mut self, command: &Command, records: u64) {
         if matches!(command, Command::Write(_) | Command::Ingest(_)) {
             self.activity.writes += records.max(1);
+        } else if matches!(command, Command::Step(_)) {
+            self.activity.writes += records;
         } else if matches!(
             command,
             Command::Expire(_)

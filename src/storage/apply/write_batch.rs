@@ -167,6 +167,7 @@ impl Run<'_> {
                 }
             }
             view.position = self.position;
+            self.commits.publish(&mut view);
             view.frontiers.extend(overlay.frontiers);
             view.trimmed.extend(overlay.trimmed);
             view.branches.extend(overlay.branches);
@@ -251,6 +252,7 @@ impl Run<'_> {
             let key = self.keys.annex(namespace, key);
             self.batch.set(key, entry.as_ref().map(|it| it.to_bytes()));
         }
+        self.commits.write(&mut self.keys, &mut self.batch);
         self.put_staged();
         for (&namespace, recorded) in &self.policies {
             let key = self.keys.meta(Meta::Policy(namespace));

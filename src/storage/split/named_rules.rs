@@ -26,6 +26,10 @@ impl NamedRules {
         | Command::Advance(Advance { namespace, rule, .. }) = command
         {
             self.0.lock().entry(*namespace).or_insert(*rule);
+        } else if let Command::Step(step) = command
+            && let Some(part) = step.part()
+        {
+            self.0.lock().entry(part.write.namespace).or_insert(part.write.rule);
         }
     }
 

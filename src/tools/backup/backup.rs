@@ -13,7 +13,7 @@ use crate::layout::{listed_ids, map_of_indexes, shard_map, shard_order};
 use crate::part::PART_BYTES_MAX;
 use crate::target::is_inside;
 use crate::{
-    BackupError, Identities, PartReader, PartWriter, Recipients, Residency, ShardIndex, Target,
+    BackupError, Cut, Identities, PartReader, PartWriter, Recipients, Residency, ShardIndex, Target,
 };
 
 /// The format of backups that are not encrypted. Earlier versions can read them.
@@ -112,6 +112,7 @@ pub struct Backup<'a> {
     attempt: String,
     recipients: Recipients,
     identities: Option<Identities>,
+    cut: Option<Cut>,
 }
 
 fn new_attempt() -> String {
@@ -124,7 +125,7 @@ impl<'a> Backup<'a> {
     pub(crate) fn new(target: &'a Target, name: String) -> Self {
         let attempt = new_attempt();
         let recipients = Recipients::default();
-        Self { target, name, attempt, recipients, identities: None }
+        Self { target, name, attempt, recipients, identities: None, cut: None }
     }
 
     /// Continues the latest backup of the region if it is incomplete and undamaged, or begins a new one.
@@ -154,17 +155,43 @@ impl<'a> Backup<'a> {
                 return Ok(Self { recipients, ..latest });
             }
         }
+        Self::begin_new(target, begin).await
+    }
+
+    /// Begins a new backup like this one.
+    ///
+    /// # Errors
+    /// If the target cannot be used.
+    pub async fn begin_again(&self) -> Result<Self, BackupError> {
+        let begin = self.read(BEGIN).await?.ok_or_else(|| self.missing(BEGIN))?;
+        Self::begin_new(self.target, begin).await
+    }
+
+    async fn begin_new(target: &'a Target, begin: Begin) -> Result<Self, BackupError> {
         for _ in 0..ATTEMPTS {
             let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
             let backup = Self::new(target, time.replace(':', "-"));
             if backup.claim_name(&begin).await? {
-                return Ok(Self { recipients, ..backup });
+                return Ok(Self { recipients: begin.recipients, ..backup });
             }
             // Another backup began in this second, for example that of another region.
             target.note(&format!("the name {} is taken; trying a later one", backup.name));
             tokio::time::sleep(NAME_INTERVAL.mul_f64(rand::random_range(0.5..2.0))).await;
         }
         Err(taken(target, "names"))
+    }
+
+    /// Sets the cut that all shards must belong to. Returns whether those with an index do.
+    ///
+    /// # Errors
+    /// If an index cannot be read.
+    pub async fn continue_at(&mut self, cut: Cut) -> Result<bool, BackupError> {
+        self.cut = Some(cut);
+        Ok(self.is_at_cut(&self.indexes().await?))
+    }
+
+    fn is_at_cut(&self, indexes: &[ShardIndex]) -> bool {
+        self.cut.as_ref().is_none_or(|cut| indexes.iter().all(|it| cut.includes(it)))
     }
 
     /// Whether the shards that have an index are undamaged.
@@ -419,7 +446,7 @@ impl<'a> Backup<'a> {
     /// Completes the backup, and makes it durable.
     ///
     /// # Errors
-    /// If a shard or a part is missing, or a part has another size than its index says.
+    /// If a shard or a part is missing, a part has another size than its index says, or a shard is of another cut.
     pub async fn finish(&self, version: &str) -> Result<Summary, BackupError> {
         let begin: Begin = self.read(BEGIN).await?.ok_or_else(|| self.missing(BEGIN))?;
         let (mut records, mut bytes, mut indexes) = (0, 0, Vec::new());
@@ -435,6 +462,9 @@ impl<'a> Backup<'a> {
             records = index.records.saturating_add(records);
             bytes = index.parts.iter().fold(bytes, |sum, part| part.bytes.saturating_add(sum));
             indexes.push(index);
+        }
+        if !self.is_at_cut(&indexes) {
+            return Err(BackupError::Mixed(self.name.clone()));
         }
         self.check_parts(&indexes).await?;
         self.target.sync(&self.name).await?;

@@ -19,6 +19,9 @@ pub struct ShardIndex {
     /// Whether it was read without a majority, so that it may lack acknowledged writes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub from_survivors: bool,
+    /// Those of its pin ([`crate::Cut`]).
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub commit_steps: u64,
     pub parts: Vec<PartEntry>,
     /// Records, deletions included.
     pub records: u64,
@@ -31,6 +34,10 @@ pub struct ShardIndex {
     /// The namespaces with a policy, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub policies: BTreeMap<String, Residency>,
+}
+
+const fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// Where a namespace with a policy was held.

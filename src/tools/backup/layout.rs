@@ -16,8 +16,13 @@ use crate::{ShardIndex, verify::rule_of};
 /// The map of a cluster that was created with `founding` shards, and has these ids now. Without ids, it has
 /// never split.
 pub fn shard_map(founding: u32, ids: &[u32]) -> ShardMap {
-    let short = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
-    ShardMap::with_shards(ShardTree::new(short(founding)), ids.iter().map(|&id| ShardId(short(id))))
+    let tree = ShardTree::new(u16::try_from(founding).unwrap_or(u16::MAX));
+    ShardMap::with_shards(tree, ids.iter().map(|&id| shard_id(id)))
+}
+
+/// A number that is too large names no shard.
+pub(crate) fn shard_id(number: u32) -> ShardId {
+    ShardId(u16::try_from(number).unwrap_or(u16::MAX))
 }
 
 /// The order in which shards are read. That of the catalog is the last one, so that the backup knows

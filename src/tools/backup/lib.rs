@@ -13,6 +13,7 @@
 //! Invariants:
 //! * An object is never changed. A backup that was interrupted continues with the shards that have no
 //!   index yet. If it has lost a part, a new one begins.
+//! * The shards of a complete backup belong to one [`Cut`], unless they were read without a majority.
 //! * A backup has all its parts, and is durable, before `backup.json` is written.
 //! * A backup of a cluster that uses policies has a format that earlier versions refuse, because they
 //!   would restore its namespaces in any region.
@@ -24,6 +25,7 @@
 
 mod backup;
 mod bucket;
+mod cut;
 mod directory;
 mod encryption;
 mod fields;
@@ -42,6 +44,7 @@ mod verify;
 use std::path::PathBuf;
 
 pub use backup::{Backup, Begin, Summary, begun_at};
+pub use cut::Cut;
 pub use encryption::{Identities, Recipients};
 pub use index::{PartEntry, Residency, ShardIndex, is_missing};
 pub use layout::{divide_items, shard_map, shard_order};
@@ -65,6 +68,10 @@ pub enum BackupError {
     Taken { place: String, names: &'static str, attempts: u32 },
     #[error("{object}: {problem}")]
     Damaged { object: String, problem: String },
+    #[error(
+        "{0} is incomplete: another command has written to it at the same time; repeat the command"
+    )]
+    Mixed(String),
     #[error("there is no backup `{name}` in {place}")]
     NotFound { place: String, name: String },
     #[error("there is no complete backup in {0}")]

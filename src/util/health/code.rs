@@ -49,6 +49,7 @@ codes! {
     ShardFailed "SHARD_FAILED" Error "runbooks/damage",
     ReplicasDiffer "REPLICAS_DIFFER" Critical "runbooks/damage",
     RecordsLost "RECORDS_LOST" Critical "runbooks/damage",
+    CommitsStuck "COMMITS_STUCK" Error "runbooks/commits-stuck",
     RegionUnreachable "REGION_UNREACHABLE" Critical "runbooks/link-down",
     RegionDegraded "REGION_DEGRADED" Error "runbooks/link-down",
     RegionJoining "REGION_JOINING" Error "regions",

@@ -8,6 +8,7 @@
 //! server lacks that RPC, `ctl status` applies the rules to the replies that it prints.
 
 mod code;
+mod commits;
 mod encryption;
 mod namespace;
 mod placement;
@@ -18,6 +19,7 @@ mod split;
 mod tests;
 
 pub use code::Code;
+pub use commits::stuck_commits;
 pub use encryption::is_encrypted;
 pub use namespace::{NamespaceFacts, concerns, escalate};
 pub use placement::PlacementFacts;

@@ -95,6 +95,7 @@ async fn a_region_that_holds_nothing_refuses_every_request_without_its_key() {
         call!(regions.summarize_namespace(SummarizeNamespaceRequest {})),
         call!(regions.list_tombstones(ListTombstonesRequest {})),
         call!(regions.list_at_risk(ListAtRiskRequest {})),
+        call!(regions.list_incomplete_commits(ListIncompleteCommitsRequest {})),
         call!(regions.list_differences(ListDifferencesRequest { peer_region: "eu".into() })),
     ];
     let addresses =

@@ -214,7 +214,7 @@ impl Sim {
                     world.regions[region].observed.failed.insert(number);
                     (!had_part, Invariant::CommitWhole, "failed checks")
                 }
-                Reply::Refused(_) => (!sender.met_commit.get(), Invariant::CommitWhole, "refusals"),
+                Reply::Refused => (!sender.met_commit.get(), Invariant::CommitWhole, "refusals"),
                 Reply::Unknown => {
                     (!world.is_calm || present > 0, Invariant::CommitsEnd, "unknown outcomes")
                 }

@@ -6,9 +6,8 @@ use rand::Rng as _;
 use tombolo_core::{
     Change, Command, Outcome, ShardId, ShardState as _,
     command::{ChangeResults, Fold, Ingest, ResultsChange, StopReason},
-    commit::{self, Attempt, CommitState as _, Step, Verdict},
+    commit::{self, Attempt, Call, Shards as _, Step},
     execute,
-    execute::execute_beside_parts,
     key_hash::hash_of_key,
     split::Seal,
     testing::MemoryRepair,
@@ -101,15 +100,18 @@ impl Sim {
             let found = self.with(|world| {
                 let shard =
                     world.regions[region].shards.get(&id).filter(|_| !world.is_lost(region))?;
-                let verdict = shard.state.verdicts.get(&attempt).cloned();
-                let verdict = verdict
-                    .map(|it| if world.is(Mutant::ForgetEarly) { Verdict::Aborted } else { it });
-                Some((shard.part(attempt).cloned(), verdict, world.hash_in(region, id)))
+                let is_open = |hash| world.regions[region].shard_with(hash).part(attempt).is_some();
+                let is_needed = shard.state.verdicts.get(&attempt).map(|verdict| {
+                    verdict.awaited().any(is_open) && !world.is(Mutant::ForgetEarly)
+                });
+                Some((shard.part(attempt).cloned(), is_needed, world.hash_in(region, id)))
             });
             match found {
                 Some((Some(prepared), ..)) => commit::resolve(&sender, attempt, &prepared).await,
-                Some((None, Some(verdict), own)) => {
-                    commit::forget(&sender, own, attempt, &verdict).await
+                Some((None, Some(true), _)) => {}
+                Some((None, Some(false), hash)) => {
+                    let step = Step::Forget(vec![attempt]);
+                    sender.send(vec![Call { hash, step, waits: false }]).await;
                 }
                 Some((None, None, _)) | None => return,
             }
@@ -195,14 +197,13 @@ impl World {
     ) -> bool {
         let ignores_parts = mutant.is_some() && mutant == self.mutant;
         let state = &mut self.regions[region].shard(id).state;
-        let Ok(outcome) = if ignores_parts {
-            execute(state, command).map(Some)
-        } else {
-            execute_beside_parts(state, command)
-        };
-        outcome.is_some_and(
-            |it| !matches!(it, Outcome::Ingest(it) if it.stopped == Some(StopReason::Locked)),
-        )
+        let ignored = ignores_parts.then(|| std::mem::take(&mut state.parts));
+        let Ok(outcome) = execute(state, command);
+        ignored.into_iter().for_each(|parts| state.parts = parts);
+        match outcome {
+            Outcome::Ingest(it) => it.stopped != Some(StopReason::Locked),
+            other => other != Outcome::Locked,
+        }
     }
 
     /// Only shards with equal ids replicate.
@@ -275,7 +276,7 @@ impl World {
             .all(|it| self.execute(region, id, it, Some(Mutant::RepairIgnoresParts)))
     }
 
-    /// Confirms the results whose parts have all arrived. Drops those that nobody repeats, and the other region has.
+    /// Confirms the results whose parts have all arrived. Drops a result once no client repeats its request, and the other region has its write.
     fn collect_results(&mut self, region: usize, id: ShardId) {
         for (request, result) in self.regions[region].shards[&id].state.requests.clone() {
             let peer = self.regions[1 - region]

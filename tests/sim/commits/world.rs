@@ -12,8 +12,8 @@ use tombolo_core::{
     Actor, Change, Command, HybridTime, NamespaceId, Outcome, RegionId, RequestId, Rule, ShardId,
     ShardState as _,
     command::{Answer, Rejection, RequestResult, Write, WriteOutcome},
-    commit::{Attempt, CommitState as _, Prepared, Step, StepOutcome, Verdict, Vote},
-    execute::{execute_beside_parts, execute_step},
+    commit::{Attempt, Prepared, Step, StepOutcome, Verdict, Vote},
+    execute,
     invariant::Invariant,
     key_hash::shard_of_key,
     level,
@@ -307,13 +307,13 @@ impl World {
             return None;
         }
         let is_repeated = shard.success_of(request).is_some();
-        let Ok(outcome) = execute_beside_parts(&mut shard.state, &Command::Write(write.clone()));
+        let Ok(outcome) = execute(&mut shard.state, &Command::Write(write.clone()));
         let vote = match outcome {
-            None => Vote::Locked,
-            Some(Outcome::Write(Ok(WriteOutcome::Written(results)))) => Vote::Done(results),
-            Some(Outcome::Write(Ok(_))) => Vote::Failed(Answer::ChecksFailed(Vec::new())),
-            Some(Outcome::Write(Err(rejection))) => Vote::Refused(rejection),
-            Some(_) => return None,
+            Outcome::Locked => Vote::Locked,
+            Outcome::Write(Ok(WriteOutcome::Written(results))) => Vote::Done(results),
+            Outcome::Write(Ok(_)) => Vote::Failed(Answer::ChecksFailed(Vec::new())),
+            Outcome::Write(Err(rejection)) => Vote::Refused(rejection),
+            _ => return None,
         };
         if matches!(vote, Vote::Done(_)) && !is_repeated {
             let observed = &mut self.regions[region].observed;
@@ -359,7 +359,8 @@ impl World {
             }
             Step::Prepare { .. } | Step::Forget(_) | Step::Confirm(_) => {}
         }
-        let Ok(outcome) = execute_step(&mut shard.state, &step);
+        let Ok(outcome) = execute(&mut shard.state, &Command::Step(Box::new(step.clone())));
+        let outcome = if let Outcome::Step(it) = outcome { Some(*it) } else { None };
         let StepOutcome { verdict, vote } = outcome.clone()?;
         match (step, verdict, mutant) {
             (Step::Prepare { attempt, part, .. }, ..)

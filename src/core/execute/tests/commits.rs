@@ -51,8 +51,10 @@ fn part_of(write: &Write) -> Box<Part> {
 }
 
 fn vote(state: &mut MemoryState, step: Step) -> Option<Vote> {
-    let Ok(outcome) = execute_step(state, &step);
-    outcome.unwrap().vote
+    let Ok(Outcome::Step(outcome)) = execute(state, &Command::Step(Box::new(step))) else {
+        panic!("the step must wait")
+    };
+    outcome.vote
 }
 
 /// Returns the step that executes the part.
@@ -68,8 +70,8 @@ fn prepare(state: &mut MemoryState, write: &Write) -> Step {
 }
 
 fn beside(state: &mut MemoryState, command: Command) -> Option<Outcome> {
-    let Ok(outcome) = execute_beside_parts(state, &command);
-    outcome
+    let Ok(outcome) = execute(state, &command);
+    Some(outcome).filter(|it| *it != Outcome::Locked)
 }
 
 #[test]
@@ -214,7 +216,7 @@ fn a_part_of_a_document_finishes_although_the_log_was_trimmed() {
     let trim = Command::Trim(Trim { namespace: NS, upto: us.frontier(NS) });
     beside(&mut us, trim).unwrap();
     assert!(matches!(
-        run(&mut us.clone(), late),
+        run(&mut MemoryState { parts: Default::default(), ..us.clone() }, late),
         Outcome::Write(Ok(WriteOutcome::MutationRejected(_)))
     ));
     assert!(matches!(vote(&mut us, finish), Some(Vote::Done(_))));
@@ -318,4 +320,28 @@ fn a_part_that_has_waited_sees_that_a_value_has_expired_and_bounded_counters_are
     );
     let bounded = Write { rule: Rule::Bounded, ..write_of(Rule::Counter, 1, "k") };
     assert_eq!(vote_at(&bounded, 55), Vote::Refused(Rejection::ForeignKey));
+}
+
+#[test]
+fn a_part_outlasts_a_forced_recovery_and_finishes_in_the_new_incarnation() {
+    let mut us = shard();
+    let finish = prepare(&mut us, &write_of(Rule::Lww, 1, "locked"));
+    let record = |us: &mut MemoryState, incarnation, state| {
+        let members = [(RegionId(1), Member { incarnation, state })].into_iter().collect();
+        assert_eq!(beside(us, Command::RecordMembers(members)), Some(Outcome::Done));
+    };
+    record(&mut us, 1, MemberState::Regressed);
+    assert_eq!(beside(&mut us, Command::Step(Box::new(finish.clone()))), None);
+    record(&mut us, 2, MemberState::Recovering);
+    let Some(Vote::Done(results)) = vote(&mut us, finish) else { panic!() };
+    assert_eq!(results[0].dot.actor, Actor { incarnation: 2, ..actor(1) });
+}
+
+#[test]
+fn a_decider_stores_no_failure_if_another_part_was_refused() {
+    let (mut us, check) = (shard(), Check { key: "k".into(), condition: Condition::Present });
+    let part = part_of(&Write { checks: vec![check], ..write(1, 10, vec![]) });
+    let step = Step::Decide { attempt: attempt(), part, verdict: Verdict::Aborted, failure: None };
+    assert_eq!(vote(&mut us, step), Some(Vote::Abstained));
+    assert!(us.requests.is_empty());
 }

@@ -2,8 +2,11 @@
 
 use tombolo_core::{
     Change, Command, Rule,
+    annex::{AnnexChange, AnnexEntry},
+    catalog::Namespace,
     codec::Added,
-    command::{Advance, Compare, Merge, Regain, Spread},
+    command::{Advance, Answer, Compare, Merge, Regain, Spread, Write},
+    commit::{Attempt, Marks, Part, Prepared, Step, Verdict},
     integrity::{ChangeIntegrity, Integrity, IntegrityChange, Loss},
     level::FOURTH,
     repair::Recall,
@@ -17,7 +20,7 @@ use super::{
     EU, NAMESPACE, REQUEST, Sample, TIME, US, branches, diffs, roster, third::sample_at, vector,
 };
 
-pub(super) fn samples() -> [Sample; 7] {
+pub(super) fn samples() -> [Sample; 11] {
     let (namespace, rule, local, source, time) = (NAMESPACE, Rule::Map, US, EU, TIME);
     let loss = Loss { leaves: [7, 300].into(), frontier: vector(), is_compared: true };
     let integrity = Integrity {
@@ -72,5 +75,38 @@ pub(super) fn samples() -> [Sample; 7] {
         sample_at(4, "roster", &Roster { level: FOURTH, split: Some(split), ..roster() }),
         sample_at(4, "change of a part", &part.to_bytes()),
         sample_at(4, "spread", &Added(Some(Spread { hashes: part.commit, is_confirmed: true }))),
+        sample_at(
+            4,
+            "forgotten commits",
+            &(AnnexEntry::CommitsForgotten(TIME), AnnexChange::NoteForgotten(TIME)),
+        ),
+        sample_at(4, "steps", &steps().map(|it| Command::Step(Box::new(it)).to_bytes()).to_vec()),
+        sample_at(4, "prepared part", &Prepared { part: commit_part(), decider: 9, number: 300 }),
+        sample_at(4, "marks of commits", &Marks { floor: TIME, steps: 300 }),
+    ]
+}
+
+fn commit_part() -> Part {
+    Part {
+        hash: 7,
+        write: Write { actor: US, time: TIME, ..Write::new(&Namespace::system()[0]) },
+        checked_at: TIME,
+        request: RequestKey { id: REQUEST, fingerprint: 0xf1f2 },
+        written: vec![7, u64::MAX],
+        checks: vec![1],
+        mutations: vec![2, 300],
+    }
+}
+
+fn steps() -> [Step; 6] {
+    let (attempt, part) = (Attempt { time: TIME, number: 300 }, Box::new(commit_part()));
+    let failure = Some(Answer::ChecksFailed(vec![1]));
+    [
+        Step::Prepare { attempt, part: part.clone(), decider: 9 },
+        Step::Decide { attempt, part, verdict: Verdict::Aborted, failure },
+        Step::Finish { attempt, verdict: Verdict::Committed([(7, 300)].into()), time: TIME },
+        Step::Resolve(attempt),
+        Step::Forget(vec![attempt]),
+        Step::Confirm(REQUEST),
     ]
 }

@@ -125,7 +125,7 @@ export function Problems({ overview, problems }) {
     const severity = word(`${it.severity}`, 'SEVERITY');
     const tone = severity === 'warning' ? 'warn' : 'bad';
     const runbook = /runbooks\/([\w-]+)\.md/.exec(it.runbook)?.[1];
-    const local = /^(NODE|SHARD|DISK|CLOCK|CERT|TASK|REPLICAS|MOVES|ZONE|FEW_SHARDS)/.test(it.code);
+    const local = /^(NODE|SHARD|COMMITS|DISK|CLOCK|CERT|TASK|REPLICAS|MOVES|ZONE|FEW_SHARDS)/.test(it.code);
     const place = it.subject.namespace ? href('namespaces', [it.subject.namespace]) : href(local ? 'nodes' : 'region', [it.subject.region]);
     // The page has only the tasks of the serving region.
     const target = it.code === 'TASK_FAILING' && it.subject.region === overview.region ? href('tasks', [], { node: it.subject.nodeId }) : place;

@@ -4,6 +4,7 @@
 //! * A namespace with a policy is exported only if the shard has all of it. Otherwise its cut says that it
 //!   is missing.
 //! * The policy in a cut is at least as new as the records, and as the catalog in the same export.
+//! * Users' namespaces come from a pin, which may be much older than the catalog. One that it lacks was empty.
 //! * Only its schema and module may be older than the records: that catalog has them.
 //! * After its split, the catalog's shard still has a cut for each policy, without records: a restore
 //!   needs the policies that match the catalog.
@@ -17,7 +18,7 @@ use tombolo_core::{
     codec::{Codec as _, Writer},
     level,
     merkle::Tree,
-    policy::{NamespacePolicy, Recorded, Stage},
+    policy::{NamespacePolicy, Stage},
     repair::RecordDiff,
 };
 use tombolo_proto::v1::{self as pb, export_shard_response::Body};
@@ -28,13 +29,13 @@ use tombolo_shard::{
 use tombolo_storage::{NamespaceSnapshot, StorageError};
 use tonic::Status;
 
-use super::policy::describe;
+use super::{pins::Snapshots, policy::describe};
 use crate::edge::{gateway::Gateway, reason::Reason};
 
 /// Size of a message, unless it has only one record. A log entry has room for it.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// Limit on attempts to take a snapshot while policies change.
-const SNAPSHOT_ATTEMPTS: usize = 8;
+pub(super) const SNAPSHOT_ATTEMPTS: usize = 8;
 
 /// One export of a shard.
 pub(super) struct Export {
@@ -55,16 +56,19 @@ impl Export {
     }
 
     /// Sends the data of the shard, until `send` returns false.
-    pub(super) fn run(&self, mut send: impl FnMut(Body) -> bool) -> Result<(), Status> {
+    pub(super) fn run(
+        &self,
+        pinned: &Snapshots<'_>,
+        mut send: impl FnMut(Body) -> bool,
+    ) -> Result<(), Status> {
         let (shard, system) = (&self.shard, Namespace::system());
         let region = shard.topology().region;
         let earlier = self.gateway.shards().catalog().current();
         let (catalog, namespaces, policies) = self.snapshot_catalog()?;
         let mut catalog = Some(catalog).filter(|it| !it.frontier().is_empty());
         let mut ids: BTreeSet<_> = shard.store().frontiers().into_keys().collect();
-        let has_records = |id: NamespaceId| id.is_system() || !self.request.catalog_only;
-        ids.retain(|&id| has_records(id));
-        ids.extend(policies.namespaces.keys());
+        ids.retain(|id| id.is_system());
+        ids.extend(pinned.keys().chain(policies.namespaces.keys()));
         for id in ids {
             let listed = policies.namespaces.get(&id).map(|it| &it.policy);
             let known = if listed.is_some() { &namespaces } else { &earlier };
@@ -73,19 +77,23 @@ impl Export {
                 // It was deleted.
                 continue;
             };
-            let (snapshot, recorded) = match catalog.take_if(|_| id == NamespaceId::CATALOG) {
-                Some(snapshot) => (Some(snapshot), None),
-                None if has_records(id) => {
-                    self.snapshot(id).map(|(it, policy)| (Some(it), policy))?
+            let present = catalog.take_if(|_| id == NamespaceId::CATALOG);
+            let present =
+                present.or_else(|| is_system.map(|_| shard.store().namespace_snapshot(id)));
+            let (snapshot, recorded, is_held) = match (&present, pinned.get(&id)) {
+                (Some(snapshot), _) => (Some(snapshot), None, true),
+                (None, Some(it)) => (Some(&it.snapshot), it.recorded.clone(), it.is_held),
+                (None, None) => {
+                    // If the children of a split shard lack the data, their own cuts say so.
+                    let is_held = listed.is_some_and(|it| {
+                        it.version.holds(region) || it.version.leavers.contains_key(&region)
+                    });
+                    (
+                        None,
+                        shard.store().policy(id).filter(|it| it.stage != Stage::Suspended),
+                        is_held,
+                    )
                 }
-                None => (None, shard.store().policy(id).filter(|it| it.stage != Stage::Suspended)),
-            };
-            let is_held = match snapshot {
-                Some(_) => recorded.as_ref().map_or(listed.is_none(), |it| it.stage.is_source()),
-                // If the children lack the data, their own cuts say so.
-                None => listed.is_some_and(|it| {
-                    it.version.holds(region) || it.version.leavers.contains_key(&region)
-                }),
             };
             let policy = match (listed, &recorded) {
                 (Some(listed), Some(recorded)) if is_held => Some(listed.join(&recorded.policy)),
@@ -110,7 +118,7 @@ impl Export {
                 level: if level::FIRST < needed { level::of_region(needed) } else { 0 },
                 ..Default::default()
             };
-            let sent = match &snapshot {
+            let sent = match snapshot {
                 _ if !is_held => send(Body::Cut(head)),
                 Some(snapshot) => self.send_namespace(head, snapshot, &mut send)?,
                 None => send(Body::Cut(empty_cut(head))),
@@ -176,21 +184,6 @@ impl Export {
         }
         Err(changing())
     }
-
-    /// A snapshot of a namespace, and the shard's policy at the same moment.
-    fn snapshot(
-        &self,
-        id: NamespaceId,
-    ) -> Result<(NamespaceSnapshot<'_>, Option<Arc<Recorded>>), Status> {
-        let store = self.shard.store();
-        for _ in 0..SNAPSHOT_ATTEMPTS {
-            let (recorded, snapshot) = (store.policy(id), store.namespace_snapshot(id));
-            if store.policy(id) == recorded {
-                return Ok((snapshot, recorded));
-            }
-        }
-        Err(changing())
-    }
 }
 
 /// Replaces a schema or module that is newer than the snapshot of the catalog, which has `listed`: a restored
@@ -203,7 +196,7 @@ fn use_listed_attachments(policy: &mut NamespacePolicy, listed: Option<&Namespac
     settings.merge = settings.merge.take().and_then(|_| listed?.merge.clone());
 }
 
-fn changing() -> Status {
+pub(super) fn changing() -> Status {
     Reason::Overloaded.status("the policies of namespaces keep changing", &[])
 }
 

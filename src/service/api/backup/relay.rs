@@ -1,41 +1,63 @@
-//! Passes on the export of a shard that this node does not serve.
+//! Passes on the export of a shard from another node. No other one can continue it, because each has its own snapshot.
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use tombolo_core::ShardId;
+use tokio::time::timeout_at;
+use tombolo_core::{NodeId, ShardId};
 use tombolo_proto::v1::{self as pb, backup_service_client::BackupServiceClient};
-use tonic::Status;
+use tombolo_trace::Stage;
+use tonic::{Status, metadata::MetadataMap};
 
 use super::ExportStream;
 use crate::edge::{
-    gateway::{CallOptions, Gateway, RetrySafety, with_metadata},
+    gateway::{CallOptions, Gateway, RetrySafety, forwarded_metadata, halfway_to, with_metadata},
     hosts::Route,
     reason::Reason,
     reply_limit::ReplyLimit,
 };
 
-/// Begins the export at a host. No other one can continue it, because each has its own snapshot.
-pub(super) async fn export(
-    gateway: &Gateway,
-    (shard, message): (ShardId, &pb::ExportShardRequest),
-    limit: ReplyLimit,
-    call: &CallOptions,
-) -> Result<ExportStream, Status> {
-    let open = |address: String, metadata| async move {
-        let mut request = with_metadata(*message, metadata);
-        limit.pass_on(&mut request);
-        let client = BackupServiceClient::new(gateway.channels().exclusive(&address)?);
+/// A request for an export.
+pub(super) struct Relay<'a> {
+    pub(super) gateway: &'a Gateway,
+    pub(super) shard: ShardId,
+    pub(super) message: &'a pb::ExportShardRequest,
+    pub(super) limit: ReplyLimit,
+    pub(super) call: &'a CallOptions,
+}
+
+impl Relay<'_> {
+    /// Begins the export at the other node that its pin names. `None` if that fails: any host can then say why, or
+    /// replace the pin.
+    pub(super) async fn to_pin(&self) -> Option<ExportStream> {
+        let pin = self.message.pin.filter(|it| it.shard == self.message.shard)?;
+        let (id, topology) = (NodeId(pin.node_id), self.gateway.topology());
+        let node = topology.node(id).filter(|_| id != topology.node && !self.call.no_forward)?;
+        let stage = tombolo_trace::enter(Stage::Forward);
+        let open = self.open(node.client, forwarded_metadata(self.call, &stage));
+        timeout_at(halfway_to(self.call.deadline), open).await.ok()?.ok()
+    }
+
+    pub(super) async fn to_any_host(&self) -> Result<ExportStream, Status> {
+        let call = &CallOptions { retry_safety: RetrySafety::ReadOnly, ..self.call.clone() };
+        let open = |address, metadata| self.open(address, metadata);
+        self.gateway.on_host(self.shard, Route::AnyHost, call, open).await
+    }
+
+    async fn open(&self, address: String, metadata: MetadataMap) -> Result<ExportStream, Status> {
+        let (shard, mut request) = (self.shard, with_metadata(*self.message, metadata));
+        self.limit.pass_on(&mut request);
+        let client = BackupServiceClient::new(self.gateway.channels().exclusive(&address)?);
         // A record with many concurrent values can have any size.
-        client.max_decoding_message_size(usize::MAX).export_shard(request).await
-    };
-    let call = &CallOptions { retry_safety: RetrySafety::ReadOnly, ..call.clone() };
-    let messages = gateway.on_host(shard, Route::AnyHost, call, open).await?.into_inner();
-    let with_reason = move |status: Status| {
-        if Reason::of(&status).is_some() {
-            return status;
-        }
-        let text =
-            format!("the host of shard {shard} has failed during the export: {}", status.message());
-        Reason::NoLeader.status(text, &[("shard", shard.to_string())])
-    };
-    Ok(messages.map_err(with_reason).boxed())
+        let messages = client.max_decoding_message_size(usize::MAX).export_shard(request).await?;
+        let with_reason = move |status: Status| {
+            if Reason::of(&status).is_some() {
+                return status;
+            }
+            let text = format!(
+                "the host of shard {shard} has failed during the export: {}",
+                status.message()
+            );
+            Reason::NoLeader.status(text, &[("shard", shard.to_string())])
+        };
+        Ok(messages.into_inner().map_err(with_reason).boxed())
+    }
 }

@@ -101,11 +101,12 @@ impl Overview {
     fn shard_figures(&self, shard: &Shard) -> Result<internal::ShardFigures, ShardError> {
         let (store, actor) = (shard.store(), shard.actor());
         let open = self.gateway.shards().open_conflicts(shard);
-        let ledgers = store.ledger_sizes();
+        let (ledgers, stuck) = (store.ledger_sizes(), shard.stuck_commits().into_iter());
         let mut figures = internal::ShardFigures {
             shard: u32::from(shard.id().0),
             ledger_entries: shard.own_figures(ledgers).map(|(_, size)| size.entries).sum(),
             open_conflicts: shard.own_figures(open).map(|(_, count)| count).sum(),
+            stuck_commits: stuck.map(|(id, age)| (id.0.into(), age.as_secs_f64())).collect(),
             ..Default::default()
         };
         for (namespace, frontier) in shard.own_figures(store.frontiers()) {

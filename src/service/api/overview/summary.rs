@@ -6,7 +6,9 @@ use std::{
 };
 
 use tombolo_core::NodeId;
-use tombolo_health::{Code, Facts, PlacementFacts, escalate, lacks_leader, stalled_split};
+use tombolo_health::{
+    Code, Facts, PlacementFacts, escalate, lacks_leader, stalled_split, stuck_commits,
+};
 use tombolo_proto::{internal::v1 as internal, v1 as pb};
 use tombolo_shard::catalog::Region;
 
@@ -59,6 +61,10 @@ impl Overview {
             links: &gathered.links.links,
         };
         let mut problems = facts.problems();
+        let stuck = gathered.shards().into_iter().flat_map(|(shard, figures)| {
+            figures.stuck_commits.iter().map(move |(&decider, &seconds)| (shard, decider, seconds))
+        });
+        problems.extend(stuck_commits(stuck, facts.region));
         problems.extend(PlacementFacts(&gathered.placement).problems(facts.region));
         problems.extend(report.split.as_ref().and_then(|it| stalled_split(it, facts.region)));
         problems.extend(peers.iter().filter_map(|peer| paused_link(peer, facts.region)));

@@ -183,6 +183,8 @@ impl RegionCalls {
             self.confirm_on_leader(shard, &recorded, deadline).await?;
         }
         self.gateway.prepare_read(shard, namespace, &Consistency::Linearizable, deadline).await?;
+        let finished = shard.wait_for_present_parts(namespace, deadline).await;
+        finished.map_err(|error| self.gateway.status(error))?;
         // Before the checks, which prove that it was not erased.
         let frontier = shard.frontier(namespace);
         require_unsealed(&self.gateway, shard)?;

@@ -31,7 +31,7 @@ use crate::{
 const EDITS_BYTES_MAX: usize = 8 << 20;
 const LOCKS: usize = 1024;
 /// How often a patch is checked again because its document has changed.
-const ATTEMPTS_MAX: usize = 64;
+pub(in crate::values) const ATTEMPTS_MAX: usize = 64;
 
 /// Lets checked patches of one key wait for each other, so that they do not all start again.
 #[derive(Debug)]
@@ -76,23 +76,9 @@ pub(in crate::values) async fn write_documents(
         None => None,
     };
     // After a wait, another schema may be in force.
-    let (mut known, mut is_up_to_date) = (schema.filter(|_| turn.is_none()), false);
+    let mut known = schema.filter(|_| turn.is_none());
     for _ in 0..ATTEMPTS_MAX {
-        let current = || values.schema_of(shard.policy(write.namespace).as_deref());
-        let schema = known.take().or_else(current);
-        let checked = match check(values, shard, schema.as_ref(), write, deadline).await {
-            Ok(checked) => checked,
-            // This replica may lack the document's last write.
-            Err(_) if !is_up_to_date => {
-                let read =
-                    shard.prepare_read(write.namespace, &Consistency::Linearizable, deadline);
-                read.await.map_err(to_status)?;
-                is_up_to_date = true;
-                continue;
-            }
-            Err(status) if values.may_refuse(shard, write, deadline).await? => return Err(status),
-            Err(_) => write.clone(),
-        };
+        let checked = checked(values, shard, known.take(), write, deadline).await?;
         let reply = shard.write(&checked, deadline).await.map_err(to_status)?;
         let stale = MutationError::Document(Refusal::Stale);
         if !matches!(&reply.outcome, WriteOutcome::MutationRejected(it) if it.error == stale) {
@@ -100,6 +86,49 @@ pub(in crate::values) async fn write_documents(
         }
     }
     Err(refusal_status(Refusal::Stale))
+}
+
+/// The same checks for a part of a commit. Returns the part to propose.
+pub(in crate::values) async fn admit_documents(
+    values: &Values,
+    shard: &Shard,
+    schema: Option<InForce>,
+    write: &Write,
+    deadline: Instant,
+) -> Result<Write, Status> {
+    check_size(write)?;
+    let write = at_written_level(values, write, deadline).await?;
+    if schema.is_none() {
+        Ok(write)
+    } else {
+        checked(values, shard, schema, &write, deadline).await
+    }
+}
+
+/// Like [`check`], with the schema that is `known` or else in force. A repeated request passes.
+async fn checked(
+    values: &Values,
+    shard: &Shard,
+    known: Option<InForce>,
+    write: &Write,
+    deadline: Instant,
+) -> Result<Write, Status> {
+    let current = || values.schema_of(shard.policy(write.namespace).as_deref());
+    if let Ok(checked) =
+        check(values, shard, known.or_else(current).as_ref(), write, deadline).await
+    {
+        return Ok(checked);
+    }
+    // This replica may lack the document's last write.
+    let read = shard.prepare_read(write.namespace, &Consistency::Linearizable, deadline);
+    read.await.map_err(|error| values.gateway.status(error))?;
+    let keys = Vec::from_iter(write.written_keys().cloned());
+    let finished = shard.wait_for_writers((write.namespace, write.rule), &keys, deadline).await;
+    finished.map_err(|error| values.gateway.status(error))?;
+    match check(values, shard, current().as_ref(), write, deadline).await {
+        Err(_) if !values.may_refuse(shard, write, deadline).await? => Ok(write.clone()),
+        checked => checked,
+    }
 }
 
 /// The write in the newest form that all regions understand.

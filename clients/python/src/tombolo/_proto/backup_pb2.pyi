@@ -9,19 +9,55 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class PinRegionRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class PinRegionResponse(_message.Message):
+    __slots__ = ("pins",)
+    PINS_FIELD_NUMBER: _ClassVar[int]
+    pins: _containers.RepeatedCompositeFieldContainer[ShardPin]
+    def __init__(self, pins: _Optional[_Iterable[_Union[ShardPin, _Mapping]]] = ...) -> None: ...
+
+class ShardPin(_message.Message):
+    __slots__ = ("id", "shard", "node_id", "commit_steps")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_STEPS_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    shard: int
+    node_id: int
+    commit_steps: int
+    def __init__(self, id: _Optional[int] = ..., shard: _Optional[int] = ..., node_id: _Optional[int] = ..., commit_steps: _Optional[int] = ...) -> None: ...
+
+class KeepPinsRequest(_message.Message):
+    __slots__ = ("id", "release")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    release: bool
+    def __init__(self, id: _Optional[int] = ..., release: _Optional[bool] = ...) -> None: ...
+
+class KeepPinsResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class ExportShardRequest(_message.Message):
-    __slots__ = ("shard", "keeps_policies", "knows_splits", "catalog_only", "from_survivors")
+    __slots__ = ("shard", "keeps_policies", "knows_splits", "catalog_only", "from_survivors", "pin")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     KEEPS_POLICIES_FIELD_NUMBER: _ClassVar[int]
     KNOWS_SPLITS_FIELD_NUMBER: _ClassVar[int]
     CATALOG_ONLY_FIELD_NUMBER: _ClassVar[int]
     FROM_SURVIVORS_FIELD_NUMBER: _ClassVar[int]
+    PIN_FIELD_NUMBER: _ClassVar[int]
     shard: int
     keeps_policies: bool
     knows_splits: bool
     catalog_only: bool
     from_survivors: bool
-    def __init__(self, shard: _Optional[int] = ..., keeps_policies: _Optional[bool] = ..., knows_splits: _Optional[bool] = ..., catalog_only: _Optional[bool] = ..., from_survivors: _Optional[bool] = ...) -> None: ...
+    pin: ShardPin
+    def __init__(self, shard: _Optional[int] = ..., keeps_policies: _Optional[bool] = ..., knows_splits: _Optional[bool] = ..., catalog_only: _Optional[bool] = ..., from_survivors: _Optional[bool] = ..., pin: _Optional[_Union[ShardPin, _Mapping]] = ...) -> None: ...
 
 class ExportShardResponse(_message.Message):
     __slots__ = ("cut", "items", "continued")

@@ -618,3 +618,57 @@ class DismissReviewsResponse(_message.Message):
     UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
     unreachable: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, unreachable: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ListIncompleteCommitsRequest(_message.Message):
+    __slots__ = ("namespace", "origin_region", "limit")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_REGION_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    origin_region: str
+    limit: int
+    def __init__(self, namespace: _Optional[str] = ..., origin_region: _Optional[str] = ..., limit: _Optional[int] = ...) -> None: ...
+
+class ListIncompleteCommitsResponse(_message.Message):
+    __slots__ = ("commits", "unreachable", "more", "over_budget_time")
+    COMMITS_FIELD_NUMBER: _ClassVar[int]
+    UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
+    OVER_BUDGET_TIME_FIELD_NUMBER: _ClassVar[int]
+    commits: _containers.RepeatedCompositeFieldContainer[IncompleteCommit]
+    unreachable: _containers.RepeatedScalarFieldContainer[str]
+    more: bool
+    over_budget_time: _timestamp_pb2.Timestamp
+    def __init__(self, commits: _Optional[_Iterable[_Union[IncompleteCommit, _Mapping]]] = ..., unreachable: _Optional[_Iterable[str]] = ..., more: _Optional[bool] = ..., over_budget_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+
+class IncompleteCommit(_message.Message):
+    __slots__ = ("namespace", "request_id", "origin_region", "commit_time", "shards", "missing_shards", "keys")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_REGION_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_TIME_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    MISSING_SHARDS_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    request_id: _types_pb2.RequestId
+    origin_region: str
+    commit_time: _timestamp_pb2.Timestamp
+    shards: _containers.RepeatedScalarFieldContainer[int]
+    missing_shards: _containers.RepeatedScalarFieldContainer[int]
+    keys: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, namespace: _Optional[str] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., origin_region: _Optional[str] = ..., commit_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., shards: _Optional[_Iterable[int]] = ..., missing_shards: _Optional[_Iterable[int]] = ..., keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class DismissIncompleteCommitsRequest(_message.Message):
+    __slots__ = ("namespace", "request_ids")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_IDS_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    request_ids: _containers.RepeatedCompositeFieldContainer[_types_pb2.RequestId]
+    def __init__(self, namespace: _Optional[str] = ..., request_ids: _Optional[_Iterable[_Union[_types_pb2.RequestId, _Mapping]]] = ...) -> None: ...
+
+class DismissIncompleteCommitsResponse(_message.Message):
+    __slots__ = ("unreachable",)
+    UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
+    unreachable: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, unreachable: _Optional[_Iterable[str]] = ...) -> None: ...

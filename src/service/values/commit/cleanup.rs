@@ -1,0 +1,127 @@
+//! What the leaders of shards do after commits: they finish the parts whose coordinator may be lost, and drop old verdicts.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures::future::{join, join_all};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tombolo_core::{
+    HybridTime, ShardId,
+    commit::{self, Attempt, Step},
+};
+use tombolo_shard::Shard;
+use tombolo_tasks::blocking;
+use tonic::Status;
+
+use super::{
+    leader::{ListParts, decode},
+    sender::Sender,
+};
+use crate::{edge::ask::ask_leaves, failure::failure_of, values::Values};
+
+/// An older part is resolved, which aborts its attempt unless that is decided.
+const PART_AGE_MS_MAX: u64 = 2000;
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
+/// When an older verdict is dropped, all attempts before it count as aborted.
+const VERDICT_AGE_MS_MAX: u64 = 60_000;
+const FORGET_INTERVAL: Duration = Duration::from_secs(10);
+const VERDICTS_PER_STEP: usize = 4096;
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Runs in the shards that this node leads, until `shutdown` fires.
+pub async fn clean_up_commits(values: Arc<Values>, shutdown: CancellationToken) {
+    // Cancellation safe: every step may be repeated.
+    shutdown.run_until_cancelled(join(resolve_parts(&values), forget_verdicts(&values))).await;
+}
+
+async fn resolve_parts(values: &Values) {
+    let shards = values.gateway().shards();
+    let mut worker = shards.tasks().worker("commits").every(RESOLVE_INTERVAL);
+    while worker.next_pass().await.is_some() {
+        // A part that stays is a problem of its own in the status.
+        let sender = Sender::new(values, None, Instant::now() + TIMEOUT);
+        let all = Vec::from_iter(shards.led().map(|it| it.store().parts()));
+        let mut resolving = Vec::new();
+        for parts in &all {
+            for (attempt, prepared) in parts.iter() {
+                let now_ms = shards.clock().now().physical_ms();
+                if PART_AGE_MS_MAX <= now_ms.abs_diff(attempt.time.physical_ms()) {
+                    resolving.push(commit::resolve(&sender, attempt, prepared));
+                }
+            }
+        }
+        join_all(resolving).await;
+    }
+}
+
+async fn forget_verdicts(values: &Values) {
+    let shards = values.gateway().shards();
+    let mut worker =
+        shards.tasks().worker("verdicts").after(FORGET_INTERVAL).every(FORGET_INTERVAL);
+    // No shard has a verdict before its time here. A search from there skips the deleted ones.
+    let mut starts = BTreeMap::<ShardId, HybridTime>::new();
+    while let Some(pass) = worker.next_pass().await {
+        let (mut earlier, mut silent) = (std::mem::take(&mut starts), BTreeSet::new());
+        for shard in Vec::from_iter(shards.led()) {
+            let start = earlier.remove(&shard.id()).unwrap_or_default();
+            let next = forget_in(values, &shard, start, &mut silent).await.map_err(failure_of);
+            starts.insert(
+                shard.id(),
+                pass.check_in(shard.id(), "drop old verdicts", next).unwrap_or(start),
+            );
+        }
+    }
+}
+
+/// Returns the start of the next search. Asks no shard that was `silent`.
+async fn forget_in(
+    values: &Values,
+    shard: &Shard,
+    start: HybridTime,
+    silent: &mut BTreeSet<ShardId>,
+) -> Result<HybridTime, Status> {
+    let (gateway, now_ms) = (values.gateway(), shard.clock().now().physical_ms());
+    let shard_of = |hash| gateway.topology().splits.map().shard_of_hash(hash);
+    let (mut from, mut next_start) =
+        (Attempt { time: start, number: 0 }, shard.store().commit_marks().floor);
+    while !shard.is_sealed() {
+        let store = shard.store().clone();
+        let verdicts = blocking(move || store.verdicts(from, VERDICTS_PER_STEP)).await;
+        let mut verdicts = verdicts.map_err(|error| gateway.status(error.into()))?;
+        verdicts.retain(|(it, _)| it.time.physical_ms() + VERDICT_AGE_MS_MAX <= now_ms);
+
+        // Only after the verdicts were read: their parts were prepared before.
+        let awaited =
+            BTreeSet::from_iter(verdicts.iter().flat_map(|it| it.1.awaited()).map(shard_of));
+        let answers =
+            ask_leaves(values, &awaited - &*silent, &ListParts {}, Instant::now() + TIMEOUT).await;
+        silent.extend(answers.failed.into_keys());
+        let mut open = BTreeMap::<ShardId, BTreeSet<Attempt>>::new();
+        for (id, attempts) in answers.answered {
+            open.insert(id, decode(&attempts)?);
+        }
+        let mut finished = Vec::new();
+        for (attempt, verdict) in &verdicts {
+            let has_finished =
+                |hash| open.get(&shard_of(hash)).is_some_and(|it| !it.contains(attempt));
+            match verdict.awaited().all(has_finished) {
+                true => finished.push(*attempt),
+                false => next_start = next_start.min(attempt.time),
+            }
+        }
+        if !finished.is_empty() {
+            let forgotten =
+                shard.step(Step::Forget(finished), false, Instant::now() + TIMEOUT).await;
+            forgotten.map_err(|error| gateway.status(error))?;
+        }
+        match verdicts.get(VERDICTS_PER_STEP - 1) {
+            Some(&(last, _)) if from < last => from = last,
+            Some(_) | None => break,
+        }
+    }
+    Ok(next_start)
+}

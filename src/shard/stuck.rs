@@ -1,0 +1,42 @@
+//! Commits over several shards that are stuck: a part stays prepared, because its decider does not answer.
+
+use std::{collections::BTreeMap, fmt, time::Duration};
+
+use tombolo_core::ShardId;
+use tombolo_metrics::Exposition;
+
+use crate::{shard::Shard, shards::Shards};
+
+/// Longer than an election, and the resolution of a part whose coordinator is lost.
+const STUCK_AGE: Duration = Duration::from_secs(10);
+
+impl Shard {
+    /// For each shard that stuck parts of this one wait for, the age of the oldest.
+    pub fn stuck_commits(&self) -> BTreeMap<ShardId, Duration> {
+        let (map, now_ms) = (self.topology().splits.map(), self.clock().now().physical_ms());
+        let mut oldest = BTreeMap::<ShardId, Duration>::new();
+        for (_, prepared) in self.store().parts().iter() {
+            let age = now_ms.saturating_sub(prepared.part.checked_at.physical_ms());
+            let known = oldest.entry(map.shard_of_hash(prepared.decider)).or_default();
+            *known = Duration::from_millis(age).max(*known);
+        }
+        oldest.retain(|_, age| STUCK_AGE <= *age);
+        oldest
+    }
+}
+
+impl Shards {
+    pub(crate) fn write_stuck_commits(&self, out: &mut Exposition<'_>) -> fmt::Result {
+        let mut oldest = BTreeMap::from_iter(self.data_ids().map(|id| (id, Duration::ZERO)));
+        for (decider, age) in self.led().flat_map(|it| it.stuck_commits()) {
+            oldest.entry(decider).and_modify(|known| *known = age.max(*known));
+        }
+        out.each(["shard"], oldest.into_iter().map(|(id, age)| ([id], age))).gauge(
+            "tombolo_commit_stuck_seconds",
+            "How long a commit has waited for the decision of this shard, and kept keys locked in \
+             shards that this node leads; 0 below 10 seconds",
+            Duration::as_secs_f64,
+        )?;
+        Ok(())
+    }
+}

@@ -1,0 +1,269 @@
+//! Coordinators that are lost between two steps. The tests take the steps themselves.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tombolo_client::{Operations, proto as pb};
+use tombolo_core::{
+    Content, HybridTime, RequestId, ShardId,
+    command::{Operation, Write},
+    commit::{Attempt, Part, Step, StepOutcome, Verdict, Vote},
+};
+use tombolo_proto::v1::kv_service_client::KvServiceClient;
+use tombolo_shard::Shard;
+use tombolo_testing::{
+    Cluster, TIMEOUT, US_AND_EU, channel, new_request_id, repeat_until, wait_until,
+    wait_until_equal,
+    world::{World, held_by_all, marker, reason, with_home},
+};
+
+use super::{count_parts, text, two_keys};
+
+/// An attempt in `us` that puts one value under two keys. The second has the decider.
+struct Manual<'a> {
+    cluster: &'a Cluster,
+    attempt: Attempt,
+    parts: Vec<Part>,
+}
+
+impl<'a> Manual<'a> {
+    async fn begin(cluster: &'a Cluster, namespace: &str, keys: &[String; 2], value: &str) -> Self {
+        cluster.wait_for_newest_level().await;
+        let shards = cluster.nodes.iter().find_map(|it| it.node.as_ref()).unwrap().shards();
+        let content = Content::value(value.to_owned());
+        let put =
+            |key: String| Operation { key: key.into(), content: content.clone(), context: None };
+        let write = Write {
+            operations: keys.clone().map(put).into(),
+            ..Write::new(shards.catalog().current().named(namespace).unwrap())
+        };
+        let pb::RequestId { client, number } = new_request_id();
+        let (time, map) = (shards.clock().now(), shards.topology().splits.map());
+        let parts = Part::divide(&write, RequestId { client, number }, time, &map);
+        Self { cluster, attempt: Attempt { time, number: client }, parts }
+    }
+
+    async fn leader(&self, part: usize) -> Shard {
+        let find = async || {
+            let nodes = self.cluster.nodes.iter().filter(|it| it.config.region == "us");
+            let mut led = nodes.filter_map(|it| it.node.as_ref()).flat_map(|it| it.shards().led());
+            led.find(|it| {
+                it.topology().splits.map().shard_of_hash(self.parts[part].hash) == it.id()
+            })
+        };
+        repeat_until("the shard has a leader", find, Option::is_some).await.unwrap()
+    }
+
+    async fn take(&self, part: usize, step: Step) -> StepOutcome {
+        self.leader(part).await.step(step, false, Instant::now() + TIMEOUT).await.unwrap().0
+    }
+
+    /// Returns the verdict that commits.
+    async fn prepare(&self) -> Verdict {
+        let (attempt, part, decider) =
+            (self.attempt, Box::new(self.parts[0].clone()), self.parts[1].hash);
+        let vote = self.take(0, Step::Prepare { attempt, part, decider }).await.vote;
+        let Some(Vote::Prepared(number)) = vote else { panic!("{vote:?}") };
+        Verdict::Committed([(self.parts[0].hash, number)].into())
+    }
+
+    async fn decide(&self, verdict: &Verdict) -> Verdict {
+        let (attempt, part, verdict) =
+            (self.attempt, Box::new(self.parts[1].clone()), verdict.clone());
+        self.take(1, Step::Decide { attempt, part, verdict, failure: None }).await.verdict.unwrap()
+    }
+
+    /// Leaves the first part unfinished.
+    async fn commit_half(&self) {
+        let verdict = self.prepare().await;
+        assert_eq!(self.decide(&verdict).await, verdict);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_node_waits_for_the_part_of_a_decided_commit_also_after_restarts() {
+    let mut cluster =
+        Cluster::start_configured(&[("us", 3)], 2, |it| it.raft.balance = false).await;
+    let keys = two_keys(&cluster, "k");
+    for (node, restarts) in [(0, false), (1, false), (2, false), (0, true)] {
+        let value = format!("{node} {restarts}");
+        Manual::begin(&cluster, "default", &keys, &value).await.commit_half().await;
+        for node in cluster.nodes.iter_mut().filter(|_| restarts) {
+            node.stop().await;
+        }
+        for node in cluster.nodes.iter_mut().filter(|_| restarts) {
+            node.start().await;
+        }
+        cluster.wait_ready().await;
+        let get = pb::GetRequest {
+            namespace: "default".into(),
+            key: keys[0].clone().into(),
+            ..Default::default()
+        };
+        let found =
+            KvServiceClient::new(channel(&cluster.nodes[node]).await).get(get).await.unwrap();
+        let kind = found.into_inner().versions.pop().and_then(|it| it.value?.kind);
+        assert_eq!(kind, Some(pb::value::Kind::Data(value.into())));
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_decision_commits_nothing_even_after_its_verdict_was_dropped() {
+    let cluster = Cluster::start(&[("us", 1)], 2).await;
+    let (names, keys) = (two_keys(&cluster, "k"), cluster.client("us").await.namespace("default"));
+    let lost = Manual::begin(&cluster, "default", &names, "lost").await;
+    let verdict = lost.prepare().await;
+    keys.put(&names[0], "later").await.unwrap();
+    assert_eq!(lost.decide(&verdict).await, Verdict::Aborted);
+
+    let clock = || cluster.nodes[0].running().shards().clock();
+    clock().set_offset_ms(3_600_000);
+    let other = two_keys(&cluster, "other");
+    keys.commit().put(&other[0], "1").put(&other[1], "1").await.unwrap();
+    clock().set_offset_ms(7_200_000);
+    let (decider, first) = (lost.leader(1).await, Attempt { time: HybridTime::ZERO, number: 0 });
+    let has_none = async || decider.store().verdicts(first, 1).unwrap().is_empty();
+    wait_until("the verdicts are dropped", has_none).await;
+    drop(decider);
+    assert_eq!(lost.decide(&lost.prepare().await).await, Verdict::Aborted);
+    assert_eq!([text(&keys, &names[0]).await, text(&keys, &names[1]).await], ["later", ""]);
+
+    // The floor is now an hour ahead.
+    clock().set_offset_ms(0);
+    let fresh = two_keys(&cluster, "fresh");
+    let results = keys.commit().put(&fresh[0], "1").put(&fresh[1], "1").await.unwrap().results;
+    assert!(results.iter().all(|it| it.time.physical_ms() <= clock().now().physical_ms()));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_decider_without_a_majority_is_named_and_blocks_only_locked_keys() {
+    let mut cluster =
+        Cluster::start_in_zones(&[""; 3], 3, |it| it.placement.replicas = Some(1)).await;
+    let (near, far) = (ShardId(0), ShardId(2));
+    let catalog_host = cluster.hosts("us", cluster.catalog_shard());
+    let far_host = (0..3).rev().find(|it| !catalog_host.contains(it)).unwrap_or(2);
+    cluster.pause_placement("us").await;
+    let near_host = (far_host + 1) % 3;
+    let (near, far) = match cluster.catalog_shard() {
+        it if it == far => (near, ShardId(1)),
+        it if it == near => (ShardId(1), far),
+        _ => (near, far),
+    };
+    for (shard, host) in [(near, near_host), (far, far_host)] {
+        let present = cluster.hosts("us", shard)[0];
+        if present != host {
+            cluster.move_replica(shard, present, host).await;
+        }
+    }
+    let [locked, free]: [String; 2] = cluster.keys_in(near, "k", 2).try_into().unwrap();
+    let names = [locked, cluster.keys_in(far, "k", 1).remove(0)];
+    Manual::begin(&cluster, "default", &names, "v").await.commit_half().await;
+    cluster.nodes[far_host].stop().await;
+
+    let mut kv = KvServiceClient::new(channel(&cluster.nodes[near_host]).await);
+    let put = tombolo_testing::put_request(names[0].clone(), "blocked");
+    let refused = kv.put(briefly(put)).await.unwrap_err();
+    assert!(refused.message().contains(&format!("waits for shard {far}")), "{refused}");
+    kv.put(tombolo_testing::put_request(free.clone(), "free")).await.unwrap();
+    let delete = |key: &String| pb::Write {
+        key: key.clone().into(),
+        action: Some(pb::write::Action::Delete(pb::Remove {})),
+        ..Default::default()
+    };
+    let writes = vec![delete(&free), delete(&names[1])];
+    let commit = pb::CommitRequest { namespace: "default".into(), writes, ..Default::default() };
+    let refused = kv.commit(briefly(commit)).await.unwrap_err();
+    assert!(refused.message().contains(&format!("shard {far}")), "{refused}");
+    assert!(["NO_QUORUM", "OUTCOME_UNKNOWN"].contains(&&reason(&refused)[..]), "{refused}");
+
+    cluster.nodes[far_host].start().await;
+    let keys = cluster.client("us").await.namespace("default");
+    for (key, expected) in [(&names[0], "v"), (&names[1], "v"), (&free, "free")] {
+        assert_eq!(text(&keys, key).await, expected);
+    }
+    cluster.stop().await;
+}
+
+fn briefly<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.set_timeout(Duration::from_secs(5));
+    request
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_link_a_split_and_a_new_replica_wait_for_a_part() {
+    let mut cluster = Cluster::start(&US_AND_EU, 2).await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+    let (names, keys) = (two_keys(&cluster, "linked"), us.namespace("default"));
+    Manual::begin(&cluster, "default", &names, "us").await.commit_half().await;
+    eu.namespace("default").put(&names[0], "eu").ack_regions(1).await.unwrap();
+    assert_eq!(count_parts(&cluster), 0);
+    assert_eq!([text(&keys, &names[0]).await, text(&keys, &names[1]).await], ["eu", "us"]);
+
+    let names = two_keys(&cluster, "joined");
+    Manual::begin(&cluster, "default", &names, "v").await.commit_half().await;
+    cluster.join("us", "").await;
+    cluster.wait_for_placement("us").await;
+    let more = two_keys(&cluster, "split");
+    Manual::begin(&cluster, "default", &more, "v").await.commit_half().await;
+    cluster.split(4).await;
+    for key in names.iter().chain(&more) {
+        assert_eq!(text(&keys, key).await, "v");
+    }
+    wait_until_equal(&us, &eu, "default").await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_global_read_and_a_move_of_the_home_wait_for_a_part_and_an_erasure_removes_it() {
+    let world = World::start_with(&US_AND_EU, |_| {}).await;
+    world.create("homed", pb::Rule::Lww, with_home(held_by_all(), "us")).await;
+    let (names, eu) = (two_keys(&world.cluster, "k"), world.client("eu").namespace("homed"));
+    let secret = marker();
+    Manual::begin(&world.cluster, "homed", &names, &secret).await.commit_half().await;
+    assert_eq!(eu.get(&names[0]).global().await.unwrap().value().unwrap(), &secret);
+
+    Manual::begin(&world.cluster, "homed", &names, "second").await.commit_half().await;
+    world.apply("homed", with_home(held_by_all(), "eu")).await;
+    assert_eq!([text(&eu, &names[0]).await, text(&eu, &names[1]).await], ["second"; 2]);
+
+    world.apply("homed", with_home(held_by_all(), "us")).await;
+    Manual::begin(&world.cluster, "homed", &names, &secret).await.prepare().await;
+    world.client("us").admin().delete_namespace("homed", None).await.unwrap();
+    wait_until("no file has the value", async || world.files_with("us", &secret).is_empty()).await;
+    assert_eq!(count_parts(&world.cluster), 0);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_that_two_regions_execute_during_a_partition_counts_once() {
+    let world = World::start_with(&US_AND_EU, |_| {}).await;
+    world.create("counts", pb::Rule::Counter, held_by_all()).await;
+    world.cluster.wait_for_newest_level().await;
+    let (names, id) = (two_keys(&world.cluster, "k"), new_request_id());
+    let transfer = async |region| {
+        let commit = world.client(region).namespace("counts").commit().request_id(id);
+        let [from, to] = [-5, 5].map(|it| Operations::new().add(it));
+        assert!(commit.mutate(&names[0], from).mutate(&names[1], to).await.unwrap().committed);
+    };
+    world.cut("us", "eu");
+    transfer("us").await;
+    transfer("eu").await;
+    world.heal();
+    for region in ["us", "eu", "us"] {
+        let counts = world.client(region).namespace("counts");
+        let commit = counts.commit().mutate(&names[0], Operations::new().add(1));
+        commit.mutate(&names[1], Operations::new().add(1)).ack_regions(1).await.unwrap();
+    }
+    for region in ["us", "eu"] {
+        transfer(region).await;
+        let counts = world.client(region).namespace("counts");
+        let sums = async || {
+            counts.batch_get(&names).await.unwrap().iter().map(|it| it.counter()).collect()
+        };
+        repeat_until("the duplicate is reversed", sums, |it: &Vec<i64>| *it == [-2, 8]).await;
+    }
+    world.stop().await;
+}
