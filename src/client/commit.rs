@@ -1,4 +1,4 @@
-//! Atomic, conditional writes to the keys of one shard.
+//! Atomic, conditional writes to the keys of one namespace.
 //!
 //! A failed check is an expected outcome, not an error: [`CommitOutcome`] contains it, and it is
 //! never retried.
@@ -14,8 +14,9 @@ use tombolo_proto::v1;
 use tombolo_proto::v1::check::Condition;
 use tombolo_proto::v1::write::{Action, Expiration};
 
-/// A commit that runs when awaited. All keys must belong to one shard: give them a common hash tag,
-/// as in `{cart-7}:items` and `{cart-7}:total`.
+/// A commit that runs when awaited. It is atomic in the region that executes it, for any keys of the namespace.
+/// Keys with one hash tag, such as `{cart-7}:items` and `{cart-7}:total`, are cheaper, and also reach other regions
+/// and watchers together.
 ///
 /// ```no_run
 /// # async fn example(carts: tombolo_client::Keyspace) -> tombolo_client::Result<()> {

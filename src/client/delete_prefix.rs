@@ -18,6 +18,7 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::key::BATCH_OPERATIONS_MAX;
+use tombolo_core::key_hash::hash_tag;
 use tombolo_proto::v1::{self, write::Action};
 
 /// The number of keys that are read, and then deleted together.
@@ -144,9 +145,11 @@ impl Cursor {
             return Err(Error::invalid("the prefix is empty; `delete_all` deletes all keys"));
         }
         let keys = self.deletion.keys.clone();
+        // Only a deletion within a tag must outlast the catalog's shard, and so accepts a node's cached rule.
+        let is_tagged = self.deletion.prefix.as_deref().is_some_and(|it| hash_tag(it) != it);
         let rule = match self.rule {
             Some(rule) => rule,
-            None => *self.rule.insert(keys.read_rule(true).await?),
+            None => *self.rule.insert(keys.read_rule(is_tagged).await?),
         };
         if rule == v1::Rule::Bounded {
             let name = keys.name();

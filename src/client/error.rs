@@ -225,6 +225,17 @@ impl Error {
         self
     }
 
+    /// The same error for a commit that has only checks.
+    pub(crate) fn without_effect(mut self) -> Self {
+        if let Self::Unavailable { outcome_unknown, .. }
+        | Self::Deadline { outcome_unknown, .. }
+        | Self::Internal { outcome_unknown, .. } = &mut self
+        {
+            *outcome_unknown = false;
+        }
+        self
+    }
+
     /// Begins the message with the name of a region.
     pub(crate) fn in_region(self, name: &str) -> Self {
         self.with_detail(|detail| detail.message = format!("region `{name}`: {}", detail.message))

@@ -229,7 +229,7 @@ impl Keyspace {
         Watch::new(self.new_call(), self.name.to_string())
     }
 
-    /// Writes several keys of one shard atomically, if all checks hold: see [`Commit`].
+    /// Writes several keys atomically, if all checks hold: see [`Commit`].
     pub fn commit(&self) -> Commit {
         Commit::new(self.new_call(), self.name.to_string())
     }

@@ -19,8 +19,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_backoff::Backoff;
 
-/// The pauses after conflicts stay short, because clients that have won do not pause at all.
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
+/// A client that has won does not pause at all. So that the others get their turn, their pauses begin at the duration of
+/// an attempt, up to this limit, and grow only by this factor.
+const FIRST_PAUSE_MAX: Duration = Duration::from_millis(3);
+const PAUSE_GROWTH: u32 = 16;
 
 type Function<'a, T, E> = dyn FnMut(Transaction) -> BoxFuture<'a, Result<T, E>> + Send + 'a;
 
@@ -65,11 +67,11 @@ impl Keyspace {
     /// # async fn example(keys: tombolo_client::Keyspace) -> tombolo_client::Result<()> {
     /// let is_new = keys
     ///     .transaction(|tx| async move {
-    ///         if tx.get("{shop}/email/ada@example.com").await?.is_some() {
+    ///         if tx.get("email/ada@example.com").await?.is_some() {
     ///             return Ok(false);
     ///         }
-    ///         tx.put("{shop}/email/ada@example.com", "7");
-    ///         tx.put("{shop}/user/7", "Ada");
+    ///         tx.put("email/ada@example.com", "7");
+    ///         tx.put("user/7", "Ada");
     ///         Ok::<_, tombolo_client::Error>(true)
     ///     })
     ///     .await?;
@@ -102,7 +104,7 @@ impl<T, E: From<Error>> RunTransaction<'_, T, E> {
 
     async fn run(mut self) -> Result<T, E> {
         let (until, mut pauses, mut attempts) =
-            (Instant::now() + self.keys.client.deadline(self.deadline), PAUSES, 0);
+            (Instant::now() + self.keys.client.deadline(self.deadline), None, 0);
         loop {
             let attempt = Transaction { keys: self.keys.clone(), until, state: Arc::default() };
             let (begun, result) = (Instant::now(), (self.function)(attempt.clone()).await);
@@ -116,13 +118,14 @@ impl<T, E: From<Error>> RunTransaction<'_, T, E> {
             if result.is_err() {
                 writes.clear();
             }
+            let only_reads = writes.is_empty();
             // One read is current by itself.
-            if writes.is_empty() && reads.len() <= 1 {
+            if only_reads && reads.len() <= 1 {
                 return result;
             }
             let commit =
                 self.keys.commit().deadline(until.saturating_duration_since(Instant::now()));
-            let commit = commit.ack_regions(if writes.is_empty() { 0 } else { self.ack_regions });
+            let commit = commit.ack_regions(if only_reads { 0 } else { self.ack_regions });
             let commit = reads.into_values().fold(commit, |it, MergedResult { read, .. }| {
                 it.check_context(read.key, read.context)
             });
@@ -131,10 +134,13 @@ impl<T, E: From<Error>> RunTransaction<'_, T, E> {
                 Ok(outcome) => {
                     outcome.failed.into_iter().next().map(|it| it.key).unwrap_or_default()
                 }
+                Err(error) if only_reads => return Err(error.without_effect().into()),
                 Err(error) => return Err(error.into()),
             };
             attempts += 1;
-            let pause = pauses.next_pause();
+            let first = begun.elapsed().min(FIRST_PAUSE_MAX);
+            let pause =
+                pauses.get_or_insert(Backoff::new(first, PAUSE_GROWTH * first)).next_pause();
             // A commit that runs into the deadline would have an unknown outcome.
             if until <= Instant::now() + pause + 2 * begun.elapsed() {
                 let text = format!(

@@ -6,44 +6,87 @@ use std::{
 };
 
 use futures::future::{join_all, try_join};
-use tombolo_client::{Error, Keyspace, Operations, Transaction, proto::Rule};
-use tombolo_testing::{Cluster, assert_reason};
+use tombolo_client::{Error, Keyspace, Operations, Session, Transaction, proto::Rule};
+use tombolo_core::{
+    ShardId,
+    token::{SessionToken, TokenKey},
+};
+use tombolo_testing::{Cluster, assert_reason, sized};
 
 async fn start() -> (Cluster, Keyspace) {
     let cluster = Cluster::start(&[("us", 1)], 2).await;
+    cluster.wait_for_newest_level().await;
     let keys = cluster.client("us").await.namespace("default");
     (cluster, keys)
 }
 
-async fn balance(tx: &Transaction, account: usize) -> Result<i64, Error> {
-    let value = tx.get(format!("{{bank}}/{account}")).await?;
-    Ok(value.map_or(0, |it| serde_json::from_slice(&it).unwrap()))
+/// A key for each of these shards.
+fn keys_in<const N: usize>(cluster: &Cluster, shards: [u16; N]) -> [String; N] {
+    std::array::from_fn(|at| cluster.keys_in(ShardId(shards[at]), &format!("{at}/"), 1).remove(0))
+}
+
+async fn balance(tx: &Transaction, account: &str) -> Result<i64, Error> {
+    Ok(tx.get(account).await?.map_or(0, |it| serde_json::from_slice(&it).unwrap()))
+}
+
+async fn transfer_among_4_accounts(shards: [u16; 4]) {
+    let (cluster, keys) = start().await;
+    let (keys, accounts) = (&keys, &keys_in(&cluster, shards));
+    let finished = &AtomicU32::new(0);
+    // Those that have finished keep competing, with transfers of nothing.
+    let client = |number: usize| async move {
+        for turn in (0..).take_while(|_| finished.load(Ordering::Relaxed) < 16) {
+            let (from, to) = (&accounts[turn % 4], &accounts[(turn + 1 + number % 3) % 4]);
+            let transfer = keys.transaction(|tx| async move {
+                let (source, target) = try_join(balance(&tx, from), balance(&tx, to)).await?;
+                let amount = i64::from(turn == 0);
+                tx.put(from, (source - amount).to_string());
+                tx.put(to, (target + amount).to_string());
+                Ok::<_, Error>(())
+            });
+            transfer.deadline(Duration::from_secs(60)).await.unwrap();
+            finished.fetch_add(u32::from(turn == sized(0, 3)), Ordering::Relaxed);
+        }
+    };
+    join_all((0..16).map(client)).await;
+    let read = |tx| async move {
+        let mut balances = Vec::new();
+        for account in accounts {
+            balances.push(balance(&tx, account).await?);
+        }
+        Ok::<_, Error>(balances)
+    };
+    assert_eq!(keys.transaction(read).await.unwrap(), [-16, 6, 5, 5]);
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_of_16_clients_finishes_its_transfers_among_4_accounts() {
-    let (cluster, keys) = start().await;
-    let client = |number: usize| {
-        let keys = keys.clone();
-        tokio::spawn(async move {
-            for from in 0..4 {
-                let to = (from + 1 + number % 3) % 4;
-                let transfer = keys.transaction(|tx| async move {
-                    let (source, target) = try_join(balance(&tx, from), balance(&tx, to)).await?;
-                    let amount = i64::from(from == 0);
-                    tx.put(format!("{{bank}}/{from}"), (source - amount).to_string());
-                    tx.put(format!("{{bank}}/{to}"), (target + amount).to_string());
-                    Ok::<_, Error>(())
-                });
-                transfer.deadline(Duration::from_secs(60)).await.unwrap();
-            }
-        })
-    };
-    join_all((0..16).map(client)).await.into_iter().for_each(Result::unwrap);
-    let read =
-        |tx| async move { join_all((0..4).map(|it| balance(&tx, it))).await.into_iter().collect() };
-    let balances: Result<Vec<_>, Error> = keys.transaction(read).await;
-    assert_eq!(balances.unwrap(), [-16, 6, 5, 5]);
+    Box::pin(transfer_among_4_accounts([0; 4])).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_of_16_clients_finishes_its_transfers_among_4_accounts_in_two_shards() {
+    Box::pin(transfer_among_4_accounts([0, 1, 0, 1])).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_session_reads_each_part_of_its_transaction_in_another_region() {
+    let (cluster, us, eu) = Cluster::start_pair(2).await;
+    cluster.wait_for_newest_level().await;
+    let (names, session) = (&keys_in(&cluster, [0, 1]), Session::new());
+    let keys = us.namespace("default").with_session(&session);
+    let write = keys.transaction(|tx| async move {
+        names.iter().for_each(|name| tx.put(name, "v"));
+        Ok::<_, Error>(())
+    });
+    write.await.unwrap();
+    let token = SessionToken::decode(&TokenKey::without_secret("test"), &session.token()).unwrap();
+    assert_eq!(Vec::from_iter(token.iter().map(|(_, shard, _)| shard.0)), [0, 1]);
+    for name in names {
+        let read = eu.namespace("default").with_session(&session).get(name).await;
+        assert_eq!(read.unwrap().value().unwrap(), "v");
+    }
     cluster.stop().await;
 }
 
@@ -51,23 +94,27 @@ async fn each_of_16_clients_finishes_its_transfers_among_4_accounts() {
 async fn a_key_that_was_only_read_prevents_write_skew() {
     let (cluster, keys) = start().await;
     let (keys, attempts) = (&keys, &AtomicU32::new(0));
-    let claim = keys.transaction(|tx| async move {
-        let is_free = tx.get("{a}/other").await?.is_none();
-        if attempts.fetch_add(1, Ordering::Relaxed) == 0 {
-            keys.put("{a}/other", "taken").await?;
-            assert_eq!(tx.get("{a}/other").await?, None, "a read is repeatable");
-        }
-        if is_free {
-            tx.put("{a}/own", "taken");
-            assert_eq!(tx.get("{a}/own").await?.unwrap(), "taken");
-        }
-        Ok::<_, Error>(is_free)
-    });
-    assert!(!claim.await.unwrap());
-    assert_eq!(
-        (keys.get("{a}/own").await.unwrap().value(), attempts.load(Ordering::Relaxed)),
-        (None, 2)
-    );
+    for shards in [[0, 0], [0, 1], [1, 0]] {
+        let [other, own] = &keys_in(&cluster, shards);
+        keys.delete(other).await.unwrap();
+        let claim = keys.transaction(|tx| async move {
+            let is_free = tx.get(other).await?.is_none();
+            if attempts.fetch_add(1, Ordering::Relaxed) == 0 {
+                keys.put(other, "taken").await?;
+                assert_eq!(tx.get(other).await?, None, "a read is repeatable");
+            }
+            if is_free {
+                tx.put(own, "taken");
+                assert_eq!(tx.get(own).await?.unwrap(), "taken");
+            }
+            Ok::<_, Error>(is_free)
+        });
+        assert!(!claim.await.unwrap());
+        assert_eq!(
+            (keys.get(own).await.unwrap().value(), attempts.swap(0, Ordering::Relaxed)),
+            (None, 2)
+        );
+    }
     cluster.stop().await;
 }
 

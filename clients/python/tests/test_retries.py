@@ -112,6 +112,28 @@ def test_a_repeat_that_is_refused_leaves_the_outcome_unknown(us, world):
     assert (second.value.request_id, second.value.metadata["repeat_in_region"]) == (request_id, "us")
 
 
+@pytest.mark.parametrize("writes", [False, True])
+def test_only_a_transaction_that_writes_has_an_unknown_outcome(us, connect, writes):
+    def attempt(tx):
+        tx.get_many(["{a}1", "{a}2"])
+        if writes:
+            tx.put("{a}1", "v")
+
+    us.script["BatchGet"] = [{"results": [{"key": key, "context": b"c"} for key in (b"{a}1", b"{a}2")]}]
+    us.script["Commit"] = [UNKNOWN, Failure("DEADLINE_EXCEEDED", "DEADLINE")]
+    with pytest.raises(tombolo.OutcomeUnknownError if writes else tombolo.DeadlineExceededError):
+        connect("sync", us.addresses[0], attempt_timeout=PATIENCE).transaction(attempt)
+    first, second = request_ids(us, method="Commit")
+    assert (first, len(us.received["BatchGet"])) == (second, 1)
+
+
+def test_only_a_deletion_within_a_tag_accepts_a_cached_rule(us, db):
+    us.script["Scan"] = [[{}]]
+    for prefix in ("u7/", "{u7", "{u7}/"):
+        db.delete_prefix(prefix)
+    assert [call.request.local for call in us.received["GetNamespace"]] == [False, False, True]
+
+
 def test_a_lock_is_not_acquired_by_a_slow_confirmation(us, connect, mode):
     committed = {"committed": True, "results": [{"dot": {"incarnation": 1, "seq": 1}}]}
     us.script["Commit"] = [SILENCE, committed, SILENCE, committed, Failure("PERMISSION_DENIED", "PERMISSION_DENIED")]

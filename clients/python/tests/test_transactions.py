@@ -8,6 +8,7 @@ import pytest
 
 import tombolo
 import tombolo.asyncio
+from tombolo._topology import shard_of
 
 
 @pytest.fixture
@@ -15,8 +16,28 @@ def keys(demo, connect):
     return connect("sync", demo.regions["us"])
 
 
-def test_concurrent_transfers_keep_the_total(keys, key):
-    accounts = [f"{{{key}}}/{number}" for number in range(3)]
+def in_shards(prefix, *shards):
+    """A key for each of these shards of the demo."""
+    names = (f"{prefix}/{number}" for number in range(1000))
+    return [next(name for name in names if shard_of(name.encode(), 2) == shard) for shard in shards]
+
+
+def test_a_session_reads_its_transaction_over_two_shards_in_another_region(demo, connect, keys, key):
+    names, session = in_shards(key, 0, 1), tombolo.Session()
+
+    def claim(tx):
+        assert tx.get_many(names) == [None, None]
+        for name in names:
+            tx.put(name, "v")
+
+    keys.with_session(session).transaction(claim)
+    eu = connect("sync", demo.regions["eu"])
+    assert [eu.with_session(tombolo.Session(session.token)).get(name) for name in names] == [b"v", b"v"]
+
+
+@pytest.mark.parametrize("shards", [(0, 0, 0), (0, 1, 1)])
+def test_concurrent_transfers_keep_the_total(keys, key, shards):
+    accounts = in_shards(key, *shards)
 
     def transfer(number):
         source, target = accounts[number % 3], accounts[(number + 1) % 3]
@@ -52,7 +73,7 @@ def test_an_attempt_reads_its_own_writes_and_an_exception_writes_nothing(keys, k
 
 
 def test_an_exception_after_reads_of_two_moments_is_not_raised(keys, key):
-    first, second = f"{{{key}}}/1", f"{{{key}}}/2"
+    first, second = in_shards(key, 0, 1)
 
     def compare(tx):
         one = tx.get(first)

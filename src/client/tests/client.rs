@@ -180,6 +180,39 @@ async fn a_retry_carries_the_same_request_id_and_is_applied_once() {
 }
 
 #[tokio::test]
+async fn only_a_transaction_that_writes_has_an_unknown_outcome() {
+    for writes in [false, true] {
+        let region = Region::start(1).await;
+        let keys = connect(&region).await.namespace("default");
+        region.fail(None, "commit", Fault::Reject(unknown_outcome()));
+        let too_late = rejection(Code::DeadlineExceeded, "DEADLINE", &[]);
+        region.fail(None, "commit", Fault::Reject(too_late));
+        let transaction = keys.transaction(|tx| async move {
+            futures::try_join!(tx.get("a"), tx.get("b"))?;
+            if writes {
+                tx.put("a", "v");
+            }
+            Ok::<_, Error>(())
+        });
+        assert_eq!(transaction.await.expect_err("too late").outcome_unknown(), writes);
+        let commits = region.calls("commit");
+        assert_eq!((commits.len(), region.calls("get").len()), (2, 2), "the function runs once");
+        assert_eq!(commits[0].request_id, commits[1].request_id);
+    }
+}
+
+#[tokio::test]
+async fn only_a_deletion_within_a_tag_accepts_a_cached_rule() {
+    let region = Region::start(1).await;
+    let client = connect(&region).await;
+    client.admin().create_namespace("carts", proto::Rule::Lww).await.expect("created");
+    for (prefix, cached) in [("u7/", 0), ("{u7", 0), ("{u7}/", 1)] {
+        client.namespace("carts").delete_prefix(prefix).await.expect("nothing to delete");
+        assert_eq!(region.state.lock().local_definitions, cached, "{prefix}");
+    }
+}
+
+#[tokio::test]
 async fn writes_never_share_a_request_id() {
     let region = Region::start(1).await;
     let client = connect(&region).await;

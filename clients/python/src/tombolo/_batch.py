@@ -88,7 +88,7 @@ class Operations:
 
 
 class Batch:
-    """Checks and writes, which `commit` applies atomically. The keys need one shard: give them a `{tag}`."""
+    """Checks and writes, which `commit` applies atomically. Keys with one `{tag}` are cheaper."""
 
     def __init__(self) -> None:
         self._checks: list[kv_pb2.Check] = []

@@ -78,6 +78,7 @@ _EARLY_REFUSALS = {
     "UPGRADE_NEEDED",
     "WRONG_REGION",
 }
+_UNKNOWN = "; whether the write was applied is unknown"
 _NOT_SENT = "the request was not sent"
 _REFUSALS = (errors.InvalidArgumentError, errors.NotFoundError, errors.PreconditionError, errors.AccessDeniedError)
 
@@ -149,10 +150,17 @@ def is_final_answer(error: TomboloError) -> bool:
 
 
 def outcome_unknown(error: TomboloError) -> errors.OutcomeUnknownError:
-    message = f"{error.message}; whether the write was applied is unknown"
+    message = error.message + _UNKNOWN
     return errors.OutcomeUnknownError(
         message, code=error.code, reason=error.reason, metadata=error.metadata, retry_after=error.retry_after
     )
+
+
+def without_effect(error: errors.OutcomeUnknownError) -> TomboloError:
+    """The same error for a commit that has only checks."""
+    kinds = {"DEADLINE_EXCEEDED": errors.DeadlineExceededError, "INTERNAL": errors.InternalError}
+    kind, message = kinds.get(error.code, errors.UnavailableError), error.message.replace(_UNKNOWN, "")
+    return kind(message, code=error.code, reason=error.reason, metadata=error.metadata, retry_after=error.retry_after)
 
 
 def closed() -> TomboloError:

@@ -12,7 +12,7 @@ from .. import _encode as encode
 from .. import _methods as methods
 from .._batch import Batch, Operations
 from .._proto import kv_pb2
-from .._topology import regroup, shard_of
+from .._topology import hash_tag, regroup, shard_of
 from .._types import Deletion, Entry, Value
 from ..errors import InternalError, TomboloError, TypeMismatchError
 from .jobs import gather
@@ -28,7 +28,8 @@ _TOO_LARGE = ("TOO_MANY_ELEMENTS", "MESSAGE_TOO_LARGE")
 
 async def delete_prefix(scope: Scope, prefix: bytes, dry_run: bool) -> Deletion:
     """The reads of `scope` must be linearizable."""
-    rule, runtime = (await scope.info(local=True)).rule, scope.router.runtime
+    # Only a deletion within a tag must outlast the catalog's shard, and so accepts a node's cached rule.
+    rule, runtime = (await scope.info(local=hash_tag(prefix) != prefix)).rule, scope.router.runtime
     if rule == "bounded":
         message = f"the bounded counters of `{scope.namespace}` cannot be deleted; subtract, or delete the namespace"
         raise TypeMismatchError(message, reason="TYPE_MISMATCH")

@@ -13,17 +13,19 @@ from time import monotonic
 from typing import Any, TypeVar
 
 from .. import _encode as encode
+from .. import _status as status
 from .._batch import Batch, Operations
 from .._proto import kv_pb2
 from .._types import CommitResult, Data, Duration, Entry
-from ..errors import ConflictMovedError, InvalidArgumentError, TypeMismatchError
+from ..errors import ConflictMovedError, InvalidArgumentError, OutcomeUnknownError, TypeMismatchError
 from .keys import Keys
 from .scope import Scope
 
 T = TypeVar("T")
-# The pauses after conflicts stay short, because clients that have won do not pause at all.
-_PAUSE_MIN = 0.002
-_PAUSE_MAX = 0.05
+# A client that has won does not pause at all. So that the others get their turn, their pauses begin at the duration of
+# an attempt, up to this limit, and grow only by this factor.
+_FIRST_PAUSE_MAX = 0.003
+_PAUSE_GROWTH = 16
 
 
 class Transaction:
@@ -123,13 +125,18 @@ class Transaction:
             return None
         for key, entry in self._reads.items():
             batch.check_context(key, entry.context)
-        return await self._keys.commit(
-            batch, ack_regions=ack_regions if batch._writes else 0, timeout=self._time_left()
-        )
+        try:
+            return await self._keys.commit(
+                batch, ack_regions=ack_regions if batch._writes else 0, timeout=self._time_left()
+            )
+        except OutcomeUnknownError as error:
+            if batch._writes:
+                raise
+            raise status.without_effect(error) from None
 
 
 async def run(scope: Scope, function: Callable[[Transaction], Awaitable[T]], timeout: float, ack_regions: int) -> T:
-    until, bound, attempts = monotonic() + timeout, _PAUSE_MIN, 0
+    until, growth, attempts = monotonic() + timeout, 1, 0
     while True:
         attempt, begun, attempts = Transaction(scope, until), monotonic(), attempts + 1
         try:
@@ -142,7 +149,8 @@ async def run(scope: Scope, function: Callable[[Transaction], Awaitable[T]], tim
             outcome = await attempt._commit(True, ack_regions)
             if outcome is None or outcome:
                 return result
-        pause, bound = bound * random.uniform(0.5, 1), min(2 * bound, _PAUSE_MAX)
+        pause = min(monotonic() - begun, _FIRST_PAUSE_MAX) * growth * random.uniform(0.5, 1)
+        growth = min(2 * growth, _PAUSE_GROWTH)
         # A commit that runs into the deadline would have an unknown outcome.
         if until <= monotonic() + pause + 2 * (monotonic() - begun):
             key = next(iter(outcome.failed.values())).key
