@@ -9,7 +9,7 @@ use tombolo_client::{Client, ClientConfig, proto as v1};
 
 /// The namespace of all measurements.
 pub(crate) const NAMESPACE: &str = "default";
-/// All keys of a commit must lie in one shard.
+/// The keys of a commit share a hash tag, because a baseline may refuse others.
 pub(crate) const PUTS_PER_COMMIT: usize = 128;
 
 const CONCURRENT_COMMITS: usize = 16;

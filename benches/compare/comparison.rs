@@ -155,7 +155,7 @@ async fn try_measure(
 }
 
 /// Runs `work` on a new cluster for the target of `load`, which has all its keys.
-async fn on_new_cluster<T>(
+pub(crate) async fn on_new_cluster<T>(
     session: &mut Session,
     shards: Option<u16>,
     load: Load,

@@ -6,7 +6,7 @@
 //!
 //! Modules: `servers` and `variant` start clusters, `run` makes one measurement, `counters` and `idle`
 //! observe the servers around it, `session` collects the runs. `comparison` measures against etcd, with
-//! `bulk`, `store`, `disk`, `echo` and `visibility`; `growth` measures series; `versus` compares
+//! `bulk`, `store`, `disk`, `echo` and `visibility`; `commits` measures atomic writes; `growth` measures series; `versus` compares
 //! servers, and has `presets`, with `schema` and `collector`. `repair`, `seed` and `moves` measure what
 //! happens between regions, with their own `calls`. `size` runs every kind of job on much data, `scale`
 //! and `join` add nodes, `split` adds shards, and `phases` and `timeline` explain stalls. `report` and
@@ -21,6 +21,7 @@
 mod bulk;
 mod calls;
 mod collector;
+mod commits;
 mod comparison;
 mod counters;
 mod disk;
@@ -105,6 +106,8 @@ enum Command {
         #[command(flatten)]
         args: MeasureArgs,
     },
+    /// Compare commits in one shard, in two shards and in etcd, and count contended transfers (about five minutes)
+    Commits(MeasureArgs),
     /// Measure with more and more keys, shards, regions, clients, or larger values (about 20 minutes)
     Growth {
         /// The series to measure; all by default
@@ -210,7 +213,7 @@ struct MeasureArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
     /// Duration of each measurement, after a warm-up of a second [default: 30; for versus,
-    /// security, encryption, http, traces and schema, 3; for growth, 1; for timeline, 60]
+    /// security, encryption, http, traces and schema, 3; for commits, 10; for growth, 1; for timeline, 60]
     #[arg(long, visible_alias = "secs", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: Option<u32>,
     /// Number of shards [default: the server's]
@@ -311,6 +314,10 @@ async fn measure(command: Command, environment: Environment) -> anyhow::Result<(
         Command::Versus { versus, args } => {
             ensure!(!args.save, "the results of `versus` are not stored");
             versus.measure(&mut Session::new(environment, args.options(3, 3))).await?
+        }
+        Command::Commits(args) => {
+            ensure!(!args.save, "the results of `commits` are not stored");
+            Box::pin(commits::measure(&mut Session::new(environment, args.options(3, 10)))).await?
         }
         Command::Size { size, args } => {
             ensure!(!args.save, "the results of `size` are not stored");

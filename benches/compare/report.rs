@@ -217,7 +217,7 @@ fn detail(runs: &[&Run]) -> [String; 10] {
 /// Describes the load of equal measurements.
 pub(crate) fn load_of(runs: &[&Run]) -> String {
     let first = runs[0];
-    let op = if first.op == Operation::Put { "put" } else { "get" };
+    let op = first.op.name();
     if let Some(series) = Series::value_variants().iter().find(|it| it.name() == first.part) {
         return format!("{op}, {} = {}", series.name(), series.parameter(first));
     }
@@ -255,13 +255,6 @@ fn key_count(keys: u64) -> String {
     }
 }
 
-fn plural(op: Operation) -> &'static str {
-    match op {
-        Operation::Put => "puts",
-        Operation::Get => "gets",
-    }
-}
-
 fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
@@ -289,7 +282,11 @@ pub(crate) fn growth(series: Series, results: &Results) -> Vec<Panel> {
                         Some((step, median(here.filter_map(|run| metric(run)))?))
                     };
                     Line {
-                        name: if ops.len() == 1 { target.path() } else { plural(op) }.to_owned(),
+                        name: if ops.len() == 1 {
+                            target.path().to_owned()
+                        } else {
+                            format!("{}s", op.name())
+                        },
                         points: parameters.iter().enumerate().filter_map(point).collect(),
                     }
                 })

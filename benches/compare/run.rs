@@ -43,6 +43,22 @@ pub(crate) enum Target {
 pub(crate) enum Operation {
     Put,
     Get,
+    Commit,
+    CommitAcross,
+    Transfer,
+}
+
+impl Operation {
+    /// The value of `--op`.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Put => "put",
+            Self::Get => "get",
+            Self::Commit => "commit",
+            Self::CommitAcross => "commit-across",
+            Self::Transfer => "transfer",
+        }
+    }
 }
 
 impl Target {
@@ -177,6 +193,9 @@ pub(crate) struct Run {
     pub(crate) link_bytes: Option<f64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) counters: Option<Counters>,
+    /// Not stored.
+    #[serde(skip)]
+    pub(crate) per_client: PerClient,
 }
 
 impl Run {
@@ -210,6 +229,7 @@ impl Run {
             visible_p99: None,
             link_bytes: None,
             counters: None,
+            per_client: PerClient::default(),
         }
     }
 }
@@ -226,6 +246,14 @@ struct Report {
     cpu_us_per_operation: Cpu,
     disk_bytes_per_operation: Option<f64>,
     memory_bytes: Option<u64>,
+    operations_per_client: PerClient,
+}
+
+/// The successful operations of the clients that had the least and the most.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize)]
+pub(crate) struct PerClient {
+    pub(crate) least: u64,
+    pub(crate) most: u64,
 }
 
 #[derive(Debug, Deserialize)]
@@ -255,10 +283,7 @@ pub(crate) async fn measure(
     let Load { target, op, clients, rate, value_bytes, keys, warmup, seconds, .. } = load;
     let program = std::env::current_exe().context("finding this executable")?;
     let mut command = Command::new(program);
-    let op_name = match op {
-        Operation::Put => "put",
-        Operation::Get => "get",
-    };
+    let op_name = op.name();
     let pids: Vec<String> = servers.pids().iter().map(u32::to_string).collect();
     command.args(["load", "--output", "json", "--target", target.argument(), "--op", op_name]);
     let endpoints = if target == Target::Http { &servers.http_ports() } else { &servers.endpoints };
@@ -324,6 +349,7 @@ pub(crate) async fn measure(
         generator_cpu: report.cpu_us_per_operation.load_generator,
         disk_bytes: report.disk_bytes_per_operation,
         memory_bytes: report.memory_bytes,
+        per_client: report.operations_per_client,
         ..Run::new(part, round, load)
     })
 }

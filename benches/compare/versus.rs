@@ -195,7 +195,7 @@ pub(crate) async fn measure(
 }
 
 /// The medians of two sides, and the ratios of their rounds.
-fn table(a: &[Run], b: &[Run]) -> String {
+pub(crate) fn table(a: &[Run], b: &[Run]) -> String {
     let [a, b] = [a, b].map(|runs| runs.iter().collect::<Vec<_>>());
     let rows = QUANTITIES.into_iter().map(|quantity| {
         let ratio = quantity.ratio(&b, &a);

@@ -14,22 +14,28 @@ use std::io::Write as _;
 
 use bytes::Bytes;
 use tombolo_core::change::Change;
-use tombolo_core::command::{decode_batch, encode_batch};
+use tombolo_core::command::{
+    Check, Command, Condition, Outcome, WriteOutcome, decode_batch, encode_batch,
+};
+use tombolo_core::execute::execute;
 use tombolo_core::merkle::{Tree, digest, leaf_of};
 use tombolo_core::repair::{MissingCause, RecordDiff, Sides, merge};
+use tombolo_core::testing::MemoryState;
 use tombolo_core::{Record, Rule, VersionVector};
 
-use crate::inputs::{KEYS, change, concurrent, delta, puts};
+use crate::inputs::{KEYS, change, concurrent, delta, put, puts};
 
 /// Prepares a step, and returns a function that runs it once.
 type Prepare = fn() -> Box<dyn FnMut()>;
 
-const STEPS: [(&str, Prepare); 5] = [
+const STEPS: [(&str, Prepare); 7] = [
     ("merge-records", merge_records),
     ("overwrite-record", overwrite_record),
     ("encode-decode-change", encode_decode_change),
     ("encode-decode-64-puts", encode_decode_puts),
     ("update-merkle-tree", update_merkle_tree),
+    ("execute-put", || execute_write(1, false)),
+    ("execute-commit-one-shard", || execute_write(2, true)),
 ];
 
 fn main() {
@@ -98,5 +104,31 @@ fn update_merkle_tree() -> Box<dyn FnMut()> {
         let old = digest(black_box(&key), black_box(&record));
         let new = digest(black_box(&key), black_box(&record)).rotate_left(1);
         tree.toggle(leaf_of(&key), old ^ new);
+    })
+}
+
+/// Executes a write that replaces the values of some keys in one shard, with or without a check of each.
+fn execute_write(keys: u64, has_checks: bool) -> Box<dyn FnMut()> {
+    let write = |number| match put(number, KEYS) {
+        Command::Write(write) => write,
+        other => panic!("{other:?}"),
+    };
+    let mut state = MemoryState { level: tombolo_core::level::NEWEST, ..MemoryState::default() };
+    let mut all = write(keys + 1);
+    all.operations.clear();
+    for number in 1..=keys {
+        let Ok(_) = execute(&mut state, &put(number, KEYS));
+        let operation = write(number).operations.remove(0);
+        let check = Check { key: operation.key.clone(), condition: Condition::Present };
+        all.checks.extend(has_checks.then_some(check));
+        all.operations.push(operation);
+    }
+    let command = Command::Write(all);
+    Box::new(move || {
+        // Otherwise the request would be a repeat, and the log would grow.
+        state.requests.clear();
+        state.changes.clear();
+        let Ok(outcome) = execute(&mut state, black_box(&command));
+        assert!(matches!(outcome, Outcome::Write(Ok(WriteOutcome::Written(_)))));
     })
 }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, ensure};
 use clap::ValueEnum;
 use tombolo_client::Token;
 use tombolo_net::{ChannelSecurity, Security, TlsFiles, check_scheme};
@@ -113,6 +113,12 @@ pub enum OperationKind {
     Get,
     /// Both, in the proportion of --reads
     Mixed,
+    /// Overwrite two keys of one shard atomically
+    Commit,
+    /// Overwrite two keys in two shards atomically
+    CommitAcross,
+    /// Move an amount between two of the keys in a transaction; needs --target library
+    Transfer,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -148,6 +154,9 @@ impl OperationKind {
             Self::Put => "put",
             Self::Get => "get",
             Self::Mixed => "mixed",
+            Self::Commit => "commit",
+            Self::CommitAcross => "commit-across",
+            Self::Transfer => "transfer",
         }
     }
 }
@@ -167,6 +176,16 @@ impl BenchArgs {
             let checked = check_scheme(endpoint, &ChannelSecurity::default());
             checked.map_err(|error| anyhow!("{error}; use --ca"))?;
         }
+        let is_possible = match self.op {
+            OperationKind::Put | OperationKind::Get | OperationKind::Mixed => true,
+            OperationKind::Commit | OperationKind::CommitAcross => self.target != TargetKind::Http,
+            OperationKind::Transfer => self.target == TargetKind::Library,
+        };
+        ensure!(is_possible, "--target {} has no --op {}", self.target.name(), self.op.name());
+        ensure!(
+            self.op != OperationKind::Transfer || 2 <= self.keys,
+            "a transfer needs two --keys"
+        );
         usage::of_processes(&self.server_pids).context("--server-pids")?;
         if let Some(path) = &self.disk {
             path.metadata().with_context(|| format!("--disk {}", path.display()))?;
@@ -176,7 +195,10 @@ impl BenchArgs {
 
     pub(crate) fn reads_percent(&self) -> u32 {
         match self.op {
-            OperationKind::Put => 0,
+            OperationKind::Put
+            | OperationKind::Commit
+            | OperationKind::CommitAcross
+            | OperationKind::Transfer => 0,
             OperationKind::Get => 100,
             OperationKind::Mixed => self.reads,
         }

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use anyhow::ensure;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::args::BenchArgs;
+use crate::args::{BenchArgs, OperationKind};
 use crate::pace::Pace;
 use crate::tally::Tally;
 use crate::target::{CALL_TIMEOUT, Failure, Target, TargetClient};
@@ -19,6 +20,8 @@ const FAILURE_PAUSE: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub(crate) struct Run {
     pub(crate) tally: Tally,
+    /// The number of successful calls of each client.
+    pub(crate) successes: Vec<u64>,
     /// Until the end of the last recorded call.
     pub(crate) elapsed: Duration,
     /// Of each server during the measurement; empty if not requested.
@@ -38,7 +41,12 @@ struct Window {
 
 /// Runs all clients through the warm-up and the measurement. Dropping the future stops them.
 pub(crate) async fn run(target: &impl Target, args: &BenchArgs) -> anyhow::Result<Run> {
+    ensure!(
+        args.op != OperationKind::CommitAcross || 2 <= target.shard_count(),
+        "--op commit-across needs a Tombolo cluster with several shards"
+    );
     let workload = Workload::new(args.keys, args.value_bytes, args.reads_percent());
+    let workload = workload.with_writes(args.op, target.shard_count());
     let workload = if args.documents { workload.with_documents() } else { workload };
     let now = Instant::now();
     let start = now + Duration::from_secs(u64::from(args.warmup));
@@ -60,13 +68,16 @@ pub(crate) async fn run(target: &impl Target, args: &BenchArgs) -> anyhow::Resul
     sleep_until(window.end).await;
     let after = (usage::of_each(&args.server_pids)?, usage::cpu_of_self(), disk_written());
 
-    let mut tally = Tally::new()?;
+    let (mut tally, mut successes) = (Tally::new()?, Vec::new());
     while let Some(result) = clients.join_next().await {
-        tally.merge(result??)?;
+        let own = result??;
+        successes.push(own.put.len() + own.get.len());
+        tally.merge(own)?;
     }
     let end = tally.last_end.unwrap_or(window.end).max(window.end);
     Ok(Run {
         tally,
+        successes,
         elapsed: end - window.start,
         servers: after.0.iter().zip(before.0).map(|(after, before)| after.since(before)).collect(),
         generator_cpu_us: difference(after.1, before.1),
@@ -102,6 +113,8 @@ async fn run_client(
             }
             Operation::Put(key, value) => client.put(key, value).await,
             Operation::Get(key) => client.get(key).await,
+            Operation::Commit(pairs) => client.commit(pairs).await,
+            Operation::Transfer(keys) => client.transfer(keys).await,
         };
         let is_failure = outcome.is_err();
         free_at = Instant::now();

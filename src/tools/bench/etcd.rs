@@ -22,7 +22,7 @@ use crate::etcd_proto::kv_client::KvClient;
 use crate::etcd_proto::maintenance_client::MaintenanceClient;
 use crate::etcd_proto::{PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest};
 use crate::target::{CHANNEL, Failure, Target, TargetClient, open};
-use crate::workload::Workload;
+use crate::workload::{Pairs, Workload};
 
 /// The default of etcd's `--max-txn-ops`.
 const BATCH_KEYS_MAX: u64 = 128;
@@ -108,13 +108,21 @@ fn batch_keys(value_bytes: u32) -> u64 {
 }
 
 impl EtcdClient {
+    async fn put_all(
+        &mut self,
+        pairs: impl IntoIterator<Item = (Bytes, Bytes)>,
+    ) -> Result<(), Failure> {
+        let put =
+            |(key, value)| RequestOp { request_put: Some(PutRequest { key, value, lease: 0 }) };
+        let success = pairs.into_iter().map(put).collect();
+        self.kv.txn(TxnRequest { success }).await?;
+        Ok(())
+    }
+
     /// Stores keys in one transaction. If that fails, as with lower limits than etcd's defaults,
     /// stores them one by one.
     async fn store(&mut self, batch: &[(Bytes, Bytes)]) -> anyhow::Result<()> {
-        let put =
-            |(key, value)| RequestOp { request_put: Some(PutRequest { key, value, lease: 0 }) };
-        let success = batch.iter().cloned().map(put).collect();
-        if self.kv.txn(TxnRequest { success }).await.is_ok() {
+        if self.put_all(batch.to_vec()).await.is_ok() {
             return Ok(());
         }
         for (key, value) in batch {
@@ -154,6 +162,10 @@ impl TargetClient for EtcdClient {
         let request = RangeRequest { key, ..RangeRequest::default() };
         let reply = self.kv.range(request).await?.into_inner();
         if reply.kvs.is_empty() { Err(Failure::absent()) } else { Ok(()) }
+    }
+
+    async fn commit(&mut self, pairs: Pairs) -> Result<(), Failure> {
+        self.put_all(pairs).await
     }
 }
 

@@ -34,7 +34,7 @@ use std::io::Write;
 use anyhow::Context;
 
 pub use args::{BenchArgs, EtcdMembers, OperationKind, OutputFormat, TargetKind};
-pub use report::{CpuPerOperation, Latency, OperationReport, Report};
+pub use report::{CpuPerOperation, Latency, OperationReport, PerClient, Report};
 pub use workload::key;
 
 use crate::target::Target;
@@ -95,7 +95,7 @@ async fn measure_target(
     preload: impl Future<Output = anyhow::Result<()>>,
     args: &BenchArgs,
 ) -> anyhow::Result<Report> {
-    if args.op != OperationKind::Put {
+    if matches!(args.op, OperationKind::Get | OperationKind::Mixed) {
         preload.await.context("cannot preload the keys")?;
     }
     let run = driver::run(target, args).await?;

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use tombolo_client::{Client, ClientConfig, Error, Keyspace};
 
 use crate::args::BenchArgs;
-use crate::target::{Failure, Target, TargetClient};
-use crate::workload::Workload;
+use crate::target::{CALL_TIMEOUT, Failure, Target, TargetClient};
+use crate::workload::{Pairs, Workload};
 
 /// Deadline of a batch. Long enough for a leader change.
 const PRELOAD_DEADLINE: Duration = Duration::from_secs(30);
@@ -17,14 +17,16 @@ const PRELOAD_DEADLINE: Duration = Duration::from_secs(30);
 pub(crate) struct Library {
     keys: Keyspace,
     connections: usize,
+    shard_count: u16,
 }
 
 pub(crate) struct LibraryClient(Keyspace);
 
 pub(crate) async fn connect(args: &BenchArgs) -> anyhow::Result<Library> {
     let client = Client::connect(config(args)?).await?;
-    let nodes = client.cluster().await?.nodes.len();
-    Ok(Library { keys: client.namespace(&args.namespace), connections: nodes })
+    let cluster = client.cluster().await?;
+    let (connections, shard_count) = (cluster.nodes.len(), cluster.shard_count.try_into()?);
+    Ok(Library { keys: client.namespace(&args.namespace), connections, shard_count })
 }
 
 fn config(args: &BenchArgs) -> anyhow::Result<ClientConfig> {
@@ -60,6 +62,10 @@ impl Target for Library {
     fn connections(&self) -> usize {
         self.connections
     }
+
+    fn shard_count(&self) -> u16 {
+        self.shard_count
+    }
 }
 
 impl TargetClient for LibraryClient {
@@ -74,6 +80,27 @@ impl TargetClient for LibraryClient {
             Err(error) => Err(failure(&error)),
         }
     }
+
+    async fn commit(&mut self, pairs: Pairs) -> Result<(), Failure> {
+        let commit = pairs.into_iter().fold(self.0.commit(), |it, (key, value)| it.put(key, value));
+        commit.await.map(drop).map_err(|error| failure(&error))
+    }
+
+    async fn transfer(&mut self, keys: [Bytes; 2]) -> Result<(), Failure> {
+        let [from, to] = &keys;
+        let transfer = self.0.transaction(|tx| async move {
+            let (source, target) = tokio::try_join!(tx.get(from), tx.get(to))?;
+            tx.put(from, balance(source).wrapping_sub(1).to_string());
+            tx.put(to, balance(target).wrapping_add(1).to_string());
+            Ok::<_, Error>(())
+        });
+        transfer.deadline(CALL_TIMEOUT).await.map_err(|error| failure(&error))
+    }
+}
+
+/// 0 for an absent key, and for a value of another kind of run.
+fn balance(value: Option<Bytes>) -> i64 {
+    value.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or(0)
 }
 
 fn failure(error: &Error) -> Failure {

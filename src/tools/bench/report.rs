@@ -17,7 +17,7 @@ use crate::driver::Run;
 pub struct Report {
     /// `tombolo`, `library` or `etcd`.
     pub target: &'static str,
-    /// `put`, `get` or `mixed`.
+    /// As in `--op`.
     pub op: &'static str,
     /// Percentage of gets.
     pub reads_percent: u32,
@@ -48,6 +48,14 @@ pub struct Report {
     pub by_operation: Vec<OperationReport>,
     /// Successful calls of the warm-up, which no other field includes.
     pub warmup_operations: u64,
+    pub operations_per_client: PerClient,
+}
+
+/// The successful calls of the clients that had the least and the most.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct PerClient {
+    pub least: u64,
+    pub most: u64,
 }
 
 /// The results of one operation in a mixed run.
@@ -140,6 +148,10 @@ impl Report {
             memory_bytes: run.servers.iter().map(|it| it.memory_bytes).max(),
             by_operation: by_operation.collect(),
             warmup_operations: run.tally.warmup_operations,
+            operations_per_client: PerClient {
+                least: run.successes.iter().copied().min().unwrap_or(0),
+                most: run.successes.iter().copied().max().unwrap_or(0),
+            },
         })
     }
 
@@ -170,6 +182,8 @@ impl Report {
             }
             writeln!(out)?;
         }
+        let PerClient { least, most } = self.operations_per_client;
+        writeln!(out, "operations of one client: {least} to {most}")?;
         let cpu = self.cpu_us_per_operation;
         let show = |time: Option<f64>| time.map_or("unknown".to_owned(), |us| format!("{us} us"));
         writeln!(
@@ -234,7 +248,8 @@ mod tests {
             Usage { cpu_us: 90, memory_bytes: 5000 },
             Usage { cpu_us: 210, memory_bytes: 4000 },
         ];
-        Run { tally, elapsed, servers, disk_bytes: Some(900), generator_cpu_us: None }
+        let successes = vec![2, 1];
+        Run { tally, successes, elapsed, servers, disk_bytes: Some(900), generator_cpu_us: None }
     }
 
     #[test]
@@ -250,7 +265,7 @@ mod tests {
                 + r#""p99":1000,"p99_9":1000,"max":1000},"errors":0,"errors_by_reason":{},"#
                 + r#""cpu_us_per_operation":{"servers":100.0,"load_generator":null,"busiest_server":70.0},"#
                 + r#""disk_bytes_per_operation":300.0,"memory_bytes":5000,"by_operation":[],"#
-                + r#""warmup_operations":0}"#
+                + r#""warmup_operations":0,"operations_per_client":{"least":1,"most":2}}"#
         );
     }
 

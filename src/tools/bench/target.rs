@@ -3,7 +3,7 @@
 //! Not here: its implementations (`tombolo`, `library`, `http`, `etcd`).
 
 use std::collections::BTreeMap;
-use std::future::Future;
+use std::future::{Future, ready};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -12,6 +12,8 @@ use tombolo_net::{ChannelConfig, ChannelSecurity, address_of};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
+
+use crate::workload::Pairs;
 
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -34,6 +36,11 @@ pub(crate) trait Target: Send + Sync {
 
     /// The number of HTTP/2 connections.
     fn connections(&self) -> usize;
+
+    /// The number of shards over which a commit can spread.
+    fn shard_count(&self) -> u16 {
+        1
+    }
 }
 
 /// Sends one call at a time.
@@ -44,6 +51,16 @@ pub(crate) trait TargetClient: Send + 'static {
 
     /// Reads a key linearizably. An absent key is a failure.
     fn get(&mut self, key: Bytes) -> impl Future<Output = Result<(), Failure>> + Send;
+
+    /// Stores two values atomically.
+    fn commit(&mut self, _pairs: Pairs) -> impl Future<Output = Result<(), Failure>> + Send {
+        ready(Err(Failure::new(Code::Unimplemented, None)))
+    }
+
+    /// Moves 1 from the first key to the second, and repeats that after conflicts.
+    fn transfer(&mut self, _keys: [Bytes; 2]) -> impl Future<Output = Result<(), Failure>> + Send {
+        ready(Err(Failure::new(Code::Unimplemented, None)))
+    }
 }
 
 /// Why a call failed. Contains no addresses, so that equal failures are counted together.

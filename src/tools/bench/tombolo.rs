@@ -30,6 +30,7 @@ use tonic_types::StatusExt as _;
 
 use crate::args::BenchArgs;
 use crate::target::{CHANNEL, Failure, Target, TargetClient, open};
+use crate::workload::Pairs;
 
 /// How long a cluster may take to elect leaders before the run.
 const LEADERS_TIMEOUT: Duration = Duration::from_secs(15);
@@ -256,6 +257,10 @@ impl Target for Tombolo {
     fn connections(&self) -> usize {
         self.connections
     }
+
+    fn shard_count(&self) -> u16 {
+        u16::try_from(self.leaders.borrow().len()).unwrap_or(SHARDS_MAX)
+    }
 }
 
 impl Drop for Tombolo {
@@ -314,10 +319,7 @@ impl TargetClient for TomboloClient {
         let request = v1::PutRequest {
             namespace: self.namespace.clone(),
             key,
-            value: Some(v1::Value {
-                kind: Some(v1::value::Kind::Data(value)),
-                ..Default::default()
-            }),
+            value: Some(data(value)),
             request_id: Some(self.request),
             ..v1::PutRequest::default()
         };
@@ -351,6 +353,29 @@ impl TargetClient for TomboloClient {
             Err(status) => Err(self.fail(status)),
         }
     }
+
+    async fn commit(&mut self, pairs: Pairs) -> Result<(), Failure> {
+        self.request.number += 1;
+        let leader = self.leader_of(&pairs[0].0);
+        let put = |(key, value)| v1::Write {
+            key,
+            action: Some(v1::write::Action::Put(data(value))),
+            ..v1::Write::default()
+        };
+        let request = v1::CommitRequest {
+            namespace: self.namespace.clone(),
+            writes: pairs.map(put).into(),
+            request_id: Some(self.request),
+            ..v1::CommitRequest::default()
+        };
+        let (node, request) = self.route(leader, request);
+        let outcome = node.commit(request).await;
+        outcome.map(drop).map_err(|status| self.fail(status))
+    }
+}
+
+fn data(value: Bytes) -> v1::Value {
+    v1::Value { kind: Some(v1::value::Kind::Data(value)), ..Default::default() }
 }
 
 #[cfg(test)]

@@ -1,22 +1,30 @@
 //! The sequence of calls of each client. Depends only on the seed and the client's number.
 //!
-//! The load generator may share processors with the servers, so a call costs no allocation here: its
+//! The load generator may share processors with the servers, so a put or get costs no allocation here: its
 //! key and value reuse the buffer of the client's last call.
 
 use bytes::{Bytes, BytesMut};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
+use tombolo_core::key_hash::shard_of_key;
+
+use crate::args::OperationKind;
 
 const SEED: u64 = 0x746f_6d62_6f6c_6f21;
 /// The key with the number 0.
 const FIRST_KEY: [u8; 16] = *b"bench-0000000000";
 const KEY_DIGITS: usize = 10;
 
+/// The keys and values of a commit.
+pub(crate) type Pairs = [(Bytes, Bytes); 2];
+
 /// One call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
     Put(Bytes, Bytes),
     Get(Bytes),
+    Commit(Pairs),
+    Transfer([Bytes; 2]),
 }
 
 /// Shared by all clients of a run.
@@ -27,6 +35,9 @@ pub(crate) struct Workload {
     value_bytes: u32,
     /// The text of each value, in which `?` stands for a random letter.
     document: Option<Bytes>,
+    /// The kind of the calls that are not gets.
+    writes: OperationKind,
+    shard_count: u16,
 }
 
 /// The endless sequence of calls of one client.
@@ -39,7 +50,19 @@ pub(crate) struct Sequence {
 
 impl Workload {
     pub(crate) fn new(keys: u64, value_bytes: u32, reads_percent: u32) -> Self {
-        Self { keys, reads_percent, value_bytes, document: None }
+        Self {
+            keys,
+            reads_percent,
+            value_bytes,
+            document: None,
+            writes: OperationKind::Put,
+            shard_count: 1,
+        }
+    }
+
+    /// Commits across shards need two shards, and transfers two keys.
+    pub(crate) fn with_writes(self, writes: OperationKind, shard_count: u16) -> Self {
+        Self { writes, shard_count, ..self }
     }
 
     /// Makes the values orders in JSON, with as many items as fit.
@@ -82,6 +105,15 @@ impl Workload {
         (buffer.split_to(FIRST_KEY.len()).freeze(), buffer.split().freeze())
     }
 
+    /// The second key of a commit. Its hash tag is the first key, with dashes until it leaves that key's shard if it must.
+    fn partner(&self, first: &[u8]) -> Bytes {
+        let (mut tag, shard) = (first.to_vec(), |key: &[u8]| shard_of_key(key, self.shard_count));
+        while self.writes == OperationKind::CommitAcross && shard(&tag) == shard(first) {
+            tag.push(b'-');
+        }
+        [&b"bench-{"[..], &tag, b"}"].concat().into()
+    }
+
     pub(crate) fn keys(&self) -> u64 {
         self.keys
     }
@@ -95,7 +127,16 @@ impl Sequence {
             self.buffer.extend_from_slice(&key(number));
             return Operation::Get(self.buffer.split().freeze());
         }
-        let (key, value) = workload.record(number, &mut self.random, &mut self.buffer);
+        if workload.writes == OperationKind::Transfer {
+            let other = (number + self.random.random_range(1..workload.keys)) % workload.keys;
+            return Operation::Transfer([number, other].map(|it| Bytes::copy_from_slice(&key(it))));
+        }
+        let mut record = || workload.record(number, &mut self.random, &mut self.buffer);
+        let (key, value) = record();
+        if matches!(workload.writes, OperationKind::Commit | OperationKind::CommitAcross) {
+            let second = (workload.partner(&key), record().1);
+            return Operation::Commit([(key, value), second]);
+        }
         Operation::Put(key, value)
     }
 }
@@ -124,6 +165,22 @@ mod tests {
     }
 
     #[test]
+    fn a_commit_has_two_keys_in_as_many_shards_as_requested() {
+        for (writes, shares_shard) in
+            [(OperationKind::Commit, true), (OperationKind::CommitAcross, false)]
+        {
+            let mut sequence = Workload::new(1000, 8, 0).with_writes(writes, 2).sequence(0, 0);
+            for _ in 0..100 {
+                let Operation::Commit([first, second]) = sequence.next() else {
+                    panic!("no commit")
+                };
+                assert!(first.0 != second.0 && first.1 != second.1);
+                assert_eq!(shard_of_key(&first.0, 2) == shard_of_key(&second.0, 2), shares_shard);
+            }
+        }
+    }
+
+    #[test]
     fn a_key_ends_with_its_number() {
         for number in [0, 7, 10_203, 999_999_999] {
             assert_eq!(key(number), format!("bench-{number:010}").as_bytes());
@@ -136,7 +193,7 @@ mod tests {
         let mut sequence = Workload::new(10, 256, 0).sequence(0, 0);
         let mut next = || match sequence.next() {
             Operation::Put(_, value) => (value.as_ptr(), value.to_vec()),
-            Operation::Get(_) => unreachable!("there are no gets"),
+            other => panic!("{other:?}"),
         };
         let (first, second) = (next(), next());
         assert_eq!(first.0, second.0);
@@ -167,6 +224,7 @@ mod tests {
                         gets += 1;
                     }
                     Operation::Put(key, value) => assert_eq!((key.len(), value.len()), (16, 100)),
+                    other => panic!("{other:?}"),
                 }
             }
             assert!(expected.contains(&gets), "{percent} %: {gets}");

@@ -12,7 +12,9 @@ use tombolo_bench::etcd_proto::{
     StatusResponse, TxnRequest, TxnResponse,
 };
 use tombolo_bench::{BenchArgs, Report, measure, run};
-use tombolo_testing::{fake, free_address};
+use tombolo_client::proto::Rule;
+use tombolo_core::key_hash::shard_of_key;
+use tombolo_testing::{Cluster, fake, free_address, values};
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
@@ -188,6 +190,44 @@ async fn calls_to_tombolo_go_to_the_leader_with_unique_request_ids() {
     assert_eq!(ids.len(), puts.len(), "duplicate request ids");
     assert!(puts.iter().all(|call| call.node == 2 && call.no_forward));
     assert!(region.calls("get").iter().all(|call| call.node == 2));
+}
+
+#[tokio::test]
+async fn each_commit_writes_two_keys_in_one_call() {
+    let member = Member { id: 1, leader: 1, ..Member::default() };
+    let endpoints = [member.clone().start().await];
+    let report = measure_with("--target etcd --op commit --clients 2", &endpoints).await;
+    assert_eq!(2 * report.operations, member.puts_in_transactions.load(Ordering::Relaxed));
+    for refused in ["--target etcd --op commit-across", "--target etcd --op transfer"] {
+        let error = measure(&args(refused, &endpoints)).await.unwrap_err();
+        assert!(error.to_string().contains("--op"), "{error:#}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commits_across_shards_write_pairs_and_transfers_keep_the_total() {
+    let cluster = Cluster::start(&[("us", 1)], 2).await;
+    cluster.wait_for_newest_level().await;
+    let (client, endpoints) = (cluster.client("us").await, cluster.addresses("us"));
+    for target in ["tombolo", "library"] {
+        client.admin().create_namespace(target, Rule::Lww).await.unwrap();
+        let line = format!("--target {target} --namespace {target} --op commit-across --rate 10");
+        measure_with(&line, &endpoints).await;
+        let keys = values(&client, target).await.into_iter().map(|it| it.0);
+        let (first, second): (Vec<_>, Vec<_>) = keys.partition(|it| shard_of_key(it, 2).0 == 0);
+        assert!(!first.is_empty() && first.len() == second.len(), "{first:?} {second:?}");
+    }
+
+    let line = "--target library --op transfer --clients 1 --rate 10";
+    let report = measure_with(line, &endpoints).await;
+    let per_client = report.operations_per_client;
+    assert_eq!((per_client.least, per_client.most), (report.operations, report.operations));
+    let balances = values(&client, "default").await.into_iter().map(|it| it.1);
+    let balances =
+        Vec::from_iter(balances.map(|it| serde_json::from_slice::<i64>(&it[0]).unwrap()));
+    assert!(balances.iter().any(|&it| it != 0));
+    assert_eq!(balances.iter().sum::<i64>(), 0);
+    cluster.stop().await;
 }
 
 #[tokio::test]
