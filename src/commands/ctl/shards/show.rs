@@ -22,8 +22,8 @@ What changes for applications:
 - Watchers and sinks of release 0.5 continue at release level 4. Others get a snapshot with each
   doubling, and miss the single changes in between.
 - An event may be repeated under the id of a new shard. Identify events by key and dot.
-- A commit whose keys share a shard without a hash tag may become visible in two steps, and may be
-  refused afterwards. Give such keys a common tag, as in `{cart7}/items`.";
+- A commit whose keys share a shard without a hash tag may reach other regions and watchers in parts.
+  Below release level 4, it may be refused afterwards. One tag, as in `{cart7}/items`, avoids both.";
 
 /// Says what a split needs and changes.
 pub(super) fn print_plan(
