@@ -316,7 +316,7 @@ async fn create(
     let mut backup = Backup::begin(target, &cluster_id, &region, shards, recipients).await?;
     match from_survivors {
         true => store_shards(client, &mut backup, map, None, io).await?,
-        false => store_at_one_cut(client, &mut backup, &map, io).await?,
+        false => store_at_one_cut(client, (target, &mut backup), &map, io).await?,
     }
     let summary = backup.finish(VERSION).await?;
     Ok((backup.name().to_owned(), summary))

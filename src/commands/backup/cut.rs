@@ -3,7 +3,7 @@
 use std::{io::Write, time::Duration};
 
 use tokio::time::{sleep, timeout};
-use tombolo_backup::{Backup, Cut};
+use tombolo_backup::{Backup, Cut, Target, delete_backup};
 use tombolo_client::{Client, Code};
 use tombolo_core::split::ShardMap;
 use tombolo_text::printable;
@@ -21,11 +21,11 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Stores the shards that the backup lacks. Replaces it by a new one if those that it has belong to a lost cut.
 pub(super) async fn store_at_one_cut(
     client: &Client,
-    backup: &mut Backup<'_>,
+    (target, backup): (&Target, &mut Backup<'_>),
     map: &ShardMap,
     io: &mut Io,
 ) -> Result<(), Failure> {
-    for _ in 0..CUTS {
+    for round in 0..CUTS {
         let mut cut = pin(client, map).await?;
         if !backup.continue_at(cut.clone()).await? {
             keep(client, &cut, true).await;
@@ -35,7 +35,12 @@ pub(super) async fn store_at_one_cut(
                 "{name} lacks later commits over several shards; beginning a new backup"
             )?;
             // A backup has the writes up to the time in its name, so the pins must be later.
-            *backup = backup.begin_again().await?;
+            let next = backup.begin_again().await?;
+            let abandoned = std::mem::replace(backup, next);
+            // Later rounds abandon this command's own work. If that cannot be deleted, `--keep` does so later.
+            if round > 0 {
+                let _ = delete_backup(target, abandoned.name()).await;
+            }
             cut = pin(client, map).await?;
             backup.continue_at(cut.clone()).await?;
         }

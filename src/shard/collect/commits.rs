@@ -4,7 +4,8 @@
 //! A result that is due stays until every holder has its part, and until the region has all parts. The other
 //! parts' results are confirmed before it goes, because their shards cannot tell a dropped result from a missing one.
 //!
-//! Invariant: if a result goes earlier, for the budget, the namespace's annex says so.
+//! Invariant: if a result goes before the region has all parts, for the budget, the namespace's annex says so. If it goes
+//! before a holder has its part, only the log does.
 //!
 //! Not here: the questions to other shards and regions (`tombolo-service`).
 

@@ -136,8 +136,10 @@ impl Cleaner {
             if result.executions().all(|dot| stable.covers(dot) || is_lost(dot)) {
                 return false;
             }
-            let earlier = unstable.replace(unstable.get() + 1);
-            if earlier == budget {
+            // The result of a part has a hash for each key of its commit.
+            let hash_bytes = result.spread().map_or(0, |it| size_of_val(&it.hashes[..]) as u64);
+            let earlier = unstable.replace(unstable.get() + 1 + hash_bytes / LOG_BYTES_PER_RESULT);
+            if (earlier..unstable.get()).contains(&budget) {
                 tracing::warn!(
                     shard = %shard.id(),
                     budget,

@@ -71,7 +71,7 @@ impl Pins {
     }
 
     pub(super) fn find(&self, id: u64, shard: ShardId) -> Option<Arc<Pin>> {
-        self.kept.lock().get(&(id, shard))?.pin.upgrade()
+        self.kept.lock().get(&(id, shard))?.pin.upgrade().filter(|it| it.is_exact)
     }
 
     pub(super) fn renew(&self, id: u64) {
@@ -103,6 +103,8 @@ pub(super) struct Pin {
     pub(super) shard: Shard,
     /// [`tombolo_core::commit::Marks::steps`] in all snapshots; `None` if a commit was under way.
     pub(super) steps: Option<u64>,
+    /// False if a repair was being merged. No export can use such a pin, so it counts as lost.
+    is_exact: bool,
     reads: mpsc::UnboundedSender<Read>,
     owner: Mutex<BoxFuture<'static, ()>>,
 }
@@ -116,6 +118,7 @@ impl Pin {
         // In this order. A part that appears later changes the count, and so does a commit that is decided here.
         let before = shard.store().commit_marks().steps;
         let had_no_parts = shard.store().parts().is_empty();
+        let was_exact = shard.store().folding().is_empty();
         let (reads, mut received) = mpsc::unbounded_channel::<Read>();
         let source = shard.clone();
         let mut owner: BoxFuture<'static, ()> = Box::pin(async move {
@@ -128,7 +131,14 @@ impl Pin {
             return Err(changing());
         }
         let is_quiet = had_no_parts && shard.store().commit_marks().steps == before;
-        Ok(Self { shard, steps: is_quiet.then_some(before), reads, owner: Mutex::new(owner) })
+        let is_exact = was_exact && shard.store().folding().is_empty();
+        Ok(Self {
+            shard,
+            steps: is_quiet.then_some(before),
+            is_exact,
+            reads,
+            owner: Mutex::new(owner),
+        })
     }
 
     /// Runs `read` on this thread, after any other read.
