@@ -44,7 +44,7 @@ const QUICK: [QuickRun; 35] = [
     (Workload::Register, Nemesis::Zones, 1, ZONED_NODES, ZONES_SECS),
     (Workload::Register, Nemesis::Split, 2, 3, SPLIT_SECS),
     (Workload::Register, Nemesis::Renewal, 1, 3, 10),
-    (Workload::Bank, Nemesis::Split, 1, 3, SPLIT_SECS),
+    (Workload::Bank, Nemesis::Split, 2, 3, SPLIT_SECS),
     (Workload::ListAppend, Nemesis::Mixed, 1, 3, 24),
 ];
 

@@ -52,8 +52,6 @@ pub(crate) async fn run(mut worker: Worker, role: Role, pace: Pace, shared: Arc<
         let mut names = Vec::from_iter(sample(rng, KEYS, KEYS).iter().map(|it| it.to_string()));
         let number = shared.transactions.fetch_add(1, Ordering::Relaxed);
         let lists = format!("{bank}-{:03}", number / TRANSACTIONS);
-        // On a slow machine, clients that only transfer would let no read of all accounts succeed.
-        let role = if rng.random_ratio(1, 3) { Role::ReadOnly } else { role };
         let (f, key, value) = match (shared.plan.workload, role) {
             (Workload::Bank, Role::ReadOnly) => ("read", bank, Value::Null),
             (Workload::Bank, Role::ReadWrite) => {
