@@ -69,8 +69,10 @@ fn disks_that_ignore_syncs_lose_acknowledged_writes() {
         (0..3).for_each(|number| put(&mut cluster, 0, 3 * round + number));
         cluster.cut_all_power();
         let counted = cluster.try_run(&line).map(|it| it.trim().parse::<usize>().unwrap());
-        // A node exits if it finds that its log has lost entries.
+        // A node exits if it finds that its log has lost entries. If all logs are damaged, their shards do not serve.
+        let is_damaged = |name: &str| cluster.output(name).contains("the Raft log is damaged");
         cluster.nodes.iter().any(|it| cluster.world.status(it.process).is_some())
+            || (counted.is_err() && cluster.nodes.iter().all(|it| is_damaged(&it.name)))
             || counted.unwrap() < 3 * round + 3
     };
     assert!((0..20).any(loses));
