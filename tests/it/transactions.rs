@@ -29,7 +29,7 @@ async fn balance(tx: &Transaction, account: &str) -> Result<i64, Error> {
     Ok(tx.get(account).await?.map_or(0, |it| serde_json::from_slice(&it).unwrap()))
 }
 
-async fn transfer_among_4_accounts(shards: [u16; 4]) {
+async fn transfer_among_4_accounts(shards: [u16; 4], transfers: usize) {
     let (cluster, keys) = start().await;
     let (keys, accounts) = (&keys, &keys_in(&cluster, shards));
     let finished = &AtomicU32::new(0);
@@ -45,7 +45,7 @@ async fn transfer_among_4_accounts(shards: [u16; 4]) {
                 Ok::<_, Error>(())
             });
             transfer.deadline(Duration::from_secs(60)).await.unwrap();
-            finished.fetch_add(u32::from(turn == sized(0, 3)), Ordering::Relaxed);
+            finished.fetch_add(u32::from(turn + 1 == transfers), Ordering::Relaxed);
         }
     };
     join_all((0..16).map(client)).await;
@@ -62,12 +62,12 @@ async fn transfer_among_4_accounts(shards: [u16; 4]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_of_16_clients_finishes_its_transfers_among_4_accounts() {
-    Box::pin(transfer_among_4_accounts([0; 4])).await;
+    Box::pin(transfer_among_4_accounts([0; 4], 4)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_of_16_clients_finishes_its_transfers_among_4_accounts_in_two_shards() {
-    Box::pin(transfer_among_4_accounts([0, 1, 0, 1])).await;
+    Box::pin(transfer_among_4_accounts([0, 1, 0, 1], sized(1, 4))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
