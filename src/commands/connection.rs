@@ -195,6 +195,9 @@ impl Connection {
         timeout: Option<Duration>,
     ) -> Result<(Client, Keyspace), Failure> {
         let (config, namespace) = self.client_config(io, timeout)?;
+        // `run` installs the signal handlers at a command's first wait. On a busy machine, every reply may be
+        // there before it is awaited.
+        tokio::task::yield_now().await;
         let client = Client::connect(config).await.map_err(Failure::of_connecting)?;
         let keys = client.namespace(namespace);
         Ok((client, keys))
