@@ -5,7 +5,7 @@
 //! element to some lists, as `{"0": 7, "3": 7}`; no other has that element. Like `read` and `final`, it
 //! returns the lists that it has read, before its own change, as `{"0": [1, 4], "2": [], "3": [4]}`.
 //!
-//! An append is *committed* if it was acknowledged, or if somebody has read its element. Other appends are
+//! An append is *committed* if it was acknowledged, or if a client has read its element. Other appends are
 //! left out. A list only grows, so every read of it comes either before or after each committed append to it.
 
 use crate::op::{Op, Outcome, by_key};

@@ -142,12 +142,12 @@ impl Shared {
     }
 }
 
-/// Anything but JSON becomes a string, which nobody has written.
+/// Anything but JSON becomes a string, which no client has written.
 fn decode(stored: &Bytes) -> Value {
     serde_json::from_slice(stored).unwrap_or_else(|_| json!(String::from_utf8_lossy(stored)))
 }
 
-/// The balances of a bank in a namespace that nobody writes to.
+/// The balances of a bank in a namespace that no client writes to.
 pub(crate) async fn balances(
     client: &Client,
     namespace: &str,
