@@ -22,6 +22,7 @@
     "/tombolo.internal.v1.NodeSummaryService/SummarizeNode",
     "/tombolo.internal.v1.PinService/PinShards",
     "/tombolo.internal.v1.PinService/ReadPinned",
+    "/tombolo.internal.v1.QuestionService/AskMany",
     "/tombolo.internal.v1.QuestionService/AskShards",
     "/tombolo.internal.v1.RaftService/Append",
     "/tombolo.internal.v1.RaftService/AskLeader",

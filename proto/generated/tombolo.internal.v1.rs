@@ -2016,6 +2016,33 @@ pub struct ShardAnswer {
     #[prost(bytes = "bytes", tag = "3")]
     pub content: ::prost::bytes::Bytes,
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AskManyRequest {
+    #[prost(message, repeated, tag = "1")]
+    pub questions: ::prost::alloc::vec::Vec<NumberedQuestion>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NumberedQuestion {
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    #[prost(uint32, tag = "2")]
+    pub timeout_ms: u32,
+    #[prost(message, optional, tag = "3")]
+    pub request: ::core::option::Option<AskShardsRequest>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AskManyResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub answers: ::prost::alloc::vec::Vec<NumberedAnswer>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NumberedAnswer {
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// If the whole question has failed, each shard has that error.
+    #[prost(message, repeated, tag = "2")]
+    pub answers: ::prost::alloc::vec::Vec<ShardAnswer>,
+}
 /// Generated client implementations.
 pub mod question_service_client {
     #![allow(
@@ -2135,6 +2162,33 @@ pub mod question_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// The same for many small questions, whose answers come in any order. From release 0.5 on.
+        pub async fn ask_many(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::AskManyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::AskManyResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.internal.v1.QuestionService/AskMany",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("tombolo.internal.v1.QuestionService", "AskMany"),
+                );
+            self.inner.streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2158,6 +2212,17 @@ pub mod question_service_server {
             tonic::Response<super::AskShardsResponse>,
             tonic::Status,
         >;
+        /// Server streaming response type for the AskMany method.
+        type AskManyStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::AskManyResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// The same for many small questions, whose answers come in any order. From release 0.5 on.
+        async fn ask_many(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::AskManyRequest>>,
+        ) -> std::result::Result<tonic::Response<Self::AskManyStream>, tonic::Status>;
     }
     /// Served on a node's Raft port, from release level 3 on.
     #[derive(Debug)]
@@ -2277,6 +2342,54 @@ pub mod question_service_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.internal.v1.QuestionService/AskMany" => {
+                    #[allow(non_camel_case_types)]
+                    struct AskManySvc<T: QuestionService>(pub Arc<T>);
+                    impl<
+                        T: QuestionService,
+                    > tonic::server::StreamingService<super::AskManyRequest>
+                    for AskManySvc<T> {
+                        type Response = super::AskManyResponse;
+                        type ResponseStream = T::AskManyStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::AskManyRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as QuestionService>::ask_many(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AskManySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

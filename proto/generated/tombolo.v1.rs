@@ -798,9 +798,22 @@ pub struct CommitRequest {
     pub session_token: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "6")]
     pub ack_regions: u32,
+    /// Set if the caller reads again and sends another commit after a failed check.
+    #[prost(message, optional, tag = "7")]
+    pub attempt: ::core::option::Option<TransactionAttempt>,
     /// As in PutRequest.
     #[prost(bool, tag = "30")]
     pub oversized: bool,
+}
+/// Transactions that conflict take turns, the oldest first. Their commits wait for up to a second. Other writes never wait.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransactionAttempt {
+    /// From the response to the previous attempt; empty in the first one.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub turn: ::prost::bytes::Bytes,
+    /// How long this attempt took before its commit. The next one is given twice as long.
+    #[prost(uint32, tag = "2")]
+    pub duration_ms: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CommitResponse {
@@ -816,6 +829,9 @@ pub struct CommitResponse {
     pub results: ::prost::alloc::vec::Vec<WriteResult>,
     #[prost(message, optional, tag = "5")]
     pub revision: ::core::option::Option<Revision>,
+    /// After a failed check of an `attempt`, from release 0.5 on. Begin the next attempt without a pause, and pass this.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub turn: ::prost::bytes::Bytes,
 }
 /// A check that failed, and the current versions of its key.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6408,10 +6424,14 @@ pub struct ListIncompleteCommitsResponse {
     /// There are more commits. They are listed after these have been dismissed.
     #[prost(bool, tag = "3")]
     pub more: bool,
-    /// When a shard last had more incomplete commits than `replication.change_log_bytes` allows, and forgot some. Commits
-    /// that arrived before then may be missing. Absent if that has never happened.
+    /// Commits from before this time may be missing: a shard, here or in a region that this one has repaired from, had more
+    /// unconfirmed commits than `replication.change_log_bytes` allows. Absent if that has never happened.
     #[prost(message, optional, tag = "4")]
     pub over_budget_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Commits from before this time may be missing: this region has lost or copied its data, as in a forced recovery, and
+    /// nothing records the parts of old commits. Absent if the region has always had its data.
+    #[prost(message, optional, tag = "5")]
+    pub recovery_time: ::core::option::Option<::prost_types::Timestamp>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IncompleteCommit {

@@ -8,7 +8,7 @@ use crate::keyspace::{CallOptions, call_options, data, write_options};
 use crate::mutate::Operations;
 use crate::types::{Dot, HybridTime, IntoBytes, Revision, Version, proto_duration, versions};
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, TryFutureExt as _};
 use std::time::{Duration, SystemTime};
 use tombolo_proto::v1;
 use tombolo_proto::v1::check::Condition;
@@ -123,6 +123,25 @@ impl Commit {
         self
     }
 
+    /// Also returns the turn of a transaction's next attempt.
+    pub(crate) async fn send(
+        self,
+        attempt: Option<v1::TransactionAttempt>,
+    ) -> Result<(CommitOutcome, Bytes)> {
+        let Self { call, request, has_stray_context } = self;
+        if has_stray_context {
+            return Err(Error::invalid("`context` must follow a write"));
+        }
+        let mut keys = request.writes.iter().map(|write| &write.key);
+        let first = keys.next().or_else(|| request.checks.first().map(|check| &check.key));
+        let key = first.ok_or_else(|| Error::invalid("the commit is empty"))?.clone();
+        let plan = call.write_plan(&key, request.ack_regions);
+        let checked_keys: Vec<Bytes> = request.checks.iter().map(|it| it.key.clone()).collect();
+        let mut reply = call.write(plan, v1::CommitRequest { attempt, ..request }).await?;
+        let turn = std::mem::take(&mut reply.turn);
+        Ok((CommitOutcome::from_reply(reply, &checked_keys)?, turn))
+    }
+
     fn check(mut self, key: impl IntoBytes, condition: Condition) -> Self {
         self.request.checks.push(v1::Check { key: key.into_bytes(), condition: Some(condition) });
         self
@@ -150,18 +169,7 @@ impl IntoFuture for Commit {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Self { call, request, has_stray_context } = self;
-        Box::pin(async move {
-            if has_stray_context {
-                return Err(Error::invalid("`context` must follow a write"));
-            }
-            let mut keys = request.writes.iter().map(|write| &write.key);
-            let first = keys.next().or_else(|| request.checks.first().map(|check| &check.key));
-            let key = first.ok_or_else(|| Error::invalid("the commit is empty"))?.clone();
-            let plan = call.write_plan(&key, request.ack_regions);
-            let checked_keys: Vec<Bytes> = request.checks.iter().map(|it| it.key.clone()).collect();
-            CommitOutcome::from_reply(call.write(plan, request).await?, &checked_keys)
-        })
+        Box::pin(self.send(None).map_ok(|(outcome, _)| outcome))
     }
 }
 

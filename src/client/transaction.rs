@@ -18,11 +18,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_backoff::Backoff;
+use tombolo_proto::v1::TransactionAttempt;
 
-/// A client that has won does not pause at all. So that the others get their turn, their pauses begin at the duration of
-/// an attempt, up to this limit, and grow only by this factor.
-const FIRST_PAUSE_MAX: Duration = Duration::from_millis(3);
-const PAUSE_GROWTH: u32 = 16;
+/// The pauses after conflicts, for servers that give out no turns. They stay short, because a client that has won does not
+/// pause at all.
+const PAUSE_FIRST: Duration = Duration::from_millis(3);
+const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 type Function<'a, T, E> = dyn FnMut(Transaction) -> BoxFuture<'a, Result<T, E>> + Send + 'a;
 
@@ -60,7 +61,7 @@ impl Keyspace {
     /// Runs a function, and commits its writes if no key that it has read has changed. Otherwise it runs the
     /// function again, so that must have no other effects. An error of the function writes nothing.
     ///
-    /// It can use 128 reads and writes in total. At the deadline, repeated conflicts end with the reason
+    /// It can use 128 reads and writes in total. Transactions that conflict take turns. At the deadline, repeated conflicts end with the reason
     /// `CONFLICT_MOVED`.
     ///
     /// ```no_run
@@ -103,8 +104,9 @@ impl<T, E: From<Error>> RunTransaction<'_, T, E> {
     }
 
     async fn run(mut self) -> Result<T, E> {
-        let (until, mut pauses, mut attempts) =
-            (Instant::now() + self.keys.client.deadline(self.deadline), None, 0);
+        let until = Instant::now() + self.keys.client.deadline(self.deadline);
+        let (mut pauses, mut attempts, mut turn) =
+            (Backoff::new(PAUSE_FIRST, PAUSE_MAX), 0, Bytes::new());
         loop {
             let attempt = Transaction { keys: self.keys.clone(), until, state: Arc::default() };
             let (begun, result) = (Instant::now(), (self.function)(attempt.clone()).await);
@@ -119,8 +121,9 @@ impl<T, E: From<Error>> RunTransaction<'_, T, E> {
                 writes.clear();
             }
             let only_reads = writes.is_empty();
-            // One read is current by itself.
-            if only_reads && reads.len() <= 1 {
+            // One read is current by itself, but only a commit passes the turn on.
+            let is_current = only_reads && reads.len() <= 1;
+            if is_current && (turn.is_empty() || reads.is_empty()) {
                 return result;
             }
             let commit =
@@ -129,18 +132,20 @@ impl<T, E: From<Error>> RunTransaction<'_, T, E> {
             let commit = reads.into_values().fold(commit, |it, MergedResult { read, .. }| {
                 it.check_context(read.key, read.context)
             });
-            let changed = match writes.into_iter().fold(commit, add_write).await {
-                Ok(outcome) if outcome.committed => return result,
-                Ok(outcome) => {
+            let duration_ms = begun.elapsed().as_millis().try_into().unwrap_or(u32::MAX);
+            let attempt = Some(TransactionAttempt { turn, duration_ms });
+            let changed = match writes.into_iter().fold(commit, add_write).send(attempt).await {
+                _ if is_current => return result,
+                Ok((outcome, _)) if outcome.committed => return result,
+                Ok((outcome, next)) => {
+                    turn = next;
                     outcome.failed.into_iter().next().map(|it| it.key).unwrap_or_default()
                 }
                 Err(error) if only_reads => return Err(error.without_effect().into()),
                 Err(error) => return Err(error.into()),
             };
             attempts += 1;
-            let first = begun.elapsed().min(FIRST_PAUSE_MAX);
-            let pause =
-                pauses.get_or_insert(Backoff::new(first, PAUSE_GROWTH * first)).next_pause();
+            let pause = if turn.is_empty() { pauses.next_pause() } else { Duration::ZERO };
             // A commit that runs into the deadline would have an unknown outcome.
             if until <= Instant::now() + pause + 2 * begun.elapsed() {
                 let text = format!(
@@ -149,7 +154,9 @@ impl<T, E: From<Error>> RunTransaction<'_, T, E> {
                 );
                 return Err(Error::refused("CONFLICT_MOVED", text).into());
             }
-            tokio::time::sleep(pause).await;
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            }
         }
     }
 }

@@ -181,6 +181,8 @@ const WRITE: u8 = 1;
 const START_OVER: u8 = 11;
 /// The tag of [`Command::Compare`].
 const COMPARE: u8 = 42;
+/// The tag of [`Command::Step`].
+const STEP: u8 = 46;
 
 variants!(Command {
     WRITE = Write(it),
@@ -214,7 +216,7 @@ variants!(Command {
     43 = Regain(it),
     44 = ChangeIntegrity(it),
     45 = BeginChild(it),
-    46 = Step(it),
+    STEP = Step(it),
 } else kind => DecodeError::Version { what: "command", version: kind });
 
 impl Command {
@@ -231,6 +233,13 @@ impl Command {
         let command = Self::decode(&mut reader)?;
         reader.finish()?;
         Ok(command)
+    }
+}
+
+impl Step {
+    /// The encoding of this step as a [`Command`].
+    pub fn to_command_bytes(&self) -> Bytes {
+        Writer::versioned(STEP, self)
     }
 }
 

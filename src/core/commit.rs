@@ -64,43 +64,40 @@ impl Part {
         let request = RequestKey { id, fingerprint: write.fingerprint() };
         let written =
             Vec::from_iter(BTreeSet::from_iter(write.written_keys().map(|key| hash_of_key(key))));
-        let mut hashes = BTreeMap::new();
-        for key in write.keys() {
-            let highest = hashes.entry(map.shard_of(key)).or_default();
-            *highest = hash_of_key(key).max(*highest);
-        }
-        let part = |(shard, hash)| {
-            let is_own = |key: &Bytes| map.shard_of(key) == shard;
-            let (checks, own_checks) =
-                write.checks.iter().cloned().enumerate().filter(|(_, it)| is_own(&it.key)).unzip();
-            let (mutations, own_mutations) = write
-                .mutations
-                .iter()
-                .cloned()
-                .enumerate()
-                .filter(|(_, it)| is_own(&it.key))
-                .unzip();
-            let operations =
-                write.operations.iter().filter(|it| is_own(&it.key)).cloned().collect();
-            let write = Write {
-                time,
-                request: Some(id),
-                checks: own_checks,
-                operations,
-                mutations: own_mutations,
-                ..*write
-            };
-            Self {
-                hash,
-                write,
-                checked_at: time,
-                request,
-                written: written.clone(),
-                checks,
-                mutations,
-            }
+        let (checks, operations, mutations) = Default::default();
+        let empty = Self {
+            hash: 0,
+            write: Write { time, request: Some(id), checks, operations, mutations, ..*write },
+            checked_at: time,
+            request,
+            written,
+            checks: Vec::new(),
+            mutations: Vec::new(),
         };
-        let mut parts = Vec::from_iter(hashes.into_iter().map(part));
+        let mut by_shard = BTreeMap::new();
+        let mut add = |key: &Bytes, put: &dyn Fn(&mut Self)| {
+            let hash = hash_of_key(key);
+            let part: &mut Self =
+                by_shard.entry(map.shard_of_hash(hash)).or_insert_with(|| empty.clone());
+            part.hash = part.hash.max(hash);
+            put(part);
+        };
+        for (position, check) in write.checks.iter().enumerate() {
+            add(&check.key, &|part| {
+                part.checks.push(position);
+                part.write.checks.push(check.clone());
+            });
+        }
+        for operation in &write.operations {
+            add(&operation.key, &|part| part.write.operations.push(operation.clone()));
+        }
+        for (position, mutation) in write.mutations.iter().enumerate() {
+            add(&mutation.key, &|part| {
+                part.mutations.push(position);
+                part.write.mutations.push(mutation.clone());
+            });
+        }
+        let mut parts = Vec::from_iter(by_shard.into_values());
         parts.sort_by_key(|it| it.hash);
         parts
     }
@@ -226,10 +223,6 @@ impl Parts {
 
     pub fn any_in(&self, namespace: NamespaceId) -> Option<Attempt> {
         self.locks.get(&namespace)?.values().next().copied()
-    }
-
-    pub fn has_any_in(&self, namespace: NamespaceId) -> bool {
-        self.locks.contains_key(&namespace)
     }
 
     pub fn insert(&mut self, attempt: Attempt, prepared: Prepared) {

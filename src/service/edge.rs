@@ -6,6 +6,7 @@
 pub(crate) mod access;
 pub(crate) mod admission;
 pub(crate) mod ask;
+pub(crate) mod ask_many;
 pub(crate) mod audit;
 pub(crate) mod backoff;
 pub(crate) mod convert;

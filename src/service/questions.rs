@@ -1,16 +1,25 @@
 //! `QuestionService`, and the table of the questions that nodes ask about shards ([`crate::edge::ask`]).
 
+use std::{sync::Arc, time::Duration};
+
+use futures::{FutureExt as _, StreamExt as _, stream::BoxStream};
+use prost::Message as _;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tombolo_core::split::SHARD_IDS_MAX;
+use tombolo_net::ServeLimits;
 use tombolo_proto::internal::v1::{
-    AskShardsRequest, AskShardsResponse,
+    AskManyRequest, AskManyResponse, AskShardsRequest, AskShardsResponse, NumberedAnswer,
+    NumberedQuestion,
     question_service_server::{QuestionService, QuestionServiceServer},
 };
-use tonic::{Request, Response, Status};
+use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use crate::{
     backend::Backend,
     edge::{
-        ask::{Question, serve},
+        ask::{Question, encode_answer, serve},
+        ask_many::FRAME_BYTES,
         memory::reserved_response,
         reason::Reason,
     },
@@ -19,6 +28,8 @@ use crate::{
 
 /// The largest questions have a module, or a page of the longest keys.
 const REQUEST_BYTES_MAX: usize = 16 << 20;
+/// Many calls, because a step that waits for a lock must not keep out the one that releases it.
+const STREAM_LIMITS: ServeLimits = ServeLimits { calls: 1 << 16, frame_bytes: FRAME_BYTES };
 
 /// A row has a question, and the method of [`Backend`] that returns its context.
 macro_rules! questions {
@@ -73,23 +84,46 @@ questions! {
     crate::values::commit::leader::ReadChecked => values,
     crate::values::commit::leader::TakeStep => values,
     crate::values::ledger::FindEntry => gateway,
+    crate::values::turns::EndTurn => values,
+    crate::values::turns::TakeTurn => values,
 }
 
 /// Implements `QuestionService`, on the Raft port.
 pub struct QuestionApi {
     backend: Backend,
+    stop: CancellationToken,
 }
 
 impl QuestionApi {
-    /// The tonic service.
-    pub fn service(backend: &Backend) -> QuestionServiceServer<Self> {
-        let api = Self { backend: backend.clone() };
+    /// The tonic service. Its streams take no more questions when `stop` fires.
+    pub fn service(backend: &Backend, stop: CancellationToken) -> QuestionServiceServer<Self> {
+        let api = Self { backend: backend.clone(), stop };
         QuestionServiceServer::new(api).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 }
 
 #[tonic::async_trait]
 impl QuestionService for QuestionApi {
+    type AskManyStream = BoxStream<'static, Result<AskManyResponse, Status>>;
+
+    async fn ask_many(
+        &self,
+        request: Request<Streaming<AskManyRequest>>,
+    ) -> Result<Response<Self::AskManyStream>, Status> {
+        let (_, extensions, frames) = request.into_parts();
+        let shared = Arc::new((self.backend.clone(), extensions));
+        let start = move |frame: AskManyRequest| {
+            let shared = Arc::clone(&shared);
+            frame
+                .questions
+                .into_iter()
+                .map(move |it| answer_numbered(Arc::clone(&shared), it).boxed())
+        };
+        let frames = frames.take_until(self.stop.clone().cancelled_owned());
+        let (size, encode) = (NumberedAnswer::encoded_len, |answers| AskManyResponse { answers });
+        Ok(Response::new(tombolo_net::serve(frames, start, STREAM_LIMITS, size, encode).boxed()))
+    }
+
     async fn ask_shards(
         &self,
         request: Request<AskShardsRequest>,
@@ -99,7 +133,25 @@ impl QuestionService for QuestionApi {
         let (_, extensions, mut message) = request.into_parts();
         NodeApi::check_identity(&gateway, &extensions, message.identity.take())?;
         let response = answer(&self.backend, message, deadline).await?;
-        let memory = gateway.memory().replies.charge(prost::Message::encoded_len(&response));
+        let memory = gateway.memory().replies.charge(response.encoded_len());
         Ok(reserved_response(response, memory))
+    }
+}
+
+async fn answer_numbered(
+    shared: Arc<(Backend, Extensions)>,
+    question: NumberedQuestion,
+) -> NumberedAnswer {
+    let ((backend, extensions), mut request) = (&*shared, question.request.unwrap_or_default());
+    let (gateway, count) = (backend.gateway(), request.shards.len().min(SHARD_IDS_MAX.into()));
+    let deadline = gateway.deadline_in(Some(Duration::from_millis(question.timeout_ms.into())));
+    let response = match NodeApi::check_identity(&gateway, extensions, request.identity.take()) {
+        Ok(()) => answer(backend, request, deadline).await,
+        Err(status) => Err(status),
+    };
+    let for_each_shard = |status| vec![encode_answer(Err::<(), _>(status)); count];
+    NumberedAnswer {
+        number: question.number,
+        answers: response.map_or_else(for_each_shard, |it| it.answers),
     }
 }

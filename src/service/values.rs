@@ -5,6 +5,7 @@
 //! * `consistency`: the waits before a read.
 //! * `seen`: deletions with a context under `lww`.
 //! * `commit`: commits with keys of several shards; `span` refuses those that cannot be divided.
+//! * `turns`: the order of transactions that conflict.
 //! * `forwarded`: passes them the writes that other regions have forwarded.
 //! * `write`: the path that all these writes take on the leader.
 //! * `scope`, `typed`, `documents`: plain values, typed values and JSON documents in messages.
@@ -31,12 +32,13 @@ mod scope;
 mod seen;
 mod settle;
 mod span;
+pub(crate) mod turns;
 pub(crate) mod typed;
 mod write;
 
 use std::sync::Arc;
 
-use self::{documents::PatchLocks, schema::Schemas};
+use self::{documents::PatchLocks, schema::Schemas, turns::Turns};
 pub(crate) use self::{merge::TryModule, schema::TrySchema, scope::Scope};
 use crate::{edge::gateway::Gateway, holders::RegionCalls};
 
@@ -46,6 +48,7 @@ pub struct Values {
     regions: Arc<RegionCalls>,
     schemas: Schemas,
     patch_locks: PatchLocks,
+    turns: Turns,
     /// Runs merge functions.
     merges: merge::Pool,
 }
@@ -65,6 +68,7 @@ impl Values {
             regions,
             schemas: Schemas::default(),
             patch_locks: PatchLocks::default(),
+            turns: Turns::default(),
             merges,
         }
     }

@@ -512,7 +512,7 @@ impl Cleaner {
     async fn prune_request_results(&self, before: HybridTime) -> Result<(), ShardError> {
         let search = |(): &()| {
             let commits = self.shards.cleanup.progress_of(Garbage::CommitResults, self.shard.id());
-            let is_awaited = self.awaits_holder();
+            let is_awaited = self.awaits_holder(drop);
             self.shard.store().search_requests(before, REQUESTS_PER_CLIENT, move |result| {
                 if result.spread().is_some() {
                     commits.is_wanted.store(true, Ordering::Relaxed);

@@ -76,10 +76,12 @@ impl Turn<'_> {
 impl Queue {
     fn enter(&self, waiter: Waiter) -> Place<'_> {
         let mut number = 0;
-        self.0.send_modify(|it| {
+        // A new waiter ends no other wait, so it wakes none.
+        self.0.send_if_modified(|it| {
             it.last_number += 1;
             number = it.last_number;
             it.all.insert(number, waiter);
+            false
         });
         Place(self, number)
     }
@@ -158,7 +160,12 @@ impl Shard {
                 now = self.next_timestamp(deadline).await?;
             }
             step.stamp(self.actor(), now);
-            match self.propose_once(&Command::Step(Box::new(step.clone())), deadline).await? {
+            if self.is_sealed() {
+                return Err(self.split_error());
+            }
+            let bytes = step.to_command_bytes();
+            self.check_decodable(&bytes)?;
+            match self.propose_decodable(bytes, deadline).await? {
                 (Outcome::Step(it), _) if turn.waits && it.vote == Some(Vote::Locked) => {}
                 (Outcome::Step(outcome), revision) => {
                     return Ok((self.concluded(step.part(), *outcome)?, revision));

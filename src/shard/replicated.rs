@@ -8,7 +8,6 @@ use std::{convert::Infallible, time::Duration};
 use tokio::time::Instant;
 use tombolo_core::{
     Actor, MemberState, NamespaceId, RegionId, VersionVector,
-    command::Write,
     policy::{Epoch, EpochKind},
 };
 
@@ -70,21 +69,23 @@ impl Shard {
         published.chain(own).collect()
     }
 
-    /// Whether an executed write with these events may be unknown to a home that has opened since.
-    pub fn may_be_late(&self, write: &Write, events: &VersionVector) -> bool {
-        let Some(recorded) = self.store().policy(write.namespace) else { return false };
+    /// Whether an executed write of a key, with these events, may be unknown to a home that has opened since. See
+    /// [`tombolo_core::command::Write::merges`].
+    pub fn may_be_late(
+        &self,
+        (namespace, key): (NamespaceId, &[u8]),
+        merges: bool,
+        events: &VersionVector,
+    ) -> bool {
+        let Some(recorded) = self.store().policy(namespace) else { return false };
         let writers = &recorded.policy.writers;
-        let Some(home) = write.keys().next().and_then(|key| writers.homes.of(key)) else {
-            return false;
-        };
+        let Some(home) = writers.homes.of(key) else { return false };
         let is_new =
             |(actor, seq): (Actor, u64)| actor.region == home && recorded.cut.get(actor) < seq;
-        // A mutation that changes nothing, such as a lower maximum, has the events of an earlier write.
-        let merges = write.rule.is_typed() && write.checks.is_empty();
         if events.iter().any(is_new) || (merges && home == recorded.local.region) {
             return false;
         }
-        let takeovers = self.takeovers(write.namespace);
+        let takeovers = self.takeovers(namespace);
         let was_handed_over = writers.epoch.kind() == EpochKind::Planned && !writers.needs_majority;
         let is_cut_known = takeovers.iter().any(|(epoch, _)| *epoch == writers.epoch);
         !(was_handed_over || is_cut_known) || takeovers.iter().any(|it| !it.1.covers_all(events))

@@ -68,7 +68,7 @@ impl Shard {
         let (mut actor, mut time) = (self.actor(), self.next_timestamp(deadline).await?);
         let mut _place = None;
         loop {
-            if !self.store().parts().is_empty()
+            if self.store().has_parts()
                 && self.is_leader()
                 && let Some(place) = Box::pin(self.wait_for_keys(write, deadline)).await?
             {
@@ -218,7 +218,7 @@ impl Shard {
             time: self.inner.clock.now(),
             changes,
         };
-        let (ingested, _) = self.execute(ingest, deadline).await?;
+        let ingested = self.propose_changes(ingest, deadline).await?;
         arrivals.record(self, &ingested);
         if let Some(RequestId { client, number }) = ingested.reused {
             tracing::warn!(
@@ -230,6 +230,32 @@ impl Shard {
             );
         }
         Ok(ingested)
+    }
+
+    /// Proposes changes, and again after the prepared parts that have stopped them.
+    async fn propose_changes(
+        &self,
+        ingest: Ingest,
+        deadline: Instant,
+    ) -> Result<IngestOutcome, ShardError> {
+        let (command, mut _place, mut applied) = (Command::Ingest(ingest), None, 0);
+        loop {
+            let proposed = self.propose_once(&command, deadline).await?;
+            let (mut ingested, _) = self.outcome_of::<Ingest>(proposed)?;
+            // A repetition has skipped what was applied before the lock.
+            ingested.applied += applied;
+            ingested.repeated = ingested.repeated.saturating_sub(applied);
+            if ingested.stopped != Some(StopReason::Locked) {
+                return Ok(ingested);
+            }
+            applied = ingested.applied;
+            // A link must not end for a stuck commit, because it also serves other namespaces.
+            let until = deadline.min(Instant::now() + INGEST_WAIT_MAX);
+            match Box::pin(self.wait_unobstructed(&command, until)).await {
+                Ok(place) if Instant::now() + INGEST_WAIT_MAX < deadline => _place = Some(place),
+                Ok(_) | Err(_) => return Ok(ingested),
+            }
+        }
     }
 
     /// Merges records that differ in another region although both have applied the same changes.
@@ -504,35 +530,17 @@ impl Shard {
         command: &Command,
         deadline: Instant,
     ) -> Result<(Outcome, Revision), ShardError> {
-        let (mut _place, mut applied) = (None, 0);
+        let mut _place = None;
         loop {
             match self.propose_once(command, deadline).await? {
                 (Outcome::Locked, _) => {}
-                (Outcome::Ingest(mut ingested), revision) => {
-                    // A repetition has skipped what was applied before the lock.
-                    ingested.applied += applied;
-                    ingested.repeated = ingested.repeated.saturating_sub(applied);
-                    if ingested.stopped != Some(StopReason::Locked) {
-                        return Ok((Outcome::Ingest(ingested), revision));
-                    }
-                    applied = ingested.applied;
-                    // A link must not end for a stuck commit, because it also serves other namespaces.
-                    let until = deadline.min(Instant::now() + INGEST_WAIT_MAX);
-                    match Box::pin(self.wait_unobstructed(command, until)).await {
-                        Ok(place) if Instant::now() + INGEST_WAIT_MAX < deadline => {
-                            _place = Some(place)
-                        }
-                        Ok(_) | Err(_) => return Ok((Outcome::Ingest(ingested), revision)),
-                    }
-                    continue;
-                }
                 executed => return Ok(executed),
             }
             _place = Some(Box::pin(self.wait_unobstructed(command, deadline)).await?);
         }
     }
 
-    pub(crate) async fn propose_once(
+    async fn propose_once(
         &self,
         command: &Command,
         deadline: Instant,
@@ -548,7 +556,7 @@ impl Shard {
     }
 
     /// Refuses a command that cannot be decoded, because every replica would stop at it for good.
-    fn check_decodable(&self, bytes: &Bytes) -> Result<(), ShardError> {
+    pub(crate) fn check_decodable(&self, bytes: &Bytes) -> Result<(), ShardError> {
         let Err(error) = Command::from_bytes(bytes.clone()) else { return Ok(()) };
         let shard = self.inner.id;
         // Not the command itself: no erasure reaches the log.
@@ -557,7 +565,7 @@ impl Shard {
     }
 
     /// Proposes an encoded command. The caller has checked that it can be decoded.
-    async fn propose_decodable(
+    pub(crate) async fn propose_decodable(
         &self,
         bytes: Bytes,
         deadline: Instant,

@@ -91,6 +91,11 @@ impl ShardStore {
         Arc::clone(&self.inner.view.read().parts)
     }
 
+    /// Cheaper than [`parts`](Self::parts), for a test that every write makes.
+    pub fn has_parts(&self) -> bool {
+        !self.inner.view.read().parts.is_empty()
+    }
+
     pub fn commit_marks(&self) -> Marks {
         self.inner.view.read().commit_marks
     }

@@ -440,6 +440,24 @@ async fn a_nearly_full_disk_refuses_new_data_but_not_reads_and_deletions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_turn_is_refused() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    let condition = Some(pb::check::Condition::Present(pb::Present {}));
+    let commit = |turn| pb::CommitRequest {
+        namespace: "default".into(),
+        checks: vec![pb::Check { key: "k".into(), condition: condition.clone() }; 2],
+        attempt: Some(pb::TransactionAttempt { turn, duration_ms: u32::MAX }),
+        ..Default::default()
+    };
+    let mut kv = stub(&cluster).await;
+    let turn = kv.commit(commit(Default::default())).await.unwrap().into_inner().turn;
+    assert_eq!(kv.commit(commit(turn.clone())).await.unwrap().into_inner().turn, turn);
+    let refused = kv.commit(commit(turn.slice(..5))).await.unwrap_err();
+    assert_eq!(reason(&refused), Reason::RequestInvalid, "{refused:?}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_impossible_dot_is_refused_before_it_reaches_the_log() {
     let mut cluster = Cluster::start(&[("us", 1)], 1).await;
     let mut kv = stub(&cluster).await;

@@ -237,7 +237,8 @@ async fn the_torn_commits_of_a_lost_region_outlast_the_cleanup_until_they_are_re
 
     assert!(pair.commit(&cluster, &us, "repeated").request_id(id).await.unwrap().committed);
     assert_eq!(listed_keys(&us).await, [dismissed].into());
-    cluster.command("us", "ctl region incomplete-commits --dismiss").await.succeeds();
+    let notes = cluster.command("us", "ctl region incomplete-commits --dismiss").await.reports();
+    assert!(notes.contains("dismissed the listed commits"), "{notes}");
     assert_eq!(list(&us).await, pb::ListIncompleteCommitsResponse::default());
     // Only that of the repeat is not due yet.
     wait_for_results(&cluster, |count| count == 1).await;
@@ -269,6 +270,37 @@ async fn the_list_says_that_torn_commits_have_exceeded_their_budget() {
     restart(&mut cluster, 0..3).await;
     let listed = list(&us).await;
     assert!(listed.over_budget_time.is_some() && !listed.commits.is_empty(), "{listed:?}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_list_says_that_a_lost_region_had_dropped_results_while_this_one_lagged() {
+    let mut cluster = Cluster::start_configured(&REGIONS, SHARDS, |config| {
+        one_replica(config);
+        // Room for 32 results in each shard.
+        if config.region == "eu" {
+            config.replication.change_log_bytes = 1024;
+        }
+    })
+    .await;
+    let pair = Pair::of(&cluster).await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+    for node in &mut cluster.nodes[..3] {
+        node.stop().await;
+    }
+    set_clocks_back(&cluster);
+    for number in 0..40 {
+        pair.commit(&cluster, &eu, &number.to_string()).await.unwrap();
+    }
+    restart(&mut cluster, [3]).await;
+    wait_for_results(&cluster, |count| count == 2 * 32).await;
+
+    restart(&mut cluster, (0..4).filter(|&it| it != pair.far_host)).await;
+    pair.wait_for_near_part(&cluster, &us, "39").await;
+    cluster.node("eu").stop().await;
+    cluster.nodes[pair.far_host].start().await;
+    let listed = list(&us).await;
+    assert!(listed.over_budget_time.is_some() && listed.commits.len() == 32, "{listed:?}");
     cluster.stop().await;
 }
 
@@ -372,7 +404,7 @@ async fn each_commit_of_a_region_that_is_lost_under_load_after_a_split_is_whole_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_only_region_drops_results_but_lists_the_commits_that_a_forced_recovery_has_torn() {
+async fn after_a_forced_recovery_the_list_has_recent_torn_commits_and_warns_of_older_ones() {
     let mut cluster = Cluster::start_in_zones(&[""; 3], SHARDS, one_replica).await;
     let pair = Pair::of(&cluster).await;
     let us = cluster.client("us").await;
@@ -381,6 +413,7 @@ async fn the_only_region_drops_results_but_lists_the_commits_that_a_forced_recov
     restart(&mut cluster, 0..3).await;
     cluster.wait_ready().await;
     wait_for_results(&cluster, |count| count == 0).await;
+    assert_eq!(list(&us).await, pb::ListIncompleteCommitsResponse::default());
 
     // Only a node that has never had the shard can start it empty.
     cluster.join_without_replicas("us").await;
@@ -395,6 +428,10 @@ async fn the_only_region_drops_results_but_lists_the_commits_that_a_forced_recov
     cluster.wait_ready().await;
     wait_for_results(&cluster, |count| count == 1).await;
     assert_eq!(listed_keys(&us).await, [pair.keys(&cluster, "torn")[0].clone()].into());
+    // The older commit has lost a part, too.
+    assert_eq!(values(&us, "default").await.len(), 2);
+    let notes = cluster.command("us", "ctl region incomplete-commits").await.reports();
+    assert!(notes.contains("this region was recovered"), "{notes}");
     cluster.stop().await;
 }
 

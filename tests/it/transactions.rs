@@ -1,17 +1,20 @@
 //! Functions that run again after a conflict.
 
 use std::{
-    sync::atomic::{AtomicU32, Ordering},
+    sync::atomic::{AtomicBool, AtomicU32, Ordering},
     time::Duration,
 };
 
-use futures::future::{join_all, try_join};
+use futures::future::{join, join_all, try_join, try_join_all};
 use tombolo_client::{Error, Keyspace, Operations, Session, Transaction, proto::Rule};
 use tombolo_core::{
     ShardId,
     token::{SessionToken, TokenKey},
 };
-use tombolo_testing::{Cluster, assert_reason, sized};
+use tombolo_testing::{
+    Cluster, assert_reason,
+    world::{World, held_by_all, with_home},
+};
 
 async fn start() -> (Cluster, Keyspace) {
     let cluster = Cluster::start(&[("us", 1)], 2).await;
@@ -29,7 +32,7 @@ async fn balance(tx: &Transaction, account: &str) -> Result<i64, Error> {
     Ok(tx.get(account).await?.map_or(0, |it| serde_json::from_slice(&it).unwrap()))
 }
 
-async fn transfer_among_4_accounts(shards: [u16; 4], transfers: usize) {
+async fn transfer_among_4_accounts(shards: [u16; 4]) {
     let (cluster, keys) = start().await;
     let (keys, accounts) = (&keys, &keys_in(&cluster, shards));
     let finished = &AtomicU32::new(0);
@@ -45,7 +48,7 @@ async fn transfer_among_4_accounts(shards: [u16; 4], transfers: usize) {
                 Ok::<_, Error>(())
             });
             transfer.deadline(Duration::from_secs(60)).await.unwrap();
-            finished.fetch_add(u32::from(turn + 1 == transfers), Ordering::Relaxed);
+            finished.fetch_add(u32::from(turn == 3), Ordering::Relaxed);
         }
     };
     join_all((0..16).map(client)).await;
@@ -62,12 +65,60 @@ async fn transfer_among_4_accounts(shards: [u16; 4], transfers: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_of_16_clients_finishes_its_transfers_among_4_accounts() {
-    Box::pin(transfer_among_4_accounts([0; 4], 4)).await;
+    Box::pin(transfer_among_4_accounts([0; 4])).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_of_16_clients_finishes_its_transfers_among_4_accounts_in_two_shards() {
-    Box::pin(transfer_among_4_accounts([0, 1, 0, 1], sized(1, 4))).await;
+    Box::pin(transfer_among_4_accounts([0, 1, 0, 1])).await;
+}
+
+/// A client of `far` reads all accounts and takes its time, while a client of `keys` keeps changing each.
+async fn outlast_fast_clients(keys: &Keyspace, far: &Keyspace, accounts: &[String]) {
+    let is_done = &AtomicBool::new(false);
+    let fast = async |account: &String| {
+        while !is_done.load(Ordering::Relaxed) {
+            let add = keys.transaction(|tx| async move {
+                tx.put(account, (balance(&tx, account).await? + 1).to_string());
+                Ok::<_, Error>(())
+            });
+            add.deadline(Duration::from_secs(60)).await.unwrap();
+        }
+    };
+    let slow = async {
+        for writes in [false, true] {
+            let sum = far.transaction(|tx| async move {
+                let balances = try_join_all(accounts.iter().map(|it| balance(&tx, it))).await?;
+                tokio::time::sleep(Duration::from_millis(200)).await;
+                if writes {
+                    tx.put("sum", balances.iter().sum::<i64>().to_string());
+                }
+                Ok::<_, Error>(())
+            });
+            sum.deadline(Duration::from_secs(20)).await.unwrap();
+        }
+        is_done.store(true, Ordering::Relaxed);
+    };
+    join(join_all(accounts.iter().map(fast)), slow).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_transaction_gets_its_turn_among_fast_ones_on_other_nodes() {
+    let cluster = Cluster::start(&[("us", 3)], 3).await;
+    cluster.wait_for_newest_level().await;
+    let keys = &cluster.client("us").await.namespace("default");
+    Box::pin(outlast_fast_clients(keys, keys, &keys_in(&cluster, [0, 1, 2]))).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_of_another_region_gets_its_turn_in_the_home() {
+    let world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
+    world.create("homed", Rule::Lww, with_home(held_by_all(), "us")).await;
+    world.cluster.wait_for_newest_level().await;
+    let [us, eu] = ["us", "eu"].map(|it| world.client(it).namespace("homed"));
+    Box::pin(outlast_fast_clients(&us, &eu, &keys_in(&world.cluster, [0, 1]))).await;
+    world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -737,7 +737,7 @@ impl KvService for Node {
                 failed_checks: failed,
                 session_token: body.session_token,
                 results,
-                revision: None,
+                ..Default::default()
             };
             state.applied_commits.extend(id.map(|id| (id, reply.clone())));
             reply
@@ -1385,6 +1385,7 @@ impl RegionService for Node {
             unreachable: vec!["shard 3".into()],
             more: true,
             over_budget_time: time,
+            recovery_time: time,
         }))
     }
 

@@ -53,6 +53,21 @@ def test_concurrent_transfers_keep_the_total(keys, key, shards):
     assert [keys.get_json(account) for account in accounts] == [8, -4, -4]
 
 
+def test_a_slow_transaction_gets_its_turn_beside_a_fast_one(keys, key):
+    def add(tx, seconds=0):
+        count = tx.get_json(key, 0)
+        time.sleep(seconds)
+        tx.put_json(key, count + 1)
+
+    with ThreadPoolExecutor(1) as pool:
+        slow, added = pool.submit(keys.transaction, lambda tx: add(tx, 0.2), timeout=30), 1
+        while not slow.done():
+            keys.transaction(add, timeout=30)
+            added += 1
+        slow.result()
+    assert keys.get_json(key) == added
+
+
 def test_an_attempt_reads_its_own_writes_and_an_exception_writes_nothing(keys, key):
     attempts = []
 

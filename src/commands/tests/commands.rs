@@ -777,10 +777,11 @@ async fn administrative_lists_are_printed_as_tables_and_json() {
     let incomplete = line("ctl region incomplete-commits").on_tty().at(&region).await;
     assert_snapshot!(String::from_utf8_lossy(&incomplete.out), @r"
     NAMESPACE  REQUEST  ORIGIN  TIME                  SHARDS  MISSING  KEYS
-    default    77:3     eu      2023-11-14T22:13:20Z  0,2     1        cart \x1b[2Jlist
+    default    77-3     eu      2023-11-14T22:13:20Z  0,2     1        cart \x1b[2Jlist
     ");
     assert_snapshot!(incomplete.err, @"
-    warning: commits that arrived before 2023-11-14T22:13:20Z may be missing: there were more than `replication.change_log_bytes` allows
+    warning: the list may lack commits from before 2023-11-14T22:13:20Z: a shard had more than `replication.change_log_bytes` allows
+    warning: the list may lack commits from before 2023-11-14T22:13:20Z: this region was recovered or restored, and may have lost parts of them
     note: there are more commits; raise --limit, or dismiss these
     incomplete: no response from shard 3
     ");

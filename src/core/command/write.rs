@@ -250,8 +250,15 @@ impl Write {
         self.written_keys().chain(self.checks.iter().map(|it| &it.key)).map(|key| &key[..])
     }
 
+    /// The key of each operation and mutation, in the order of their results.
     pub fn written_keys(&self) -> impl Iterator<Item = &Bytes> {
         self.operations.iter().map(|it| &it.key).chain(self.mutations.iter().map(|it| &it.key))
+    }
+
+    /// Whether it only merges with typed values. If it changes nothing, as a lower maximum does, its results have the
+    /// events of an earlier write.
+    pub fn merges(&self) -> bool {
+        self.rule.is_typed() && self.checks.is_empty()
     }
 
     /// Identifies the request and its content, if it has an id.

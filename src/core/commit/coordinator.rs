@@ -8,6 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
+
 use super::{Attempt, Part, Prepared, Step, StepOutcome, Verdict, Vote};
 use crate::{
     command::{Answer, Rejection, Write, WriteResult},
@@ -105,21 +107,21 @@ pub async fn resolve(shards: &impl Shards, attempt: Attempt, prepared: &Prepared
 /// The parts of a request that are known to have taken effect in the region.
 #[derive(Default)]
 struct Executed {
-    keys: BTreeSet<Vec<u8>>,
+    keys: BTreeSet<Bytes>,
     results: BTreeMap<u64, Vec<WriteResult>>,
 }
 
 impl Executed {
     fn note(&mut self, part: &Part, vote: Option<&Vote>) {
         if let Some(Vote::Done(results)) = vote {
-            self.keys.extend(part.write.keys().map(<[u8]>::to_vec));
+            self.keys.extend(part.write.written_keys().cloned());
             self.results.insert(part.hash, results.clone());
         }
     }
 
     /// Of a request without writes, only the decider has a result.
     fn has_all_of(&self, write: &Write) -> bool {
-        !self.results.is_empty() && write.written_keys().all(|key| self.keys.contains(&key[..]))
+        !self.results.is_empty() && write.written_keys().all(|key| self.keys.contains(key))
     }
 }
 

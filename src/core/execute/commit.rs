@@ -4,7 +4,7 @@
 
 use super::{
     ShardState, document,
-    duplicates::trail_of,
+    duplicates::result_of,
     plan::{Plan, PlannedChange, Scope},
     write::{Admission, admit, execute_plan, failed_checks, plan_all},
 };
@@ -19,6 +19,7 @@ use crate::{
     level,
     members::MemberState,
     record::Rule,
+    request::RequestKey,
 };
 
 pub(super) fn execute<S: ShardState>(state: &mut S, step: &Step) -> Result<Outcome, S::Error> {
@@ -72,9 +73,10 @@ fn verdict_of<S: ShardState>(state: &S, attempt: Attempt) -> Result<Option<Verdi
 
 /// Returns the new value of [`Marks::steps`].
 fn count_step(state: &mut impl ShardState) -> u64 {
-    let steps = state.marks().steps + 1;
-    state.set_marks(Marks { steps, ..state.marks() });
-    steps
+    let mut marks = state.marks();
+    marks.steps += 1;
+    state.set_marks(marks);
+    marks.steps
 }
 
 fn prepare<S: ShardState>(
@@ -101,7 +103,7 @@ fn decide<S: ShardState>(
     failure: Option<&Answer>,
 ) -> Result<Vote, S::Error> {
     let answer = match (evaluate(state, part)?, failure) {
-        // Another part was refused, and may have a result that nobody has looked at.
+        // Another part was refused, and may have a result that its shard has not looked up.
         (Ok(_) | Err(Vote::Locked | Vote::Failed(_)), None) if *proposed == Verdict::Aborted => {
             return Ok(Vote::Abstained);
         }
@@ -245,13 +247,13 @@ fn store_result<S: ShardState>(
     answer: Answer,
     executed_at: HybridTime,
 ) -> Result<(), S::Error> {
-    let mut trail = trail_of(state, &part.write, &answer);
-    if let (Some(trail), Answer::Written { .. }) = (&mut trail, &answer) {
+    let RequestKey { id, fingerprint } = part.request;
+    let earlier = state.request_result(id)?;
+    let mut result = result_of(state, &part.write, fingerprint, answer, earlier.as_ref());
+    result.executed_at = executed_at;
+    if let (Some(trail), Answer::Written { .. }) = (&mut result.trail, &result.answer) {
         trail.spread = Spread::of(&part.written);
     }
-    let result =
-        RequestResult { executed_at, fingerprint: part.request.fingerprint, answer, trail };
-    let earlier = state.request_result(part.request.id)?;
-    state.put_request_result(part.request.id, &result.replacing(earlier.as_ref()));
+    state.put_request_result(id, &result);
     Ok(())
 }

@@ -29,8 +29,20 @@ use crate::{
     typed::{Action, Mutation},
 };
 
-/// The trail of a request that this region has executed.
-pub(super) fn trail_of<S: ShardState>(state: &S, write: &Write, answer: &Answer) -> Option<Trail> {
+/// The result of a request that this region has executed, with the executions that an `earlier` result knows.
+#[inline(always)]
+pub(super) fn result_of<S: ShardState>(
+    state: &S,
+    write: &Write,
+    fingerprint: u64,
+    answer: Answer,
+    earlier: Option<&RequestResult>,
+) -> RequestResult {
+    let trail = trail_of(state, write, &answer);
+    RequestResult { executed_at: write.time, fingerprint, answer, trail }.replacing(earlier)
+}
+
+fn trail_of<S: ShardState>(state: &S, write: &Write, answer: &Answer) -> Option<Trail> {
     if state.level() < level::REQUEST_TRAILS {
         return None;
     }

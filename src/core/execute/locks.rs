@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use super::{ShardState, run};
 use crate::{
-    command::{Command, Ingest, Outcome, ResultsChange, StopReason},
+    command::{Command, Expire, Ingest, Outcome, ResultsChange, StopReason},
     commit::{Attempt, Parts, Prepared},
 };
 
@@ -114,20 +114,24 @@ fn ingest_unlocked<S: ShardState>(state: &mut S, ingest: &Ingest) -> Result<Outc
 
 fn without_locked_keys<'a>(parts: &Parts, command: &'a Command) -> Cow<'a, Command> {
     let is_free = |namespace, key: &_| parts.holder_of_record(namespace, key).is_none();
-    let mut allowed = match command {
-        Command::Expire(_)
-        | Command::ExpireUnmarked(_)
-        | Command::Settle(_)
-        | Command::Collect(_) => command.clone(),
-        _ => return Cow::Borrowed(command),
+    let unlocked = |it: &Expire| {
+        let mut it = it.clone();
+        it.values.retain(|(key, _)| is_free(it.namespace, key));
+        it
     };
-    match &mut allowed {
-        Command::Expire(it) | Command::ExpireUnmarked(it) => {
-            it.values.retain(|(key, _)| is_free(it.namespace, key));
+    Cow::Owned(match command {
+        Command::Expire(it) => Command::Expire(unlocked(it)),
+        Command::ExpireUnmarked(it) => Command::ExpireUnmarked(unlocked(it)),
+        Command::Settle(it) => {
+            let mut it = it.clone();
+            it.keys.retain(|(key, _)| is_free(it.namespace, key));
+            Command::Settle(it)
         }
-        Command::Settle(it) => it.keys.retain(|(key, _)| is_free(it.namespace, key)),
-        Command::Collect(it) => it.keys.retain(|key| is_free(it.namespace, key)),
-        _ => {}
-    }
-    Cow::Owned(allowed)
+        Command::Collect(it) => {
+            let mut it = it.clone();
+            it.keys.retain(|key| is_free(it.namespace, key));
+            Command::Collect(it)
+        }
+        _ => return Cow::Borrowed(command),
+    })
 }

@@ -1,10 +1,14 @@
 //! Executes client writes: detects repetitions, evaluates the checks, and applies all operations or
 //! none.
+//!
+//! The functions that `commit` shares are always inlined, so that a write in one shard does not pay for their calls.
 
 use bytes::Bytes;
 
 use super::{
-    ShardState, document, format5,
+    ShardState, document,
+    duplicates::result_of,
+    format5,
     plan::{Plan, PlannedChange, Replacement, Scope},
     repair::{fold_in, fold_in_values},
     seen,
@@ -64,9 +68,7 @@ pub(super) fn execute<S: ShardState>(
     {
         // Also if it was rejected: a duplicate that is still in flight must not succeed.
         let answer = take_answer(&mut outcome, first);
-        let trail = super::duplicates::trail_of(state, write, &answer);
-        let result = RequestResult { executed_at: write.time, fingerprint, answer, trail };
-        let result = result.replacing(early.as_ref());
+        let result = result_of(state, write, fingerprint, answer, early.as_ref());
         // The success in another region takes precedence.
         if early.is_none() || first.is_some() {
             state.put_request_result(id, &result);
@@ -86,6 +88,7 @@ pub(super) enum Admission {
 }
 
 /// Everything that precedes the checks of a write.
+#[inline(always)]
 pub(super) fn admit<S: ShardState>(
     state: &mut S,
     write: &Write,
@@ -203,6 +206,7 @@ fn context_ahead(write: &Write, frontier: &VersionVector) -> VersionVector {
     needed
 }
 
+#[inline(always)]
 pub(super) fn failed_checks<S: ShardState>(
     state: &S,
     write: &Write,
@@ -260,6 +264,7 @@ fn write_all<S: ShardState>(
 }
 
 /// Plans all operations and mutations, and returns their results.
+#[inline(always)]
 pub(super) fn plan_all<S: ShardState>(
     state: &S,
     write: &Write,
@@ -306,6 +311,7 @@ pub(super) fn plan_all<S: ShardState>(
 }
 
 /// Executes the plan of a write, completes its results, and returns its first dot.
+#[inline(always)]
 pub(super) fn execute_plan<S: ShardState>(
     state: &mut S,
     write: &Write,

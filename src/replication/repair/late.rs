@@ -1,11 +1,11 @@
 //! Passes on late writes ([`tombolo_core::late`]) in a repair. The differences of the records lack those
 //! that were overwritten, and none of them enters the receiver's change log. Also passes on what the
-//! source's ledger has removed, and therefore cannot send.
+//! source has removed from its ledger and from the results of commits, and therefore cannot send.
 
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{
-    Dot, NamespaceId, VersionVector,
+    Dot, HybridTime, NamespaceId, VersionVector,
     annex::{AnnexChange, AnnexEntry, AnnexKey},
     catalog::Namespace,
     element::user_key,
@@ -70,6 +70,22 @@ pub(super) fn each_entry(
     Ok(())
 }
 
+/// Calls `send` if the source has dropped results of commits early. Must follow the results, because the note
+/// precedes their removal.
+pub(super) fn forgotten_commits(
+    shard: &Shard,
+    namespace: NamespaceId,
+    known: &VersionVector,
+    send: &mut dyn FnMut(Bytes) -> bool,
+) -> Result<(), StorageError> {
+    if let Some(time) = shard.commits_forgotten(namespace)?
+        && !known.covers_all(&shard.frontier(namespace))
+    {
+        send(AnnexEntry::CommitsForgotten(time).to_bytes());
+    }
+    Ok(())
+}
+
 /// Keeps the late writes among what a repair receives. They are listed once its frontier covers them.
 pub(super) struct LateReceiver<'a> {
     shard: &'a Shard,
@@ -86,7 +102,7 @@ impl<'a> LateReceiver<'a> {
         Ok(Self { shard, namespace, index: blocking(move || owned.late_index(id)).await? })
     }
 
-    /// Takes the output of [`each_entry`].
+    /// Takes the output of [`each_entry`] and [`forgotten_commits`].
     pub(super) async fn take_entries(&mut self, entries: Vec<Bytes>) -> Result<(), RepairError> {
         let mut writes = Vec::new();
         for entry in entries {
@@ -96,6 +112,7 @@ impl<'a> LateReceiver<'a> {
                 Ok(AnnexEntry::LedgerPruned(time)) => {
                     self.change(AnnexChange::NotePruned(time)).await?
                 }
+                Ok(AnnexEntry::CommitsForgotten(time)) => self.take_forgotten(time).await?,
                 _ => return Err(RepairError::Broken("received a damaged late write".to_owned())),
             }
         }
@@ -107,6 +124,14 @@ impl<'a> LateReceiver<'a> {
             let takeover = Takeover { examined: VersionVector::new(), ..takeover };
             self.index.merge(&takeover);
             self.change(AnnexChange::NoteTakeover(takeover, VersionVector::new())).await?;
+        }
+        Ok(())
+    }
+
+    async fn take_forgotten(&self, time: HybridTime) -> Result<(), ShardError> {
+        let (owned, id) = (self.shard.clone(), self.namespace.id);
+        if blocking(move || owned.commits_forgotten(id)).await? < Some(time) {
+            self.change(AnnexChange::NoteForgotten(time)).await?;
         }
         Ok(())
     }

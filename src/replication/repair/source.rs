@@ -234,6 +234,9 @@ impl<'a> Session<'a> {
             sent.is_ok()
         });
         read.map_err(|error| unreadable(&error)).and(sent)?;
+        self.send_pages(late_page, |send| {
+            late::forgotten_commits(&self.gate.shard, self.namespace, frontier, send)
+        })?;
         self.send_pages(ledger_page, |send| {
             snapshot.each_missing_ledger_entry(frontier, &differing, |entry| send(entry.to_bytes()))
         })?;

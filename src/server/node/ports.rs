@@ -170,7 +170,7 @@ impl Node {
             assignment::first_level(&config.data_dir),
         );
         let services = Routes::new(self.consensus.raft_service())
-            .add_service(tombolo_service::QuestionApi::service(backend))
+            .add_service(tombolo_service::QuestionApi::service(backend, self.stop_streams.clone()))
             .add_service(NodeServiceServer::new(nodes))
             .add_service(PinApi::service(backend.gateway(), self.stop_streams.clone()))
             .add_service(HeadServiceServer::new(watch.clone()))

@@ -16,7 +16,11 @@ use bytes::Bytes;
 use futures::future::join_all;
 use prost::Message;
 use tokio::time::Instant;
-use tombolo_core::{ShardId, split::SHARD_IDS_MAX};
+use tombolo_core::{
+    ShardId,
+    codec::{Codec, Reader, Writer},
+    split::SHARD_IDS_MAX,
+};
 use tombolo_proto::internal::v1::{
     self as internal, question_service_client::QuestionServiceClient,
 };
@@ -25,7 +29,13 @@ use tombolo_trace::Stage;
 use tonic::{Code, Request, Status};
 
 pub(crate) use crate::edge::hosts::Answers;
-use crate::edge::{forward::RESPONSE_BYTES_MAX, gateway::Gateway, hosts::Route, reason::Reason};
+use crate::edge::{
+    ask_many::QUESTION_BYTES_MAX,
+    forward::RESPONSE_BYTES_MAX,
+    gateway::Gateway,
+    hosts::{Route, is_for_another_host},
+    reason::Reason,
+};
 
 /// A question that one replica of a shard answers.
 pub(crate) trait Question: Message + Default + 'static {
@@ -42,6 +52,11 @@ pub(crate) trait Question: Message + Default + 'static {
     /// [`Self::INCLUDES_CATALOG`], for a question that may concern a system namespace.
     fn includes_catalog(&self) -> bool {
         Self::INCLUDES_CATALOG
+    }
+
+    /// Whether it shares a stream with others, which is cheaper. It needs a small answer, and goes on if its caller is dropped.
+    fn is_frequent(&self) -> bool {
+        false
     }
 
     /// May be repeated and cancelled. The replica may lag behind its leader.
@@ -84,7 +99,7 @@ pub(crate) async fn ask_shards<Q: Question>(
             shards: shards.iter().map(|id| id.0.into()).collect(),
             needs_leader,
         };
-        let answers = send(gateway, &node, request, deadline).await?;
+        let answers = send(gateway, &node, request, question.is_frequent(), deadline).await?;
         Ok(shards.into_iter().zip(answers.into_iter().map(decode_answer)).collect())
     };
     Box::pin(gateway.call_hosts(shards, Q::ROUTE, deadline, call)).await
@@ -136,6 +151,20 @@ pub(crate) async fn ask_shard<Q: Question>(
     question: &Q,
     deadline: Instant,
 ) -> Result<Q::Answer, Status> {
+    let gateway: &Gateway = Borrow::<Q::Context>::borrow(context).as_ref();
+    // The search among the hosts would begin with this node.
+    if Q::ROUTE == Route::Leader
+        && gateway.shards().leader_of(shard) == Some(gateway.topology().node)
+        && gateway.local(shard).is_some()
+    {
+        let answer =
+            answer_one(Borrow::<Q::Context>::borrow(context), (shard, true), question, deadline)
+                .await;
+        match answer.map_err(|status| gateway.noting_split(shard, status)) {
+            Err(status) if is_for_another_host(&status) => {}
+            outcome => return outcome,
+        }
+    }
     let mut answers = ask_shards(context, [shard], question, deadline).await.all()?;
     answers.remove(&shard).ok_or_else(unreadable)
 }
@@ -160,6 +189,15 @@ pub(crate) async fn serve<Q: Question>(
     Ok(internal::AskShardsResponse { answers })
 }
 
+/// A value of `core` as a field of a question or an answer.
+pub(crate) fn encode(value: &impl Codec) -> Bytes {
+    Writer::exact(|writer| value.encode(writer))
+}
+
+pub(crate) fn decode<T: Codec>(bytes: &Bytes) -> Result<T, Status> {
+    T::decode(&mut Reader::new("message", bytes.clone())).map_err(|_| unreadable())
+}
+
 /// The status if a question or an answer is malformed.
 pub(crate) fn unreadable() -> Status {
     Reason::Internal.status("a message of another node cannot be read", &[])
@@ -175,41 +213,52 @@ async fn answer_here<Q: Question>(
     question: &Q,
     deadline: Instant,
 ) -> Vec<(ShardId, Result<Q::Answer, Status>)> {
-    let gateway: &Gateway = context.as_ref();
-    let answer = |id: ShardId| async move {
-        let shard = gateway.replica(id)?;
-        let outlasts_split =
-            question.includes_catalog() && id == gateway.topology().catalog_shard();
-        let check_split = || if outlasts_split { Ok(()) } else { gateway.check_user_data(&shard) };
-        check_split()?;
-        if needs_leader {
-            gateway.require_leader(&shard)?;
-        }
-        let answer = question.answer(context, &shard, deadline).await;
-        // Also after an error, which the missing data may have caused.
-        check_split()?;
-        shard.check_open().map_err(|error| gateway.status(error))?;
-        answer
-    };
+    let answer = |id| answer_one(context, (id, needs_leader), question, deadline);
     let outcomes = join_all(shards.clone().into_iter().map(answer)).await;
     shards.into_iter().zip(outcomes).collect()
+}
+
+async fn answer_one<Q: Question>(
+    context: &Q::Context,
+    (id, needs_leader): (ShardId, bool),
+    question: &Q,
+    deadline: Instant,
+) -> Result<Q::Answer, Status> {
+    let gateway: &Gateway = context.as_ref();
+    let shard = gateway.replica(id)?;
+    let outlasts_split = question.includes_catalog() && id == gateway.topology().catalog_shard();
+    let check_split = || if outlasts_split { Ok(()) } else { gateway.check_user_data(&shard) };
+    check_split()?;
+    if needs_leader {
+        gateway.require_leader(&shard)?;
+    }
+    let answer = question.answer(context, &shard, deadline).await;
+    // Also after an error, which the missing data may have caused.
+    check_split()?;
+    shard.check_open().map_err(|error| gateway.status(error))?;
+    answer
 }
 
 async fn send(
     gateway: &Gateway,
     node: &Node,
     request: internal::AskShardsRequest,
+    is_frequent: bool,
     deadline: Instant,
 ) -> Result<Vec<internal::ShardAnswer>, Status> {
     let _stage = tombolo_trace::enter(Stage::Forward);
+    let channel = || gateway.channels().for_questions(&node.raft);
+    if is_frequent && request.question.len() <= QUESTION_BYTES_MAX {
+        return gateway.channels().streams.send(&node.raft, channel, request, deadline).await;
+    }
     let mut request = Request::new(request);
     request.set_timeout(deadline.saturating_duration_since(Instant::now()));
-    let client = QuestionServiceClient::new(gateway.channels().for_questions(&node.raft)?);
+    let client = QuestionServiceClient::new(channel()?);
     let response = client.max_decoding_message_size(RESPONSE_BYTES_MAX).ask_shards(request).await?;
     Ok(response.into_inner().answers)
 }
 
-fn encode_answer(outcome: Result<impl Message, Status>) -> internal::ShardAnswer {
+pub(crate) fn encode_answer(outcome: Result<impl Message, Status>) -> internal::ShardAnswer {
     match outcome {
         Ok(answer) => {
             internal::ShardAnswer { content: answer.encode_to_vec().into(), ..Default::default() }

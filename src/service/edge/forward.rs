@@ -23,6 +23,7 @@ use tonic_prost::ProstCodec;
 use tower::ServiceExt as _;
 
 use crate::edge::{
+    ask_many::QuestionStreams,
     gateway::{CallOptions, Gateway, RetrySafety, with_metadata},
     gzip::PREFIX_BYTES,
     memory::ReadMemory,
@@ -49,13 +50,14 @@ const PING_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct NodeChannels {
     channels: Channels,
     questions: Channels,
+    pub(crate) streams: QuestionStreams,
     security: ChannelSecurity,
 }
 
 impl NodeChannels {
     pub fn new(security: ChannelSecurity) -> Self {
         let [channels, questions] = [ChannelConfig::default(); 2].map(Channels::new);
-        Self { channels, questions, security }
+        Self { channels, questions, streams: QuestionStreams::default(), security }
     }
 
     /// The channel to `address`.

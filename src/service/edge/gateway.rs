@@ -231,17 +231,21 @@ impl Gateway {
         timeout: Option<Duration>,
         no_forward: bool,
     ) -> CallOptions {
-        let timeout = timeout.unwrap_or(self.limits.default_deadline).min(DEADLINE_MAX);
-        let margin = DEADLINE_MARGIN_MAX.min(timeout / 10);
         CallOptions {
             caller,
-            deadline: Instant::now() + timeout - margin,
+            deadline: self.deadline_in(timeout),
             no_forward,
             retry_safety: RetrySafety::Unsafe,
             is_from_node: false,
             is_from_region: false,
             only_shard: None,
         }
+    }
+
+    /// The deadline of such a call. It leaves time for the response.
+    pub(crate) fn deadline_in(&self, timeout: Option<Duration>) -> Instant {
+        let timeout = timeout.unwrap_or(self.limits.default_deadline).min(DEADLINE_MAX);
+        Instant::now() + timeout - DEADLINE_MARGIN_MAX.min(timeout / 10)
     }
 
     /// The name of a namespace in responses: for a deleted one, `#` and its number.

@@ -366,6 +366,7 @@ methods! {
     }
     "tombolo.internal.v1.QuestionService" {
         AskShards Internal Never peer,
+        AskMany Internal Never peer,
     }
     "tombolo.internal.v1.PinService" {
         PinShards Internal Never peer,

@@ -16,7 +16,6 @@ use futures::future::{BoxFuture, join_all, try_join_all};
 use tokio::time::Instant;
 use tombolo_core::{
     Actor, Member, MemberState, NamespaceId, RequestId, ShardId, VersionVector,
-    codec::{Codec, Reader, Writer},
     command::{Answer, RequestResult},
     commit::Step,
     request::RequestKey,
@@ -27,7 +26,7 @@ use tonic::{Request, Status};
 
 use super::{RegionCalls, splits::same_shard};
 use crate::edge::{
-    ask::{Question, ask_shard, unreadable},
+    ask::{Question, ask_shard, decode, encode},
     gateway::{Gateway, RetrySafety, halfway_to},
     hosts::Route,
     reason::Reason,
@@ -80,7 +79,7 @@ impl RegionCalls {
             );
             let question = FindParts { wanted: encode(&wanted) };
             let answer = ask_shard(self, id, &question, deadline).await;
-            let found = answer.and_then(decode::<Vec<Option<bool>>>).ok();
+            let found = answer.and_then(|it| decode::<Vec<Option<bool>>>(&it)).ok();
             (id, found.filter(|it| it.len() == indexes.len()), indexes)
         };
         let survey =
@@ -157,7 +156,7 @@ impl RegionCalls {
         let reply = reply.await.ok()?;
         let frontier = VersionVector::from_bytes(reply.frontier).ok()?;
         shard.wait_applied(namespace, &frontier, deadline).await.ok()?;
-        decode(reply.prepared).ok()
+        decode(&reply.prepared).ok()
     }
 }
 
@@ -247,8 +246,8 @@ impl Question for FindParts {
         shard: &Shard,
         deadline: Instant,
     ) -> Result<Bytes, Status> {
-        let (gateway, wanted) = (&*regions.gateway, self.wanted.clone());
-        let wanted: Vec<(RequestKey, Option<Source>)> = decode(wanted)?;
+        let gateway = &*regions.gateway;
+        let wanted: Vec<(RequestKey, Option<Source>)> = decode(&self.wanted)?;
         read_latest(gateway, shard, deadline).await?;
         let results = shard.request_results(wanted.iter().map(|(it, _)| it.id).collect()).await;
         let results = results.map_err(|error| gateway.status(error))?;
@@ -300,7 +299,7 @@ impl Question for ConfirmParts {
         shard: &Shard,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let requests: Vec<(NamespaceId, RequestId)> = decode(self.requests.clone())?;
+        let requests: Vec<(NamespaceId, RequestId)> = decode(&self.requests)?;
         read_latest(gateway, shard, deadline).await?;
         let results = shard.request_results(requests.iter().map(|&(_, id)| id).collect()).await;
         let results = results.map_err(|error| gateway.status(error))?;
@@ -319,12 +318,4 @@ impl Question for ConfirmParts {
         }
         Ok(())
     }
-}
-
-fn encode(value: &impl Codec) -> Bytes {
-    Writer::exact(|writer| value.encode(writer))
-}
-
-fn decode<T: Codec>(bytes: Bytes) -> Result<T, Status> {
-    T::decode(&mut Reader::new("parts of commits", bytes)).map_err(|_| unreadable())
 }

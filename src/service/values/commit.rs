@@ -31,7 +31,7 @@ use tonic::Status;
 
 pub use self::cleanup::clean_up_commits;
 use self::{
-    leader::{CatchUp, MayBeLate, ReadChecked, encode},
+    leader::{CatchUp, MayBeLate, ReadChecked},
     sender::Sender,
 };
 use super::{
@@ -40,7 +40,7 @@ use super::{
     kv::{PreparedWrite, check_grants},
     seen::limit_deletions,
 };
-use crate::edge::{ask::ask_leaves, gateway::CallOptions, reason::Reason, status::with_token};
+use crate::edge::{ask::ask_leaves, gateway::CallOptions};
 
 impl Values {
     /// Executes a write if this node leads the shard of its first key. It has a result for each operation, and its failed
@@ -145,7 +145,12 @@ impl Values {
         let mut is_late = false;
         if has_homes && count <= coverage.applied.len() {
             let ask = |(_, id, events): (_, ShardId, &VersionVector)| {
-                let question = MayBeLate { write: encode(write), events: events.to_bytes() };
+                let question = MayBeLate {
+                    namespace: write.namespace.0,
+                    key: write.written_keys().next().cloned().unwrap_or_default(),
+                    merges: write.merges(),
+                    events: events.to_bytes(),
+                };
                 async move { ask_leaves(self, [id], &question, call.deadline).await.all() }
             };
             let answers = try_join_all(Vec::from_iter(written.iter().map(ask))).await?;
@@ -174,12 +179,8 @@ impl Values {
             let question = CatchUp { namespace: write.namespace.0, needed, home_of: key };
             async move { ask_leaves(self, [id], &question, deadline).await.all() }
         };
-        try_join_all(Vec::from_iter(keys.into_iter().map(wait))).await.map(drop).map_err(|_| {
-            let (home, region) = (topology.region_name(home), topology.local_name());
-            let text = format!("the write is committed in its home `{home}`, but has not reached region `{region}` yet");
-            let status = Reason::AckRegionsPending.status(text, &[("regions", home), ("missing", region)]);
-            with_token(&status, "session_token", &response.session_token)
-        })
+        let arrived = try_join_all(Vec::from_iter(keys.into_iter().map(wait))).await;
+        arrived.map(drop).map_err(|_| self.regions.still_at_home(home, &response.session_token))
     }
 }
 

@@ -18,6 +18,7 @@ macro_rules! commit_of {
     ($message:ident, $action:expr, $expiration:expr) => {
         pb::CommitRequest {
             oversized: false,
+            attempt: None,
             namespace: $message.namespace,
             checks: Vec::new(),
             writes: vec![pb::Write {

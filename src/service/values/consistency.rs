@@ -48,7 +48,7 @@ impl Values {
                 ReadKeys::Listed(keys),
                 Consistency::Linearizable | Consistency::MaxStaleness(_),
             ) = (keys, &consistency)
-                && !shard.store().parts().is_empty()
+                && shard.store().has_parts()
             {
                 let finished = Box::pin(shard.wait_for_writers(
                     (namespace.id, namespace.rule),

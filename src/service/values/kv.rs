@@ -21,7 +21,7 @@ use tombolo_core::{
     token::{SessionToken, encode_context},
 };
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{Coverage, Revision, Shard, WriteOutcome};
+use tombolo_shard::{Coverage, Revision, Shard, WriteOutcome, catalog::Topology};
 use tonic::Status;
 
 use super::{
@@ -201,7 +201,7 @@ impl Values {
             return Err(Reason::RequestInvalid
                 .status(format!("the commit writes key {} twice", quoted(key)), &[]));
         }
-        let local = || async {
+        let commit = || async {
             let (outcome, revision) = self.write_prepared(&prepared, call).await?;
             let response = match outcome {
                 Ok(results) => self.encode_committed(&prepared, &message.writes, &results),
@@ -210,23 +210,30 @@ impl Values {
                 }
                 Err(failed) => {
                     let PreparedWrite { namespace, shard, write, session, .. } = &prepared;
-                    let response =
-                        self.encode_not_committed((namespace, shard), write, session, failed);
-                    match write.rule {
-                        Rule::Json => {
-                            Box::pin(self.with_checked_documents(shard, write, response)).await?
-                        }
-                        _ => response,
-                    }
+                    let with_key =
+                        |it: FailedCheck| Some((write.checks.get(it.check)?.key.clone(), it));
+                    let failed = Vec::from_iter(failed.into_iter().filter_map(with_key));
+                    Box::pin(self.encode_not_committed((namespace, shard), session, failed)).await?
                 }
             };
             Ok(pb::CommitResponse { revision: Some(encode_revision(revision)), ..response })
         };
-        let response = self.regions.write_at_home(prepared.target(), call, message, local).await?;
-        if prepared.span == Span::Divided && response.committed {
-            self.await_parts_from_home(&prepared, &response, call.deadline).boxed().await?;
-        }
-        Ok(response)
+        let local = || async {
+            match &message.attempt {
+                Some(attempt) => Box::pin(self.in_turn(&prepared, attempt, call, commit)).await,
+                None => commit().await,
+            }
+        };
+        let on_leader = || async {
+            let target = prepared.target();
+            let response =
+                self.regions.write_here_or_at_home(target, call, message, &local).await?;
+            if prepared.span == Span::Divided && response.committed {
+                self.await_parts_from_home(&prepared, &response, call.deadline).boxed().await?;
+            }
+            Ok(response)
+        };
+        self.gateway.forward(&prepared.shard, call, message, on_leader).await
     }
 
     /// The beginning of every write. Runs `execute` with this node's replica of the shard, or else forwards
@@ -246,8 +253,7 @@ impl Values {
         let (key, verbs) = match keys {
             Keys::One(key) => (key, &[Verb::Write][..]),
             Keys::Commit(commit) => {
-                let level = self.gateway.topology().written_level();
-                (first_key(commit, level).unwrap_or_default(), KEYS)
+                (first_key(commit, self.gateway.topology()).unwrap_or_default(), KEYS)
             }
         };
         let attempt = move |id: ShardId, shard: Option<Shard>| async move {
@@ -337,8 +343,8 @@ impl Values {
                     // On the heap, so that the future of other writes stays small.
                     Box::pin(self.wait_for_regions(prepared, &results, call)).await?;
                 }
-                let mut results = result_per_operation(results, changed_keys(write).count());
-                for (result, key) in results.iter_mut().zip(changed_keys(write)) {
+                let mut results = result_per_operation(results, write.written_keys().count());
+                for (result, key) in results.iter_mut().zip(write.written_keys()) {
                     // A counter's sum is its value.
                     result.sum = result.sum.filter(|_| namespace.allows(Verb::Read, key));
                 }
@@ -376,7 +382,7 @@ impl Values {
         call: &CallOptions,
     ) -> Result<pb::PutResponse, Status> {
         let (results, revision) = self.write_unchecked(prepared, call).await?;
-        let (Some(written), Some(key)) = (results.first(), changed_keys(&prepared.write).next())
+        let (Some(written), Some(key)) = (results.first(), prepared.write.written_keys().next())
         else {
             return Err(Reason::RequestIdInvalid
                 .status("the request id was used for a commit without writes", &[]));
@@ -403,7 +409,7 @@ impl Values {
         let scope = Scope::new(&self.gateway, prepared.namespace.id);
         // All mutations of a key are one write. Its result is that of the last mutation.
         let mut by_key: BTreeMap<&Bytes, pb::WriteResult> = BTreeMap::new();
-        for (written, key) in results.iter().zip(changed_keys(&prepared.write)) {
+        for (written, key) in results.iter().zip(prepared.write.written_keys()) {
             let previous = by_key.get(key);
             let result = pb::WriteResult {
                 context: scope.encode_context(key, &written.context),
@@ -425,30 +431,32 @@ impl Values {
     }
 
     /// The response to a commit whose checks failed, with the current values of their keys.
-    pub(super) fn encode_not_committed(
+    pub(super) async fn encode_not_committed(
         &self,
         (namespace, shard): (&Namespace, &Shard),
-        write: &Write,
         session: &SessionToken,
-        failed: Vec<FailedCheck>,
-    ) -> pb::CommitResponse {
+        failed: Vec<(Bytes, FailedCheck)>,
+    ) -> Result<pb::CommitResponse, Status> {
         let scope = Scope::new(&self.gateway, namespace.id);
         let mut seen = VersionVector::new();
         let mut failed_checks = Vec::with_capacity(failed.len());
-        for failed in failed {
-            let Some(check) = write.checks.get(failed.check) else { continue };
+        for (key, failed) in &failed {
             if let Some(record) = &failed.actual {
                 seen.join(record.context());
             }
-            let (versions, context) =
-                scope.encode_versions(&check.key, failed.actual.as_ref(), false);
+            let (versions, context) = scope.encode_versions(key, failed.actual.as_ref(), false);
             // Typed values are not shown. A deletion with their context would remove unseen values.
-            let context = if write.rule.is_typed() { Bytes::new() } else { context };
+            let context = if namespace.rule.is_typed() { Bytes::new() } else { context };
             let check = u32::try_from(failed.check).unwrap_or(u32::MAX);
             failed_checks.push(pb::FailedCheck { check, versions, context });
         }
         let session_token = self.gateway.token(session.clone(), namespace, shard.id(), &seen);
-        pb::CommitResponse { failed_checks, session_token, ..Default::default() }
+        let response = pb::CommitResponse { failed_checks, session_token, ..Default::default() };
+        if namespace.rule != Rule::Json {
+            return Ok(response);
+        }
+        let keys = Vec::from_iter(failed.into_iter().map(|(key, _)| key));
+        self.with_checked_documents((shard, namespace.id), keys, response).await
     }
 
     /// Waits until `ack_regions` other regions have applied a write. If an earlier write made this
@@ -513,8 +521,10 @@ impl Values {
         };
         let AwaitedWrites { namespace, shard, needed } = awaited;
         let has_policy = || shard.policy(namespace.id).is_some();
-        let judged =
-            |coverage, judge: &Shard| (coverage, judge.may_be_late(&prepared.write, needed));
+        let (key, merges) = (prepared.target().2, prepared.write.merges());
+        let judged = |coverage, judge: &Shard| {
+            (coverage, judge.may_be_late((namespace.id, key), merges, needed))
+        };
         if span == shard.id() {
             match gateway.await_shard(awaited, count, call).await {
                 Err(_) if gateway.has_split(shard.id()) => {}
@@ -528,7 +538,7 @@ impl Values {
         if !has_policy() {
             return Ok(judged(coverage?, shard));
         }
-        let child = gateway.successor(prepared.target().2, call.deadline).await;
+        let child = gateway.successor(key, call.deadline).await;
         let child = child.ok_or_else(|| gateway.no_leader(shard))?;
         Ok(judged(coverage?, &child))
     }
@@ -541,7 +551,7 @@ impl Values {
             Span::Within(id) => {
                 results.iter().for_each(|it| session.observe(namespace.id, id, &it.context))
             }
-            Span::Divided => changed_keys(write).zip(results).for_each(|(key, it)| {
+            Span::Divided => write.written_keys().zip(results).for_each(|(key, it)| {
                 session.observe(namespace.id, self.gateway.topology().shard_of(key), &it.context);
             }),
         }
@@ -549,12 +559,15 @@ impl Values {
     }
 }
 
-/// The key by which a commit is routed at this release level. Of several shards, only one with a written key is sure to
+/// The key by which a commit is routed. Of several shards, only one with a written key is sure to
 /// have the request's result. Earlier releases begin with the checks.
-fn first_key(commit: &pb::CommitRequest, level: u32) -> Option<&[u8]> {
+fn first_key<'a>(commit: &'a pb::CommitRequest, topology: &Topology) -> Option<&'a [u8]> {
     let checked = commit.checks.first().map(|check| &check.key[..]);
     let written = commit.writes.first().map(|write| &write.key[..]);
-    if level::COMMITS <= level { written.or(checked) } else { checked.or(written) }
+    match (checked, written) {
+        (Some(a), Some(b)) if a != b && topology.written_level() < level::COMMITS => checked,
+        _ => written.or(checked),
+    }
 }
 
 /// The number of a commit's checks and writes, if it is within the limits.
@@ -577,13 +590,7 @@ fn about_key(status: &Status, key: &[u8]) -> Status {
 pub(super) fn check_grants(namespace: &Allowed, write: &Write) -> Result<(), Status> {
     // Failed checks return values.
     write.checks.iter().try_for_each(|it| namespace.check_key(Verb::Read, &it.key))?;
-    changed_keys(write).try_for_each(|key| namespace.check_key(Verb::Write, key))
-}
-
-/// The key of each operation and mutation, in the order of their results.
-pub(super) fn changed_keys(write: &Write) -> impl Iterator<Item = &Bytes> {
-    let operations = write.operations.iter().map(|operation| &operation.key);
-    operations.chain(write.mutations.iter().map(|mutation| &mutation.key))
+    write.written_keys().try_for_each(|key| namespace.check_key(Verb::Write, key))
 }
 
 /// The dot that identifies a write in errors: the last one of this region if there is one.

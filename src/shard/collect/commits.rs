@@ -4,18 +4,21 @@
 //! A result that is due stays until every holder has its part, and until the region has all parts. The other
 //! parts' results are confirmed before it goes, because their shards cannot tell a dropped result from a missing one.
 //!
-//! Invariant: if a result goes before the region has all parts, for the budget, the namespace's annex says so. If it goes
-//! before a holder has its part, only the log does.
+//! Invariant: if a result goes earlier, for a budget, the namespace's annex says so. A repair passes that note on.
 //!
 //! Not here: the questions to other shards and regions (`tombolo-service`).
 
-use std::{collections::BTreeSet, sync::atomic::Ordering};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+};
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tombolo_core::{
     Actor, Command, Dot, HybridTime, Member, MemberState, NamespaceId, RequestId, ShardId,
-    annex::AnnexChange,
+    annex::{AnnexChange, AnnexEntry, AnnexKey},
     catalog::Region,
     command::{Answer, RequestResult},
     request::RequestKey,
@@ -82,6 +85,20 @@ pub trait Confirmer: Send + Sync {
 }
 
 impl Shard {
+    /// When this shard, or one that it has repaired from, last dropped the result of a commit early. Blocks on the disk.
+    ///
+    /// # Errors
+    /// If the data cannot be read.
+    pub fn commits_forgotten(
+        &self,
+        namespace: NamespaceId,
+    ) -> Result<Option<HybridTime>, StorageError> {
+        Ok(match self.store().annex(namespace, AnnexKey::CommitsForgotten)? {
+            Some(AnnexEntry::CommitsForgotten(time)) => Some(time),
+            _ => None,
+        })
+    }
+
     /// [`Self::request_result`] for each of many requests.
     ///
     /// # Errors
@@ -132,6 +149,17 @@ impl Shards {
         Ok(parts)
     }
 
+    /// A time before which this region may have lost parts whose other results were already dropped. `None` if it
+    /// has always had its data.
+    ///
+    /// # Errors
+    /// If the catalog cannot be read.
+    pub async fn recovered_by(&self, shard: &Shard) -> Result<Option<HybridTime>, ShardError> {
+        let is_active = shard.own_member().state == MemberState::Active;
+        let since = self.active_since(shard.actor()).await?.filter(|_| is_active);
+        Ok(Some(since.unwrap_or_else(|| shard.clock().now())).filter(|&it| it != HybridTime::ZERO))
+    }
+
     /// A time by which an incarnation had begun, if the catalog tells it.
     async fn active_since(&self, actor: Actor) -> Result<Option<HybridTime>, ShardError> {
         let active = Member { incarnation: actor.incarnation, state: MemberState::Active };
@@ -150,7 +178,12 @@ impl Cleaner {
         if !self.progress.is_wanted.swap(false, Ordering::Relaxed) {
             return Ok(());
         }
-        let (deleted, is_awaited) = (self.deleted_namespaces().await?, self.awaits_holder());
+        let deleted = self.deleted_namespaces().await?;
+        let over_budget = Arc::new(Mutex::new(BTreeSet::new()));
+        let found = Arc::clone(&over_budget);
+        let is_awaited = self.awaits_holder(move |namespace| {
+            found.lock().insert(namespace);
+        });
         let is_needed = move |it: &RequestResult| it.spread().is_none() || is_awaited(it);
         let mut search = self.shard.store().search_requests(before, REQUESTS_PER_CLIENT, is_needed);
         let (mut skipped, mut silent, mut kept_bytes) = (Skipped::default(), BTreeSet::new(), 0);
@@ -160,7 +193,7 @@ impl Cleaner {
             let mut parts = self.shards.applied_parts(&self.shard, due.clone()).await?;
             parts.retain(|it| !deleted.contains(&it.namespace));
             let confirmed = self.confirmer.confirm(&self.shard, &parts, &mut silent).await;
-            let (mut kept, mut forgotten) = (BTreeSet::new(), BTreeSet::new());
+            let (mut kept, mut forgotten) = (BTreeSet::new(), over_budget.lock().clone());
             for part in parts.iter().filter(|it| !confirmed.contains(&it.request.id)) {
                 kept_bytes += part.bytes;
                 if kept_bytes <= self.config.change_log_bytes {
@@ -169,10 +202,12 @@ impl Cleaner {
                     forgotten.insert(part.namespace);
                 }
             }
-            for namespace in forgotten {
-                self.note_forgotten(namespace).await?;
-            }
             due.retain(|it| !kept.contains(it));
+            if !due.is_empty() {
+                for namespace in forgotten {
+                    self.note_forgotten(namespace).await?;
+                }
+            }
             self.propose(commands(&due, REQUESTS_PER_COMMAND, Command::RemoveRequestResults))
                 .await?;
             self.progress.count_removed(due.len() as u64);
@@ -186,7 +221,7 @@ impl Cleaner {
             shard = %self.shard.id(),
             %namespace,
             budget_bytes = self.config.change_log_bytes,
-            "too many commits wait for their other parts; some will not be listed as incomplete"
+            "too many commits wait for their other parts or for a holder; some will not be listed as incomplete"
         );
         let note = AnnexChange::NoteForgotten(self.shard.clock().now());
         self.shard.change_annex(namespace, note, Instant::now() + PROPOSAL_TIMEOUT).await

@@ -21,10 +21,10 @@ use super::{
 };
 use crate::error::ShardError;
 
-/// For holders that lag behind, a shard keeps one result of an addition for this many bytes of a change log's
-/// budget. That is several times as many as the log has.
+/// For holders that lag behind, a shard keeps one result for this many bytes of a change log's budget. That is
+/// several times as many as the log has.
 const LOG_BYTES_PER_RESULT: u64 = 32;
-const RESULTS_MIN: u64 = 1 << 20;
+const ADDITIONS_MIN: u64 = 1 << 20;
 
 /// The frontiers of each namespace of bounded counters at recent passes. Receipts have no time, so these
 /// tell their age.
@@ -109,9 +109,13 @@ impl Cleaner {
 
     /// Tells the results of additions that a holder may lack, whose duplicates can still arrive, or that are
     /// yet to be reversed. Also those of parts of commits that a holder may lack: a repair must bring them along.
-    pub(super) fn awaits_holder(&self) -> impl Fn(&RequestResult) -> bool + Send + use<> {
+    /// Calls `on_excess` with the namespace of each result for which the budget has no room.
+    pub(super) fn awaits_holder<F: Fn(NamespaceId) + Send>(
+        &self,
+        on_excess: F,
+    ) -> impl Fn(&RequestResult) -> bool + Send + use<F> {
         let (shard, without_trail) = (self.shard.clone(), self.may_meet_by_link());
-        let budget = (self.config.change_log_bytes / LOG_BYTES_PER_RESULT).max(RESULTS_MIN);
+        let budget = self.config.change_log_bytes / LOG_BYTES_PER_RESULT;
         let (mut progress, unstable) = (BTreeMap::new(), Cell::new(0));
         // Also those that are being copied.
         for id in self.shards.catalog().current().iter().map(|it| it.id) {
@@ -139,7 +143,11 @@ impl Cleaner {
             // The result of a part has a hash for each key of its commit.
             let hash_bytes = result.spread().map_or(0, |it| size_of_val(&it.hashes[..]) as u64);
             let earlier = unstable.replace(unstable.get() + 1 + hash_bytes / LOG_BYTES_PER_RESULT);
-            if (earlier..unstable.get()).contains(&budget) {
+            let budget = if trail.is_addition { budget.max(ADDITIONS_MIN) } else { budget };
+            if budget <= earlier {
+                on_excess(trail.namespace);
+            }
+            if trail.is_addition && (earlier..unstable.get()).contains(&budget) {
                 tracing::warn!(
                     shard = %shard.id(),
                     budget,

@@ -38,6 +38,8 @@ struct ListJson<'a> {
     unreachable: &'a [String],
     #[serde(skip_serializing_if = "str::is_empty")]
     over_budget_time: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    recovery_time: &'a str,
 }
 
 #[derive(Serialize)]
@@ -76,7 +78,7 @@ impl CommitJson {
         let join = |shards: &[u32]| Vec::from_iter(shards.iter().map(u32::to_string)).join(",");
         [
             self.namespace.clone(),
-            format!("{}:{}", self.request_id.client, self.request_id.number),
+            format!("{}-{}", self.request_id.client, self.request_id.number),
             self.origin_region.clone(),
             self.commit_time.clone(),
             join(&self.shards),
@@ -96,15 +98,26 @@ pub(super) async fn list(
         origin_region: args.origin.clone().unwrap_or_default(),
         limit: args.limit,
     };
-    let v1::ListIncompleteCommitsResponse { commits, mut unreachable, more, over_budget_time } =
-        admin.list_incomplete_commits(request).await?;
+    let v1::ListIncompleteCommitsResponse {
+        commits,
+        mut unreachable,
+        more,
+        over_budget_time,
+        recovery_time,
+    } = admin.list_incomplete_commits(request).await?;
     let keys = args.connection.key_encoding;
     let rows = Vec::from_iter(commits.iter().map(|it| CommitJson::new(it, keys)));
     let over_budget_time = &show_timestamp(over_budget_time);
+    let recovery_time = &show_timestamp(recovery_time);
     match args.connection.format(io) {
         Format::Json => {
-            let all =
-                ListJson { commits: &rows, more, unreachable: &unreachable, over_budget_time };
+            let all = ListJson {
+                commits: &rows,
+                more,
+                unreachable: &unreachable,
+                over_budget_time,
+                recovery_time,
+            };
             json(&mut io.out, Format::Json, &all)?;
         }
         Format::Jsonl => json_list(&mut io.out, Format::Jsonl, "commits", &rows)?,
@@ -113,15 +126,18 @@ pub(super) async fn list(
             table(&mut io.out, header, rows.iter().map(CommitJson::row))?;
         }
     }
-    if !over_budget_time.is_empty() {
-        writeln!(
-            io.err,
-            "warning: commits that arrived before {over_budget_time} may be missing: there were more \
-             than `replication.change_log_bytes` allows"
-        )?;
+    for (time, reason) in [
+        (over_budget_time, "a shard had more than `replication.change_log_bytes` allows"),
+        (recovery_time, "this region was recovered or restored, and may have lost parts of them"),
+    ] {
+        if !time.is_empty() {
+            writeln!(io.err, "warning: the list may lack commits from before {time}: {reason}")?;
+        }
     }
     if more {
-        writeln!(io.err, "note: there are more commits; raise --limit, or dismiss these")?;
+        let advice =
+            if args.dismiss { "repeat the command" } else { "raise --limit, or dismiss these" };
+        writeln!(io.err, "note: there are more commits; {advice}")?;
     }
     if args.dismiss {
         let mut ids = BTreeMap::<String, Vec<v1::RequestId>>::new();
@@ -133,6 +149,9 @@ pub(super) async fn list(
         }
         unreachable.sort();
         unreachable.dedup();
+        if unreachable.is_empty() && !rows.is_empty() {
+            writeln!(io.err, "dismissed the listed commits")?;
+        }
     }
     fail_if_unreachable(&unreachable, io)
 }

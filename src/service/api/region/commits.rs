@@ -9,13 +9,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use tokio::time::Instant;
 use tombolo_core::{
-    HybridTime, NamespaceId, ShardId,
-    access::Verb,
-    annex::{AnnexEntry, AnnexKey},
-    command::RequestResult,
-    element::user_key,
-    level,
-    policy::Stage,
+    HybridTime, NamespaceId, ShardId, access::Verb, command::RequestResult, element::user_key,
+    level, policy::Stage,
 };
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{AppliedPart, Shard, ShardError};
@@ -62,16 +57,18 @@ impl RegionApi {
         let question = ListIncomplete { namespace, origin, limit: *limit };
         let answers = ask_all_shards(&*self.calls, &question, call.deadline).await;
         let mut silent = BTreeSet::from_iter(answers.failed.into_keys().map(|it| u32::from(it.0)));
-        let mut forgotten = None;
+        let (mut forgotten, mut recovered) = (None, None);
         for answer in answers.answered.into_values() {
             all.commits.extend(answer.commits);
             all.more |= answer.more;
             silent.extend(answer.silent);
             forgotten = forgotten.max(answer.forgotten);
+            recovered = recovered.max(answer.recovered);
         }
         all.more |= merge(&mut all.commits, row_limit(*limit));
         all.unreachable = silent.into_iter().map(|id| format!("shard {id}")).collect();
         all.over_budget_time = forgotten.map(|it| timestamp(HybridTime::from_bits(it)));
+        all.recovery_time = recovered.map(|it| timestamp(HybridTime::from_bits(it)));
         Ok(all)
     }
 
@@ -151,9 +148,12 @@ pub(crate) struct Incomplete {
     /// The other shards that it could not ask.
     #[prost(uint32, repeated, tag = "3")]
     silent: Vec<u32>,
-    /// The latest [`AnnexEntry::CommitsForgotten`].
+    /// The latest [`Shard::commits_forgotten`].
     #[prost(fixed64, optional, tag = "4")]
     forgotten: Option<u64>,
+    /// See [`tombolo_shard::Shards::recovered_by`].
+    #[prost(fixed64, optional, tag = "5")]
+    recovered: Option<u64>,
 }
 
 impl Question for ListIncomplete {
@@ -217,11 +217,12 @@ impl ListIncomplete {
         }
         // Afterwards, because a note precedes the removal.
         for id in namespaces {
-            let note = shard.read(move |store| store.annex(id, AnnexKey::CommitsForgotten)).await?;
-            if let Some(AnnexEntry::CommitsForgotten(time)) = note {
-                answer.forgotten = answer.forgotten.max(Some(time.to_bits()));
-            }
+            let owned = shard.clone();
+            let time = blocking(move || owned.commits_forgotten(id)).await?;
+            answer.forgotten = answer.forgotten.max(time.map(HybridTime::to_bits));
         }
+        shard.check_open()?;
+        answer.recovered = gateway.shards().recovered_by(shard).await?.map(HybridTime::to_bits);
         Ok(Incomplete { silent: numbers(silent), ..answer })
     }
 

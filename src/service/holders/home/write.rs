@@ -83,15 +83,28 @@ impl RegionCalls {
         M: ForwardedRequest<Target = Leader, Reply: WriteResponse>,
         L: Future<Output = Result<M::Reply, Status>>,
     {
-        let on_leader = || async {
-            let refusal = match local().await {
-                Err(status) if is_for_home(&status) => status,
-                result => return result,
-            };
-            // On the heap, so that the futures of other writes stay small.
-            Box::pin(self.follow_home(target, call, message, &local, refusal)).await
-        };
+        let on_leader = || self.write_here_or_at_home(target, call, message, &local);
         self.gateway.forward(target.0, call, message, on_leader).await
+    }
+
+    /// The leader's share of [`Self::write_at_home`].
+    pub(crate) async fn write_here_or_at_home<M, L>(
+        &self,
+        target: Target<'_>,
+        call: &CallOptions,
+        message: &M,
+        local: &impl Fn() -> L,
+    ) -> Result<M::Reply, Status>
+    where
+        M: ForwardedRequest<Target = Leader, Reply: WriteResponse>,
+        L: Future<Output = Result<M::Reply, Status>>,
+    {
+        let refusal = match local().await {
+            Err(status) if is_for_home(&status) => status,
+            result => return result,
+        };
+        // On the heap, so that the futures of other writes stay small.
+        Box::pin(self.follow_home(target, call, message, local, refusal)).await
     }
 
     /// Continues after this region has refused a write.
@@ -166,11 +179,11 @@ impl RegionCalls {
                 return Err(self.home_error((shard, recorded), home, status, deadline).await);
             }
         };
-        let (namespace, home) =
-            (recorded.version().namespace, self.gateway.topology().region_name(home));
+        let namespace = recorded.version().namespace;
         let unreadable = || {
+            let home = self.gateway.topology().region_name(home);
             let text = format!("the response of region `{home}` cannot be read");
-            Reason::OutcomeUnknown.status(text, &[("region", home.clone())])
+            Reason::OutcomeUnknown.status(text, &[("region", home)])
         };
         let frontier = decode_frontier(response.frontier).ok_or_else(unreadable)?;
         let mut reply = match response.outcome.ok_or_else(unreadable)? {
@@ -190,18 +203,20 @@ impl RegionCalls {
             (Some(revision), _) => reply.set_revision(revision),
             // Nothing was written, and the session token covers the values in the response.
             (None, None) => {}
-            (None, Some(token)) => {
-                let region = self.gateway.topology().local_name();
-                let text = format!(
-                    "the write is committed in its home `{home}`, but has not reached region \
-                     `{region}` yet"
-                );
-                let metadata = [("regions", home), ("missing", region)];
-                let status = Reason::AckRegionsPending.status(text, &metadata);
-                return Err(with_token(&status, "session_token", token));
-            }
+            (None, Some(token)) => return Err(self.still_at_home(home, token)),
         }
         Ok(reply)
+    }
+
+    /// The status if a write has not come back from its home in time. `token` is the session's after the write.
+    pub(crate) fn still_at_home(&self, home: RegionId, token: &Bytes) -> Status {
+        let topology = self.gateway.topology();
+        let (home, region) = (topology.region_name(home), topology.local_name());
+        let text = format!(
+            "the write is committed in its home `{home}`, but has not reached region `{region}` yet"
+        );
+        let metadata = [("regions", home), ("missing", region)];
+        with_token(&Reason::AckRegionsPending.status(text, &metadata), "session_token", token)
     }
 }
 

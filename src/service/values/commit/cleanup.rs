@@ -17,11 +17,12 @@ use tombolo_shard::Shard;
 use tombolo_tasks::blocking;
 use tonic::Status;
 
-use super::{
-    leader::{ListParts, decode},
-    sender::Sender,
+use super::{leader::ListParts, sender::Sender};
+use crate::{
+    edge::ask::{ask_leaves, decode},
+    failure::failure_of,
+    values::Values,
 };
-use crate::{edge::ask::ask_leaves, failure::failure_of, values::Values};
 
 /// An older part is resolved, which aborts its attempt unless that is decided.
 const PART_AGE_MS_MAX: u64 = 2000;

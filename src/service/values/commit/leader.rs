@@ -6,9 +6,8 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use tokio::time::Instant;
 use tombolo_core::{
-    NamespaceId, Rule, VersionVector,
-    codec::{Codec, Reader, Writer},
-    command::{Check, Condition, FailedCheck, Rejection, Write},
+    NamespaceId, VersionVector,
+    command::{FailedCheck, Rejection},
     commit::{Step, StepOutcome, Vote},
     token::SessionToken,
 };
@@ -18,24 +17,12 @@ use tonic::Status;
 
 use crate::{
     edge::{
-        ask::{Question, unreadable},
+        ask::{Question, decode, encode},
         hosts::Route,
     },
-    holders::home::ReadKeys,
+    holders::{commits::read_latest, home::ReadKeys},
     values::Values,
 };
-
-pub(super) fn encode(value: &impl Codec) -> Bytes {
-    Writer::exact(|writer| value.encode(writer))
-}
-
-pub(super) fn decode<T: Codec>(bytes: &Bytes) -> Result<T, Status> {
-    T::decode(&mut Reader::new("message", bytes.clone())).map_err(|_| unreadable())
-}
-
-fn decode_vector(bytes: &Bytes) -> Result<VersionVector, Status> {
-    VersionVector::from_bytes(bytes.clone()).map_err(|_| unreadable())
-}
 
 #[derive(Clone, prost::Message)]
 pub(crate) struct TakeStep {
@@ -46,6 +33,9 @@ pub(crate) struct TakeStep {
     /// What the session has seen in the shard.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub(super) seen: Option<Bytes>,
+    /// Whether it waits for a lock that only its coordinator would release in time.
+    #[prost(bool, tag = "4")]
+    pub(super) needs_caller: bool,
 }
 
 #[derive(Clone, prost::Message)]
@@ -69,6 +59,10 @@ impl Question for TakeStep {
     type Answer = StepTaken;
     type Context = Values;
 
+    fn is_frequent(&self) -> bool {
+        !self.needs_caller
+    }
+
     async fn answer(
         &self,
         values: &Values,
@@ -86,7 +80,7 @@ impl Question for TakeStep {
             let namespace = gateway.namespace_of_number(part.write.namespace.0, deadline).await?;
             gateway.require_held(shard, namespace.id, deadline).await?;
             if let Some(seen) = &self.seen
-                && !shard.frontier(namespace.id).covers_all(&decode_vector(seen)?)
+                && !shard.frontier(namespace.id).covers_all(&decode(seen)?)
             {
                 return Ok(locked(Some(seen.clone())));
             }
@@ -139,7 +133,8 @@ impl Question for CatchUp {
         shard: &Shard,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let (namespace, needed) = (NamespaceId(self.namespace), decode_vector(&self.needed)?);
+        let (namespace, needed) =
+            (NamespaceId(self.namespace), decode::<VersionVector>(&self.needed)?);
         let urge = async {
             let keys = ReadKeys::Listed(std::slice::from_ref(&self.home_of));
             // The events also arrive if this fails.
@@ -185,32 +180,17 @@ impl Question for ReadChecked {
         let gateway = values.gateway();
         let namespace = gateway.namespace_of_number(self.namespace, deadline).await?;
         gateway.prepare_read(shard, namespace.id, &Consistency::Linearizable, deadline).await?;
-        let (mut write, mut failed, mut positions) =
-            (Write::new(&namespace), Vec::new(), Vec::new());
+        let mut failed = Vec::new();
         for (&position, key) in &self.keys {
             if shard.topology().tree().contains(shard.id(), key) {
                 let actual =
                     shard.record(namespace.id, key).await.map_err(|it| gateway.status(it))?;
                 let actual = actual.filter(|_| !namespace.rule.is_typed());
-                failed.push(FailedCheck { check: positions.len(), actual });
-                write.checks.push(Check { key: key.clone(), condition: Condition::Present });
-                positions.push(position);
+                failed.push((key.clone(), FailedCheck { check: position as usize, actual }));
             }
         }
-        let mut response = values.encode_not_committed(
-            (&namespace, shard),
-            &write,
-            &SessionToken::default(),
-            failed,
-        );
-        if namespace.rule == Rule::Json {
-            response = values.with_checked_documents(shard, &write, response).await?;
-        }
-        response
-            .failed_checks
-            .iter_mut()
-            .zip(positions)
-            .for_each(|(it, position)| it.check = position);
+        let session = SessionToken::default();
+        let response = values.encode_not_committed((&namespace, shard), &session, failed).await?;
         gateway.check_still_held(shard, namespace.id).map(|()| response)
     }
 }
@@ -218,9 +198,14 @@ impl Question for ReadChecked {
 /// See [`Shard::may_be_late`].
 #[derive(Clone, prost::Message)]
 pub(crate) struct MayBeLate {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub(super) write: Bytes,
+    #[prost(uint32, tag = "1")]
+    pub(super) namespace: u32,
+    /// Any of the commit. All have the same home.
     #[prost(bytes = "bytes", tag = "2")]
+    pub(super) key: Bytes,
+    #[prost(bool, tag = "3")]
+    pub(super) merges: bool,
+    #[prost(bytes = "bytes", tag = "4")]
     pub(super) events: Bytes,
 }
 
@@ -231,7 +216,8 @@ impl Question for MayBeLate {
     type Context = Values;
 
     async fn answer(&self, _: &Values, shard: &Shard, _: Instant) -> Result<bool, Status> {
-        Ok(shard.may_be_late(&decode(&self.write)?, &decode_vector(&self.events)?))
+        let target = (NamespaceId(self.namespace), &self.key[..]);
+        Ok(shard.may_be_late(target, self.merges, &decode(&self.events)?))
     }
 }
 
@@ -251,8 +237,7 @@ impl Question for ListParts {
         shard: &Shard,
         deadline: Instant,
     ) -> Result<Bytes, Status> {
-        let latest = Consistency::Linearizable;
-        values.gateway().prepare_read(shard, NamespaceId::CATALOG, &latest, deadline).await?;
+        read_latest(values.gateway(), shard, deadline).await?;
         Ok(encode(&Vec::from_iter(shard.store().parts().iter().map(|(attempt, _)| attempt))))
     }
 }

@@ -11,6 +11,7 @@ use futures::{
 };
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
+use tombolo_backoff::Backoff;
 use tombolo_core::{
     HybridTime, ShardId, VersionVector,
     command::Write,
@@ -21,10 +22,10 @@ use tombolo_core::{
 use tombolo_shard::{Revision, Shard};
 use tonic::Status;
 
-use super::leader::{CatchUp, TakeStep, decode, encode};
+use super::leader::{CatchUp, TakeStep};
 use crate::{
     edge::{
-        ask::{ask_leaves, ask_shard, unreadable},
+        ask::{ask_leaves, ask_shard, decode, encode, unreadable},
         hosts::is_for_another_host,
         reason::Reason,
         splits::shard_in,
@@ -32,13 +33,15 @@ use crate::{
     values::Values,
 };
 
-/// The longest pause between two attempts.
+/// The bounds of the pauses between two attempts.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 pub(super) struct Sender<'a> {
     values: &'a Values,
     session: Option<&'a SessionToken>,
     deadline: Instant,
+    pauses: Mutex<Backoff>,
     notes: Mutex<Notes>,
 }
 
@@ -66,7 +69,8 @@ impl<'a> Sender<'a> {
         session: Option<&'a SessionToken>,
         deadline: Instant,
     ) -> Self {
-        Self { values, session, deadline, notes: Mutex::default() }
+        let pauses = Mutex::new(Backoff::new(PAUSE_MIN, PAUSE_MAX));
+        Self { values, session, deadline, pauses, notes: Mutex::default() }
     }
 
     /// Begins an attempt, with the clock of `shard`. Waits first for shards that lag or have no leader, because the
@@ -79,9 +83,9 @@ impl<'a> Sender<'a> {
             (notes.attempts, std::mem::take(&mut notes.behind), notes.floor)
         };
         // The second attempt waits for the locks that the first one has met.
-        if let Some(doublings) = attempts.checked_sub(3) {
-            let longest = PAUSE_MAX.min(Duration::from_millis(2 << doublings.min(8)));
-            sleep_until(self.deadline.min(Instant::now() + longest.mul_f64(rand::random()))).await;
+        if 2 < attempts {
+            let pause = self.pauses.lock().next_bound().mul_f64(rand::random());
+            sleep_until(self.deadline.min(Instant::now() + pause)).await;
         }
         if self.deadline <= Instant::now() {
             return None;
@@ -162,12 +166,13 @@ impl<'a> Sender<'a> {
         let seen = self.session.zip(step.part()).and_then(|(session, part)| {
             Some(session.seen(topology.tree(), part.write.namespace, id)?.to_bytes())
         });
-        let question = TakeStep { step: encode(step), waits: *waits, seen };
+        let needs_caller = *waits && matches!(step, Step::Prepare { .. });
+        let question = TakeStep { step: encode(step), waits: *waits, seen, needs_caller };
         let taken = ask_shard(self.values, id, &question, self.deadline).await?;
         let outcome: StepOutcome = decode(&taken.outcome)?;
         let mut notes = self.notes.lock();
         if let Some(needed) = taken.needed {
-            notes.behind.insert(id, VersionVector::from_bytes(needed).map_err(|_| unreadable())?);
+            notes.behind.insert(id, decode(&needed)?);
         }
         if let Some(verdict) = &outcome.verdict {
             notes.is_deciding = false;

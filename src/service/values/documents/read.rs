@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use tombolo_core::{
     HybridTime, NamespaceId, Record, Rule, VersionVector,
-    command::Write,
     document::{self, Nodes},
     element::{self, Element},
     token::SessionToken,
@@ -133,23 +132,13 @@ impl Values {
     /// Adds the present documents to the failed checks of a commit.
     pub(crate) async fn with_checked_documents(
         &self,
-        shard: &Shard,
-        write: &Write,
+        (shard, namespace): (&Shard, NamespaceId),
+        keys: Vec<Bytes>,
         mut response: pb::CommitResponse,
     ) -> Result<pb::CommitResponse, Status> {
-        let key_of = |failed: &pb::FailedCheck| {
-            write.checks.get(failed.check as usize).map(|it| it.key.clone()).unwrap_or_default()
-        };
-        let keys = response.failed_checks.iter().map(key_of).collect();
         let mut session = self.gateway.session(&response.session_token)?;
         let found = self
-            .read_documents(
-                (shard, write.namespace),
-                keys,
-                false,
-                &mut session,
-                ReadMemory::default(),
-            )
+            .read_documents((shard, namespace), keys, false, &mut session, ReadMemory::default())
             .await?;
         for (failed, found) in response.failed_checks.iter_mut().zip(found) {
             (failed.versions, failed.context) = (found.versions, found.context);

@@ -12,27 +12,31 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from time import monotonic
 from typing import Any, TypeVar
 
+from .. import _decode as decode
 from .. import _encode as encode
+from .. import _methods as methods
 from .. import _status as status
 from .._batch import Batch, Operations
 from .._proto import kv_pb2
 from .._types import CommitResult, Data, Duration, Entry
-from ..errors import ConflictMovedError, InvalidArgumentError, OutcomeUnknownError, TypeMismatchError
+from ..errors import ConflictMovedError, InvalidArgumentError, OutcomeUnknownError, TomboloError, TypeMismatchError
 from .keys import Keys
 from .scope import Scope
 
 T = TypeVar("T")
-# A client that has won does not pause at all. So that the others get their turn, their pauses begin at the duration of
-# an attempt, up to this limit, and grow only by this factor.
-_FIRST_PAUSE_MAX = 0.003
-_PAUSE_GROWTH = 16
+# The pauses after conflicts, for servers that give out no turns. They stay short, because a client that has won does not
+# pause at all.
+_PAUSE_FIRST = 0.003
+_PAUSE_MAX = 0.05
 
 
 class Transaction:
     """One attempt of a transaction. Its writes stay in the client until the function returns."""
 
-    def __init__(self, scope: Scope, until: float) -> None:
-        self._keys = Keys(scope)
+    def __init__(self, scope: Scope, until: float, turn: bytes) -> None:
+        self._scope = scope
+        self._turn = turn
+        self._begun = monotonic()
         self._until = until
         self._reads: dict[bytes, Entry] = {}
         self._writes: dict[bytes, kv_pb2.Write] = {}
@@ -102,7 +106,7 @@ class Transaction:
         self._check_running()
         if not (unread := [key for key in dict.fromkeys(keys) if key not in self._reads]):
             return
-        for entry in await self._keys.read_many(unread, consistency="linearizable", timeout=self._time_left()):
+        for entry in await Keys(self._scope).read_many(unread, consistency="linearizable", timeout=self._time_left()):
             if not all(isinstance(value, bytes) for value in entry.values):
                 raise TypeMismatchError(
                     "a transaction can mutate a typed value, but not read it", reason="TYPE_MISMATCH"
@@ -117,28 +121,36 @@ class Transaction:
         return max(self._until - monotonic(), 0.001)
 
     async def _commit(self, writes: bool, ack_regions: int) -> CommitResult | None:
-        """`None` if nothing needs a commit: one read is current by itself."""
+        """`None` if nothing needs a check: one read is current by itself, but only a commit passes the turn on."""
         self._has_ended = True
         batch = Batch()
         batch._writes = list(self._writes.values()) if writes else []
-        if not batch._writes and len(self._reads) <= 1:
+        is_current = not batch._writes and len(self._reads) <= 1
+        if is_current and not (self._turn and self._reads):
             return None
         for key, entry in self._reads.items():
             batch.check_context(key, entry.context)
+        attempt = kv_pb2.TransactionAttempt(turn=self._turn, duration_ms=int(1000 * (monotonic() - self._begun)))
+        request = kv_pb2.CommitRequest(checks=batch._checks, writes=batch._writes, attempt=attempt)
+        key = request.writes[0].key if request.writes else request.checks[0].key
         try:
-            return await self._keys.commit(
-                batch, ack_regions=ack_regions if batch._writes else 0, timeout=self._time_left()
+            reply = await self._scope.write(
+                methods.COMMIT, request, key, ack_regions=ack_regions if batch._writes else 0, timeout=self._time_left()
             )
-        except OutcomeUnknownError as error:
-            if batch._writes:
+        except TomboloError as error:
+            if is_current:
+                return None
+            if batch._writes or not isinstance(error, OutcomeUnknownError):
                 raise
             raise status.without_effect(error) from None
+        self._turn = reply.turn
+        return None if is_current else decode.committed(request.checks, reply)
 
 
 async def run(scope: Scope, function: Callable[[Transaction], Awaitable[T]], timeout: float, ack_regions: int) -> T:
-    until, growth, attempts = monotonic() + timeout, 1, 0
+    until, attempts, turn = monotonic() + timeout, 0, b""
     while True:
-        attempt, begun, attempts = Transaction(scope, until), monotonic(), attempts + 1
+        attempt, attempts = Transaction(scope, until, turn), attempts + 1
         try:
             result = await function(attempt)
         except Exception:
@@ -149,10 +161,10 @@ async def run(scope: Scope, function: Callable[[Transaction], Awaitable[T]], tim
             outcome = await attempt._commit(True, ack_regions)
             if outcome is None or outcome:
                 return result
-        pause = min(monotonic() - begun, _FIRST_PAUSE_MAX) * growth * random.uniform(0.5, 1)
-        growth = min(2 * growth, _PAUSE_GROWTH)
+        turn = attempt._turn
+        pause = 0 if turn else min(_PAUSE_FIRST * attempts, _PAUSE_MAX) * random.uniform(0.5, 1)
         # A commit that runs into the deadline would have an unknown outcome.
-        if until <= monotonic() + pause + 2 * (monotonic() - begun):
+        if until <= monotonic() + pause + 2 * (monotonic() - attempt._begun):
             key = next(iter(outcome.failed.values())).key
             message = f"the transaction has met a conflict in each of {attempts} attempts, last at key {key!r}"
             raise ConflictMovedError(f"{message}; nothing was written", reason="CONFLICT_MOVED")

@@ -406,13 +406,14 @@ class Touch(_message.Message):
     def __init__(self) -> None: ...
 
 class CommitRequest(_message.Message):
-    __slots__ = ("namespace", "checks", "writes", "request_id", "session_token", "ack_regions", "oversized")
+    __slots__ = ("namespace", "checks", "writes", "request_id", "session_token", "ack_regions", "attempt", "oversized")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     CHECKS_FIELD_NUMBER: _ClassVar[int]
     WRITES_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ACK_REGIONS_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     OVERSIZED_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     checks: _containers.RepeatedCompositeFieldContainer[Check]
@@ -420,22 +421,33 @@ class CommitRequest(_message.Message):
     request_id: _types_pb2.RequestId
     session_token: bytes
     ack_regions: int
+    attempt: TransactionAttempt
     oversized: bool
-    def __init__(self, namespace: _Optional[str] = ..., checks: _Optional[_Iterable[_Union[Check, _Mapping]]] = ..., writes: _Optional[_Iterable[_Union[Write, _Mapping]]] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., session_token: _Optional[bytes] = ..., ack_regions: _Optional[int] = ..., oversized: _Optional[bool] = ...) -> None: ...
+    def __init__(self, namespace: _Optional[str] = ..., checks: _Optional[_Iterable[_Union[Check, _Mapping]]] = ..., writes: _Optional[_Iterable[_Union[Write, _Mapping]]] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., session_token: _Optional[bytes] = ..., ack_regions: _Optional[int] = ..., attempt: _Optional[_Union[TransactionAttempt, _Mapping]] = ..., oversized: _Optional[bool] = ...) -> None: ...
+
+class TransactionAttempt(_message.Message):
+    __slots__ = ("turn", "duration_ms")
+    TURN_FIELD_NUMBER: _ClassVar[int]
+    DURATION_MS_FIELD_NUMBER: _ClassVar[int]
+    turn: bytes
+    duration_ms: int
+    def __init__(self, turn: _Optional[bytes] = ..., duration_ms: _Optional[int] = ...) -> None: ...
 
 class CommitResponse(_message.Message):
-    __slots__ = ("committed", "failed_checks", "session_token", "results", "revision")
+    __slots__ = ("committed", "failed_checks", "session_token", "results", "revision", "turn")
     COMMITTED_FIELD_NUMBER: _ClassVar[int]
     FAILED_CHECKS_FIELD_NUMBER: _ClassVar[int]
     SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
+    TURN_FIELD_NUMBER: _ClassVar[int]
     committed: bool
     failed_checks: _containers.RepeatedCompositeFieldContainer[FailedCheck]
     session_token: bytes
     results: _containers.RepeatedCompositeFieldContainer[WriteResult]
     revision: _types_pb2.Revision
-    def __init__(self, committed: _Optional[bool] = ..., failed_checks: _Optional[_Iterable[_Union[FailedCheck, _Mapping]]] = ..., session_token: _Optional[bytes] = ..., results: _Optional[_Iterable[_Union[WriteResult, _Mapping]]] = ..., revision: _Optional[_Union[_types_pb2.Revision, _Mapping]] = ...) -> None: ...
+    turn: bytes
+    def __init__(self, committed: _Optional[bool] = ..., failed_checks: _Optional[_Iterable[_Union[FailedCheck, _Mapping]]] = ..., session_token: _Optional[bytes] = ..., results: _Optional[_Iterable[_Union[WriteResult, _Mapping]]] = ..., revision: _Optional[_Union[_types_pb2.Revision, _Mapping]] = ..., turn: _Optional[bytes] = ...) -> None: ...
 
 class FailedCheck(_message.Message):
     __slots__ = ("check", "versions", "context")

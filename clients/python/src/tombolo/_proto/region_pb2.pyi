@@ -630,16 +630,18 @@ class ListIncompleteCommitsRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., origin_region: _Optional[str] = ..., limit: _Optional[int] = ...) -> None: ...
 
 class ListIncompleteCommitsResponse(_message.Message):
-    __slots__ = ("commits", "unreachable", "more", "over_budget_time")
+    __slots__ = ("commits", "unreachable", "more", "over_budget_time", "recovery_time")
     COMMITS_FIELD_NUMBER: _ClassVar[int]
     UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
     OVER_BUDGET_TIME_FIELD_NUMBER: _ClassVar[int]
+    RECOVERY_TIME_FIELD_NUMBER: _ClassVar[int]
     commits: _containers.RepeatedCompositeFieldContainer[IncompleteCommit]
     unreachable: _containers.RepeatedScalarFieldContainer[str]
     more: bool
     over_budget_time: _timestamp_pb2.Timestamp
-    def __init__(self, commits: _Optional[_Iterable[_Union[IncompleteCommit, _Mapping]]] = ..., unreachable: _Optional[_Iterable[str]] = ..., more: _Optional[bool] = ..., over_budget_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    recovery_time: _timestamp_pb2.Timestamp
+    def __init__(self, commits: _Optional[_Iterable[_Union[IncompleteCommit, _Mapping]]] = ..., unreachable: _Optional[_Iterable[str]] = ..., more: _Optional[bool] = ..., over_budget_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., recovery_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class IncompleteCommit(_message.Message):
     __slots__ = ("namespace", "request_id", "origin_region", "commit_time", "shards", "missing_shards", "keys")
