@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use tempfile::TempDir;
 use tombolo_client::{Operations, Session, proto as pb};
 use tombolo_testing::{
     Cluster, US_AND_EU, assert_reason, at_level, create_user, grant, new_request_id,
+    wait_for_membership,
     world::{World, held_by_all, with_home},
 };
 
@@ -225,4 +227,44 @@ async fn grants_are_checked_for_the_keys_of_every_shard() {
         assert_reason(&commit.await.unwrap_err(), "PERMISSION_DENIED");
     }
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_region_and_a_restored_cluster_commit_over_their_restored_keys() {
+    let (mut cluster, us, _) = Cluster::start_pair(2).await;
+    let [place, whole] = [(); 2].map(|()| TempDir::new().unwrap());
+    let [a, b] = &two_keys(&cluster, "k");
+    let replace = async |cluster: &Cluster, region, old: &'static str, new: &'static str| {
+        cluster.wait_for_newest_level().await;
+        let keys = cluster.client(region).await.namespace("default");
+        let commit = keys.commit().check_value(a, old).check_value(b, old).put(a, new).put(b, new);
+        let others = u32::try_from(cluster.nodes.len() - 1).unwrap();
+        assert!(commit.ack_regions(others).await.unwrap().committed);
+        assert_eq!([text(&keys, a).await, text(&keys, b).await], [new; 2]);
+    };
+    for key in [a, b] {
+        us.namespace("default").put(key, "first").ack_regions(1).await.unwrap();
+    }
+    replace(&cluster, "eu", "first", "backed up").await;
+    cluster.command("eu", "backup create").arg(place.path()).await.succeeds();
+    cluster.command("us", "backup create").arg(whole.path()).await.succeeds();
+    replace(&cluster, "eu", "backed up", "later").await;
+
+    let node = cluster.node("eu");
+    node.stop().await;
+    std::fs::remove_dir_all(&node.config.data_dir).unwrap();
+    node.config.join = true;
+    node.start().await;
+    cluster.command("eu", "backup restore").arg(place.path()).await.succeeds();
+    us.admin().recover_region("eu").await.unwrap();
+    wait_for_membership(&us, "eu", pb::Membership::Active).await;
+    replace(&cluster, "eu", "later", "recovered").await;
+    replace(&cluster, "us", "recovered", "last").await;
+    cluster.stop().await;
+
+    let restored = Cluster::start(&[("us", 1)], 2).await;
+    restored.command("us", "backup restore").arg(whole.path()).await.succeeds();
+    restored.wait_ready().await;
+    replace(&restored, "us", "backed up", "restored").await;
+    restored.stop().await;
 }

@@ -2,7 +2,10 @@
 
 mod features;
 mod load;
+mod repeats;
 mod steps;
+
+use std::ops::Range;
 
 use tombolo_client::Keyspace;
 use tombolo_core::ShardId;
@@ -23,4 +26,21 @@ fn count_parts(cluster: &Cluster) -> usize {
     let nodes = cluster.nodes.iter().filter_map(|it| it.node.as_ref());
     let replicas = nodes.flat_map(|it| it.shards().local_replicas());
     replicas.map(|it| it.store().parts().iter().count()).sum()
+}
+
+/// Moves the two data shards of `us` to these ranges of its nodes, among which the catalog's hosts come first.
+async fn separate(cluster: &Cluster, ranges: [Range<usize>; 2]) -> [(ShardId, Vec<usize>); 2] {
+    cluster.wait_for_placement("us").await;
+    cluster.pause_placement("us").await;
+    let mut nodes = Vec::from_iter(0..cluster.addresses("us").len());
+    nodes.sort_by_key(|it| !cluster.hosts("us", cluster.catalog_shard()).contains(it));
+    let places = [0, 1].map(|it| (cluster.data_shards()[it], nodes[ranges[it].clone()].to_vec()));
+    for (shard, wanted) in &places {
+        let present = cluster.hosts("us", *shard);
+        let leaving = present.iter().filter(|it| !wanted.contains(it));
+        for (&from, &to) in leaving.zip(wanted.iter().filter(|it| !present.contains(it))) {
+            cluster.move_replica(*shard, from, to).await;
+        }
+    }
+    places
 }

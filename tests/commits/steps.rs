@@ -3,21 +3,22 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tombolo_client::{Operations, proto as pb};
+use tombolo_client::proto as pb;
 use tombolo_core::{
-    Content, HybridTime, RequestId, ShardId,
+    Content, HybridTime, RequestId,
     command::{Operation, Write},
     commit::{Attempt, Part, Step, StepOutcome, Verdict, Vote},
+    level::COMMITS,
 };
 use tombolo_proto::v1::kv_service_client::KvServiceClient;
 use tombolo_shard::Shard;
 use tombolo_testing::{
-    Cluster, TIMEOUT, US_AND_EU, channel, new_request_id, repeat_until, wait_until,
-    wait_until_equal,
+    Certificates, Cluster, TIMEOUT, US_AND_EU, assert_reason, channel, new_request_id,
+    repeat_until, wait_until, wait_until_equal, with_cluster_key,
     world::{World, held_by_all, marker, reason, with_home},
 };
 
-use super::{count_parts, text, two_keys};
+use super::{count_parts, separate, text, two_keys};
 
 /// An attempt in `us` that puts one value under two keys. The second has the decider.
 struct Manual<'a> {
@@ -29,6 +30,10 @@ struct Manual<'a> {
 impl<'a> Manual<'a> {
     async fn begin(cluster: &'a Cluster, namespace: &str, keys: &[String; 2], value: &str) -> Self {
         cluster.wait_for_newest_level().await;
+        Self::new(cluster, namespace, keys, value)
+    }
+
+    fn new(cluster: &'a Cluster, namespace: &str, keys: &[String; 2], value: &str) -> Self {
         let shards = cluster.nodes.iter().find_map(|it| it.node.as_ref()).unwrap().shards();
         let content = Content::value(value.to_owned());
         let put =
@@ -141,22 +146,8 @@ async fn a_late_decision_commits_nothing_even_after_its_verdict_was_dropped() {
 async fn a_decider_without_a_majority_is_named_and_blocks_only_locked_keys() {
     let mut cluster =
         Cluster::start_in_zones(&[""; 3], 3, |it| it.placement.replicas = Some(1)).await;
-    let (near, far) = (ShardId(0), ShardId(2));
-    let catalog_host = cluster.hosts("us", cluster.catalog_shard());
-    let far_host = (0..3).rev().find(|it| !catalog_host.contains(it)).unwrap_or(2);
-    cluster.pause_placement("us").await;
-    let near_host = (far_host + 1) % 3;
-    let (near, far) = match cluster.catalog_shard() {
-        it if it == far => (near, ShardId(1)),
-        it if it == near => (ShardId(1), far),
-        _ => (near, far),
-    };
-    for (shard, host) in [(near, near_host), (far, far_host)] {
-        let present = cluster.hosts("us", shard)[0];
-        if present != host {
-            cluster.move_replica(shard, present, host).await;
-        }
-    }
+    let [(near, near_host), (far, far_host)] =
+        separate(&cluster, [1..2, 2..3]).await.map(|(shard, hosts)| (shard, hosts[0]));
     let [locked, free]: [String; 2] = cluster.keys_in(near, "k", 2).try_into().unwrap();
     let names = [locked, cluster.keys_in(far, "k", 1).remove(0)];
     Manual::begin(&cluster, "default", &names, "v").await.commit_half().await;
@@ -238,32 +229,91 @@ async fn a_global_read_and_a_move_of_the_home_wait_for_a_part_and_an_erasure_rem
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_that_two_regions_execute_during_a_partition_counts_once() {
-    let world = World::start_with(&US_AND_EU, |_| {}).await;
-    world.create("counts", pb::Rule::Counter, held_by_all()).await;
-    world.cluster.wait_for_newest_level().await;
-    let (names, id) = (two_keys(&world.cluster, "k"), new_request_id());
-    let transfer = async |region| {
-        let commit = world.client(region).namespace("counts").commit().request_id(id);
-        let [from, to] = [-5, 5].map(|it| Operations::new().add(it));
-        assert!(commit.mutate(&names[0], from).mutate(&names[1], to).await.unwrap().committed);
-    };
-    world.cut("us", "eu");
-    transfer("us").await;
-    transfer("eu").await;
-    world.heal();
-    for region in ["us", "eu", "us"] {
-        let counts = world.client(region).namespace("counts");
-        let commit = counts.commit().mutate(&names[0], Operations::new().add(1));
-        commit.mutate(&names[1], Operations::new().add(1)).ack_regions(1).await.unwrap();
+async fn parts_finish_or_abort_although_the_disk_has_filled_since_they_were_prepared() {
+    let mut cluster = Cluster::start(&[("us", 1)], 2).await;
+    let [decided, undecided] = ["decided", "undecided"].map(|it| two_keys(&cluster, it));
+    Manual::begin(&cluster, "default", &undecided, "v").await.prepare().await;
+    Manual::begin(&cluster, "default", &decided, "v").await.commit_half().await;
+    cluster.node("us").stop().await;
+    cluster.node("us").config.storage.reserve_bytes = u64::MAX;
+    let keys = cluster.start_region("us").await.namespace("default");
+    let texts = async |[a, b]: &[String; 2]| [text(&keys, a).await, text(&keys, b).await];
+    assert_eq!([texts(&decided).await, texts(&undecided).await], [["v"; 2], [""; 2]]);
+
+    let [a, b] = &decided;
+    for commit in [keys.commit().put(a, "w").delete(b), keys.commit().delete(a).put(b, "w")] {
+        assert_reason(&commit.await.unwrap_err(), "DISK_FULL");
     }
-    for region in ["us", "eu"] {
-        transfer(region).await;
-        let counts = world.client(region).namespace("counts");
-        let sums = async || {
-            counts.batch_get(&names).await.unwrap().iter().map(|it| it.counter()).collect()
-        };
-        repeat_until("the duplicate is reversed", sums, |it: &Vec<i64>| *it == [-2, 8]).await;
+    assert_eq!(texts(&decided).await, ["v"; 2]);
+    assert!(keys.commit().delete(a).delete(b).await.unwrap().committed);
+    assert_eq!(texts(&decided).await, [""; 2]);
+    assert_eq!(count_parts(&cluster), 0);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rebuilt_replica_has_the_prepared_part_and_finishes_it_as_the_leader() {
+    let mut cluster = Cluster::start_in_zones(&[""; 5], 3, |config| {
+        (config.placement.replicas, config.raft.balance) = (Some(3), false);
+        (config.raft_log.retain_bytes, config.storage.flush_log_bytes) = (1 << 16, 1 << 16);
+        config.drain.timeout = Duration::ZERO;
+    })
+    .await;
+    let [(near, near_hosts), (far, far_hosts)] = separate(&cluster, [0..3, 2..5]).await;
+    let (rebuilt, away) = (near_hosts[0], &far_hosts[1..]);
+    let names = [near, far].map(|it| cluster.keys_in(it, "k", 1).remove(0));
+    let keys = cluster.client("us").await.namespace("default");
+    Manual::begin(&cluster, "default", &names, "v").await.commit_half().await;
+    // The part stays while its decider has no majority.
+    for &host in away {
+        cluster.nodes[host].stop().await;
     }
-    world.stop().await;
+    let log =
+        |&host: &usize| cluster.nodes[host].running().consensus().group(near).unwrap().metrics();
+    let prepared = near_hosts.iter().filter_map(|it| log(it).last_log).max();
+    let filler = cluster.keys_in(near, "filler", 1).remove(0);
+    wait_until("only a snapshot has the part", async || {
+        keys.put(&filler, vec![7; 16 << 10]).await.unwrap();
+        near_hosts.iter().all(|it| prepared <= log(it).purged)
+    })
+    .await;
+    cluster.nodes[rebuilt].restart_damaged().await;
+    cluster.make_leader_of(near, rebuilt).await;
+    wait_until("all three replicas have the part", async || count_parts(&cluster) == 3).await;
+
+    for &host in away {
+        cluster.nodes[host].start().await;
+    }
+    assert_eq!([text(&keys, &names[0]).await, text(&keys, &names[1]).await], ["v"; 2]);
+    wait_until("no part is left", async || count_parts(&cluster) == 0).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_tls_leaders_on_two_nodes_commit_report_failed_checks_and_resolve_a_part() {
+    let certificates = Certificates::new();
+    let cluster = Cluster::start_configured(&[("us", 3), ("eu", 1)], 2, |config| {
+        certificates.protect(config);
+        with_cluster_key(config);
+        config.raft.balance = false;
+    })
+    .await;
+    wait_until("the release level is known", async || {
+        cluster.nodes.iter().all(|it| COMMITS <= it.running().shards().topology().written_level())
+    })
+    .await;
+    cluster.make_leader_of(cluster.catalog_shard(), 0).await;
+    cluster.make_leader_of(cluster.data_shards()[0], 1).await;
+    let keys_in =
+        async |it| certificates.client_of(&cluster, it, "admin").await.namespace("default");
+    let (us, eu, names) = (keys_in("us").await, keys_in("eu").await, two_keys(&cluster, "k"));
+    let [a, b] = &names;
+    let claim = || us.commit().check_absent(a).check_absent(b).put(a, "1").put(b, "1");
+    assert!(claim().ack_regions(1).await.unwrap().committed);
+    assert_eq!([text(&eu, a).await, text(&eu, b).await], ["1"; 2]);
+
+    Manual::new(&cluster, "default", &names, "2").commit_half().await;
+    let failed = claim().await.unwrap().failed;
+    assert_eq!(Vec::from_iter(failed.iter().map(|it| &it.versions[0].value[..])), [b"2"; 2]);
+    cluster.stop().await;
 }

@@ -1,10 +1,11 @@
 //! Watchers and sinks that continue when their shards split.
 
-use std::{collections::BTreeSet, path::Path, time::Duration};
+use std::{collections::BTreeSet, ops::Range, path::Path, time::Duration};
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use rustix::process::Signal;
+use tempfile::TempDir;
 use tombolo::config::Config;
 use tombolo_client::{
     Client, Keyspace, Operations, WatchEvent, WatchStream,
@@ -12,8 +13,8 @@ use tombolo_client::{
 };
 use tombolo_core::{ShardId, level::CONTINUED_FEEDS};
 use tombolo_testing::{
-    Certificates, Cluster, SplitStep, US_AND_EU, Writing, assert_reason, create_user,
-    frequent_cleanup, grant, in_time, program, put_all, wait_until, wait_until_equal,
+    Certificates, Cluster, SplitStep, TestNode, US_AND_EU, Writing, assert_reason, at_level,
+    create_user, frequent_cleanup, grant, in_time, program, put_all, wait_until, wait_until_equal,
     wait_until_no_tombstones,
 };
 
@@ -21,6 +22,8 @@ use super::watchers::{Consumer, Sink, next, rows, text};
 use crate::values::sink::harness::{Webhook, create, key_of};
 
 const NAME: &str = "default";
+/// The reset sequence after one doubling.
+const SEQUENCE: &str = "reset 0, reset 1, reset 2, done 1, done 2, done 0";
 
 async fn start(configure: impl Fn(&mut Config)) -> (Cluster, Client, Keyspace) {
     let cluster = Cluster::start_configured(&[("us", 1)], 1, configure).await;
@@ -150,7 +153,7 @@ async fn a_trimmed_child_resets_the_keys_that_are_stored_under_its_parent() {
 
     let (mut stream, data) = (resume(), rows(&us, NAME).await);
     consumer.read_snapshot(&mut stream).await;
-    assert_eq!(consumer.steps[1..].join(", "), "reset 0, reset 1, reset 2, done 1, done 2, done 0");
+    assert_eq!(consumer.steps[1..].join(", "), SEQUENCE);
     assert_eq!(
         (consumer.rows(), stream.reset_reason(0)),
         (data.clone(), Some(ResetReason::HistoryGone))
@@ -317,6 +320,100 @@ async fn with_tls_a_watcher_continues_in_the_children_and_only_within_its_grant(
     assert_eq!(changes(&mut watch().resume(token).stream(), 20).await, expected);
     let mut whole = own.namespace(NAME).watch().resume(live.token().clone()).stream();
     assert_reason(&whole.try_next().await.unwrap_err(), "PERMISSION_DENIED");
+    cluster.stop().await;
+}
+
+/// Puts a key in each of these shards, and returns the [`changes`] that a watcher must get.
+async fn put_in_each(
+    cluster: &Cluster,
+    keys: &Keyspace,
+    shards: Range<u16>,
+) -> Vec<(String, bool)> {
+    let name = |id| cluster.keys_in(ShardId(id), &format!("in-{id}-"), 1).remove(0);
+    let names = Vec::from_iter(shards.map(name));
+    put_all(keys, names.iter().map(|it| (it, "v"))).await;
+    names.into_iter().map(|it| (it, true)).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_token_from_before_a_split_continues_after_every_node_was_rebuilt() {
+    let mut cluster = Cluster::start_in_zones(&[""; 3], 1, |_| {}).await;
+    cluster.wait_for_newest_level().await;
+    let keys = cluster.client("us").await.namespace(NAME);
+    let token = token_of_now(&keys).await;
+    let mut expected = put_in_each(&cluster, &keys, 1..3).await;
+    cluster.split(2).await;
+    for index in 0..3 {
+        cluster.nodes[index].restart_damaged().await;
+        cluster.wait_for_split("us", 2).await;
+        cluster.wait_ready().await;
+    }
+    expected.extend(put_in_each(&cluster, &keys, 3..7).await);
+    assert_eq!(changes(&mut keys.watch().resume(token).stream(), 6).await, expected);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_cluster_resets_the_parent_of_a_watcher_that_has_continued() {
+    let ((old, us, keys), place) = (start(frequent_cleanup).await, TempDir::new().unwrap());
+    put_all(&keys, [("gone", "v"), ("kept", "v")]).await;
+    let (mut consumer, mut stream) = (Consumer::default(), keys.watch().snapshot().stream());
+    consumer.read_snapshot(&mut stream).await;
+    old.split(2).await;
+    keys.delete("gone").await.unwrap();
+    wait_until_no_tombstones(&[&us]).await;
+    old.command("us", "backup create").arg(place.path()).await.succeeds();
+    put_in_each(&old, &keys, 1..3).await;
+    changes(&mut stream, 3).await;
+    let token = stream.token().clone();
+    drop(stream);
+    old.stop().await;
+
+    let new = Cluster::start(&[("us", 1)], 1).await;
+    new.command("us", "backup restore").arg(place.path()).await.succeeds();
+    new.wait_ready().await;
+    let keys = new.client("us").await.namespace(NAME);
+    let mut stream = keys.watch().resume(token).stream();
+    consumer.read_snapshot(&mut stream).await;
+    // The second child keeps its position until it finds its own loss, and is then reset again.
+    assert_eq!(consumer.steps[1..4], ["reset 0", "reset 1", "reset 2"]);
+    consumer.steps.retain(|it| it.starts_with("done"));
+    assert!(consumer.steps.len() == 4 && consumer.steps[3] == "done 0", "{:?}", consumer.steps);
+    assert_eq!(consumer.rows(), [("kept".into(), "v".into())].into());
+    new.split(4).await;
+    let expected = put_in_each(&new, &keys, 3..7).await;
+    assert_eq!(changes(&mut stream, 4).await, expected);
+    new.stop().await;
+}
+
+/// A node of release 0.4 could not resume a token with inherited shards.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watcher_continues_only_once_no_region_is_below_level_4() {
+    let prepare = async |nodes: &mut [TestNode]| at_level(&nodes[1].config, 3);
+    let cluster = Cluster::start_prepared(&US_AND_EU, 1, prepare).await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+    let keys = us.namespace(NAME);
+    keys.put("early", "v").ack_regions(1).await.unwrap();
+    let mut in_us = keys.watch().resume(token_of_now(&keys).await).stream();
+    next(&mut in_us).await;
+    cluster.split(2).await;
+    let mut consumer = Consumer::default();
+    consumer.read_snapshot(&mut in_us).await;
+    assert_eq!(consumer.steps.join(", "), SEQUENCE);
+    assert_eq!(consumer.rows(), rows(&us, NAME).await);
+    let mut in_eu = eu.namespace(NAME).watch().resume(in_us.token().clone()).stream();
+    let expected = put_in_each(&cluster, &keys, 1..3).await;
+    for stream in [&mut in_us, &mut in_eu] {
+        assert_eq!(changes(stream, 2).await, expected);
+    }
+
+    cluster.command("eu", "ctl upgrade finish").await.succeeds();
+    cluster.wait_for_newest_level().await;
+    cluster.split(4).await;
+    let expected = put_in_each(&cluster, &keys, 3..7).await;
+    for stream in [&mut in_us, &mut in_eu] {
+        assert_eq!(changes(stream, 4).await, expected);
+    }
     cluster.stop().await;
 }
 

@@ -94,6 +94,16 @@ impl TestNode {
         std::fs::remove_dir_all(&self.config.data_dir).expect("removed");
         copy_dir(image, &self.config.data_dir);
     }
+
+    /// Restarts the node with a data store of which nothing can be read.
+    pub async fn restart_damaged(&mut self) {
+        self.stop().await;
+        for table in crate::tables(&self.config.data_dir) {
+            let length = std::fs::read(&table).expect("read").len();
+            std::fs::write(table, vec![0xff; length]).expect("written");
+        }
+        self.start().await;
+    }
 }
 
 /// Copies a directory with everything in it.

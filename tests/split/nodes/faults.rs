@@ -85,25 +85,12 @@ async fn a_node_that_missed_two_doublings_catches_up_and_can_be_rebuilt() {
     assert_eq!(equal_roots(&cluster).await, before);
 
     for index in [0, 1] {
-        damage(&mut cluster.nodes[index]).await;
+        cluster.nodes[index].restart_damaged().await;
         cluster.wait_for_split(US, 4).await;
         cluster.wait_ready().await;
         assert_eq!(equal_roots(&cluster).await, before);
     }
     cluster.stop().await;
-}
-
-/// Restarts a node with a data store of which nothing can be read.
-async fn damage(node: &mut TestNode) {
-    node.stop().await;
-    let files = std::fs::read_dir(node.config.data_dir.join("data/db")).unwrap();
-    for file in
-        files.map(|it| it.unwrap().path()).filter(|it| it.extension() == Some("sst".as_ref()))
-    {
-        let length = std::fs::read(&file).unwrap().len();
-        std::fs::write(file, vec![0xff; length]).unwrap();
-    }
-    node.start().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -116,7 +103,7 @@ async fn a_child_that_has_run_is_not_built_again() {
     let after = equal_roots(&cluster).await;
     assert_ne!(after, before);
 
-    damage(&mut cluster.nodes[2]).await;
+    cluster.nodes[2].restart_damaged().await;
     cluster.wait_ready().await;
     assert_eq!(equal_roots(&cluster).await, after);
     cluster.suspend_splits_before(US, None);
