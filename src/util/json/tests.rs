@@ -152,6 +152,7 @@ fn all_other_bytes_are_opaque() {
         "ledger",
         "secret",
         "marks",
+        "turn",
     ];
     for message in descriptors().all_messages() {
         for field in message.fields().filter(|field| field.kind() == Kind::Bytes) {

@@ -24,8 +24,8 @@ from .keys import Keys
 from .scope import Scope
 
 T = TypeVar("T")
-# The pauses after conflicts, for servers that give out no turns. They stay short, because a client that has won does not
-# pause at all.
+# The pauses after conflicts, for servers that give out no turns. They stay short, because a client that has won does
+# not pause at all.
 _PAUSE_FIRST = 0.003
 _PAUSE_MAX = 0.05
 
