@@ -186,10 +186,15 @@ class Keys:
         `oversized` accepts documents, and keeps siblings, as large as the concurrent writes of regions make them.
         """
         request = kv_pb2.CommitRequest(checks=batch._checks, writes=batch._writes, oversized=oversized)
+        return decode.committed(request.checks, await self._send_commit(request, **options))
+
+    async def _send_commit(
+        self, request: kv_pb2.CommitRequest, **options: Unpack[WriteOptions]
+    ) -> kv_pb2.CommitResponse:
         if not (request.writes or request.checks):
             raise InvalidArgumentError("the batch is empty")
         key = request.writes[0].key if request.writes else request.checks[0].key
-        return decode.committed(request.checks, await self._scope.write(methods.COMMIT, request, key, **options))
+        return await self._scope.write(methods.COMMIT, request, key, **options)
 
     async def mutate(
         self, key: Data, operations: Operations, *, context: bytes | None = None, **options: Unpack[WriteOptions]

@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 
 from .. import _decode as decode
 from .. import _encode as encode
-from .. import _methods as methods
 from .. import _status as status
 from .._batch import Batch, Operations
 from .._proto import kv_pb2
@@ -35,7 +34,7 @@ class Transaction:
     """One attempt of a transaction. Its writes stay in the client until the function returns."""
 
     def __init__(self, scope: Scope, until: float, turn: bytes) -> None:
-        self._scope = scope
+        self._keys = Keys(scope)
         self._turn = turn
         self._begun = monotonic()
         self._until = until
@@ -107,7 +106,7 @@ class Transaction:
         self._check_running()
         if not (unread := [key for key in dict.fromkeys(keys) if key not in self._reads]):
             return
-        for entry in Keys(self._scope).read_many(unread, consistency="linearizable", timeout=self._time_left()):
+        for entry in self._keys.read_many(unread, consistency="linearizable", timeout=self._time_left()):
             if not all(isinstance(value, bytes) for value in entry.values):
                 raise TypeMismatchError(
                     "a transaction can mutate a typed value, but not read it", reason="TYPE_MISMATCH"
@@ -133,10 +132,9 @@ class Transaction:
             batch.check_context(key, entry.context)
         attempt = kv_pb2.TransactionAttempt(turn=self._turn, duration_ms=int(1000 * (monotonic() - self._begun)))
         request = kv_pb2.CommitRequest(checks=batch._checks, writes=batch._writes, attempt=attempt)
-        key = request.writes[0].key if request.writes else request.checks[0].key
         try:
-            reply = self._scope.write(
-                methods.COMMIT, request, key, ack_regions=ack_regions if batch._writes else 0, timeout=self._time_left()
+            reply = self._keys._send_commit(
+                request, ack_regions=ack_regions if batch._writes else 0, timeout=self._time_left()
             )
         except TomboloError as error:
             if is_current:
