@@ -764,11 +764,11 @@ impl Record {
 
     /// Removes and returns the siblings that satisfy a condition.
     fn remove_if(&mut self, condition: impl Fn(&Sibling) -> bool) -> Vec<Sibling> {
-        let removed: Vec<_> =
-            self.siblings.iter().filter(|held| condition(held)).cloned().collect();
-        if !removed.is_empty() {
-            self.siblings.retain(|held| !condition(held));
+        if !self.siblings.iter().any(&condition) {
+            return Vec::new();
         }
+        let removed = self.siblings.iter().filter(|held| condition(held)).cloned().collect();
+        self.siblings.retain(|held| !condition(held));
         removed
     }
 

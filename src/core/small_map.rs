@@ -81,9 +81,14 @@ impl<K: Ord, V> SmallMap<K, V> {
         first.map(|(key, value)| (key, value)).into_iter().chain(rest)
     }
 
-    /// The entries, in order of their keys.
-    pub(crate) fn into_entries(self) -> impl Iterator<Item = (K, V)> {
-        self.first.into_iter().chain(self.rest)
+    /// Removes the entries, and passes them on in order of their keys. An iterator would copy each several times.
+    pub(crate) fn drain(&mut self, mut receive: impl FnMut(K, V)) {
+        if let Some((key, value)) = self.first.take() {
+            receive(key, value);
+        }
+        if !self.rest.is_empty() {
+            std::mem::take(&mut self.rest).into_iter().for_each(|(key, value)| receive(key, value));
+        }
     }
 }
 
@@ -124,7 +129,9 @@ mod tests {
                     prop_assert!(map.iter_from(&key).eq(model.range(key..)));
                 }
             }
-            prop_assert!(map.into_entries().eq(model));
+            let mut drained = Vec::new();
+            map.drain(|key, value| drained.push((key, value)));
+            prop_assert!(map.is_empty() && drained.into_iter().eq(model));
         }
     }
 }

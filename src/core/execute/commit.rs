@@ -217,8 +217,8 @@ fn plan<S: ShardState>(
 ) -> Result<Result<Planned, Vote>, S::Error> {
     let write = &part.write;
     let scope = Scope { namespace: write.namespace, rule: write.rule, time: write.time };
-    let mut plan =
-        Plan::new(state, scope, write.actor, Some(part.request)).with_extent(write.extent);
+    let mut plan = Plan::new(state, scope, write.actor, Some(part.request));
+    plan.set_extent(write.extent);
     plan.searches_log = searches_log;
     Ok(match plan_all(state, write, &mut plan)? {
         Ok(results) => Ok((plan.finish().in_commit(&part.written), results)),

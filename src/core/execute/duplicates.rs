@@ -39,7 +39,8 @@ pub(super) fn result_of<S: ShardState>(
     earlier: Option<&RequestResult>,
 ) -> RequestResult {
     let trail = trail_of(state, write, &answer);
-    RequestResult { executed_at: write.time, fingerprint, answer, trail }.replacing(earlier)
+    let result = RequestResult { executed_at: write.time, fingerprint, answer, trail };
+    if earlier.is_some() { result.replacing(earlier) } else { result }
 }
 
 fn trail_of<S: ShardState>(state: &S, write: &Write, answer: &Answer) -> Option<Trail> {

@@ -95,8 +95,8 @@ impl<'a, S: ShardState> Plan<'a, S> {
         }
     }
 
-    pub(super) fn with_extent(self, extent: Extent) -> Self {
-        Self { extent, ..self }
+    pub(super) fn set_extent(&mut self, extent: Extent) {
+        self.extent = extent;
     }
 
     pub(super) fn extent(&self) -> Extent {
@@ -330,10 +330,8 @@ impl PlannedChange {
         Some(self.change.deltas.first()?.sibling.dot)
     }
 
-    pub(super) fn execute<S: ShardState>(self, state: &mut S) {
-        for (key, record) in self.records.into_entries() {
-            state.put_record(self.namespace, &key, record);
-        }
+    pub(super) fn execute<S: ShardState>(mut self, state: &mut S) {
+        self.records.drain(|key, record| state.put_record(self.namespace, &key, record));
         for entry in self.ledger {
             state.add_to_ledger(self.namespace, entry);
         }

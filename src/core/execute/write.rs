@@ -68,7 +68,7 @@ pub(super) fn execute<S: ShardState>(
     {
         // Also if it was rejected: a duplicate that is still in flight must not succeed.
         let answer = take_answer(&mut outcome, first);
-        let result = result_of(state, write, fingerprint, answer, early.as_ref());
+        let result = result_of(state, write, fingerprint, answer, early.as_deref());
         // The success in another region takes precedence.
         if early.is_none() || first.is_some() {
             state.put_request_result(id, &result);
@@ -83,7 +83,7 @@ pub(super) fn execute<S: ShardState>(
 /// A write that may have an outcome.
 pub(super) enum Admission {
     /// With the result that a repair has brought before its write, if any.
-    New(Option<RequestResult>),
+    New(Option<Box<RequestResult>>),
     Repeated(Answer),
 }
 
@@ -116,7 +116,7 @@ pub(super) fn admit<S: ShardState>(
         if !is_partial && !before.is_early(&state.frontier(write.namespace)) {
             return Ok(Ok(Admission::Repeated(before.answer)));
         }
-        early = Some(before);
+        early = Some(Box::new(before));
     }
     // After the stored result: a refusal says that the request had no effect.
     if has_foreign_key() {
@@ -247,7 +247,8 @@ fn write_all<S: ShardState>(
     request: Option<RequestKey>,
 ) -> Result<Result<Executed, Shortfall>, S::Error> {
     let scope = Scope { namespace: write.namespace, rule: write.rule, time: write.time };
-    let mut plan = Plan::new(&*state, scope, write.actor, request).with_extent(write.extent);
+    let mut plan = Plan::new(&*state, scope, write.actor, request);
+    plan.set_extent(write.extent);
     if let Some(results) = typed::bounded::earlier_results(&plan, &write.mutations)? {
         return Ok(Ok((None, WriteOutcome::Written(results))));
     }
