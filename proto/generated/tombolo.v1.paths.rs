@@ -59,6 +59,7 @@
     "/tombolo.v1.KvService/Mutate",
     "/tombolo.v1.KvService/Put",
     "/tombolo.v1.KvService/Scan",
+    "/tombolo.v1.KvService/Touch",
     "/tombolo.v1.NamespaceService/CreateNamespace",
     "/tombolo.v1.NamespaceService/DeleteNamespace",
     "/tombolo.v1.NamespaceService/FailOver",

@@ -448,6 +448,10 @@ pub struct KeyResult {
     pub merged: ::core::option::Option<Merged>,
     #[prost(message, optional, tag = "7")]
     pub merge_error: ::core::option::Option<MergeError>,
+    /// In a scan with a `delimiter`: `key` is a common prefix, and stands for all keys that begin with it. The other
+    /// fields are empty.
+    #[prost(bool, tag = "8")]
+    pub is_prefix: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScanRequest {
@@ -477,6 +481,10 @@ pub struct ScanRequest {
     pub keys_only: bool,
     #[prost(bytes = "bytes", tag = "10")]
     pub session_token: ::prost::bytes::Bytes,
+    /// Lists one level of a key tree. A key that has these bytes after `prefix` is cut after their first occurrence, and
+    /// each such common prefix is one result, with `is_prefix`. Nodes before release 0.5 ignore this field.
+    #[prost(bytes = "bytes", tag = "11")]
+    pub delimiter: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ScanResponse {
@@ -861,6 +869,39 @@ pub struct WriteResult {
     pub write_time: ::core::option::Option<::prost_types::Timestamp>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TouchRequest {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// The value expires this long from now.
+    #[prost(message, optional, tag = "3")]
+    pub ttl: ::core::option::Option<::prost_types::Duration>,
+    /// Under `siblings` and `json`, a touch revives a value that another region replaces or deletes concurrently. So
+    /// in a cluster with other regions, it fails with reason TOUCH_MAY_REVIVE unless this is set.
+    #[prost(bool, tag = "4")]
+    pub force: bool,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub session_token: ::prost::bytes::Bytes,
+    /// As in PutRequest.
+    #[prost(uint32, tag = "6")]
+    pub ack_regions: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TouchResponse {
+    /// False if nothing was written, because the key has no value or several.
+    #[prost(bool, tag = "1")]
+    pub touched: bool,
+    /// The number of the key's live versions.
+    #[prost(uint32, tag = "2")]
+    pub version_count: u32,
+    /// The new version, which earlier contexts and dots do not cover.
+    #[prost(message, optional, tag = "3")]
+    pub dot: ::core::option::Option<Dot>,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub session_token: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinSessionsRequest {
     /// One or more.
     #[prost(bytes = "bytes", repeated, tag = "1")]
@@ -1151,6 +1192,29 @@ pub mod kv_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.KvService", "Commit"));
             self.inner.unary(req, path, codec).await
         }
+        /// Gives a value or a counter a new time to live. It never overwrites a write or undoes a deletion in this region.
+        /// Needs grants to read and write the key, and release 0.5. It has no request id, because a repeat does no harm.
+        pub async fn touch(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TouchRequest>,
+        ) -> std::result::Result<tonic::Response<super::TouchResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.KvService/Touch",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.KvService", "Touch"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Waits until other regions have applied the writes of one namespace that a session token covers.
         /// Otherwise fails with DEADLINE_EXCEEDED, reason REPLICATION_PENDING, and the regions that lack some.
         pub async fn await_replication(
@@ -1290,6 +1354,12 @@ pub mod kv_service_server {
             &self,
             request: tonic::Request<super::CommitRequest>,
         ) -> std::result::Result<tonic::Response<super::CommitResponse>, tonic::Status>;
+        /// Gives a value or a counter a new time to live. It never overwrites a write or undoes a deletion in this region.
+        /// Needs grants to read and write the key, and release 0.5. It has no request id, because a repeat does no harm.
+        async fn touch(
+            &self,
+            request: tonic::Request<super::TouchRequest>,
+        ) -> std::result::Result<tonic::Response<super::TouchResponse>, tonic::Status>;
         /// Waits until other regions have applied the writes of one namespace that a session token covers.
         /// Otherwise fails with DEADLINE_EXCEEDED, reason REPLICATION_PENDING, and the regions that lack some.
         async fn await_replication(
@@ -1691,6 +1761,49 @@ pub mod kv_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CommitSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.KvService/Touch" => {
+                    #[allow(non_camel_case_types)]
+                    struct TouchSvc<T: KvService>(pub Arc<T>);
+                    impl<T: KvService> tonic::server::UnaryService<super::TouchRequest>
+                    for TouchSvc<T> {
+                        type Response = super::TouchResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TouchRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as KvService>::touch(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TouchSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -47,7 +47,7 @@ impl Attempt<'_> {
         let Self { plan, router, route, upload_bytes, until, .. } = *self;
         let may_repeat = plan.safety != Safety::NotIdempotent;
         let upload = upload_bytes.map(|bytes| router.uploads.start(bytes));
-        let mut is_sent = false;
+        let (mut is_sent, started) = (false, Instant::now());
         let attempt = async {
             // Such a call has one attempt, which must not go to a node that has stopped.
             if !may_repeat
@@ -69,10 +69,10 @@ impl Attempt<'_> {
             }
             Some(Err(status)) => Outcome::Failed(status),
             None => {
-                match upload {
+                router.mark_unanswered(route, started);
+                if upload.is_some() {
                     // No keepalive would replace its connection soon.
-                    Some(_) => router.mark_silent(route),
-                    None => router.mark_failed(&route.address),
+                    router.mark_silent(route);
                 }
                 Outcome::Silent { is_sent }
             }

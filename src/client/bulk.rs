@@ -30,7 +30,7 @@ use std::time::{Duration, SystemTime};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use window::Window;
-use write::{Change, Target, Write, is_expired, write_batch};
+use write::{Change, Target, Write, has_expired, write_batch};
 
 /// Maximum size of a batch, unless the client's limit for messages is low. With larger ones, a log
 /// entry would hold only one.
@@ -259,7 +259,8 @@ impl BulkWriter {
         let (batch, mut failed, took) =
             finished.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         if self.skips_expired {
-            self.expired += failed.extract_if(.., |it| is_expired(&it.error)).count() as u64;
+            self.expired +=
+                failed.extract_if(.., |it| has_expired(it, &batch.writes)).count() as u64;
         }
         failed.iter().for_each(|failed| self.window.fail(failed.number));
         batch.writes.iter().for_each(|write| self.window.finish(write.number));

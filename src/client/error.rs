@@ -17,6 +17,26 @@ use std::time::Duration;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
+/// A server gives these without looking up the request id, so they say nothing about an earlier attempt:
+/// the time, the node or the settings may have been different then.
+const EARLY_REFUSALS: [&str; 15] = [
+    "ACK_REGIONS_TOO_MANY",
+    "COUNTERS_WENT_BACK",
+    "MESSAGE_TOO_LARGE",
+    "NAMESPACE_NOT_FOUND",
+    "NOT_HOLDER",
+    "NOT_HOME",
+    "PERMISSION_DENIED",
+    "REGION_FENCED",
+    "SEEN_WRITES_LOST",
+    "SESSION_NOT_CAUGHT_UP",
+    "TTL_INVALID",
+    "UNAUTHENTICATED",
+    "UPGRADE_NEEDED",
+    "VALUE_TOO_LARGE",
+    "WRONG_REGION",
+];
+
 /// The status that a call ended with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Detail {
@@ -33,6 +53,13 @@ impl Detail {
     pub(crate) fn new(code: Code, message: impl Into<String>) -> Box<Self> {
         let message = message.into();
         Box::new(Self { code, reason: None, message, metadata: BTreeMap::new() })
+    }
+
+    /// For a refusal: whether it also rules out that an earlier attempt in the same region was applied.
+    fn is_final_answer(&self) -> bool {
+        self.reason.as_deref().is_some_and(|reason| !EARLY_REFUSALS.contains(&reason))
+            && self.metadata.get("retry").is_none_or(|advice| advice == "never")
+            && !self.metadata.contains_key("write")
     }
 
     /// The session token that an error can carry.
@@ -151,14 +178,8 @@ impl Error {
     pub(crate) fn from_status(status: &Status, may_have_applied: bool) -> Self {
         let detail = Detail::from_status(status);
         let outcome_unknown = may_have_applied;
-        match detail.code {
-            // These say nothing about an earlier attempt.
-            Code::FailedPrecondition
-                if outcome_unknown
-                    && matches!(detail.reason.as_deref(), Some("NOT_HOLDER" | "NOT_HOME")) =>
-            {
-                Self::Unavailable { detail, retry_after: None, outcome_unknown }
-            }
+        let stays_unknown = may_have_applied && !detail.is_final_answer();
+        let error = match detail.code {
             Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented => {
                 Self::Invalid { detail }
             }
@@ -182,7 +203,8 @@ impl Error {
             Code::Ok | Code::Unknown | Code::Internal | Code::DataLoss => {
                 Self::Internal { detail, outcome_unknown }
             }
-        }
+        };
+        if stays_unknown { error.with_unknown_outcome() } else { error }
     }
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {

@@ -9,6 +9,7 @@ use crate::kv::KvRequest;
 use crate::merge::MergedResult;
 use crate::mutate::{Mutate, Operations};
 use crate::regions::{Purpose, Trip};
+use crate::request_id;
 use crate::retry::Safety;
 use crate::router::Target;
 use crate::scan::Scan;
@@ -271,7 +272,7 @@ impl Keyspace {
 
     pub(crate) fn new_call(&self) -> CallOptions {
         let Self { client, name: namespace, session } = self.clone();
-        CallOptions { client, namespace, session, deadline: None }
+        CallOptions { client, namespace, session, deadline: None, idempotency_key: None }
     }
 }
 
@@ -282,6 +283,8 @@ pub(crate) struct CallOptions {
     namespace: Arc<str>,
     pub(crate) session: Option<Session>,
     pub(crate) deadline: Option<Duration>,
+    /// Of a write: the text from which its request id is made.
+    pub(crate) idempotency_key: Option<Arc<str>>,
 }
 
 impl CallOptions {
@@ -329,7 +332,8 @@ impl CallOptions {
     /// After the error `SEEN_WRITES_LOST`, removes the lost writes from the session, so that only
     /// one call fails.
     pub(crate) async fn handle_lost_writes<T>(&self, sent: &Bytes, result: Result<T>) -> Result<T> {
-        if let (Err(Error::Precondition { detail }), Some(session)) = (&result, &self.session)
+        if let (Err(error), Some(session)) = (&result, &self.session)
+            && let Some(detail) = error.detail()
             && detail.reason.as_deref() == Some("SEEN_WRITES_LOST")
         {
             let remaining = match detail.session_token() {
@@ -373,6 +377,9 @@ impl CallOptions {
     where
         Q: KvRequest<Response: HasSessionToken> + HasSessionToken + WriteRequest,
     {
+        if let (Some(text), Some(key)) = (&self.idempotency_key, plan.target.key()) {
+            body.set_request_id(request_id::from_text(&self.namespace, key, text)?);
+        }
         let token = self.token();
         *body.session_token() = token.clone();
         let trip = self.trip(|| Purpose::Write {
@@ -413,19 +420,25 @@ impl CallOptions {
 /// The request of a write.
 pub(crate) trait WriteRequest {
     /// Whether it is applied only if checks hold.
-    fn is_conditional(&self) -> bool {
-        false
-    }
+    fn is_conditional(&self) -> bool;
+
+    fn set_request_id(&mut self, id: v1::RequestId);
 }
 
-impl WriteRequest for v1::PutRequest {}
-impl WriteRequest for v1::DeleteRequest {}
-impl WriteRequest for v1::MutateRequest {}
-impl WriteRequest for v1::CommitRequest {
-    fn is_conditional(&self) -> bool {
-        !self.checks.is_empty()
-    }
+macro_rules! write_request {
+    ($($message:ident $(if $checks:ident)?),*) => {$(
+        impl WriteRequest for v1::$message {
+            fn is_conditional(&self) -> bool {
+                false $(|| !self.$checks.is_empty())?
+            }
+
+            fn set_request_id(&mut self, id: v1::RequestId) {
+                self.request_id = Some(id);
+            }
+        }
+    )*};
 }
+write_request!(PutRequest, DeleteRequest, MutateRequest, CommitRequest if checks);
 
 /// A message with a session token.
 pub(crate) trait HasSessionToken {
@@ -493,6 +506,15 @@ macro_rules! write_options {
             /// Repeats an earlier write of unknown outcome. The server applies each id once.
             pub fn request_id(mut self, id: tombolo_proto::v1::RequestId) -> Self {
                 self.request.request_id = Some(id);
+                self.call.idempotency_key = None;
+                self
+            }
+
+            /// Makes the request id from a text that names the write, such as an order number, and from
+            /// the namespace and the first key. For ten minutes, the same write with the same text returns
+            /// the first result, in any process. Another write fails with `REQUEST_ID_INVALID`.
+            pub fn idempotency_key(mut self, text: impl AsRef<str>) -> Self {
+                self.call.idempotency_key = Some(text.as_ref().into());
                 self
             }
         }

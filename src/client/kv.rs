@@ -7,6 +7,7 @@
 use crate::client::{CLIENT_NAME, unary_request};
 use crate::config::ClientConfig;
 use crate::patience::Pings;
+use crate::retry::may_stand;
 use crate::router::Route;
 use crate::token::Token;
 use crate::trace::{TraceSource, traceparent};
@@ -117,7 +118,9 @@ impl NodeConnection {
         let is_unsupported = reply.as_ref().is_err_and(|status| {
             status.code() == Code::Unimplemented && status.details().is_empty()
         });
-        let is_refused = reply.as_ref().is_err_and(|status| status.code() == Code::Unauthenticated);
+        let is_refused = reply
+            .as_ref()
+            .is_err_and(|status| status.code() == Code::Unauthenticated && !may_stand(status));
         if is_refused && self.metadata.token.is_some() {
             return None;
         }

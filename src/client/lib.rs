@@ -31,7 +31,8 @@
 //! `regions` chooses its region;
 //! `keyspace`, `mutate`, `commit`, `scan`, `watch`, `await_replication`, `conflicts`, `admin` and
 //! `access` build the calls; `bulk` groups many writes into commits; `count`, `delete_prefix`, `touch`
-//! and `lock` combine several calls; `types`, `error` and `refusal` hold the results.
+//! and `lock` combine several calls; `mirror` keeps a copy from a watch; `types`, `error` and `refusal` hold the
+//! results.
 
 mod access;
 mod admin;
@@ -56,6 +57,7 @@ mod keyspace;
 mod kv;
 mod lock;
 mod merge;
+mod mirror;
 mod mutate;
 mod pages;
 mod patience;
@@ -63,6 +65,7 @@ mod reconnect;
 mod refusal;
 mod regions;
 mod regroup;
+mod request_id;
 mod retry;
 mod router;
 mod scan;
@@ -92,9 +95,10 @@ pub use history::History;
 pub use keyspace::{BatchGet, Delete, Get, Keyspace, Put};
 pub use lock::{AcquireLock, Lock};
 pub use merge::{Merged, MergedResult};
+pub use mirror::{Mirror, StartMirror};
 pub use mutate::{Mutate, MutateOutcome, OperationResult, Operations};
 pub use refusal::PolicyRefusal;
-pub use scan::Scan;
+pub use scan::{Page, Scan};
 pub use session::Session;
 pub use token::Token;
 pub use tombolo_net::{ChannelSecurity, Security, TlsError, TlsFiles};

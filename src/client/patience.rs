@@ -133,7 +133,11 @@ impl Pings {
 
     async fn send(&self) -> Ping {
         let _answer = self.channel.transit.due();
-        ping(self.channel.inner.clone(), Duration::MAX).await
+        let outcome = ping(self.channel.inner.clone(), Duration::MAX).await;
+        if outcome == Ping::Answered {
+            self.channel.transit.ping_answered();
+        }
+        outcome
     }
 
     /// Pings the node, unless a ping has ended within `age_max`.

@@ -6,6 +6,9 @@
 //!   once and returns the first outcome to every repeat, so a retry must carry the *same* id.
 //! * Other calls, only if the attempt certainly had no effect.
 //!
+//! A server says in the metadata `retry` whether a failure is transient, and whether it had an effect.
+//! Proxies and servers before release 0.5 do not, so their codes and reasons decide.
+//!
 //! The backoff is exponential with jitter; a server's `RetryInfo` takes precedence. Only the call's
 //! deadline bounds the number of attempts.
 //!
@@ -22,8 +25,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Redirects that are followed without a pause. More mean that the nodes disagree about the leader.
 const IMMEDIATE_REDIRECTS_MAX: u32 = 2;
 
-/// Reasons of `UNAVAILABLE` that rule out any effect. If the outcome of a proposal is unknown, the
-/// server returns another one (`NO_QUORUM`, `REPLICA_FAILED`, `OUTCOME_UNKNOWN`).
+/// The reasons of `UNAVAILABLE` with which servers before release 0.5 rule out any effect. Later reasons
+/// do not belong here, because they come with the metadata `retry`.
 const REJECTIONS: [&str; 14] = [
     "ATTACHMENT_PENDING",
     "CLOCK_OUT_OF_BOUNDS",
@@ -73,52 +76,45 @@ pub(crate) struct Classification {
 
 /// Classifies the status of one attempt.
 pub(crate) fn classify(status: &Status, safety: Safety) -> Classification {
-    let no_effect = safety == Safety::Idempotent || had_no_effect(status);
+    let info = status.get_details_error_info();
+    let reason = info.as_ref().map_or("", |info| info.reason.as_str());
+    let metadata = |name: &str| info.as_ref().and_then(|info| info.metadata.get(name));
+    let (is_transient, no_effect) = match metadata("retry").map(String::as_str) {
+        Some("safe") => (true, true),
+        Some("same_id") => (true, false),
+        Some("never") => (false, !may_stand(status)),
+        _ => (has_transient_code(status), had_no_effect(status, reason)),
+    };
+    let no_effect = no_effect || safety == Safety::Idempotent;
     let may_repeat = no_effect || safety == Safety::Deduplicated;
-    let verdict = if is_transport_error(status) {
-        retry_if(may_repeat, true, None)
-    } else {
-        match status.code() {
-            Code::Unavailable => match status.get_details_error_info() {
-                Some(info) if info.reason == "NOT_LEADER" => {
-                    let leader = info.metadata.get("leader").filter(|it| !it.is_empty());
-                    Verdict::Redirect(leader.cloned())
-                }
-                // Other nodes can still serve the shard.
-                Some(info) if info.reason == "SHARD_REBUILDING" => retry_if(may_repeat, true, None),
-                Some(_) | None => retry_if(may_repeat, false, retry_delay(status)),
-            },
-            Code::ResourceExhausted => match retry_delay(status) {
-                Some(delay) => retry_if(may_repeat, false, Some(delay)),
-                None => Verdict::GiveUp,
-            },
-            Code::FailedPrecondition => match status.get_details_error_info() {
-                // Other addresses may still belong to the region, or the cluster has admitted it again.
-                Some(info) if info.reason == "WRONG_REGION" => retry_if(true, true, None),
-                Some(_) | None => Verdict::GiveUp,
-            },
-            // The disk of this node failed; other nodes can still serve the shard.
-            Code::Internal => match status.get_details_error_info() {
-                Some(info) if info.reason == "STORAGE_FAILED" => retry_if(may_repeat, true, None),
-                Some(_) | None => Verdict::GiveUp,
-            },
-            // A node that shuts down cancels its unfinished calls.
-            Code::Cancelled => retry_if(may_repeat, false, None),
-            Code::Ok
-            | Code::Unknown
-            | Code::InvalidArgument
-            | Code::DeadlineExceeded
-            | Code::NotFound
-            | Code::AlreadyExists
-            | Code::PermissionDenied
-            | Code::Aborted
-            | Code::OutOfRange
-            | Code::Unimplemented
-            | Code::DataLoss
-            | Code::Unauthenticated => Verdict::GiveUp,
+    let verdict = match (status.code(), reason) {
+        _ if is_transport_error(status) => retry_if(may_repeat, true, None),
+        (Code::Unavailable, "NOT_LEADER") => {
+            Verdict::Redirect(metadata("leader").filter(|it| !it.is_empty()).cloned())
         }
+        // Other nodes can still serve the shard.
+        (Code::Unavailable, "SHARD_REBUILDING") | (Code::Internal, "STORAGE_FAILED") => {
+            retry_if(may_repeat, true, None)
+        }
+        // Other addresses may still belong to the region, or the cluster has admitted it again.
+        (Code::FailedPrecondition, "WRONG_REGION") => retry_if(true, true, None),
+        // The token of a shared stream has ended while the call ran. The client may have a new one.
+        (Code::Unauthenticated, _) if may_stand(status) => retry_if(may_repeat, false, None),
+        // The server has used up the time of the call.
+        (Code::DeadlineExceeded, _) => Verdict::GiveUp,
+        _ => retry_if(is_transient && may_repeat, false, retry_delay(status)),
     };
     Classification { verdict, no_effect }
+}
+
+/// Whether another attempt may succeed, for a status without the metadata `retry`.
+fn has_transient_code(status: &Status) -> bool {
+    match status.code() {
+        // A node that shuts down cancels its unfinished calls.
+        Code::Unavailable | Code::Cancelled => true,
+        Code::ResourceExhausted => retry_delay(status).is_some(),
+        _ => false,
+    }
 }
 
 fn retry_if(allowed: bool, node_failed: bool, delay: Option<Duration>) -> Verdict {
@@ -129,10 +125,23 @@ fn retry_delay(status: &Status) -> Option<Duration> {
     status.get_details_retry_info().and_then(|info| info.retry_delay)
 }
 
-/// Whether the connection failed. Only then does a status have a source; one sent by the server has
-/// none.
+/// Whether the server says that the call may have been executed.
+pub(crate) fn may_stand(status: &Status) -> bool {
+    status.get_details_error_info().is_some_and(|info| info.metadata.contains_key("write"))
+}
+
+/// Whether the connection failed, or that of a proxy. A status sent by the server has no source.
 pub(crate) fn is_transport_error(status: &Status) -> bool {
-    status.source().is_some()
+    status.source().is_some() || is_page_of_gateway(status)
+}
+
+/// Whether a proxy has answered that it cannot reach the node. tonic fails to decode such a page as a message, and
+/// has its HTTP status only in the text.
+fn is_page_of_gateway(status: &Status) -> bool {
+    let http = status.message().split_once("while receiving response with status: ");
+    let is_transient =
+        |text: &str| ["429", "502", "503", "504"].iter().any(|it| text.starts_with(it));
+    status.details().is_empty() && http.is_some_and(|(_, text)| is_transient(text))
 }
 
 /// Whether the connection could not be opened, so that nothing was sent.
@@ -142,7 +151,7 @@ pub(crate) fn is_connect_error(status: &Status) -> bool {
 }
 
 /// Whether the attempt had no effect: the server rejected it first, or was never reached.
-fn had_no_effect(status: &Status) -> bool {
+fn had_no_effect(status: &Status, reason: &str) -> bool {
     if is_transport_error(status) {
         return is_connect_error(status);
     }
@@ -153,18 +162,15 @@ fn had_no_effect(status: &Status) -> bool {
         | Code::PermissionDenied
         | Code::ResourceExhausted
         | Code::FailedPrecondition
+        | Code::Aborted
         | Code::OutOfRange
         | Code::Unimplemented
         | Code::Unauthenticated => true,
-        Code::Unavailable => {
-            let info = status.get_details_error_info();
-            info.is_some_and(|info| REJECTIONS.contains(&info.reason.as_str()))
-        }
+        Code::Unavailable => REJECTIONS.contains(&reason),
         Code::Ok
         | Code::Cancelled
         | Code::Unknown
         | Code::DeadlineExceeded
-        | Code::Aborted
         | Code::Internal
         | Code::DataLoss => false,
     }
@@ -239,6 +245,24 @@ mod tests {
         for reason in ["HOME_MOVING", "REGION_ISOLATED", "RIGHTS_UNAVAILABLE"] {
             let status = with_reason(Code::Unavailable, reason, &[]);
             assert_eq!(classify(&status, Safety::NotIdempotent), expected);
+        }
+    }
+
+    #[test]
+    fn the_server_decides_how_a_new_reason_is_retried() {
+        let retry = Verdict::Retry { node_failed: false, delay: None };
+        for (code, advice, safety, verdict, no_effect) in [
+            (Code::Unavailable, "safe", Safety::NotIdempotent, retry.clone(), true),
+            (Code::Aborted, "safe", Safety::NotIdempotent, retry.clone(), true),
+            (Code::ResourceExhausted, "same_id", Safety::Deduplicated, retry.clone(), false),
+            (Code::ResourceExhausted, "same_id", Safety::NotIdempotent, Verdict::GiveUp, false),
+            (Code::Unavailable, "never", Safety::Idempotent, Verdict::GiveUp, true),
+            (Code::Internal, "never", Safety::Deduplicated, Verdict::GiveUp, true),
+            (Code::Unavailable, "a later value", Safety::Deduplicated, retry, false),
+        ] {
+            let status = with_reason(code, "NEW_REASON", &[("retry", advice)]);
+            let expected = Classification { verdict, no_effect };
+            assert_eq!(classify(&status, safety), expected, "{code:?}, {advice}");
         }
     }
 

@@ -57,6 +57,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A ping waits behind the requests of this connection, so the other one tells whether the node lives.
 const UPLOAD_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3600);
+/// After a shorter attempt, silence says too little about its connection.
+const SILENCE_MIN: Duration = Duration::from_millis(200);
 /// The cause of a failed connection to a server that has said so.
 const REQUIRES_TLS: &str = "the server requires TLS";
 const NO_REPLY: &str = "no reply in time";
@@ -377,6 +379,20 @@ impl Router {
     pub(crate) fn mark_silent(&self, route: &Route) {
         self.mark_failed(&route.address);
         self.abandon(&route.address, &route.node);
+    }
+
+    /// Like [`Self::mark_failed`], for an attempt that has waited in vain since `started`. If nothing at all
+    /// has arrived on its connection, a NAT may have forgotten it, and the others too. So all that were
+    /// silent meanwhile are replaced: the keepalive would take longer than a call with a short deadline.
+    pub(crate) fn mark_unanswered(&self, route: &Route, started: Instant) {
+        self.mark_failed(&route.address);
+        let waited = started.elapsed();
+        // Replies to other calls may have been on their way at the start.
+        let since = started + waited / 4;
+        let is_silent = |node: &Arc<NodeConnection>| node.channel.transit.fell_silent_by(since);
+        if SILENCE_MIN <= waited && is_silent(&route.node) {
+            self.connections.lock().retain(|_, pool| !pool.nodes.iter().any(is_silent));
+        }
     }
 
     pub(crate) fn mark_reachable(&self, address: &Arc<str>) {

@@ -14,6 +14,8 @@ use crate::regions::Trip;
 use crate::retry::{Pauses, Safety, Verdict, classify};
 use crate::router::{Route, Target};
 use crate::types::{Consistency, Entry, IntoBytes, ReadLevel, key_bounds};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt};
 use std::collections::VecDeque;
@@ -23,24 +25,24 @@ use tokio::time::{Instant, timeout_at};
 use tombolo_proto::v1;
 use tonic::{Code, Status, Streaming};
 
-/// A scan, run by [`Scan::stream`] or [`Scan::collect`].
+/// The size of a [`Page`] without a limit.
+const PAGE_KEYS: u64 = 100;
+
+/// A scan, run by [`Scan::stream`], [`Scan::collect`] or [`Scan::page`].
 ///
 /// ```no_run
 /// # async fn example(keys: tombolo_client::Keyspace) -> tombolo_client::Result<()> {
 /// use futures::TryStreamExt;
-/// use std::ops::Bound;
 ///
 /// let mut entries = keys.scan().range("2026-01".."2026-02").stream();
 /// while let Some(entry) = entries.try_next().await? {
 ///     println!("{:?}: {:?}", entry.key, entry.value());
 /// }
 ///
-/// // Page by page: the next one starts after the last key.
-/// let page = keys.scan().limit(50).collect().await?;
-/// if let Some(last) = page.last() {
-///     let after_last = (Bound::Excluded(last.key.clone()), Bound::Unbounded);
-///     let next_page = keys.scan().range(after_last).limit(50).collect().await?;
-///     println!("{} more keys", next_page.len());
+/// let page = keys.scan().limit(50).page().await?;
+/// if let Some(token) = page.next {
+///     let second = keys.scan().limit(50).after(token).page().await?;
+///     println!("{} more keys", second.entries.len());
 /// }
 /// # Ok(()) }
 /// ```
@@ -50,6 +52,16 @@ pub struct Scan {
     call: CallOptions,
     consistency: Option<ReadLevel>,
     request: v1::ScanRequest,
+    after: String,
+}
+
+/// A part of a scan, from [`Scan::page`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Page {
+    pub entries: Vec<Entry>,
+    /// The token for [`Scan::after`], which fits into a URL. `None` at the end; the last page may be empty.
+    pub next: Option<String>,
 }
 
 call_options!(Scan);
@@ -57,7 +69,7 @@ call_options!(Scan);
 impl Scan {
     pub(crate) fn new(call: CallOptions, namespace: String) -> Self {
         let request = v1::ScanRequest { namespace, ..Default::default() };
-        Self { call, consistency: None, request }
+        Self { call, consistency: None, request, after: String::new() }
     }
 
     /// Only keys with this prefix. Combines with [`Scan::range`].
@@ -69,6 +81,21 @@ impl Scan {
     /// Only keys in this range, in byte order, such as `"a".."b"` or `b"a".to_vec()..`.
     pub fn range<K: IntoBytes + Clone>(mut self, range: impl RangeBounds<K>) -> Self {
         (self.request.start_key, self.request.end_key) = key_bounds(range);
+        self
+    }
+
+    /// Lists one level of a key tree. A key that has the delimiter after the scan's prefix is cut after it,
+    /// and each such [common prefix](Entry::is_prefix) is one entry. Needs servers of release 0.5; with
+    /// others, the scan fails with the reason `NODE_TOO_OLD`.
+    pub fn delimiter(mut self, delimiter: impl IntoBytes) -> Self {
+        self.request.delimiter = delimiter.into_bytes();
+        self
+    }
+
+    /// Continues after the page whose [`next`](Page::next) is this token; an empty text means the start.
+    /// The prefix, range, delimiter and direction must be those of that page.
+    pub fn after(mut self, token: impl Into<String>) -> Self {
+        self.after = token.into();
         self
     }
 
@@ -132,6 +159,23 @@ impl Scan {
     pub async fn collect(self) -> Result<Vec<Entry>> {
         self.stream().try_collect().await
     }
+
+    /// Returns the entries up to the [limit](Self::limit), or 100 without one, and a token for the rest.
+    ///
+    /// # Errors
+    /// As any read; [`Error::Invalid`] for a token of another scan.
+    pub async fn page(mut self) -> Result<Page> {
+        if self.request.limit == 0 {
+            self.request.limit = PAGE_KEYS;
+        }
+        let (mut cursor, mut entries) = (Box::new(Cursor::new(self)?), Vec::new());
+        while let Some(result) = Box::pin(cursor.next()).await? {
+            entries.push(Entry::try_from(result)?);
+        }
+        // The server ends its last response at the limit.
+        let next = (!cursor.done).then(|| URL_SAFE_NO_PAD.encode(&cursor.request.page_token));
+        Ok(Page { entries, next })
+    }
 }
 
 /// The progress of a scan.
@@ -153,7 +197,11 @@ struct Cursor {
 
 impl Cursor {
     fn new(scan: Scan) -> Result<Self> {
-        let Scan { call, consistency, mut request } = scan;
+        let Scan { call, consistency, mut request, after } = scan;
+        let page_token = URL_SAFE_NO_PAD.decode(after).map_err(|_| {
+            Error::invalid("the page token is not from `Page::next`, or was modified")
+        })?;
+        request.page_token = page_token.into();
         let token = call.read_token()?;
         let consistency = call.consistency(consistency, &token);
         let trip = call.read_trip(consistency, &request.prefix);
@@ -225,6 +273,7 @@ impl Cursor {
                 return Ok(None);
             }
             if let Some(result) = self.page.pop_front() {
+                self.check_is_cut(&result)?;
                 self.remaining = self.remaining.map(|keys| keys - 1);
                 return Ok(Some(result));
             }
@@ -233,6 +282,20 @@ impl Cursor {
             }
             self.fetch_page().await?;
         }
+    }
+
+    /// Fails if the node has ignored the delimiter.
+    fn check_is_cut(&self, result: &v1::KeyResult) -> Result<()> {
+        let v1::ScanRequest { prefix, delimiter, .. } = &self.request;
+        if delimiter.is_empty() || result.is_prefix {
+            return Ok(());
+        }
+        let rest = result.key.get(prefix.len()..).unwrap_or_default();
+        if rest.windows(delimiter.len()).any(|it| it == &delimiter[..]) {
+            let text = "a scan with a delimiter needs release 0.5 on all nodes of the region";
+            return Err(Error::refused("NODE_TOO_OLD", text));
+        }
+        Ok(())
     }
 
     /// Waits for the next page, reopening the stream until the deadline.
@@ -247,7 +310,7 @@ impl Cursor {
                 Some((_, route)) => route.clone(),
                 None => client.route(&Target::AnyNode, None)?,
             };
-            let address = &route.address;
+            let (address, started) = (&route.address, Instant::now());
             let received = patience.while_answering(router, &route, Box::pin(self.receive(&route)));
             let (status, is_silent) = match timeout_at(until, received).await {
                 Ok(Some(Ok(()))) => {
@@ -255,10 +318,13 @@ impl Cursor {
                     return Ok(());
                 }
                 Ok(Some(Err(status))) => (status, false),
-                Ok(None) => (no_answer(Code::Unavailable, address), true),
+                Ok(None) => {
+                    router.mark_unanswered(&route, started);
+                    (no_answer(Code::Unavailable, address), true)
+                }
                 Err(_) => {
                     self.stream = None;
-                    router.mark_failed(address);
+                    router.mark_unanswered(&route, started);
                     let status = no_answer(Code::DeadlineExceeded, address);
                     return Err(deadline_error(Some(status), false));
                 }

@@ -125,7 +125,8 @@ impl Touch {
                 // These patches change nothing, and need not carry an object's fields.
                 let is_object = version.value.starts_with(b"{");
                 let patch = if is_object { "{}".into() } else { version.value.clone() };
-                let commit = keys.commit().check_context(&key, &got.context);
+                // A document keeps its context when it expires.
+                let commit = keys.commit().check_present(&key).check_context(&key, &got.context);
                 let commit = commit.mutate(&key, Operations::new().patch(patch).ttl(ttl));
                 let reply = commit.ack_regions(ack_regions).await?;
                 reply.committed.then(|| reply.results.first().map(|result| result.dot))

@@ -32,6 +32,8 @@ struct State {
     due: usize,
     /// While something is due: the start of the time that `total` does not have yet.
     since: Option<Instant>,
+    /// When the node last sent data, or answered a ping.
+    heard: Option<Instant>,
 }
 
 /// Exists while the client waits for something that only the network delays.
@@ -60,14 +62,24 @@ impl Transit {
         Due(self.clone())
     }
 
+    /// Whether the node has answered on this connection, but not after `time`. A connection that is still
+    /// being opened does not count, because a new one would be no faster.
+    pub(crate) fn fell_silent_by(&self, time: Instant) -> bool {
+        self.0.lock().heard.is_some_and(|heard| heard <= time)
+    }
+
+    pub(crate) fn ping_answered(&self) {
+        self.0.lock().heard = Some(Instant::now());
+    }
+
     fn total(&self) -> Duration {
         self.0.lock().total
     }
 
     fn received(&self) {
-        let mut state = self.0.lock();
+        let (mut state, now) = (self.0.lock(), Instant::now());
+        state.heard = Some(now);
         if let Some(since) = state.since {
-            let now = Instant::now();
             state.total += now - since;
             state.since = Some(now);
         }

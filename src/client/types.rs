@@ -366,7 +366,7 @@ impl GetResult {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     pub key: Bytes,
-    /// At least one.
+    /// At least one, unless the entry [is a common prefix](Self::is_prefix).
     pub versions: Vec<Version>,
     pub context: Bytes,
     /// Whether the value has more elements than were returned. Page through them with gets.
@@ -376,6 +376,12 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// In a scan with a [delimiter](crate::Scan::delimiter): whether `key` is a common prefix, which stands
+    /// for all keys that begin with it.
+    pub fn is_prefix(&self) -> bool {
+        self.versions.is_empty()
+    }
+
     /// The first version's value.
     pub fn value(&self) -> Option<&Bytes> {
         self.versions.first().map(|version| &version.value)

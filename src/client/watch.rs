@@ -347,6 +347,7 @@ impl Reader {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
+            let was_open = self.connection.as_ref().is_some_and(|it| it.first_response.is_some());
             if self.connection.take().is_some_and(|it| it.has_worked()) {
                 self.failures = FailureStreak::default();
                 self.trip.succeeded();
@@ -361,6 +362,10 @@ impl Reader {
             let pause = match classify(&status, Safety::Idempotent).verdict {
                 // The node has waited in vain, as for a quorum.
                 Verdict::GiveUp if status.code() == Code::DeadlineExceeded => pauses.next(None),
+                // The token of the stream has expired or was revoked. The client may have a new one.
+                Verdict::GiveUp if was_open && status.code() == Code::Unauthenticated => {
+                    pauses.next(None)
+                }
                 Verdict::GiveUp => return Err(Error::from_status(&status, false)),
                 Verdict::Redirect(_) => pauses.next(None),
                 Verdict::Retry { node_failed, delay } => {

@@ -120,6 +120,7 @@ pub struct Get {
 #[command(after_long_help = "\
 Examples:
   tombolo scan cart: --limit 20
+  tombolo scan photos/ --delimiter /
   tombolo scan --from 2026-01 --to 2026-02 --reverse
   tombolo scan -o raw | wc -l")]
 pub struct Scan {
@@ -131,6 +132,10 @@ pub struct Scan {
     /// Last key, exclusive
     #[arg(long, value_name = "KEY")]
     pub to: Option<String>,
+    /// List one level: cut each key after the first DELIMITER that follows the prefix, and print each
+    /// such common prefix once
+    #[arg(long)]
+    pub delimiter: Option<String>,
     /// Maximum number of keys; 0 for no limit
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub limit: u64,
@@ -490,8 +495,7 @@ fn rows(
     keys_only: bool,
 ) -> Vec<Row> {
     if versions.is_empty() {
-        let [region, time, dot, expiry] = [const { String::new() }; 4];
-        return vec![[encoding.show(key), "(absent)".to_owned(), region, time, dot, expiry]];
+        return vec![row_without_value(key, "(absent)", encoding)];
     }
     let row = |version: &Version| {
         [
@@ -510,6 +514,11 @@ fn rows(
     versions.iter().map(row).chain(merged).collect()
 }
 
+fn row_without_value(key: &[u8], note: &str, encoding: KeyEncoding) -> Row {
+    let [region, time, dot, expiry] = [const { String::new() }; 4];
+    [encoding.show(key), note.to_owned(), region, time, dot, expiry]
+}
+
 fn print_rows(rows: Vec<Row>, keys_only: bool, io: &mut Io) -> std::io::Result<()> {
     let header = ["KEY", "VALUE", "REGION", "TIME", "DOT", "EXPIRES"];
     let optional: &[&str] = if keys_only { &["VALUE", "EXPIRES"] } else { &["EXPIRES"] };
@@ -525,6 +534,8 @@ struct EntryJson {
     context: String,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     partial: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_prefix: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     settle_time: Option<String>,
     #[serde(flatten)]
@@ -537,8 +548,10 @@ pub(crate) async fn scan(args: &Scan, io: &mut Io) -> Result<Exit, Failure> {
     let session = args.session.open()?;
     let prefix = encoding.parse_optional(args.prefix.as_deref())?.unwrap_or_default();
     let range = encoding.range(args.from.as_deref(), args.to.as_deref())?;
+    let delimiter = encoding.parse_optional(args.delimiter.as_deref())?.unwrap_or_default();
     let (_client, keys) = args.connection.connect(io, None).await?;
     let mut scan = session.apply_to(keys).scan().prefix(prefix).range(range).limit(args.limit);
+    scan = scan.delimiter(delimiter);
     if args.reverse {
         scan = scan.reverse();
     }
@@ -548,6 +561,7 @@ pub(crate) async fn scan(args: &Scan, io: &mut Io) -> Result<Exit, Failure> {
     }
     let mut entries = scan.at_level(args.consistency).stream();
     let mut printer = EntryPrinter::new(format, encoding, args.keys_only);
+    printer.has_prefixes = args.delimiter.is_some();
     while let Some(entry) = entries.try_next().await? {
         printer.print(&entry, None, io)?;
     }
@@ -561,13 +575,15 @@ struct EntryPrinter {
     format: Format,
     encoding: KeyEncoding,
     keys_only: bool,
+    /// Whether an entry without versions is a common prefix, and not an absent key.
+    has_prefixes: bool,
     printed: u64,
     rows: Vec<Row>,
 }
 
 impl EntryPrinter {
     fn new(format: Format, encoding: KeyEncoding, keys_only: bool) -> Self {
-        Self { format, encoding, keys_only, printed: 0, rows: Vec::new() }
+        Self { format, encoding, keys_only, has_prefixes: false, printed: 0, rows: Vec::new() }
     }
 
     /// Reports that a value is incomplete, and what a table cannot show.
@@ -596,6 +612,7 @@ impl EntryPrinter {
         if !self.keys_only && self.format != Format::Raw {
             self.print_notes(entry, merged, io)?;
         }
+        let is_prefix = self.has_prefixes && entry.is_prefix();
         match self.format {
             Format::Json | Format::Jsonl => {
                 let item = EntryJson {
@@ -603,6 +620,7 @@ impl EntryPrinter {
                     versions: versions_json(&entry.versions, self.keys_only),
                     context: base64(&entry.context),
                     partial: entry.partial,
+                    is_prefix,
                     settle_time: entry.settle_time.map(show_instant),
                     merge: MergeJson::new(merged),
                 };
@@ -613,13 +631,11 @@ impl EntryPrinter {
                 json(&mut io.out, Format::Jsonl, &item)?;
             }
             Format::Table => {
-                self.rows.extend(rows(
-                    &entry.key,
-                    &entry.versions,
-                    merged,
-                    self.encoding,
-                    self.keys_only,
-                ));
+                let Entry { key, versions, .. } = entry;
+                self.rows.extend(match is_prefix {
+                    true => vec![row_without_value(key, "(prefix)", self.encoding)],
+                    false => rows(key, versions, merged, self.encoding, self.keys_only),
+                });
                 if self.rows.len() >= TABLE_ROWS {
                     self.print_rows(io)?;
                 }

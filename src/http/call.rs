@@ -83,8 +83,7 @@ pub(crate) async fn start(
     let Ok(mut response) = match timeout {
         Some(timeout) => {
             tokio::time::timeout(timeout + HANDLER_TIME, call).await.map_err(|_| {
-                let text = "the request did not finish within its timeout";
-                Refusal::Deadline.status_with(text, &[("write", "may stand".to_owned())])
+                Refusal::Deadline.status("the request did not finish within its timeout")
             })?
         }
         None => call.await,

@@ -21,6 +21,11 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::reply::{JSON, with_type};
 
+/// Metadata of errors; see `docs/reference/errors.md`.
+const RETRY: &str = "retry";
+const WRITE: &str = "write";
+const MAY_STAND: &str = "may stand";
+
 /// The reasons of the errors that this crate creates. The first five are also those of the service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
@@ -64,6 +69,16 @@ impl Refusal {
         }
     }
 
+    /// Whether to retry, and the outcome if the request is a write.
+    const fn advice(self) -> &'static [(&'static str, &'static str)] {
+        match self {
+            Self::Overloaded | Self::BodyTooSlow => &[(RETRY, "safe")],
+            Self::Deadline => &[(RETRY, "same_id"), (WRITE, MAY_STAND)],
+            Self::ReplyTooLarge => &[(RETRY, "never"), (WRITE, MAY_STAND)],
+            _ => &[(RETRY, "never")],
+        }
+    }
+
     pub(crate) fn status(self, message: impl Into<String>) -> Status {
         self.status_with(message, &[])
     }
@@ -75,13 +90,17 @@ impl Refusal {
     ) -> Status {
         let (reason, code) = self.describe();
         let metadata = metadata.iter().map(|(name, value)| ((*name).to_owned(), value.clone()));
-        let mut details =
-            ErrorDetails::with_error_info(reason, "tombolo", HashMap::from_iter(metadata));
+        let metadata: HashMap<_, _> = metadata.chain(self.advice().iter().map(owned)).collect();
+        let mut details = ErrorDetails::with_error_info(reason, "tombolo", metadata);
         if self == Self::Overloaded {
             details.set_retry_info(Some(Duration::from_secs(1)));
         }
         Status::with_error_details(code, message, details)
     }
+}
+
+fn owned(&(name, value): &(&str, &str)) -> (String, String) {
+    (name.to_owned(), value.to_owned())
 }
 
 /// The status for a request that is malformed.
@@ -107,10 +126,12 @@ impl<'a> Failure<'a> {
         let reason = all.error_info().map(|info| info.reason.clone()).unwrap_or_default();
         let mut details: BTreeMap<_, _> =
             all.error_info().into_iter().flat_map(|info| info.metadata.clone()).collect();
-        // Without a reason, it comes from the connection to the node that got the request.
-        let is_unknown =
-            reason.is_empty() || details.get("write").is_some_and(|it| it == "may stand");
+        // The call or its reply has broken off, which says as little as a deadline does.
+        if !details.contains_key(RETRY) {
+            details.extend(Refusal::Deadline.advice().iter().map(owned));
+        }
         if let Some(WriteAttempt(id)) = attempt {
+            let is_unknown = details.get(WRITE).is_some_and(|it| it == MAY_STAND);
             if is_unknown {
                 details.insert("outcome".to_owned(), "unknown".to_owned());
             }
@@ -118,6 +139,12 @@ impl<'a> Failure<'a> {
                 id.get().filter(|_| is_unknown || status.code() == Code::DeadlineExceeded)
             {
                 details.insert("request_id".to_owned(), format!("{}-{}", id.client, id.number));
+            }
+        } else {
+            // The service does the same for its own errors of reads.
+            details.remove(WRITE);
+            if let Some(retry) = details.get_mut(RETRY).filter(|it| *it == "same_id") {
+                "safe".clone_into(retry);
             }
         }
         Self {
@@ -170,8 +197,8 @@ impl<'a> Failure<'a> {
 }
 
 /// The line that ends a stream with an error.
-pub(crate) fn to_line(status: &Status) -> String {
-    format!("{{\"error\":{}}}\n", Failure::of(status, None).to_json())
+pub(crate) fn to_line(status: &Status, attempt: Option<&WriteAttempt>) -> String {
+    format!("{{\"error\":{}}}\n", Failure::of(status, attempt).to_json())
 }
 
 /// The seconds after which to repeat a read, if that can help.
@@ -201,4 +228,31 @@ pub(crate) fn method_not_allowed(methods: &[Method]) -> Response {
     let mut response = response(&refusal, None);
     response.headers_mut().extend(HeaderValue::try_from(methods).map(|methods| (ALLOW, methods)));
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_of_this_crate_say_whether_to_retry_and_only_those_of_writes_have_an_outcome() {
+        let unknown = ["retry=safe", "outcome=unknown retry=same_id write=may stand"];
+        for (status, expected) in [
+            (invalid(""), ["retry=never"; 2]),
+            (Refusal::Overloaded.status(""), ["retry=safe"; 2]),
+            (Refusal::Deadline.status(""), unknown),
+            (Status::unavailable("the node is stopping"), unknown),
+            (
+                Refusal::ReplyTooLarge.status(""),
+                ["retry=never", "outcome=unknown retry=never write=may stand"],
+            ),
+        ] {
+            let found = [None, Some(WriteAttempt::default())].map(|attempt| {
+                let details = Failure::of(&status, attempt.as_ref()).details;
+                let pairs = details.iter().map(|(name, value)| format!("{name}={value}"));
+                pairs.collect::<Vec<_>>().join(" ")
+            });
+            assert_eq!(found, expected, "{status:?}");
+        }
+    }
 }

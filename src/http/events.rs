@@ -13,7 +13,7 @@ use tombolo_json::{base64, unbase64};
 use tonic::Status;
 
 use crate::{
-    error,
+    error::{self, WriteAttempt},
     reply::{EVENTS, with_type},
 };
 
@@ -36,12 +36,15 @@ pub(crate) fn last_id_line(request: &HeaderMap) -> String {
 }
 
 /// The event for an error. An `EventSource` uses the type `error` for problems of the connection.
-pub(crate) fn failure(status: &Status) -> String {
-    format!("event: failure\ndata: {}\n", error::to_line(status))
+pub(crate) fn failure(status: &Status, attempt: Option<&WriteAttempt>) -> String {
+    format!("event: failure\ndata: {}\n", error::to_line(status, attempt))
 }
 
 /// Makes an `EventSource` connect again, if that can help. It gives up after any status but 200.
 pub(crate) fn retry(status: &Status, last_id_line: &str) -> Option<Response> {
     let milliseconds = error::read_retry_seconds(status)?.saturating_mul(1000);
-    Some(with_type(EVENTS, format!("{last_id_line}retry: {milliseconds}\n{}", failure(status))))
+    Some(with_type(
+        EVENTS,
+        format!("{last_id_line}retry: {milliseconds}\n{}", failure(status, None)),
+    ))
 }

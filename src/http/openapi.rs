@@ -77,7 +77,7 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
         }
     }
     let mut operation = json!({
-        "operationId": rpc.name(),
+        "operationId": route.operation_id(),
         "tags": [rpc.parent_service().name()],
         "responses": {
             "200": success(route, schemas),
@@ -116,7 +116,6 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
         {
             parameters.extend(query_parameters("", &field, schemas));
         }
-        operation["operationId"] = "Patch".into();
         operation["description"] = PATCH_DESCRIPTION.into();
         operation["requestBody"] =
             json!({ "required": true, "content": { MERGE_PATCH: { "schema": {} } } });

@@ -250,7 +250,7 @@ mod tests {
         let mut json = vec![0; JSON_BYTES_MAX - 10_000];
         write_line(&mut json, &value).unwrap();
         let refusal = write_line(&mut json, &value).unwrap_err();
-        assert!(error::to_line(&refusal).contains("REPLY_TOO_LARGE"));
+        assert!(error::to_line(&refusal, None).contains("REPLY_TOO_LARGE"));
         assert!(json.len() <= JSON_BYTES_MAX);
     }
 }

@@ -134,6 +134,15 @@ impl Route {
         })
     }
 
+    /// The name in the OpenAPI document: that of the RPC, except for its second route.
+    pub(crate) fn operation_id(&self) -> &str {
+        match self.rpc.name() {
+            "Mutate" if self.shape == Shape::Patch => "Patch",
+            "Touch" if !self.template().contains("{key}") => "TouchKeyInBody",
+            name => name,
+        }
+    }
+
     /// Whether the body is the request message.
     pub(crate) fn has_json_body(&self) -> bool {
         matches!(self.method, Method::POST | Method::PATCH) && self.shape != Shape::Patch
@@ -180,7 +189,7 @@ mod tests {
 
     #[test]
     fn every_rpc_has_one_route() {
-        let routes = all().iter().filter(|route| route.shape != Shape::Patch);
+        let routes = all().iter().filter(|route| route.operation_id() == route.rpc.name());
         let mut paths: Vec<_> = routes.map(|route| route.uri.path()).collect();
         paths.sort_unstable();
         assert_eq!(paths, tombolo_proto::v1::RPC_PATHS, "add a row to table.rs");
@@ -227,6 +236,7 @@ mod tests {
         assert_eq!(key(Method::GET, "/v1/kv/n/a//b:mutate"), Some(("Get", "a//b:mutate")));
         assert_eq!(key(Method::POST, "/v1/kv/n/a:b:mutate"), Some(("Mutate", "a:b")));
         assert_eq!(key(Method::PATCH, "/v1/kv/n/a:mutate"), Some(("Mutate", "a:mutate")));
+        assert_eq!(key(Method::POST, "/v1/kv/n/a:b:touch"), Some(("Touch", "a:b")));
         assert_eq!(key(Method::PUT, "/v1/kv/n/"), Some(("Put", "")));
         assert_eq!(key(Method::POST, "/v1/kv/n/a:commit"), None);
         assert_eq!(key(Method::GET, "/v1/kv/n:commit"), None);

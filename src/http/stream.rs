@@ -18,7 +18,8 @@ use tonic::Status;
 
 use crate::{
     call::{Replies, decode, offload},
-    error, events,
+    error::{self, WriteAttempt},
+    events,
     reply::{EVENTS, Format, LINES, with_type, write_line},
     request::Options,
     routes::{Route, Shape},
@@ -45,8 +46,11 @@ pub(crate) fn respond(
         };
         Some(match chunk {
             Ok(chunk) => (chunk, Some((replies, pool))),
-            Err(status) if format == Format::Events => (events::failure(&status).into(), None),
-            Err(status) => (error::to_line(&status).into(), None),
+            Err(status) => {
+                let write = if format == Format::Events { events::failure } else { error::to_line };
+                let attempt = (!route.is_read).then(WriteAttempt::default);
+                (write(&status, attempt.as_ref()).into(), None)
+            }
         })
     });
     let (kind, chunks) = match format == Format::Events {

@@ -1,5 +1,5 @@
-//! The table of routes: one for each RPC of the public API, and a second one for `Mutate`, which takes
-//! a JSON merge patch.
+//! The table of routes: one for each RPC of the public API, a second one for `Mutate`, which takes
+//! a JSON merge patch, and a second one for `Touch`, which has its key in the body.
 //!
 //! `{field}` is a segment of the path that sets this field of the request, and `{name=field}` one that
 //! has another name than its field. `{key}` is the whole rest of the path. `:verb` ends a path.
@@ -15,9 +15,11 @@ pub(crate) const TABLE: &[(Method, &str, &str)] = &[
     (Method::PATCH, "/v1/kv/{namespace}/{key}", "Mutate"),
     (Method::DELETE, "/v1/kv/{namespace}/{key}", "Delete"),
     (Method::POST, "/v1/kv/{namespace}/{key}:mutate", "Mutate"),
+    (Method::POST, "/v1/kv/{namespace}/{key}:touch", "Touch"),
     (Method::GET, "/v1/kv/{namespace}", "Scan"),
     (Method::POST, "/v1/kv/{namespace}:batchGet", "BatchGet"),
     (Method::POST, "/v1/kv/{namespace}:commit", "Commit"),
+    (Method::POST, "/v1/kv/{namespace}:touch", "Touch"),
     (Method::POST, "/v1/kv/{namespace}:awaitReplication", "AwaitReplication"),
     (Method::POST, "/v1/kv:multiplex", "Multiplex"),
     (Method::POST, "/v1/sessions:join", "JoinSessions"),

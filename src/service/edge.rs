@@ -5,6 +5,7 @@
 
 pub(crate) mod access;
 pub(crate) mod admission;
+pub(crate) mod advice;
 pub(crate) mod ask;
 pub(crate) mod ask_many;
 pub(crate) mod audit;

@@ -1,7 +1,7 @@
 //! Tests of the HTTP port through a real socket.
 
 use super::*;
-use std::io;
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -17,7 +17,7 @@ struct Server {
     state: HttpState,
     applied: Arc<Mutex<Vec<String>>>,
     shutdown: CancellationToken,
-    task: JoinHandle<io::Result<()>>,
+    task: JoinHandle<Result<(), Infallible>>,
 }
 
 impl Server {

@@ -40,6 +40,7 @@ pub struct Metrics {
     /// By the label `method`.
     methods: RwLock<BTreeMap<&'static str, Arc<MethodMetrics>>>,
     user_refusals: Family<Labels<1>, Counter>,
+    scanned_records: Counter,
     watchers: Gauge,
     watch_events: Counter,
     watch_resets: Counter,
@@ -74,6 +75,7 @@ impl Default for Metrics {
             in_flight: Family::default(),
             methods: RwLock::default(),
             user_refusals,
+            scanned_records: Counter::default(),
             watchers: Gauge::default(),
             watch_events: Counter::default(),
             watch_resets: Counter::default(),
@@ -100,6 +102,11 @@ impl Collector for Metrics {
             "tombolo_user_limit_refusals_total",
             "Requests refused because their user had reached a limit, by limit",
             &self.user_refusals,
+        )?;
+        out.metric(
+            "tombolo_scan_read_records_total",
+            "Records that the scans of this node's clients have read from the shards",
+            &self.scanned_records,
         )?;
         out.metric("tombolo_watchers", "Watchers that this node serves", &self.watchers)?;
         out.metric(
@@ -180,6 +187,10 @@ impl Metrics {
         self.watchers.dec();
         let reason = reason.map_or("", Reason::as_str);
         self.watch_ends.get_or_create(&[("reason", reason)]).inc();
+    }
+
+    pub(crate) fn scan_has_read(&self, records: usize) {
+        self.scanned_records.inc_by(records as u64);
     }
 
     pub(crate) fn watch_events_sent(&self, events: usize) {

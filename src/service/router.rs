@@ -8,21 +8,23 @@ use std::{
     task::{Context, Poll},
 };
 
-use futures::future::Either;
+use futures::{TryFutureExt as _, future::Either};
 use tombolo_memory::{Pools, Reply};
 use tombolo_proto::v1::kv_service_server::{KvServiceServer, SERVICE_NAME};
 use tombolo_trace::Tracer;
 use tonic::{body::Body, codegen::http, service::Routes};
-use tower::{Service, ServiceBuilder, util::MapResponseLayer};
+use tower::{Service, ServiceBuilder, service_fn, util::MapResponseLayer};
 
 use crate::{
     api::kv::KvApi,
     edge::{
         access::{Access, AccessLayer},
         admission::{Admission, AdmissionService},
+        advice::Adviser,
         audit::{AuditLayer, Auditor},
         gzip::GzipService,
         memory::{Arrival, Uncounted, with_stream},
+        methods::MULTIPLEX,
         trace::TraceLayer,
     },
 };
@@ -58,7 +60,7 @@ pub fn for_client_port(service: impl ClientService, pools: Pools) -> impl Client
     let Pools { requests, replies, .. } = pools;
     ServiceBuilder::new()
         .map_request(move |request: Request| {
-            let is_shared = request.uri().path() == "/tombolo.v1.KvService/Multiplex";
+            let is_shared = request.uri().path() == MULTIPLEX;
             let count = if is_shared { Arrival::of_shared_stream } else { Arrival::new };
             request.map(|body| Body::new(count(&requests, body)))
         })
@@ -106,15 +108,23 @@ impl ClientRouter {
         tasks: tombolo_tasks::Tasks,
         message_bytes_max: usize,
     ) -> impl ClientService {
-        ServiceBuilder::new()
+        let layers = ServiceBuilder::new()
             .layer(AccessLayer { access, auditor: Arc::clone(&auditor), tasks: Arc::new(tasks) })
             .layer_fn(|inner| GzipService { message_bytes_max, inner })
             .layer(TraceLayer(tracer))
             .layer(AuditLayer(auditor))
             .layer_fn(|inner| AdmissionService { admission: Arc::clone(&admission), inner })
-            .map_response(with_stream)
-            .service(self)
+            .map_response(with_stream);
+        with_advice(layers.service(self))
     }
+}
+
+/// The same service, whose errors say whether to retry. Like the router, all layers are always ready.
+fn with_advice(mut service: impl ClientService) -> impl ClientService {
+    service_fn(move |mut request: Request| {
+        let adviser = Adviser::of(&mut request);
+        service.call(request).map_ok(move |response| adviser.advise(response))
+    })
 }
 
 impl Service<Request> for ClientRouter {

@@ -2,6 +2,7 @@
 //!
 //! * `kv`, `settle`: decode the writes of clients, and encode their responses.
 //! * `conditional`: turns writes with HTTP's conditions into commits.
+//! * `touch`: turns a new time to live into a read and a commit.
 //! * `consistency`: the waits before a read.
 //! * `seen`: deletions with a context under `lww`.
 //! * `commit`: commits with keys of several shards; `span` refuses those that cannot be divided.
@@ -32,6 +33,7 @@ mod scope;
 mod seen;
 mod settle;
 mod span;
+mod touch;
 pub(crate) mod turns;
 pub(crate) mod typed;
 mod write;

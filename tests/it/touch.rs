@@ -1,5 +1,7 @@
 //! Giving a value a new time to live.
 
+mod rpc;
+
 use std::time::{Duration, SystemTime};
 
 use tombolo_client::{

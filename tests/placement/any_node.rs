@@ -306,7 +306,9 @@ pub(crate) async fn run_all_cases(layout: Layout) {
     for (index, count) in [(3, 2), (0, 1), (1, 0)] {
         cluster.nodes[index].config.drain.timeout = Duration::from_millis(200);
         cluster.nodes[index].stop().await;
-        assert_eq!(["Get", "Delete"].map(|it| recorded(&cluster.nodes[index], it)), [count; 2]);
+        let counts =
+            ["Get", "Delete", "Commit", "Touch"].map(|it| recorded(&cluster.nodes[index], it));
+        assert_eq!(counts, [count, count, count, 2 * count]);
     }
     cluster.stop().await;
 }

@@ -73,6 +73,8 @@ pub struct State {
     /// The node that leads every shard.
     pub leader: u64,
     pub term: u64,
+    /// The release level.
+    pub level: u32,
     /// The leader that `GetCluster` reports, if not the real one.
     pub advertised: Option<u64>,
     /// Whether rejections name the leader.
@@ -134,6 +136,7 @@ impl Region {
         let state = Arc::new(Mutex::new(State {
             leader: 1,
             term: 1,
+            level: 1,
             hints: true,
             page_keys: 3,
             ..State::default()
@@ -745,6 +748,14 @@ impl KvService for Node {
         finish(fault, reply).await
     }
 
+    /// Like a node of release 0.4, with which the client library must work.
+    async fn touch(
+        &self,
+        _: Request<v1::TouchRequest>,
+    ) -> Result<Response<v1::TouchResponse>, Status> {
+        Err(Status::unimplemented("this node has no Touch"))
+    }
+
     async fn await_replication(
         &self,
         request: Request<v1::AwaitReplicationRequest>,
@@ -814,7 +825,7 @@ impl ClusterService for Node {
             nodes: state.node_list(),
             leaders: (0..SHARDS).map(leader).collect(),
             time: None,
-            level: 1,
+            level: state.level,
             founding_id: 7,
             incarnation: 1,
             ..Default::default()

@@ -12,6 +12,7 @@ use futures::future::{FutureExt as _, join, join_all};
 use prost::Message;
 use std::time::{Duration, SystemTime};
 use tombolo_proto::v1::{self, operation::Action};
+use tonic::Code;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Write {
@@ -79,8 +80,15 @@ impl Target {
 }
 
 /// Whether a write was rejected because its deadline has passed.
-pub(super) fn is_expired(error: &Error) -> bool {
+fn is_expired(error: &Error) -> bool {
     error.reason() == Some("TTL_INVALID")
+}
+
+/// Whether this failure of a batch is that of an expired write. A mutation with an unknown outcome may have
+/// got the error of another write.
+pub(super) fn has_expired(failed: &FailedWrite, writes: &[Write]) -> bool {
+    let is_mutation = || writes.iter().any(|it| it.number == failed.number && it.is_mutation());
+    is_expired(&failed.error) && !(failed.error.outcome_unknown() && is_mutation())
 }
 
 /// Applies a batch, and returns the writes that failed. Only adjacent mutations may share a key.
@@ -123,12 +131,18 @@ async fn find_failed(target: &Target, writes: &[&Write], error: Error) -> Vec<Fa
     if writes.len() == 1 || !may_concern_one_write(&error) {
         return writes.iter().map(|write| write.failed(error.clone())).collect();
     }
-    // Nothing was written. Alone, each valid write succeeds, and each invalid one gets its own error.
-    let mut alone = Vec::new();
+    // Alone, each valid write succeeds, and each invalid one gets its own error.
+    let (mut alone, mut failed) = (Vec::new(), Vec::new());
     for of_key in writes.chunk_by(|left, right| left.key == right.key) {
-        alone.push(write_in_turn(target, of_key));
+        // A repeated put or deletion does no harm, but an addition would count twice.
+        if error.outcome_unknown() && of_key.iter().any(|write| write.is_mutation()) {
+            failed.extend(of_key.iter().map(|write| write.failed(error.clone())));
+        } else {
+            alone.push(write_in_turn(target, of_key));
+        }
     }
-    join_all(alone).await.into_iter().flatten().collect()
+    failed.extend(join_all(alone).await.into_iter().flatten());
+    failed
 }
 
 async fn write_in_turn(target: &Target, writes: &[&Write]) -> Vec<FailedWrite> {
@@ -231,8 +245,9 @@ fn may_concern_one_write(error: &Error) -> bool {
             ];
             error.reason().is_some_and(|reason| reasons.contains(&reason))
         }
+        // The refusal has followed an attempt without an answer.
+        Error::Unavailable { .. } => error.code() == Code::InvalidArgument,
         Error::NotFound { .. }
-        | Error::Unavailable { .. }
         | Error::Deadline { .. }
         | Error::Denied { .. }
         | Error::Internal { .. }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use std::time::Duration;
 use tombolo_client::proto::{self, value::Kind, write::Action};
-use tombolo_client::{BulkWriter, Client, ClientConfig, Code, Keyspace};
+use tombolo_client::{BulkWriter, Client, ClientConfig, Code, Keyspace, Operations};
 use tombolo_testing::fake::{Fault, Region, rejection};
 
 fn config(region: &Region) -> ClientConfig {
@@ -73,6 +73,27 @@ async fn an_invalid_write_is_reported_and_all_others_are_written() {
     assert_eq!(failures[0].error.reason(), Some("VALUE_TOO_LARGE"));
     assert_eq!(region.values("default").len(), 999);
     assert_eq!(writer.acknowledged(), 700);
+}
+
+#[tokio::test]
+async fn an_expired_write_hides_no_other_one_after_an_attempt_without_an_answer() {
+    let region = Region::start(1).await;
+    let mut writer = connect(&region).await.bulk_writer().skip_expired();
+    // The others form a batch while the first write is under way.
+    region.fail(None, "commit", Fault::Delay(Duration::from_millis(1)));
+    let lost = rejection(Code::Unavailable, "OUTCOME_UNKNOWN", &[]);
+    region.fail(None, "commit", Fault::Reject(lost));
+    let expired = rejection(Code::InvalidArgument, "TTL_INVALID", &[]);
+    region.fail(None, "commit", Fault::Reject(expired));
+    for key in ["{a}first", "{a}second", "{a}third"] {
+        writer.put(key, "v").await.expect("accepted");
+    }
+    writer.mutate("{a}sum", Operations::new().add(1)).await.expect("accepted");
+
+    let failed = writer.flush().await.expect_err("an addition is not repeated");
+    assert_eq!((&failed.key[..], failed.error.outcome_unknown()), (&b"{a}sum"[..], true));
+    writer.flush().await.expect("written");
+    assert_eq!((region.values("default").len(), writer.expired()), (3, 0));
 }
 
 #[tokio::test]

@@ -241,6 +241,63 @@ async fn repeating_a_write_by_its_request_id_returns_its_outcome() {
 }
 
 #[tokio::test]
+async fn a_refusal_settles_an_unknown_outcome_only_if_the_server_has_looked_up_the_request_id() {
+    let region = Region::start(1).await;
+    let keys = connect(&region).await.namespace("default");
+    let ended = [("retry", "never"), ("write", "may stand")];
+    let ended = rejection(Code::Unauthenticated, "UNAUTHENTICATED", &ended);
+    for (first, code, reason, is_unknown) in [
+        (unknown_outcome(), Code::PermissionDenied, "PERMISSION_DENIED", true),
+        (unknown_outcome(), Code::FailedPrecondition, "REGION_FENCED", true),
+        (unknown_outcome(), Code::Aborted, "SESSION_NOT_CAUGHT_UP", true),
+        (unknown_outcome(), Code::FailedPrecondition, "COUNTER_INSUFFICIENT", false),
+        (unknown_outcome(), Code::InvalidArgument, "TTL_INVALID", true),
+        (unknown_outcome(), Code::NotFound, "NAMESPACE_NOT_FOUND", true),
+        (unknown_outcome(), Code::InvalidArgument, "TTL_NOT_ALLOWED", false),
+        (ended, Code::Unauthenticated, "UNAUTHENTICATED", true),
+        (
+            rejection(Code::Unavailable, "DRAINING", &[]),
+            Code::Aborted,
+            "SESSION_NOT_CAUGHT_UP",
+            false,
+        ),
+    ] {
+        region.fail(None, "put", Fault::Reject(first));
+        region.fail(None, "put", Fault::Reject(rejection(code, reason, &[])));
+        let error = keys.put("k", "v").await.expect_err("refused");
+        assert_eq!((error.reason(), error.outcome_unknown()), (Some(reason), is_unknown));
+    }
+    assert_eq!(region.calls("put").len(), 18);
+}
+
+#[tokio::test]
+async fn a_session_drops_lost_writes_also_if_the_outcome_is_unknown() {
+    let region = Region::start(1).await;
+    let (session, remaining) = (Session::from_token(token(b"k", 2)), token(b"k", 1));
+    let keys = connect(&region).await.namespace("default").with_session(&session);
+    let text = STANDARD.encode(&remaining);
+    let lost = rejection(Code::FailedPrecondition, "SEEN_WRITES_LOST", &[("session_token", &text)]);
+    region.fail(None, "put", Fault::Reject(unknown_outcome()));
+    region.fail(None, "put", Fault::Reject(lost));
+    assert!(keys.put("k", "v").await.expect_err("refused").outcome_unknown());
+    assert_eq!(session.token(), remaining);
+}
+
+#[tokio::test]
+async fn the_touch_of_a_document_checks_that_it_has_not_expired() {
+    let region = Region::start(1).await;
+    region.state.lock().level = 2;
+    let client = connect(&region).await;
+    client.admin().create_namespace("docs", proto::Rule::Json).await.expect("created");
+    let docs = client.namespace("docs");
+    docs.put("k", "{}").await.expect("written");
+    docs.touch("k", Duration::from_secs(60)).force().await.expect("touched");
+    let checks = region.state.lock().commits[0].checks.clone();
+    let present = Some(proto::check::Condition::Present(proto::Present {}));
+    assert!(checks.iter().any(|check| check.condition == present), "{checks:?}");
+}
+
+#[tokio::test]
 async fn a_call_without_a_request_id_is_not_retried_after_an_unknown_outcome() {
     let region = Region::start(1).await;
     let client = connect(&region).await;
@@ -687,4 +744,37 @@ async fn a_session_covers_its_settlements() {
     client.namespace("default").get("cart-7").session(&session).await.expect("got");
     let sent = region.calls("get")[0].token.clone();
     assert_eq!(sent, joined(&[&seen[0], &seen[1], &token(b"cart-7", 9)]));
+}
+
+#[tokio::test]
+async fn every_write_makes_the_same_request_id_from_a_text_and_its_first_key() {
+    let region = Region::start(1).await;
+    let keys = connect(&region).await.namespace("default");
+    let expected = proto::RequestId { client: 10473278047964947015, number: 8684927204806806186 };
+    let text = "order 7";
+    keys.put("k", "v").idempotency_key(text).await.expect("written");
+    keys.delete("k").idempotency_key(text).await.expect("deleted");
+    keys.add("k", 1).idempotency_key(text).await.expect("added");
+    let commit = keys.commit().idempotency_key(text);
+    commit.clone().check_absent("a").put("k", "v").put("{k}b", "v").await.expect("sent");
+    commit.check_absent("k").await.expect("sent");
+    keys.put("k", "v").if_unchanged("context").idempotency_key(text).await.expect("written");
+    let ids: Vec<_> = region.state.lock().calls.iter().map(|call| call.request_id).collect();
+    assert_eq!(ids, [Some(expected); 6]);
+
+    keys.put("other", "v").idempotency_key(text).await.expect("written");
+    assert_ne!(region.calls("put")[1].request_id, Some(expected));
+    let empty = keys.put("k", "v").idempotency_key("").await;
+    assert!(matches!(empty, Err(Error::Invalid { .. })), "{empty:?}");
+}
+
+#[tokio::test]
+async fn a_scan_fails_if_its_node_ignores_the_delimiter() {
+    let region = Region::start(1).await;
+    region.put("default", "a/b", "v");
+    let scan = connect(&region).await.namespace("default").scan().delimiter("/");
+    assert_eq!(scan.clone().prefix("a/").collect().await.expect("nothing to cut").len(), 1);
+    let error = scan.collect().await.expect_err("refused");
+    assert_eq!(error.reason(), Some("NODE_TOO_OLD"));
+    assert!(error.to_string().contains("release 0.5"), "{error}");
 }

@@ -2,6 +2,7 @@
 
 mod bulk;
 mod client;
+mod mirror;
 mod slow;
 mod stuck;
 mod watch;

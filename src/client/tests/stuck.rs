@@ -179,3 +179,28 @@ async fn a_call_that_no_node_has_received_has_a_known_outcome() {
     assert!(error.is_retryable() && !error.outcome_unknown(), "{error:?}");
     assert!(error.to_string().contains(&region.addresses[0]), "{error}");
 }
+
+#[tokio::test]
+async fn connections_that_a_nat_has_forgotten_fail_only_one_call_with_a_short_deadline() {
+    for (nodes, name) in [(1, "get"), (3, "get"), (3, "scan")] {
+        let mut region = Region::start(nodes).await;
+        region.put("default", "k", "v");
+        let mut switches = Vec::new();
+        for node in 1..=nodes {
+            switches.push(region.add_switch(node).await);
+        }
+        let client = connect(&region.addresses, ClientConfig::default()).await;
+        let (keys, second) = (client.namespace("default"), Duration::from_secs(1));
+        let call = async || match name {
+            "get" => keys.get("k").deadline(second).await.map(drop),
+            _ => keys.scan().deadline(second).collect().await.map(drop),
+        };
+        // Each node serves one of these, so that all connections are open.
+        for _ in 0..nodes {
+            keys.scan().collect().await.expect("scanned");
+        }
+        switches.iter().for_each(Switch::forget_connections);
+        call().await.expect_err("the connection is dead");
+        call().await.unwrap_or_else(|error| panic!("{name} with {nodes} nodes: {error}"));
+    }
+}

@@ -65,6 +65,21 @@ async fn a_broken_watch_resumes_from_its_last_token_through_another_node() {
 }
 
 #[tokio::test]
+async fn a_watch_whose_credentials_have_ended_connects_once_more() {
+    let region = Region::start(1).await;
+    let ended = || Err(rejection(Code::Unauthenticated, "UNAUTHENTICATED", &[]));
+    let open = |token| vec![Ok(response(token, vec![checkpoint()])), ended()];
+    region.script_watches([open("t1"), open("t2"), vec![ended()]]);
+    let mut stream = watch(&region).await.stream();
+    for token in ["t1", "t2"] {
+        let item = stream.next().await.expect("it resumes").expect("served");
+        assert_eq!(item.token.as_deref(), Some(token.as_bytes()));
+    }
+    let error = stream.next().await.expect("an end").expect_err("refused");
+    assert_eq!((error.reason(), region.watch_requests().len()), (Some("UNAUTHENTICATED"), 3));
+}
+
+#[tokio::test]
 async fn a_slow_watch_resumes_after_the_retry_delay() {
     let region = Region::start(1).await;
     let details = ErrorDetails::with_retry_info(Some(Duration::from_millis(1)));

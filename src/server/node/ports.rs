@@ -88,7 +88,7 @@ impl Ports {
                 let cut = CancellationToken::new();
                 let port = Listener::new(port, &security, Callers::OwnRegion).cut_by(cut.clone());
                 let _cut = cut.drop_guard();
-                let server = tombolo_net::internal_server().add_routes(services.into());
+                let server = tombolo_net::server().add_routes(services.into());
                 if let Err(error) = server.serve_with_incoming(port.into_stream()).await {
                     tracing::error!(target: LOG_TARGET, %error, port = "raft", "serving the port failed");
                 }
@@ -175,7 +175,7 @@ impl Node {
             .add_service(PinApi::service(backend.gateway(), self.stop_streams.clone()))
             .add_service(HeadServiceServer::new(watch.clone()))
             .add_service(NodeSummaryServiceServer::new(overview.clone()));
-        let raft = tombolo_net::internal_server()
+        let raft = tombolo_net::server()
             .max_concurrent_streams(Some(CLIENT_STREAMS_MAX))
             .layer(for_raft_port(backend.gateway().memory()))
             .layer(AuditLayer(Arc::clone(&self.auditor)))
@@ -237,7 +237,7 @@ impl Node {
             .add_service(holders)
             .add_service(RegionSummaryServiceServer::new(overview.clone()))
             .add_service(namespaces.clone().into_link_service(wrong_port.clone()));
-        let link = tombolo_net::internal_server()
+        let link = tombolo_net::server()
             .layer(TraceLayer(self.traces.tracer()))
             .layer(AuditLayer(Arc::clone(&self.auditor)))
             .add_routes(wrong_port.guard(services));

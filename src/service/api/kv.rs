@@ -7,7 +7,7 @@ pub(crate) mod scan;
 
 use std::sync::Arc;
 
-use futures::TryStreamExt as _;
+use futures::{FutureExt as _, TryStreamExt as _};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::token::SessionToken;
@@ -151,6 +151,17 @@ impl KvService for KvApi {
         self.gateway.sample_keys(request.get_ref(), call);
         let limit = ReplyLimit::of(&request);
         Ok(Response::new(limit.apply(self.values.commit_batch(&request.into_inner(), call).await?)))
+    }
+
+    async fn touch(
+        &self,
+        request: Request<pb::TouchRequest>,
+    ) -> Result<Response<pb::TouchResponse>, Status> {
+        let _memory = admit_write(self.gateway.memory(), request.get_ref())?;
+        let call = &self.gateway.call_options(&request);
+        self.gateway.sample_keys(request.get_ref(), call);
+        let read = move |get: pb::GetRequest| async move { self.get_key(&get, call).await }.boxed();
+        Box::pin(self.values.touch(request.into_inner(), call, read)).await.map(Response::new)
     }
 
     async fn await_replication(

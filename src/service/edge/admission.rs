@@ -55,6 +55,10 @@ impl Admission {
         Arc::new(Self { metrics, in_flight, in_flight_max, draining: AtomicBool::new(false) })
     }
 
+    pub(crate) const fn metrics(&self) -> &Arc<Metrics> {
+        &self.metrics
+    }
+
     /// Refuses new requests from now on, so that clients use other nodes.
     pub fn start_drain(&self) {
         self.draining.store(true, Ordering::SeqCst);

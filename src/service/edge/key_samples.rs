@@ -144,6 +144,7 @@ names_keys! {
     PutRequest Write |it| [&it.key],
     DeleteRequest Write |it| [&it.key],
     MutateRequest Write |it| [&it.key],
+    TouchRequest Write |it| [&it.key],
     CommitRequest Write |it| it.writes.iter().map(|write| &write.key),
 }
 

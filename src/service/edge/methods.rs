@@ -16,7 +16,9 @@
 use std::{collections::BTreeSet, sync::LazyLock};
 
 use prost::Message as _;
-use prost_types::FileDescriptorSet;
+use prost_types::{
+    FileDescriptorSet, MethodDescriptorProto, MethodOptions, method_options::IdempotencyLevel,
+};
 use tombolo_core::access::Verb;
 use tombolo_proto::{internal::v1 as internal, v1 as pb};
 
@@ -26,6 +28,8 @@ use crate::edge::gateway::RetrySafety;
 pub(crate) const DEFAULT_REQUEST_BYTES_MAX: usize = 4 << 20;
 /// The request limit of `ImportShard`: a backup has each record in one message.
 pub(crate) const IMPORT_BYTES_MAX: usize = tombolo_core::limits::RECORD_BYTES_MAX;
+
+pub(crate) const MULTIPLEX: &str = "/tombolo.v1.KvService/Multiplex";
 
 /// The kind of an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,18 +131,40 @@ impl Method {
 /// protocol files say otherwise, so a new RPC needs no entry.
 pub(crate) fn is_stream(path: &str) -> bool {
     static UNARY: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
-        let mut paths = BTreeSet::from(["/grpc.health.v1.Health/Check".to_owned()]);
-        for file in FileDescriptorSet::decode(pb::FILE_DESCRIPTOR_SET).unwrap_or_default().file {
-            for service in &file.service {
-                let methods = service.method.iter();
-                let unary = methods.filter(|it| !it.client_streaming() && !it.server_streaming());
-                let service = format!("{}.{}", file.package(), service.name());
-                paths.extend(unary.map(|method| format!("/{service}/{}", method.name())));
-            }
-        }
+        let mut paths = paths_where(|it| !it.client_streaming() && !it.server_streaming());
+        paths.insert("/grpc.health.v1.Health/Check".to_owned());
         paths
     });
     !UNARY.contains(path)
+}
+
+/// Whether a call of the client port writes nothing.
+pub(crate) fn is_read(path: &str) -> bool {
+    static WITHOUT_EFFECTS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
+        paths_where(|method| {
+            let level = method.options.as_ref().map(MethodOptions::idempotency_level);
+            level == Some(IdempotencyLevel::NoSideEffects) || method.name() == "ExportShard"
+        })
+    });
+    Method::with_path(path).is_some_and(|method| match method.class {
+        Class::Read => path != MULTIPLEX,
+        Class::Probe => true,
+        Class::Admin => WITHOUT_EFFECTS.contains(path),
+        Class::Write | Class::Internal => false,
+    })
+}
+
+/// The paths of those RPCs of the public protocol files that pass a test.
+fn paths_where(test: fn(&MethodDescriptorProto) -> bool) -> BTreeSet<String> {
+    let mut paths = BTreeSet::new();
+    for file in FileDescriptorSet::decode(pb::FILE_DESCRIPTOR_SET).unwrap_or_default().file {
+        for service in &file.service {
+            let methods = service.method.iter().filter(|method| test(method));
+            let service = format!("{}.{}", file.package(), service.name());
+            paths.extend(methods.map(|method| format!("/{service}/{}", method.name())));
+        }
+    }
+    paths
 }
 
 /// A request that nodes forward to each other.
@@ -214,6 +240,7 @@ methods! {
         Delete Write Data write Leader(DeleteRequest -> DeleteResponse),
         Mutate Write Data write Leader(MutateRequest -> MutateResponse),
         Commit Write Data keys Leader(CommitRequest -> CommitResponse),
+        Touch Write Data write,
         AwaitReplication Read Never keys Leader(AwaitReplicationRequest -> AwaitReplicationResponse),
         JoinSessions Read Never caller,
         Multiplex Read Never caller,
@@ -430,6 +457,17 @@ mod tests {
         let defined = BTreeSet::from_iter([pb::RPC_PATHS, internal::RPC_PATHS].concat());
         let rows = METHODS.iter().filter(|method| method.class != Class::Probe);
         assert_eq!(rows.map(|method| method.path).collect::<BTreeSet<_>>(), defined);
+    }
+
+    #[test]
+    fn reads_of_data_and_of_the_cluster_are_told_from_writes() {
+        let is_read = |name| is_read(&format!("/tombolo.v1.{name}"));
+        for name in ["KvService/Get", "WatchService/Watch", "ClusterService/ListNodes"] {
+            assert!(is_read(name), "{name}");
+        }
+        for name in ["KvService/Touch", "KvService/Multiplex", "ClusterService/DrainNode", "None"] {
+            assert!(!is_read(name), "{name}");
+        }
     }
 
     #[test]

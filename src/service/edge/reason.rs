@@ -8,7 +8,8 @@
 //! * Each status that this server creates carries exactly one reason, in `google.rpc.ErrorInfo`.
 //! * [`Retry::Anywhere`] means that nothing was written.
 //!
-//! Not here: which error of which crate gets which reason (`status` and the handlers).
+//! Not here: which error of which crate gets which reason (`status` and the handlers), and the errors of
+//! reads (`advice`).
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -21,6 +22,12 @@ pub const DOMAIN: &str = "tombolo";
 
 /// The reference page. `Help` links to a section of it.
 pub const HELP_PAGE: &str = "docs/reference/errors.md";
+
+/// The metadata that says whether to retry: see [`Retry::as_str`].
+pub(crate) const RETRY: &str = "retry";
+/// The metadata with the outcome of a write.
+pub(crate) const WRITE: &str = "write";
+pub(crate) const MAY_STAND: &str = "may stand";
 
 /// Whether client libraries retry a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,14 +43,18 @@ pub enum Retry {
 }
 
 impl Retry {
-    /// The text of the reference page.
-    pub fn describe(self) -> &'static str {
+    /// The value of the metadata `retry`.
+    pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Never => "no",
-            Self::Anywhere => "yes: nothing was written",
-            Self::SameRequestId => "reads, and writes with the same `request_id`",
-            Self::AfterRead => "no: read again and decide first",
+            Self::Never | Self::AfterRead => "never",
+            Self::Anywhere => "safe",
+            Self::SameRequestId => "same_id",
         }
+    }
+
+    pub(crate) fn parse(value: &str) -> Self {
+        let mut rules = [Self::Anywhere, Self::SameRequestId].into_iter();
+        rules.find(|rule| rule.as_str() == value).unwrap_or(Self::Never)
     }
 }
 
@@ -296,6 +307,13 @@ reasons! {
         "The write would exceed the namespace's quota in this region. The metadata have the `quota` \
          (`bytes` or `keys`), its `limit`, and how much is `used`."
         "Delete keys, or raise the quota in the namespace's policy."
+    TouchMayRevive "TOUCH_MAY_REVIVE" FailedPrecondition Never 0
+        "Under the rule in metadata `rule`, a touch would revive a value that another region replaces \
+         or deletes concurrently. Nothing was written."
+        "Set `force` if that is acceptable, or use a namespace of the rule `lww`."
+    KeyBusy "KEY_BUSY" FailedPrecondition Never 0
+        "The key was written again during every attempt to touch it, until the deadline."
+        "Give the time to live to the writes of the key, or touch it with a longer deadline."
     EtagMismatch "ETAG_MISMATCH" Aborted AfterRead 0
         "The resource was changed after the caller read it."
         "Read it again, apply the change to the current version, and send its etag."
@@ -450,7 +468,7 @@ impl Reason {
     pub(crate) const fn write_outcome(self) -> Option<&'static str> {
         match (self, self.retry()) {
             (Self::AckRegionsPending, _) => Some("stands"),
-            (_, Retry::SameRequestId) => Some("may stand"),
+            (Self::Internal, _) | (_, Retry::SameRequestId) => Some(MAY_STAND),
             _ => None,
         }
     }
@@ -466,8 +484,9 @@ impl Reason {
             metadata.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
         metadata.values_mut().for_each(|value| truncate(value, METADATA_BYTES_MAX));
         if let Some(outcome) = self.write_outcome() {
-            metadata.insert("write".to_owned(), outcome.to_owned());
+            metadata.insert(WRITE.to_owned(), outcome.to_owned());
         }
+        metadata.insert(RETRY.to_owned(), self.retry().as_str().to_owned());
         let mut details = ErrorDetails::with_error_info(self.as_str(), DOMAIN, metadata);
         if let Some(delay) = self.retry_delay() {
             details.set_retry_info(Some(delay));
@@ -495,17 +514,26 @@ pub fn render_markdown() -> String {
          - `ErrorInfo`: one of the reasons below, the domain `tombolo`, and metadata\n\
          - `RetryInfo`, for some reasons: the delay before a retry\n\
          - `Help`: a link to a section of this page\n\n\
-         After a write, the metadata `write` is the outcome: `stands` (committed) or `may stand`\n\
-         (unknown). Without it, nothing was written.\n\n\
-         Programs should act on the code and the reason. Messages are for people and may change.\n\
-         A status without a reason was created by the transport or a proxy.\n\n\
-         | Reason | Code | Retried by client libraries |\n\
-         |---|---|---|\n",
+         Programs should act on the code, the reason and the metadata. Messages are for people and may change.\n\n\
+         The metadata `retry` says whether to send the request again:\n\n\
+         - `never`: no. The section of the reason says what to do instead.\n\
+         - `safe`: yes, after a pause, to any node of the region. This attempt has written nothing.\n\
+         - `same_id`: only with the same `request_id`, because the write may have been applied.\n\n\
+         The metadata `write` is the outcome of a write: `stands` (committed) or `may stand` (unknown). An error\n\
+         with `retry` and without `write` means that this attempt has written nothing.\n\n\
+         The table shows both for a write. The error of a read has no `write`, and says `safe` instead of\n\
+         `same_id`. An error that ends a stream of `Multiplex` applies to its unanswered calls, which may have\n\
+         been executed.\n\n\
+         If a connection has failed, the reason can be empty. An error without `retry` comes from the transport,\n\
+         a proxy, or a server before release 0.5. Unless it has one of these reasons, take it for `same_id`.\n\n\
+         | Reason | Code | `retry` | `write` |\n\
+         |---|---|---|---|\n",
     );
     for reason in Reason::ALL {
         let (name, code) = (reason.as_str(), code_name(reason.code()));
-        let (anchor, retry) = (name.to_ascii_lowercase(), reason.retry().describe());
-        out += &format!("| [`{name}`](#{anchor}) | {code} | {retry} |\n");
+        let (anchor, retry) = (name.to_ascii_lowercase(), reason.retry().as_str());
+        let write = reason.write_outcome().map(|it| format!("`{it}` ")).unwrap_or_default();
+        out += &format!("| [`{name}`](#{anchor}) | {code} | `{retry}` | {write}|\n");
     }
     for reason in Reason::ALL {
         let (name, code) = (reason.as_str(), code_name(reason.code()));
@@ -529,6 +557,7 @@ mod tests {
         let info = details.error_info().unwrap();
         assert_eq!((info.reason.as_str(), info.domain.as_str()), ("NO_LEADER", "tombolo"));
         assert_eq!(info.metadata.get("shard").map(String::as_str), Some("3"));
+        assert_eq!((info.metadata[RETRY].as_str(), info.metadata.get(WRITE)), ("safe", None));
         let delay = details.retry_info().unwrap().retry_delay;
         assert_eq!(delay, Some(Duration::from_millis(200)));
         assert_eq!(details.help().unwrap().links[0].url, "docs/reference/errors.md#no_leader");

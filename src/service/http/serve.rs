@@ -7,9 +7,7 @@
 
 use std::{
     convert::Infallible,
-    future::{Ready, ready},
-    io,
-    net::SocketAddr,
+    error::Error,
     pin::{Pin, pin},
     task::{Context, Poll},
     time::Duration,
@@ -20,87 +18,64 @@ use axum::{
     extract::Request,
     http::{HeaderValue, header::CONNECTION},
     response::Response,
-    serve::IncomingStream,
 };
 use futures::future::BoxFuture;
 use http_body::{Body as HttpBody, Frame};
+use hyper_util::{rt::TokioIo, service::TowerToHyperService};
 use tokio_util::sync::CancellationToken;
 use tombolo_net::{Activity, Busy, Caller, Connection, Listener};
+use tombolo_tasks::Tasks;
 use tower::Service;
 
 /// Serves `service` until `shutdown` fires. Open requests then have `drain_timeout` to finish. Returns
 /// when all connections have ended.
 ///
-/// # Errors
-/// If the listener fails permanently.
+/// `axum::serve` would close an HTTP/2 connection after 20 cancelled requests.
 pub async fn serve<S>(
     listener: Listener,
     service: S,
     shutdown: CancellationToken,
     drain_timeout: Duration,
-) -> io::Result<()>
+) -> Result<(), Infallible>
 where
     S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + 'static,
     S::Future: Send + 'static,
 {
     let cut = CancellationToken::new();
-    let listener = HttpListener { listener: listener.cut_by(cut.clone()) };
+    let mut listener = listener.cut_by(cut.clone());
     // Also cuts the connections if this future is dropped.
     let cut = cut.drop_guard();
-    let stop = shutdown.clone().cancelled_owned();
-    let mut server =
-        pin!(axum::serve(listener, Port(service)).with_graceful_shutdown(stop).into_future());
-    tokio::select! {
-        result = &mut server => return result,
-        () = async {
-            shutdown.cancelled().await;
-            tokio::time::sleep(drain_timeout).await;
-        } => {}
+    let connections = Tasks::default();
+    while let Some(connection) = shutdown.run_until_cancelled(listener.accept()).await {
+        let served = serve_connection(connection, service.clone(), shutdown.child_token());
+        connections.spawn_for_request("HTTP connection", served);
     }
-    tracing::warn!(
-        target: "tombolo_service::http",
-        "HTTP requests were still open when the server stopped"
-    );
+    drop(listener);
+    if tokio::time::timeout(drain_timeout, connections.wait()).await.is_err() {
+        tracing::warn!(
+            target: "tombolo_service::http",
+            "HTTP requests were still open when the server stopped"
+        );
+    }
     drop(cut);
-    server.await
+    connections.wait().await;
+    Ok(())
 }
 
-/// Adapts a listener to axum.
-struct HttpListener {
-    listener: Listener,
-}
-
-impl axum::serve::Listener for HttpListener {
-    type Io = Connection;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (Connection, SocketAddr) {
-        let connection = self.listener.accept().await;
-        let address = connection.caller().address;
-        (connection, address)
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
-    }
-}
-
-/// Makes the service of each connection.
-struct Port<S>(S);
-
-impl<S: Clone> Service<IncomingStream<'_, HttpListener>> for Port<S> {
-    type Response = OnConnection<S>;
-    type Error = Infallible;
-    type Future = Ready<Result<OnConnection<S>, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, stream: IncomingStream<'_, HttpListener>) -> Self::Future {
-        let connection = stream.io();
-        let (caller, activity) = (connection.caller().clone(), connection.activity());
-        ready(Ok(OnConnection { inner: self.0.clone(), caller, activity }))
+/// Serves requests until the connection ends. After `shutdown`, it finishes those that are open.
+async fn serve_connection<S>(connection: Connection, inner: S, shutdown: CancellationToken)
+where
+    S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + 'static,
+    S::Future: Send + 'static,
+{
+    let (caller, activity) = (connection.caller().clone(), connection.activity());
+    let service = TowerToHyperService::new(OnConnection { inner, caller, activity });
+    let server = tombolo_net::http_server();
+    let mut served = pin!(server.serve_connection(TokioIo::new(connection), service));
+    // Its errors are the caller's, who has left or does not speak HTTP.
+    if shutdown.run_until_cancelled(served.as_mut()).await.is_none() {
+        served.as_mut().graceful_shutdown();
+        served.await.ok();
     }
 }
 
@@ -111,8 +86,10 @@ struct OnConnection<S> {
     activity: Activity,
 }
 
-impl<S> Service<Request> for OnConnection<S>
+impl<S, B> Service<Request<B>> for OnConnection<S>
 where
+    B: HttpBody<Data = Bytes> + Send + 'static,
+    B::Error: Error + Send + Sync + 'static,
     S: Service<Request, Response = Response, Error = Infallible>,
     S::Future: Send + 'static,
 {
@@ -124,7 +101,8 @@ where
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, mut request: Request) -> Self::Future {
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        let mut request = request.map(Body::new);
         let (is_spare, activity) = (self.caller.spare().is_some(), self.activity.clone());
         request.extensions_mut().insert(self.caller.clone());
         let (busy, response) = (activity.busy(), self.inner.call(request));

@@ -52,6 +52,7 @@ pub(crate) fn is_content(field: &FieldDescriptor) -> bool {
             | "minimum"
             | "merge_patch"
             | "content"
+            | "delimiter"
     );
     (is_key || is_value) && field.kind() == Kind::Bytes
 }
@@ -65,6 +66,7 @@ pub(crate) fn is_optional(field: &FieldDescriptor) -> bool {
             "saturated"
                 | "value_omitted"
                 | "partial"
+                | "is_prefix"
                 | "data_type"
                 | "next_element_token"
                 | "expire_times"

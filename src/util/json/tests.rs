@@ -49,6 +49,8 @@ fn a_version_has_the_form_of_the_command_line() {
     let version = r#"{"dot":{"region":1,"incarnation":1,"seq":"1"},"value":{"data":"hello"},"originRegion":"us","writeTime":"2023-11-14T22:13:21.000Z","hybridTime":"111411200065536000"}"#;
     assert_eq!(rewritten("Version", version), version);
     assert_eq!(rewritten("KeyResult", "{}"), r#"{"key":"","versions":[],"context":""}"#);
+    let prefix = r#"{"key":"a/","versions":[],"context":"","isPrefix":true}"#;
+    assert_eq!(rewritten("KeyResult", prefix), prefix);
 }
 
 #[test]

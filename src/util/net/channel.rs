@@ -66,6 +66,8 @@ impl ChannelConfig {
     fn endpoint(&self, address: &str) -> Result<Endpoint, ChannelError> {
         let mut endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|_| ChannelError::Address(address.to_owned()))?
+            // Replies to cancelled calls count as errors, and 1,024 of them would close the connection.
+            .http2_max_local_error_reset_streams(None)
             .initial_stream_window_size(self.stream_window_bytes)
             .initial_connection_window_size(self.connection_window_bytes);
         if let Some(timeout) = self.call_timeout {

@@ -24,6 +24,7 @@ mod security;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use hyper_util::{rt::TokioExecutor, server::conn::auto};
 use tonic::Code;
 use tonic::transport::Server;
 
@@ -49,8 +50,12 @@ const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// timeout.
 const SERVER_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const SERVER_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Calls of one node that may be cancelled before the server has begun them: a few for each shard.
-const CANCELLED_CALLS_MAX: usize = 4096;
+/// Calls of one connection that are cancelled before the server has begun them. One more closes the
+/// connection. After a stall, a server finds all calls that the clients of a proxy have given up meanwhile.
+const CANCELLED_CALLS_MAX: usize = 1 << 14;
+/// Frames that the HTTP port answers with a reset, in the whole life of a connection. Not only floods have
+/// them: the rest of an upload may arrive after its refusal. tonic does not limit them.
+const STRAY_FRAMES_MAX: usize = 1 << 16;
 
 /// A gRPC server with the transport settings that all ports of a node share.
 pub fn server() -> Server {
@@ -59,14 +64,17 @@ pub fn server() -> Server {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keepalive_interval(Some(SERVER_KEEP_ALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(SERVER_KEEP_ALIVE_TIMEOUT))
+        .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS_MAX))
 }
 
-/// Like [`server`], for the ports that other nodes call.
-///
-/// By default, a server closes a connection on which it finds over 20 cancelled calls. A node that was
-/// busy for a moment finds more, and would lose the heartbeats of all groups with the connection.
-pub fn internal_server() -> Server {
-    server().http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS_MAX))
+/// A server of HTTP/1 and HTTP/2 connections, which tolerates as many cancelled calls as [`server`].
+pub fn http_server() -> auto::Builder<TokioExecutor> {
+    let mut server = auto::Builder::new(TokioExecutor::new());
+    server
+        .http2()
+        .max_pending_accept_reset_streams(CANCELLED_CALLS_MAX)
+        .max_local_error_reset_streams(STRAY_FRAMES_MAX);
+    server
 }
 
 /// The host of `HOST:PORT`, without the brackets of an IPv6 address.
@@ -106,49 +114,111 @@ pub const fn code_name(code: Code) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tonic::transport::server::TcpIncoming;
+    use std::{convert::Infallible, future::ready};
+
+    use futures::{StreamExt as _, stream};
+    use hyper_util::{rt::TokioIo, service::TowerToHyperService};
+    use tokio::io::{
+        AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream, duplex,
+    };
+    use tonic::{
+        body::Body,
+        codegen::http::{Request, Response},
+    };
+    use tower::ServiceExt as _;
 
     use super::*;
 
-    /// Whether a server still answers a ping after 100 calls that have timed out before it ran.
-    async fn survives_cancelled_calls(mut server: Server) -> bool {
-        let [headers, reset, settings, ping] = [1, 3, 4, 6];
-        let frame = |kind: u8, flags: u8, stream: u8, body: &[u8]| {
-            [&[0, 0, u8::try_from(body.len()).unwrap(), kind, flags, 0, 0, 0, stream][..], body]
-                .concat()
-        };
-        let mut sent = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
-        sent.extend(frame(settings, 0, 0, &[]));
-        for stream in (1..200).step_by(2) {
-            // POST /, and the error CANCEL.
-            sent.extend(frame(headers, 4, stream, &[0x83, 0x86, 0x84]));
-            sent.extend(frame(reset, 0, stream, &[0, 0, 0, 8]));
-        }
-        sent.extend(frame(ping, 0, 0, b"the ping"));
-        let port = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut caller = tokio::net::TcpStream::connect(port.local_addr().unwrap()).await.unwrap();
-        caller.write_all(&sent).await.unwrap();
+    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    // The types of frames.
+    const DATA: u8 = 0;
+    const HEADERS: u8 = 1;
+    const RESET: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const PING: u8 = 6;
+    const CANCEL: &[u8] = &[0, 0, 0, 8];
 
-        let (_, health) = tonic_health::server::health_reporter();
-        let answered = async {
-            let mut received = Vec::new();
-            while !received.ends_with(b"the ping") {
-                let Ok(byte) = caller.read_u8().await else { return false };
-                received.push(byte);
-            }
-            true
-        };
+    fn frame(kind: u8, flags: u8, stream: u32, body: &[u8]) -> Vec<u8> {
+        let length = u8::try_from(body.len()).unwrap();
+        [&[0, 0, length, kind, flags][..], &stream.to_be_bytes(), body].concat()
+    }
+
+    /// Whether the peer answers the ping before it closes the connection.
+    async fn answers_the_ping(mut peer: impl AsyncRead + Unpin) -> bool {
+        let mut received = Vec::new();
+        while !received.ends_with(b"the ping") {
+            let Ok(byte) = peer.read_u8().await else { return false };
+            received.push(byte);
+        }
+        true
+    }
+
+    /// Whether a server keeps a connection with this many calls that have timed out before it ran.
+    async fn survives(calls: usize, serve: impl AsyncFnOnce(DuplexStream)) -> bool {
+        let mut sent = [PREFACE, &frame(SETTINGS, 0, 0, &[])[..]].concat();
+        for stream in (1..).step_by(2).take(calls) {
+            // POST /
+            sent.extend(frame(HEADERS, 4, stream, &[0x83, 0x86, 0x84]));
+            sent.extend(frame(RESET, 0, stream, CANCEL));
+        }
+        sent.extend(frame(PING, 0, 0, b"the ping"));
+        let (mut caller, connection) = duplex(sent.len());
+        caller.write_all(&sent).await.unwrap();
         tokio::select! {
-            _ = server.add_service(health).serve_with_incoming(TcpIncoming::from(port)) => false,
-            answered = answered => answered,
+            () = serve(connection) => false,
+            answered = answers_the_ping(caller) => answered,
         }
     }
 
     #[tokio::test]
-    async fn only_internal_ports_keep_a_connection_with_many_cancelled_calls() {
-        assert!(survives_cancelled_calls(internal_server()).await);
-        assert!(!survives_cancelled_calls(server()).await);
+    async fn only_a_flood_of_cancelled_calls_closes_a_connection() {
+        let grpc = async |connection: DuplexStream| {
+            let (_, health) = tonic_health::server::health_reporter();
+            let incoming = stream::iter([Ok::<_, Infallible>(connection)]).chain(stream::pending());
+            server().add_service(health).serve_with_incoming(incoming).await.unwrap();
+        };
+        let http = async |connection: DuplexStream| {
+            let empty =
+                tower::service_fn(|_| ready(Ok::<_, Infallible>(Response::new(Body::empty()))));
+            let (server, empty) = (http_server(), TowerToHyperService::new(empty));
+            server.serve_connection(TokioIo::new(connection), empty).await.ok();
+        };
+        for (calls, expected) in [(CANCELLED_CALLS_MAX, true), (CANCELLED_CALLS_MAX + 1, false)] {
+            assert_eq!(survives(calls, grpc).await, expected, "gRPC, {calls} calls");
+            assert_eq!(survives(calls, http).await, expected, "HTTP, {calls} calls");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_channel_keeps_its_connection_when_replies_arrive_for_cancelled_calls() {
+        // h2 remembers 50 cancelled calls, and by default tolerates replies to 1,024 others.
+        const CALLS: usize = 1100;
+        let port = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = port.local_addr().unwrap().to_string();
+        let config = ChannelConfig { keep_alive_interval: None, ..ChannelConfig::default() };
+        let channel = config.connect(&address, &ChannelSecurity::default()).await.unwrap();
+        let mut server = BufReader::new(port.accept().await.unwrap().0);
+        server.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
+        server.write_all(&frame(SETTINGS, 0, 0, &[])).await.unwrap();
+        let mut receive = async |kind: u8| {
+            let mut head = [u8::MAX; 9];
+            while head[3] != kind {
+                server.read_exact(&mut head).await.unwrap();
+                server.read_exact(&mut vec![0; usize::from(head[2])]).await.unwrap();
+            }
+        };
+        for _ in 0..CALLS {
+            tokio::select! {
+                reply = channel.clone().oneshot(Request::new(Body::empty())) => panic!("{reply:?}"),
+                () = receive(HEADERS) => {}
+            }
+            receive(RESET).await;
+        }
+
+        let late = (1..).step_by(2).take(CALLS).flat_map(|stream| frame(DATA, 0, stream, b"late"));
+        let sent: Vec<_> = late.chain(frame(PING, 0, 0, b"the ping")).collect();
+        server.write_all(&sent).await.unwrap();
+        assert!(answers_the_ping(server).await);
     }
 
     #[test]

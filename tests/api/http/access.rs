@@ -30,7 +30,11 @@ pub(super) fn operations() -> Vec<Operation> {
             let mut rpcs =
                 tombolo_json::descriptors().services().flat_map(|it| Vec::from_iter(it.methods()));
             let is_patch = operation["operationId"] == "Patch";
-            let name = if is_patch { "Mutate" } else { text(&operation["operationId"]) };
+            let name = match text(&operation["operationId"]) {
+                "Patch" => "Mutate",
+                "TouchKeyInBody" => "Touch",
+                name => name,
+            };
             let rpc = rpcs.find(|rpc| rpc.name() == name).unwrap();
             operations.push(Operation {
                 method: method.to_uppercase(),
@@ -40,7 +44,7 @@ pub(super) fn operations() -> Vec<Operation> {
             });
         }
     }
-    assert_eq!(operations.len(), tombolo_proto::v1::RPC_PATHS.len() + 1);
+    assert_eq!(operations.len(), tombolo_proto::v1::RPC_PATHS.len() + 2);
     operations
 }
 

@@ -236,3 +236,26 @@ async fn an_event_source_is_told_to_retry_if_that_can_help() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_port_keeps_a_connection_whose_calls_were_cancelled_before_they_began() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    let mut sent = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
+    for stream in (1..200).step_by(2) {
+        // The frames HEADERS with `POST /`, and RST_STREAM with `CANCEL`.
+        sent.extend([0, 0, 3, 1, 4, 0, 0, 0, stream, 0x83, 0x86, 0x84]);
+        sent.extend([0, 0, 4, 3, 0, 0, 0, 0, stream, 0, 0, 0, 8]);
+    }
+    sent.extend(b"\0\0\x08\x06\0\0\0\0\0the ping");
+    let listen = &cluster.nodes[0].config.listen;
+    for address in [&listen.client, &listen.raft, &listen.link, &listen.http] {
+        let mut connection = TcpStream::connect(address).await.unwrap();
+        connection.write_all(&sent).await.unwrap();
+        let mut received = Vec::new();
+        while !received.ends_with(b"the ping") {
+            let byte = tokio::time::timeout(TIMEOUT, connection.read_u8()).await.unwrap();
+            received.push(byte.unwrap_or_else(|error| panic!("{address}: {error}")));
+        }
+    }
+    cluster.stop().await;
+}

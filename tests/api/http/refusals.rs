@@ -90,7 +90,7 @@ async fn bad_requests_get_a_reason_and_change_nothing() {
     http.put("/v1/kv/default/", "v").await.failed(400, "KEY_EMPTY");
     let error =
         http.put(&format!("{KEY}{}", "k".repeat(4096)), "v").await.failed(400, "KEY_TOO_LONG");
-    assert_eq!(error["details"], json!({ "max_bytes": "4096" }));
+    assert_eq!(error["details"], json!({ "max_bytes": "4096", "retry": "never" }));
     http.put(KEY, vec![0; (1 << 20) + 1]).await.failed(413, "VALUE_TOO_LARGE");
     for line in
         [format!("PUT {KEY}"), format!("POST {COMMIT}"), "POST /v1/shards/0:import".to_owned()]

@@ -27,7 +27,11 @@ pub(super) fn routes() -> impl Iterator<Item = Route> {
 }
 
 pub(super) fn route_of(rpc: &str, request: &str) -> Route {
-    let fits = |it: &Route| rpc != "Mutate" || (it.0 == "PATCH") == request.contains("mergePatch");
+    let fits = |it: &Route| match rpc {
+        "Mutate" => (it.0 == "PATCH") == request.contains("mergePatch"),
+        "Touch" => it.1.contains("{key}") != request.contains("keyBase64"),
+        _ => true,
+    };
     routes().filter(|it| it.2 == rpc).find(fits).unwrap_or_else(|| panic!("{rpc} has no route"))
 }
 

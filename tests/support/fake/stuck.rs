@@ -9,7 +9,15 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 
 /// Stops a node as SIGSTOP does: its connections stay open, and new ones are accepted.
-pub struct Switch(watch::Sender<bool>, Arc<AtomicUsize>);
+pub struct Switch(watch::Sender<Passage>, Arc<AtomicUsize>);
+
+/// Which connections carry data.
+#[derive(Default)]
+struct Passage {
+    is_stopped: bool,
+    /// Connections from an earlier era are dead.
+    era: u32,
+}
 
 impl Switch {
     /// The bytes that have passed, in both directions.
@@ -18,11 +26,16 @@ impl Switch {
     }
 
     pub fn stop(&self) {
-        self.0.send_replace(false);
+        self.0.send_modify(|it| it.is_stopped = true);
     }
 
     pub fn resume(&self) {
-        self.0.send_replace(true);
+        self.0.send_modify(|it| it.is_stopped = false);
+    }
+
+    /// Silences the open connections forever, as a NAT does. New ones work.
+    pub fn forget_connections(&self) {
+        self.0.send_modify(|it| it.era += 1);
     }
 }
 
@@ -70,15 +83,15 @@ impl Region {
         let address = listener.local_addr().expect("bound").to_string();
         self.advertise(node, &address);
         let target = std::mem::replace(&mut self.addresses[node - 1], address);
-        let (switch, is_running) = watch::channel(true);
+        let (switch, passage) = watch::channel(Passage::default());
         let switch = Switch(switch, Arc::default());
         let bytes = switch.1.clone();
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let server = TcpStream::connect(&target).await.expect("connected");
                 let (client, server) = (client.into_split(), server.into_split());
-                tokio::spawn(copy(client.0, server.1, is_running.clone(), per_byte, bytes.clone()));
-                tokio::spawn(copy(server.0, client.1, is_running.clone(), per_byte, bytes.clone()));
+                tokio::spawn(copy(client.0, server.1, passage.clone(), per_byte, bytes.clone()));
+                tokio::spawn(copy(server.0, client.1, passage.clone(), per_byte, bytes.clone()));
             }
         });
         switch
@@ -88,13 +101,14 @@ impl Region {
 async fn copy(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
-    mut is_running: watch::Receiver<bool>,
+    mut passage: watch::Receiver<Passage>,
     per_byte: Duration,
     bytes: Arc<AtomicUsize>,
 ) {
+    let era = passage.borrow().era;
     let mut buffer = vec![0; 1 << 14];
     while let Ok(length @ 1..) = from.read(&mut buffer).await
-        && is_running.wait_for(|&is_running| is_running).await.is_ok()
+        && passage.wait_for(|it| !it.is_stopped && it.era == era).await.is_ok()
         && to.write_all(&buffer[..length]).await.is_ok()
     {
         bytes.fetch_add(length, Ordering::Relaxed);

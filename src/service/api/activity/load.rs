@@ -24,7 +24,7 @@ use crate::{
 };
 
 const READS: &[&str] = &["Get", "BatchGet", "Scan"];
-const WRITES: &[&str] = &["Put", "Delete", "Mutate", "Commit"];
+const WRITES: &[&str] = &["Put", "Delete", "Mutate", "Commit", "Touch"];
 /// The rates of a shorter time would be noise.
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 

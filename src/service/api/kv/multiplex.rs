@@ -18,7 +18,12 @@ use tonic::{Status, Streaming};
 
 use super::KvApi;
 use crate::edge::{
-    access::Caller, audit::Origin, memory::admit_write, reason::Reason, reply_limit::ReplyLimit,
+    access::Caller,
+    advice::{Failed, advised},
+    audit::Origin,
+    memory::admit_write,
+    reason::Reason,
+    reply_limit::ReplyLimit,
     trace::outcome,
 };
 
@@ -77,7 +82,9 @@ impl Calls {
         caller: Result<Caller, Status>,
     ) -> BoxFuture<'static, Answer> {
         let pb::MultiplexedCall { id, timeout_ms, no_forward, request, traceparent } = call;
-        let refuse = |status| ready((self.reply(id, Err(status)), None)).boxed();
+        let failed =
+            if matches!(request, Some(Request::Get(_))) { Failed::Read } else { Failed::Write };
+        let refuse = |status| ready((self.reply(id, failed, Err(status)), None)).boxed();
         let caller = match caller {
             Ok(caller) => caller,
             Err(status) => return refuse(status),
@@ -107,7 +114,7 @@ impl Calls {
                         api.auditor.run(path, origin, admitted).await
                     };
                     tombolo_trace::finish(|| outcome(&response));
-                    (self.reply(id, response.map(Reply::$method)), memory)
+                    (self.reply(id, failed, response.map(Reply::$method)), memory)
                 }))
             }};
             ($method:ident, $request:ident, $write:ident) => {
@@ -130,8 +137,14 @@ impl Calls {
         }
     }
 
-    fn reply(&self, id: u64, response: Result<Reply, Status>) -> pb::MultiplexedReply {
+    fn reply(
+        &self,
+        id: u64,
+        failed: Failed,
+        response: Result<Reply, Status>,
+    ) -> pb::MultiplexedReply {
         let response = response.unwrap_or_else(|status| {
+            let status = advised(&status, failed);
             Reply::Failed(pb::FailedCall {
                 code: status.code().into(),
                 message: status.message().to_owned(),

@@ -5,6 +5,7 @@
 //! Pins keep old versions of a whole store, so a scan ends if its client reads nothing for
 //! [`STALL_TIMEOUT`], or a pinned replica is dropped or splits. The client can then continue.
 
+mod delimiter;
 pub(crate) mod host;
 mod local;
 mod pins;
@@ -30,6 +31,7 @@ use tombolo_core::{
 };
 use tombolo_memory::Reservation;
 use tombolo_proto::v1 as pb;
+use tombolo_shard::end_of_prefix;
 use tombolo_storage::{ScanPage, ScanRange};
 use tonic::Status;
 
@@ -42,6 +44,7 @@ use crate::{
         memory::{Reserved, record_bytes},
         reason::Reason,
     },
+    metrics::Metrics,
     values::{
         Scope,
         typed::{BoundedAssembly, ELEMENTS_DEFAULT},
@@ -52,6 +55,7 @@ use crate::{
 const BUFFER_BYTES_MAX: usize = 8 << 20;
 /// The size of a page while memory is short.
 const PAGE_BYTES_MIN: usize = 16 << 10;
+const PAGE_KEYS_MIN: usize = 16;
 /// A response is sent when it has this many bytes.
 const RESPONSE_BYTES_MAX: usize = 256 << 10;
 const RESPONSE_KEYS_MAX: usize = 512;
@@ -64,6 +68,7 @@ const REPIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A running scan. It ends when the client drops its stream.
 struct Scan {
     gateway: Arc<Gateway>,
+    metrics: Arc<Metrics>,
     namespace: Allowed,
     shards: Vec<ShardScan>,
     /// The number of keys that may still be sent.
@@ -74,6 +79,8 @@ struct Scan {
     /// In a typed namespace: the key whose elements are being read.
     current: Option<TypedKey>,
     pins: Pins,
+    /// A bound for the records of the next pages, which doubles with each read. With a delimiter, it begins low.
+    page_keys: usize,
     /// Covers the pages.
     memory: Reservation,
     /// Whether the user's limits have made it pause.
@@ -106,6 +113,7 @@ impl Scan {
     /// Validates the request.
     fn new(
         gateway: Arc<Gateway>,
+        metrics: Arc<Metrics>,
         namespace: Allowed,
         request: pb::ScanRequest,
         session: SessionToken,
@@ -118,12 +126,14 @@ impl Scan {
             session,
             limit: if request.limit == 0 { u64::MAX } else { request.limit },
             request_hash: hash_of(&request),
+            page_keys: if request.delimiter.is_empty() { usize::MAX } else { PAGE_KEYS_MIN },
             request,
             current: None,
             memory,
             is_throttled: false,
             range: None,
             gateway,
+            metrics,
             namespace,
         };
         scan.seek().map(|()| scan)
@@ -245,16 +255,15 @@ impl Scan {
             if result.versions.is_empty() {
                 continue;
             }
+            let result = self.cut(result).await?;
             bytes += result.encoded_len();
             self.limit -= 1;
             results.push(result);
         }
-        let page_token = match results.last() {
-            Some(last) if !self.is_exhausted() => {
-                let next = continuation(&last.key, self.request.reverse);
-                encode_page(self.gateway.token_key(), self.request_hash, &next)
-            }
-            Some(_) | None => Bytes::new(),
+        let last = results.last().filter(|_| !self.is_exhausted());
+        let page_token = match last.and_then(|last| continuation(last, self.request.reverse)) {
+            Some(next) => encode_page(self.gateway.token_key(), self.request_hash, &next),
+            None => Bytes::new(),
         };
         self.pins.check()?;
         for ShardScan { id, frontier, .. } in &self.shards {
@@ -328,7 +337,7 @@ impl Scan {
                 Some(typed) if typed.key == element.key => {
                     if !typed.value.add(element, &record) {
                         typed.partial = true;
-                        shard.skip(&typed.key);
+                        shard.skip(&element::prefix(&typed.key, &[]));
                     }
                     self.current = current;
                 }
@@ -357,6 +366,8 @@ impl Scan {
                 return Ok(());
             }
             let mut pages = Box::pin(self.pins.read(ranges, self.page_limits())).await?;
+            self.metrics.scan_has_read(pages.values().map(|page| page.records.len()).sum());
+            self.page_keys = self.page_keys.saturating_mul(2);
             for shard in &mut self.shards {
                 if let Some(page) = pages.remove(&shard.id) {
                     shard.set_page(page);
@@ -371,9 +382,11 @@ impl Scan {
         let is_plain = !self.namespace.rule.is_typed();
         // One more key shows whether the range goes on.
         let wanted = usize::try_from(self.limit.saturating_add(1)).ok().filter(|_| is_plain);
+        let keys = self.page_keys.min(wanted.unwrap_or(usize::MAX));
+        let bytes = self.page_keys.saturating_mul(PAGE_BYTES_MIN / PAGE_KEYS_MIN);
         PageLimits {
-            keys_max: (4096 / self.shards.len()).min(wanted.unwrap_or(usize::MAX)).max(16),
-            bytes_max: (buffer_bytes / self.shards.len()).max(PAGE_BYTES_MIN),
+            keys_max: (4096 / self.shards.len()).min(keys).max(PAGE_KEYS_MIN),
+            bytes_max: (buffer_bytes / self.shards.len()).min(bytes).max(PAGE_BYTES_MIN),
             omits_values: self.request.keys_only && is_plain,
         }
     }
@@ -424,17 +437,22 @@ impl ShardScan {
         });
     }
 
-    /// Skips the remaining elements of a key.
-    fn skip(&mut self, key: &[u8]) {
-        let prefix = element::prefix(key, &[]);
-        self.page.retain(|(record_key, _)| !record_key.starts_with(&prefix));
-        let Some(unread) = &mut self.unread else { return };
-        if unread.reverse {
-            let start = Bytes::from(prefix);
-            unread.end = Some(unread.end.take().map_or(start.clone(), |end| end.min(start)));
-        } else if let Some(end) = element::prefix_end(&prefix) {
-            unread.start = unread.start.clone().max(Bytes::from(end));
-        }
+    /// Skips the remaining records with a prefix that the scan has reached. Returns how many of them were read.
+    fn skip(&mut self, prefix: &[u8]) -> usize {
+        let read = self.page.iter().take_while(|(key, _)| key.starts_with(prefix)).count();
+        self.page.drain(..read);
+        self.unread = self.unread.take().and_then(|unread| match unread.reverse {
+            true => {
+                let start = Bytes::copy_from_slice(prefix);
+                let end = unread.end.map_or(start.clone(), |end| end.min(start));
+                Some(ScanRange { start: unread.start, end: Some(end), reverse: true })
+            }
+            false => {
+                let start = end_of_prefix(prefix)?.max(unread.start.clone());
+                Some(ScanRange { start, ..unread })
+            }
+        });
+        read
     }
 }
 
@@ -454,9 +472,14 @@ fn element_range(range: &ScanRange) -> ScanRange {
     }
 }
 
-/// The bound of the range that remains after `key`: its start or, in a reverse scan, its end.
-fn continuation(key: &Bytes, reverse: bool) -> Bytes {
-    if reverse { key.clone() } else { key_after(key) }
+/// The bound of the range that remains after a result: its start or, in a reverse scan, its end. `None` if no key
+/// can follow.
+fn continuation(last: &pb::KeyResult, reverse: bool) -> Option<Bytes> {
+    match (reverse, last.is_prefix) {
+        (true, _) => Some(last.key.clone()),
+        (false, true) => end_of_prefix(&last.key),
+        (false, false) => Some(key_after(&last.key)),
+    }
 }
 
 /// The requested range; `None` if it is empty.
@@ -483,6 +506,8 @@ fn hash_of(message: &pb::ScanRequest) -> u32 {
     let pb::ScanRequest { namespace, start_key, end_key, prefix, .. } = message;
     let mut hasher = hash_parts([namespace.as_bytes(), start_key, end_key, prefix]);
     hasher.update(&[u8::from(message.reverse)]);
+    // An empty one adds nothing, so nodes of earlier releases have the same tokens.
+    hasher.update(&message.delimiter);
     hasher.finalize()
 }
 
@@ -527,8 +552,9 @@ mod tests {
         let key = Bytes::from_static(b"k");
         for reverse in [false, true] {
             let mut message = pb::ScanRequest { reverse, ..Default::default() };
-            message.page_token =
-                encode_page(&self::key(), hash_of(&message), &continuation(&key, reverse));
+            let last = pb::KeyResult { key: key.clone(), ..Default::default() };
+            let next = continuation(&last, reverse).unwrap();
+            message.page_token = encode_page(&self::key(), hash_of(&message), &next);
             let expected = if reverse {
                 (Bytes::new(), Some(key.clone()))
             } else {
@@ -536,6 +562,13 @@ mod tests {
             };
             assert_eq!(range(&message), Some(expected));
         }
+    }
+
+    #[test]
+    fn page_tokens_without_a_delimiter_are_those_of_earlier_releases() {
+        let (namespace, prefix) = ("default".to_owned(), "a/".into());
+        let message = pb::ScanRequest { namespace, prefix, ..Default::default() };
+        assert_eq!(hash_of(&message), 0x76be_7ffd);
     }
 
     #[tokio::test]

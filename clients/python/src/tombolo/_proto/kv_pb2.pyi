@@ -142,7 +142,7 @@ class BatchGetResponse(_message.Message):
     def __init__(self, results: _Optional[_Iterable[_Union[KeyResult, _Mapping]]] = ..., session_token: _Optional[bytes] = ...) -> None: ...
 
 class KeyResult(_message.Message):
-    __slots__ = ("key", "versions", "context", "partial", "settle_time", "merged", "merge_error")
+    __slots__ = ("key", "versions", "context", "partial", "settle_time", "merged", "merge_error", "is_prefix")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
@@ -150,6 +150,7 @@ class KeyResult(_message.Message):
     SETTLE_TIME_FIELD_NUMBER: _ClassVar[int]
     MERGED_FIELD_NUMBER: _ClassVar[int]
     MERGE_ERROR_FIELD_NUMBER: _ClassVar[int]
+    IS_PREFIX_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     versions: _containers.RepeatedCompositeFieldContainer[_types_pb2.Version]
     context: bytes
@@ -157,10 +158,11 @@ class KeyResult(_message.Message):
     settle_time: _timestamp_pb2.Timestamp
     merged: _types_pb2.Merged
     merge_error: _types_pb2.MergeError
-    def __init__(self, key: _Optional[bytes] = ..., versions: _Optional[_Iterable[_Union[_types_pb2.Version, _Mapping]]] = ..., context: _Optional[bytes] = ..., partial: _Optional[bool] = ..., settle_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., merged: _Optional[_Union[_types_pb2.Merged, _Mapping]] = ..., merge_error: _Optional[_Union[_types_pb2.MergeError, _Mapping]] = ...) -> None: ...
+    is_prefix: bool
+    def __init__(self, key: _Optional[bytes] = ..., versions: _Optional[_Iterable[_Union[_types_pb2.Version, _Mapping]]] = ..., context: _Optional[bytes] = ..., partial: _Optional[bool] = ..., settle_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., merged: _Optional[_Union[_types_pb2.Merged, _Mapping]] = ..., merge_error: _Optional[_Union[_types_pb2.MergeError, _Mapping]] = ..., is_prefix: _Optional[bool] = ...) -> None: ...
 
 class ScanRequest(_message.Message):
-    __slots__ = ("namespace", "start_key", "end_key", "prefix", "limit", "page_token", "consistency", "reverse", "keys_only", "session_token")
+    __slots__ = ("namespace", "start_key", "end_key", "prefix", "limit", "page_token", "consistency", "reverse", "keys_only", "session_token", "delimiter")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     START_KEY_FIELD_NUMBER: _ClassVar[int]
     END_KEY_FIELD_NUMBER: _ClassVar[int]
@@ -171,6 +173,7 @@ class ScanRequest(_message.Message):
     REVERSE_FIELD_NUMBER: _ClassVar[int]
     KEYS_ONLY_FIELD_NUMBER: _ClassVar[int]
     SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    DELIMITER_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     start_key: bytes
     end_key: bytes
@@ -181,7 +184,8 @@ class ScanRequest(_message.Message):
     reverse: bool
     keys_only: bool
     session_token: bytes
-    def __init__(self, namespace: _Optional[str] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., limit: _Optional[int] = ..., page_token: _Optional[bytes] = ..., consistency: _Optional[_Union[_types_pb2.ReadConsistency, _Mapping]] = ..., reverse: _Optional[bool] = ..., keys_only: _Optional[bool] = ..., session_token: _Optional[bytes] = ...) -> None: ...
+    delimiter: bytes
+    def __init__(self, namespace: _Optional[str] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., limit: _Optional[int] = ..., page_token: _Optional[bytes] = ..., consistency: _Optional[_Union[_types_pb2.ReadConsistency, _Mapping]] = ..., reverse: _Optional[bool] = ..., keys_only: _Optional[bool] = ..., session_token: _Optional[bytes] = ..., delimiter: _Optional[bytes] = ...) -> None: ...
 
 class ScanResponse(_message.Message):
     __slots__ = ("results", "page_token", "session_token")
@@ -474,6 +478,34 @@ class WriteResult(_message.Message):
     sum: int
     write_time: _timestamp_pb2.Timestamp
     def __init__(self, context: _Optional[bytes] = ..., conflict: _Optional[bool] = ..., dot: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ..., hybrid_time: _Optional[int] = ..., sum: _Optional[int] = ..., write_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+
+class TouchRequest(_message.Message):
+    __slots__ = ("namespace", "key", "ttl", "force", "session_token", "ack_regions")
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    TTL_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
+    SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    ACK_REGIONS_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    key: bytes
+    ttl: _duration_pb2.Duration
+    force: bool
+    session_token: bytes
+    ack_regions: int
+    def __init__(self, namespace: _Optional[str] = ..., key: _Optional[bytes] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., force: _Optional[bool] = ..., session_token: _Optional[bytes] = ..., ack_regions: _Optional[int] = ...) -> None: ...
+
+class TouchResponse(_message.Message):
+    __slots__ = ("touched", "version_count", "dot", "session_token")
+    TOUCHED_FIELD_NUMBER: _ClassVar[int]
+    VERSION_COUNT_FIELD_NUMBER: _ClassVar[int]
+    DOT_FIELD_NUMBER: _ClassVar[int]
+    SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    touched: bool
+    version_count: int
+    dot: _types_pb2.Dot
+    session_token: bytes
+    def __init__(self, touched: _Optional[bool] = ..., version_count: _Optional[int] = ..., dot: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ..., session_token: _Optional[bytes] = ...) -> None: ...
 
 class JoinSessionsRequest(_message.Message):
     __slots__ = ("session_tokens", "forget_namespace_ids")

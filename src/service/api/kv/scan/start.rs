@@ -62,7 +62,8 @@ impl KvApi {
         drop(admission);
         let memory = reserve_until(&gateway.memory().replies, BUFFER_BYTES_MAX, deadline).await?;
         let pins = Pins::open(gateway, namespace.id, shards, indexes, deadline).await?;
-        let scan = Scan::new(Arc::clone(gateway), namespace, question.scan, session, memory, pins)?;
+        let (gateway, metrics) = (Arc::clone(gateway), Arc::clone(self.admission.metrics()));
+        let scan = Scan::new(gateway, metrics, namespace, question.scan, session, memory, pins)?;
         Ok(scan.spawn((permit, own_permit)))
     }
 }

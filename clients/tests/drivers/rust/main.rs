@@ -1,0 +1,232 @@
+//! The driver of the Rust client. `clients/tests/README.md` defines its protocol.
+
+use anyhow::{Context as _, Result, bail};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tombolo_client::{
+    Client, ClientConfig, Entry, Error, Keyspace, Mirror, Scan, Security, Session, TlsFiles, Token,
+    TouchOutcome, Transaction,
+};
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Request {
+    id: u64,
+    call: String,
+    client: u64,
+    session: Option<u64>,
+    mirror: u64,
+    namespace: String,
+    endpoints: Vec<String>,
+    timeout_ms: u64,
+    ca: Option<PathBuf>,
+    server_name: Option<String>,
+    token: Option<String>,
+    key: String,
+    value: String,
+    ttl_ms: Option<u64>,
+    amount: String,
+    idempotency_key: Option<String>,
+    prefix: String,
+    delimiter: String,
+    reverse: bool,
+    limit: u64,
+    after: String,
+    changes: Vec<(String, i64)>,
+    saved: Option<String>,
+}
+
+/// Objects by the id of the request that has created them.
+struct Handles<T>(Mutex<BTreeMap<u64, T>>);
+
+impl<T: Clone> Handles<T> {
+    fn new() -> Self {
+        Self(Mutex::default())
+    }
+
+    fn add(&self, id: u64, object: T) -> Value {
+        self.0.lock().insert(id, object);
+        json!(id)
+    }
+
+    fn get(&self, id: u64) -> Result<T> {
+        self.0.lock().get(&id).cloned().with_context(|| format!("unknown handle {id}"))
+    }
+}
+
+struct Driver {
+    clients: Handles<Client>,
+    sessions: Handles<Session>,
+    mirrors: Handles<Mirror>,
+}
+
+impl Driver {
+    async fn run(&self, request: &Request) -> Result<Value> {
+        Ok(match request.call.as_str() {
+            "connect" => {
+                self.clients.add(request.id, Box::pin(Client::connect(config(request)?)).await?)
+            }
+            "session" => {
+                let token = URL_SAFE_NO_PAD.decode(request.saved.as_deref().unwrap_or_default())?;
+                self.sessions.add(request.id, Session::from_token(token))
+            }
+            "save_session" => {
+                let session = self.sessions.get(request.session.unwrap_or_default())?;
+                json!(URL_SAFE_NO_PAD.encode(session.token()))
+            }
+            "mirror" => {
+                let mut mirror = self.keys(request)?.mirror().prefix(bytes(&request.prefix)?);
+                if let Some(saved) = &request.saved {
+                    mirror = mirror.resume(saved.as_str());
+                }
+                self.mirrors.add(request.id, mirror.await?)
+            }
+            "mirror_entries" => {
+                let entries = self.mirrors.get(request.mirror)?.entries();
+                entries.iter().map(|(key, value)| json!([text(key), text(value)])).collect()
+            }
+            "save_mirror" => json!(self.mirrors.get(request.mirror)?.save()),
+            "close_mirror" => {
+                self.mirrors.0.lock().remove(&request.mirror);
+                Value::Null
+            }
+            _ => Box::pin(run_on_keys(self.keys(request)?, request)).await?,
+        })
+    }
+
+    fn keys(&self, request: &Request) -> Result<Keyspace> {
+        let keys = self.clients.get(request.client)?.namespace(request.namespace.as_str());
+        Ok(match request.session {
+            Some(session) => keys.with_session(&self.sessions.get(session)?),
+            None => keys,
+        })
+    }
+}
+
+async fn run_on_keys(keys: Keyspace, request: &Request) -> Result<Value> {
+    let (key, ttl) = (bytes(&request.key)?, request.ttl_ms.map(Duration::from_millis));
+    Ok(match request.call.as_str() {
+        "get" => json!(keys.get(key).await?.value().map(|value| text(value))),
+        "put" => {
+            let mut put = keys.put(key, bytes(&request.value)?);
+            if let Some(ttl) = ttl {
+                put = put.ttl(ttl);
+            }
+            put.await?;
+            Value::Null
+        }
+        "delete" => {
+            keys.delete(key).await?;
+            Value::Null
+        }
+        "touch" => {
+            let outcome = keys.touch(key, ttl.unwrap_or_default()).await?;
+            json!(matches!(outcome, TouchOutcome::Touched(_)))
+        }
+        "incr" => {
+            let mut add = keys.add(key, request.amount.parse()?);
+            if let Some(name) = &request.idempotency_key {
+                add = add.idempotency_key(name);
+            }
+            json!(add.await?.sum.map(|sum| sum.to_string()))
+        }
+        "counter" => json!(keys.get(key).await?.counter().to_string()),
+        "scan" => entries(&Box::pin(scan(&keys, request)?.collect()).await?),
+        "page" => {
+            let scan = scan(&keys, request)?.limit(request.limit).after(request.after.as_str());
+            let page = Box::pin(scan.page()).await?;
+            json!({ "entries": entries(&page.entries), "next": page.next })
+        }
+        "transaction" => {
+            let changes = &request.changes;
+            json!(keys.transaction(move |attempt| change(attempt, changes.clone())).await?)
+        }
+        call => bail!("unknown call `{call}`"),
+    })
+}
+
+async fn change(attempt: Transaction, changes: Vec<(String, i64)>) -> Result<Vec<i64>> {
+    let mut balances = Vec::new();
+    for (key, amount) in changes {
+        let key = bytes(&key)?;
+        let stored = Box::pin(attempt.get(key.clone())).await?;
+        let balance = stored.map_or(Ok(0), |value| text(&value).parse::<i64>())?;
+        if amount != 0 {
+            attempt.put(key, (balance + amount).to_string());
+        }
+        balances.push(balance);
+    }
+    Ok(balances)
+}
+
+fn config(request: &Request) -> Result<ClientConfig> {
+    let mut config = ClientConfig {
+        endpoints: request.endpoints.clone(),
+        deadline: Duration::from_millis(request.timeout_ms),
+        token: request.token.as_deref().map(Token::new),
+        ..Default::default()
+    };
+    if let Some(ca) = request.ca.clone() {
+        let security = Security::of_client(TlsFiles { ca, identity: None })?;
+        config.security = security.to_server(request.server_name.as_deref());
+    }
+    Ok(config)
+}
+
+fn scan(keys: &Keyspace, request: &Request) -> Result<Scan> {
+    let scan = keys.scan().prefix(bytes(&request.prefix)?).delimiter(bytes(&request.delimiter)?);
+    Ok(if request.reverse { scan.reverse() } else { scan })
+}
+
+fn entries(entries: &[Entry]) -> Value {
+    let pair = |entry: &Entry| json!([text(&entry.key), entry.value().map(|value| text(value))]);
+    entries.iter().map(pair).collect()
+}
+
+fn bytes(text: &str) -> Result<Vec<u8>> {
+    text.chars().map(|it| u8::try_from(it).context("a character is not a byte")).collect()
+}
+
+fn text(bytes: &[u8]) -> String {
+    bytes.iter().copied().map(char::from).collect()
+}
+
+fn describe(error: &anyhow::Error) -> Value {
+    let of_client = error.downcast_ref::<Error>();
+    let outcome = match of_client {
+        None => "broken",
+        Some(Error::Deadline { dot: Some(_), .. }) => "committed",
+        Some(error) if error.outcome_unknown() => "unknown",
+        Some(_) => "not_applied",
+    };
+    let reason = of_client.and_then(Error::reason);
+    json!({ "message": error.to_string(), "reason": reason, "outcome": outcome })
+}
+
+#[tokio::main(worker_threads = 2)]
+async fn main() -> Result<()> {
+    let (clients, sessions, mirrors) = (Handles::new(), Handles::new(), Handles::new());
+    let driver = Arc::new(Driver { clients, sessions, mirrors });
+    let mut lines = BufReader::new(tokio::io::stdin()).lines();
+    while let Some(line) = lines.next_line().await? {
+        let request: Request = serde_json::from_str(&line)?;
+        let driver = Arc::clone(&driver);
+        tokio::spawn(async move {
+            let reply = match Box::pin(driver.run(&request)).await {
+                Ok(result) => json!({ "id": request.id, "result": result }),
+                Err(error) => json!({ "id": request.id, "error": describe(&error) }),
+            };
+            std::io::stdout().write_all(format!("{reply}\n").as_bytes())
+        });
+    }
+    Ok(())
+}
