@@ -24,7 +24,8 @@ class Failure:
         code = grpc.StatusCode[self.code]
         if self.reason:
             status = status_pb2.Status(code=code.value[0])
-            status.details.add().Pack(error_details_pb2.ErrorInfo(reason=self.reason, metadata=self.metadata))
+            info = error_details_pb2.ErrorInfo(reason=self.reason, domain="tombolo", metadata=self.metadata)
+            status.details.add().Pack(info)
             context.set_trailing_metadata([("grpc-status-details-bin", status.SerializeToString())])
         context.abort(code, "scripted")
 

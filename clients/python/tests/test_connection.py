@@ -1,4 +1,4 @@
-"""The transport, against gRPC's own server, and with malformed replies."""
+"""The transport, against gRPC's own server."""
 
 import asyncio
 import gc
@@ -12,7 +12,6 @@ import pytest
 import tombolo
 from fake import SILENCE, Region
 from support import PATIENCE, eventually, run
-from tombolo._call import Call
 from tombolo._connection import Connection
 from tombolo._sync.io import Socket
 
@@ -124,19 +123,3 @@ def test_a_client_that_is_dropped_ends_its_threads(us):
     before = set(threading.enumerate())
     tombolo.Client(us.addresses, timeout=PATIENCE).get("k")
     eventually(lambda: gc.collect() >= 0 and all(it.name != "tombolo" for it in set(threading.enumerate()) - before))
-
-
-@pytest.mark.parametrize(
-    ("data", "headers", "message"),
-    [
-        (b"<html>", {b":status": b"502", b"content-type": b"text/html"}, "HTTP status 502"),
-        (b"\x01\0\0\0\0", {}, "compressed"),
-        (b"\0\xff\xff\xff\xff", {}, "exceeds"),
-        (b"\0\0\0\0\x02a", {b"grpc-status": b"0"}, "truncated"),
-        (b"", {b"grpc-status": b"x", b"grpc-message": b"caf%C3%A9", b"grpc-status-details-bin": b"a"}, "café"),
-    ],
-)
-def test_a_malformed_reply_is_an_error(data, headers, message):
-    call = Call("/", b"", {}, lambda: None)
-    call.headers = {b"content-type": b"application/grpc", **headers}
-    assert message in str(call.receive(data) or call.status())

@@ -88,6 +88,8 @@ def test_every_attempt_has_the_same_request_id(us, connect, mode):
         ([UNKNOWN, Failure("RESOURCE_EXHAUSTED", "DISK_FULL")], tombolo.OutcomeUnknownError),
         ([UNKNOWN, Failure("FAILED_PRECONDITION", "NOT_HOME")], tombolo.OutcomeUnknownError),
         ([UNKNOWN, Failure("UNAUTHENTICATED", "UNAUTHENTICATED")], tombolo.OutcomeUnknownError),
+        ([UNKNOWN, Failure("INVALID_ARGUMENT", "TTL_INVALID")], tombolo.OutcomeUnknownError),
+        ([UNKNOWN, Failure("NOT_FOUND", "NAMESPACE_NOT_FOUND")], tombolo.OutcomeUnknownError),
         ([UNKNOWN, Failure("FAILED_PRECONDITION", "TYPE_MISMATCH")], tombolo.TypeMismatchError),
         ([UNKNOWN, Failure("DEADLINE_EXCEEDED", "ACK_REGIONS_PENDING")], tombolo.ReplicationPendingError),
     ],
@@ -100,6 +102,37 @@ def test_the_error_tells_the_outcome_of_all_attempts(us, db, script, kind):
     assert (error.reason, str(error), len(request_ids(us))) == (script[-1].reason, str(raised.value), len(script))
     if kind is tombolo.OutcomeUnknownError:
         assert error.request_id == request_ids(us)[0]
+
+
+@pytest.mark.parametrize(
+    ("code", "retry", "attempts", "is_unknown"),
+    [
+        ("UNAVAILABLE", "safe", 2, False),
+        ("ABORTED", "safe", 2, False),
+        ("RESOURCE_EXHAUSTED", "same_id", 2, True),
+        ("FAILED_PRECONDITION", "same_id", 2, True),
+        ("DEADLINE_EXCEEDED", "same_id", 1, True),
+        ("UNAVAILABLE", "never", 1, True),
+        ("ABORTED", "never", 1, False),
+        ("UNAVAILABLE", "a later value", 2, True),
+    ],
+)
+def test_the_server_decides_how_a_new_reason_is_retried(us, connect, code, retry, attempts, is_unknown):
+    db = connect("sync", us.addresses[0], attempt_timeout=PATIENCE)
+    script = [Failure(code, "NEW", {"retry": retry}), Failure("RESOURCE_EXHAUSTED", "DISK_FULL", {"retry": "never"})]
+    us.script = {"Put": list(script), "DeleteNamespace": list(script)}
+    for call in (lambda: db.put("k", "v"), lambda: db.delete_namespace("n")):
+        with pytest.raises(tombolo.TomboloError) as raised:
+            call()
+        assert isinstance(raised.value, tombolo.OutcomeUnknownError) == is_unknown
+    assert (len(us.received["Put"]), len(us.received["DeleteNamespace"])) == (attempts, 1 if is_unknown else attempts)
+
+
+def test_an_unknown_outcome_is_never_called_safe(us, db):
+    us.script["Put"] = [UNKNOWN, Failure("DEADLINE_EXCEEDED", "NEW", {"retry": "safe"})]
+    with pytest.raises(tombolo.OutcomeUnknownError) as raised:
+        db.put("k", "v")
+    assert raised.value.metadata["retry"] == "same_id"
 
 
 def test_a_repeat_that_is_refused_leaves_the_outcome_unknown(us, world):
@@ -199,6 +232,27 @@ def test_a_watch_resumes_from_its_last_token_and_gives_up(us, db):
     us.script["Watch"] = [[{"events": [{"checkpoint": {}}]}, BROKEN]]
     with pytest.raises(tombolo.UnavailableError):
         db.watch(give_up_after=0.2).poll(PATIENCE)
+
+
+def test_a_watch_whose_credentials_have_ended_connects_once_more(us, db):
+    ended = Failure("UNAUTHENTICATED", "UNAUTHENTICATED")
+    streams = [[{"events": [{"change": {"key": key}}], "resume_token": key}, ended] for key in (b"a", b"b")]
+    us.script["Watch"] = [*streams, [ended]]
+    with db.watch() as watch:
+        assert [next(watch).key for _ in range(2)] == [b"a", b"b"]
+        with pytest.raises(tombolo.AccessDeniedError):
+            next(watch)
+    assert [it.request.resume_token for it in us.received["Watch"]] == [b"", b"a", b"b"]
+
+
+def test_the_touch_of_a_document_checks_that_it_has_not_expired(us, db):
+    us.namespace["rule"] = "RULE_JSON"
+    us.script["GetCluster"] = [us.reply("GetCluster") | {"level": 2}]
+    us.script["Get"] = [{"versions": [{"dot": {"seq": 1}, "value": {"data": b"{}"}}], "context": b"seen"}]
+    us.script["Commit"] = [{"committed": True, "results": [{"dot": {"seq": 2}}]}]
+    assert db.touch("k", 60, force=True)
+    checks = us.received["Commit"][0].request.checks
+    assert [it.WhichOneof("condition") for it in checks] == ["present", "context_current"]
 
 
 def test_a_session_continues_without_lost_writes(us, db):

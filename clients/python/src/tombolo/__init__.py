@@ -30,6 +30,7 @@ from ._sync.bulk import BulkWriter
 from ._sync.client import Client, Namespace
 from ._sync.conflicts import Conflicts
 from ._sync.lock import Lock
+from ._sync.mirror import Mirror
 from ._sync.policy import NamespacePolicy
 from ._sync.transaction import Transaction
 from ._sync.watch import Watch
@@ -46,6 +47,7 @@ from ._types import (
     Listing,
     Merged,
     MergeFailure,
+    Page,
     ReadOptions,
     RequestId,
     Value,
@@ -127,6 +129,7 @@ __all__ = [
     "LockLostError",
     "MergeFailure",
     "Merged",
+    "Mirror",
     "Namespace",
     "NamespaceInfo",
     "NamespacePolicy",
@@ -135,6 +138,7 @@ __all__ = [
     "NotHomeError",
     "Operations",
     "OutcomeUnknownError",
+    "Page",
     "Policy",
     "PolicyChange",
     "PolicyStatus",

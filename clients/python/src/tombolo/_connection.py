@@ -12,6 +12,7 @@ import contextlib
 import copy
 import logging
 import math
+import struct
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -22,7 +23,7 @@ from h2 import events
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
-from h2.exceptions import H2Error, StreamClosedError
+from h2.exceptions import H2Error, ProtocolError, StreamClosedError
 from h2.settings import SettingCodes
 
 from . import _status as status
@@ -34,6 +35,16 @@ from .errors import TomboloError, UnavailableError
 _STREAM_WINDOW_BYTES, _CONNECTION_WINDOW_BYTES = 1 << 20, 1 << 30
 _STREAM_ID_MAX = 1 << 30
 _FRAME_HEADER_BYTES, _FRAME_BYTES_MAX, _GOAWAY = 9, 1 << 14, 7
+# The frame's header without the length, type and flags; then the last stream and the error code.
+_GOAWAY_FIELDS = struct.Struct(">5xIII")
+_STREAM_ID_MASK = (1 << 31) - 1
+# Any other reset means INTERNAL.
+_RESET_CODES: dict[int, str] = {
+    ErrorCodes.CANCEL: "CANCELLED",
+    ErrorCodes.ENHANCE_YOUR_CALM: "RESOURCE_EXHAUSTED",
+    ErrorCodes.INADEQUATE_SECURITY: "PERMISSION_DENIED",
+}
+_CALM_PAUSE = 0.25
 # Headers come from this package, and checks would cost much of the time of a call.
 _H2 = H2Configuration(
     validate_outbound_headers=False,
@@ -81,13 +92,13 @@ class Connection:
         self._lock = threading.Lock()
         # Those that hold the lock, or are about to.
         self._threads: set[int] = set()
-        # For each unacknowledged SETTINGS frame, whether it stands for a ping. The handshake has two.
-        self._probes = deque([False, False])
+        # What the server has said in a GOAWAY frame.
+        self._farewell: str | None = None
         self._calls: dict[int, Call] = {}
         self._sending: dict[int, Call] = {}
         self._cancelled: deque[Call] = deque()
         self._ping: Call | None = None
-        self._pinged_at = -math.inf
+        self._pinged_at = self._asked_at = -math.inf
         self._input = bytearray()
         self._window_used = self._sent_since_probe = 0
         self._h2 = _Http2(_H2)
@@ -122,6 +133,9 @@ class Connection:
             if self.error is None:
                 self._flush()
         except BaseException as error:
+            if isinstance(error, H2Error):
+                with contextlib.suppress(OSError):
+                    self._write()  # It has the GOAWAY frame that names the violation.
             self.close(UnavailableError(f"the connection has failed: {str(error) or type(error).__name__}"))
             # Others belong to the program, like the `TimeoutError` of a handler for SIGALRM.
             if not (isinstance(error, H2Error) or (isinstance(error, OSError) and error.errno)):
@@ -138,7 +152,9 @@ class Connection:
         return bool(call.stream_id) or call.has_ended
 
     def _has_room(self) -> bool:
-        is_full = len(self._calls) >= self._h2.remote_settings.max_concurrent_streams
+        limit = self._h2.remote_settings.max_concurrent_streams
+        # The last stream is kept for pings, unless it is the only one.
+        is_full = len(self._calls) >= (limit - 1 if limit > 1 else limit)
         if is_full or self._h2.highest_outbound_stream_id > _STREAM_ID_MAX:
             self.is_retired = True
         return not self.is_retired
@@ -148,8 +164,17 @@ class Connection:
         self._calls[call.stream_id] = self._sending[call.stream_id] = call
         if self.error:  # `close` does not take the lock.
             call.end(copy.copy(self.error))
-        headers = [*self._target, (":path", call.path), ("content-type", "application/grpc"), ("te", "trailers")]
-        self._h2.send_headers(call.stream_id, [*headers, *call.metadata.items()])
+        if self._asked_at <= self.received_at and call is not self._ping:
+            self._asked_at = monotonic()
+        self._h2.send_headers(call.stream_id, [*self._target, *call.request_headers()])
+
+    def silence(self) -> float:
+        """How long no byte has arrived, without the time in which the connection was idle before its calls."""
+        return monotonic() - max(self.received_at, self._asked_at)
+
+    def retire(self) -> None:
+        self.is_retired = True
+        self._change(lambda: None)
 
     def take(self, call: Call) -> bytes:
         reply = call.replies.popleft()
@@ -170,19 +195,18 @@ class Connection:
         self._change(lambda: self._send_ping(age_max))
 
     def _send_ping(self, age_max: float) -> None:
-        if self.ping_sent_at is not None or monotonic() - self._pinged_at < age_max:
+        if self.error or self.ping_sent_at is not None or monotonic() - self._pinged_at < age_max:
             return
         self.ping_sent_at = self._pinged_at = monotonic()
-        if self._has_room():
+        if self._farewell is None and len(self._calls) < self._h2.remote_settings.max_concurrent_streams:
             # Unlike a probe, a call passes through proxies.
             self._ping = Call(PING.path, b"", {"tombolo-ping": "1"}, lambda: None)
             self._start(self._ping)
         else:
-            self._probe(is_ping=True)
+            self._probe()
 
-    def _probe(self, *, is_ping: bool) -> None:
+    def _probe(self) -> None:
         """Sends empty settings, which the peer must acknowledge. gRPC's servers hang up after a few PING frames."""
-        self._probes.append(is_ping)
         self._h2.update_settings({})
 
     def close(self, error: TomboloError) -> None:
@@ -193,7 +217,8 @@ class Connection:
         self._wake()
 
     def lost(self, cause: Exception | None) -> None:
-        self.close(UnavailableError(f"the connection was closed: {cause}" if cause else "the connection was closed"))
+        detail = self._farewell or cause
+        self.close(UnavailableError(f"the connection was closed: {detail}" if detail else "the connection was closed"))
 
     def receive(self, data: bytes) -> None:
         if threading.get_ident() in self._threads:
@@ -208,7 +233,7 @@ class Connection:
         for frame in self._frames():
             # After this frame, h2 would refuse the replies that a node completes before it stops.
             if frame[3] == _GOAWAY:
-                self._go_away(int.from_bytes(frame[_FRAME_HEADER_BYTES:][:4], "big"))
+                self._go_away(frame)
                 continue
             for event in self._h2.receive_data(frame):
                 self._handle(event)
@@ -222,16 +247,24 @@ class Connection:
             yield bytes(self._input[:end])
             del self._input[:end]
 
-    def _go_away(self, last_stream_id: int) -> None:
+    def _go_away(self, frame: bytes) -> None:
+        stream_id, last_stream_id, code = _GOAWAY_FIELDS.unpack_from(frame.ljust(_GOAWAY_FIELDS.size))
+        if stream_id & _STREAM_ID_MASK or len(frame) < _GOAWAY_FIELDS.size:
+            self._h2.close_connection(ErrorCodes.PROTOCOL_ERROR)
+            raise ProtocolError("a GOAWAY frame is malformed")
+        text = frame[_GOAWAY_FIELDS.size :][:200].decode(errors="replace")
+        self._farewell = f"the server has sent GOAWAY with {_name_of(code)}" + (f" {text!r}" if text else "")
         self.is_retired = True
-        for call in [call for call in self._calls.values() if call.stream_id > last_stream_id]:
-            self._end(call, status.not_sent("the server is closing the connection"))
+        for call in [call for call in self._calls.values() if call.stream_id > last_stream_id & _STREAM_ID_MASK]:
+            self._end(call, _refusal(call, self._farewell))
 
     def _handle(self, event: events.Event) -> None:
         call = self._calls.get(getattr(event, "stream_id", 0))
         match event:
-            case events.ResponseReceived() | events.TrailersReceived() if call:
+            case events.ResponseReceived() if call:
                 call.headers.update(event.headers)
+            case events.TrailersReceived() if call:
+                call.trailers.update(event.headers)
             case events.DataReceived() if call:
                 self._window_used += event.flow_controlled_length
                 call.window_used += event.flow_controlled_length
@@ -239,12 +272,12 @@ class Connection:
                     self._end(call, error)
                 self._open_window(call)
             case events.StreamEnded() if call:
-                self._end(call, call.status(), is_closed=not call.unsent)
+                self._end(call, call.status(), ErrorCodes.NO_ERROR if call.unsent else None)
             case events.StreamReset() if call:
-                self._end(call, _reset(event.error_code), is_closed=True)
-            case events.SettingsAcknowledged() if self._probes:
-                if self._probes.popleft():
-                    self.ping_sent_at = None
+                self._end(call, _reset(call, event.error_code), None)
+            # They cannot be counted: servers in Go acknowledge several probes with one frame.
+            case events.SettingsAcknowledged() if self._ping is None:
+                self.ping_sent_at = None
             case events.RemoteSettingsChanged():
                 self.is_established = True
                 self._wake()
@@ -258,12 +291,12 @@ class Connection:
             self._h2.increment_flow_control_window(self._window_used)
             self._window_used = 0
 
-    def _end(self, call: Call, error: TomboloError | None, is_closed: bool = False) -> None:
+    def _end(self, call: Call, error: TomboloError | None, reset: ErrorCodes | None = ErrorCodes.CANCEL) -> None:
         call.end(error)
         self._sending.pop(call.stream_id, None)
-        if self._calls.pop(call.stream_id, None) and not is_closed:
+        if self._calls.pop(call.stream_id, None) and reset is not None:
             with contextlib.suppress(StreamClosedError):
-                self._h2.reset_stream(call.stream_id, ErrorCodes.CANCEL)
+                self._h2.reset_stream(call.stream_id, reset)
         if call is self._ping:
             self._ping = self.ping_sent_at = None
 
@@ -272,11 +305,16 @@ class Connection:
             self._end(self._cancelled.popleft(), None)
         for call in list(self._sending.values()):
             self._send(call)
+        self._write()
+        if self.is_retired and all(call is self._ping for call in self._calls.values()):
+            self._h2.close_connection()
+            self._write()
+            self.lost(None)
+
+    def _write(self) -> None:
         data = self._h2.data_to_send()
         if data := self._tls.encrypt(data) if self._tls else data:
             self._socket.write(data)
-        if self.is_retired and all(call is self._ping for call in self._calls.values()):
-            self.lost(None)
 
     def _send(self, call: Call) -> None:
         while call.unsent:
@@ -288,12 +326,22 @@ class Connection:
             self._sent_since_probe += len(part)
             if self._sent_since_probe >= _FRAME_BYTES_MAX:
                 self._sent_since_probe = 0
-                self._probe(is_ping=False)
+                self._probe()
         del self._sending[call.stream_id]
 
 
-def _reset(code: int) -> TomboloError:
+def _name_of(code: int) -> str:
+    return next((it.name for it in ErrorCodes if it == code), f"the code {code}")
+
+
+def _refusal(call: Call, cause: str) -> TomboloError:
+    """For a stream that the server claims not to have processed. If it has begun a reply, that is not true."""
+    return UnavailableError(cause) if call.headers else status.not_sent(cause)
+
+
+def _reset(call: Call, code: int) -> TomboloError:
+    cause = f"the server has reset the stream with {_name_of(code)}"
     if code == ErrorCodes.REFUSED_STREAM:
-        return status.not_sent("the server has refused the stream")
-    name = "CANCELLED" if code == ErrorCodes.CANCEL else "UNAVAILABLE"
-    return status.from_status(name, f"the server has reset the stream with the code {int(code)}")
+        return _refusal(call, cause)
+    pause = _CALM_PAUSE if code == ErrorCodes.ENHANCE_YOUR_CALM else None
+    return UnavailableError(cause, code=_RESET_CODES.get(code, "INTERNAL"), retry_after=pause)

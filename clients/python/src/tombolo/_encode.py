@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import json
 import math
@@ -117,6 +118,17 @@ def consistency(level: Consistency) -> types_pb2.ReadConsistency:
     if level not in _LEVELS:
         raise InvalidArgumentError(f"consistency must be {', '.join(_LEVELS)} or a timedelta, not {level!r}")
     return _LEVELS[level]
+
+
+def request_id(namespace: str, key: bytes, text: str) -> RequestId:
+    """The id for an idempotency key. The clients of all languages compute the same."""
+    if not isinstance(text, str):
+        raise TypeError(f"an idempotency key must be str, not {type(text).__name__}")
+    if not text:
+        raise InvalidArgumentError("the idempotency key is empty; pass `None` for a write without one")
+    parts = (len(part).to_bytes(4, "big") + part for part in (namespace.encode(), key))
+    digest = hashlib.sha256(b"".join(parts) + text.encode()).digest()
+    return RequestId(max(int.from_bytes(digest[:8], "big"), 1), int.from_bytes(digest[8:16], "big") >> 1)
 
 
 class RequestIds:

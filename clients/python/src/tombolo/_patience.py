@@ -9,6 +9,8 @@ from ._call import Call
 from ._connection import Connection
 
 _PING_INTERVAL_MAX = 5.0
+# A call that is given up after this silence casts doubt on connections. It also limits how often they are replaced.
+_SILENCE_MAX = 0.5
 
 
 class Patience:
@@ -36,6 +38,25 @@ class Patience:
     def grow(self) -> None:
         self.silence *= 2
         self.reply *= 2
+
+
+class Doubt:
+    """Replaces the connections of a client that may be dead, if calls end too early for a ping to prove that.
+
+    A NAT that has forgotten one idle connection has probably forgotten those to the other nodes, too.
+    """
+
+    def __init__(self) -> None:
+        self._silent_since = -math.inf
+
+    def note_given_up(self, connection: Connection) -> None:
+        if connection.silence() >= _SILENCE_MAX:
+            self._silent_since = monotonic() - _SILENCE_MAX
+
+    def check(self, connection: Connection) -> None:
+        """Before a new call. The calls in flight keep the connection."""
+        if connection.received_at <= self._silent_since:
+            connection.retire()
 
 
 class Watchdog:

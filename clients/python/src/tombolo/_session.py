@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import threading
 
+from ._text import from_text, to_text
 from .errors import InvalidArgumentError
 
 _TOKEN, _TOKEN_SET = 0x22, 0x23
@@ -109,8 +110,8 @@ def join(held: bytes, new: bytes) -> bytes:
 class Session:
     """Everything that one user has seen, so that they read their own writes in every region.
 
-    Threads, tasks and clients can share a session. `Session(token)` continues one, for example from a cookie; the
-    first server that receives the token verifies it.
+    Threads, tasks and clients can share a session. `Session(token)` continues one, and `from_text` one from a cookie;
+    the first server that receives the token verifies it.
     """
 
     def __init__(self, token: bytes = b"") -> None:
@@ -132,6 +133,16 @@ class Session:
     def token(self) -> bytes:
         """The current token; empty if the session has seen nothing."""
         return self._token
+
+    @property
+    def text(self) -> str:
+        """The token as text that fits into a cookie or a URL."""
+        return to_text(self._token)
+
+    @classmethod
+    def from_text(cls, text: str) -> Session:
+        """Continues the session with this `text`. The empty text begins a new one."""
+        return cls(from_text(text, "a session token", "SESSION_TOKEN_INVALID"))
 
     def merge(self, token: bytes) -> None:
         """Adds everything that another session has seen, for example that of a message's sender."""

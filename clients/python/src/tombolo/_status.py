@@ -2,6 +2,9 @@
 
 A call is retried only if that is safe: a read after any transient failure, a write with a request id
 even if its outcome is unknown, and any other call only if the attempt certainly had no effect.
+
+A node says in the metadata `retry` whether a failure is transient, and whether it can have had an effect. For errors of
+the transport, of proxies and of nodes before release 0.5, the code and the reason decide.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ _BY_CODE: dict[str, type[TomboloError]] = {
     "UNAVAILABLE": errors.UnavailableError,
     "UNIMPLEMENTED": errors.InvalidArgumentError,
 }
-# The reasons of UNAVAILABLE that rule out any effect.
+# The reasons of UNAVAILABLE with which nodes before release 0.5 rule out any effect.
 REJECTIONS = {
     "ATTACHMENT_PENDING",
     "CLOCK_OUT_OF_BOUNDS",
@@ -65,21 +68,27 @@ REJECTIONS = {
     "SHARD_SPLIT",
     "SPLIT_PENDING",
 }
-# A server gives these without looking up the request id, so they say nothing about an earlier attempt.
+# A server gives these without looking up the request id, so they say nothing about an earlier attempt: the time, the
+# node or the settings may have been different then.
 _EARLY_REFUSALS = {
+    "ACK_REGIONS_TOO_MANY",
     "COUNTERS_WENT_BACK",
+    "MESSAGE_TOO_LARGE",
+    "NAMESPACE_NOT_FOUND",
     "NOT_HOLDER",
     "NOT_HOME",
     "PERMISSION_DENIED",
     "REGION_FENCED",
     "SEEN_WRITES_LOST",
     "SESSION_NOT_CAUGHT_UP",
+    "TTL_INVALID",
     "UNAUTHENTICATED",
     "UPGRADE_NEEDED",
+    "VALUE_TOO_LARGE",
     "WRONG_REGION",
 }
 _UNKNOWN = "; whether the write was applied is unknown"
-_NOT_SENT = "the request was not sent"
+_TRANSIENT = ("safe", "same_id")
 _REFUSALS = (errors.InvalidArgumentError, errors.NotFoundError, errors.PreconditionError, errors.AccessDeniedError)
 
 
@@ -109,12 +118,14 @@ def from_status(code: str, message: str | None, details: bytes = b"") -> Tombolo
                 retry_after = retry.retry_delay.ToNanoseconds() / 1e9
     except DecodeError:
         info.Clear()
+    if info.domain != "tombolo":
+        info.Clear()
     reason = info.reason or None
-    if reason is None and code in ("INTERNAL", "UNKNOWN"):
-        code = "UNAVAILABLE"  # A broken connection: the errors of a node have a reason.
     if reason is None and code == "UNIMPLEMENTED":
         message = message or "the server does not have this call; it may run an older version"
     kind = _BY_REASON.get(reason) or _BY_CODE.get(code, errors.InternalError)
+    if reason is None and code in ("INTERNAL", "UNKNOWN"):
+        kind = errors.UnavailableError  # A broken connection: the errors of a node have a reason.
     return kind(message or code, code=code, reason=reason, metadata=info.metadata, retry_after=retry_after)
 
 
@@ -122,8 +133,8 @@ def had_no_effect(error: TomboloError) -> bool:
     """Whether the server rejected the attempt, or was never reached."""
     if "write" in error.metadata:
         return False
-    if error.reason is None and error.code == "UNAVAILABLE":
-        return error.message.startswith(_NOT_SENT)
+    if (retry := error.metadata.get("retry")) in _TRANSIENT:
+        return retry == "safe"
     if error.code == "RESOURCE_EXHAUSTED":
         return error.reason is not None  # Otherwise, the reply may have been too large.
     return error.reason in REJECTIONS or error.reason == "SESSION_NOT_CAUGHT_UP" or isinstance(error, _REFUSALS)
@@ -136,29 +147,42 @@ def verdict(error: TomboloError, safety: Safety = Safety.IDEMPOTENT) -> Verdict:
         return Verdict.REDIRECT
     if error.reason in ("SHARD_REBUILDING", "STORAGE_FAILED", "WRONG_REGION"):
         return Verdict.OTHER_NODE
-    if error.code == "UNAVAILABLE":
-        return Verdict.RETRY if error.reason else Verdict.OTHER_NODE
-    # A node that shuts down cancels its unfinished calls.
-    if error.code == "CANCELLED" or (error.code == "RESOURCE_EXHAUSTED" and error.retry_after is not None):
-        return Verdict.RETRY
-    return Verdict.GIVE_UP
+    if not _is_transient(error):
+        return Verdict.GIVE_UP
+    return Verdict.RETRY if error.reason or error.code in ("CANCELLED", "RESOURCE_EXHAUSTED") else Verdict.OTHER_NODE
+
+
+def _is_transient(error: TomboloError) -> bool:
+    if error.code == "DEADLINE_EXCEEDED":  # The time of the call is used up.
+        return False
+    if (retry := error.metadata.get("retry")) in (*_TRANSIENT, "never"):
+        return retry != "never"
+    if error.code == "RESOURCE_EXHAUSTED":
+        return error.retry_after is not None
+    # This includes CANCELLED: a node that shuts down cancels its unfinished calls.
+    return isinstance(error, errors.UnavailableError)
 
 
 def is_final_answer(error: TomboloError) -> bool:
     """Whether the error also tells the outcome of earlier attempts with its request id in the same region."""
-    return isinstance(error, _REFUSALS) and error.reason is not None and error.reason not in _EARLY_REFUSALS
+    is_refusal = isinstance(error, _REFUSALS) and not _is_transient(error)
+    return is_refusal and error.reason is not None and error.reason not in _EARLY_REFUSALS
 
 
 def outcome_unknown(error: TomboloError) -> errors.OutcomeUnknownError:
     message = error.message + _UNKNOWN
+    # The last attempt may say `safe`, but that is not true of the call.
+    metadata = error.metadata | {"retry": "same_id"} if error.metadata.get("retry") == "safe" else error.metadata
     return errors.OutcomeUnknownError(
-        message, code=error.code, reason=error.reason, metadata=error.metadata, retry_after=error.retry_after
+        message, code=error.code, reason=error.reason, metadata=metadata, retry_after=error.retry_after
     )
 
 
 def without_effect(error: errors.OutcomeUnknownError) -> TomboloError:
     """The same error for a commit that has only checks."""
-    kinds = {"DEADLINE_EXCEEDED": errors.DeadlineExceededError, "INTERNAL": errors.InternalError}
+    kinds: dict[str, type[TomboloError]] = {"DEADLINE_EXCEEDED": errors.DeadlineExceededError}
+    if error.reason:
+        kinds["INTERNAL"] = errors.InternalError
     kind, message = kinds.get(error.code, errors.UnavailableError), error.message.replace(_UNKNOWN, "")
     return kind(message, code=error.code, reason=error.reason, metadata=error.metadata, retry_after=error.retry_after)
 
@@ -168,7 +192,7 @@ def closed() -> TomboloError:
 
 
 def not_sent(cause: str) -> TomboloError:
-    return errors.UnavailableError(f"{_NOT_SENT}: {cause}")
+    return errors.UnavailableError(f"the request was not sent: {cause}", metadata={"retry": "safe"})
 
 
 def no_answer(address: str) -> TomboloError:

@@ -60,6 +60,8 @@ class WriteOptions(TypedDict, total=False):
     """Waits until this many other regions have the write, or raises `ReplicationPendingError`."""
     request_id: RequestId | None
     """Repeats a write whose outcome is unknown."""
+    idempotency_key: str | None
+    """Any text. For ten minutes, writes of one key with the same text take effect once, from whichever process."""
     timeout: Duration | None
     """Limits the call with all its attempts."""
 
@@ -117,9 +119,11 @@ class Entry:
     merged: Merged | None = None
     """With siblings and a merge function, a read has this or `merge_error`. A scan has neither."""
     merge_error: MergeFailure | None = None
+    is_prefix: bool = False
+    """In a scan with a `delimiter`: `key` stands for all keys that begin with it, and has no versions."""
 
     def __bool__(self) -> bool:
-        return bool(self.versions)
+        return bool(self.versions) or self.is_prefix
 
     @property
     def values(self) -> list[Value]:
@@ -144,10 +148,22 @@ class Entry:
             return default
         if not isinstance(text, bytes):
             raise TypeMismatchError("the value is a typed one, not JSON", reason="TYPE_MISMATCH")
-        try:
-            return json.loads(text.decode())
-        except (ValueError, RecursionError) as error:
-            raise TypeMismatchError(f"the value cannot be read as JSON: {error}", reason="TYPE_MISMATCH") from None
+        return parse_json(text)
+
+
+def parse_json(text: bytes) -> Any:
+    try:
+        return json.loads(text.decode())
+    except (ValueError, RecursionError) as error:
+        raise TypeMismatchError(f"the value cannot be read as JSON: {error}", reason="TYPE_MISMATCH") from None
+
+
+class Page(NamedTuple):
+    """A part of a scan."""
+
+    entries: list[Entry]
+    next: str | None
+    """The `after` of the next page, which may be empty; `None` at the end. It fits into a URL."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 from typing_extensions import TypeVarTuple, Unpack
 
 from .._connection import Connection
+from .._patience import Doubt
 from .._status import closed
 from ..errors import InvalidArgumentError
 
@@ -120,6 +121,7 @@ class Runtime:
     """Owns the sockets and the tasks of one client."""
 
     def __init__(self) -> None:
+        self.doubt = Doubt()
         self._closed = Event()
         self._sockets: weakref.WeakSet[Socket] = weakref.WeakSet()
         self._jobs: set[Job[Any]] = set()

@@ -13,7 +13,8 @@ from .. import _encode as encode
 from .. import _methods as methods
 from .._batch import Batch, Operations
 from .._proto import kv_pb2
-from .._types import CommitResult, Data, Duration, Entry, Field, ReadOptions, Value, WriteOptions, WriteResult
+from .._text import from_text
+from .._types import CommitResult, Data, Duration, Entry, Field, Page, ReadOptions, Value, WriteOptions, WriteResult
 from ..errors import ConflictMovedError, InvalidArgumentError, TypeMismatchError
 from . import reads
 from .scope import Scope
@@ -32,6 +33,14 @@ def _typed(entry: Entry, kind: type[T], *, is_field: bool = False) -> T | None:
         message = f"the value is {_KINDS[type(values[0])]}, not {_KINDS[kind]}; `read` returns values of every type"
         raise TypeMismatchError(message, reason="TYPE_MISMATCH")
     return None
+
+
+def _scan_request(
+    prefix: Data, start: Data, end: Data | None, reverse: bool, keys_only: bool, delimiter: Data
+) -> kv_pb2.ScanRequest:
+    request = kv_pb2.ScanRequest(reverse=reverse, keys_only=keys_only, delimiter=encode.data(delimiter, "a delimiter"))
+    request.prefix, request.start_key, request.end_key = encode.key_range(prefix, start, end)
+    return request
 
 
 class Keys:
@@ -76,13 +85,35 @@ class Keys:
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
+        delimiter: Data = b"",
         **options: Unpack[ReadOptions],
     ) -> AsyncIterator[Entry]:
-        """The keys with the prefix, from `start` up to but not including `end`, in byte order."""
-        request = kv_pb2.ScanRequest(reverse=reverse, keys_only=keys_only)
-        request.prefix, request.start_key, request.end_key = encode.key_range(prefix, start, end)
+        """The keys with the prefix, from `start` up to but not including `end`, in byte order.
+
+        Keys that have `delimiter` after the prefix are cut after it. Each such part is one entry, with `is_prefix`.
+        """
+        request = _scan_request(prefix, start, end, reverse, keys_only, delimiter)
         limit = None if limit is None else encode.integer(limit, "limit", bits=63)
         return reads.scan(self._scope, self._scope.plan_read(**options), request, limit)
+
+    async def page(
+        self,
+        prefix: Data = b"",
+        *,
+        limit: int = 100,
+        after: str | None = None,
+        start: Data = b"",
+        end: Data | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        delimiter: Data = b"",
+        **options: Unpack[ReadOptions],
+    ) -> Page:
+        """Up to `limit` entries of a `scan`. For the next ones, repeat the call with the page's `next` as `after`."""
+        request = _scan_request(prefix, start, end, reverse, keys_only, delimiter)
+        request.page_token = b"" if after is None else from_text(after, "a page token", "PAGE_TOKEN_INVALID")
+        limit = encode.integer(limit, "limit", lowest=1, bits=63)
+        return await reads.read_page(self._scope, self._scope.plan_read(**options), request, limit)
 
     async def count(self, prefix: Data = b"", **options: Unpack[ReadOptions]) -> int:
         """The number of keys with the prefix. It scans them, without their values."""

@@ -8,8 +8,9 @@ from time import monotonic
 from .. import _decode as decode
 from .. import _methods as methods
 from .._proto import kv_pb2, types_pb2
-from .._types import Entry
-from ..errors import InternalError, TomboloError, UnavailableError
+from .._text import to_text
+from .._types import Entry, Page
+from ..errors import InternalError, PreconditionError, TomboloError, UnavailableError
 from .calls import Resumable
 from .jobs import gather
 from .scope import Read, Scope
@@ -33,6 +34,8 @@ async def read_key(scope: Scope, read: Read, request: kv_pb2.GetRequest) -> Entr
 
 
 async def _whole(scope: Scope, read: Read, result: kv_pb2.KeyResult, keys_only: bool) -> Entry:
+    if result.is_prefix:
+        return Entry(result.key, (), b"", is_prefix=True)
     # Batches and scans have no token for the remaining elements, so the read starts over.
     # A server also merges only so many conflicts in one batch.
     is_unmerged = result.merge_error.reason == types_pb2.MERGE_ERROR_REASON_UNAVAILABLE
@@ -72,6 +75,7 @@ async def scan(scope: Scope, read: Read, request: kv_pb2.ScanRequest, limit: int
         while limit != 0:
             request.limit = limit or 0
             page = await _next_page(stream, request, monotonic() + read.timeout)
+            _check_delimiter(request, page)
             scope.observe(read.token, page)
             request.page_token = page.page_token
             results = page.results[:limit]
@@ -87,6 +91,20 @@ async def scan(scope: Scope, read: Read, request: kv_pb2.ScanRequest, limit: int
         raise
     finally:
         stream.close()
+
+
+async def read_page(scope: Scope, read: Read, request: kv_pb2.ScanRequest, limit: int) -> Page:
+    entries = [entry async for entry in scan(scope, read, request, limit)]  # noqa: C416, RUF100
+    # The scan has left the request at its position.
+    return Page(entries, to_text(request.page_token) or None)
+
+
+def _check_delimiter(request: kv_pb2.ScanRequest, page: kv_pb2.ScanResponse) -> None:
+    """An earlier server ignores the delimiter, and returns the keys that it should have cut."""
+    keys = (result.key for result in page.results if not result.is_prefix)
+    if request.delimiter and any(request.delimiter in key[len(request.prefix) :] for key in keys):
+        message = "a scan with a delimiter needs release 0.5, but the node that has answered is older"
+        raise PreconditionError(message, reason="UPGRADE_NEEDED")
 
 
 async def _next_page(

@@ -51,7 +51,8 @@ def _rewrite(rule: str, entry: Entry, ttl: Duration) -> Batch:
     if rule == "json":
         # These patches change nothing.
         patch = Operations()._add((), ttl, merge_patch=b"{}" if value.startswith(b"{") else value)
-        return Batch().check_context(key, entry.context).mutate(key, patch)
+        # A document keeps its context when it expires.
+        return Batch().check_present(key).check_context(key, entry.context).mutate(key, patch)
     batch = Batch()._check(key, replaces_in_place=encode.dot(dot)) if rule == "lww" else Batch().check_dot(key, dot)
     return batch.put(key, value, ttl=ttl)
 

@@ -157,6 +157,11 @@ class Watch:
                 self._give_up_at = self._give_up_at or monotonic() + self._give_up_after
                 if error.code == "DEADLINE_EXCEEDED":  # The node has waited in vain, as for a quorum.
                     error = UnavailableError(error.message, code="UNAVAILABLE", reason=error.reason)
+                elif error.code == "UNAUTHENTICATED" and not is_first:
+                    # The token of the stream has expired or was revoked. The client may have a new one.
+                    self._stream.close()
+                    await self._runtime.sleep(_RETRY_PAUSE)
+                    continue
                 await self._stream.recover(error, min(self._give_up_at, monotonic() + _STEP_MAX))
                 continue
             self._connected_at = self._connected_at or monotonic()

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError, Message
 
 from .. import _process as process
 from .. import _status as status
-from .._call import Call, timeout_header
+from .._call import Call
 from .._config import Config, host_of
 from .._connection import Connection
 from .._methods import Method, Reply
@@ -54,12 +54,14 @@ class Channel:
         try:
             reply = stream.read(patience, until)
             if reply is None or stream.read(patience, until) is not None:
-                raise UnavailableError("the server has not sent exactly one reply")
+                raise status.from_status("INTERNAL", "the server has not sent exactly one reply")
             return reply
         finally:
             stream.cancel()
 
     def connection(self, until: float) -> Connection:
+        if connection := self._connection:
+            self.runtime.doubt.check(connection)
         with self._lock:
             # In this order, because the job sets the connection without the lock.
             is_connecting = self._connecting is not None and not self._connecting.done()
@@ -135,7 +137,7 @@ class Stream(Generic[Reply]):
         self._channel, self._method, self._server_until = channel, method, server_until
         self._process = process.identity()
         self._changed = Signal()
-        self._call = Call(method.path, request.SerializeToString(), dict(metadata), self._changed.set)
+        self._call = Call(method.path, request.SerializeToString(), metadata, self._changed.set)
         self._is_cancelled = False
 
     def __del__(self) -> None:
@@ -145,8 +147,24 @@ class Stream(Generic[Reply]):
         """The next message, or `None` at the end."""
         self._check()
         call, connection = self._call, self._connection or self._start(patience, until)
-        watchdog = Watchdog(connection, call, patience)
-        while not call.has_ended and not call.replies:
+        try:
+            self._wait(connection, patience, until)
+        except BaseException:  # Also the caller's own timeout, which cancels its task.
+            if not call.has_ended:
+                self._channel.runtime.doubt.note_given_up(connection)
+            raise
+        if call.replies:
+            try:
+                return self._method.reply.FromString(connection.take(call))
+            except DecodeError as error:
+                raise status.from_status("INTERNAL", f"a reply is malformed: {error}") from None
+        if call.error:
+            raise copy.copy(call.error)
+        return None
+
+    def _wait(self, connection: Connection, patience: Patience, until: float) -> None:
+        watchdog = Watchdog(connection, self._call, patience)
+        while not self._call.has_ended and not self._call.replies:
             if monotonic() >= until:
                 raise status.no_answer(self._channel.address)
             if watchdog.gives_up():
@@ -154,21 +172,13 @@ class Stream(Generic[Reply]):
                 raise status.no_answer(self._channel.address)
             self._changed.wait(min(until, watchdog.check_at))
             self._check()
-        if call.replies:
-            try:
-                return self._method.reply.FromString(connection.take(call))
-            except DecodeError as error:
-                raise UnavailableError(f"a reply is malformed: {error}") from None
-        if call.error:
-            raise copy.copy(call.error)
-        return None
 
     def _start(self, patience: Patience, until: float) -> Connection:
         while True:
             connection = self._channel.connection(min(until, monotonic() + patience.interval + patience.silence))
             self._check()
             if self._server_until is not None:
-                self._call.metadata["grpc-timeout"] = timeout_header(self._server_until - monotonic())
+                self._call.timeout = self._server_until - monotonic()
             if connection.start(self._call):
                 break
             if monotonic() >= until:

@@ -30,6 +30,7 @@ from .delete_prefix import delete_prefix
 from .io import Runtime
 from .keys import Keys
 from .lock import Lock
+from .mirror import Mirror, open_mirror
 from .policy import NamespacePolicy
 from .regions import Regions
 from .router import Router
@@ -174,6 +175,15 @@ class Namespace(Keys):
             request.snapshot.SetInParent()
         limit = float("inf") if give_up_after is None else encode.timeout(give_up_after, "give_up_after")
         return Watch(self._scope, request, checkpoints, limit)
+
+    def mirror(self, prefix: Data = b"", *, saved: str | None = None, timeout: Duration | None = None) -> Mirror:
+        """A local copy of the keys with a prefix, which follows their changes. The rule must be `lww`.
+
+        It returns after the first snapshot, and `timeout` limits the wait for each part of that. With `saved`, the
+        result of `Mirror.save`, it returns at once with those values, and catches up in the background.
+        """
+        scope = replace(self._scope, default_timeout=self._scope.timeout(timeout))
+        return open_mirror(scope, encode.data(prefix, "a prefix"), saved)
 
     def lock(
         self,

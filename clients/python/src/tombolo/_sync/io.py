@@ -23,6 +23,7 @@ from typing_extensions import TypeVarTuple, Unpack
 
 from .. import _process as process
 from .._connection import Connection
+from .._patience import Doubt
 from .._status import closed
 from ..errors import ClosedError
 
@@ -150,6 +151,7 @@ class Runtime:
     """Owns the sockets of one client."""
 
     def __init__(self) -> None:
+        self.doubt = Doubt()
         self._lock = threading.Lock()
         self._closed = Event()
         self._sockets: weakref.WeakSet[Socket] = weakref.WeakSet()

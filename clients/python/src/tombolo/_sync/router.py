@@ -185,7 +185,7 @@ def _explained(error: TomboloError, has_tls: bool) -> TomboloError:
     """Names the likely cause of a failure that the transport reports."""
     if error.reason is not None:
         return error
-    if error.code == "UNIMPLEMENTED":
+    if error.code == "UNIMPLEMENTED" and "HTTP status" not in error.message:
         return InvalidArgumentError("this is a gRPC server, but not a Tombolo node")
     if error.code == "DEADLINE_EXCEEDED" or error.message.endswith(" in time"):
         return UnavailableError("no reply in time")

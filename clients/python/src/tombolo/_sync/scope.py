@@ -20,7 +20,7 @@ from .._placement import Need, Purpose
 from .._proto import conflict_pb2, kv_pb2, namespace_pb2, types_pb2
 from .._session import Session
 from .._types import Consistency, Duration, RequestId, RequestIdInDoubt
-from ..errors import OutcomeUnknownError, ReplicationPendingError, TomboloError
+from ..errors import InvalidArgumentError, OutcomeUnknownError, ReplicationPendingError, TomboloError
 from .calls import Trip, call
 from .failover import FailoverTrip
 from .regions import Regions, read_namespace
@@ -153,8 +153,13 @@ class Scope:
         *,
         ack_regions: int = 0,
         request_id: RequestId | None = None,
+        idempotency_key: str | None = None,
         timeout: Duration | None = None,
     ) -> Reply:
+        if idempotency_key is not None:
+            if request_id is not None:
+                raise InvalidArgumentError("pass either `request_id` or `idempotency_key`, not both")
+            request_id = encode.request_id(self.namespace, key, idempotency_key)
         token = self.session.token if self.session else b""
         request.namespace, request.session_token = self.namespace, token
         request.ack_regions = encode.integer(ack_regions, "ack_regions")
