@@ -1,0 +1,304 @@
+/** The calls for the keys of one namespace. Writes are commits and reads are batches, so keys travel in the body. */
+
+import { type Call, type Caller, type CallOptions, TIMEOUT_MAX_MS } from './call.js';
+import type { Commit, CommitResult, Operation, Write, WriteResult } from './commit.js';
+import { decodeCommit, encodeCommit } from './commit.js';
+import { Entry } from './entry.js';
+import { amended, hasReason, invalid, refused, TomboloError, tooOld } from './error.js';
+import { Mirror, type MirrorOptions } from './mirror.js';
+import { newRequestId, requestIdOf } from './request-id.js';
+import type { Session } from './session.js';
+import { type Store, transact, type Transaction } from './transaction.js';
+import { type Batch, batches, watch, type WatchEvent, type WatchOptions } from './watch.js';
+import * as wire from './wire.js';
+import { base64, type Bytes, duration, optional } from './wire.js';
+
+/** See docs/concepts/consistency.md. `maxStaleness` is in milliseconds. */
+export type Consistency = 'linearizable' | 'causal' | 'local' | 'global' | { maxStaleness: number };
+
+export interface ReadOptions extends CallOptions {
+  /** `linearizable` by default, also in a session. */
+  consistency?: Consistency | undefined;
+  keysOnly?: boolean | undefined;
+}
+
+export interface ScanOptions extends ReadOptions, wire.Range {
+  reverse?: boolean | undefined;
+  /** The most entries to return. By default, a page has 100, and a scan has all. */
+  limit?: number | undefined;
+  /** Lists one level: all keys that have the same text between `prefix` and this delimiter become one entry. */
+  delimiter?: Bytes | undefined;
+  /** The `next` of a page with the same options. */
+  after?: string | undefined;
+}
+
+export interface Page {
+  /** Fewer than `limit` at the end, or if they have about 4 MiB. */
+  entries: Entry[];
+  /** Text for a link to the next page. Absent at the end. */
+  next: string | undefined;
+}
+
+export interface ReplicationOptions extends CallOptions {
+  /** Waits until this many other regions have the write. */
+  ackRegions?: number | undefined;
+}
+
+export interface CommitOptions extends ReplicationOptions {
+  /** Any text. For ten minutes, equal calls with the same text and the same first key take effect once. */
+  idempotencyKey?: string | undefined;
+  /** Repeats the write whose error has this `requestId`. If the repeat is refused, the outcome stays `unknown`. */
+  requestId?: string | undefined;
+}
+
+export interface WriteOptions extends CommitOptions {
+  /** The write replaces only the versions that the entry with this context had. It is no condition. */
+  context?: string | undefined;
+}
+
+export interface ExpiringWriteOptions extends WriteOptions {
+  /** The time to live, in milliseconds. */
+  ttl?: number | undefined;
+}
+
+export interface TouchOptions extends ReplicationOptions {
+  /** Accepts that the touch may undo another region's deletion, under the rules `siblings` and `json`. */
+  force?: boolean | undefined;
+}
+
+const SCAN_PAGE_KEYS = 1000;
+
+function encodeConsistency(level: Consistency = 'linearizable'): string {
+  return typeof level === 'string' ? level : `stale:${duration(level.maxStaleness, 'maxStaleness')}`;
+}
+
+/** A node before release 0.5 ignores the delimiter of a scan that another node forwards. */
+function expectCut(entries: Entry[], prefix: Bytes, delimiter: Bytes): void {
+  const [start, bytes] = [Buffer.byteLength(prefix), wire.toBuffer(delimiter, 'delimiter')];
+  if (bytes.length > 0 && entries.some((it) => !it.isPrefix && it.keyBytes.includes(bytes, start))) {
+    throw tooOld('a node has ignored the delimiter');
+  }
+}
+
+export class Namespace {
+  readonly name: string;
+  readonly session: Session | undefined;
+  readonly #caller: Caller;
+
+  /** @internal */
+  constructor(caller: Caller, name: string, session?: Session) {
+    // The name is part of paths. The node has the exact rule.
+    if (typeof name !== 'string' || !/^[\w-]+$/.test(name)) {
+      throw invalid(
+        `\`${name}\` is not the name of a namespace, which has only a-z, 0-9, - and _`,
+        'NAMESPACE_INVALID',
+      );
+    }
+    this.#caller = caller;
+    this.name = name;
+    this.session = session;
+  }
+
+  /** The same namespace, with all reads and writes in this session. */
+  withSession(session: Session): Namespace {
+    return new Namespace(this.#caller, this.name, session);
+  }
+
+  /** Returns `undefined` if the key is absent. */
+  async get(key: Bytes, options: ReadOptions = {}): Promise<Entry | undefined> {
+    return (await this.getMany([key], options))[0];
+  }
+
+  /** Gets up to 128 keys. */
+  async getMany(keys: readonly Bytes[], options: ReadOptions = {}): Promise<(Entry | undefined)[]> {
+    if (keys.length === 0) return [];
+    return (await this.#batchGet(keys, options)).map((it) => new Entry(it)).map((it) => (it.exists ? it : undefined));
+  }
+
+  /** Like `get`, but an absent key has an entry, too, with the context of its absence. */
+  async read(key: Bytes, options: ReadOptions = {}): Promise<Entry> {
+    const [result] = (await this.#batchGet([key], options)) as [wire.KeyResult];
+    return new Entry(result);
+  }
+
+  async put(key: Bytes, value: Bytes, options: ExpiringWriteOptions = {}): Promise<WriteResult> {
+    return this.#write({ key, put: value, ttl: options.ttl }, options);
+  }
+
+  /** Also succeeds if the key is absent. */
+  async delete(key: Bytes, options: WriteOptions = {}): Promise<WriteResult> {
+    return this.#write({ key, delete: true }, options);
+  }
+
+  /** Changes some fields of a document, with a JSON merge patch: `null` removes a field. */
+  async patch(key: Bytes, patch: object, options: ExpiringWriteOptions = {}): Promise<WriteResult> {
+    return this.mutate(key, [{ patch, ttl: options.ttl }], options);
+  }
+
+  /** Applies operations to a typed value, atomically. */
+  async mutate(key: Bytes, operations: readonly Operation[], options: WriteOptions = {}): Promise<WriteResult> {
+    return this.#write({ key, mutate: operations }, options);
+  }
+
+  /** Adds `by`, or 1, to a counter, and returns its sum. The counter keeps the deadline of its first `ttl`. */
+  async incr(
+    key: Bytes,
+    options: CommitOptions & { by?: number | bigint; ttl?: number | undefined } = {},
+  ): Promise<bigint> {
+    const rest = this.#caller.budget(options);
+    const { sum } = await this.mutate(key, [{ add: options.by ?? 1, ttl: options.ttl }], options);
+    try {
+      return sum ?? (await this.get(key, rest()))?.counter ?? 0n;
+    } catch (cause) {
+      const message = `the addition is committed, but its sum could not be read: ${String(cause)}`;
+      const fields = { message, outcome: 'committed', cause } as const;
+      throw cause instanceof TomboloError
+        ? amended(cause, fields)
+        : new TomboloError({ code: 'CANCELLED', reason: '', ...fields });
+    }
+  }
+
+  /** Lets a value or a counter expire `ttl` milliseconds from now. False if the key has no value, or several. */
+  async touch(key: Bytes, ttl: number, options: TouchOptions = {}): Promise<boolean> {
+    const { force, ackRegions } = options;
+    const body = { keyBase64: base64(key, 'key'), ttl: duration(ttl, 'ttl'), force, ackRegions };
+    return (await this.#call<{ touched: boolean }>(':touch', { body, write: {} }, options)).touched;
+  }
+
+  /** Applies all writes atomically, if all checks hold. A failed check is no error. */
+  async commit(commit: Commit, options: CommitOptions = {}): Promise<CommitResult> {
+    return decodeCommit(commit, await this.#commit(commit, options));
+  }
+
+  /**
+   * Runs `body`, and commits its writes if no key that it has read has changed. Otherwise it runs `body` again, so
+   * that must have no other effects. If `body` throws, nothing is written. The timeout is for all attempts.
+   */
+  async transaction<T>(
+    body: (transaction: Transaction) => T | Promise<T>,
+    options: ReplicationOptions = {},
+  ): Promise<T> {
+    const { idempotencyKey, requestId } = options as CommitOptions;
+    if (idempotencyKey !== undefined || requestId !== undefined) {
+      throw invalid('a transaction takes neither `idempotencyKey` nor `requestId`; let it recognize its own result');
+    }
+    const rest = this.#caller.budget(options);
+    const store: Store = {
+      read: async (key) => {
+        const [result] = (await this.#batchGet([key], rest())) as [wire.KeyResult];
+        if (result.versions.some(({ value }) => (value?.data ?? value?.dataBase64) === undefined)) {
+          throw refused('TYPE_MISMATCH', 'a transaction can mutate a typed value, but not read it');
+        }
+        return new Entry(result);
+      },
+      commit: (commit, attempt) =>
+        this.#commit(commit, { ...rest(), ackRegions: commit.writes?.length ? options.ackRegions : 0 }, attempt),
+    };
+    return transact(store, body, rest);
+  }
+
+  /** One page of a range, in byte order. */
+  async page(options: ScanOptions = {}): Promise<Page> {
+    const { prefix = '', delimiter, reverse, keysOnly, limit = 100, after } = options;
+    if (!Number.isSafeInteger(limit) || limit < 1) throw invalid(`\`limit\` must be a positive integer, not ${limit}`);
+    const rest = this.#caller.budget(options);
+    const query = {
+      ...wire.encodeRange(options),
+      delimiterBase64: optional(delimiter, base64, 'delimiter'),
+      consistency: encodeConsistency(options.consistency),
+      pageToken: after,
+      reverse,
+      keysOnly,
+      limit,
+    };
+    const reply = await this.#call<{ results: wire.KeyResult[]; pageToken: string }>('', { query }, options);
+    const entries = (await this.#complete(reply.results, options, rest)).map((it) => new Entry(it));
+    expectCut(entries, prefix, delimiter ?? '');
+    return {
+      entries: entries.filter((it) => it.exists || it.isPrefix),
+      next: wire.urlSafe(reply.pageToken) || undefined,
+    };
+  }
+
+  /** All entries of a range. It reads page by page, and the timeout is for each page. */
+  async *scan(options: ScanOptions = {}): AsyncGenerator<Entry, void> {
+    let { after, limit = Infinity } = options;
+    do {
+      const { entries, next } = await this.page({ ...options, after, limit: Math.min(limit, SCAN_PAGE_KEYS) });
+      yield* entries;
+      [after, limit] = [next, limit - entries.length];
+    } while (after !== undefined && limit > 0);
+  }
+
+  /** The changes of a range, each at least once. It starts when the loop does, and its first event is a checkpoint. */
+  watch(options: WatchOptions = {}): AsyncGenerator<WatchEvent, void> {
+    return watch(this.#caller, this.name, options);
+  }
+
+  /** A local copy of a prefix that follows all changes. It resolves when the copy is complete. Needs the rule `lww`. */
+  async mirror(options: MirrorOptions = {}): Promise<Mirror> {
+    return Mirror.open((start) => this.#lwwBatches(start), this.name, options);
+  }
+
+  /** @internal */
+  async rule(options: CallOptions): Promise<string> {
+    const reply = await this.#caller.call<{ namespace: { rule: string } }>(
+      { path: `/v1/namespaces/${this.name}` },
+      options,
+    );
+    return reply.namespace.rule.replace('RULE_', '').toLowerCase();
+  }
+
+  async *#lwwBatches(options: WatchOptions): AsyncGenerator<Batch> {
+    const timeout = options.giveUpAfter === undefined ? undefined : TIMEOUT_MAX_MS;
+    const rule = options.snapshot ? await this.rule({ signal: options.signal, timeout }) : 'lww';
+    if (rule !== 'lww') throw refused('TYPE_MISMATCH', `a mirror needs the rule lww, but \`${this.name}\` has ${rule}`);
+    yield* batches(this.#caller, this.name, options);
+  }
+
+  #call<T>(suffix: string, call: Omit<Call, 'path'>, options: CallOptions): Promise<T> {
+    return this.#caller.call({ ...call, path: `/v1/kv/${this.name}${suffix}` }, options, this.session);
+  }
+
+  async #batchGet(keys: readonly Bytes[], options: ReadOptions): Promise<wire.KeyResult[]> {
+    const rest = this.#caller.budget(options);
+    const body = { keysBase64: keys.map((it) => base64(it, 'key')), keysOnly: options.keysOnly };
+    const query = { consistency: encodeConsistency(options.consistency) };
+    const { results } = await this.#call<{ results: wire.KeyResult[] }>(':batchGet', { body, query }, options);
+    return this.#complete(results, options, rest);
+  }
+
+  /** Reads the sets and maps again of which a batch or a scan has returned only a part. */
+  async #complete(results: wire.KeyResult[], options: ReadOptions, rest: () => CallOptions): Promise<wire.KeyResult[]> {
+    for (const result of results.filter((it) => it.partial)) {
+      const key = wire.decode(result.key, result.keyBase64).toString('base64url');
+      const query = { allElements: true, consistency: encodeConsistency(options.consistency) };
+      try {
+        const whole = await this.#call<wire.KeyResult & { nextElementToken?: string }>(`/=${key}`, { query }, rest());
+        if (whole.nextElementToken) throw refused('TOO_MANY_ELEMENTS', 'the elements of a value exceed 64 MiB');
+        [result.versions, result.context] = [whole.versions, whole.context];
+      } catch (error) {
+        if (!hasReason(error, 'KEY_ABSENT')) throw error;
+        [result.versions, result.context] = [[], error.details.context ?? ''];
+      }
+    }
+    return results;
+  }
+
+  async #write(write: Write, options: WriteOptions): Promise<WriteResult> {
+    const { results } = await this.commit({ writes: [{ ...write, context: options.context }] }, options);
+    return (results as [WriteResult])[0];
+  }
+
+  async #commit(commit: Commit, options: CommitOptions, attempt?: object): Promise<wire.CommitResponse> {
+    const { idempotencyKey, requestId, ackRegions } = options;
+    if (idempotencyKey !== undefined && requestId !== undefined) {
+      throw invalid('`idempotencyKey` cannot be combined with `requestId`');
+    }
+    const body = { ...encodeCommit(commit), ackRegions, attempt };
+    const firstKey = (commit.writes?.[0] ?? commit.checks?.[0])?.key ?? '';
+    const id =
+      idempotencyKey === undefined ? (requestId ?? newRequestId()) : requestIdOf(this.name, firstKey, idempotencyKey);
+    return this.#call(':commit', { body, write: { id, isInDoubt: requestId !== undefined } }, options);
+  }
+}
