@@ -1,0 +1,206 @@
+// Connections to the nodes, and the choice among them.
+
+package tombolo
+
+import (
+	"context"
+	"math"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/keepalive"
+)
+
+const (
+	// How long other nodes are preferred to one that has failed.
+	avoidFor = 5 * time.Second
+	// A wait that times out earlier says nothing about its connection.
+	minSilence = 250 * time.Millisecond
+	// The same for a wait that the caller cancels. That may be the caller's own timeout of one second.
+	minCanceledSilence = 900 * time.Millisecond
+)
+
+type nodes struct {
+	options []grpc.DialOption
+
+	mutex   sync.Mutex
+	all     []*node
+	retired map[*connection]bool
+	closed  bool
+}
+
+type node struct {
+	address  string
+	current  *connection
+	failedAt time.Time
+}
+
+type connection struct {
+	*grpc.ClientConn
+	node      *node
+	users     int
+	repliedAt atomic.Pointer[time.Time]
+}
+
+func (c *connection) markReply() {
+	now := time.Now()
+	c.repliedAt.Store(&now)
+}
+
+// seemsDead judges a wait that has just ended without an answer. A healthy node answers before a deadline, but it cannot
+// foresee a cancellation.
+func (c *connection) seemsDead(ctx context.Context, waited time.Duration) bool {
+	if ctx.Err() != context.Canceled || context.Cause(ctx) == context.DeadlineExceeded {
+		return waited >= minSilence
+	}
+	repliedAt := c.repliedAt.Load()
+	return waited >= minCanceledSilence && (repliedAt == nil || time.Since(*repliedAt) >= waited)
+}
+
+type bearer string
+
+// Connect has checked this.
+func (b bearer) RequireTransportSecurity() bool { return false }
+
+func (b bearer) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	return map[string]string{"authorization": "Bearer " + string(b)}, nil
+}
+
+func dialOptions(config Config) []grpc.DialOption {
+	transport := insecure.NewCredentials()
+	if config.TLS != nil {
+		transport = credentials.NewTLS(config.TLS)
+	}
+	options := []grpc.DialOption{
+		grpc.WithTransportCredentials(transport),
+		// gRPC then repeats only what no server has processed, so an error tells whether its attempt was sent.
+		grpc.WithDisableRetry(),
+		// HTTPS_PROXY is meant for the internet.
+		grpc.WithNoProxy(),
+		// By default, a node that is back is noticed after up to two minutes.
+		grpc.WithConnectParams(grpc.ConnectParams{
+			Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 2, Jitter: 0.2, MaxDelay: time.Second},
+			MinConnectTimeout: 5 * time.Second,
+		}),
+		// Finds a dead connection even if every call gives up too early to tell.
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 10 * time.Second}),
+		// The servers limit their replies, but to more than gRPC's 4 MiB.
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)),
+	}
+	if config.Token != "" {
+		options = append(options, grpc.WithPerRPCCredentials(bearer(config.Token)))
+	}
+	return append(options, config.DialOptions...)
+}
+
+func newNodes(config Config) (*nodes, error) {
+	n := &nodes{options: dialOptions(config), retired: map[*connection]bool{}}
+	for _, address := range config.Endpoints {
+		node := &node{address: address}
+		if err := n.dial(node); err != nil {
+			n.close()
+			return nil, invalid("cannot use the endpoint %q: %v", address, err)
+		}
+		n.all = append(n.all, node)
+	}
+	return n, nil
+}
+
+// dial gives the node a new connection. With "passthrough", each reconnection looks up the name again.
+func (n *nodes) dial(node *node) error {
+	conn, err := grpc.NewClient("passthrough:///"+node.address, n.options...)
+	if err == nil {
+		node.current = &connection{ClientConn: conn, node: node}
+	}
+	return err
+}
+
+// acquire returns the connection of the best node, or nil after close. A node that is connected beats one that is not,
+// so a frozen node gets no calls until it answers a handshake. Then a node beats one that has failed recently.
+// Among equals, the attempts of a call take turns, from a random node on.
+func (n *nodes) acquire(previous *node) *connection {
+	n.mutex.Lock()
+	defer n.mutex.Unlock()
+	if n.closed {
+		return nil
+	}
+	first := rand.IntN(len(n.all))
+	for i, node := range n.all {
+		if node == previous {
+			first = i + 1
+		}
+	}
+	var best *connection
+	bestRank := math.MaxInt
+	for i := range n.all {
+		node, rank := n.all[(first+i)%len(n.all)], 0
+		if node.current.GetState() != connectivity.Ready {
+			node.current.Connect()
+			rank += 2
+		}
+		if time.Since(node.failedAt) < avoidFor {
+			rank++
+		}
+		if rank < bestRank {
+			best, bestRank = node.current, rank
+		}
+	}
+	best.users++
+	return best
+}
+
+func (n *nodes) release(conn *connection) {
+	n.mutex.Lock()
+	defer n.mutex.Unlock()
+	conn.users--
+	n.closeIfUnused(conn)
+}
+
+func (n *nodes) closeIfUnused(conn *connection) {
+	if n.retired[conn] && conn.users == 0 {
+		delete(n.retired, conn)
+		go conn.Close() // It can wait for the network.
+	}
+}
+
+func (n *nodes) markFailed(node *node) {
+	n.mutex.Lock()
+	defer n.mutex.Unlock()
+	node.failedAt = time.Now()
+}
+
+// markSilent replaces a connection that has not answered. It replaces the others too, because a NAT that has forgotten
+// one has probably forgotten all. Running calls keep their connections.
+func (n *nodes) markSilent(conn *connection) {
+	n.mutex.Lock()
+	defer n.mutex.Unlock()
+	conn.node.failedAt = time.Now()
+	if n.closed || conn != conn.node.current {
+		return
+	}
+	for _, node := range n.all {
+		if old := node.current; n.dial(node) == nil {
+			n.retired[old] = true
+			n.closeIfUnused(old)
+		}
+	}
+}
+
+func (n *nodes) close() {
+	n.mutex.Lock()
+	defer n.mutex.Unlock()
+	n.closed = true
+	for _, node := range n.all {
+		node.current.Close()
+	}
+	for conn := range n.retired {
+		conn.Close()
+	}
+}

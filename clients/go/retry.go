@@ -1,0 +1,93 @@
+// What a failed attempt means, and the pause before the next one.
+
+package tombolo
+
+import (
+	"context"
+	"math/rand/v2"
+	"strings"
+	"time"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// failure is the end of one attempt. Its Outcome assumes that the request was a write.
+type failure struct {
+	*Error
+	retry bool
+	// The pause that the server has asked for.
+	delay time.Duration
+	// The server has waited until the attempt's deadline, so a longer attempt may succeed.
+	waited bool
+}
+
+// isSilence reports whether the attempt was given up without an answer.
+func (f failure) isSilence() bool {
+	return f.Reason == "" && (f.Code == codes.DeadlineExceeded || f.Code == codes.Canceled)
+}
+
+func classify(err error, sent bool) failure {
+	s := status.Convert(err)
+	f := failure{Error: &Error{Code: s.Code(), Message: s.Message()}}
+	for _, detail := range s.Details() {
+		switch detail := detail.(type) {
+		case *errdetails.ErrorInfo:
+			if detail.Domain == "tombolo" {
+				f.Reason, f.Metadata = Reason(detail.Reason), detail.Metadata
+			}
+		case *errdetails.RetryInfo:
+			f.delay = detail.RetryDelay.AsDuration()
+		}
+	}
+	if strings.HasPrefix(f.Message, "grpc: error while marshaling") {
+		f.Code = codes.InvalidArgument
+	}
+
+	var inDoubt bool
+	switch rule := f.Metadata["retry"]; {
+	case rule != "":
+		f.retry, inDoubt = rule == "safe" || rule == "same_id", rule != "safe" && rule != "never"
+	case f.Reason != "":
+		// A server before release 0.5.
+		f.retry = f.Code == codes.Unavailable || f.delay > 0 || f.Reason == "DEADLINE" || f.Reason == "STORAGE_FAILED"
+		inDoubt = !isRefusal(f.Code) && f.Code != codes.ResourceExhausted && f.Code != codes.Aborted
+	default:
+		// The transport or a proxy.
+		f.retry = !isRefusal(f.Code)
+		inDoubt = f.retry && sent
+	}
+	switch {
+	case f.Metadata["write"] == "stands" || f.Reason == "ACK_REGIONS_PENDING":
+		f.Outcome = NotReplicated
+	case f.Metadata["write"] != "" || inDoubt:
+		f.Outcome = Unknown
+	}
+	f.waited = f.Code == codes.DeadlineExceeded || f.Reason == "SESSION_NOT_CAUGHT_UP"
+	return f
+}
+
+func isRefusal(code codes.Code) bool {
+	switch code {
+	case codes.InvalidArgument, codes.NotFound, codes.AlreadyExists, codes.PermissionDenied, codes.FailedPrecondition,
+		codes.OutOfRange, codes.Unimplemented, codes.Unauthenticated:
+		return true
+	}
+	return false
+}
+
+// pauses double from first to last, with jitter.
+type pauses struct{ first, last, current time.Duration }
+
+func (p *pauses) next() time.Duration {
+	p.current = min(max(p.first, 2*p.current), p.last)
+	return p.current/2 + rand.N(p.current/2)
+}
+
+func sleep(ctx context.Context, pause time.Duration) {
+	select {
+	case <-ctx.Done():
+	case <-time.After(pause):
+	}
+}

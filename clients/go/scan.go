@@ -1,0 +1,104 @@
+package tombolo
+
+import (
+	"context"
+	"iter"
+	"strings"
+
+	"google.golang.org/grpc/codes"
+
+	pb "tombolo.example/tombolo/tombolov1"
+)
+
+// Query selects keys for a scan. The zero value selects all keys, in byte order.
+type Query struct {
+	Prefix string
+	// Start is the first key, and End the key after the last one.
+	Start, End string
+	// Delimiter lists one level of a key tree: keys that have it after Prefix are cut there; see [Entry.IsPrefix].
+	Delimiter string
+	Reverse   bool
+	KeysOnly  bool
+	// Limit is the largest number of entries. By default, a scan has no limit, and a page has 100 entries.
+	Limit int
+	// After is the Next of the previous page. All other fields except Limit must be the same as for that page.
+	After string
+}
+
+// Page is a part of a scan.
+type Page struct {
+	Entries []Entry
+	// Next is text for [Query.After] that fits into a URL. It is empty after the last page.
+	Next string
+}
+
+// Scan iterates over keys, and continues on another node if one fails. An error ends the iteration.
+// The client's timeout bounds the wait for each part, but not the whole scan.
+func (n *Namespace) Scan(ctx context.Context, query Query) iter.Seq2[Entry, error] {
+	return func(yield func(Entry, error) bool) {
+		if _, err := n.scan(ctx, query, func(entry Entry) bool { return yield(entry, nil) }); err != nil {
+			yield(Entry{}, err)
+		}
+	}
+}
+
+// Page returns the entries up to the query's limit, and the position after them.
+func (n *Namespace) Page(ctx context.Context, query Query) (Page, error) {
+	if query.Limit == 0 {
+		query.Limit = 100
+	}
+	var entries []Entry
+	next, err := n.scan(ctx, query, func(entry Entry) bool {
+		entries = append(entries, entry)
+		return true
+	})
+	if err != nil {
+		return Page{}, err
+	}
+	return Page{entries, tokenText.EncodeToString(next)}, nil
+}
+
+// scan returns the last page token.
+func (n *Namespace) scan(ctx context.Context, query Query, yield func(Entry) bool) ([]byte, error) {
+	after, err := tokenText.DecodeString(query.After)
+	if err != nil {
+		return nil, refused(codes.InvalidArgument, ErrPageTokenInvalid, "Query.After is not a page token")
+	}
+	if query.Limit < 0 {
+		return nil, invalid("Query.Limit is negative")
+	}
+	sent, failure := n.client.shrink(ctx, n.session, maxTokens)
+	if failure != nil {
+		return nil, failure
+	}
+	left, isComplete := uint64(query.Limit), false
+	request := func() any {
+		return &pb.ScanRequest{
+			Namespace: n.name, Consistency: n.consistency.proto, SessionToken: pack(sent), PageToken: after, Limit: left,
+			Prefix: []byte(query.Prefix), StartKey: []byte(query.Start), EndKey: []byte(query.End),
+			Delimiter: []byte(query.Delimiter), Reverse: query.Reverse, KeysOnly: query.KeysOnly,
+		}
+	}
+	receive := func(response *pb.ScanResponse) bool {
+		n.session.replace(sent, response.SessionToken)
+		for _, result := range response.Results {
+			entry := newEntry(result)
+			if query.Delimiter != "" && !entry.IsPrefix && strings.Contains(strings.TrimPrefix(entry.Key, query.Prefix), query.Delimiter) {
+				err = needsRelease("a scan with a delimiter")
+				return false
+			}
+			if !yield(entry) {
+				return false
+			}
+		}
+		after, left = response.PageToken, left-min(left, uint64(len(response.Results)))
+		isComplete = len(after) == 0 || query.Limit > 0 && left == 0
+		return true
+	}
+	responses := stream[pb.ScanResponse]{pb.KvService_Scan_FullMethodName, request, receive, func() bool { return isComplete }, 0}
+	if failure := responses.run(ctx, n.client); failure != nil {
+		n.sessionFailed(ctx, sent, failure)
+		return nil, failure.ofRead()
+	}
+	return after, err
+}

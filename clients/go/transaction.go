@@ -1,0 +1,163 @@
+package tombolo
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/codes"
+
+	pb "tombolo.example/tombolo/tombolov1"
+)
+
+// Tx is one attempt of a transaction. Its writes stay in the client until the function returns. It belongs to the
+// goroutine of that function, and must not outlive it.
+type Tx struct {
+	ctx       context.Context
+	namespace *Namespace
+	reads     map[string]Entry
+	writes    map[string]Write
+}
+
+// Transaction runs a function, and commits its writes if no key that it has read has changed. Otherwise it runs the
+// function again, so the function must have no other effects. If the function returns an error, nothing is written.
+//
+// The client's timeout bounds all attempts together. Conflicts that last until then end with [ErrConflictMoved].
+// The only option is [AckRegions].
+func (n *Namespace) Transaction(ctx context.Context, function func(*Tx) error, options ...Option) error {
+	o := collect(options)
+	if !o.onlyAckRegions() || o.force {
+		return invalid("Transaction takes only the option AckRegions")
+	}
+	ctx, cancel := context.WithTimeout(ctx, n.client.timeout)
+	defer cancel()
+	deadline, _ := ctx.Deadline()
+	if n.consistency != Global {
+		n = n.WithConsistency(Linearizable)
+	}
+	// For servers that give out no turns.
+	pauses := pauses{first: 3 * time.Millisecond, last: 50 * time.Millisecond}
+	var turn []byte
+	for attempts := 1; ; attempts++ {
+		tx, begun := &Tx{ctx, n, map[string]Entry{}, map[string]Write{}}, time.Now()
+		result := function(tx)
+		if result != nil {
+			clear(tx.writes)
+		}
+		// An error of the function is checked too: it may stem from reads of different moments.
+		// One read is current by itself, but only a commit passes the turn on.
+		isCurrent := len(tx.writes) == 0 && len(tx.reads) <= 1
+		if isCurrent && (turn == nil || len(tx.reads) == 0) {
+			return result
+		}
+		err := tx.commit(&pb.TransactionAttempt{Turn: turn, DurationMs: uint32(time.Since(begun).Milliseconds())}, o.ackRegions)
+		if err == nil || isCurrent {
+			return result
+		}
+		var conflict *CheckError
+		if !errors.As(err, &conflict) {
+			return err
+		}
+		var pause time.Duration
+		if turn = conflict.turn; turn == nil {
+			pause = pauses.next()
+		}
+		// A commit that runs into the deadline would have an unknown outcome.
+		if time.Until(deadline) <= pause+2*time.Since(begun) {
+			return refused(codes.Aborted, ErrConflictMoved,
+				"the transaction has met a conflict in each of %d attempts, last at the key %q; nothing was written",
+				attempts, conflict.Failed[0].Key)
+		}
+		time.Sleep(pause)
+	}
+}
+
+func (tx *Tx) commit(attempt *pb.TransactionAttempt, ackRegions uint32) error {
+	list := []Option{option(func(o *options) { o.attempt = attempt })}
+	for _, key := range slices.Sorted(maps.Keys(tx.reads)) {
+		list = append(list, IfUnchanged(tx.reads[key]))
+	}
+	var writes []Write
+	for _, key := range slices.Sorted(maps.Keys(tx.writes)) {
+		writes = append(writes, tx.writes[key])
+	}
+	if len(writes) > 0 {
+		list = append(list, AckRegions(ackRegions))
+	}
+	_, err := tx.namespace.Commit(tx.ctx, writes, list...)
+	return err
+}
+
+// Read returns the stored state of a key, without the writes of this attempt. A second read returns the same.
+// It refuses typed values, because no check covers them.
+func (tx *Tx) Read(key string) (Entry, error) {
+	if entry, isRead := tx.reads[key]; isRead {
+		return entry, nil
+	}
+	entry, err := tx.namespace.Read(tx.ctx, key)
+	if err != nil {
+		return Entry{}, err
+	}
+	if _, err := entry.Bytes(); errors.Is(err, ErrTypeMismatch) {
+		return Entry{}, refused(codes.FailedPrecondition, ErrTypeMismatch, "a transaction can mutate the typed value %q, but not read it", key)
+	}
+	tx.reads[key] = entry
+	return entry, nil
+}
+
+// Get returns the value that this attempt has written, or else the stored one. It fails with [ErrNotFound] if there is none.
+func (tx *Tx) Get(key string) ([]byte, error) {
+	switch write, isWritten := tx.writes[key]; {
+	case write.put != nil:
+		return bytes.Clone(write.put.GetData()), nil
+	case write.isDelete:
+		return nil, fmt.Errorf("%w: %q", ErrNotFound, key)
+	case isWritten:
+		return nil, invalid("the key %q was mutated in this transaction; read it before", key)
+	}
+	entry, err := tx.Read(key)
+	if err != nil {
+		return nil, err
+	}
+	value, err := entry.Bytes()
+	return bytes.Clone(value), err
+}
+
+// GetJSON decodes the result of [Tx.Get] into target.
+func (tx *Tx) GetJSON(key string, target any) error {
+	data, err := tx.Get(key)
+	return decode(key, data, err, target)
+}
+
+// Put stores a value. It replaces an earlier write of the key in this attempt.
+func (tx *Tx) Put(key string, value []byte, options ...WriteOption) {
+	tx.writes[key] = Put(key, bytes.Clone(value), options...)
+}
+
+// PutJSON stores the JSON form of a value.
+func (tx *Tx) PutJSON(key string, value any, options ...WriteOption) error {
+	data, err := encode(key, value)
+	if err == nil {
+		tx.Put(key, data, options...)
+	}
+	return err
+}
+
+// Delete deletes a key. It replaces an earlier write of the key in this attempt.
+func (tx *Tx) Delete(key string) {
+	tx.writes[key] = Delete(key)
+}
+
+// Mutate applies operations after those that this attempt already has for the key. It fails after a put or a deletion.
+func (tx *Tx) Mutate(key string, operations ...Operation) error {
+	earlier := tx.writes[key]
+	if earlier.put != nil || earlier.isDelete {
+		return invalid("a transaction cannot mutate the key %q, which it has put or deleted", key)
+	}
+	tx.writes[key] = Mutate(key, append(earlier.operations, operations...))
+	return nil
+}
