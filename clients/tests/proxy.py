@@ -1,0 +1,109 @@
+"""A TCP proxy that loses, delays and cuts what it carries."""
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from support import run
+
+HOST = "127.0.0.2"
+
+
+@dataclass(eq=False)
+class _Connection:
+    near: asyncio.StreamWriter
+    far: asyncio.StreamWriter
+    allowance: float
+    loses_requests: bool = False
+    loses_replies: bool = False
+
+
+class Proxy:
+    """Carries ports of `HOST` to the same ports of 127.0.0.1."""
+
+    def __init__(self) -> None:
+        self.lost_bytes = 0
+        self._connections: set[_Connection] = set()
+        self._allowance = math.inf
+
+    def lose_replies(self) -> None:
+        """On the open connections, requests arrive, but nothing comes back."""
+        for connection in list(self._connections):
+            connection.loses_replies = True
+
+    def forget(self) -> None:
+        """The open connections carry nothing more, and nobody is told, as with a NAT."""
+        for connection in list(self._connections):
+            connection.loses_requests = connection.loses_replies = True
+
+    def cut(self) -> None:
+        """Resets the open connections."""
+        run(self._cut())
+
+    @contextlib.contextmanager
+    def holding_replies(self) -> Iterator[None]:
+        """Meanwhile, all connections pass only as much of their replies as `allow` says."""
+        self._set_allowance(0)
+        try:
+            yield
+        finally:
+            self._set_allowance(math.inf)
+
+    def allow(self, size: int) -> None:
+        """Lets each open connection pass this many bytes."""
+        for connection in list(self._connections):
+            connection.allowance = size
+
+    def _set_allowance(self, size: float) -> None:
+        self._allowance = size
+        for connection in list(self._connections):
+            connection.allowance = size
+
+    async def _cut(self) -> None:
+        for connection in self._connections:
+            connection.near.transport.abort()
+            connection.far.transport.abort()
+
+    async def _serve(self, requests: asyncio.StreamReader, near: asyncio.StreamWriter) -> None:
+        with contextlib.closing(near), contextlib.suppress(OSError):
+            replies, far = await asyncio.open_connection("127.0.0.1", near.get_extra_info("sockname")[1])
+            connection = _Connection(near, far, self._allowance)
+            self._connections.add(connection)
+            await asyncio.gather(self._carry_requests(connection, requests), self._carry_replies(connection, replies))
+            self._connections.remove(connection)
+
+    async def _carry_requests(self, connection: _Connection, source: asyncio.StreamReader) -> None:
+        with contextlib.closing(connection.far), contextlib.suppress(OSError):
+            while data := await source.read(4096):
+                if connection.loses_requests:
+                    self.lost_bytes += len(data)
+                else:
+                    connection.far.write(data)
+
+    async def _carry_replies(self, connection: _Connection, source: asyncio.StreamReader) -> None:
+        with contextlib.suppress(OSError):
+            while not connection.far.is_closing() and (data := await source.read(4096)):
+                while connection.allowance <= 0 and not connection.far.is_closing():  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+                connection.allowance -= len(data)
+                if connection.loses_replies:
+                    self.lost_bytes += len(data)
+                else:
+                    connection.near.write(data)
+        if not connection.loses_replies:
+            connection.near.close()
+
+    @contextlib.contextmanager
+    def listening(self, *ports: int) -> Iterator[None]:
+        async def stop(servers: list[asyncio.Server]) -> None:
+            for server in servers:
+                server.close()
+            await self._cut()
+
+        servers = [run(asyncio.start_server(self._serve, HOST, port)) for port in ports]
+        try:
+            yield
+        finally:
+            run(stop(servers))

@@ -1,0 +1,153 @@
+"""What clients make of each error that a server can send."""
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import pytest
+
+from driver import TRIALS, CallError, Driver, Handle, failure
+from scripted import SILENCE, Failure, ScriptedNode
+from support import ROOT
+
+
+@dataclass(frozen=True)
+class Row:
+    """A row of the table in docs/reference/errors.md."""
+
+    reason: str
+    code: str
+    retry: str
+    write: str = ""
+
+    def of_write(self) -> Failure:
+        metadata = {"retry": self.retry} | ({"write": self.write} if self.write else {})
+        if self.write == "stands":
+            metadata["dot"] = "1.1:1"
+        return Failure(self.code, self.reason, metadata, has_delay=self.retry != "never")
+
+    def of_read(self) -> Failure:
+        is_final = self.retry == "never"
+        return Failure(self.code, self.reason, {"retry": "never" if is_final else "safe"}, has_delay=not is_final)
+
+    @property
+    def outcome(self) -> str:
+        return {"": "not_applied", "may stand": "unknown", "stands": "committed"}[self.write]
+
+
+def read_table() -> dict[str, Row]:
+    page = (ROOT / "docs/reference/errors.md").read_text()
+    cells = re.findall(r"^\| \[`(\w+)`\]\S+ \| (\w+) \| `(never|safe|same_id)` \| (?:`(.+)` )?\|$", page, re.MULTILINE)
+    assert [row[0] for row in cells] == re.findall(r"^## ([A-Z_]+)$", page, re.MULTILINE) != []
+    return {row[0]: Row(*row) for row in cells}
+
+
+TABLE = read_table()
+# A later server may add reasons. Their codes suggest the opposite of their metadata.
+LATER = [
+    Row("LATER_FINAL", "UNAVAILABLE", "never", "may stand"),
+    Row("LATER_TRANSIENT", "ABORTED", "safe"),
+    Row("LATER_DOUBTFUL", "FAILED_PRECONDITION", "same_id", "may stand"),
+]
+ROWS = [*TABLE.values(), *LATER]
+# A server gives these without looking up the request id, so they say nothing about an earlier attempt.
+REFUSALS = ["DISK_FULL", "NOT_HOLDER", "PERMISSION_DENIED", "REGION_FENCED", "SESSION_NOT_CAUGHT_UP"]
+
+
+@dataclass(frozen=True)
+class Ending:
+    """How a call has ended."""
+
+    attempts: int
+    outcome: str = "done"
+    reason: str | None = None
+
+
+@dataclass(frozen=True)
+class Case:
+    call: str
+    script: list[Failure]
+    allowed: list[Ending]
+
+    def play(self, db: Handle, node: ScriptedNode) -> Ending:
+        key = str(len(node.scripts))
+        node.scripts[key] = self.script
+        try:
+            db(self.call, key=key)
+            result: tuple[str, str | None] = ("done", None)
+        except CallError as error:
+            result = (error.outcome, error.reason)
+        ids = node.request_ids[key]
+        assert self.call == "get" or (all(ids) and len(set(ids)) == 1), f"{self.script[0].reason} has the ids {ids}"
+        return Ending(len(ids), *result)
+
+
+def case(call: str, row: Row, script: list[Failure], *, final: str, retried: Ending) -> Case:
+    """`final` is the outcome without a retry."""
+    endings = {True: Ending(1, final, row.reason), False: retried}
+    # A client that has given the server all of its time has none for a retry. And one that knows other addresses may
+    # look for its region there.
+    if row.reason in ("DEADLINE", "WRONG_REGION"):
+        return Case(call, script, list(endings.values()))
+    return Case(call, script, [endings[row.retry == "never"]])
+
+
+def check(driver: Driver, node: ScriptedNode, cases: list[Case]) -> None:
+    db = driver.connect(node.endpoints)
+    for it in cases:
+        # On a busy machine, a client can give up an attempt before its answer.
+        endings = [it.play(db, node)]
+        while endings[-1] not in it.allowed and len(endings) < TRIALS:
+            endings.append(it.play(db, node))
+        assert endings[-1] in it.allowed, it.script[0].reason
+
+
+@pytest.fixture
+def scripted() -> Iterator[ScriptedNode]:
+    node = ScriptedNode()
+    with node.serving():
+        yield node
+
+
+def test_a_write_is_retried_as_its_error_says(driver: Driver, scripted: ScriptedNode) -> None:
+    rows = [row for row in ROWS if row.reason != "REPLICATION_PENDING"]
+    check(driver, scripted, [case("put", row, [row.of_write()], final=row.outcome, retried=Ending(2)) for row in rows])
+
+
+def test_a_read_is_retried_as_its_error_says(driver: Driver, scripted: ScriptedNode) -> None:
+    rows = [row for row in ROWS if row.reason not in ("ACK_REGIONS_PENDING", "REPLICATION_PENDING")]
+    check(driver, scripted, [case("get", row, [row.of_read()], final="not_applied", retried=Ending(2)) for row in rows])
+
+
+def test_a_refusal_keeps_the_outcome_of_the_attempt_before(driver: Driver, scripted: ScriptedNode) -> None:
+    refusal = TABLE["PERMISSION_DENIED"].of_write()
+    cases = [
+        case("put", row, [row.of_write(), refusal], final=row.outcome, retried=Ending(2, row.outcome, refusal.reason))
+        for row in ROWS
+        if row.retry != "never"
+    ]
+    check(driver, scripted, cases)
+
+
+def test_a_doubtful_write_stays_unknown_without_the_metadata_retry(driver: Driver, scripted: ScriptedNode) -> None:
+    """As from servers before release 0.5."""
+    refusal = Failure("PERMISSION_DENIED", "PERMISSION_DENIED")
+    retried = Ending(2, "unknown", refusal.reason)
+    cases = [
+        case("put", row, [Failure(row.code, row.reason), refusal], final="unknown", retried=retried)
+        for row in TABLE.values()
+        if row.write == "may stand"
+    ]
+    check(driver, scripted, cases)
+
+
+def test_a_refusal_after_an_unanswered_attempt_is_unknown(drivers: list[Driver], scripted: ScriptedNode) -> None:
+    replies = {}
+    for db in [driver.connect(scripted.endpoints) for driver in drivers]:
+        for reason in REFUSALS:
+            key = f"{db.language}/{reason}"
+            # On a slow machine, the client may give up more attempts than the first.
+            scripted.scripts[key] = [SILENCE, *[TABLE[reason].of_write()] * 10]
+            replies[key] = db.send("put", key=key)
+    assert {key: failure(reply).outcome for key, reply in replies.items()} == dict.fromkeys(replies, "unknown")
+    assert {key: len(set(ids)) for key, ids in scripted.request_ids.items()} == dict.fromkeys(replies, 1)
