@@ -339,6 +339,8 @@ impl Reader {
 
     /// Waits for the next response, reopening the stream until [`Watch::give_up_after`].
     async fn next_response(&mut self) -> Result<v1::WatchResponse> {
+        // The error with which a token has ended the stream. Unlike a later refusal, it has the resume token.
+        let mut revoked = None;
         loop {
             if self.connection.is_none() {
                 self.choose_region().await?;
@@ -363,7 +365,11 @@ impl Reader {
                 // The node has waited in vain, as for a quorum.
                 Verdict::GiveUp if status.code() == Code::DeadlineExceeded => pauses.next(None),
                 // The token of the stream has expired or was revoked. The client may have a new one.
-                Verdict::GiveUp if was_open && status.code() == Code::Unauthenticated => {
+                Verdict::GiveUp if status.code() == Code::Unauthenticated => {
+                    if !was_open {
+                        return Err(Error::from_status(&revoked.unwrap_or(status), false));
+                    }
+                    revoked = Some(status.clone());
                     pauses.next(None)
                 }
                 Verdict::GiveUp => return Err(Error::from_status(&status, false)),

@@ -237,11 +237,12 @@ def test_a_watch_resumes_from_its_last_token_and_gives_up(us, db):
 def test_a_watch_whose_credentials_have_ended_connects_once_more(us, db):
     ended = Failure("UNAUTHENTICATED", "UNAUTHENTICATED")
     streams = [[{"events": [{"change": {"key": key}}], "resume_token": key}, ended] for key in (b"a", b"b")]
-    us.script["Watch"] = [*streams, [ended]]
+    us.script["Watch"] = [*streams, [Failure("UNAUTHENTICATED", "OF_THE_NEW_CONNECTION")]]
     with db.watch() as watch:
         assert [next(watch).key for _ in range(2)] == [b"a", b"b"]
-        with pytest.raises(tombolo.AccessDeniedError):
+        with pytest.raises(tombolo.AccessDeniedError) as raised:
             next(watch)
+    assert raised.value.reason == "UNAUTHENTICATED"
     assert [it.request.resume_token for it in us.received["Watch"]] == [b"", b"a", b"b"]
 
 

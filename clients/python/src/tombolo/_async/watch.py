@@ -137,6 +137,7 @@ class Watch:
 
     async def _receive(self) -> watch_pb2.WatchResponse | None:
         """`None` if the connection is broken and the consumer has stopped waiting, as when it was cancelled."""
+        revoked: TomboloError | None = None
         while not self._is_closed:
             if not self._stream.is_open:
                 if monotonic() - self._polled_at > _UNATTENDED_AFTER:
@@ -159,9 +160,13 @@ class Watch:
                     error = UnavailableError(error.message, code="UNAVAILABLE", reason=error.reason)
                 elif error.code == "UNAUTHENTICATED" and not is_first:
                     # The token of the stream has expired or was revoked. The client may have a new one.
+                    revoked = error
                     self._stream.close()
                     await self._runtime.sleep(_RETRY_PAUSE)
                     continue
+                elif error.code == "UNAUTHENTICATED":
+                    # Only the first error has the resume token.
+                    error = revoked or error
                 await self._stream.recover(error, min(self._give_up_at, monotonic() + _STEP_MAX))
                 continue
             self._connected_at = self._connected_at or monotonic()
