@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -42,8 +42,8 @@ pub(crate) struct Checks {
     led: AtomicU64,
     is_disputed: AtomicBool,
     is_wanted: AtomicBool,
-    /// Set until a leader knows that this replica has led with a wrong frontier.
-    has_misled: AtomicBool,
+    /// The region's incarnation when this replica was found to have led with a wrong frontier; 0 once a leader knows.
+    misled_in: AtomicU32,
     wake: Notify,
     /// See [`Group::wait_until_misled`].
     misled: Notify,
@@ -70,6 +70,19 @@ impl Checks {
         self.is_wanted.store(true, SeqCst);
         self.wake.notify_one();
     }
+}
+
+/// The region's incarnation, as far as this replica has applied its log.
+fn incarnation(group: &Group) -> u32 {
+    let (members, own) = (group.store().members(), group.transport().identities.local());
+    let own = members.iter().find(|(id, _)| u32::from(id.0) == own.region_number);
+    own.map(|(_, member)| member).unwrap_or_default().incarnation
+}
+
+/// Whether a leader must learn that this replica has misled. A later recovery has already given the region new dots.
+fn has_misled(group: &Group) -> bool {
+    let misled_in = group.replica().checks.misled_in.load(SeqCst);
+    misled_in != 0 && incarnation(group) <= misled_in
 }
 
 /// Answers another replica, or this one.
@@ -109,10 +122,9 @@ pub(crate) async fn ask(
     nodes: impl IntoIterator<Item = u64>,
     wants_check: bool,
 ) -> BTreeMap<u64, pb::CompareReplicaResponse> {
-    let has_misled = &group.replica().checks.has_misled;
     let request = pb::CompareReplicaRequest {
         wants_check,
-        has_misled: has_misled.load(SeqCst),
+        has_misled: has_misled(group),
         ..Default::default()
     };
     let ask = async |node| match node == group.node().0 {
@@ -125,7 +137,7 @@ pub(crate) async fn ask(
     let answers: BTreeMap<_, _> =
         join_all(nodes.into_iter().map(ask)).await.into_iter().flatten().collect();
     if request.has_misled && answers.values().any(|it| it.is_leader) {
-        has_misled.store(false, SeqCst);
+        group.replica().checks.misled_in.store(0, SeqCst);
     }
     answers
 }
@@ -306,7 +318,9 @@ impl Checker {
             }
             Verdict::Outvoted(majority) => {
                 let has_led = checks.agreed.load(SeqCst) < checks.led.load(SeqCst);
-                checks.has_misled.fetch_or(has_led && majority.frontiers != own.frontiers, SeqCst);
+                if has_led && majority.frontiers != own.frontiers {
+                    checks.misled_in.store(incarnation(&self.group), SeqCst);
+                }
                 let text = format!(
                     "its data differs from that of the other replicas at log entry {index}"
                 );
@@ -319,7 +333,7 @@ impl Checker {
     /// Asks the leader for a comparison while this replica has passed none, or has a message for it.
     async fn ask_for_check(&mut self) -> Option<Duration> {
         let (group, checks) = (&self.group, &self.group.replica().checks);
-        if checks.is_checked() && !checks.has_misled.load(SeqCst) {
+        if checks.is_checked() && !has_misled(group) {
             self.asked = None;
             return None;
         }
