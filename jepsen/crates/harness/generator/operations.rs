@@ -370,8 +370,8 @@ impl Actor<'_> {
         worker.record_call(&read);
         self.insist(here, &create).await;
         self.create_namespace(&copy, "").await;
-        // The checker decides whether the bank may have been empty.
-        let restore = format!("backup restore {place} -n {NAMESPACE} --as {copy}");
+        // All regions hold the copy, whichever held the bank. The checker decides whether the bank may have been empty.
+        let restore = format!("backup restore {place} -n {NAMESPACE} --as {copy} --rehome");
         self.insist_unless(here, &restore, &["has no data of namespace"]).await;
         let thread = cluster.client_thread(&node.region)?;
         let scan = async |_: &mut Self| {
