@@ -18,6 +18,16 @@ has() { command -v "$1" >/dev/null 2>&1; }
 # Whether tests have their full size; see scripts/test.
 is_full_size() { [ -n "${TOMBOLO_FULL_SIZE:-}" ]; }
 
+# Exports TOMBOLO_BIN as an absolute path, by default that of the last build. Exits if there is no such program.
+require_server() {
+    export TOMBOLO_BIN="${TOMBOLO_BIN:-$TARGET/debug/tombolo}"
+    case "$TOMBOLO_BIN" in /*) ;; *) TOMBOLO_BIN="$ROOT/$TOMBOLO_BIN" ;; esac
+    if [ ! -x "$TOMBOLO_BIN" ]; then
+        echo "${SCRIPT##*/}: $TOMBOLO_BIN is missing; run scripts/build, or set TOMBOLO_BIN" >&2
+        exit 1
+    fi
+}
+
 # lock_ports "$@": starts the calling script again, with 99 ports from $TOMBOLO_BASE_PORT on.
 lock_ports() { [ -n "${TOMBOLO_BASE_PORT:-}" ] || exec scripts/lib/with-ports "$SCRIPT" "$@"; }
 
