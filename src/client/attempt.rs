@@ -2,6 +2,7 @@
 //!
 //! Not here: whether another attempt follows (`retry`), and the loop (`client`).
 
+use crate::budget::Repeats;
 use crate::client::Plan;
 use crate::patience::Patience;
 use crate::retry::Safety;
@@ -35,10 +36,11 @@ pub(crate) enum Outcome<R> {
 }
 
 impl Attempt<'_> {
-    /// Sends the request, and waits for as long as the plan and `patience` allow.
+    /// Sends the request, and waits for as long as the plan, `patience` and the budget allow.
     pub(crate) async fn run<R, Fut>(
         &self,
         patience: &mut Patience,
+        repeats: &mut Repeats<'_>,
         send: impl FnOnce() -> Fut,
     ) -> Outcome<R>
     where
@@ -48,6 +50,7 @@ impl Attempt<'_> {
         let may_repeat = plan.safety != Safety::NotIdempotent;
         let upload = upload_bytes.map(|bytes| router.uploads.start(bytes));
         let (mut is_sent, started) = (false, Instant::now());
+        let repeats = (!plan.may_wait).then_some(repeats);
         let attempt = async {
             // Such a call has one attempt, which must not go to a node that has stopped.
             if !may_repeat
@@ -58,7 +61,7 @@ impl Attempt<'_> {
             is_sent = true;
             let reply = pin!(send());
             match may_repeat {
-                true => patience.attend(router, route, plan.may_wait, upload.as_ref(), reply).await,
+                true => patience.attend(router, route, repeats, upload.as_ref(), reply).await,
                 false => Some(reply.await),
             }
         };

@@ -6,6 +6,7 @@
 
 use crate::admin::Admin;
 use crate::attempt::{Attempt, Outcome};
+use crate::budget::Budget;
 use crate::config::ClientConfig;
 use crate::conflicts::Conflicts;
 use crate::error::{Detail, Error, Result};
@@ -51,6 +52,7 @@ pub(crate) struct Inner {
     /// With several regions, that of the first.
     pub(crate) router: Arc<Router>,
     pub(crate) regions: Option<Arc<Regions>>,
+    pub(crate) budget: Budget,
     client_id: u64,
     next_number: AtomicU64,
 }
@@ -99,8 +101,8 @@ impl Client {
         regions: Option<Arc<Regions>>,
     ) -> Self {
         let client_id = rand::random::<u64>().max(1);
-        let next_number = AtomicU64::new(1);
-        Self { inner: Arc::new(Inner { config, router, regions, client_id, next_number }) }
+        let (budget, next_number) = (Budget::new(), AtomicU64::new(1));
+        Self { inner: Arc::new(Inner { config, router, regions, budget, client_id, next_number }) }
     }
 
     /// The keys of one namespace. Does not check that the namespace exists.
@@ -282,6 +284,7 @@ impl Client {
         let until = Instant::now() + plan.deadline;
         let mut pauses = Pauses::default();
         let mut patience = trip.patience(self);
+        let mut repeats = self.inner.budget.repeats();
         let mut hint: Option<String> = None;
         // An earlier attempt may have been applied although its reply was lost.
         let mut may_have_applied = false;
@@ -317,9 +320,10 @@ impl Client {
             let attempt =
                 Attempt { plan: &plan, router, route: &route, generation, upload_bytes, until };
             let wait_until = if plan.may_wait { trip.wait_until(until) } else { until };
-            let status = match attempt.run(&mut patience, || send(route.clone(), wait_until)).await
-            {
+            let send_once = || send(route.clone(), wait_until);
+            let status = match attempt.run(&mut patience, &mut repeats, send_once).await {
                 Outcome::Reply(reply) => {
+                    repeats.succeeded();
                     if trip.is_in_doubt() && is_refusal(&reply) {
                         let text = "a check failed, perhaps because an earlier attempt in another \
                                     region was applied";
@@ -372,11 +376,10 @@ impl Client {
             tracing::debug!(address = %route.address, %status, ?pause, "attempt failed");
             // If the deadline leaves no time for another attempt, the server's error is more useful
             // than "deadline exceeded".
-            if Instant::now() + pause >= until {
+            if !repeats.wait(&status, pause, until).await {
                 break no_time_left(status, may_have_applied);
             }
             last_status = Some(status);
-            tokio::time::sleep(pause).await;
         };
         Err(trip.conclude(error))
     }

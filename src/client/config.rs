@@ -35,7 +35,8 @@ pub struct ClientConfig {
     /// How long to wait for one node before a call that is safe to repeat is retried through
     /// another one; doubles with each such retry. A call that may wait in the server (`ack_regions`,
     /// causal reads, scans) waits for as long as its node answers pings within this time. Transfers
-    /// over a slow link do not count. Default 2 s.
+    /// over a slow link do not count. While the node answers, such retries are limited by the client's
+    /// retry budget. Default 2 s.
     pub attempt_timeout: Duration,
     /// Bounds one attempt to open a connection. Default 1 s.
     pub connect_timeout: Duration,

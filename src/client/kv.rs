@@ -109,12 +109,10 @@ impl NodeConnection {
         deadline: Instant,
         request: multiplexed_call::Request,
     ) -> Option<Result<Reply, Status>> {
-        let time_left = deadline.saturating_duration_since(Instant::now()).as_millis();
-        let timeout_ms = u32::try_from(time_left).unwrap_or(u32::MAX).max(1);
         let request = Some(request);
         let traceparent = traceparent(self.trace_source).unwrap_or_default();
-        let call = v1::MultiplexedCall { id: 0, timeout_ms, no_forward, request, traceparent };
-        let reply = self.calls.send(call).await;
+        let call = v1::MultiplexedCall { id: 0, timeout_ms: 0, no_forward, request, traceparent };
+        let reply = self.calls.send((call, deadline)).await;
         let is_unsupported = reply.as_ref().is_err_and(|status| {
             status.code() == Code::Unimplemented && status.details().is_empty()
         });
@@ -139,7 +137,8 @@ struct Calls {
 }
 
 impl Protocol for Calls {
-    type Call = v1::MultiplexedCall;
+    /// With its deadline. The time that is left is taken when the call leaves the queue.
+    type Call = (v1::MultiplexedCall, Instant);
     type Reply = Reply;
     type CallFrame = v1::MultiplexRequest;
     type ReplyFrame = v1::MultiplexResponse;
@@ -159,9 +158,14 @@ impl Protocol for Calls {
         service.multiplex(request).await.map(Response::into_inner)
     }
 
-    fn encode(&self, calls: Vec<(u64, v1::MultiplexedCall)>) -> v1::MultiplexRequest {
-        let with_id = |(id, call)| v1::MultiplexedCall { id, ..call };
-        v1::MultiplexRequest { calls: calls.into_iter().map(with_id).collect() }
+    fn encode(&self, calls: Vec<(u64, Self::Call)>) -> v1::MultiplexRequest {
+        let now = Instant::now();
+        let complete = |(id, (call, deadline)): (u64, Self::Call)| {
+            let time_left = deadline.saturating_duration_since(now).as_millis();
+            let timeout_ms = u32::try_from(time_left).unwrap_or(u32::MAX).max(1);
+            v1::MultiplexedCall { id, timeout_ms, ..call }
+        };
+        v1::MultiplexRequest { calls: calls.into_iter().map(complete).collect() }
     }
 
     fn decode(&self, frame: v1::MultiplexResponse) -> Vec<(u64, Result<Reply, Status>)> {
@@ -183,7 +187,7 @@ impl Protocol for Calls {
         frame.replies.into_iter().map(result).collect()
     }
 
-    fn size_of(call: &v1::MultiplexedCall) -> usize {
+    fn size_of((call, _): &Self::Call) -> usize {
         call.encoded_len()
     }
 }

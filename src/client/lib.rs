@@ -27,7 +27,7 @@
 //! with `..`. `docs/reference/compatibility.md` has the rules for all types.
 //!
 //! Modules: `client` runs a call, `router` and `health` choose its node, `patience` limits its
-//! attempts with the help of `transit` and `upload`, `retry` classifies failures,
+//! attempts with the help of `transit` and `upload`, `retry` classifies failures, `budget` limits repeats,
 //! `regions` chooses its region;
 //! `keyspace`, `mutate`, `commit`, `scan`, `watch`, `await_replication`, `conflicts`, `admin` and
 //! `access` build the calls; `bulk` groups many writes into commits; `count`, `delete_prefix`, `touch`
@@ -39,6 +39,7 @@ mod admin;
 mod attempt;
 mod await_replication;
 mod backup;
+mod budget;
 mod bulk;
 mod client;
 mod commit;
@@ -61,6 +62,7 @@ mod mirror;
 mod mutate;
 mod pages;
 mod patience;
+mod proxy;
 mod reconnect;
 mod refusal;
 mod regions;

@@ -4,11 +4,15 @@
 //! has no such limit. Its node is pinged instead, and the attempt ends if the node is silent for that
 //! time. The time in which replies arrive does not count (`transit`), and large requests get more
 //! (`upload`). The limit doubles whenever it has ended an attempt, so that slow calls still succeed.
+//!
+//! While the node answers, the limit ends an attempt only if the `budget` pays for its repeat.
 
+use crate::budget::Repeats;
 use crate::config::{ATTEMPT_TIMEOUT_MIN, ClientConfig};
 use crate::router::{Route, Router};
 use crate::transit::MeteredChannel;
 use crate::upload::Upload;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -40,28 +44,26 @@ impl Patience {
         route: &Route,
         attempt: F,
     ) -> Option<F::Output> {
-        self.attend(router, route, true, None, attempt).await
+        self.attend(router, route, None, None, attempt).await
     }
 
-    /// Like [`Self::while_answering`]. Unless the attempt `may_wait`, it also ends at the limit.
+    /// Like [`Self::while_answering`]. With `repeats`, the attempt also ends at the limit.
     pub(crate) async fn attend<F: Future>(
         &mut self,
         router: &Router,
         route: &Route,
-        may_wait: bool,
+        repeats: Option<&mut Repeats<'_>>,
         upload: Option<&Upload>,
         attempt: F,
     ) -> Option<F::Output> {
-        let stalled = async {
-            sleep(self.interval()).await;
+        let (may_wait, limit) = (repeats.is_none(), *self);
+        let stalled = async move {
+            sleep(limit.interval()).await;
             // On the heap, because few attempts get here.
-            let silence = Box::pin(self.silence(route, upload.is_some()));
-            if may_wait {
-                return silence.await;
+            match repeats {
+                Some(repeats) => Box::pin(limit.expiry(route, repeats, upload)).await,
+                None => Box::pin(limit.silence(route, upload.is_some())).await,
             }
-            let left = self.0 - self.interval();
-            let left = left.saturating_add(upload.map_or(Duration::ZERO, Upload::allowance));
-            Box::pin(route.node.channel.transit.timeout(left, silence)).await;
         };
         let result = tokio::select! {
             biased;
@@ -89,6 +91,24 @@ impl Patience {
         }
         self.grow_if(outcome == Ping::Silent);
         outcome
+    }
+
+    /// Ready when an attempt that has run for one interval should end. A node that answers is only slow. Without
+    /// a token, the attempt then goes on for as long as its repeat would have.
+    async fn expiry(self, route: &Route, repeats: &mut Repeats<'_>, upload: Option<&Upload>) {
+        let transit = &route.node.channel.transit;
+        let mut silence = pin!(self.silence(route, upload.is_some()));
+        let allowance = upload.map_or(Duration::ZERO, Upload::allowance);
+        let (mut limit, mut left) = (self.0, (self.0 - self.interval()).saturating_add(allowance));
+        loop {
+            let started = Instant::now();
+            let is_silent = transit.timeout(left, &mut silence).await.is_some();
+            if is_silent || !transit.was_heard_after(started) || repeats.take() {
+                return;
+            }
+            limit = limit.saturating_mul(2);
+            left = limit;
+        }
     }
 
     /// Ready when a ping stays unanswered. One that fails says nothing about the attempt: a node that

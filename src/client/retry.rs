@@ -9,10 +9,9 @@
 //! A server says in the metadata `retry` whether a failure is transient, and whether it had an effect.
 //! Proxies and servers before release 0.5 do not, so their codes and reasons decide.
 //!
-//! The backoff is exponential with jitter; a server's `RetryInfo` takes precedence. Only the call's
-//! deadline bounds the number of attempts.
+//! The backoff is exponential with jitter; a server's `RetryInfo` takes precedence.
 //!
-//! Not here: the choice of a node (`router`).
+//! Not here: the choice of a node (`router`), and the limit on repeats that add load (`budget`).
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -132,16 +131,7 @@ pub(crate) fn may_stand(status: &Status) -> bool {
 
 /// Whether the connection failed, or that of a proxy. A status sent by the server has no source.
 pub(crate) fn is_transport_error(status: &Status) -> bool {
-    status.source().is_some() || is_page_of_gateway(status)
-}
-
-/// Whether a proxy has answered that it cannot reach the node. tonic fails to decode such a page as a message, and
-/// has its HTTP status only in the text.
-fn is_page_of_gateway(status: &Status) -> bool {
-    let http = status.message().split_once("while receiving response with status: ");
-    let is_transient =
-        |text: &str| ["429", "502", "503", "504"].iter().any(|it| text.starts_with(it));
-    status.details().is_empty() && http.is_some_and(|(_, text)| is_transient(text))
+    status.source().is_some()
 }
 
 /// Whether the connection could not be opened, so that nothing was sent.
@@ -194,6 +184,11 @@ impl Pauses {
     pub(crate) fn next(&mut self, requested: Option<Duration>) -> Duration {
         let jittered = self.backoff.next_pause();
         requested.map_or(jittered, |delay| delay + jittered / 2)
+    }
+
+    /// A pause at the end of the backoff.
+    pub(crate) fn longest() -> Duration {
+        Backoff::new(BACKOFF_MAX, BACKOFF_MAX).next_pause()
     }
 
     /// The pause before following a redirect: none, unless nodes keep redirecting to each other.

@@ -4,6 +4,7 @@
 //! without delay: the rest of a message, or the answer to a ping. So a fast connection has almost
 //! none, and the replies to other calls do not keep a stuck call waiting. A dead one has none at all.
 
+use crate::proxy::refuse_page;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body::Frame;
@@ -68,6 +69,11 @@ impl Transit {
         self.0.lock().heard.is_some_and(|heard| heard <= time)
     }
 
+    /// Whether the node has sent data, or answered a ping, after `time`.
+    pub(crate) fn was_heard_after(&self, time: Instant) -> bool {
+        self.0.lock().heard.is_some_and(|heard| time < heard)
+    }
+
     pub(crate) fn ping_answered(&self) {
         self.0.lock().heard = Some(Instant::now());
     }
@@ -105,11 +111,11 @@ pub(crate) struct MeteredChannel {
 
 impl Service<http::Request<Body>> for MeteredChannel {
     type Response = http::Response<Body>;
-    type Error = tonic::transport::Error;
+    type Error = Status;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.inner.poll_ready(context)
+        self.inner.poll_ready(context).map_err(|error| Status::from_error(error.into()))
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
@@ -117,7 +123,8 @@ impl Service<http::Request<Body>> for MeteredChannel {
         Box::pin(async move {
             let position = Position::default();
             let metered = |inner| Body::new(MeteredBody { inner, transit, position, rest: None });
-            Ok(response.await?.map(metered))
+            let response = response.await.map_err(|error| Status::from_error(error.into()))?;
+            refuse_page(response).map(|response| response.map(metered))
         })
     }
 }
