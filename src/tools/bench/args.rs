@@ -4,10 +4,13 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::ValueEnum;
+use clap::builder::ArgPredicate;
 use tombolo_client::Token;
 use tombolo_net::{ChannelSecurity, Security, TlsFiles, check_scheme};
 
 use crate::usage;
+use crate::workload::Kind;
+use crate::ycsb::Mix;
 
 /// Measures throughput and latency
 #[derive(Clone, Debug, clap::Args)]
@@ -40,13 +43,22 @@ pub struct BenchArgs {
     /// With --op mixed: percentage of gets
     #[arg(long, value_name = "PERCENT", default_value_t = 50, value_parser = clap::value_parser!(u32).range(0..=100))]
     pub reads: u32,
-    /// Size of each value, as in 256 or 4KiB
-    #[arg(long, value_name = "BYTES", default_value_t = 256, value_parser = parse_value_bytes)]
+    /// One of YCSB's core workloads, instead of --op
+    #[arg(long, value_enum, ignore_case = true, conflicts_with_all = ["op", "reads"])]
+    pub workload: Option<Mix>,
+    /// Size of each value, as in 256 or 4KiB; with --workload, the default is 1000
+    #[arg(
+        long,
+        value_name = "BYTES",
+        default_value_t = 256,
+        default_value_if("workload", ArgPredicate::IsPresent, "1000"),
+        value_parser = parse_value_bytes
+    )]
     pub value_bytes: u32,
     /// Put JSON documents instead of random bytes; they have at least 128 bytes
     #[arg(long)]
     pub documents: bool,
-    /// Number of distinct keys, chosen uniformly at random
+    /// Number of distinct keys; --op chooses among them uniformly, and --workload prefers some
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     pub keys: u64,
     /// Number of keys that an earlier run has stored; gets store only the others first
@@ -193,7 +205,15 @@ impl BenchArgs {
         Ok(())
     }
 
+    /// A workload counts as `mixed`.
+    pub(crate) fn operation(&self) -> OperationKind {
+        self.workload.map_or(self.op, |_| OperationKind::Mixed)
+    }
+
     pub(crate) fn reads_percent(&self) -> u32 {
+        if let Some(mix) = self.workload {
+            return mix.shares().iter().find(|it| it.0 == Kind::Get).map_or(0, |it| it.1);
+        }
         match self.op {
             OperationKind::Put
             | OperationKind::Commit
@@ -258,6 +278,16 @@ pub(crate) mod tests {
     fn the_size_of_values_may_have_a_unit() {
         assert_eq!(parse("--value-bytes 4KiB").unwrap().value_bytes, 4096);
         assert!(parse("--value-bytes 2MiB").is_err());
+    }
+
+    #[test]
+    fn a_workload_has_larger_values_and_its_own_operations() {
+        assert_eq!(parse("--workload a").unwrap().value_bytes, 1000);
+        assert_eq!(parse("--workload F --value-bytes 256").unwrap().value_bytes, 256);
+        for line in ["--workload a --op put", "--workload a --reads 50"] {
+            let error = parse(line).unwrap_err();
+            assert_eq!(error.kind(), clap::error::ErrorKind::ArgumentConflict, "{line}");
+        }
     }
 
     #[test]

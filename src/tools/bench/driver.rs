@@ -1,5 +1,6 @@
 //! Runs the clients.
 
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -11,10 +12,15 @@ use crate::pace::Pace;
 use crate::tally::Tally;
 use crate::target::{CALL_TIMEOUT, Failure, Target, TargetClient};
 use crate::usage::{self, Usage};
-use crate::workload::{Operation, Sequence, Workload};
+use crate::workload::{Kind, Operation, Sequence, Workload};
 
 /// Pause after a failure, to avoid a busy loop while a server is down.
 const FAILURE_PAUSE: Duration = Duration::from_millis(10);
+/// The clients share this many tallies. A histogram of slow calls has 100 KiB, which is too much for each of
+/// thousands of clients.
+const TALLIES: usize = 16;
+
+type SharedTally = Arc<Mutex<Tally>>;
 
 /// The result of a measurement.
 #[derive(Debug)]
@@ -48,6 +54,11 @@ pub(crate) async fn run(target: &impl Target, args: &BenchArgs) -> anyhow::Resul
     let workload = Workload::new(args.keys, args.value_bytes, args.reads_percent());
     let workload = workload.with_writes(args.op, target.shard_count());
     let workload = if args.documents { workload.with_documents() } else { workload };
+    let workload = match args.workload {
+        Some(mix) => workload.with_mix(mix, args.seed),
+        None => workload,
+    };
+    let tallies: [SharedTally; TALLIES] = Default::default();
     let now = Instant::now();
     let start = now + Duration::from_secs(u64::from(args.warmup));
     let window = Window { start, end: start + Duration::from_secs(u64::from(args.seconds)) };
@@ -58,7 +69,8 @@ pub(crate) async fn run(target: &impl Target, args: &BenchArgs) -> anyhow::Resul
     let mut clients = JoinSet::new();
     for number in 0..args.clients as usize {
         let (client, sequence) = (target.client(number), workload.sequence(args.seed, number));
-        clients.spawn(run_client(client, sequence, window, pace.clone(), Tally::new()?));
+        let tally = Arc::clone(&tallies[number % TALLIES]);
+        clients.spawn(run_client(client, sequence, window, pace.clone(), tally));
     }
     drop(pace);
 
@@ -66,13 +78,16 @@ pub(crate) async fn run(target: &impl Target, args: &BenchArgs) -> anyhow::Resul
     sleep_until(window.start).await;
     let before = (usage::of_each(&args.server_pids)?, usage::cpu_of_self(), disk_written());
     sleep_until(window.end).await;
+    let mut successes = Vec::new();
+    while let Some(result) = clients.join_next().await {
+        successes.push(result??);
+    }
+    // An overloaded cluster answers many calls after the window.
     let after = (usage::of_each(&args.server_pids)?, usage::cpu_of_self(), disk_written());
 
-    let (mut tally, mut successes) = (Tally::new()?, Vec::new());
-    while let Some(result) = clients.join_next().await {
-        let own = result??;
-        successes.push(own.put.len() + own.get.len());
-        tally.merge(own)?;
+    let mut tally = Tally::default();
+    for shared in &tallies {
+        tally.merge(std::mem::take(&mut *lock(shared)))?;
     }
     let end = tally.last_end.unwrap_or(window.end).max(window.end);
     Ok(Run {
@@ -89,43 +104,71 @@ fn difference(after: Option<u64>, before: Option<u64>) -> Option<u64> {
     Some(after?.saturating_sub(before?))
 }
 
-/// Sends one call at a time until the end of the measurement.
+fn lock(tally: &SharedTally) -> MutexGuard<'_, Tally> {
+    tally.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Sends one call at a time until the end of the measurement. Returns the number of recorded successes.
 async fn run_client(
     mut client: impl TargetClient,
     mut sequence: Sequence,
     window: Window,
     pace: Pace,
-    mut tally: Tally,
-) -> anyhow::Result<Tally> {
+    tally: SharedTally,
+) -> anyhow::Result<u64> {
     // The clock is read once for each call: in a closed loop, a call starts when the last one ends.
-    let mut free_at = Instant::now();
+    let (mut free_at, mut successes) = (Instant::now(), 0);
     loop {
         // With a rate, the time at which the call should start.
         let started_at = pace.next(free_at).await;
         if window.end <= started_at {
-            return Ok(tally);
+            return Ok(successes);
+        }
+        // The backlog of the warm-up would take measured time, and not count.
+        if started_at < window.start && window.start <= free_at {
+            continue;
+        }
+        if free_at.saturating_duration_since(started_at) > CALL_TIMEOUT {
+            if window.start <= started_at {
+                lock(&tally).fail(Failure::late());
+            }
+            continue;
         }
         let operation = sequence.next();
-        let is_get = matches!(operation, Operation::Get(_));
-        let outcome = match operation {
-            _ if free_at.saturating_duration_since(started_at) > CALL_TIMEOUT => {
-                Err(Failure::late())
-            }
-            Operation::Put(key, value) => client.put(key, value).await,
-            Operation::Get(key) => client.get(key).await,
-            Operation::Commit(pairs) => client.commit(pairs).await,
-            Operation::Transfer(keys) => client.transfer(keys).await,
-        };
-        let is_failure = outcome.is_err();
+        let kind = operation.kind();
+        let outcome = send(&mut client, operation).await;
+        let is_success = outcome.is_ok();
         free_at = Instant::now();
-        if window.start <= started_at {
-            tally.record(is_get, started_at, free_at, outcome)?;
-        } else if !is_failure {
-            tally.warmup_operations += 1;
+        if is_success && kind == Kind::Insert {
+            sequence.acknowledge_insert();
         }
-        if is_failure && matches!(pace, Pace::Closed) {
+        if window.start <= started_at {
+            successes += u64::from(is_success);
+            lock(&tally).record(kind, started_at, free_at, outcome)?;
+        } else if is_success {
+            lock(&tally).warmup_operations += 1;
+        }
+        if !is_success && matches!(pace, Pace::Closed) {
             sleep(FAILURE_PAUSE).await;
             free_at = Instant::now();
+        }
+    }
+}
+
+async fn send(client: &mut impl TargetClient, operation: Operation) -> Result<(), Failure> {
+    match operation {
+        Operation::Put(key, value) | Operation::Insert(key, value) => client.put(key, value).await,
+        Operation::Get(key) => client.get(key).await,
+        Operation::Commit(pairs) => client.commit(pairs).await,
+        Operation::Transfer(keys) => client.transfer(keys).await,
+        Operation::Scan(range) => {
+            let limit = range.limit;
+            let keys = client.scan(range).await?;
+            if keys as u64 == limit { Ok(()) } else { Err(Failure::incomplete()) }
+        }
+        Operation::ReadModifyWrite(key, value) => {
+            client.get(key.clone()).await?;
+            client.put(key, value).await
         }
     }
 }

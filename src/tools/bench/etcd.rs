@@ -4,7 +4,7 @@
 //! A follower would forward puts and contact the leader for linearizable reads, whereas calls to
 //! Tombolo go directly to the leader of the key's shard.
 //!
-//! Puts are durable, and gets are linearizable (`serializable` is false).
+//! Puts are durable, and gets and scans are linearizable (`serializable` is false).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,8 +21,8 @@ use crate::args::{BenchArgs, EtcdMembers};
 use crate::etcd_proto::kv_client::KvClient;
 use crate::etcd_proto::maintenance_client::MaintenanceClient;
 use crate::etcd_proto::{PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest};
-use crate::target::{CHANNEL, Failure, Target, TargetClient, open};
-use crate::workload::{Pairs, Workload};
+use crate::target::{CHANNEL, Failure, Target, TargetClient, open, with_deadline};
+use crate::workload::{Pairs, ScanRange, Workload};
 
 /// The default of etcd's `--max-txn-ops`.
 const BATCH_KEYS_MAX: u64 = 128;
@@ -115,7 +115,7 @@ impl EtcdClient {
         let put =
             |(key, value)| RequestOp { request_put: Some(PutRequest { key, value, lease: 0 }) };
         let success = pairs.into_iter().map(put).collect();
-        self.kv.txn(TxnRequest { success }).await?;
+        self.kv.txn(with_deadline(TxnRequest { success })).await?;
         Ok(())
     }
 
@@ -144,7 +144,7 @@ impl Target for Etcd {
 
     fn client(&self, number: usize) -> EtcdClient {
         let channel = self.channels[number % self.channels.len()].clone();
-        EtcdClient { kv: KvClient::new(channel) }
+        EtcdClient { kv: KvClient::new(channel).max_decoding_message_size(usize::MAX) }
     }
 
     fn connections(&self) -> usize {
@@ -154,14 +154,20 @@ impl Target for Etcd {
 
 impl TargetClient for EtcdClient {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Failure> {
-        self.kv.put(PutRequest { key, value, lease: 0 }).await?;
+        self.kv.put(with_deadline(PutRequest { key, value, lease: 0 })).await?;
         Ok(())
     }
 
     async fn get(&mut self, key: Bytes) -> Result<(), Failure> {
         let request = RangeRequest { key, ..RangeRequest::default() };
-        let reply = self.kv.range(request).await?.into_inner();
+        let reply = self.kv.range(with_deadline(request)).await?.into_inner();
         if reply.kvs.is_empty() { Err(Failure::absent()) } else { Ok(()) }
+    }
+
+    async fn scan(&mut self, range: ScanRange) -> Result<usize, Failure> {
+        let (key, range_end, limit) = (range.start, range.end, range.limit.cast_signed());
+        let request = RangeRequest { key, range_end, limit, serializable: false };
+        Ok(self.kv.range(with_deadline(request)).await?.into_inner().kvs.len())
     }
 
     async fn commit(&mut self, pairs: Pairs) -> Result<(), Failure> {

@@ -6,9 +6,12 @@ use anyhow::{anyhow, ensure};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::http1::{self, SendRequest};
-use hyper::header::{AUTHORIZATION, HOST};
+use hyper::header::{ACCEPT, AUTHORIZATION, HOST};
+use hyper::http::request::Builder;
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 use tokio::task::JoinSet;
 use tombolo_client::Token;
 use tombolo_net::{ChannelSecurity, address_of};
@@ -16,7 +19,7 @@ use tonic::metadata::MetadataMap;
 
 use crate::args::BenchArgs;
 use crate::target::{CALL_TIMEOUT, Failure, Target, TargetClient};
-use crate::workload::Workload;
+use crate::workload::{ScanRange, Workload};
 
 const PRELOAD_CLIENTS: usize = 64;
 
@@ -33,6 +36,13 @@ pub(crate) struct HttpClient {
     authorization: Option<String>,
     /// Opened by the first call, and again after a failure.
     connection: Option<SendRequest<Full<Bytes>>>,
+}
+
+/// A line of the reply to a scan. An error has no results.
+#[derive(Deserialize)]
+struct Page {
+    #[serde(default)]
+    results: Vec<IgnoredAny>,
 }
 
 /// Checks the options. Connections are opened later.
@@ -84,12 +94,23 @@ impl Target for Http {
 }
 
 impl HttpClient {
-    async fn call(&mut self, method: Method, key: &[u8], body: Bytes) -> Result<(), Failure> {
-        let is_get = method == Method::GET;
-        match tokio::time::timeout(CALL_TIMEOUT, self.exchange(method, key, body)).await {
-            Ok(Ok(StatusCode::OK)) => Ok(()),
-            Ok(Ok(StatusCode::NOT_FOUND)) if is_get => Err(Failure::absent()),
-            Ok(Ok(status)) => Err(Failure(status.to_string())),
+    /// A request to a path below the namespace. The keys of a workload need no escaping.
+    fn request(&self, method: Method, parts: &[&[u8]]) -> Builder {
+        let path = format!("/v1/kv/{}{}", self.namespace, String::from_utf8_lossy(&parts.concat()));
+        let request = Request::builder().method(method).uri(path).header(HOST, &self.address);
+        match &self.authorization {
+            Some(authorization) => request.header(AUTHORIZATION, authorization),
+            None => request,
+        }
+    }
+
+    /// Returns the body of the reply.
+    async fn call(&mut self, request: Builder, body: Bytes) -> Result<Bytes, Failure> {
+        let is_get = request.method_ref() == Some(&Method::GET);
+        match tokio::time::timeout(CALL_TIMEOUT, self.exchange(request, body)).await {
+            Ok(Ok((StatusCode::OK, body))) => Ok(body),
+            Ok(Ok((StatusCode::NOT_FOUND, _))) if is_get => Err(Failure::absent()),
+            Ok(Ok((status, _))) => Err(Failure(status.to_string())),
             Ok(Err(_)) => Err(Failure("connection failed".to_owned())),
             Err(_) => Err(Failure("no reply in time".to_owned())),
         }
@@ -97,25 +118,18 @@ impl HttpClient {
 
     async fn exchange(
         &mut self,
-        method: Method,
-        key: &[u8],
+        request: Builder,
         body: Bytes,
-    ) -> anyhow::Result<StatusCode> {
+    ) -> anyhow::Result<(StatusCode, Bytes)> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => Box::pin(self.open()).await?,
         };
-        // The keys of a workload need no escaping.
-        let path = format!("/v1/kv/{}/{}", self.namespace, String::from_utf8_lossy(key));
-        let mut request = Request::builder().method(method).uri(path).header(HOST, &self.address);
-        if let Some(authorization) = &self.authorization {
-            request = request.header(AUTHORIZATION, authorization);
-        }
         connection.ready().await?;
         let (head, body) = connection.send_request(request.body(body.into())?).await?.into_parts();
-        body.collect().await?;
+        let body = body.collect().await?.to_bytes();
         self.connection = Some(connection);
-        Ok(head.status)
+        Ok((head.status, body))
     }
 
     async fn open(&mut self) -> anyhow::Result<SendRequest<Full<Bytes>>> {
@@ -129,10 +143,23 @@ impl HttpClient {
 
 impl TargetClient for HttpClient {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Failure> {
-        self.call(Method::PUT, &key, value).await
+        let request = self.request(Method::PUT, &[b"/", &key]);
+        self.call(request, value).await.map(drop)
     }
 
     async fn get(&mut self, key: Bytes) -> Result<(), Failure> {
-        self.call(Method::GET, &key, Bytes::new()).await
+        let request = self.request(Method::GET, &[b"/", &key]);
+        self.call(request, Bytes::new()).await.map(drop)
+    }
+
+    async fn scan(&mut self, range: ScanRange) -> Result<usize, Failure> {
+        let limit = format!("?limit={}", range.limit);
+        let query: [&[u8]; 5] =
+            [limit.as_bytes(), b"&startKey=", &range.start, b"&endKey=", &range.end];
+        // As lines, the reply has all keys, however large their values are.
+        let request = self.request(Method::GET, &query).header(ACCEPT, "application/x-ndjson");
+        let lines = self.call(request, Bytes::new()).await?;
+        let pages = serde_json::Deserializer::from_slice(&lines).into_iter::<Page>();
+        Ok(pages.map_while(Result::ok).map(|page| page.results.len()).sum())
     }
 }

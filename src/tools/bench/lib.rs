@@ -7,12 +7,13 @@
 //!
 //! Invariants:
 //! * Every call is counted: as a success with its latency, or as an error with its reason.
-//! * A read of an absent key is an error, because it is cheaper than the reads to measure.
+//! * A read of an absent key, or a scan that lacks keys, is an error: it is cheaper than the reads to measure.
 //! * Calls in flight at the end of the measurement are awaited and counted, so that slow ones are
 //!   not missed.
 //!
-//! Modules: `workload` chooses the calls, `pace` their times, `tombolo`, `library`, `http` and `etcd`
-//! send them, `driver` runs the clients, `tally` and `report` hold the results, `usage` measures processes.
+//! Modules: `workload` chooses the calls, with `ycsb` and `zipf` for `--workload`, and `pace` their times.
+//! `tombolo`, `library`, `http` and `etcd` send them, `driver` runs the clients, `tally` and `report` hold the
+//! results, `usage` measures processes.
 //!
 //! Not here: starting servers and comparing runs (`scripts/bench`).
 
@@ -28,6 +29,8 @@ mod target;
 mod tombolo;
 pub mod usage;
 mod workload;
+mod ycsb;
+mod zipf;
 
 use std::io::Write;
 
@@ -36,6 +39,7 @@ use anyhow::Context;
 pub use args::{BenchArgs, EtcdMembers, OperationKind, OutputFormat, TargetKind};
 pub use report::{CpuPerOperation, Latency, OperationReport, PerClient, Report};
 pub use workload::key;
+pub use ycsb::Mix;
 
 use crate::target::Target;
 
@@ -89,13 +93,13 @@ pub async fn measure(args: &BenchArgs) -> anyhow::Result<Report> {
     }
 }
 
-/// Awaits `preload` only if the run has gets.
+/// Awaits `preload` only if the run reads.
 async fn measure_target(
     target: &impl Target,
     preload: impl Future<Output = anyhow::Result<()>>,
     args: &BenchArgs,
 ) -> anyhow::Result<Report> {
-    if matches!(args.op, OperationKind::Get | OperationKind::Mixed) {
+    if matches!(args.operation(), OperationKind::Get | OperationKind::Mixed) {
         preload.await.context("cannot preload the keys")?;
     }
     let run = driver::run(target, args).await?;

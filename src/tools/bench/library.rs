@@ -9,7 +9,7 @@ use tombolo_client::{Client, ClientConfig, Error, Keyspace};
 
 use crate::args::BenchArgs;
 use crate::target::{CALL_TIMEOUT, Failure, Target, TargetClient};
-use crate::workload::{Pairs, Workload};
+use crate::workload::{Pairs, ScanRange, Workload};
 
 /// Deadline of a batch. Long enough for a leader change.
 const PRELOAD_DEADLINE: Duration = Duration::from_secs(30);
@@ -34,6 +34,7 @@ fn config(args: &BenchArgs) -> anyhow::Result<ClientConfig> {
         endpoints: args.endpoints.clone(),
         security: args.security()?,
         token: args.token(),
+        deadline: CALL_TIMEOUT,
         ..ClientConfig::default()
     })
 }
@@ -79,6 +80,11 @@ impl TargetClient for LibraryClient {
             Ok(_) => Ok(()),
             Err(error) => Err(failure(&error)),
         }
+    }
+
+    async fn scan(&mut self, range: ScanRange) -> Result<usize, Failure> {
+        let scan = self.0.scan().range(range.start..range.end).limit(range.limit);
+        scan.collect().await.map(|entries| entries.len()).map_err(|error| failure(&error))
     }
 
     async fn commit(&mut self, pairs: Pairs) -> Result<(), Failure> {

@@ -13,6 +13,10 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+/// How long the thread rests while calls have waited a hundred times as long for a client. Waking for each call
+/// would take processor time from an overloaded cluster.
+const BACKLOG_PAUSE: Duration = Duration::from_millis(1);
+
 /// The times of calls. Clones share them.
 #[derive(Clone, Debug)]
 pub(crate) enum Pace {
@@ -76,9 +80,14 @@ impl Schedule {
 fn release(schedule: &Arc<Schedule>, end: Instant, clients: u32) {
     let mut call = 0;
     while schedule.time_of(call) < end && Arc::strong_count(schedule) > 1 {
-        std::thread::sleep(schedule.time_of(call).saturating_duration_since(Instant::now()));
-        schedule.due.add_permits(1);
-        call += 1;
+        let has_backlog = schedule.due.available_permits() > schedule.rate as usize / 10;
+        let pause = schedule.time_of(call).saturating_duration_since(Instant::now());
+        std::thread::sleep(if has_backlog { pause.max(BACKLOG_PAUSE) } else { pause });
+        let now = Instant::now();
+        let times = (call + 1..).map(|it| schedule.time_of(it));
+        let due = 1 + times.take_while(|&time| time <= now && time < end).count();
+        schedule.due.add_permits(due);
+        call += due as u64;
     }
     schedule.due.add_permits(clients as usize);
 }

@@ -11,13 +11,15 @@ use serde::Serialize;
 
 use crate::args::BenchArgs;
 use crate::driver::Run;
+use crate::workload::Kind;
+use crate::ycsb::Mix;
 
 /// The configuration and the results of a measurement.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// `tombolo`, `library` or `etcd`.
     pub target: &'static str,
-    /// As in `--op`.
+    /// As in `--op`; `mixed` for a workload.
     pub op: &'static str,
     /// Percentage of gets.
     pub reads_percent: u32,
@@ -44,11 +46,13 @@ pub struct Report {
     pub disk_bytes_per_operation: Option<f64>,
     /// Resident memory of the largest process given with `--server-pids` at the end; null without them.
     pub memory_bytes: Option<u64>,
-    /// Puts and gets separately for `mixed`; otherwise empty.
+    /// The operations of a mixed run separately; otherwise empty.
     pub by_operation: Vec<OperationReport>,
     /// Successful calls of the warm-up, which no other field includes.
     pub warmup_operations: u64,
     pub operations_per_client: PerClient,
+    /// As in `--workload`; null without it.
+    pub workload: Option<&'static str>,
 }
 
 /// The successful calls of the clients that had the least and the most.
@@ -61,7 +65,7 @@ pub struct PerClient {
 /// The results of one operation in a mixed run.
 #[derive(Clone, Debug, Serialize)]
 pub struct OperationReport {
-    /// `put` or `get`.
+    /// `put`, `get`, `insert`, `scan` or `read-modify-write`.
     pub op: &'static str,
     pub operations: u64,
     pub latency_us: Latency,
@@ -106,7 +110,7 @@ impl Report {
     /// # Errors
     /// The failures, if no call succeeded.
     pub(crate) fn new(args: &BenchArgs, connections: usize, run: &Run) -> anyhow::Result<Self> {
-        let all = run.tally.all()?;
+        let all = run.tally.latencies(None)?;
         let errors_by_reason: BTreeMap<String, u64> =
             run.tally.failures.iter().map(|(failure, &count)| (failure.0.clone(), count)).collect();
         if all.is_empty() {
@@ -114,19 +118,21 @@ impl Report {
         }
         let seconds = run.elapsed.as_secs_f64();
         let per_call = |total: Option<u64>| total.map(|it| tenths(it as f64 / all.len() as f64));
-        let separate = match args.reads_percent() {
-            0 | 100 => Vec::new(),
-            _ => vec![("put", &run.tally.put), ("get", &run.tally.get)],
+        let separate = match (args.workload, args.reads_percent()) {
+            (Some(mix), _) => mix.shares().iter().map(|it| it.0).collect(),
+            (None, 0 | 100) => Vec::new(),
+            (None, _) => vec![Kind::Put, Kind::Get],
         };
-        let by_operation = separate.into_iter().map(|(op, histogram)| OperationReport {
-            op,
-            operations: histogram.len(),
-            latency_us: Latency::of(histogram),
-        });
+        let mut by_operation = Vec::new();
+        for kind in separate {
+            let histogram = run.tally.latencies(Some(kind))?;
+            let (operations, latency_us) = (histogram.len(), Latency::of(&histogram));
+            by_operation.push(OperationReport { op: kind.name(), operations, latency_us });
+        }
         let server_cpu = || run.servers.iter().map(|it| it.cpu_us);
         Ok(Self {
             target: args.target.name(),
-            op: args.op.name(),
+            op: args.operation().name(),
             reads_percent: args.reads_percent(),
             clients: args.clients,
             rate: args.rate,
@@ -146,17 +152,20 @@ impl Report {
             },
             disk_bytes_per_operation: per_call(run.disk_bytes),
             memory_bytes: run.servers.iter().map(|it| it.memory_bytes).max(),
-            by_operation: by_operation.collect(),
+            by_operation,
             warmup_operations: run.tally.warmup_operations,
             operations_per_client: PerClient {
                 least: run.successes.iter().copied().min().unwrap_or(0),
                 most: run.successes.iter().copied().max().unwrap_or(0),
             },
+            workload: args.workload.map(Mix::name),
         })
     }
 
     pub(crate) fn write_table(&self, out: &mut (dyn Write + Send)) -> io::Result<()> {
         let Self { target, op, clients, connections, keys, value_bytes, .. } = self;
+        let op = self.workload.map_or_else(|| (*op).to_owned(), |it| format!("workload {it}"));
+        let width = self.by_operation.iter().map(|it| it.op.len()).fold(9, usize::max);
         writeln!(
             out,
             "{target} {op}: {clients} clients, {connections} connections, {keys} keys, \
@@ -170,17 +179,21 @@ impl Report {
         )?;
         writeln!(
             out,
-            "{:<9} {:>9} {:>9} {:>9} {:>9} {:>9} {:>9}",
+            "{:<width$} {:>9} {:>9} {:>9} {:>9} {:>9} {:>9}",
             "latency", "mean", "p50", "p90", "p99", "p99.9", "max"
         )?;
         let separate = self.by_operation.iter().map(|it| (it.op, it.latency_us));
         for (name, latency) in std::iter::once(("ms", self.latency_us)).chain(separate) {
             let Latency { mean, p50, p90, p99, p99_9, max } = latency;
-            write!(out, "{name:<9} {:>9.3}", mean / 1000.0)?;
+            write!(out, "{name:<width$} {:>9.3}", mean / 1000.0)?;
             for micros in [p50, p90, p99, p99_9, max] {
                 write!(out, " {:>9.3}", micros as f64 / 1000.0)?;
             }
             writeln!(out)?;
+        }
+        if self.workload.is_some() {
+            let counts = self.by_operation.iter().map(|it| format!("{} {}", it.op, it.operations));
+            writeln!(out, "operations by kind: {}", Vec::from_iter(counts).join(", "))?;
         }
         let PerClient { least, most } = self.operations_per_client;
         writeln!(out, "operations of one client: {least} to {most}")?;
@@ -233,15 +246,15 @@ mod tests {
     use crate::usage::Usage;
 
     fn run(puts_ms: &[u64], gets_ms: &[u64], failures: u64) -> Run {
-        let mut tally = Tally::new().unwrap();
+        let mut tally = Tally::default();
         let start = Instant::now();
-        for (is_get, all) in [(false, puts_ms), (true, gets_ms)] {
+        for (kind, all) in [(Kind::Put, puts_ms), (Kind::Get, gets_ms)] {
             for &millis in all {
-                tally.record(is_get, start, start + Duration::from_millis(millis), Ok(())).unwrap();
+                tally.record(kind, start, start + Duration::from_millis(millis), Ok(())).unwrap();
             }
         }
         for _ in 0..failures {
-            tally.record(true, start, start, Err(Failure::absent())).unwrap();
+            tally.record(Kind::Get, start, start, Err(Failure::absent())).unwrap();
         }
         let elapsed = Duration::from_secs(2);
         let servers = vec![
@@ -265,7 +278,7 @@ mod tests {
                 + r#""p99":1000,"p99_9":1000,"max":1000},"errors":0,"errors_by_reason":{},"#
                 + r#""cpu_us_per_operation":{"servers":100.0,"load_generator":null,"busiest_server":70.0},"#
                 + r#""disk_bytes_per_operation":300.0,"memory_bytes":5000,"by_operation":[],"#
-                + r#""warmup_operations":0,"operations_per_client":{"least":1,"most":2}}"#
+                + r#""warmup_operations":0,"operations_per_client":{"least":1,"most":2},"workload":null}"#
         );
     }
 
@@ -280,6 +293,17 @@ mod tests {
         report.write_table(&mut table).unwrap();
         let table = String::from_utf8(table).unwrap();
         assert!(table.contains("key not found (4)") && table.contains("\nget "), "{table}");
+    }
+
+    #[test]
+    fn a_workload_reports_its_operations_even_if_none_succeeded() {
+        let report = Report::new(&parse("--workload f").unwrap(), 1, &run(&[], &[1], 0)).unwrap();
+        assert_eq!((report.op, report.workload, report.reads_percent), ("mixed", Some("f"), 50));
+        let mut table = Vec::new();
+        report.write_table(&mut table).unwrap();
+        let table = String::from_utf8(table).unwrap();
+        assert!(table.starts_with("tombolo workload f: "), "{table}");
+        assert!(table.contains("by kind: get 1, read-modify-write 0\n"), "{table}");
     }
 
     #[test]

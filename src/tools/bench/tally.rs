@@ -1,20 +1,22 @@
-//! The results of one client, and their aggregation.
+//! The results of some clients, and their aggregation.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use tokio::time::Instant;
 
 use crate::target::{Failure, Failures};
+use crate::workload::Kind;
 
 /// Precision of recorded latencies.
 const SIGNIFICANT_DIGITS: u8 = 3;
 
 /// Successes by latency in microseconds, and failures by reason.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Tally {
-    pub(crate) put: Histogram<u64>,
-    pub(crate) get: Histogram<u64>,
+    latencies: BTreeMap<Kind, Histogram<u64>>,
     pub(crate) failures: Failures,
     /// Successful calls that started before the measurement.
     pub(crate) warmup_operations: u64,
@@ -23,38 +25,37 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    pub(crate) fn new() -> anyhow::Result<Self> {
-        Ok(Self {
-            put: Histogram::new(SIGNIFICANT_DIGITS)?,
-            get: Histogram::new(SIGNIFICANT_DIGITS)?,
-            failures: Failures::new(),
-            warmup_operations: 0,
-            last_end: None,
-        })
-    }
-
     pub(crate) fn record(
         &mut self,
-        is_get: bool,
+        kind: Kind,
         started_at: Instant,
         ended_at: Instant,
         outcome: Result<(), Failure>,
     ) -> anyhow::Result<()> {
         self.last_end = self.last_end.max(Some(ended_at));
         match outcome {
-            Ok(()) => {
-                let histogram = if is_get { &mut self.get } else { &mut self.put };
-                histogram.record(micros(ended_at - started_at))?;
-            }
-            Err(failure) => *self.failures.entry(failure).or_default() += 1,
+            Ok(()) => self.histogram(kind)?.record(micros(ended_at - started_at))?,
+            Err(failure) => self.fail(failure),
         }
         Ok(())
     }
 
-    /// Adds the results of another client.
+    pub(crate) fn fail(&mut self, failure: Failure) {
+        *self.failures.entry(failure).or_default() += 1;
+    }
+
+    fn histogram(&mut self, kind: Kind) -> anyhow::Result<&mut Histogram<u64>> {
+        Ok(match self.latencies.entry(kind) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(Histogram::new(SIGNIFICANT_DIGITS)?),
+        })
+    }
+
+    /// Adds the results of other clients.
     pub(crate) fn merge(&mut self, other: Self) -> anyhow::Result<()> {
-        self.put.add(&other.put)?;
-        self.get.add(&other.get)?;
+        for (kind, histogram) in other.latencies {
+            self.histogram(kind)?.add(histogram)?;
+        }
         for (failure, count) in other.failures {
             *self.failures.entry(failure).or_default() += count;
         }
@@ -63,10 +64,14 @@ impl Tally {
         Ok(())
     }
 
-    /// The latencies of all successful calls.
-    pub(crate) fn all(&self) -> anyhow::Result<Histogram<u64>> {
-        let mut all = self.put.clone();
-        all.add(&self.get)?;
+    /// The latencies of the successful calls of one kind, or of all.
+    pub(crate) fn latencies(&self, only: Option<Kind>) -> anyhow::Result<Histogram<u64>> {
+        let mut all = Histogram::new(SIGNIFICANT_DIGITS)?;
+        for (&kind, histogram) in &self.latencies {
+            if only.is_none_or(|it| it == kind) {
+                all.add(histogram)?;
+            }
+        }
         Ok(all)
     }
 }
@@ -83,17 +88,18 @@ mod tests {
     fn merged_tallies_contain_every_call() {
         let started_at = Instant::now();
         let later = |millis| started_at + Duration::from_millis(millis);
-        let mut first = Tally::new().unwrap();
-        first.record(false, started_at, later(1), Ok(())).unwrap();
-        first.record(true, started_at, later(70_000), Ok(())).unwrap();
-        let mut second = Tally::new().unwrap();
-        second.record(false, started_at, later(3), Ok(())).unwrap();
-        second.record(true, started_at, later(4), Err(Failure::absent())).unwrap();
+        let mut first = Tally::default();
+        first.record(Kind::Put, started_at, later(1), Ok(())).unwrap();
+        first.record(Kind::Get, started_at, later(70_000), Ok(())).unwrap();
+        let mut second = Tally::default();
+        second.record(Kind::Put, started_at, later(3), Ok(())).unwrap();
+        second.record(Kind::Get, started_at, later(4), Err(Failure::absent())).unwrap();
         (first.warmup_operations, second.warmup_operations) = (2, 3);
         first.merge(second).unwrap();
         assert_eq!(first.warmup_operations, 5);
-        assert_eq!((first.put.len(), first.get.len()), (2, 1));
-        let all = first.all().unwrap();
+        let count = |kind| first.latencies(Some(kind)).unwrap().len();
+        assert_eq!([Kind::Put, Kind::Get, Kind::Scan].map(count), [2, 1, 0]);
+        let all = first.latencies(None).unwrap();
         assert_eq!((all.len(), all.value_at_quantile(0.5)), (3, 3_001));
         assert!(all.max() >= 70_000_000);
         assert_eq!(first.failures.get(&Failure::absent()), Some(&1));

@@ -10,10 +10,10 @@ use anyhow::Context;
 use bytes::Bytes;
 use tombolo_net::{ChannelConfig, ChannelSecurity, address_of};
 use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
 use tonic_types::StatusExt;
 
-use crate::workload::Pairs;
+use crate::workload::{Pairs, ScanRange};
 
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -52,6 +52,9 @@ pub(crate) trait TargetClient: Send + 'static {
     /// Reads a key linearizably. An absent key is a failure.
     fn get(&mut self, key: Bytes) -> impl Future<Output = Result<(), Failure>> + Send;
 
+    /// Reads keys and values linearizably, in the order of the keys. Returns their number.
+    fn scan(&mut self, range: ScanRange) -> impl Future<Output = Result<usize, Failure>> + Send;
+
     /// Stores two values atomically.
     fn commit(&mut self, _pairs: Pairs) -> impl Future<Output = Result<(), Failure>> + Send {
         ready(Err(Failure::new(Code::Unimplemented, None)))
@@ -79,6 +82,10 @@ impl Failure {
         Self("key not found".to_owned())
     }
 
+    pub(crate) fn incomplete() -> Self {
+        Self("wrong number of keys in a scan".to_owned())
+    }
+
     /// All clients were busy for so long that the call was not sent.
     pub(crate) fn late() -> Self {
         Self("no free client in time".to_owned())
@@ -96,6 +103,13 @@ impl From<Status> for Failure {
 
 /// The number of failures by reason.
 pub(crate) type Failures = BTreeMap<Failure, u64>;
+
+/// A request that tells the server its deadline, so that the server can drop it when nobody waits any longer.
+pub(crate) fn with_deadline<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.set_timeout(CALL_TIMEOUT);
+    request
+}
 
 /// Opens `count` connections.
 pub(crate) async fn open(

@@ -15,7 +15,7 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tombolo_client::Token;
 use tombolo_core::key_hash::{SHARDS_MAX, shard_of_key};
 use tombolo_net::{ChannelSecurity, address_of};
@@ -23,14 +23,14 @@ use tombolo_proto::v1;
 use tombolo_proto::v1::cluster_service_client::ClusterServiceClient;
 use tombolo_proto::v1::kv_service_client::KvServiceClient;
 use tombolo_proto::v1::read_consistency::Level;
-use tonic::Request;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
+use tonic::{Code, Request};
 use tonic_types::StatusExt as _;
 
 use crate::args::BenchArgs;
-use crate::target::{CHANNEL, Failure, Target, TargetClient, open};
-use crate::workload::Pairs;
+use crate::target::{CALL_TIMEOUT, CHANNEL, Failure, Target, TargetClient, open, with_deadline};
+use crate::workload::{Pairs, ScanRange};
 
 /// How long a cluster may take to elect leaders before the run.
 const LEADERS_TIMEOUT: Duration = Duration::from_secs(15);
@@ -38,6 +38,9 @@ const LEADERS_TIMEOUT: Duration = Duration::from_secs(15);
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
 const CLIENT_NAME: &str = concat!("tombolo-bench/", env!("CARGO_PKG_VERSION"));
+const NO_FORWARD: &str = "x-tombolo-no-forward";
+const LINEARIZABLE: v1::ReadConsistency =
+    v1::ReadConsistency { level: Some(Level::Linearizable(v1::Linearizable {})) };
 
 /// For each shard, the index of the leading node.
 type Leaders = Vec<Option<usize>>;
@@ -285,13 +288,13 @@ impl TomboloClient {
         leader: Option<usize>,
         message: T,
     ) -> (&mut KvServiceClient<Channel>, Request<T>) {
-        let mut request = Request::new(message);
+        let mut request = with_deadline(message);
         request.metadata_mut().insert("x-tombolo-client", MetadataValue::from_static(CLIENT_NAME));
         if let Some(token) = &self.token {
             token.add_to(request.metadata_mut());
         }
         if leader.is_some() {
-            request.metadata_mut().insert("x-tombolo-no-forward", MetadataValue::from_static("1"));
+            request.metadata_mut().insert(NO_FORWARD, MetadataValue::from_static("1"));
         }
         (&mut self.nodes[leader.unwrap_or(0)], request)
     }
@@ -334,11 +337,10 @@ impl TargetClient for TomboloClient {
 
     async fn get(&mut self, key: Bytes) -> Result<(), Failure> {
         let leader = self.leader_of(&key);
-        let level = Some(Level::Linearizable(v1::Linearizable {}));
         let request = v1::GetRequest {
             namespace: self.namespace.clone(),
             key,
-            consistency: Some(v1::ReadConsistency { level }),
+            consistency: Some(LINEARIZABLE),
             ..v1::GetRequest::default()
         };
         let (node, first) = self.route(leader, request.clone());
@@ -351,6 +353,33 @@ impl TargetClient for TomboloClient {
             Ok(reply) if reply.get_ref().versions.is_empty() => Err(Failure::absent()),
             Ok(_) => Ok(()),
             Err(status) => Err(self.fail(status)),
+        }
+    }
+
+    async fn scan(&mut self, range: ScanRange) -> Result<usize, Failure> {
+        // Any node can merge the shards. The first key spreads the scans over the open connections.
+        let leader = self.leader_of(&range.start);
+        let request = v1::ScanRequest {
+            namespace: self.namespace.clone(),
+            start_key: range.start,
+            end_key: range.end,
+            limit: range.limit,
+            consistency: Some(LINEARIZABLE),
+            ..v1::ScanRequest::default()
+        };
+        let (node, mut request) = self.route(leader, request);
+        request.metadata_mut().remove(NO_FORWARD);
+        let count = async {
+            let (mut pages, mut keys) = (node.scan(request).await?.into_inner(), 0);
+            while let Some(page) = pages.message().await? {
+                keys += page.results.len();
+            }
+            Ok::<_, tonic::Status>(keys)
+        };
+        // The channel's timeout ends with the first reply.
+        match timeout(CALL_TIMEOUT, count).await {
+            Ok(outcome) => outcome.map_err(|status| self.fail(status)),
+            Err(_) => Err(Failure::new(Code::DeadlineExceeded, None)),
         }
     }
 

@@ -1,7 +1,7 @@
 //! The sequence of calls of each client. Depends only on the seed and the client's number.
 //!
-//! The load generator may share processors with the servers, so a put or get costs no allocation here: its
-//! key and value reuse the buffer of the client's last call.
+//! The load generator may share processors with the servers, so a put or get of `--op` costs no allocation here:
+//! its key and value reuse the buffer of the client's last call.
 
 use bytes::{Bytes, BytesMut};
 use rand::rngs::SmallRng;
@@ -9,11 +9,14 @@ use rand::{Rng, RngCore, SeedableRng};
 use tombolo_core::key_hash::shard_of_key;
 
 use crate::args::OperationKind;
+use crate::ycsb::{Mix, Ycsb};
 
 const SEED: u64 = 0x746f_6d62_6f6c_6f21;
 /// The key with the number 0.
 const FIRST_KEY: [u8; 16] = *b"bench-0000000000";
 const KEY_DIGITS: usize = 10;
+/// The ids of one client's inserts are this far apart: the largest number of clients.
+const INSERT_ID_STEP: u64 = 1 << 16;
 
 /// The keys and values of a commit.
 pub(crate) type Pairs = [(Bytes, Bytes); 2];
@@ -25,6 +28,54 @@ pub(crate) enum Operation {
     Get(Bytes),
     Commit(Pairs),
     Transfer([Bytes; 2]),
+    /// A put of a new key.
+    Insert(Bytes, Bytes),
+    Scan(ScanRange),
+    /// A get, and then a put without a condition.
+    ReadModifyWrite(Bytes, Bytes),
+}
+
+/// The first `limit` keys from `start` to before `end`. The range has at least that many.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ScanRange {
+    pub(crate) start: Bytes,
+    pub(crate) end: Bytes,
+    pub(crate) limit: u64,
+}
+
+/// The operations whose latencies are reported separately.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Kind {
+    Put,
+    Get,
+    Insert,
+    Scan,
+    ReadModifyWrite,
+}
+
+impl Operation {
+    pub(crate) fn kind(&self) -> Kind {
+        match self {
+            Self::Put(..) | Self::Commit(_) | Self::Transfer(_) => Kind::Put,
+            Self::Get(_) => Kind::Get,
+            Self::Insert(..) => Kind::Insert,
+            Self::Scan(_) => Kind::Scan,
+            Self::ReadModifyWrite(..) => Kind::ReadModifyWrite,
+        }
+    }
+}
+
+impl Kind {
+    /// The name in reports.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Put => "put",
+            Self::Get => "get",
+            Self::Insert => "insert",
+            Self::Scan => "scan",
+            Self::ReadModifyWrite => "read-modify-write",
+        }
+    }
 }
 
 /// Shared by all clients of a run.
@@ -38,6 +89,8 @@ pub(crate) struct Workload {
     /// The kind of the calls that are not gets.
     writes: OperationKind,
     shard_count: u16,
+    /// Chooses the operations and keys instead.
+    ycsb: Option<Ycsb>,
 }
 
 /// The endless sequence of calls of one client.
@@ -46,6 +99,8 @@ pub(crate) struct Sequence {
     workload: Workload,
     random: SmallRng,
     buffer: BytesMut,
+    /// The id of the client's last insert.
+    insert_id: u64,
 }
 
 impl Workload {
@@ -57,7 +112,12 @@ impl Workload {
             document: None,
             writes: OperationKind::Put,
             shard_count: 1,
+            ycsb: None,
         }
+    }
+
+    pub(crate) fn with_mix(self, mix: Mix, seed: u64) -> Self {
+        Self { ycsb: Some(Ycsb::new(mix, self.keys, seed)), ..self }
     }
 
     /// Commits across shards need two shards, and transfers two keys.
@@ -84,7 +144,12 @@ impl Workload {
 
     pub(crate) fn sequence(&self, seed: u64, client: usize) -> Sequence {
         let random = SmallRng::seed_from_u64(SEED ^ seed.rotate_left(32) ^ (client as u64 + 1));
-        Sequence { workload: self.clone(), random, buffer: BytesMut::new() }
+        Sequence {
+            workload: self.clone(),
+            random,
+            buffer: BytesMut::new(),
+            insert_id: client as u64,
+        }
     }
 
     /// The key and value of a preload.
@@ -121,6 +186,36 @@ impl Workload {
 
 impl Sequence {
     pub(crate) fn next(&mut self) -> Operation {
+        let Self { workload, random, buffer, insert_id } = self;
+        let Some(ycsb) = &workload.ycsb else { return self.next_uniform() };
+        let kind = ycsb.kind(random);
+        let mut record = || workload.record(ycsb.popular(random), random, buffer);
+        match kind {
+            Kind::Get => Operation::Get(ycsb.key_to_get(random)),
+            Kind::Scan => Operation::Scan(ycsb.range(random)),
+            Kind::Put => {
+                let (key, value) = record();
+                Operation::Put(key, value)
+            }
+            Kind::ReadModifyWrite => {
+                let (key, value) = record();
+                Operation::ReadModifyWrite(key, value)
+            }
+            Kind::Insert => {
+                *insert_id += INSERT_ID_STEP;
+                Operation::Insert(ycsb.new_key(*insert_id), record().1)
+            }
+        }
+    }
+
+    /// Notes that the last insert has succeeded.
+    pub(crate) fn acknowledge_insert(&self) {
+        if let Some(ycsb) = &self.workload.ycsb {
+            ycsb.acknowledge(self.insert_id);
+        }
+    }
+
+    fn next_uniform(&mut self) -> Operation {
         let workload = &self.workload;
         let number = self.random.random_range(0..workload.keys);
         if self.random.random_range(0..100) < workload.reads_percent {

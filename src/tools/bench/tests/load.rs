@@ -63,9 +63,17 @@ impl Member {
 
 #[tonic::async_trait]
 impl Kv for Member {
-    async fn range(&self, _: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
+    async fn range(
+        &self,
+        request: Request<RangeRequest>,
+    ) -> Result<Response<RangeResponse>, Status> {
+        if !request.metadata().contains_key("grpc-timeout") {
+            return Err(Status::invalid_argument("etcdserver: no deadline"));
+        }
         self.gets.fetch_add(1, Ordering::Relaxed);
-        let kvs = if self.is_empty { Vec::new() } else { vec![KeyValue::default()] };
+        let RangeRequest { key, range_end, limit, .. } = request.into_inner();
+        let count = if key < range_end { usize::try_from(limit).expect("a limit") } else { 1 };
+        let kvs = if self.is_empty { Vec::new() } else { vec![KeyValue::default(); count] };
         Ok(Response::new(RangeResponse { kvs, ..RangeResponse::default() }))
     }
 
@@ -162,6 +170,65 @@ async fn reads_of_absent_keys_are_errors() {
     let endpoints = [member.start().await];
     let error = measure(&args("--target etcd --op get", &endpoints)).await.unwrap_err();
     assert!(error.to_string().contains("key not found"), "{error:#}");
+
+    let report =
+        measure_with("--target etcd --workload e --clients 1 --rate 100", &endpoints).await;
+    assert_eq!(report.by_operation[0].operations, 0);
+    assert!(report.errors_by_reason["wrong number of keys in a scan"] > 0);
+}
+
+#[tokio::test]
+async fn each_operation_of_a_workload_makes_its_calls_to_etcd() {
+    let run = async |workload: &str, puts_get: bool| {
+        let member = Member { id: 1, leader: 1, stall: Some(Duration::ZERO), ..Member::default() };
+        let line = format!("--target etcd --workload {workload} --clients 1 --rate 100");
+        let report = measure_with(&line, &[member.clone().start().await]).await;
+        let [reads, writes] = [0, 1].map(|index| report.by_operation[index].operations);
+        assert!(reads + writes == 100 && writes > 0, "{report:?}");
+        assert_eq!(member.gets.load(Ordering::Relaxed), if puts_get { 100 } else { reads });
+        assert_eq!(member.puts.load(Ordering::Relaxed), writes);
+    };
+    tokio::join!(run("a", false), run("e", false), run("f", true));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_target_finds_the_keys_of_scans_and_inserts() {
+    let cluster = Cluster::start(&[("us", 1)], 3).await;
+    cluster.wait_for_newest_level().await;
+    let (grpc, http) = (cluster.addresses("us"), [cluster.nodes[0].config.listen.http.clone()]);
+    let run = async |target: &str, workload: &str, seed: u32| {
+        let line = format!("--target {target} --workload {workload} --seed {seed}");
+        let endpoints = if target == "http" { &http[..] } else { &grpc[..] };
+        let report = measure_with(&format!("{line} --clients 1 --rate 40"), endpoints).await;
+        assert_eq!((report.operations, report.errors), (40, 0), "{line}: {report:?}");
+        report.by_operation[1].operations
+    };
+    let mut inserts = 0;
+    for (workload, seed) in [("d", 0), ("e", 3)] {
+        let counts = tokio::join!(
+            Box::pin(run("tombolo", workload, seed)),
+            Box::pin(run("library", workload, seed + 1)),
+            Box::pin(run("http", workload, seed + 2)),
+        );
+        inserts += counts.0 + counts.1 + counts.2;
+    }
+    let stored = values(&cluster.client("us").await, "default").await;
+    assert!(inserts > 0);
+    assert_eq!(stored.len() as u64, 20 + inserts);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn the_backlog_of_the_warm_up_is_not_sent_in_the_measured_time() {
+    let stall = Some(Duration::from_millis(1100));
+    let member = Member { id: 1, leader: 1, stall, ..Member::default() };
+    let endpoints = [member.clone().start().await];
+    let args = BenchArgs { warmup: 1, ..args("--target etcd --clients 1 --rate 20", &endpoints) };
+
+    let report = measure(&args).await.unwrap();
+
+    assert_eq!((report.warmup_operations, report.operations), (1, 20));
+    assert_eq!(member.puts.load(Ordering::Relaxed), 21);
 }
 
 #[tokio::test]
