@@ -9,10 +9,12 @@
 mod levels;
 mod namespaces;
 mod residency;
+mod rounds;
 mod sessions;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use futures::FutureExt as _;
 use tokio::time::Instant;
 use tombolo_control::{CatalogWriter, Control, Placement};
 use tombolo_core::{
@@ -23,8 +25,9 @@ use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeSer
 use tombolo_sabotage::Bug;
 use tombolo_shard::{Consistency, Revision, Shard, ShardError, Shards, catalog::Topology};
 use tombolo_trace::{Entered, Stage};
-use tonic::{Request, Status, metadata::MetadataMap, transport::Channel};
+use tonic::{Request, Response, Status, metadata::MetadataMap, transport::Channel};
 
+use self::rounds::Rounds;
 pub(crate) use self::{
     residency::{RequireHeld, halfway_to},
     sessions::SurvivingWrites,
@@ -56,6 +59,7 @@ pub struct Gateway {
     /// `placement.ignore_local_replicas`.
     ignores_replicas: bool,
     key_samples: KeySamples,
+    read_indexes: Rounds<Result<internal::ReadIndexResponse, Status>>,
 }
 
 tombolo_tasks::thread_safe!(Gateway {
@@ -67,7 +71,8 @@ tombolo_tasks::thread_safe!(Gateway {
     directory_id,
     access,
     ignores_replicas,
-    key_samples
+    key_samples,
+    read_indexes
 });
 
 /// The caller and deadline of a request, and the rules for forwarding it.
@@ -134,6 +139,7 @@ impl Gateway {
             access,
             ignores_replicas,
             key_samples: KeySamples::default(),
+            read_indexes: Rounds::new(),
         })
     }
 
@@ -429,12 +435,18 @@ impl Gateway {
         let mut client = NodeServiceClient::new(self.channels.get(&node.raft)?);
         let identity = Some(self.identity_to(leader));
         let request = internal::ReadIndexRequest { identity, group: u64::from(shard.id().0) };
+        let is_plain = metadata.is_empty();
         let request = with_metadata(request, metadata);
+        let call = async move { client.read_index(request).await.map(Response::into_inner) };
+        let call = match is_plain {
+            true => self.read_indexes.join((shard.id(), leader), call).left_future(),
+            false => call.right_future(),
+        };
         // Cancellation safe: the call only reads. A slow leader is awaited, because the next attempt
         // would take as long.
         let response = tokio::select! {
             biased;
-            response = client.read_index(request) => response?.into_inner(),
+            response = call => response?,
             _ = tokio::time::timeout_at(deadline, shard.wait_silent(leader)) => {
                 return Err(leader_is_late());
             }
