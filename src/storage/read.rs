@@ -420,7 +420,10 @@ impl ShardStore {
         &self,
         namespace: NamespaceId,
     ) -> Result<PinnedRecords<'_>, StorageError> {
-        let _applying = self.inner.applying.lock();
+        let _applying = match in_memory::is_active() {
+            true => self.inner.applying.try_lock().ok_or(StorageError::WouldBlock)?,
+            false => self.inner.applying.lock(),
+        };
         let summary = self.summary(namespace);
         let unread = summary.is_exact.then(|| (Bytes::new(), summary.root)).into();
         Ok(PinnedRecords { unread, ..self.pin_records(namespace)? })

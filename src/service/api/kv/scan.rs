@@ -365,7 +365,8 @@ impl Scan {
             if ranges.is_empty() {
                 return Ok(());
             }
-            let mut pages = Box::pin(self.pins.read(ranges, self.page_limits())).await?;
+            let limits = self.page_limits(ranges.len());
+            let mut pages = Box::pin(self.pins.read(ranges, limits)).await?;
             self.metrics.scan_has_read(pages.values().map(|page| page.records.len()).sum());
             self.page_keys = self.page_keys.saturating_mul(2);
             for shard in &mut self.shards {
@@ -376,13 +377,16 @@ impl Scan {
         }
     }
 
-    fn page_limits(&self) -> PageLimits {
+    /// The limits for one page each of this many shards.
+    fn page_limits(&self, pages: usize) -> PageLimits {
         // A running scan has memory, and so must not wait for more.
         let buffer_bytes = if self.must_save_memory() { 0 } else { BUFFER_BYTES_MAX };
         let is_plain = !self.namespace.rule.is_typed();
         // One more key shows whether the range goes on.
         let wanted = usize::try_from(self.limit.saturating_add(1)).ok().filter(|_| is_plain);
-        let keys = self.page_keys.min(wanted.unwrap_or(usize::MAX));
+        // Keys are spread evenly, so half as much again as its share is nearly always enough for a shard.
+        let share = wanted.map(|it| it.min(it.div_ceil(pages).saturating_mul(3) / 2));
+        let keys = self.page_keys.min(share.unwrap_or(usize::MAX));
         let bytes = self.page_keys.saturating_mul(PAGE_BYTES_MIN / PAGE_KEYS_MIN);
         PageLimits {
             keys_max: (4096 / self.shards.len()).min(keys).max(PAGE_KEYS_MIN),

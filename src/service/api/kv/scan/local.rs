@@ -10,10 +10,16 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tombolo_core::{NamespaceId, ShardId, VersionVector};
 use tombolo_shard::{Shard, ShardError};
-use tombolo_storage::{ScanPage, ScanRange, StorageError};
+use tombolo_storage::{ScanPage, ScanRange, StorageError, in_memory};
 use tonic::Status;
 
 use crate::edge::{gateway::Gateway, reason::Reason};
+
+/// Work of up to this many records is first tried on the caller's thread, because for a short scan, the switch to
+/// another thread costs more than the read.
+const SHORT_RECORDS_MAX: usize = 256;
+/// A pin takes about as long as reading this many records.
+const PIN_RECORDS: usize = 16;
 
 /// What a page may contain. It has at least one record.
 #[derive(Clone, Copy)]
@@ -43,9 +49,9 @@ impl LocalPins {
             shard.take_over_stream(index).await.is_ok().then_some(shard)
         });
         let shards = future::join_all(ready).await;
-        let pins = on_disk(gateway, move || {
+        let pins = on_disk(gateway, shards.len() * PIN_RECORDS, move || {
             let mut pins = BTreeMap::new();
-            for shard in shards.into_iter().flatten() {
+            for shard in shards.iter().flatten() {
                 let pin = ShardPin::new(shard.clone(), namespace);
                 // The region may have started over since the scan was prepared.
                 let pin = pin.and_then(|pin| shard.check_seeded().map(|()| pin));
@@ -70,11 +76,11 @@ impl LocalPins {
         limits: PageLimits,
     ) -> Result<Vec<ScanPage>, Status> {
         let pins = self.clone();
-        let pages = on_disk(gateway, move || {
+        let pages = on_disk(gateway, ranges.len().saturating_mul(limits.keys_max), move || {
             let read = |(shard, range)| {
                 pins.pins.get(&shard).ok_or(ShardError::Stopped { shard })?.read(range, limits)
             };
-            let pages: Result<Vec<_>, _> = ranges.into_iter().map(read).collect();
+            let pages: Result<Vec<_>, _> = ranges.iter().cloned().map(read).collect();
             // Before the error of a page: an erasure or a drop may have ended the snapshot.
             pins.check().and(pages)
         });
@@ -102,10 +108,21 @@ impl LocalPins {
     }
 }
 
+/// Reads up to `records` records: on this thread if they are few and in memory, or else on one that may block.
 async fn on_disk<T: Send + 'static>(
     gateway: &Gateway,
-    read: impl FnOnce() -> Result<T, ShardError> + Send + 'static,
+    records: usize,
+    read: impl Fn() -> Result<T, ShardError> + Send + 'static,
 ) -> Result<T, Status> {
+    if records <= SHORT_RECORDS_MAX {
+        let attempt = in_memory(|| match read() {
+            Err(ShardError::Storage(error)) => Err(error),
+            result => Ok(result),
+        });
+        if let Some(result) = attempt.map_err(|error| gateway.status(ShardError::Storage(error)))? {
+            return result.map_err(|error| gateway.status(error));
+        }
+    }
     let result = tombolo_tasks::try_blocking(read).await;
     let result = result.map_err(|_| Reason::Internal.status("the scan has failed", &[]))?;
     result.map_err(|error| gateway.status(error))
