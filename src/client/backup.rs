@@ -4,7 +4,7 @@ use tombolo_proto::v1::{
     self, backup_service_client::BackupServiceClient, record_backup_request::Report,
 };
 use tonic::{Code, Status, Streaming};
-use tonic_types::StatusExt as _;
+use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::admin::{Admin, call_any};
 use crate::client::Plan;
@@ -113,12 +113,11 @@ impl Admin {
 
 /// These calls name their shard, so repeating them does not reach its children.
 fn split_is_final(status: Status) -> Status {
-    if status.get_details_error_info().is_none_or(|it| it.reason != "SHARD_SPLIT") {
+    let Some(mut info) = status.get_details_error_info().filter(|it| it.reason == "SHARD_SPLIT")
+    else {
         return status;
-    }
-    Status::with_details(
-        Code::FailedPrecondition,
-        status.message(),
-        status.details().to_vec().into(),
-    )
+    };
+    info.metadata.insert("retry".to_owned(), "never".to_owned());
+    let details = ErrorDetails::with_error_info(info.reason, info.domain, info.metadata);
+    Status::with_error_details(Code::FailedPrecondition, status.message(), details)
 }

@@ -162,7 +162,7 @@ async fn back_up_around(
     });
     in_time("the first shard is stored", stored).await;
     Box::pin(meanwhile).await;
-    assert_eq!(backup.await, Exit::Ok, "{}", reported());
+    assert_eq!(in_time("the backup ends", backup).await, Exit::Ok, "{}", reported());
     reported()
 }
 
