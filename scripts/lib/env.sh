@@ -31,5 +31,5 @@ require_server() {
 # lock_ports "$@": starts the calling script again, with 99 ports from $TOMBOLO_BASE_PORT on.
 lock_ports() { [ -n "${TOMBOLO_BASE_PORT:-}" ] || exec scripts/lib/with-ports "$SCRIPT" "$@"; }
 
-# Makes cargo compile RocksDB as `cargo install` does: file by file, without scripts/lib/c++.
+# Makes cargo compile RocksDB as `cargo install --git` does: file by file, without scripts/lib/c++.
 use_plain_compiler() { export CXX="${CXX:-c++}"; }
