@@ -17,7 +17,7 @@ use crate::types::{Consistency, Entry, IntoBytes, ReadLevel, key_bounds};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use futures::{Stream, StreamExt, TryStreamExt};
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use std::collections::VecDeque;
 use std::ops::RangeBounds;
 use std::time::Duration;
@@ -27,6 +27,8 @@ use tonic::{Code, Status, Streaming};
 
 /// The size of a [`Page`] without a limit.
 const PAGE_KEYS: u64 = 100;
+/// How long the stream of a complete scan stays open for its last frame.
+const END_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A scan, run by [`Scan::stream`], [`Scan::collect`] or [`Scan::page`].
 ///
@@ -269,7 +271,7 @@ impl Cursor {
     async fn next(&mut self) -> Result<Option<v1::KeyResult>> {
         loop {
             if self.remaining == Some(0) {
-                self.stream = None;
+                self.close();
                 return Ok(None);
             }
             if let Some(result) = self.page.pop_front() {
@@ -278,9 +280,20 @@ impl Cursor {
                 return Ok(Some(result));
             }
             if self.done {
+                self.close();
                 return Ok(None);
             }
             self.fetch_page().await?;
+        }
+    }
+
+    /// Lets the stream end by itself. Dropping it earlier would send a reset, and HTTP/2 closes a connection that
+    /// has too many.
+    fn close(&mut self) {
+        if let Some((mut stream, _)) = self.stream.take()
+            && stream.next().now_or_never().is_none()
+        {
+            tokio::spawn(async move { tokio::time::timeout(END_TIMEOUT, stream.next()).await });
         }
     }
 
@@ -302,6 +315,8 @@ impl Cursor {
     async fn fetch_page(&mut self) -> Result<()> {
         let until = Instant::now() + self.page_timeout;
         let (mut pauses, mut patience) = (Pauses::default(), self.trip.patience(&self.call.client));
+        let inner = self.call.client.inner.clone();
+        let mut repeats = inner.budget.repeats();
         loop {
             let client = self.trip.region(until).await?.unwrap_or_else(|| self.call.client.clone());
             let router = &client.inner.router;
@@ -315,6 +330,7 @@ impl Cursor {
             let (status, is_silent) = match timeout_at(until, received).await {
                 Ok(Some(Ok(()))) => {
                     self.trip.succeeded();
+                    repeats.succeeded();
                     return Ok(());
                 }
                 Ok(Some(Err(status))) => (status, false),
@@ -349,10 +365,9 @@ impl Cursor {
                 }
             };
             tracing::debug!(%address, %status, ?pause, "scan interrupted");
-            if Instant::now() + pause >= until {
+            if !repeats.wait(&status, pause, until).await {
                 return Err(Error::from_status(&status, false));
             }
-            tokio::time::sleep(pause).await;
         }
     }
 
