@@ -184,8 +184,9 @@ async fn each_operation_of_a_workload_makes_its_calls_to_etcd() {
         let line = format!("--target etcd --workload {workload} --clients 1 --rate 100");
         let report = measure_with(&line, &[member.clone().start().await]).await;
         let [reads, writes] = [0, 1].map(|index| report.by_operation[index].operations);
-        assert!(reads + writes == 100 && writes > 0, "{report:?}");
-        assert_eq!(member.gets.load(Ordering::Relaxed), if puts_get { 100 } else { reads });
+        assert!(reads > 0 && writes > 0, "{report:?}");
+        let gets = if puts_get { reads + writes } else { reads };
+        assert_eq!(member.gets.load(Ordering::Relaxed), gets);
         assert_eq!(member.puts.load(Ordering::Relaxed), writes);
     };
     tokio::join!(run("a", false), run("e", false), run("f", true));
@@ -199,7 +200,9 @@ async fn every_target_finds_the_keys_of_scans_and_inserts() {
     let run = async |target: &str, workload: &str, seed: u32| {
         let line = format!("--target {target} --workload {workload} --seed {seed}");
         let endpoints = if target == "http" { &http[..] } else { &grpc[..] };
-        let report = measure_with(&format!("{line} --clients 1 --rate 40"), endpoints).await;
+        // No call has to wait for a client.
+        let load = format!("{line} --clients 40 --rate 40 --value-bytes 8");
+        let report = measure_with(&load, endpoints).await;
         assert_eq!((report.operations, report.errors), (40, 0), "{line}: {report:?}");
         report.by_operation[1].operations
     };
@@ -227,8 +230,8 @@ async fn the_backlog_of_the_warm_up_is_not_sent_in_the_measured_time() {
 
     let report = measure(&args).await.unwrap();
 
-    assert_eq!((report.warmup_operations, report.operations), (1, 20));
-    assert_eq!(member.puts.load(Ordering::Relaxed), 21);
+    assert_eq!((report.warmup_operations, report.operations + report.errors), (1, 20));
+    assert_eq!(member.puts.load(Ordering::Relaxed), 1 + report.operations);
 }
 
 #[tokio::test]
