@@ -1,5 +1,6 @@
 //! The client against a fake region.
 
+mod budget;
 mod bulk;
 mod client;
 mod mirror;
