@@ -50,8 +50,9 @@ def test_a_server_that_ignores_the_delimiter_is_noticed() -> None:
     reply = kv_pb2.ScanResponse(results=[kv_pb2.KeyResult(key=b"a/b"), kv_pb2.KeyResult(key=b"a/c/", is_prefix=True)])
     reads._check_delimiter(request, reply)
     reply.results.add(key=b"a/d/")
-    with pytest.raises(tombolo.PreconditionError, match=r"release 0\.5"):
+    with pytest.raises(tombolo.PreconditionError, match=r"release 0\.5") as raised:
         reads._check_delimiter(request, reply)
+    assert raised.value.reason == "NODE_TOO_OLD"
 
 
 def test_all_clients_derive_the_same_request_id() -> None:

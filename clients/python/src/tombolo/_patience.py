@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from time import monotonic
 
+from ._budget import Repeats
 from ._call import Call
 from ._connection import Connection
 
@@ -23,6 +24,8 @@ class Patience:
         """After a ping, the wait for any byte."""
         self.reply = reply
         """The wait for the reply of a node that answers pings, without the time of transfers."""
+        self.repeats: Repeats | None = None
+        """If set, `reply` ends an attempt only with a token for its repeat."""
 
     @classmethod
     def within(cls, limit: float, reply: float = math.inf) -> Patience:
@@ -82,6 +85,9 @@ class Watchdog:
         if dead_at <= now:
             # A new connection may take another path, or lead to another address of the name.
             connection.is_retired = True
+        elif self._time_left <= 0 and patience.repeats and not patience.repeats.take():
+            # The node is only slow. The attempt goes on for as long as its repeat would have.
+            self._time_left = patience.reply = 2 * patience.reply
         self._checked_at = now
         self.check_at = min(
             dead_at, now + (patience.interval if is_queued else min(patience.interval, self._time_left))

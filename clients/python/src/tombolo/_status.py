@@ -240,6 +240,10 @@ class Backoff:
         pause = random.uniform(cap / 2, cap)
         return pause if requested is None else requested + pause / 2
 
+    @staticmethod
+    def longest() -> float:
+        return random.uniform(0.5, 1.0)
+
     def next_redirect(self) -> float:
         """No pause, unless nodes keep redirecting to each other."""
         self._redirects += 1

@@ -16,6 +16,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 
 from typing_extensions import TypeVarTuple, Unpack
 
+from .._budget import Budget
 from .._connection import Connection
 from .._patience import Doubt
 from .._status import closed
@@ -121,6 +122,7 @@ class Runtime:
     """Owns the sockets and the tasks of one client."""
 
     def __init__(self) -> None:
+        self.budget = Budget()
         self.doubt = Doubt()
         self._closed = Event()
         self._sockets: weakref.WeakSet[Socket] = weakref.WeakSet()

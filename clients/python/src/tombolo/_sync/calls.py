@@ -17,8 +17,9 @@ from google.protobuf.message import Message
 
 from .. import _status as status
 from .._admin import POLICY_LEVEL
+from .._budget import Repeats
 from .._config import log
-from .._methods import PING, Method, Reply
+from .._methods import PING, SCAN, Method, Reply
 from .._patience import Patience
 from .._proto.history_pb2 import GetHistoryRequest
 from .._proto.kv_pb2 import BatchGetRequest, CommitRequest, CommitResponse, GetRequest, MutateRequest
@@ -103,6 +104,7 @@ def _retry(
     until = monotonic() + trip.timeout
     backoff, limit = status.Backoff(), trip.attempt_timeout()
     patience = Patience.within(limit, math.inf if may_wait else limit)
+    repeats = patience.repeats = Repeats(trip.runtime.budget)
     hint = last = None
     reads = _keys_read(request)
     while True:
@@ -122,6 +124,7 @@ def _retry(
             last = error
         else:
             router.topology.call_succeeded(route.address)
+            repeats.succeeded()
             return reply
         log.debug("%s failed at %s: %s", method.path, route.address, last.reason or last.code)
         trip.may_have_applied |= method.safety is not Safety.IDEMPOTENT and not status.had_no_effect(last)
@@ -140,10 +143,19 @@ def _retry(
             router.refresh(until, generation)
         pause = backoff.next_redirect() if hint else backoff.next(last.retry_after)
         # An attempt without the time for a reply would only hide this error, and make the outcome unknown.
-        if monotonic() + pause + min(trip.timeout / 10, 0.1) >= until:
+        if not _wait(trip, repeats, last, pause, until - min(trip.timeout / 10, 0.1)):
             is_late = monotonic() >= until or last.code == "CANCELLED" or last.reason == "DEADLINE"
             raise status.deadline_exceeded(last) if is_late else last
+
+
+def _wait(trip: Trip, repeats: Repeats | None, error: TomboloError, pause: float, until: float) -> bool:
+    """Pauses, and waits for a token after a refusal for lack of room. Returns whether another attempt may follow."""
+    while monotonic() + pause < until:
         trip.runtime.sleep(pause)
+        if repeats is None or error.code != "RESOURCE_EXHAUSTED" or repeats.take():
+            return True
+        pause = status.Backoff.longest()
+    return False
 
 
 def _keys_read(request: Message) -> Sequence[bytes]:
@@ -188,6 +200,7 @@ class Resumable(Generic[Reply]):
         self._router: Router | None = None
         self._route: Route | None = None
         self._stream: Stream[Reply] | None = None
+        self._repeats = Repeats(trip.runtime.budget) if method.path == SCAN.path else None
         self._backoff, self._patience = status.Backoff(), Patience.within(trip.attempt_timeout())
 
     @property
@@ -216,6 +229,8 @@ class Resumable(Generic[Reply]):
     def succeeded(self) -> None:
         self._backoff, self._patience = status.Backoff(), Patience.within(self._trip.attempt_timeout())
         self._trip.succeeded()
+        if self._repeats:
+            self._repeats.succeeded()
 
     def recover(self, error: TomboloError, until: float) -> None:
         """Prepares the next attempt after a failed read, or raises if there is none."""
@@ -233,10 +248,8 @@ class Resumable(Generic[Reply]):
             raise error
         if node_failed:
             router.refresh(until)
-        pause = self._backoff.next(error.retry_after)
-        if monotonic() + pause >= until:
+        if not _wait(self._trip, self._repeats, error, self._backoff.next(error.retry_after), until):
             raise status.deadline_exceeded(error) if monotonic() >= until else error
-        router.runtime.sleep(pause)
 
     def close(self) -> None:
         stream, self._stream = self._stream, None

@@ -22,6 +22,7 @@ from typing import Any, TypeAlias, TypeVar
 from typing_extensions import TypeVarTuple, Unpack
 
 from .. import _process as process
+from .._budget import Budget
 from .._connection import Connection
 from .._patience import Doubt
 from .._status import closed
@@ -151,6 +152,7 @@ class Runtime:
     """Owns the sockets of one client."""
 
     def __init__(self) -> None:
+        self.budget = Budget()
         self.doubt = Doubt()
         self._lock = threading.Lock()
         self._closed = Event()

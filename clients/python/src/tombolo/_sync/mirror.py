@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import math
 import os
-import time
 from time import monotonic
 from typing import Any
 
@@ -23,7 +22,6 @@ from .watch import Watch
 
 # How often waits look for expired values, forks and closed clients.
 _TICK = 1.0
-_LOADING_PAUSE = 0.01
 
 
 def _check_rule(scope: Scope) -> None:
@@ -53,6 +51,14 @@ class _Follower:
             # Otherwise the traceback would grow with every read.
             raise self.error.with_traceback(None)
         return not self._copy.is_complete and monotonic() < self._advanced_at + self._scope.timeout()
+
+    def load(self) -> bool:
+        """Waits while the copy is loading. Returns whether it is complete."""
+        news = self.news
+        while self.is_loading():
+            news.wait(min(self._advanced_at + self._scope.timeout() - monotonic(), _TICK))
+            news = self.news
+        return self._copy.is_complete
 
     def close(self) -> None:
         self.error = self.error or ClosedError("the mirror is closed")
@@ -185,8 +191,8 @@ class Mirror:
                 self._copy.start_over()
                 self._follower = _Follower(self._scope, self._copy)
         # Only the blocking client gets here with an incomplete copy: the other refuses to work after a fork.
-        while self._follower.is_loading():
-            time.sleep(_LOADING_PAUSE)
+        if self._follower.is_loading():
+            _ = self._follower.load()
         return self._follower
 
 
@@ -198,9 +204,7 @@ def open_mirror(scope: Scope, prefix: bytes, saved: str | None) -> Mirror:
         copy.load(saved)
     follower = _Follower(scope, copy)
     try:
-        while follower.is_loading():
-            scope.router.runtime.sleep(_LOADING_PAUSE)
-        if not copy.is_complete:
+        if not follower.load():
             raise DeadlineExceededError(f"the first snapshot of the mirror has not advanced for {scope.timeout():g} s")
     except BaseException:
         follower.close()

@@ -105,7 +105,7 @@ def _check_delimiter(request: kv_pb2.ScanRequest, page: kv_pb2.ScanResponse) -> 
     keys = (result.key for result in page.results if not result.is_prefix)
     if request.delimiter and any(request.delimiter in key[len(request.prefix) :] for key in keys):
         message = "a scan with a delimiter needs release 0.5, but the node that has answered is older"
-        raise PreconditionError(message, reason="UPGRADE_NEEDED")
+        raise PreconditionError(message, reason="NODE_TOO_OLD")
 
 
 def _next_page(
