@@ -22,12 +22,14 @@ type attempts struct {
 	previous *node
 	patience time.Duration
 	pauses   pauses
+	repeats  repeats
 	// The most telling error so far, with the outcome of all attempts.
 	err *Error
 }
 
 func (c *Client) newAttempts() attempts {
-	return attempts{nodes: c.nodes, patience: firstPatience, pauses: pauses{first: 20 * time.Millisecond, last: time.Second}}
+	pauses := pauses{first: 20 * time.Millisecond, last: time.Second}
+	return attempts{nodes: c.nodes, patience: firstPatience, pauses: pauses, repeats: repeats{budget: &c.budget}}
 }
 
 // acquire returns the connection for the next attempt, or nil if the call has ended with a.err.
@@ -78,6 +80,13 @@ func (a *attempts) failed(ctx context.Context, f failure) bool {
 	return true
 }
 
+// awaitToken waits until the budget pays for a repeat, if the failure was for lack of room.
+func (a *attempts) awaitToken(ctx context.Context, f failure) {
+	for f.Code == codes.ResourceExhausted && ctx.Err() == nil && !a.nodes.isClosed() && !a.repeats.take() {
+		sleep(ctx, jittered(a.pauses.last))
+	}
+}
+
 func (a *attempts) giveUp(cause error) {
 	if a.err == nil {
 		a.err = &Error{Code: codes.DeadlineExceeded, Message: "no attempt has ended"}
@@ -103,15 +112,20 @@ func (c *Client) call(ctx context.Context, method string, request, reply any) *E
 		if conn == nil {
 			return a.err
 		}
-		begun, isLast := time.Now(), time.Until(deadline) <= a.patience
-		attempt, cancel := context.WithTimeout(ctx, a.patience)
+		begun := time.Now()
+		attempt, end := a.supervise(ctx, conn)
 		var to peer.Peer // Stays empty unless the request gets a stream.
 		err := conn.Invoke(attempt, method, request, reply, grpc.Peer(&to))
-		cancel()
+		cause := context.Cause(attempt)
+		end()
 		c.nodes.release(conn)
 		if err == nil {
 			conn.markReply()
+			a.repeats.succeeded()
 			return nil
+		}
+		if (cause == errSlow || cause == errSilent) && status.Code(err) == codes.Canceled {
+			err = status.Error(codes.DeadlineExceeded, "")
 		}
 		f := classify(err, to.Addr != nil)
 		if f.Reason != "" {
@@ -119,15 +133,16 @@ func (c *Client) call(ctx context.Context, method string, request, reply any) *E
 		}
 		if f.isSilence() {
 			f.Message = "no answer"
-			if to.Addr != nil && conn.seemsDead(ctx, time.Since(begun)) {
+			if to.Addr != nil && cause != errSlow && conn.seemsDead(ctx, time.Since(begun)) {
 				c.nodes.markSilent(conn)
 			}
 		}
-		// The limit of an attempt must not end the call. A server answers shortly before that limit.
-		f.retry = f.retry || f.waited && !isLast && time.Since(begun) > a.patience/2
+		// A server may end a wait long before the deadline of the call.
+		f.retry = f.retry || f.waited && min(time.Since(begun), time.Until(deadline)) > firstPatience/2
 		if !a.failed(ctx, f) {
 			return a.err
 		}
+		a.awaitToken(ctx, f)
 	}
 }
 
@@ -162,6 +177,7 @@ func (s stream[Response]) run(ctx context.Context, c *Client) *Error {
 			}
 			more := s.receive(response)
 			if s.heartbeat == 0 {
+				a.repeats.succeeded()
 				timeout.Reset(c.timeout)
 			}
 			return more
@@ -177,6 +193,9 @@ func (s stream[Response]) run(ctx context.Context, c *Client) *Error {
 		}
 		if !a.failed(ctx, f) {
 			break
+		}
+		if s.heartbeat == 0 {
+			a.awaitToken(ctx, f)
 		}
 	}
 	return a.err

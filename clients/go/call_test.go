@@ -235,7 +235,7 @@ func TestErrorsNameTheirCause(t *testing.T) {
 		"Config.Timeout":         second(Connect(Config{Endpoints: []string{"localhost:1"}, Timeout: time.Hour})),
 		"needs Config.TLS":       second(Connect(Config{Endpoints: []string{"db.invalid:1"}, Token: "t"})),
 		"Touch needs servers of": second(old.Touch(ctx, "k", time.Hour)),
-		"release 0.5":            second(old.Page(ctx, Query{Prefix: "a/", Delimiter: "/"})),
+		"NODE_TOO_OLD":           second(old.Page(ctx, Query{Prefix: "a/", Delimiter: "/"})),
 		"only the options":       second(old.Touch(ctx, "k", time.Hour, IfAbsent("k"))),
 		"not a page token":       second(old.Page(ctx, Query{After: "?"})),
 		"Mirror.Save":            second(old.Mirror(ctx, MirrorOptions{Saved: []byte("{}")})),

@@ -43,6 +43,7 @@ type Config struct {
 type Client struct {
 	nodes   *nodes
 	ids     requestIDs
+	budget  budget
 	timeout time.Duration
 }
 

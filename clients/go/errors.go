@@ -150,5 +150,5 @@ func invalid(format string, arguments ...any) error {
 }
 
 func needsRelease(feature string) *Error {
-	return refused(codes.Unimplemented, "NOT_IMPLEMENTED", "%s needs servers of release 0.5 or later", feature)
+	return refused(codes.FailedPrecondition, "NODE_TOO_OLD", "%s needs servers of release 0.5 or later", feature)
 }

@@ -47,11 +47,17 @@ type connection struct {
 	node      *node
 	users     int
 	repliedAt atomic.Pointer[time.Time]
+	isPinged  atomic.Bool
 }
 
 func (c *connection) markReply() {
 	now := time.Now()
 	c.repliedAt.Store(&now)
+}
+
+func (c *connection) hasRepliedWithin(age time.Duration) bool {
+	repliedAt := c.repliedAt.Load()
+	return repliedAt != nil && time.Since(*repliedAt) < age
 }
 
 // seemsDead judges a wait that has just ended without an answer. A healthy node answers before a deadline, but it cannot
@@ -60,8 +66,7 @@ func (c *connection) seemsDead(ctx context.Context, waited time.Duration) bool {
 	if ctx.Err() != context.Canceled || context.Cause(ctx) == context.DeadlineExceeded {
 		return waited >= minSilence
 	}
-	repliedAt := c.repliedAt.Load()
-	return waited >= minCanceledSilence && (repliedAt == nil || time.Since(*repliedAt) >= waited)
+	return waited >= minCanceledSilence && !c.hasRepliedWithin(waited)
 }
 
 type bearer string
@@ -191,6 +196,12 @@ func (n *nodes) markSilent(conn *connection) {
 			n.closeIfUnused(old)
 		}
 	}
+}
+
+func (n *nodes) isClosed() bool {
+	n.mutex.Lock()
+	defer n.mutex.Unlock()
+	return n.closed
 }
 
 func (n *nodes) close() {

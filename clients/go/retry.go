@@ -19,7 +19,7 @@ type failure struct {
 	retry bool
 	// The pause that the server has asked for.
 	delay time.Duration
-	// The server has waited until the attempt's deadline, so a longer attempt may succeed.
+	// The server has waited as long as it could, or the attempt was given up.
 	waited bool
 }
 
@@ -82,7 +82,11 @@ type pauses struct{ first, last, current time.Duration }
 
 func (p *pauses) next() time.Duration {
 	p.current = min(max(p.first, 2*p.current), p.last)
-	return p.current/2 + rand.N(p.current/2)
+	return jittered(p.current)
+}
+
+func jittered(pause time.Duration) time.Duration {
+	return pause/2 + rand.N(pause/2)
 }
 
 func sleep(ctx context.Context, pause time.Duration) {

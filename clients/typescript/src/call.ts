@@ -8,9 +8,11 @@
 
 import { setTimeout as sleep } from 'node:timers/promises';
 
+import { type Repeats, RetryBudget } from './budget.js';
 import { amended, hasReason, invalid, type Outcome, TomboloError } from './error.js';
 import { Failure, ofException } from './failure.js';
 import { type ConnectOptions, Nodes, type Request } from './nodes.js';
+import { supervise } from './patience.js';
 import { encodeRequestId } from './request-id.js';
 import { type Session, tokenSet } from './session.js';
 import { duration } from './wire.js';
@@ -27,6 +29,15 @@ export interface Call extends Request {
   write?: { id?: string; isInDoubt?: boolean };
 }
 
+interface Attempt {
+  /** The deadline of the call. */
+  until: number;
+  /** The milliseconds after which it may be given up. The last attempt has no limit. */
+  limit: number | undefined;
+  repeats: Repeats;
+  signal: AbortSignal | undefined;
+}
+
 /** A region forgets a request id after this time, and would apply a later attempt again. */
 export const TIMEOUT_MAX_MS = 600_000;
 /** The time of the first attempt. It doubles whenever an attempt has used it up. */
@@ -34,7 +45,7 @@ export const ATTEMPT_MS = 2000;
 const ATTEMPT_MIN_MS = 200;
 /** A node's deadline is this much earlier than the client's, so that its error can say what it has waited for. */
 const MARGIN_MS = 250;
-/** These reasons are final at the deadline of the call, but not at that of an attempt. */
+/** These reasons are final at the deadline of the call, but not if a node ends its wait earlier. */
 const WAITS = ['ACK_REGIONS_PENDING', 'KEY_BUSY', 'SESSION_NOT_CAUGHT_UP'];
 
 /** A random pause that grows with the number of failures. */
@@ -50,6 +61,7 @@ export async function pause(milliseconds: number, signal: AbortSignal | undefine
 export class Caller {
   readonly nodes: Nodes;
   readonly #timeout: number;
+  readonly #retryBudget = new RetryBudget();
 
   constructor(options: ConnectOptions) {
     this.nodes = new Nodes(options);
@@ -105,6 +117,7 @@ export class Caller {
     if (write?.id !== undefined) request.body = { ...request.body, requestId: encodeRequestId(write.id) };
     // With a short timeout, too, a silent node or a dead connection leaves time for another attempt.
     let patience = Math.min(ATTEMPT_MS, Math.max(timeout / 2, ATTEMPT_MIN_MS));
+    const repeats = this.#retryBudget.repeats();
     let outcome: Outcome = write?.isInDoubt ? 'unknown' : 'not-applied';
     let confirmation: TomboloError | undefined;
     // The error of a node says more than a connection that fails later.
@@ -121,7 +134,7 @@ export class Caller {
       const limit = isLast ? until - begun : patience;
       let failure: Failure;
       try {
-        return await this.#attempt<T>(node, request, limit, signal);
+        return await this.#attempt<T>(node, request, { until, limit: isLast ? undefined : limit, repeats, signal });
       } catch (cause) {
         // The signal has aborted before the attempt, or the token is malformed.
         if (!(cause instanceof Failure)) {
@@ -142,20 +155,33 @@ export class Caller {
       if (error.reason) answer = error;
       this.nodes.leave(node);
       if (hasWaited) patience *= 2;
-      const delay = hasWaited ? 0 : backoff(failures, error.code === 'RESOURCE_EXHAUSTED' ? 250 : 20);
-      // An attempt with less time would only turn a clear refusal into an unknown outcome.
-      const isLate = performance.now() + delay + Math.min(ATTEMPT_MIN_MS, timeout / 4) > until;
-      if (isLate || (isLast && hasWaited)) throw final(answer ?? error);
-      await pause(delay, signal);
+      const isAtDeadline = isLast || (error.reason !== '' && until - performance.now() < 2 * MARGIN_MS);
+      if (isAtDeadline && hasWaited) throw final(answer ?? error);
+      const lacksRoom = error.code === 'RESOURCE_EXHAUSTED';
+      let delay = hasWaited ? 0 : backoff(failures, lacksRoom ? 250 : 20);
+      do {
+        // An attempt with less time would only turn a clear refusal into an unknown outcome.
+        if (performance.now() + delay + Math.min(ATTEMPT_MIN_MS, timeout / 4) > until) throw final(answer ?? error);
+        await pause(delay, signal);
+        delay = backoff(Infinity);
+      } while (lacksRoom && !signal?.aborted && !repeats.take());
     }
   }
 
-  async #attempt<T>(node: string, request: Request, limit: number, signal: AbortSignal | undefined): Promise<T> {
-    const timeout = duration(Math.max(1, limit - Math.min(MARGIN_MS, limit / 5)), 'timeout');
+  async #attempt<T>(node: string, request: Request, { until, limit, repeats, signal }: Attempt): Promise<T> {
+    const left = until - performance.now();
+    const timeout = duration(Math.max(1, left - Math.min(MARGIN_MS, left / 5)), 'timeout');
     const query = { ...request.query, timeout };
     let reply: unknown;
-    for await (reply of this.nodes.send(node, { ...request, query }, () => limit, signal));
+    const controller = new AbortController();
+    const end = limit === undefined ? undefined : supervise(this.nodes, node, limit, repeats, controller);
+    try {
+      for await (reply of this.nodes.send(node, { ...request, query }, () => left, signal, controller));
+    } finally {
+      end?.();
+    }
     if (typeof reply !== 'object' || !reply) throw ofException(node, new Error('the reply is empty'));
+    repeats.succeeded();
     return reply as T;
   }
 }

@@ -1,6 +1,7 @@
 /** Chooses a node, and sends it one request. Not here: retries (`call`, `watch`). */
 
 import { once, setMaxListeners } from 'node:events';
+import { buffer } from 'node:stream/consumers';
 import { setImmediate } from 'node:timers/promises';
 
 import { invalid } from './error.js';
@@ -30,6 +31,8 @@ export interface Request {
 
 /** The time after which the client moves on to the next node, so that the load spreads again after restarts. */
 const STAY_MS = 60_000;
+/** Needs no credentials, and is answered under any load. */
+const PING_PATH = '/livez';
 /** The turns of the event loop in which an aborted connection closes. */
 const TURNS_TO_CLOSE = 3;
 
@@ -55,6 +58,8 @@ export class Nodes {
   readonly #urls: string[];
   readonly #token: ConnectOptions['token'];
   readonly #fetch: Fetch;
+  readonly #answeredAt = new Map<string, number>();
+  readonly #pinged = new Set<string>();
   #index: number;
   #since = performance.now();
 
@@ -84,14 +89,45 @@ export class Nodes {
     this.#since = performance.now();
   }
 
+  /** The milliseconds since the node has last answered a request or a ping. */
+  silence(node: string): number {
+    return performance.now() - (this.#answeredAt.get(node) ?? -Infinity);
+  }
+
+  /** Asks the node for a sign of life, unless another call is doing so. */
+  async ping(node: string, signal: AbortSignal): Promise<void> {
+    if (this.#pinged.has(node)) return;
+    this.#pinged.add(node);
+    try {
+      const init = { method: 'GET', headers: {}, body: null, redirect: 'manual', signal } as const;
+      const response = await this.#fetch(node + PING_PATH, init);
+      this.#noteAnswer(node, response.status);
+      if (response.body) await buffer(response.body);
+    } catch {
+      // The node stays silent.
+    } finally {
+      this.#pinged.delete(node);
+    }
+  }
+
+  #noteAnswer(node: string, status: number): void {
+    // The others may come from a proxy that cannot reach the node.
+    if (status < 500) this.#answeredAt.set(node, performance.now());
+  }
+
   /**
    * The lines of a node's reply, as JSON. Throws a `Failure` if the node is silent for `patience()` milliseconds while
-   * the caller waits, or if `signal` aborts. That closes the connection.
+   * the caller waits, or if `signal` or `controller` aborts. That closes the connection.
    */
-  async *send(node: string, request: Request, patience: () => number, signal?: AbortSignal): AsyncGenerator {
+  async *send(
+    node: string,
+    request: Request,
+    patience: () => number,
+    signal?: AbortSignal,
+    controller = new AbortController(),
+  ): AsyncGenerator {
     const body = request.body ? JSON.stringify(request.body) : null;
     signal?.throwIfAborted();
-    const controller = new AbortController();
     const abort = (): void => {
       controller.abort();
     };
@@ -111,6 +147,7 @@ export class Nodes {
         signal: controller.signal,
       } as const;
       const response = await this.#fetch(node + request.path + queryText(request.query), init);
+      this.#noteAnswer(node, response.status);
       let refusal = '';
       for await (const line of lines(response.body ?? [])) {
         if (response.status !== 200) {

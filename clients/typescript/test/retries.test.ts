@@ -9,7 +9,7 @@ import { test, type TestContext } from 'node:test';
 import { connect, type Namespace, type Outcome, Session, TomboloError } from 'tombolo';
 
 import { type Answer, committed, eventually, fake, hangUp, listen, oneAttempt, PATIENCE } from './support.js';
-import { type Received, refuse, reply, silence, times, version } from './support.js';
+import { PING, type Received, refuse, reply, silence, times, version } from './support.js';
 
 async function keysOf(t: TestContext, ...answers: Answer[]): Promise<{ keys: Namespace; received: Received[] }> {
   const { endpoint, received } = await fake(t, ...answers);
@@ -30,10 +30,9 @@ const noLeader = refuse('UNAVAILABLE', 'NO_LEADER', { retry: 'safe' });
 const pending = refuse('DEADLINE_EXCEEDED', 'ACK_REGIONS_PENDING', { retry: 'never', write: 'stands' });
 const found = (sessionToken: string): Answer => reply({ results: [{ versions: [], context: '' }], sessionToken });
 
-/** Answers at the deadline of the request, as a node that waits does. */
+/** Answers shortly before the limit of a first attempt. */
 function late(answer: Answer): Answer {
-  return (response, request) =>
-    setTimeout(answer, parseInt(request.url.searchParams.get('timeout') ?? ''), response, request);
+  return (response, request) => setTimeout(answer, 1200, response, request);
 }
 
 test('all attempts of a write have one id, and the next write has another', async (t) => {
@@ -164,7 +163,7 @@ test('a pool of dead connections costs one attempt', async (t) => {
     if (waiting.length < 10) {
       dead.add(request.socket);
       if (waiting.push(answer) === 10) for (const it of waiting) it();
-    } else if (dead.has(request.socket)) lost++;
+    } else if (dead.has(request.socket)) lost += Number(request.url !== PING);
     else answer();
   });
   const keys = connect({ endpoints: await listen(t, server), timeout: PATIENCE }).namespace('default');
@@ -204,8 +203,9 @@ test('errors name the release or the setting that is missing', async (t) => {
     refuse('PERMISSION_DENIED', 'HTTP_OFF', { retry: 'never' }),
   );
   await assert.rejects(keys.touch('k', 1000), /release 0\.5/);
-  await assert.rejects(keys.page({ delimiter: '/' }), /release 0\.5/);
-  await assert.rejects(keys.page({ delimiter: '/' }), /release 0\.5/);
+  const tooOld = { reason: 'NODE_TOO_OLD', message: /release 0\.5/ };
+  await assert.rejects(keys.page({ delimiter: '/' }), tooOld);
+  await assert.rejects(keys.page({ delimiter: '/' }), tooOld);
   await assert.rejects(keys.get('k'), /api\.http = "full"/);
 });
 

@@ -92,10 +92,16 @@ export interface Received {
 
 export type Answer = (response: ServerResponse, request: Received) => void;
 
-/** A node that gives these answers in turn, and then repeats the last one. */
+export const PING = '/livez';
+
+/** A node that answers pings. It gives other requests these answers in turn, and then repeats the last one. */
 export async function fake(t: TestContext, ...answers: Answer[]): Promise<{ endpoint: string; received: Received[] }> {
   const received: Received[] = [];
   const server = createServer((request, response) => {
+    if (request.url === PING) {
+      response.end();
+      return;
+    }
     void text(request).then((body) => {
       const parsed = { url: new URL(request.url ?? '', 'http://localhost'), body: JSON.parse(body || '{}') as object };
       answers[Math.min(received.push(parsed), answers.length) - 1]?.(response, parsed);

@@ -1,0 +1,79 @@
+/** More concurrent calls than the retry budget has tokens. The clock stands still, so there is no allowance. */
+
+import assert from 'node:assert/strict';
+import { once } from 'node:events';
+import { test, type TestContext } from 'node:test';
+import { setImmediate, setTimeout as sleep } from 'node:timers/promises';
+
+import { connect } from 'tombolo';
+
+import { eventually, PATIENCE, PING, times } from './support.js';
+
+const [CALLS, TOKENS] = [250, 100];
+const committed = (): Response => Response.json({ committed: true, failedChecks: [], results: [{ context: '' }] });
+const overloaded = (): Response =>
+  Response.json({ code: 'RESOURCE_EXHAUSTED', reason: 'OVERLOADED', details: { retry: 'safe' } }, { status: 429 });
+
+interface Load {
+  attempts: number;
+  now: number;
+  done: Promise<unknown>;
+}
+
+/** Starts the puts. `answer` gets the number of an attempt, or 0 for a ping. */
+async function start(t: TestContext, answer: (attempt: number) => Promise<Response> | Response): Promise<Load> {
+  const load: Load = { attempts: 0, now: 0, done: Promise.resolve() };
+  t.mock.method(performance, 'now', () => load.now);
+  t.mock.timers.enable({ apis: ['setInterval'] });
+  const keys = connect({
+    endpoints: 'localhost:7104',
+    timeout: PATIENCE,
+    fetch: (url, { signal }) =>
+      Promise.race([
+        answer(url.endsWith(PING) ? 0 : ++load.attempts),
+        once(signal, 'abort').then(() => Promise.reject(new Error('aborted'))),
+      ]),
+  }).namespace('default');
+  load.done = Promise.all(times(CALLS, () => keys.put('k', 'v')));
+  await setImmediate();
+  return load;
+}
+
+/** Lets the first attempts reach their limit. */
+async function tick(t: TestContext): Promise<void> {
+  for (let ticks = 0; ticks < 4; ticks++) {
+    t.mock.timers.tick(500);
+    await setImmediate();
+  }
+}
+
+test('slow attempts are awaited when the budget is empty', { timeout: PATIENCE }, async (t) => {
+  const node = new EventTarget();
+  const late = once(node, 'ready');
+  const load = await start(t, (attempt) => (attempt ? late.then(committed) : new Response()));
+  await tick(t);
+  await eventually(() => load.attempts >= CALLS + TOKENS);
+  node.dispatchEvent(new Event('ready'));
+  await load.done;
+  assert.equal(load.attempts, CALLS + TOKENS);
+});
+
+test('refused calls wait for a token, and follow when the node has room', { timeout: PATIENCE }, async (t) => {
+  let isFull = true;
+  const load = await start(t, () => (isFull ? overloaded() : committed()));
+  await eventually(() => load.attempts >= CALLS + TOKENS);
+  await sleep(500);
+  assert.equal(load.attempts, CALLS + TOKENS);
+  [isFull, load.now] = [false, 1000];
+  await load.done;
+});
+
+test('all calls leave a silent node before any has succeeded', { timeout: PATIENCE }, async (t) => {
+  const node = new EventTarget();
+  const late = once(node, 'ready');
+  const load = await start(t, () => late.then(committed));
+  await tick(t);
+  await eventually(() => load.attempts === 2 * CALLS);
+  node.dispatchEvent(new Event('ready'));
+  await load.done;
+});
