@@ -14,17 +14,15 @@ use axum::{
     response::Response,
 };
 use serde_json::Value;
-use tombolo_net::code_name;
+use tombolo_net::{
+    advice::{MAY_STAND, NEVER, RETRY, SAFE, SAME_ID, WRITE, for_read},
+    code_name,
+};
 use tombolo_proto::v1::RequestId;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::reply::{JSON, with_type};
-
-/// Metadata of errors; see `docs/reference/errors.md`.
-const RETRY: &str = "retry";
-const WRITE: &str = "write";
-const MAY_STAND: &str = "may stand";
 
 /// The reasons of the errors that this crate creates. The first five are also those of the service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,10 +70,10 @@ impl Refusal {
     /// Whether to retry, and the outcome if the request is a write.
     const fn advice(self) -> &'static [(&'static str, &'static str)] {
         match self {
-            Self::Overloaded | Self::BodyTooSlow => &[(RETRY, "safe")],
-            Self::Deadline => &[(RETRY, "same_id"), (WRITE, MAY_STAND)],
-            Self::ReplyTooLarge => &[(RETRY, "never"), (WRITE, MAY_STAND)],
-            _ => &[(RETRY, "never")],
+            Self::Overloaded | Self::BodyTooSlow => &[(RETRY, SAFE)],
+            Self::Deadline => &[(RETRY, SAME_ID), (WRITE, MAY_STAND)],
+            Self::ReplyTooLarge => &[(RETRY, NEVER), (WRITE, MAY_STAND)],
+            _ => &[(RETRY, NEVER)],
         }
     }
 
@@ -124,7 +122,7 @@ impl<'a> Failure<'a> {
     fn of(status: &'a Status, attempt: Option<&WriteAttempt>) -> Self {
         let all = status.get_error_details();
         let reason = all.error_info().map(|info| info.reason.clone()).unwrap_or_default();
-        let mut details: BTreeMap<_, _> =
+        let mut details: HashMap<_, _> =
             all.error_info().into_iter().flat_map(|info| info.metadata.clone()).collect();
         // The call or its reply has broken off, which says as little as a deadline does.
         if !details.contains_key(RETRY) {
@@ -141,16 +139,12 @@ impl<'a> Failure<'a> {
                 details.insert("request_id".to_owned(), format!("{}-{}", id.client, id.number));
             }
         } else {
-            // The service does the same for its own errors of reads.
-            details.remove(WRITE);
-            if let Some(retry) = details.get_mut(RETRY).filter(|it| *it == "same_id") {
-                "safe".clone_into(retry);
-            }
+            for_read(&mut details);
         }
         Self {
             status,
             reason,
-            details,
+            details: details.into_iter().collect(),
             retry_delay: all.retry_info().and_then(|it| it.retry_delay),
         }
     }

@@ -15,6 +15,7 @@ use std::sync::{
 };
 
 use http_body_util::BodyExt as _;
+use tombolo_net::advice::{MAY_STAND, RETRY, WRITE, for_read};
 use tonic::{
     Code, Status,
     body::Body,
@@ -24,7 +25,7 @@ use tonic_types::StatusExt as _;
 
 use crate::edge::{
     methods::{MULTIPLEX, is_read, is_stream},
-    reason::{DOMAIN, MAY_STAND, RETRY, Reason, Retry, WRITE},
+    reason::{DOMAIN, Reason, Retry},
 };
 
 /// What has failed.
@@ -52,14 +53,15 @@ pub(crate) fn advised(status: &Status, failed: Failed) -> Status {
         (None, _) => without_reason(status.code()),
     };
     let (retry, write) = match (failed, retry) {
-        (Failed::Write, _) => (retry, write),
-        (Failed::Read, Retry::SameRequestId) => (Retry::Anywhere, None),
-        (Failed::Read, _) => (retry, None),
+        (Failed::Read | Failed::Write, _) => (retry, write),
         (Failed::Calls, Retry::Anywhere) => (Retry::SameRequestId, Some(MAY_STAND)),
         (Failed::Calls, _) => (retry, Some(MAY_STAND)),
     };
     metadata.insert(RETRY.to_owned(), retry.as_str().to_owned());
     metadata.extend(write.map(|outcome| (WRITE.to_owned(), outcome.to_owned())));
+    if failed == Failed::Read {
+        for_read(&mut metadata);
+    }
     details.set_error_info(name, DOMAIN, metadata);
     Status::with_error_details(status.code(), status.message(), details)
 }

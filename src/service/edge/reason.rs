@@ -13,6 +13,7 @@
 
 use std::collections::HashMap;
 use std::time::Duration;
+use tombolo_net::advice::{MAY_STAND, NEVER, RETRY, SAFE, SAME_ID, WRITE};
 use tombolo_net::code_name;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
@@ -22,12 +23,6 @@ pub const DOMAIN: &str = "tombolo";
 
 /// The reference page. `Help` links to a section of it.
 pub const HELP_PAGE: &str = "docs/reference/errors.md";
-
-/// The metadata that says whether to retry: see [`Retry::as_str`].
-pub(crate) const RETRY: &str = "retry";
-/// The metadata with the outcome of a write.
-pub(crate) const WRITE: &str = "write";
-pub(crate) const MAY_STAND: &str = "may stand";
 
 /// Whether client libraries retry a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,9 +41,9 @@ impl Retry {
     /// The value of the metadata `retry`.
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Never | Self::AfterRead => "never",
-            Self::Anywhere => "safe",
-            Self::SameRequestId => "same_id",
+            Self::Never | Self::AfterRead => NEVER,
+            Self::Anywhere => SAFE,
+            Self::SameRequestId => SAME_ID,
         }
     }
 
@@ -251,6 +246,9 @@ reasons! {
     NamespaceExists "NAMESPACE_EXISTS" AlreadyExists Never 0
         "A namespace with this name already exists."
         "Use it, or choose another name."
+    TooManyNamespaces "TOO_MANY_NAMESPACES" FailedPrecondition Never 0
+        "The cluster has reached its limit of 10,000 namespaces."
+        "Delete namespaces that are no longer used, or let tenants share a namespace."
     ClusterMismatch "CLUSTER_MISMATCH" FailedPrecondition Never 0
         "The caller belongs to another cluster or was configured with another region list."
         "Compare `cluster_id` and `[[regions]]` of both sides; they must be equal."
@@ -394,7 +392,8 @@ reasons! {
         "The write was proposed, but its outcome is unknown: it may or may not take effect."
         "Retry with the same `request_id` to learn the outcome, or read the key."
     Overloaded "OVERLOADED" ResourceExhausted Anywhere 250
-        "The node has reached a limit, such as `limits.max_in_flight` concurrent requests."
+        "The node has reached a limit, such as `limits.max_in_flight` concurrent requests, or a write has \
+         waited too long behind others."
         "Retry after the time in RetryInfo, with fewer concurrent requests."
     UserLimitReached "USER_LIMIT_REACHED" ResourceExhausted Anywhere 250
         "The user has reached a limit of this node. Metadata `limit` names its configuration key, and \

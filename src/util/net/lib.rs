@@ -7,6 +7,7 @@
 //!
 //! Not here: messages, retries, and the choice of a peer.
 
+pub mod advice;
 mod channel;
 mod conditions;
 mod connection;
