@@ -558,6 +558,18 @@ impl Group {
     /// # Errors
     /// See [`ProposeError`]: each variant documents whether a retry is safe.
     pub async fn propose(&self, command: Bytes) -> Result<AppliedCommand, ProposeError> {
+        self.propose_by(command, None).await
+    }
+
+    /// Like [`Self::propose`], but a command that is still queued at `start_by` gives way to a backlog.
+    ///
+    /// # Errors
+    /// [`ProposeError::Overloaded`] then, and also if `start_by` has passed already.
+    pub async fn propose_by(
+        &self,
+        command: Bytes,
+        start_by: Option<tokio::time::Instant>,
+    ) -> Result<AppliedCommand, ProposeError> {
         if let Some(leader) = self.other_leader() {
             // The core would say the same, but only after the command has waited for a round.
             return Err(ProposeError::NotLeader { leader: Some(leader) });
@@ -565,7 +577,7 @@ impl Group {
         if self.is_damaged() {
             return Err(ProposeError::NotLeader { leader: None });
         }
-        self.inner.proposals.propose(command).await
+        self.inner.proposals.propose_by(command, start_by).await
     }
 
     /// Returns the leader, if that is another node.

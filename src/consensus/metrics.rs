@@ -120,6 +120,12 @@ impl Collector for Consensus {
             "Appends after which this node, as a busy follower, postponed applying",
             |group| group.replica().commits.deferred(),
         )?;
+        let groups = open.iter().map(|group| ([group.shard().0], group));
+        out.each(["shard"], groups).counter(
+            "tombolo_raft_dropped_commands_total",
+            "Queued commands that were not proposed, because their caller had gone or had too little time left",
+            |group| group.proposals().dropped(),
+        )?;
         Ok(())
     }
 }

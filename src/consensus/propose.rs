@@ -8,6 +8,8 @@
 //! Invariants:
 //! * While leadership lasts, commands enter the log in the order in which they were queued.
 //! * Cancelling a call removes its command only if it is still queued.
+//! * A command that has waited past its `start_by` is refused if others can fill its entry. Otherwise, a
+//!   backlog would have each command proposed just before its caller gives up.
 //! * Every caller gets a result, even if the Raft core stops.
 //! * The queue is bounded, both in commands and in bytes.
 //! * A group that does not commit delays the others only by [`pace::ROUND_MAX`].
@@ -67,7 +69,7 @@ pub enum ProposeError {
     /// retry with the same request id returns the outcome.
     #[error("the outcome is unknown: {reason}")]
     Unknown { reason: String },
-    /// Not proposed: too many commands are queued. Safe to retry later.
+    /// Not proposed: too many commands are queued, or this one has waited too long. Safe to retry later.
     #[error("too many commands are queued on this shard")]
     Overloaded,
     /// Never proposed: the command is too large.
@@ -205,6 +207,11 @@ impl Proposals {
         self.shared.state.lock().queues[self.queue].proposed()
     }
 
+    /// Returns the number of commands that were abandoned or too late while they were queued.
+    pub(crate) fn dropped(&self) -> u64 {
+        self.shared.state.lock().queues[self.queue].dropped()
+    }
+
     pub(crate) fn branch(&self) -> u32 {
         self.shared.state.lock().queues[self.queue].branch()
     }
@@ -222,6 +229,11 @@ impl Proposals {
     ///
     /// Dropping the future removes the command only while it is queued.
     pub(crate) async fn propose(&self, command: Bytes) -> Answer {
+        self.propose_by(command, None).await
+    }
+
+    /// Like [`Self::propose`], but after `start_by`, the command gives way to a backlog.
+    pub(crate) async fn propose_by(&self, command: Bytes, start_by: Option<Instant>) -> Answer {
         let (bytes, max) = (command.len(), self.command_bytes_max);
         if max < bytes {
             return Err(ProposeError::TooLarge { bytes, max });
@@ -230,7 +242,7 @@ impl Proposals {
         let (answer, outcome) = oneshot::channel();
         {
             let mut state = self.shared.state.lock();
-            state.queues[self.queue].push(QueuedCommand { command, answer })?;
+            state.queues[self.queue].push(QueuedCommand { command, start_by, answer })?;
             self.shared.proceed(state);
         }
         let (answer, stages) = outcome.await.map_err(|_| unknown("the replica has stopped"))?;

@@ -10,7 +10,7 @@
 //!
 //! Every read checks afterwards that the replica is still open, because a dropped range looks empty.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -201,8 +201,11 @@ async fn read_store<T: Send + 'static>(
     }
     let _stage = tombolo_trace::enter(tombolo_trace::Stage::DiskRead);
     let (shard, store) = (store.id(), store.clone());
-    let found = tombolo_tasks::try_blocking(move || read(&store)).await;
-    Ok(found.map_err(|_| ShardError::Stopped { shard })??)
+    // The read is skipped if its caller has gone before a thread is free.
+    let caller = Arc::new(());
+    let waiting = Arc::downgrade(&caller);
+    let found = tombolo_tasks::try_blocking(move || waiting.upgrade().map(|_| read(&store))).await;
+    Ok(found.ok().flatten().ok_or(ShardError::Stopped { shard })??)
 }
 
 /// The first key after all keys that begin with `prefix`; `None` if there is none.
@@ -212,8 +215,9 @@ pub fn end_of_prefix(prefix: &[u8]) -> Option<Bytes> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::{path::Path, thread};
+    use std::{path::Path, sync::mpsc, thread};
 
+    use futures::FutureExt as _;
     use tombolo_core::{
         Command, Content, HybridTime, RegionId, Rule, ShardId,
         command::{Operation, Write},
@@ -275,6 +279,28 @@ pub(crate) mod tests {
         let (count, reader) = read_store(&shard, read).await.unwrap();
         assert_eq!(count, 1);
         assert_ne!(reader, thread::current().id(), "the read blocked an async thread");
+    }
+
+    #[test]
+    fn a_read_is_skipped_if_its_caller_has_gone_before_a_thread_is_free() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_store, shard) = open_written(dir.path());
+        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build();
+        let (release, released) = mpsc::channel();
+        let (report, found) = mpsc::channel();
+        let read = move |store: &ShardStore| {
+            let record = store.record(NamespaceId::DEFAULT, b"b")?;
+            report.send(record.is_some()).unwrap();
+            Ok(())
+        };
+        runtime.unwrap().block_on(async {
+            let busy = tombolo_tasks::blocking(move || released.recv().unwrap());
+            assert!(read_store(&shard, read.clone()).now_or_never().is_none());
+            release.send(()).unwrap();
+            busy.await;
+            read_store(&shard, read).await.unwrap();
+        });
+        assert_eq!(Vec::from_iter(found.try_iter()), [true]);
     }
 
     #[tokio::test]

@@ -25,7 +25,7 @@ use crate::{
     peers::PeerFrontiers,
     policy::{Urgent, lease::Leases, waits::Waits},
     trust::Trust,
-    write::WriteTraces,
+    write::{Turns, WriteTraces},
 };
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
@@ -89,6 +89,7 @@ pub(crate) struct Inner {
     pub(crate) urgent: watch::Sender<Urgent>,
     pub(crate) waits: Waits,
     traces: WriteTraces,
+    pub(crate) turns: Turns,
 }
 
 impl Shard {
@@ -129,6 +130,7 @@ impl Shard {
             urgent: watch::Sender::default(),
             waits: Waits::default(),
             traces,
+            turns: Turns::default(),
         };
         Self { inner: Arc::new(inner) }
     }

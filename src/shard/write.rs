@@ -1,6 +1,7 @@
 //! Writes to a shard: assigns a timestamp, proposes the command to Raft, and waits for its outcome.
 
 mod traces;
+mod turns;
 
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use tombolo_core::{
 use tombolo_sabotage::Bug;
 
 pub use self::traces::WriteTraces;
+pub(crate) use self::turns::Turns;
 use crate::{
     clock::RegionClockChange,
     error::ShardError,
@@ -35,6 +37,11 @@ const COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a batch of changes waits for a lock, before its link turns to other namespaces.
 const INGEST_WAIT_MAX: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// Until when a client's write may wait behind others. The rest of its time is for the log.
+fn start_by(deadline: Instant) -> Instant {
+    deadline - deadline.saturating_duration_since(Instant::now()) / 4
+}
 
 /// The outcome of a write, and its position in the log.
 #[derive(Clone, Debug)]
@@ -66,7 +73,7 @@ impl Shard {
     ) -> Result<WriteReply, ShardError> {
         self.admit(write, deadline).await?;
         let (mut actor, mut time) = (self.actor(), self.next_timestamp(deadline).await?);
-        let mut _place = None;
+        let (mut _place, mut awaited_turn) = (None, None);
         loop {
             if self.store().has_parts()
                 && self.is_leader()
@@ -82,12 +89,24 @@ impl Shard {
                 true => Write { checks: Vec::new(), ..write.clone() }.to_command_bytes(actor, time),
                 false => write.to_command_bytes(actor, time),
             };
+            let (turns, size) = (&self.inner.turns, bytes.len());
+            let Some(turn) = awaited_turn.take().or_else(|| turns.try_take(size)) else {
+                drop(bytes);
+                let turn = Box::pin(turns.wait(size, start_by(deadline))).await;
+                awaited_turn = Some(turn.ok_or(ShardError::Overloaded { shard: self.inner.id })?);
+                // The wait may have been long.
+                Box::pin(self.admit(write, deadline)).await?;
+                time = self.next_timestamp(deadline).await?;
+                continue;
+            };
             if !write.is_decodable() {
                 self.check_decodable(&bytes)?;
             }
             self.check_unsealed(write.namespace)?;
             self.traces().add_local(time);
-            let proposed = self.propose_decodable(bytes, deadline).await?;
+            let start_by = (!write.namespace.is_system()).then(|| start_by(deadline));
+            let proposed = self.propose_by(bytes, start_by, deadline).await?;
+            drop(turn);
             if matches!(proposed.0, Outcome::Locked) {
                 continue;
             }
@@ -570,8 +589,18 @@ impl Shard {
         bytes: Bytes,
         deadline: Instant,
     ) -> Result<(Outcome, Revision), ShardError> {
+        self.propose_by(bytes, None, deadline).await
+    }
+
+    /// The same for a command that gives way to a backlog after `start_by`.
+    async fn propose_by(
+        &self,
+        bytes: Bytes,
+        start_by: Option<Instant>,
+        deadline: Instant,
+    ) -> Result<(Outcome, Revision), ShardError> {
         let shard = self.inner.id;
-        let proposed = self.inner.group.propose(bytes);
+        let proposed = self.inner.group.propose_by(bytes, start_by);
         match tokio::time::timeout_at(deadline, proposed).await {
             Ok(Ok(proposed)) if matches!(proposed.outcome, Outcome::Sealed) => {
                 Err(self.split_error())

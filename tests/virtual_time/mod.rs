@@ -5,6 +5,7 @@
 mod cluster;
 mod damage;
 mod histories;
+mod overload;
 mod scale;
 mod sweeps;
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::Instant};
 
 use super::{Answer, ProposeError, Proposer, timing::Stages};
 
@@ -22,7 +22,15 @@ pub(super) const QUEUE_BYTES_MAX: usize = 16 << 20;
 
 pub(super) struct QueuedCommand {
     pub(super) command: Bytes,
+    /// From this time on, it is not queued, and gives way to a backlog.
+    pub(super) start_by: Option<Instant>,
     pub(super) answer: oneshot::Sender<(Answer, Option<Stages>)>,
+}
+
+impl QueuedCommand {
+    fn is_late(&self) -> bool {
+        self.start_by.is_some_and(|start_by| start_by <= Instant::now())
+    }
 }
 
 /// The commands of an entry, and what it takes to submit it.
@@ -47,6 +55,7 @@ pub(super) struct Queue {
     rejection: Option<ProposeError>,
     proposed_entries: u64,
     proposed_commands: u64,
+    dropped_commands: u64,
 }
 
 impl Queue {
@@ -61,6 +70,7 @@ impl Queue {
             rejection: None,
             proposed_entries: 0,
             proposed_commands: 0,
+            dropped_commands: 0,
         }
     }
 
@@ -71,6 +81,11 @@ impl Queue {
     /// Returns the numbers of entries and commands taken since the start.
     pub(super) const fn proposed(&self) -> (u64, u64) {
         (self.proposed_entries, self.proposed_commands)
+    }
+
+    /// Returns the number of commands that were abandoned or too late, since the start.
+    pub(super) const fn dropped(&self) -> u64 {
+        self.dropped_commands
     }
 
     pub(super) const fn branch(&self) -> u32 {
@@ -90,6 +105,15 @@ impl Queue {
     pub(super) fn push(&mut self, queued: QueuedCommand) -> Result<(), ProposeError> {
         if let Some(rejection) = &self.rejection {
             return Err(rejection.clone());
+        }
+        // While no entry can be taken, abandoned commands must not fill the queue.
+        while let Some(abandoned) = self.commands.pop_front_if(|it| it.answer.is_closed()) {
+            self.bytes -= abandoned.command.len();
+            self.dropped_commands += 1;
+        }
+        if queued.is_late() {
+            self.dropped_commands += 1;
+            return Err(ProposeError::Overloaded);
         }
         let bytes = self.bytes + queued.command.len();
         let too_many = QUEUE_COMMANDS_MAX <= self.commands.len();
@@ -116,8 +140,10 @@ impl Queue {
             })
         {
             self.bytes -= next.command.len();
-            // Otherwise, the caller was cancelled.
-            if !next.answer.is_closed() {
+            if next.answer.is_closed() || (self.fills_an_entry() && next.is_late()) {
+                self.dropped_commands += 1;
+                let _ = next.answer.send((Err(ProposeError::Overloaded), None));
+            } else {
                 bytes += next.command.len();
                 commands.push(next);
             }

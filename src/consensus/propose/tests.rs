@@ -125,7 +125,59 @@ async fn cancelling_a_call_removes_its_command_only_while_it_is_queued() {
     run_until_idle().await;
 
     assert_eq!(count(&log.lock()[0].0), Ok(1), "only the command of the remaining caller");
-    assert_eq!(batcher.queued(), 0);
+    assert_eq!((batcher.queued(), batcher.dropped()), (0, 1));
+}
+
+/// A group whose entries in flight are not completed yet.
+async fn busy_batcher() -> (Arc<Proposals>, Log) {
+    let (batcher, log) = batcher();
+    for _ in 0..IN_FLIGHT_MAX {
+        spawn(&batcher, 0);
+        run_until_idle().await;
+    }
+    (batcher, log)
+}
+
+#[tokio::test(start_paused = true)]
+async fn abandoned_commands_do_not_fill_the_queue_of_a_stalled_group() {
+    let (batcher, _log) = busy_batcher().await;
+    let large = Bytes::from(vec![0; QUEUE_BYTES_MAX / 4]);
+    for _ in 0..10 {
+        assert_eq!(batcher.propose(large.clone()).now_or_never(), None);
+    }
+    assert_eq!((batcher.queued(), batcher.dropped()), (1, 9));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_that_arrives_late_is_not_proposed() {
+    let (batcher, log) = batcher();
+    let late = || batcher.propose_by(command(1), Some(Instant::now())).now_or_never();
+    assert_eq!(late(), Some(Err(ProposeError::Overloaded)));
+    assert_eq!((log.lock().len(), batcher.dropped()), (0, 1));
+
+    batcher.reject(ProposeError::NotLeader { leader: None });
+    assert_eq!(late(), Some(Err(ProposeError::NotLeader { leader: None })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_command_is_refused_only_if_it_has_a_time_and_others_fill_its_entry() {
+    for (has_time, backlog, is_refused) in
+        [(true, 1, false), (false, 600, false), (true, 600, true)]
+    {
+        let (batcher, log) = busy_batcher().await;
+        let start_by = has_time.then(|| Instant::now() + ROUND_MAX);
+        let mut late = pin!(batcher.propose_by(command(1), start_by));
+        assert_eq!(late.as_mut().now_or_never(), None);
+        (0..backlog).for_each(|_| drop(spawn(&batcher, 2)));
+        run_until_idle().await;
+        complete(&log, 0);
+        run_until_idle().await;
+
+        let entry = tombolo_core::decode_batch(log.lock()[1].0.clone()).unwrap();
+        assert_eq!(entry.commands.iter().any(|it| it.to_bytes() == command(1)), !is_refused);
+        assert_eq!(late.now_or_never(), is_refused.then_some(Err(ProposeError::Overloaded)));
+        assert_eq!(batcher.dropped(), u64::from(is_refused));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -44,7 +44,8 @@ use crate::{
 pub struct Admission {
     metrics: Arc<Metrics>,
     in_flight: Arc<Semaphore>,
-    in_flight_max: usize,
+    /// Built once, because an overloaded node returns it more often than it does anything else.
+    at_limit: Status,
     draining: AtomicBool,
 }
 
@@ -52,7 +53,9 @@ impl Admission {
     /// Admits at most `in_flight_max` concurrent requests.
     pub fn new(metrics: Arc<Metrics>, in_flight_max: usize) -> Arc<Self> {
         let in_flight = Arc::new(Semaphore::new(in_flight_max));
-        Arc::new(Self { metrics, in_flight, in_flight_max, draining: AtomicBool::new(false) })
+        let text = format!("limit of {in_flight_max} concurrent requests reached");
+        let at_limit = Reason::Overloaded.status(text, &[]);
+        Arc::new(Self { metrics, in_flight, at_limit, draining: AtomicBool::new(false) })
     }
 
     pub(crate) const fn metrics(&self) -> &Arc<Metrics> {
@@ -81,10 +84,7 @@ impl Admission {
         if self.draining.load(Ordering::SeqCst) {
             return Err(Reason::Draining.status("this node is stopping; use another", &[]));
         }
-        Arc::clone(&self.in_flight).try_acquire_owned().map(Some).map_err(|_| {
-            let text = format!("limit of {} concurrent requests reached", self.in_flight_max);
-            Reason::Overloaded.status(text, &[])
-        })
+        Arc::clone(&self.in_flight).try_acquire_owned().map(Some).map_err(|_| self.at_limit.clone())
     }
 
     /// Runs a request that is part of a multiplexed stream, as if it were a call of its own. `bytes`
