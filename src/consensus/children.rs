@@ -28,7 +28,7 @@ use crate::types::{
 };
 
 /// The pause before a voter whose group is not open is asked again.
-const ASK_PAUSE_MIN: Duration = Duration::from_millis(10);
+const ASK_PAUSE_MIN: Duration = Duration::from_millis(2);
 const ASK_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The time until an election is repeated, because its requests may be lost. It doubles each time, so
 /// that a slow one can end.

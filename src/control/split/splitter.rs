@@ -146,7 +146,12 @@ impl<'a> Splitter<'a> {
         if let Some(pause) = self.copier.step(self.shards, shard).await? {
             return Ok(Next::After(pause));
         }
-        self.flush_if_near(shard).await?;
+        // Cancellation safe: the flush continues. That of the children then ends its pauses.
+        tokio::select! {
+            biased;
+            () = shard.sealed() => return Ok(Next::After(Duration::ZERO)),
+            flushed = self.flush_if_near(shard) => flushed?,
+        }
         if shard.is_leader() {
             let awaited = awaited_flush(self.splits, shard, self.is_flushed, self.flush_wait.total);
             seal(self.splits, shard, &self.copier.rules, awaited).await?;
