@@ -117,6 +117,16 @@ async fn callers_that_never_retry_see_no_error_and_no_old_value_while_a_shard_mo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn puts_wait_for_no_timeout_when_the_replica_of_their_leader_moves() {
+    let (cluster, _) = start(3).await;
+    let (shard, limit) = (cluster.data_shards()[0], Duration::from_millis(100));
+    cluster.make_leader_of(shard, 0).await;
+    let moves = Box::pin(cluster.move_replica(shard, 0, 3));
+    cluster.assert_puts_wait_at_most(limit, &key_in(&cluster, shard), moves).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_hosts_answer_for_a_stopped_one_and_shards_without_any_are_named() {
     let (mut cluster, mut nodes) = start(3).await;
     let (kv, shards) = (&mut nodes[3], cluster.data_shards());

@@ -13,6 +13,7 @@ pub mod fake;
 mod fill;
 mod home;
 pub mod log;
+mod pauses;
 mod placement;
 mod ports;
 mod program;
