@@ -10,9 +10,9 @@ fn harness(line: &str) -> String {
 
 #[test]
 fn generated_histories_are_valid_and_replay() {
-    let runs = sized(1, 10);
-    let printed =
-        harness(&format!("generate --seed {} --runs {runs} --keep-whole --twice", seed()));
+    // The seed 2 has three nodes with TLS and encrypted files. The seed 1 has three regions.
+    let (first, runs) = sized((seed() + 1, 1), (seed(), 10));
+    let printed = harness(&format!("generate --seed {first} --runs {runs} --keep-whole --twice"));
     assert!(printed.contains(&format!("valid: {runs} runs")), "{printed}");
 }
 
