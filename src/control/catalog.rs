@@ -26,13 +26,16 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{
     Content, Dot, NamespaceId, RegionId,
-    catalog::{BackupReport, Namespace, PolicyEntry, Region, RegionBackups},
+    catalog::{BackupReport, NAMESPACES_MAX, Namespace, PolicyEntry, Region, RegionBackups},
     command::{Check, Condition, Operation, Write, WriteOutcome},
     level::POLICIES,
     members::{Decision, DecisionError},
     policy::{NamespacePolicy, PolicyError, Wanted},
 };
-use tombolo_shard::{Consistency, ShardError, Shards, catalog::shared_number_key};
+use tombolo_shard::{
+    Consistency, ShardError, Shards,
+    catalog::{Namespaces, shared_number_key},
+};
 use tombolo_tasks::Failure;
 
 pub(crate) use self::membership::propose_decisions;
@@ -74,6 +77,12 @@ pub enum CatalogError {
     /// Choose another name.
     #[error("namespace `{0}` already exists")]
     Exists(String),
+    /// Delete a namespace.
+    #[error(
+        "the cluster has {0} namespaces beside `default`, and its limit is {NAMESPACES_MAX}: delete \
+         those that are no longer used, or let tenants share a namespace with a key prefix for each"
+    )]
+    Full(usize),
     /// Check the name.
     #[error("there is no namespace `{0}`")]
     NotFound(String),
@@ -214,12 +223,21 @@ impl CatalogWriter {
         Err(CatalogError::Overloaded)
     }
 
+    /// Checks that the cached catalog has room for a namespace, or has it already.
+    ///
+    /// # Errors
+    /// [`CatalogError::Full`].
+    pub fn check_room(&self, name: &str) -> Result<(), CatalogError> {
+        check_room(&self.shards.catalog().current(), name)
+    }
+
     /// The namespace with the next free number, and the commit that creates it. Its first check is that
     /// the name is free.
     fn prepare_creation(
         &self,
         requested: &Namespace,
     ) -> Result<(Namespace, Vec<Check>, Vec<Operation>), CatalogError> {
+        self.check_room(&requested.name)?;
         let (key, range) = (Namespace::catalog_key(&requested.name), self.next_range()?);
         let (id, next) = range.assign().ok_or(numbers::EXHAUSTED)?;
         let namespace = Namespace { id, created: self.shards.clock().now(), ..requested.clone() };
@@ -439,6 +457,13 @@ impl CatalogWriter {
     }
 }
 
+fn check_room(catalog: &Namespaces, name: &str) -> Result<(), CatalogError> {
+    if NAMESPACES_MAX <= catalog.count() && catalog.named(name).is_none() {
+        return Err(CatalogError::Full(catalog.count()));
+    }
+    Ok(())
+}
+
 fn put(key: Bytes, data: Bytes) -> Operation {
     Operation { key, content: Content::value(data), context: None }
 }
@@ -456,5 +481,27 @@ fn created_before(present: Option<Entry>, new: Namespace) -> Result<Namespace, C
         Some(it) if (it.rule, it.hold_ms) == (new.rule, new.hold_ms) => Ok(it),
         Some(_) => Err(CatalogError::RequestReused(new.name)),
         None => Err(CatalogError::Exists(new.name)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_catalog_refuses_only_new_names() {
+        let with = |count: u32| {
+            let namespace = |it| Namespace {
+                id: NamespaceId(16 + it),
+                name: format!("t{it}"),
+                ..Namespace::default_namespace()
+            };
+            Namespaces::new((0..count).map(namespace))
+        };
+        check_room(&with(9_999), "new").unwrap();
+        let full = with(10_000);
+        check_room(&full, "t7").unwrap();
+        let text = check_room(&full, "new").unwrap_err().to_string();
+        assert!(text.contains("its limit is 10000: delete"), "{text}");
     }
 }

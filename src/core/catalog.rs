@@ -17,7 +17,7 @@ mod tenure;
 pub use access::{Entry, access_bytes, access_key, access_keys, merged};
 pub use backup::{BackupReport, CompleteBackup, FailedBackup, RegionBackups, VerifiedBackup};
 pub use deletion::Deletion;
-pub use namespace::{DEFAULT_NAME, NEXT_ID_KEY, Namespace};
+pub use namespace::{DEFAULT_NAME, NAMESPACES_MAX, NEXT_ID_KEY, Namespace};
 pub use numbering::{NumberRange, Numbering};
 pub use policy::{PolicyEntry, RegionLabels};
 pub use region::Region;

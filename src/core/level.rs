@@ -68,6 +68,8 @@ pub const SEEN_DELETIONS: u32 = THIRD;
 
 // These need it in all regions:
 
+/// Links rarely repeat the reports of idle namespaces, and say when they stop serving one.
+pub const QUIET_LINKS: u32 = FOURTH;
 /// Namespaces get policies ([`crate::policy`]). From then on, links and backups need it, too.
 pub const POLICIES: u32 = PACKED;
 /// Shards split.

@@ -32,7 +32,7 @@ use tombolo_control::Control;
 use tombolo_core::{
     Actor, NamespaceId, catalog::Namespace, command::LinkSetting, policy::Schedule,
 };
-use tombolo_shard::{Consistency, Shard, ShardError, catalog::Region};
+use tombolo_shard::{Agenda, Consistency, Shard, ShardError, catalog::Region};
 use tombolo_tasks::{Failure, RateLimiter};
 use tombolo_trace::Tracer;
 use tonic::Status;
@@ -252,29 +252,41 @@ impl Puller {
     /// The namespaces of the shard: all until its seal, and those of the system in the catalog's shard.
     pub(crate) fn namespaces(&self) -> BTreeMap<NamespaceId, Arc<Namespace>> {
         let catalog = self.control.shards.catalog().current();
-        let mut namespaces: BTreeMap<_, _> = catalog
-            .iter()
-            .filter(|namespace| catalog.shared_number(namespace).is_none())
-            .filter(|namespace| self.shard.has_namespace(namespace.id))
-            .map(|namespace| (namespace.id, Arc::clone(namespace)))
-            .collect();
-        if self.shard.id() == self.shard.topology().catalog_shard() {
-            namespaces.extend(Namespace::system().map(|it| (it.id, Arc::new(it))));
-        }
-        namespaces
+        let ids = catalog.iter().map(|it| it.id).chain(Agenda::UNLISTED);
+        ids.filter_map(|id| Some((id, self.namespace(id)?))).collect()
     }
 
-    /// The namespaces that this shard pulls or seeds from the peer. If policies leave none, it is the
-    /// catalog's, which is empty in this shard: its heartbeats and its status show that the link works.
+    /// One of the [`namespaces`](Self::namespaces).
+    pub(crate) fn namespace(&self, id: NamespaceId) -> Option<Arc<Namespace>> {
+        if id.is_system() {
+            let is_here = self.shard.id() == self.shard.topology().catalog_shard();
+            return Namespace::system().into_iter().find(|it| is_here && it.id == id).map(Arc::new);
+        }
+        let catalog = self.control.shards.catalog().current();
+        let namespace = catalog.with_id(id).filter(|it| catalog.shared_number(it).is_none());
+        namespace.filter(|_| self.shard.has_namespace(id)).cloned()
+    }
+
+    /// The namespaces that this shard pulls or seeds from the peer.
     fn linked_namespaces(&self) -> BTreeMap<NamespaceId, Arc<Namespace>> {
-        let (mut namespaces, gate) = (self.namespaces(), self.gate());
+        self.linked_among(self.namespaces(), false)
+    }
+
+    /// The same among some namespaces. If policies leave none, and it pulls no others, it is the catalog's,
+    /// which is empty in this shard: its heartbeats and its status show that the link works.
+    fn linked_among(
+        &self,
+        mut namespaces: BTreeMap<NamespaceId, Arc<Namespace>>,
+        pulls_others: bool,
+    ) -> BTreeMap<NamespaceId, Arc<Namespace>> {
+        let gate = self.gate();
         let is_shared = |id| self.shard.holds(id) && self.shard.is_holder(id, self.peer.id);
         namespaces.retain(|&id, _| {
             self.awaits_data(id).is_some()
                 || gate.pulls(id)
                 || (self.awaits_split(id) && is_shared(id))
         });
-        if !namespaces.keys().any(|&id| gate.pulls(id) || self.awaits_split(id)) {
+        if !pulls_others && !namespaces.keys().any(|&id| gate.pulls(id) || self.awaits_split(id)) {
             namespaces.insert(NamespaceId::CATALOG, Arc::new(Namespace::catalog()));
         }
         namespaces

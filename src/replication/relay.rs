@@ -6,7 +6,10 @@
 //!
 //! Not here: the rules ([`tombolo_core::relay`]).
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
@@ -26,6 +29,8 @@ pub(crate) struct Paths {
     state: Mutex<Relays>,
     /// For the namespaces with a policy.
     separate: Mutex<BTreeMap<NamespaceId, Relays>>,
+    /// For each peer, those of them that it does not serve. Locked after `separate`.
+    unserved: Mutex<BTreeMap<RegionId, BTreeSet<NamespaceId>>>,
     peers: Vec<RegionId>,
     relay_after: Duration,
     /// When a peer last said that someone waits for this region.
@@ -43,6 +48,7 @@ impl Paths {
             started_at: Instant::now(),
             state: Mutex::new(Relays::new(peers.iter().copied(), relay_after, Duration::ZERO)),
             separate: Mutex::default(),
+            unserved: Mutex::default(),
             peers,
             relay_after,
             awaited_at: Mutex::default(),
@@ -59,7 +65,9 @@ impl Paths {
     pub(crate) fn down(&self, peer: RegionId) {
         let now = self.started_at.elapsed();
         self.state.lock().down(peer, now);
-        self.separate.lock().values_mut().for_each(|relays| relays.down(peer, now));
+        let mut separate = self.separate.lock();
+        separate.values_mut().for_each(|relays| relays.down(peer, now));
+        self.unserved.lock().insert(peer, separate.keys().copied().collect());
     }
 
     /// Records the frontier of `peer`.
@@ -83,6 +91,7 @@ impl Paths {
         self.record_frontier(peer, namespace, VersionVector::new());
         self.with_separate(namespace, |relays, _| {
             relays.up(peer);
+            self.unserved.lock().entry(peer).or_default().remove(&namespace);
             relays.record_frontier(peer, namespace, frontier);
         });
     }
@@ -91,7 +100,19 @@ impl Paths {
     pub(crate) fn down_in(&self, namespace: NamespaceId, peer: RegionId) {
         if let Some(relays) = self.separate.lock().get_mut(&namespace) {
             relays.down(peer, self.started_at.elapsed());
+            self.unserved.lock().entry(peer).or_default().insert(namespace);
         }
+    }
+
+    /// The namespaces with a policy that `peer` may have to relay, because another one does not serve them.
+    pub(crate) fn unserved_beside(&self, peer: RegionId) -> Vec<NamespaceId> {
+        let unserved = self.unserved.lock();
+        unserved
+            .iter()
+            .filter(|(other, _)| **other != peer)
+            .flat_map(|(_, it)| it)
+            .copied()
+            .collect()
     }
 
     /// What `peer` should relay of a namespace with a policy.
@@ -106,7 +127,12 @@ impl Paths {
     ) -> T {
         let mut separate = self.separate.lock();
         let now = self.started_at.elapsed();
-        let new = || Relays::new(self.peers.iter().copied(), self.relay_after, now);
+        let new = || {
+            for &peer in &self.peers {
+                self.unserved.lock().entry(peer).or_default().insert(namespace);
+            }
+            Relays::new(self.peers.iter().copied(), self.relay_after, now)
+        };
         apply(separate.entry(namespace).or_insert_with(new), now)
     }
 
@@ -124,6 +150,13 @@ impl Paths {
     pub(crate) fn note_awaited(&self, namespace: NamespaceId) {
         self.awaited_at.lock().insert(namespace, Instant::now());
         self.awaited.send_modify(|_| {});
+    }
+
+    /// The namespaces in which something is awaited, or once was.
+    pub(crate) fn ever_awaited(&self) -> BTreeSet<NamespaceId> {
+        let mut all: BTreeSet<_> = self.awaited_at.lock().keys().copied().collect();
+        all.extend(self.awaited.borrow().keys());
+        all
     }
 
     pub(crate) fn is_awaited(&self, namespace: NamespaceId) -> bool {

@@ -22,10 +22,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Actor, HybridTime, NamespaceId, RegionId, VersionVector, outgoing::Outgoing, policy::Priority,
+    Actor, HybridTime, Members, NamespaceId, RegionId, VersionVector, level, outgoing::Outgoing,
+    policy::Priority, recent::Cursor,
 };
 use tombolo_proto::internal::v1::{self as pb, pull_response::Body};
-use tombolo_shard::Shard;
+use tombolo_shard::{Agenda, Shard};
 use tonic::{Status, Streaming};
 
 pub(crate) use self::pacer::is_paced;
@@ -41,6 +42,8 @@ use crate::{
 const YIELD_TIME: Duration = Duration::from_secs(1);
 /// The unacknowledged bytes of a namespace that yields: all that another one may have to queue behind.
 const YIELDING_BYTES_MAX: usize = 128 << 10;
+/// Of many idle namespaces, this many take turns to repeat their reports in each pass.
+const REPEATS_PER_PASS: usize = 4;
 
 pub(crate) type Replies = mpsc::Sender<Result<pb::PullResponse, Status>>;
 
@@ -52,13 +55,21 @@ pub(crate) struct ChangeSender {
     is_joining: bool,
     config: ReplicationConfig,
     subscriptions: BTreeMap<NamespaceId, Subscription>,
-    /// The order of sending: the system's namespaces, then the others by priority.
-    order: Vec<NamespaceId>,
+    /// Has all subscriptions that [have unsent changes](Subscription::has_unsent).
+    sending: BTreeSet<NamespaceId>,
+    /// Has all that are not [idle](Subscription::is_idle).
+    reporting: BTreeSet<NamespaceId>,
+    /// The namespace at which the next turns begin.
+    turn: NamespaceId,
+    changed_data: Cursor,
+    changed_policies: Cursor,
     /// When changes of each priority were last sent.
     sent_at: BTreeMap<Priority, Instant>,
     last_heartbeat_at: Instant,
     /// This region's release level at the last pass of heartbeats. Requests in the peer wait for a new one.
     level: u32,
+    /// The members at that pass. Every report has them.
+    members: Members,
 }
 
 impl ChangeSender {
@@ -71,12 +82,17 @@ impl ChangeSender {
         let topology = gate.shard.topology();
         Self {
             level: topology.levels.of(topology.region),
+            members: gate.shard.store().members(),
             gate,
             peer,
             is_joining,
             config,
             subscriptions: BTreeMap::new(),
-            order: Vec::new(),
+            sending: BTreeSet::new(),
+            reporting: BTreeSet::new(),
+            turn: NamespaceId::CATALOG,
+            changed_data: Cursor::default(),
+            changed_policies: Cursor::default(),
             sent_at: BTreeMap::new(),
             last_heartbeat_at: Instant::now(),
         }
@@ -120,13 +136,14 @@ impl ChangeSender {
         let stopped = |_| Status::unavailable("the replica has stopped");
         loop {
             frontiers.borrow_and_update();
-            if policies.has_changed().map_err(stopped)? {
-                policies.mark_unchanged();
-                self.follow_policies();
-            }
+            policies.mark_unchanged();
+            self.follow_shard();
             self.send_changes(replies, shutdown).await?;
-            let resumes_at =
-                self.subscriptions.values().filter_map(|it| it.pacer.resumes_at()).min();
+            let resumes_at = self
+                .sending
+                .iter()
+                .filter_map(|id| self.subscriptions.get(id)?.pacer.resumes_at())
+                .min();
             // Cancellation safe: every branch only waits, and a request is received whole.
             tokio::select! {
                 biased;
@@ -143,10 +160,7 @@ impl ChangeSender {
                     None => return Ok(()),
                 },
                 changed = frontiers.changed() => changed.map_err(stopped)?,
-                changed = policies.changed() => {
-                    changed.map_err(stopped)?;
-                    self.follow_policies();
-                }
+                changed = policies.changed() => changed.map_err(stopped)?,
                 changed = urgent.changed() => changed.map_err(stopped)?,
                 Some(()) = OptionFuture::from(resumes_at.map(tokio::time::sleep_until)) => {}
                 _ = ticks.tick() => {
@@ -169,7 +183,9 @@ impl ChangeSender {
                 let frontier = wire::decode_frontier(acknowledge.frontier)?;
                 let awaited = wire::decode_frontier(acknowledge.awaited)?;
                 let stamp = wire::decode_stamp(acknowledge.stamp)?;
-                if let Some(it) = self.subscriptions.get_mut(&NamespaceId(acknowledge.namespace)) {
+                let namespace = NamespaceId(acknowledge.namespace);
+                self.wake(namespace);
+                if let Some(it) = self.subscriptions.get_mut(&namespace) {
                     it.acknowledge(frontier, stamp, awaited);
                     it.set_awaited(&self.gate, acknowledge.is_awaited);
                     it.check_gate(&self.gate, self.peer);
@@ -192,33 +208,39 @@ impl ChangeSender {
         let (mut origins, forwarded) = (regions(subscribe.origins)?, regions(subscribe.reports)?);
         origins.insert(self.gate.shard.topology().region);
         let outgoing = Outgoing::new(origins, frontier.clone());
-        let earlier = self.subscriptions.remove(&namespace).map(|it| it.pacer);
-        if earlier.is_none() {
-            self.order.push(namespace);
-        }
-        let mut subscription =
-            Subscription::new(namespace, outgoing, forwarded, earlier.unwrap_or_default());
+        let earlier = self.subscriptions.remove(&namespace).map(|it| (it.pacer, it.is_announced));
+        let (pacer, is_announced) = earlier.unwrap_or_default();
+        let mut subscription = Subscription::new(namespace, outgoing, forwarded, pacer);
+        subscription.is_announced = is_announced;
         subscription.created = HybridTime::from_bits(subscribe.created);
         subscription.acknowledge(frontier, stamp, VersionVector::new());
         subscription.follow_schedule(&self.gate.shard);
         subscription.check_gate(&self.gate, self.peer);
         self.subscriptions.insert(namespace, subscription);
-        self.sort();
+        self.wake(namespace);
         Ok(())
     }
 
-    fn follow_policies(&mut self) {
-        for subscription in self.subscriptions.values_mut() {
-            subscription.follow_schedule(&self.gate.shard);
-            subscription.check_gate(&self.gate, self.peer);
+    fn wake(&mut self, namespace: NamespaceId) {
+        if self.subscriptions.contains_key(&namespace) {
+            self.sending.insert(namespace);
+            self.reporting.insert(namespace);
         }
-        self.sort();
     }
 
-    fn sort(&mut self) {
-        let priority =
-            |id: &NamespaceId| self.subscriptions.get(id).map(|it| it.pacer.schedule().priority);
-        self.order.sort_by_key(|id| (!id.is_system(), Reverse(priority(id))));
+    /// Wakes the subscriptions whose policy or frontier has changed.
+    fn follow_shard(&mut self) {
+        let store = self.gate.shard.store();
+        let all = || Vec::from_iter(self.subscriptions.keys().copied());
+        let recorded = store.changed_policies(&mut self.changed_policies).unwrap_or_else(all);
+        let written = store.changed_data(&mut self.changed_data).unwrap_or_else(all);
+        for namespace in &recorded {
+            if let Some(subscription) = self.subscriptions.get_mut(namespace) {
+                subscription.follow_schedule(&self.gate.shard);
+                subscription.check_gate(&self.gate, self.peer);
+            }
+        }
+        recorded.into_iter().chain(written).for_each(|it| self.wake(it));
     }
 
     /// Sends committed changes that are due, up to the limit of unacknowledged bytes.
@@ -227,7 +249,15 @@ impl ChangeSender {
         replies: &Replies,
         shutdown: &CancellationToken,
     ) -> Result<(), Status> {
-        for &namespace in &self.order {
+        // The system's namespaces come first, then the others by priority.
+        let mut order = Vec::from_iter(self.sending.iter().copied());
+        order.sort_by_key(|id| {
+            (
+                !id.is_system(),
+                Reverse(self.subscriptions.get(id).map(|it| it.pacer.schedule().priority)),
+            )
+        });
+        for namespace in order {
             let Some(subscription) = self.subscriptions.get_mut(&namespace) else { continue };
             subscription.pacer.resume();
             let priority = subscription.pacer.schedule().priority;
@@ -251,8 +281,21 @@ impl ChangeSender {
                 }
                 reply(replies, body, shutdown).await?;
             }
+            if !subscription.has_unsent(&self.gate.shard) {
+                self.sending.remove(&namespace);
+            }
         }
         Ok(())
+    }
+
+    /// Has idle namespaces report again: all of them, or those whose turn it is.
+    fn take_turns(&mut self, needs_all: bool) {
+        if needs_all || self.subscriptions.len() <= Agenda::TURNS {
+            return self.reporting.extend(self.subscriptions.keys());
+        }
+        let mut later = self.subscriptions.range(self.turn..).map(|(&id, _)| id);
+        self.reporting.extend(later.by_ref().take(REPEATS_PER_PASS));
+        self.turn = later.next().unwrap_or(NamespaceId::CATALOG);
     }
 
     /// Reports frontiers that have changed, and from time to time unchanged ones.
@@ -261,12 +304,25 @@ impl ChangeSender {
         replies: &Replies,
         shutdown: &CancellationToken,
     ) -> Result<(), Status> {
-        let (now, shard) = (Instant::now(), &self.gate.shard);
-        let level = shard.topology().levels.of(shard.topology().region);
-        let has_new_level = std::mem::replace(&mut self.level, level) < level;
-        for (&namespace, subscription) in &mut self.subscriptions {
+        let (now, shard) = (Instant::now(), &self.gate.shard.clone());
+        let own_level = shard.topology().levels.of(shard.topology().region);
+        let has_new_level = std::mem::replace(&mut self.level, own_level) < own_level;
+        let is_quiet = level::QUIET_LINKS <= shard.topology().written_level();
+        self.follow_shard();
+        let earlier = std::mem::replace(&mut self.members, shard.store().members());
+        self.take_turns(has_new_level || earlier != self.members || !is_quiet);
+        self.sending.extend(&self.reporting);
+        for &namespace in &self.reporting {
+            let Some(subscription) = self.subscriptions.get_mut(&namespace) else { continue };
             if subscription.closed.is_some() {
                 subscription.check_gate(&self.gate, self.peer);
+                subscription.last_heartbeat = None;
+                if subscription.closed.is_some()
+                    && std::mem::take(&mut subscription.is_announced)
+                    && is_quiet
+                {
+                    reply(replies, Body::Heartbeat(heartbeat(shard, namespace)), shutdown).await?;
+                }
                 continue;
             }
             // The report of an old disk image would deny writes that are still on their way. The start
@@ -288,17 +344,16 @@ impl ChangeSender {
                 Ok(stamp) => {
                     heartbeat.stamp = wire::encode_stamp(stamp);
                     reply(replies, Body::Heartbeat(heartbeat), shutdown).await?;
-                    subscription.last_heartbeat = Some((reports, now));
+                    (subscription.last_heartbeat, subscription.is_announced) =
+                        (Some((reports, now)), true);
                     self.last_heartbeat_at = now;
                 }
                 Err(closed) => subscription.closed = Some(closed),
             }
         }
-        let is_all_held = || {
-            !self.subscriptions.is_empty()
-                && self.subscriptions.values().all(|it| it.closed.is_some())
-        };
-        if now.duration_since(self.last_heartbeat_at) >= HEARTBEAT_INTERVAL && is_all_held() {
+        self.reporting.retain(|id| self.subscriptions.get(id).is_some_and(|it| !it.is_idle(shard)));
+        let is_silent = now.duration_since(self.last_heartbeat_at) >= HEARTBEAT_INTERVAL;
+        if is_silent && !self.subscriptions.is_empty() {
             self.last_heartbeat_at = now;
             reply(replies, Body::Heartbeat(heartbeat(shard, NamespaceId::CATALOG)), shutdown)
                 .await?;

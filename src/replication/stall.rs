@@ -7,8 +7,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{Actor, VersionVector, policy::Stage};
-use tombolo_shard::Shard;
+use tombolo_core::{Actor, VersionVector, policy::Stage, recent::Cursor};
+use tombolo_shard::{Agenda, Shard};
 
 use crate::status::{LinkKey, LinkPhase, LinkStatuses};
 
@@ -31,6 +31,10 @@ pub struct Stall {
 pub(crate) struct Backlog(BTreeMap<Actor, (u64, Instant)>);
 
 impl Backlog {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Records the present state. Returns how long the backlog has been stalled.
     fn update(
         &mut self,
@@ -105,10 +109,25 @@ impl Allowance {
 pub(crate) async fn run(shard: Shard, statuses: Arc<LinkStatuses>, shutdown: CancellationToken) {
     let worker = shard.group().tasks().worker("stall detection");
     let mut worker = worker.after(INTERVAL).every(INTERVAL).until(shutdown);
+    let (mut agenda, mut cursor) = (Agenda::with_data(), Cursor::default());
     while let Some(_pass) = worker.next_pass().await {
-        for key in statuses.keys_of(shard.id()) {
-            statuses.stall(&shard, key);
+        match statuses.changed(&mut cursor) {
+            Some(keys) => {
+                agenda.add(keys.iter().filter(|it| it.shard == shard.id()).map(|it| it.namespace))
+            }
+            None => agenda.add_all(),
         }
+        agenda.due(std::slice::from_ref(&shard));
+        let peers = shard.topology().others();
+        agenda.settle_except(|namespace| {
+            let mut has_backlog = false;
+            for peer in &peers {
+                let key = LinkKey { peer: peer.id, namespace, shard: shard.id() };
+                statuses.stall(&shard, key);
+                has_backlog |= statuses.update_existing(key, |it| it.has_backlog()) == Some(true);
+            }
+            has_backlog
+        });
     }
 }
 

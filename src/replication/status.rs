@@ -8,8 +8,12 @@ use std::{
 
 use parking_lot::{Mutex, RwLock};
 use tokio::{sync::watch, time::Instant};
-use tombolo_core::{Member, NamespaceId, RegionId, ShardId, split::SplitDecision};
-use tombolo_shard::catalog::Region;
+use tombolo_core::{
+    Member, NamespaceId, RegionId, ShardId,
+    recent::{Cursor, Recent},
+    split::SplitDecision,
+};
+use tombolo_shard::{Agenda, catalog::Region};
 
 use crate::{
     awaited::AwaitedPeers,
@@ -81,6 +85,12 @@ pub struct LinkStatus {
     pub(crate) unapplied: Backlog,
     /// This region's events that the peer lacks.
     pub(crate) unacknowledged: Backlog,
+}
+
+impl LinkStatus {
+    pub(crate) fn has_backlog(&self) -> bool {
+        !self.unapplied.is_empty() || !self.unacknowledged.is_empty()
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -164,6 +174,8 @@ type Egress = BTreeMap<(RegionId, NamespaceId, Payload), u64>;
 #[derive(Debug, Default)]
 pub struct LinkStatuses {
     links: RwLock<BTreeMap<LinkKey, LinkStatus>>,
+    /// Noted after `links` has changed.
+    changed: Mutex<Recent<LinkKey>>,
     traffic: Mutex<BTreeMap<RegionId, Traffic>>,
     egress: Mutex<Egress>,
     refusals: Mutex<BTreeMap<(Side, Payload), u64>>,
@@ -226,6 +238,31 @@ impl LinkStatuses {
         self.links.read().iter().map(|(&key, status)| (key, status.clone())).collect()
     }
 
+    /// The first links of each shard and peer, and the others that are not streaming or have a backlog.
+    pub fn notable(&self) -> Vec<(LinkKey, LinkStatus)> {
+        let (mut counts, mut notable) = (BTreeMap::<_, usize>::new(), Vec::new());
+        for (&key, status) in self.links.read().iter() {
+            let count = counts.entry((key.peer, key.shard)).or_default();
+            *count += 1;
+            let is_idle = status.phase == LinkPhase::Streaming
+                && status.last_error.is_none()
+                && !status.has_backlog();
+            if *count <= Agenda::TURNS || !is_idle {
+                notable.push((key, status.clone()));
+            }
+        }
+        notable
+    }
+
+    pub fn get(&self, key: LinkKey) -> Option<LinkStatus> {
+        self.links.read().get(&key).cloned()
+    }
+
+    /// The links that were added or removed, or whose phase or counts have changed; `None` if any may have.
+    pub fn changed(&self, cursor: &mut Cursor) -> Option<Vec<LinkKey>> {
+        self.changed.lock().since(cursor)
+    }
+
     /// Whether all of these shards stream changes from a region; `None` if there are no shards.
     pub(crate) fn is_up(
         &self,
@@ -260,6 +297,16 @@ impl LinkStatuses {
     /// Requests a repair, which starts soon if this node leads the shard.
     pub fn request_repair(&self, key: LinkKey) {
         self.repair_requests.lock().insert(key);
+    }
+
+    /// The namespaces that a shard is requested to repair from a peer.
+    pub(crate) fn repair_requests(&self, shard: ShardId, peer: RegionId) -> Vec<NamespaceId> {
+        let requests = self.repair_requests.lock();
+        requests
+            .iter()
+            .filter(|it| (it.shard, it.peer) == (shard, peer))
+            .map(|it| it.namespace)
+            .collect()
     }
 
     /// Removes the request for a repair. Returns whether there was one.
@@ -337,6 +384,13 @@ impl LinkStatuses {
 
     pub(crate) fn update(&self, key: LinkKey, change: impl FnOnce(&mut LinkStatus)) {
         change(self.links.write().entry(key).or_default());
+        self.changed.lock().note(key);
+    }
+
+    pub(crate) fn remove(&self, key: LinkKey) {
+        if self.links.write().remove(&key).is_some() {
+            self.changed.lock().note(key);
+        }
     }
 
     /// As [`update`](Self::update), but does not add a link that has been removed.
@@ -348,11 +402,6 @@ impl LinkStatuses {
         self.links.write().get_mut(&key).map(change)
     }
 
-    /// The links of a shard.
-    pub(crate) fn keys_of(&self, shard: ShardId) -> Vec<LinkKey> {
-        self.links.read().keys().copied().filter(|key| key.shard == shard).collect()
-    }
-
     /// Removes the progress of a repair that has ended.
     pub(crate) fn take_repair(&self, key: LinkKey) -> Option<RepairProgress> {
         self.links.write().get_mut(&key)?.repair.take()
@@ -362,6 +411,7 @@ impl LinkStatuses {
     pub(crate) fn remove_shard(&self, shard: ShardId) {
         self.awaiting_joining.lock().remove(&shard);
         self.links.write().retain(|key, _| key.shard != shard);
+        *self.changed.lock() = Recent::default();
         self.repair_requests.lock().retain(|key| key.shard != shard);
         self.other_keys.lock().retain(|&(_, other)| other != shard);
     }
@@ -374,7 +424,9 @@ impl LinkStatuses {
         exists: impl Fn(NamespaceId) -> bool,
     ) {
         let is_other = |key: &LinkKey| key.shard != shard || key.peer != peer;
-        self.links.write().retain(|key, _| is_other(key) || exists(key.namespace));
+        let mut links = self.links.write();
+        let removed = links.extract_if(.., |key, _| !is_other(key) && !exists(key.namespace));
+        self.changed.lock().extend(removed.map(|(key, _)| key));
     }
 }
 

@@ -24,6 +24,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{FutureExt as _, future::join_all};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
@@ -41,7 +42,9 @@ use tombolo_tasks::{Pass, blocking};
 pub use self::commits::{AppliedPart, Confirmer};
 pub(crate) use self::state::Cleanup;
 use self::{kept::Blocked, late::LateLimit, state::Progress};
-use crate::{config::LedgerConfig, error::ShardError, shard::Shard, shards::Shards};
+use crate::{
+    agenda::Agenda, config::LedgerConfig, error::ShardError, shard::Shard, shards::Shards,
+};
 
 /// Limits on the data that is kept.
 #[derive(Clone, Debug)]
@@ -190,6 +193,7 @@ impl Collector {
             self.shards.spawn_in_each_replica("cleanup", &shutdown, move |shard| {
                 let cleaner = Cleaner {
                     shards: shards.clone(),
+                    agenda: Mutex::new(Agenda::with_data()),
                     ages: repeats::Ages::default(),
                     progress: shards.cleanup.progress_of(kind, shard.id()),
                     shard,
@@ -223,6 +227,7 @@ impl Shards {
 struct Cleaner {
     shards: Shards,
     shard: Shard,
+    agenda: Mutex<Agenda>,
     ages: repeats::Ages,
     kind: Garbage,
     config: CollectConfig,
@@ -303,21 +308,42 @@ impl Cleaner {
             Garbage::RequestResults => self.prune_request_results(before).await,
             Garbage::CommitResults => self.prune_commit_results(before).await,
             Garbage::Changes => {
-                let trimmed = self.trim_change_logs().await;
+                let due = self.due();
+                let trimmed = self.trim_change_logs(&due).await;
                 // Here, because these passes are always short.
                 if self.shard.own_member().state == MemberState::Active {
-                    close_incarnations(&self.shard).await?;
-                    self.shard.record_confirmed().await?;
+                    close_incarnations(&self.shard, &due).await?;
+                    self.shard.record_confirmed(&due).await?;
                 }
-                trimmed
+                let waiting = trimmed?;
+                let is_due = |id| waiting.contains(&id) || awaits_closing(&self.shard, id);
+                self.agenda.lock().settle_except(is_due);
+                Ok(())
             }
         }
     }
 
+    /// The namespaces that may have garbage of this kind.
+    fn due(&self) -> BTreeSet<NamespaceId> {
+        self.agenda.lock().due(std::slice::from_ref(&self.shard))
+    }
+
     async fn expire_values(&self) -> Result<(), ShardError> {
         let (shard, now) = (&self.shard, self.shard.clock().now());
-        let mut places = Vec::new();
-        for namespace in self.shards.catalog().current().iter() {
+        let (store, due) = (shard.store().clone(), self.due());
+        let expiring = blocking(move || {
+            let mut expiring = BTreeSet::new();
+            for id in due {
+                if !store.frontier(id).is_empty() && store.has_expiring(id)? {
+                    expiring.insert(id);
+                }
+            }
+            Ok::<_, StorageError>(expiring)
+        })
+        .await?;
+        self.agenda.lock().settle_except(|id| expiring.contains(&id));
+        let (catalog, mut places) = (self.shards.catalog().current(), Vec::new());
+        for namespace in expiring.into_iter().filter_map(|id| catalog.with_id(id)) {
             let mut regions = expiring_regions(shard, namespace.id);
             regions.extend(self.shards.regions_to_expire(shard, namespace));
             places.extend(regions.into_iter().map(|region| (Arc::clone(namespace), region)));
@@ -356,8 +382,8 @@ impl Cleaner {
     /// Only one region settles each conflict. With a merge function, `tombolo-service` does it.
     async fn settle_overdue(&self) -> Result<(), ShardError> {
         let (shard, now) = (&self.shard, self.shard.clock().now());
-        let mut held: Vec<_> = self.shards.catalog().current().iter().cloned().collect();
-        held.retain(|namespace| namespace.hold_ms.is_some() && settles(shard, namespace.id));
+        let mut held: Vec<_> = self.shards.catalog().current().with_hold().cloned().collect();
+        held.retain(|namespace| settles(shard, namespace.id));
         held.retain(|namespace| !shard.has_merge_function(namespace.id));
         let search = |namespace: &Arc<Namespace>| {
             let (id, namespace) = (namespace.id, Arc::clone(namespace));
@@ -377,13 +403,15 @@ impl Cleaner {
     }
 
     async fn collect_tombstones(&self, pass: &Pass<'_>) -> Result<(), ShardError> {
-        let (shard, deleted) = (&self.shard, self.deleted_namespaces().await?);
+        let shard = &self.shard;
+        let namespaces = BTreeSet::from_iter(shard.store().tombstone_counts().into_keys());
+        let deleted = self.deleted_among(namespaces.clone()).await?;
         let (blocked, old_receipts) = (Blocked::default(), self.confirm_all_restocks(pass).await);
         let mut places = Vec::new();
         // A comparison that regains records needs every deletion since the other region's snapshot.
         let incomplete = shard.store().incomplete_namespaces();
         let may_collect = |it: &NamespaceId| !incomplete.contains(it) || deleted.contains(it);
-        for namespace in shard.store().tombstone_counts().into_keys().filter(may_collect) {
+        for namespace in namespaces.into_iter().filter(may_collect) {
             places.push((namespace, LateLimit::of(shard, namespace).await?));
         }
         let search = |place: &(NamespaceId, LateLimit)| {
@@ -420,16 +448,24 @@ impl Cleaner {
     }
 
     /// Trims the changes that every holder has applied, except the newest, and those beyond the
-    /// budget. One command trims any number of changes.
-    async fn trim_change_logs(&self) -> Result<(), ShardError> {
+    /// budget. One command trims any number of changes. Returns the namespaces of which more may be trimmed
+    /// without a new write.
+    async fn trim_change_logs(
+        &self,
+        due: &BTreeSet<NamespaceId>,
+    ) -> Result<BTreeSet<NamespaceId>, ShardError> {
         let (shard, budget) = (&self.shard, self.config.change_log_bytes);
-        let deleted = self.deleted_namespaces().await?;
+        let mut frontiers = BTreeMap::from_iter(due.iter().map(|&id| (id, shard.frontier(id))));
+        frontiers.retain(|_, frontier| !frontier.is_empty());
+        let deleted = self.deleted_among(frontiers.keys().copied().collect()).await?;
         let (mut trims, mut events, mut shares) = (Vec::new(), 0, BTreeMap::new());
-        for (namespace, frontier) in shard.store().frontiers() {
+        let mut waiting = BTreeSet::new();
+        for (namespace, frontier) in frontiers {
             let history_bytes = self.history_bytes(namespace);
             // Regions do not pull the changes of a deleted namespace.
             let is_deleted = deleted.contains(&namespace);
-            let stable = if is_deleted { frontier } else { shard.acknowledged_by_all(namespace) };
+            let stable =
+                if is_deleted { frontier.clone() } else { shard.acknowledged_by_all(namespace) };
             let (store, acknowledged) = (shard.store().clone(), stable.clone());
             let _turn = self.shards.cleanup.searches.acquire().await;
             let (before_history, over_budget, share) = blocking(move || {
@@ -444,6 +480,9 @@ impl Cleaner {
             let mut upto = limit.restrict(&stable.meet(&before_history));
             upto.join(&over_budget);
             let count = upto.events_beyond(&shard.store().trimmed(namespace));
+            if count > 0 || !limit.restrict(&stable).covers_all(&frontier) {
+                waiting.insert(namespace);
+            }
             if count == 0 {
                 continue;
             }
@@ -462,7 +501,7 @@ impl Cleaner {
         self.progress.set_backlog(events);
         self.propose(trims).await?;
         self.progress.count_removed(events);
-        Ok(())
+        Ok(waiting)
     }
 
     /// The part of a namespace's change log that is kept for watchers.
@@ -587,13 +626,23 @@ pub fn is_first(shard: &Shard) -> bool {
     regions.find(|&region| !members.get(region).state.is_excluded()) == Some(topology.region)
 }
 
+/// Whether an incarnation has ended, and is not closed in a namespace yet.
+fn awaits_closing(shard: &Shard, namespace: NamespaceId) -> bool {
+    let (store, (frontier, members)) =
+        (shard.store(), shard.store().frontier_and_members(namespace));
+    let mut ended = members.iter().filter_map(|(region, _)| members.last_ended(region));
+    ended.any(|it| !store.closed(namespace).contains(&it))
+        // A new home waits for this even if the shard has no data.
+        && (!frontier.is_empty() || store.policy(namespace).is_some())
+        && shard.holds(namespace)
+        && shard.has_namespace(namespace)
+}
+
 /// Records which incarnations are closed, so that sessions that have seen lost writes of them stop
 /// waiting.
-async fn close_incarnations(shard: &Shard) -> Result<(), ShardError> {
-    // A new home waits for this even if the shard has no data.
-    let (with_data, with_policy) = (shard.store().frontiers(), shard.store().policies());
-    for namespace in with_data.into_keys().chain(with_policy.into_keys()).collect::<BTreeSet<_>>() {
-        if !shard.holds(namespace) || !shard.has_namespace(namespace) {
+async fn close_incarnations(shard: &Shard, due: &BTreeSet<NamespaceId>) -> Result<(), ShardError> {
+    for &namespace in due {
+        if !awaits_closing(shard, namespace) {
             continue;
         }
         let (incarnations, members) = shard.closable(namespace);

@@ -13,6 +13,7 @@
 //! Not here: gRPC (`tombolo-service`), links (`tombolo-replication`), Raft (`tombolo-consensus`), and changes of
 //! the catalog, placement and splits (`tombolo-control`).
 
+mod agenda;
 mod annex;
 pub mod catalog;
 mod catch_up;
@@ -52,6 +53,7 @@ mod stuck;
 mod trust;
 mod write;
 
+pub use agenda::Agenda;
 pub use clock::{Clock, ClockError, NodeClock, RegionClock, RegionClockChange};
 pub use collect::{AppliedPart, CollectConfig, Collector, Confirmer, is_first};
 pub use commit::Turn;
@@ -73,7 +75,7 @@ pub use role::Role;
 pub use scrub::Scrubber;
 pub use shard::{Revision, Shard};
 pub use shards::{NotHere, Shards};
-pub use status::ShardStatus;
+pub use status::{QuotaSizes, ShardStatus};
 pub use tombolo_consensus::{Balancer, Disks, Fence, FitNodes, Leadership};
 pub use tombolo_core::command::WriteOutcome;
 pub use trust::StartCheck;

@@ -90,14 +90,12 @@ impl Shard {
 impl Shards {
     fn write_sizes(&self, out: &mut Exposition<'_>) -> fmt::Result {
         let catalog = self.catalog().current();
+        let led = Vec::from_iter(self.led().filter(|it| !it.is_sealed()));
         let rows = catalog.iter().filter_map(|namespace| {
-            let sums = self.led().filter(|it| !it.is_sealed()).try_fold(
-                (0, 0),
-                |(keys, bytes): (u64, u64), shard| {
-                    let size = self.size_in(&shard, namespace)?;
-                    Some((keys + size.keys, bytes + size.bytes))
-                },
-            );
+            let sums = led.iter().try_fold((0, 0), |(keys, bytes): (u64, u64), shard| {
+                let size = self.size_in(shard, namespace)?;
+                Some((keys + size.keys, bytes + size.bytes))
+            });
             Some(([&namespace.name], sums?))
         });
         out.each(["namespace"], rows)

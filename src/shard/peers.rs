@@ -111,7 +111,10 @@ impl Shard {
     }
 
     /// Records new acknowledgements in the log. Only on the leader.
-    pub(crate) async fn record_confirmed(&self) -> Result<(), ShardError> {
+    pub(crate) async fn record_confirmed(
+        &self,
+        namespaces: &BTreeSet<NamespaceId>,
+    ) -> Result<(), ShardError> {
         if !self.keeps_integrity() {
             return Ok(());
         }
@@ -125,7 +128,8 @@ impl Shard {
             (is_new && self.has_namespace(id))
                 .then(|| self.change_integrity(id, IntegrityChange::Confirm(confirmed)))
         };
-        try_join_all(self.store().frontiers().into_keys().filter_map(record)).await.map(drop)
+        let with_data = namespaces.iter().copied().filter(|&id| !self.frontier(id).is_empty());
+        try_join_all(with_data.filter_map(record)).await.map(drop)
     }
 
     fn present_peers(&self) -> Vec<RegionId> {

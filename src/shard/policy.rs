@@ -17,7 +17,7 @@ use tokio::{sync::watch, time::Instant};
 use tombolo_core::{
     Command, NamespaceId, VersionVector,
     command::{RecordPolicy, TakeStep, Write},
-    policy::{NamespacePolicy, Recorded, Refusal, Stage, Stamp, Step},
+    policy::{NamespacePolicy, Next, Recorded, Refusal, Stage, Stamp, Step},
 };
 
 use crate::{error::ShardError, shard::Shard};
@@ -45,6 +45,24 @@ impl Shard {
     /// Whether this replica has all data of a namespace, and is not leaving it.
     pub fn holds(&self, namespace: NamespaceId) -> bool {
         self.stage_of(namespace) == Stage::Holding
+    }
+
+    /// Whether this replica has carried out the catalog's policy of a namespace. No step is then due, and
+    /// its progress stays the same, until a policy, a region's progress or a membership changes.
+    pub fn has_carried_out(&self, namespace: NamespaceId) -> bool {
+        if self.is_retired() {
+            return true;
+        }
+        let listed = self.topology().policies.of(namespace);
+        let Some(recorded) = self.store().policy(namespace) else { return listed.is_none() };
+        let rests = self.with_standing(namespace, |it, _| {
+            it.next() == Next::Rest && it.uncovered_leavers().is_empty()
+        });
+        matches!(recorded.stage, Stage::Holding | Stage::Absent)
+            && (recorded.is_deleted
+                || listed.is_none_or(|it| recorded.stamp().covers(it.policy.stamp())))
+            && rests != Some(false)
+            && recorded.version().heirs.is_empty()
     }
 
     /// The stamp of the policy that this replica has recorded.

@@ -28,7 +28,7 @@ use crate::{
     metrics::Counts,
     role::Role,
     shard::Shard,
-    status::Statuses,
+    status::{Statuses, Untold},
 };
 
 /// This node has no replica of a shard.
@@ -49,6 +49,7 @@ pub struct Shards {
     /// The newest roster with these moves.
     pub(crate) located: watch::Sender<Arc<Roster>>,
     pub(crate) statuses: Statuses,
+    pub(crate) untold: Untold,
     pub(crate) counts: Counts,
     pub(crate) cleanup: Arc<Cleanup>,
     pub(crate) has_caught_up: Arc<SetOnce<()>>,
@@ -66,6 +67,7 @@ tombolo_tasks::thread_safe!(Shards {
     remembered,
     located,
     statuses,
+    untold,
     counts,
     cleanup,
     has_caught_up,
@@ -97,6 +99,7 @@ impl Shards {
             remembered: watch::Sender::default(),
             located: watch::Sender::new(roster),
             statuses: Statuses::default(),
+            untold: Untold::default(),
             counts: Counts::default(),
             cleanup: Arc::default(),
             has_caught_up: Arc::default(),

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     ops::ControlFlow,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -11,14 +12,14 @@ use tombolo_core::{ShardId, catalog::Namespace, roster::Roster};
 use tombolo_storage::{NamespaceSize, StorageError};
 use tombolo_tasks::{Failure, blocking};
 
-use crate::{role::Role, shard::Shard, shards::Shards};
+use crate::{agenda::Agenda, role::Role, shard::Shard, shards::Shards};
 
 /// The time between two searches for namespaces to scan.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// The time between two measurements of the replicas' disk space.
 const DISK_INTERVAL: Duration = Duration::from_secs(1);
 /// A scan alternates between reading and pausing for this long.
-const SLICE: Duration = Duration::from_millis(20);
+const SLICE: Duration = Duration::from_millis(2);
 /// A namespace whose size is known rests this many times as long as its last scan took.
 const REST_FACTOR: u32 = 100;
 /// The time until a failed scan is repeated.
@@ -66,20 +67,28 @@ impl Shards {
         let mut resting = BTreeMap::<(ShardId, _), (_, Option<Failure>)>::new();
         let worker = self.tasks().worker("sizes").every(INTERVAL).after(INTERVAL);
         let mut worker = worker.until(shutdown.clone());
+        let mut agenda = Agenda::with_data();
         while let Some(pass) = worker.next_pass().await {
             resting.retain(|_, (until, _)| Instant::now() < *until);
             for ((shard, _), (_, failure)) in &resting {
                 failure.iter().for_each(|it| pass.fail_in(shard, "count the keys", it));
             }
-            let catalog = self.catalog().current();
-            let mut namespaces = Vec::from_iter(catalog.iter());
+            let replicas = Vec::from_iter(self.local_replicas().filter(|it| !it.is_sealed()));
+            agenda.due(&replicas);
+            let (catalog, mut namespaces) = (self.catalog().current(), Vec::new());
+            agenda.settle_except(|id| {
+                let needs_scan = |it: &&Arc<Namespace>| {
+                    replicas.iter().any(|shard| shard.store().needs_measuring(id, it.rule))
+                };
+                catalog.with_id(id).filter(needs_scan).map(|it| namespaces.push(it)).is_some()
+            });
             // Writes may wait for those with a quota.
             namespaces.sort_by_cached_key(|it| {
                 let listed = self.topology().policies.of(it.id);
                 !listed.is_some_and(|it| it.policy.version.settings.retention.has_quota())
             });
             for namespace in namespaces {
-                for shard in self.local_replicas().filter(|it| !it.is_sealed()) {
+                for shard in &replicas {
                     let (id, rule, store) = (namespace.id, namespace.rule, shard.store());
                     let rests = resting.get(&(shard.id(), id)).is_some_and(|(_, failure)| {
                         failure.is_some() || store.size(id, rule).is_some()

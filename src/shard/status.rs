@@ -7,12 +7,16 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
-use tombolo_core::{Member, NamespaceId, NodeId, ShardId, allocator::GroupReport};
+use tombolo_core::{
+    Member, NamespaceId, NodeId, ShardId,
+    allocator::GroupReport,
+    recent::{Cursor, Recent},
+};
 use tombolo_storage::NamespaceSize;
 
-use crate::{shard::Shard, shards::Shards};
+use crate::{agenda::Agenda, shard::Shard, shards::Shards};
 
 /// Several probes may fail before a shard counts as unknown.
 const AGE_MAX: Duration = Duration::from_secs(5);
@@ -24,8 +28,6 @@ pub struct ShardStatus {
     pub term: u64,
     /// The state of this region in the shard.
     pub member: Member,
-    /// The namespaces with a quota, as far as they are counted.
-    pub quota_sizes: BTreeMap<NamespaceId, NamespaceSize>,
     pub group: GroupReport,
     /// Why the members cannot be changed yet; empty if nothing waits.
     pub waits_for: String,
@@ -33,24 +35,40 @@ pub struct ShardStatus {
     pub split_bytes: u64,
 }
 
-/// The last status that other nodes have reported of each shard, and when it arrived.
+/// The sizes of namespaces with a quota in one shard.
+pub type QuotaSizes = BTreeMap<NamespaceId, NamespaceSize>;
+
+/// What other nodes have reported. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Statuses(Arc<RwLock<BTreeMap<ShardId, (ShardStatus, Instant)>>>);
+pub(crate) struct Statuses(Arc<RwLock<Reported>>);
+
+#[derive(Debug, Default)]
+struct Reported {
+    /// The last status of each shard, and when it arrived.
+    statuses: BTreeMap<ShardId, (ShardStatus, Instant)>,
+    /// A report has only some sizes, and a new leader may not have counted yet. So the others are kept.
+    sizes: BTreeMap<ShardId, QuotaSizes>,
+    changed_sizes: Recent<NamespaceId>,
+}
+
+/// For each other node and each shard, the sizes that the node has not been told yet.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Untold(Arc<Mutex<BTreeMap<NodeId, BTreeMap<ShardId, Agenda>>>>);
 
 impl Statuses {
     /// A replaced leader may still report, so the highest term wins.
-    fn record(&self, shard: ShardId, mut status: ShardStatus, now: Instant) {
-        let mut all = self.0.write();
-        if let Some((known, _)) = all.get(&shard) {
-            if status.term < known.term {
-                return;
-            }
-            // A new leader may not have counted yet.
-            for (&namespace, &size) in &known.quota_sizes {
-                status.quota_sizes.entry(namespace).or_insert(size);
+    fn record(&self, shard: ShardId, status: ShardStatus, sizes: QuotaSizes, now: Instant) {
+        let all = &mut *self.0.write();
+        if all.statuses.get(&shard).is_some_and(|(known, _)| status.term < known.term) {
+            return;
+        }
+        all.statuses.insert(shard, (status, now));
+        let known = all.sizes.entry(shard).or_default();
+        for (namespace, size) in sizes {
+            if known.insert(namespace, size) != Some(size) {
+                all.changed_sizes.note(namespace);
             }
         }
-        all.insert(shard, (status, now));
     }
 
     fn read<T>(
@@ -60,7 +78,8 @@ impl Statuses {
         read: impl FnOnce(&ShardStatus) -> T,
     ) -> Option<T> {
         let all = self.0.read();
-        all.get(&shard).filter(|(_, at)| now < *at + AGE_MAX).map(|(status, _)| read(status))
+        let known = all.statuses.get(&shard);
+        known.filter(|(_, at)| now < *at + AGE_MAX).map(|(status, _)| read(status))
     }
 }
 
@@ -89,18 +108,12 @@ impl Shards {
         if !leadership.is_leader || !shard.has_applied_earlier_terms() {
             return None;
         }
-        let catalog = self.catalog().current();
-        let quota_sizes = catalog.iter().filter_map(|it| {
-            shard.policy(it.id).filter(|policy| policy.version().settings.retention.has_quota())?;
-            Some((it.id, shard.store().size(it.id, it.rule)?))
-        });
         // In this order, so that the members are not older than the version.
         let (roster_version, metrics) = (self.roster().version, shard.group().metrics());
         Some(ShardStatus {
             leader: self.topology().node,
             term: leadership.term,
             member: shard.own_member(),
-            quota_sizes: quota_sizes.collect(),
             group: GroupReport {
                 voters: metrics.voters.into_iter().map(NodeId).collect(),
                 learners: metrics.learners.into_iter().map(NodeId).collect(),
@@ -118,14 +131,45 @@ impl Shards {
         })
     }
 
+    /// At most `limit` sizes to report with the status of a shard: those that `node` has not been told, as far
+    /// as they are counted.
+    pub fn sizes_to_report(&self, node: NodeId, id: ShardId, limit: usize) -> QuotaSizes {
+        let (mut untold, mut sizes) = (self.untold.0.lock(), QuotaSizes::new());
+        let Ok(shard) = self.replica(id) else { return sizes };
+        let agenda = untold.entry(node).or_default().entry(id).or_insert_with(Agenda::with_data);
+        agenda.due(std::slice::from_ref(&shard));
+        let catalog = self.catalog().current();
+        agenda.settle_except(|id| {
+            if limit <= sizes.len() {
+                return true;
+            }
+            let has_quota =
+                shard.policy(id).is_some_and(|it| it.version().settings.retention.has_quota());
+            let namespace = catalog.with_id(id).filter(|_| has_quota);
+            sizes.extend(namespace.and_then(|it| Some((id, shard.store().size(id, it.rule)?))));
+            false
+        });
+        sizes
+    }
+
+    /// Reports all sizes to a node again, because it may have lost some.
+    pub fn report_sizes_again(&self, node: NodeId) {
+        self.untold.0.lock().remove(&node);
+    }
+
+    /// The namespaces whose [`reported_size`](Self::reported_size) has changed; `None` if any may have.
+    pub fn changed_reported_sizes(&self, cursor: &mut Cursor) -> Option<Vec<NamespaceId>> {
+        self.statuses.0.read().changed_sizes.since(cursor)
+    }
+
     /// The status of any shard, unless no leader has reported it recently.
     pub fn status_of(&self, id: ShardId) -> Option<ShardStatus> {
         let reported = self.statuses.read(id, Instant::now(), ShardStatus::clone);
         reported.into_iter().chain(self.status_to_report(id)).max_by_key(|status| status.term)
     }
 
-    pub fn record_status(&self, id: ShardId, status: ShardStatus) {
-        self.statuses.record(id, status, Instant::now());
+    pub fn record_status(&self, id: ShardId, status: ShardStatus, sizes: QuotaSizes) {
+        self.statuses.record(id, status, sizes, Instant::now());
     }
 
     /// The latest known term of a shard, and its leader.
@@ -148,7 +192,7 @@ impl Shards {
 
     /// The last size of a namespace with a quota that a leader of the shard has reported, however old.
     pub fn reported_size(&self, id: ShardId, namespace: NamespaceId) -> Option<NamespaceSize> {
-        self.statuses.0.read().get(&id)?.0.quota_sizes.get(&namespace).copied()
+        self.statuses.0.read().sizes.get(&id)?.get(&namespace).copied()
     }
 
     /// Reads the status of a shard, unless this node has its data.
@@ -175,19 +219,12 @@ mod tests {
             (9, 1, 4, None),
             (10, 2, 5, Some(2)),
         ] {
-            let (member, quota_sizes, group, waits_for, split_bytes) = Default::default();
+            let (member, group, waits_for, split_bytes) = Default::default();
             let now = start + Duration::from_secs(seconds);
             statuses.record(
                 shard,
-                ShardStatus {
-                    leader: NodeId(leader),
-                    term,
-                    member,
-                    quota_sizes,
-                    group,
-                    waits_for,
-                    split_bytes,
-                },
+                ShardStatus { leader: NodeId(leader), term, member, group, waits_for, split_bytes },
+                QuotaSizes::new(),
                 now,
             );
             assert_eq!(statuses.read(shard, now, |it| it.leader.0), expected, "after {seconds} s");

@@ -35,6 +35,7 @@ use crate::{
     layout::{self, Keys, Kind, Meta, PREFIX_BYTES},
     ledger::LedgerSize,
     pairs::Pairs,
+    recent::Changed,
     requests::Marks,
     seal::StoredSeal,
     sizes::Sizes,
@@ -228,6 +229,9 @@ pub(crate) struct View {
     pub(crate) members: Members,
     /// The policies that this shard's log has recorded.
     pub(crate) policies: BTreeMap<NamespaceId, Arc<Recorded>>,
+    /// The keys of [`ShardStore::policies_with_duties`].
+    pub(crate) with_duties: BTreeSet<NamespaceId>,
+    pub(crate) changed: Changed,
     /// The nodes of this region; empty except in the shard of the catalog.
     pub(crate) roster: Arc<Roster>,
     pub(crate) seal: Option<Arc<StoredSeal>>,
@@ -394,7 +398,7 @@ impl Shard {
                 }
                 Some(Meta::Policy(namespace)) => {
                     let recorded = decode_meta(self.id, "policy", value)?;
-                    view.policies.insert(namespace, Arc::new(recorded));
+                    view.set_policy(namespace, Some(Arc::new(recorded)));
                 }
                 Some(Meta::Commits) => view.commit_marks = decode_meta(self.id, "marks", value)?,
                 Some(Meta::Members) => view.members = decode_meta(self.id, "members", value)?,
@@ -551,6 +555,26 @@ impl ShardStore {
     /// Returns the frontiers of all namespaces that have data in this shard.
     pub fn frontiers(&self) -> BTreeMap<NamespaceId, VersionVector> {
         self.inner.view.read().frontiers.clone()
+    }
+
+    /// Returns the namespaces that have data or a recorded policy in this shard.
+    pub fn active_namespaces(&self) -> BTreeSet<NamespaceId> {
+        let view = self.inner.view.read();
+        view.frontiers.keys().chain(view.policies.keys()).copied().collect()
+    }
+
+    /// Whether a value of a namespace expires, or has expired and is not deleted yet.
+    ///
+    /// # Errors
+    /// If the shard cannot be read.
+    pub fn has_expiring(&self, namespace: NamespaceId) -> Result<bool, StorageError> {
+        let (range, mut found) =
+            (Keys::new(self.id()).range(Kind::Expiry, namespace, b"", None), false);
+        self.inner.each_pair(range, 1, |_, _| {
+            found = true;
+            Ok(())
+        })?;
+        Ok(found)
     }
 
     /// Returns the namespaces of which this shard stores anything: data, values for review, or a policy.

@@ -270,7 +270,9 @@ impl ShardStore {
         }
         records.check()?;
 
-        let sizes = &mut shard.view.write().sizes;
+        let mut view = shard.view.write();
+        view.changed.data.note(namespace);
+        let sizes = &mut view.sizes;
         if !Arc::ptr_eq(&sizes.identity, &identity) {
             return Ok(());
         }

@@ -12,4 +12,5 @@ mod isolation;
 mod late_writes;
 mod locks;
 mod residency;
+mod tenants;
 mod versions;

@@ -71,7 +71,7 @@ impl CatalogWriter {
     pub(super) fn next_range(&self) -> Result<NumberRange, CatalogError> {
         let current = self.numbering()?.current();
         // Under an earlier release, a second home may have set the counter back.
-        let is_free = self.shards.catalog().current().iter().all(|it| it.id.0 < current.next);
+        let is_free = self.shards.catalog().current().highest_id().0 < current.next;
         if is_free && self.confirm_range() { Ok(current) } else { self.new_range() }
     }
 

@@ -242,7 +242,7 @@ fn erasures_of(shard: &Shard) -> Vec<(NamespaceId, PurgedShard)> {
     if shard.check_not_rebuilding().is_err() || shard.is_sealed() {
         return Vec::new();
     }
-    let policies = shard.store().policies().into_iter();
+    let policies = shard.store().policies_with_duties().into_iter();
     let erased = policies.filter(|(_, it)| it.stage == Stage::Absent && it.erasures > 0);
     let state = erased.map(|(namespace, it)| {
         let (incarnation, erasures) = (it.local.incarnation, it.erasures);

@@ -20,21 +20,22 @@ const BYTES_PER_COMMIT: usize = 256 << 10;
 const VERSIONS_PER_COMMIT: usize = 32;
 
 impl PolicyRollout {
-    /// Writes the entries of these namespaces, and of deleted and reported ones, that have changed.
+    /// Writes the entries of these namespaces, and of reported ones, that have changed. Returns the
+    /// namespaces whose entries may change without a report.
     pub(super) async fn publish_progress(
         &self,
-        namespaces: Vec<NamespaceId>,
-    ) -> Result<(), ShardError> {
+        namespaces: &BTreeSet<NamespaceId>,
+    ) -> Result<BTreeSet<NamespaceId>, ShardError> {
         let (topology, catalog) = (self.shards.topology(), self.shards.catalog_shard());
         let mut reports = self.inbox.take();
         if !catalog.is_leader() || catalog.own_member().state != MemberState::Active {
-            return Ok(());
+            return Ok(BTreeSet::new());
         }
         let (mut entries, mut bytes) = (Vec::new(), 0);
         let view = topology.policies.current();
-        let due = namespaces.into_iter().chain(reports.keys().copied());
-        let listed = due.filter(|id| view.namespaces.contains_key(id));
-        for namespace in listed.chain(view.deleted.keys().copied()).collect::<BTreeSet<_>>() {
+        let mut unsettled: BTreeSet<_> = namespaces.iter().chain(reports.keys()).copied().collect();
+        unsettled.retain(|id| view.namespaces.contains_key(id) || view.deleted.contains_key(id));
+        for namespace in unsettled.clone() {
             if let Some(listed) = view.namespaces.get(&namespace) {
                 entries.extend(self.signed_again(listed));
             }
@@ -45,6 +46,10 @@ impl PolicyRollout {
                 let entry = progress.to_entry(&topology.key);
                 bytes += entry.len();
                 entries.push((progress.catalog_key(), entry));
+            } else if progress.is_purged_everywhere(topology.tree())
+                && view.namespaces.get(&namespace).is_none_or(|it| it.is_authenticated)
+            {
+                unsettled.remove(&namespace);
             }
             if bytes >= BYTES_PER_COMMIT {
                 // The others are reported again.
@@ -52,10 +57,10 @@ impl PolicyRollout {
             }
         }
         if entries.is_empty() {
-            return Ok(());
+            return Ok(unsettled);
         }
         self.catalog.put_entries(entries, Instant::now() + PROPOSAL_TIMEOUT).await?;
-        self.shards.reload_catalog()
+        self.shards.reload_catalog().map(|()| unsettled)
     }
 
     /// The published progress, with everything newer that this node knows.

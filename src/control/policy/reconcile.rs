@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    slice,
     sync::Arc,
     time::Duration,
 };
@@ -13,18 +14,15 @@ use tombolo_core::{
     MemberState, NamespaceId, level,
     policy::{Next, Recorded, Stage, Stamp, Step},
 };
-use tombolo_shard::{
-    Shard, ShardError, Shards,
-    catalog::{Policies, PolicyView, has_required_encryption},
-};
+use tombolo_shard::{Agenda, Shard, ShardError, Shards, catalog::has_required_encryption};
 use tombolo_tasks::{Pass, Worker};
 
 use super::PolicyRollout;
 use crate::catalog::propose_decisions;
 
-/// The time between two passes over all namespaces.
+/// The time between two passes over all namespaces that are due.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The time between two passes over those whose entries have changed within `BUSY_TIME`. Each step of a
+/// The time between two passes over those that have changed within `BUSY_TIME`. Each step of a
 /// move waits for one.
 const BUSY_INTERVAL: Duration = Duration::from_millis(20);
 const BUSY_TIME: Duration = Duration::from_secs(3);
@@ -39,14 +37,19 @@ impl PolicyRollout {
         let report = async {
             let (mut worker, mut schedule) = Schedule::start(shards, "policy reports");
             while let Some(mut pass) = worker.next_pass().await {
-                self.report_progress(schedule.due(&mut pass).0).await;
+                let replicas = Vec::from_iter(shards.local_replicas());
+                let due = schedule.due(&replicas, &mut pass);
+                let unsettled = self.report_progress(&due).await;
+                schedule.finish(&mut pass, due, &unsettled);
             }
         };
         let publish = async {
             let (mut worker, mut schedule) = Schedule::start(shards, "policy progress");
             while let Some(mut pass) = worker.next_pass_or(self.inbox.arrived.notified()).await {
-                let published = self.publish_progress(schedule.due(&mut pass).0).await;
-                pass.check("publish the progress of policies", published);
+                let due = schedule.due(slice::from_ref(shards.catalog_shard()), &mut pass);
+                let published = self.publish_progress(&due).await;
+                let unsettled = pass.check("publish the progress of policies", published);
+                schedule.finish(&mut pass, due.clone(), &unsettled.unwrap_or(due));
             }
         };
         // Cancellation safe: every proposal can be repeated.
@@ -56,23 +59,28 @@ impl PolicyRollout {
 
 async fn reconcile_shard(shards: &Shards, shard: Shard) {
     let mut reconciler = Reconciler { shards, shard: &shard, awaited_leases: BTreeMap::new() };
-    let (mut worker, mut schedule) = Schedule::start(shards, "policies");
+    let (worker, mut schedule) = Schedule::start(shards, "policies");
+    let worker = worker.waking_on(shard.store().watch_policies());
+    let mut worker = worker.waking_on(shard.group().leadership());
     while let Some(mut pass) = worker.next_pass().await {
-        let (due, is_full) = schedule.due(&mut pass);
-        let recorded = if is_full { shard.store().policies() } else { BTreeMap::new() };
-        for namespace in due.into_iter().chain(recorded.into_keys()).collect::<BTreeSet<_>>() {
+        let due = schedule.due(slice::from_ref(&shard), &mut pass);
+        let mut unsettled = due.clone();
+        for &namespace in &due {
             let reconciled = reconciler.reconcile(namespace).await;
             if pass.check_in(shard.id(), "follow a policy", reconciled).is_none() {
                 break;
             }
+            if !shard.is_leader() || shard.has_carried_out(namespace) {
+                unsettled.remove(&namespace);
+            }
         }
+        schedule.finish(&mut pass, due, &unsettled);
     }
 }
 
 /// Determines when to look at which namespaces.
 struct Schedule {
-    policies: Policies,
-    seen: Arc<PolicyView>,
+    agenda: Agenda,
     /// The end of each namespace's busy time.
     busy: BTreeMap<NamespaceId, Instant>,
     full_at: Instant,
@@ -80,32 +88,37 @@ struct Schedule {
 
 impl Schedule {
     fn start(shards: &Shards, task: &'static str) -> (Worker, Self) {
-        let policies = shards.topology().policies.clone();
-        let worker = shards.tasks().worker(task).waking_on(policies.subscribe());
-        let (seen, busy) = Default::default();
-        (worker, Self { policies, seen, busy, full_at: Instant::now() })
+        let worker = shards.tasks().worker(task).waking_on(shards.topology().policies.subscribe());
+        let (agenda, busy) = Default::default();
+        (worker, Self { agenda, busy, full_at: Instant::now() })
     }
 
-    /// The namespaces of a pass, and whether these are all. Sets the pause after it.
-    fn due(&mut self, pass: &mut Pass<'_>) -> (Vec<NamespaceId>, bool) {
-        let (view, now) = (self.policies.current(), Instant::now());
+    /// The namespaces of a pass.
+    fn due(&mut self, replicas: &[Shard], pass: &mut Pass<'_>) -> BTreeSet<NamespaceId> {
+        let now = Instant::now();
         self.busy.retain(|_, until| now < *until);
-        if !Arc::ptr_eq(&view, &self.seen) {
-            let changed = view.namespaces.iter();
-            let changed = changed.filter(|&(id, new)| self.seen.namespaces.get(id) != Some(new));
-            self.busy.extend(changed.map(|(&id, _)| (id, now + BUSY_TIME)));
-            self.seen = view;
-        }
-        let is_full = self.full_at <= now;
-        if is_full {
+        self.busy.extend(self.agenda.changed(replicas).into_iter().map(|id| (id, now + BUSY_TIME)));
+        if self.full_at <= now {
             self.full_at = now + INTERVAL;
-        }
-        pass.pause_for(if self.busy.is_empty() { self.full_at - now } else { BUSY_INTERVAL });
-        if is_full {
-            return (self.seen.namespaces.keys().copied().collect(), true);
+            return self.agenda.unsettled_and_turns();
         }
         pass.set_partial();
-        (self.busy.keys().copied().collect(), false)
+        self.busy.keys().copied().collect()
+    }
+
+    /// Settles the other namespaces of a pass, and sets the pause after it.
+    fn finish(
+        &mut self,
+        pass: &mut Pass<'_>,
+        due: BTreeSet<NamespaceId>,
+        unsettled: &BTreeSet<NamespaceId>,
+    ) {
+        for namespace in due.into_iter().filter(|it| !unsettled.contains(it)) {
+            self.agenda.settle(namespace);
+            self.busy.remove(&namespace);
+        }
+        let rest = self.full_at.saturating_duration_since(Instant::now());
+        pass.pause_for(if self.busy.is_empty() { rest } else { BUSY_INTERVAL });
     }
 }
 

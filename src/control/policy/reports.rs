@@ -6,7 +6,10 @@
 //! Progress depends on a node's catalog, so two nodes can differ at one log index. They must not replace
 //! each other's entries in turn. Therefore only leaders report, and each report is used once.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -56,19 +59,22 @@ impl Inbox {
 }
 
 impl PolicyRollout {
-    /// Reports what the catalog lacks on these namespaces, and on deleted ones.
-    pub(super) async fn report_progress(&self, namespaces: Vec<NamespaceId>) {
+    /// Reports what the catalog lacks on these namespaces. Returns those on which there may be more to report.
+    pub(super) async fn report_progress(
+        &self,
+        namespaces: &BTreeSet<NamespaceId>,
+    ) -> BTreeSet<NamespaceId> {
         let catalog = self.shards.catalog_shard();
         if catalog.own_member().state != MemberState::Active {
-            return;
+            return BTreeSet::new();
         }
         let (is_placed, is_publisher) = (self.shards.roster().is_placed(), catalog.is_leader());
         // Without placement, the publisher has every shard, and other nodes may run an earlier release.
         let is_source = |it: &Shard| if is_placed { it.is_leader() } else { is_publisher };
         let sources: Vec<_> = self.shards.local_replicas().filter(is_source).collect();
-        let reports = self.unpublished(&sources, namespaces);
+        let (reports, unsettled) = self.unpublished(&sources, namespaces);
         if reports.is_empty() {
-            return;
+            return unsettled;
         }
         if is_publisher {
             self.inbox.add(reports);
@@ -80,14 +86,25 @@ impl PolicyRollout {
             catalog.group().expect_entries();
             others.send_progress(encoded, Instant::now() + SEND_TIMEOUT).await;
         }
+        unsettled
     }
 
-    fn unpublished(&self, sources: &[Shard], namespaces: Vec<NamespaceId>) -> Reports {
+    fn unpublished(
+        &self,
+        sources: &[Shard],
+        namespaces: &BTreeSet<NamespaceId>,
+    ) -> (Reports, BTreeSet<NamespaceId>) {
         let (view, region) =
             (self.shards.topology().policies.current(), self.shards.topology().region);
         let (mut reports, mut bytes) = (Reports::new(), 0);
-        let listed = namespaces.into_iter().filter(|id| view.namespaces.contains_key(id));
-        for namespace in listed.chain(view.deleted.keys().copied()) {
+        let mut unsettled = namespaces.clone();
+        unsettled.retain(|id| view.namespaces.contains_key(id) || view.deleted.contains_key(id));
+        for namespace in unsettled.clone() {
+            // Asked first, so that a step which is taken meanwhile is reported.
+            let is_done = sources.iter().all(|shard| match view.deleted.contains_key(&namespace) {
+                true => shard.store().policy(namespace).is_some_and(|it| it.is_deleted),
+                false => shard.has_carried_out(namespace),
+            });
             let published = view.progress(namespace, region);
             for shard in sources.iter().filter(|it| it.check_not_rebuilding().is_ok()) {
                 if let Some(state) =
@@ -99,11 +116,14 @@ impl PolicyRollout {
                     reports.entry(namespace).or_default().insert(shard.id(), state);
                 }
             }
+            if is_done && !reports.contains_key(&namespace) {
+                unsettled.remove(&namespace);
+            }
             if BYTES_MAX <= bytes {
                 break;
             }
         }
-        reports
+        (reports, unsettled)
     }
 
     /// Takes the reports of another node, on the leader of the catalog's shard.
@@ -119,8 +139,6 @@ impl PolicyRollout {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use tombolo_core::{
         VersionVector,
         policy::{Stage, Stamp},

@@ -25,7 +25,17 @@ fields!(Deletion { namespace, name, time });
 
 impl Deletion {
     pub fn catalog_key(&self) -> Bytes {
-        format!("{{catalog}}/deleted/{:010}", self.namespace.0).into()
+        Self::catalog_key_of(self.namespace)
+    }
+
+    pub fn catalog_key_of(namespace: NamespaceId) -> Bytes {
+        format!("{{catalog}}/deleted/{:010}", namespace.0).into()
+    }
+
+    /// The namespace in the key of an entry.
+    pub fn namespace_in(key: &[u8]) -> Option<NamespaceId> {
+        let digits = key.strip_prefix(&Self::catalog_keys().start[..])?;
+        std::str::from_utf8(digits).ok()?.parse().ok().map(NamespaceId)
     }
 
     /// The range of the catalog keys of all entries.

@@ -26,6 +26,9 @@ const NAMESPACE_VERSION: u8 = 3;
 const PLAIN_VERSION: u8 = 1;
 const HOLD_VERSION: u8 = 2;
 
+/// The most namespaces that can be created beside the default one.
+pub const NAMESPACES_MAX: usize = 10_000;
+
 /// A named data set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Namespace {
@@ -79,6 +82,11 @@ impl Namespace {
 
     pub fn catalog_key(name: &str) -> Bytes {
         Bytes::from([PREFIX, name].concat())
+    }
+
+    /// The name in the catalog key of a namespace.
+    pub fn name_in(key: &[u8]) -> Option<&str> {
+        std::str::from_utf8(key.strip_prefix(PREFIX.as_bytes())?).ok()
     }
 
     /// The range of the catalog keys of all namespaces.

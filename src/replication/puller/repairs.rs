@@ -3,6 +3,7 @@
 //! Not here: the repair itself ([`crate::repair`]).
 
 use std::{
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -26,6 +27,8 @@ use crate::{
 const RETRY_MIN: Duration = Duration::from_secs(1);
 /// Attempts to compare two regions at a moment when both have applied the same changes.
 const ATTEMPTS_MAX: u32 = 10;
+/// The routine comparisons of a stream that are scheduled at a time.
+const SCHEDULED_CHECKS_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ScheduledRepair {
@@ -54,6 +57,7 @@ impl Stream<'_> {
             return Ok(());
         }
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return Ok(()) };
+        self.working.insert(id);
         subscription.trimmed = Some(trimmed);
         subscription.next_repair = Some(ScheduledRepair::now(Purpose::CatchUp));
         self.puller.set_phase(id, LinkPhase::Repairing);
@@ -69,14 +73,30 @@ impl Stream<'_> {
     /// Schedules the repairs that operators have requested, and routine comparisons.
     pub(super) fn schedule_repairs(&mut self) {
         let now = Instant::now();
-        let is_check_due = self.next_check_at <= now;
-        if is_check_due {
+        if self.next_check_at <= now && self.unchecked.is_empty() {
             self.next_check_at = now + jittered(self.puller.config.repair_interval);
+            // Nothing was ever written to most idle namespaces of a shard.
+            let is_written = |&(&id, it): &(&NamespaceId, &Subscription)| {
+                id < NamespaceId::FIRST_ASSIGNED
+                    || !it.peer_frontier.is_empty()
+                    || !self.puller.shard.frontier(id).is_empty()
+            };
+            self.unchecked =
+                self.subscriptions.iter().rev().filter(is_written).map(|(&id, _)| id).collect();
         }
+        let scheduled = self.working().filter(|(_, it)| it.next_repair.is_some()).count();
+        let room = SCHEDULED_CHECKS_MAX.saturating_sub(scheduled).max(1);
+        let checks = self.unchecked.split_off(self.unchecked.len().saturating_sub(room));
         let store = self.puller.shard.store();
         let mut incomplete = store.incomplete_namespaces();
         incomplete.retain(|&id| store.integrity(id).loss.is_some_and(|it| !it.is_compared));
-        for (&id, subscription) in &mut self.subscriptions {
+        let mut due = BTreeSet::from_iter(
+            self.puller.statuses.repair_requests(self.puller.shard.id(), self.puller.peer.id),
+        );
+        due.extend(incomplete.iter().chain(&checks));
+        for id in due {
+            let Some(subscription) = self.subscriptions.get_mut(&id) else { continue };
+            self.working.insert(id);
             if self.puller.statuses.take_repair_request(self.puller.key(id)) {
                 subscription.next_repair = Some(ScheduledRepair::now(Purpose::CatchUp));
                 self.puller.statuses.update(self.puller.key(id), |status| {
@@ -86,7 +106,7 @@ impl Stream<'_> {
                 let start_at = now + jittered(RETRY_MIN);
                 subscription.next_repair =
                     Some(ScheduledRepair { start_at, ..ScheduledRepair::now(Purpose::Check) });
-            } else if is_check_due
+            } else if checks.contains(&id)
                 && subscription.next_repair.is_none()
                 && subscription.is_comparable(&self.puller.shard.frontier(id))
             {
@@ -101,8 +121,9 @@ impl Stream<'_> {
         let now = Instant::now();
         let is_due = |next: &ScheduledRepair| next.start_at <= now;
         let mut due: Vec<_> = self
-            .subscriptions
+            .working
             .iter()
+            .filter_map(|id| self.subscriptions.get_key_value(id))
             .filter_map(|(&id, it)| Some((id, it.next_repair.filter(is_due)?.purpose, it)))
             .collect();
         due.sort_by_key(|(_, purpose, _)| *purpose == Purpose::Check);
@@ -151,6 +172,7 @@ impl Stream<'_> {
         let pause = jittered(puller.config.retry_max.min(RETRY_MIN * attempts));
         let frontier = puller.shard.frontier(id);
         subscription.reschedule(purpose, &result, attempts, pause, &frontier);
+        self.working.insert(id);
         puller.statuses.count_repair(puller.peer.id, |counts| match &result {
             Ok(Outcome::Equal(_)) => counts.equal += 1,
             Ok(Outcome::CaughtUp { .. }) => counts.caught_up += 1,

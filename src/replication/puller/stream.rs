@@ -1,6 +1,9 @@
 //! An open stream: receives changes and reports, and ingests the changes.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use futures::{
     StreamExt as _,
@@ -19,7 +22,7 @@ use tombolo_core::{
     reports::Report,
 };
 use tombolo_proto::internal::v1 as pb;
-use tombolo_shard::ShardError;
+use tombolo_shard::{Agenda, PeerSplit, ShardError};
 use tonic::{Status, Streaming};
 
 use super::{
@@ -44,6 +47,14 @@ pub(super) struct Stream<'a> {
     pub(super) gate: Gate,
     pub(super) requests: mpsc::Sender<pb::PullRequest>,
     pub(super) subscriptions: BTreeMap<NamespaceId, Subscription>,
+    /// The namespaces whose subscription, acknowledgement or relays may be outdated.
+    pub(super) agenda: Agenda,
+    /// Has all subscriptions that [have work](Subscription::has_work).
+    pub(super) working: BTreeSet<NamespaceId>,
+    /// The namespaces that are still to be compared in this round.
+    pub(super) unchecked: Vec<NamespaceId>,
+    /// What the peer had said about the shard when the subscriptions were last updated.
+    pub(super) peer_split: PeerSplit,
     /// The batch in progress.
     ingest: Option<BoxFuture<'static, (NamespaceId, Result<IngestOutcome, ShardError>)>>,
     /// The repair in progress. Dropping it is safe.
@@ -78,6 +89,10 @@ impl<'a> Stream<'a> {
             gate: puller.gate(),
             requests,
             subscriptions: BTreeMap::new(),
+            agenda: Agenda::with_data(),
+            working: BTreeSet::new(),
+            unchecked: Vec::new(),
+            peer_split: PeerSplit::default(),
             ingest: None,
             repair: None,
             paced_repairs: FuturesUnordered::new(),
@@ -105,8 +120,11 @@ impl<'a> Stream<'a> {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_message_at = Instant::now();
         let mut repair_locks = self.puller.repair_locks.watch();
-        self.subscribe().await?;
+        self.puller.drop_links_except(&self.puller.linked_namespaces());
+        self.follow_changes().await?;
         loop {
+            self.working
+                .retain(|id| self.subscriptions.get(id).is_some_and(Subscription::has_work));
             applied.borrow_and_update();
             repair_locks.borrow_and_update();
             let delay = self.puller.rate_limiter.delay(self.puller.setting().bytes_per_second);
@@ -117,8 +135,8 @@ impl<'a> Stream<'a> {
             self.start_repair();
             self.start_ingest();
             self.buffered.set_bytes(self.budgeted_bytes());
-            let has_blocked_changes = self.ingest.is_none()
-                && self.subscriptions.values().any(|it| !it.pending.is_empty());
+            let has_blocked_changes =
+                self.ingest.is_none() && self.working().any(|(_, it)| !it.pending.is_empty());
             // Cancellation safe: a message is received whole, and `ingest` and `repair` outlive the
             // `select!`.
             tokio::select! {
@@ -136,12 +154,13 @@ impl<'a> Stream<'a> {
                 }
                 changed = recorded.changed() => {
                     changed.map_err(|_| PullError::Stopped)?;
-                    self.subscribe().await?;
-                    self.acknowledge_all().await?;
+                    self.follow_changes().await?;
                 }
                 changed = awaited.changed() => {
                     changed.map_err(|_| PullError::Stopped)?;
-                    self.acknowledge_all().await?;
+                    let awaited = self.puller.paths.ever_awaited();
+                    self.acknowledge_each(&awaited).await?;
+                    self.agenda.add(awaited);
                 }
                 changed = repair_locks.changed() => changed.map_err(|_| PullError::Stopped)?,
                 () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
@@ -159,32 +178,26 @@ impl<'a> Stream<'a> {
                 }
                 changed = catalog.changed() => {
                     changed.map_err(|_| PullError::Stopped)?;
-                    self.subscribe().await?;
+                    self.follow_changes().await?;
                 }
                 changed = listed.changed() => {
                     changed.map_err(|_| PullError::Stopped)?;
-                    self.subscribe().await?;
+                    self.follow_changes().await?;
                 }
                 _ = ticks.tick() => {
                     if self.puller.setting().paused {
                         return Err(PullError::Paused);
                     }
-                    self.acknowledge_all().await?;
-                    if shard.topology().policies.current().is_in_use {
-                        // A leaver stops counting when its cut is applied.
-                        self.subscribe().await?;
-                        self.restart_stuck().await?;
-                    } else if self.puller.awaits_split(NamespaceId::DEFAULT) {
-                        self.subscribe().await?;
-                    } else {
-                        self.update_relays().await?;
-                    }
-                    self.resume_trimmed().await?;
+                    self.tend().await?;
                     self.schedule_repairs();
                     self.check_progress(last_message_at)?;
                 }
             }
         }
+    }
+
+    pub(super) fn working(&self) -> impl Iterator<Item = (&NamespaceId, &Subscription)> {
+        self.working.iter().filter_map(|id| self.subscriptions.get_key_value(id))
     }
 
     /// The bytes that count against the node's budget. Changes that wait because of a policy must not
@@ -198,7 +211,7 @@ impl<'a> Stream<'a> {
             }
             bytes => bytes,
         };
-        self.subscriptions.iter().map(budgeted).sum()
+        self.working().map(budgeted).sum()
     }
 
     fn receive(&mut self, message: pb::PullResponse) -> Result<(), PullError> {
@@ -216,8 +229,12 @@ impl<'a> Stream<'a> {
                 let reports = reports.collect::<Result<Vec<Report>, Status>>()?;
                 let stamp = wire::decode_stamp(heartbeat.stamp)?;
                 let id = NamespaceId(heartbeat.namespace);
-                if heartbeat.is_awaited && self.subscriptions.contains_key(&id) {
-                    self.puller.paths.note_awaited(id);
+                if let Some(subscription) = self.subscriptions.get_mut(&id) {
+                    subscription.is_withdrawn = reports.is_empty();
+                    self.agenda.add([id]);
+                    if heartbeat.is_awaited {
+                        self.puller.paths.note_awaited(id);
+                    }
                 }
                 self.receive_reports(id, stamp, reports)
             }
@@ -293,6 +310,9 @@ impl<'a> Stream<'a> {
         }
         // Changes of a namespace that is no longer pulled may still be in flight.
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return Ok(()) };
+        if self.working.insert(id) {
+            subscription.last_progress_at = Instant::now();
+        }
         if !subscription.pending_stamp.covers(stamp) {
             subscription.pending_stamp = stamp;
         }
@@ -347,9 +367,10 @@ impl<'a> Stream<'a> {
         let bytes_max = config.max_batch_bytes.min(shard.group().command_bytes_max() / 2);
         // Round robin, so that the backlog of one namespace does not starve the others.
         let last = self.last_ingested;
-        let (before, after): (Vec<_>, Vec<_>) =
-            self.subscriptions.iter_mut().partition(|(id, _)| **id <= last);
-        for (&id, subscription) in after.into_iter().chain(before) {
+        let (before, after): (Vec<NamespaceId>, Vec<NamespaceId>) =
+            self.working.iter().copied().partition(|&id| id <= last);
+        for id in after.into_iter().chain(before) {
+            let Some(subscription) = self.subscriptions.get_mut(&id) else { continue };
             if subscription.pending.is_empty()
                 || self.puller.repair_locks.is_locked(id)
                 || self.gate.may_use(id, subscription.pending_stamp, Payload::Changes).is_err()
@@ -392,7 +413,7 @@ impl<'a> Stream<'a> {
             None | Some(StopReason::Dependency) => {}
             // The batch is dropped. It must be sent again, when the shard holds the namespace or has unlocked the key.
             Some(StopReason::NotHeld | StopReason::Locked) => {
-                self.resubscribe(|_, other, _| other == id).await?
+                self.resubscribe(&[id].into(), |_, _, _| true).await?
             }
             Some(StopReason::Gap) => return Err(broken("the stream has a gap")),
             Some(StopReason::OwnChangeUnknown) => return Err(RepairError::OwnChangeUnknown.into()),
@@ -417,8 +438,8 @@ impl<'a> Stream<'a> {
         }
         // A policy may keep changes waiting, also one that the shard has not recorded yet.
         let is_watched = |it: &&Subscription| !it.has_policy() && it.pending_stamp == Stamp::ZERO;
-        let missing =
-            self.subscriptions.values().filter(is_watched).find_map(|it| it.pending.waits_for());
+        let working = self.working.iter().filter_map(|id| self.subscriptions.get(id));
+        let missing = working.filter(is_watched).find_map(|it| it.pending.waits_for());
         // A repair at a rate may take days, and delays no namespace that is watched here.
         let locked = self.puller.repair_locks.watch().borrow().clone();
         let is_repairing = locked.into_iter().any(|id| policy_rate(&self.puller.shard, id) == 0);

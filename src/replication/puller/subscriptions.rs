@@ -1,18 +1,20 @@
 //! The namespaces of an open stream: subscribes to those that both regions hold, requests relays, and
 //! acknowledges.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::{sync::mpsc, time::Instant};
 use tombolo_core::{
     NamespaceId, VersionVector,
     catalog::Namespace,
+    level,
     pending::Pending,
     policy::{Schedule, Stamp},
     relay::RelayRequest,
     reports::Report,
 };
 use tombolo_proto::internal::v1 as pb;
+use tombolo_shard::Agenda;
 
 use super::{PullError, broken, repairs::ScheduledRepair, stream::Stream};
 use crate::{
@@ -22,7 +24,8 @@ use crate::{
     wire,
 };
 
-/// A peer that reports nothing on a namespace with a policy for this long does not serve it.
+/// A peer that reports nothing on a namespace with a policy for this long does not serve it. From
+/// [`level::QUIET_LINKS`] on, it must also have said so.
 const SILENCE_MAX: Duration = HEARTBEAT_INTERVAL.saturating_mul(3);
 
 /// One namespace of a stream.
@@ -39,6 +42,8 @@ pub(super) struct Subscription {
     pub(super) held_reports: Option<(Stamp, Vec<Report>)>,
     /// When the peer last showed that it serves the namespace; `None` if it does not.
     pub(super) served_at: Option<Instant>,
+    /// Whether the peer's last heartbeat had no reports.
+    pub(super) is_withdrawn: bool,
     /// The last time that no change was waiting, or that one was applied.
     pub(super) last_progress_at: Instant,
     /// The peer's frontier, according to its reports and changes.
@@ -69,12 +74,18 @@ impl Subscription {
             pending_stamp: Stamp::ZERO,
             held_reports: None,
             served_at: None,
+            is_withdrawn: false,
             last_progress_at: Instant::now(),
             peer_frontier: VersionVector::new(),
             acknowledged,
             trimmed: None,
             next_repair: None,
         }
+    }
+
+    /// Whether changes or a repair wait.
+    pub(super) fn has_work(&self) -> bool {
+        !self.pending.is_empty() || self.next_repair.is_some() || self.trimmed.is_some()
     }
 
     pub(super) const fn has_policy(&self) -> bool {
@@ -88,19 +99,87 @@ impl Subscription {
 }
 
 impl Stream<'_> {
-    /// Follows the catalog and the policies: subscribes to the namespaces that this shard pulls from
-    /// the peer, drops the others, and uses what has waited for a stamp.
-    pub(super) async fn subscribe(&mut self) -> Result<(), PullError> {
+    /// Follows what has changed in the catalog and in this shard.
+    pub(super) async fn follow_changes(&mut self) -> Result<(), PullError> {
+        self.follow_paths();
+        let mut changed = self.agenda.changed(std::slice::from_ref(&self.puller.shard));
+        changed.extend(Agenda::UNLISTED);
+        self.subscribe(&changed).await?;
+        self.acknowledge_each(&changed).await
+    }
+
+    /// Looks after the namespaces that are not idle.
+    pub(super) async fn tend(&mut self) -> Result<(), PullError> {
+        let (puller, shard) = (self.puller, &self.puller.shard);
+        self.follow_paths();
+        let unserved = puller.paths.unserved_beside(puller.peer.id).into_iter();
+        self.agenda.add(unserved.filter(|id| self.subscriptions.contains_key(id)));
+        let due = self.agenda.due(std::slice::from_ref(shard));
+        self.acknowledge_each(&due).await?;
+        // A leaver stops counting when its cut is applied.
+        self.subscribe(&due).await?;
+        self.restart_stuck().await?;
+        self.resume_trimmed().await?;
+        due.iter().for_each(|&id| self.update_lag(id));
+        let is_quiet = self.is_quiet();
+        self.agenda.settle_except(|id| {
+            let is_active = |it: &Subscription| {
+                it.held_reports.is_some()
+                    || (it.served_at.is_some() && (it.is_withdrawn || !is_quiet))
+                    || (it.has_policy() && it.relayed != RelayRequest::default())
+                    || it.acknowledged.is_awaited
+                    || !it.acknowledged.awaited.is_empty()
+            };
+            self.subscriptions.get(&id).is_some_and(is_active) || !shard.has_carried_out(id)
+        });
+        Ok(())
+    }
+
+    fn is_quiet(&self) -> bool {
+        level::QUIET_LINKS <= self.puller.shard.topology().written_level()
+    }
+
+    /// Makes all namespaces due if the peer has split the shard, or relays other regions than before.
+    fn follow_paths(&mut self) {
         let puller = self.puller;
-        let mut namespaces = puller.linked_namespaces();
-        puller.drop_links_except(&namespaces);
+        let relayed = puller.paths.relayed_by(puller.peer.id);
+        let split = puller.shard.peers().splits.of(puller.peer.id);
+        if relayed.changes != self.relayed.changes {
+            let topology = puller.shard.topology();
+            let regions = relayed.changes.iter().map(|&region| topology.region_name(region));
+            tracing::info!(
+                shard = %puller.shard.id(),
+                peer = %puller.peer.name,
+                relays = %regions.collect::<Vec<_>>().join(", "),
+                "a peer relays other regions' changes"
+            );
+        }
+        if relayed != self.relayed || split != self.peer_split {
+            self.agenda.add_all();
+        }
+        (self.relayed, self.peer_split) = (relayed, split);
+    }
+
+    /// Subscribes to those of these namespaces that this shard pulls from the peer, drops the others, and uses
+    /// what has waited for a stamp.
+    async fn subscribe(&mut self, ids: &BTreeSet<NamespaceId>) -> Result<(), PullError> {
+        let puller = self.puller;
+        let pulls_others = self.subscriptions.keys().any(|id| !ids.contains(id));
+        let namespaces = ids.iter().filter_map(|&id| Some((id, puller.namespace(id)?))).collect();
+        let mut namespaces = puller.linked_among(namespaces, pulls_others);
+        for &id in ids.iter().filter(|&id| !namespaces.contains_key(id)) {
+            puller.statuses.remove(puller.key(id));
+        }
         namespaces.keys().for_each(|&id| puller.report_awaited_split(id));
         namespaces.retain(|&id, _| self.gate.pulls(id));
-        let is_gone = |id: &NamespaceId, old: &mut Subscription| {
-            namespaces.get(id).is_none_or(|it| it.created != old.namespace.created)
-        };
-        for (id, _) in self.subscriptions.extract_if(.., is_gone) {
-            puller.paths.down_in(id, puller.peer.id);
+        for id in ids {
+            let is_gone = |old: &Subscription| {
+                namespaces.get(id).is_none_or(|it| it.created != old.namespace.created)
+            };
+            if self.subscriptions.get(id).is_some_and(is_gone) {
+                self.subscriptions.remove(id);
+                puller.paths.down_in(*id, puller.peer.id);
+            }
         }
         for (id, namespace) in namespaces {
             let Some(subscription) = self.subscriptions.get_mut(&id) else {
@@ -112,7 +191,7 @@ impl Stream<'_> {
                 self.use_reports(id, stamp, reports)?;
             }
         }
-        self.update_relays().await
+        self.update_relays(ids).await
     }
 
     /// Requests the changes of a namespace from this region's frontier on.
@@ -174,33 +253,26 @@ impl Stream<'_> {
     }
 
     /// Updates which regions the peer relays. Changes in flight then arrive twice, and are skipped.
-    pub(super) async fn update_relays(&mut self) -> Result<(), PullError> {
-        let puller = self.puller;
-        let relayed = puller.paths.relayed_by(puller.peer.id);
-        if relayed.changes != self.relayed.changes {
-            let topology = puller.shard.topology();
-            let regions = relayed.changes.iter().map(|&region| topology.region_name(region));
-            tracing::info!(
-                shard = %puller.shard.id(),
-                peer = %puller.peer.name,
-                relays = %regions.collect::<Vec<_>>().join(", "),
-                "a peer relays other regions' changes"
-            );
-        }
-        self.relayed = relayed;
-        for (&id, subscription) in &mut self.subscriptions {
-            if subscription.served_at.take_if(|at| at.elapsed() > SILENCE_MAX).is_some() {
+    async fn update_relays(&mut self, ids: &BTreeSet<NamespaceId>) -> Result<(), PullError> {
+        let (puller, is_quiet) = (self.puller, self.is_quiet());
+        for &id in ids {
+            if let Some(it) = self.subscriptions.get_mut(&id)
+                && (it.is_withdrawn || !is_quiet)
+                && it.served_at.take_if(|at| at.elapsed() > SILENCE_MAX).is_some()
+            {
                 puller.paths.down_in(id, puller.peer.id);
             }
         }
-        self.resubscribe(|stream, id, it| it.relayed != stream.relay_request(id, it.has_policy()))
-            .await
+        self.resubscribe(ids, |stream, id, it| {
+            it.relayed != stream.relay_request(id, it.has_policy())
+        })
+        .await
     }
 
     /// Resumes streams that stopped because the peer had trimmed the next changes: this region may
     /// have received them from elsewhere.
     pub(super) async fn resume_trimmed(&mut self) -> Result<(), PullError> {
-        self.resubscribe(|stream, id, subscription| {
+        self.resubscribe(&self.working.clone(), |stream, id, subscription| {
             let is_reached = |it: &VersionVector| stream.puller.shard.frontier(id).covers_all(it);
             subscription.trimmed.as_ref().is_some_and(is_reached)
         })
@@ -209,24 +281,31 @@ impl Stream<'_> {
 
     /// Restarts the namespaces with a policy whose changes make no progress. They may be waiting for
     /// another region, so they do not end the stream.
-    pub(super) async fn restart_stuck(&mut self) -> Result<(), PullError> {
-        for (&id, it) in &mut self.subscriptions {
+    async fn restart_stuck(&mut self) -> Result<(), PullError> {
+        let working = self.working.clone();
+        for &id in &working {
+            let Some(it) = self.subscriptions.get_mut(&id) else { continue };
             if it.pending.is_empty() || it.is_paced() || self.puller.repair_locks.is_locked(id) {
                 it.last_progress_at = Instant::now();
             }
         }
         let limit = self.puller.config.watchdog;
-        self.resubscribe(|_, _, it| it.has_policy() && it.last_progress_at.elapsed() > limit).await
+        self.resubscribe(&working, |_, _, it| {
+            it.has_policy() && it.last_progress_at.elapsed() > limit
+        })
+        .await
     }
 
     pub(super) async fn resubscribe(
         &mut self,
+        ids: &BTreeSet<NamespaceId>,
         is_affected: impl Fn(&Self, NamespaceId, &Subscription) -> bool,
     ) -> Result<(), PullError> {
-        let affected = self.subscriptions.iter().filter(|(id, it)| is_affected(self, **id, it));
-        let namespaces: Vec<_> = affected.map(|(_, it)| Arc::clone(&it.namespace)).collect();
-        for namespace in namespaces {
-            self.subscribe_to(namespace).await?;
+        for &id in ids {
+            let affected = self.subscriptions.get(&id).filter(|it| is_affected(self, id, it));
+            if let Some(namespace) = affected.map(|it| Arc::clone(&it.namespace)) {
+                self.subscribe_to(namespace).await?;
+            }
         }
         Ok(())
     }
@@ -244,9 +323,11 @@ impl Stream<'_> {
         send(&self.requests, request).await
     }
 
-    pub(super) async fn acknowledge_all(&mut self) -> Result<(), PullError> {
-        let ids: Vec<_> = self.subscriptions.keys().copied().collect();
-        for id in ids {
+    pub(super) async fn acknowledge_each(
+        &mut self,
+        ids: &BTreeSet<NamespaceId>,
+    ) -> Result<(), PullError> {
+        for &id in ids {
             self.acknowledge(id).await?;
         }
         Ok(())

@@ -87,7 +87,7 @@ impl Puller {
             recorded.mark_unchanged();
             listed.mark_unchanged();
             let pause = backoff.next_pause();
-            for id in self.shard.store().policies().into_keys() {
+            for id in self.shard.store().policies_with_duties().into_keys() {
                 let Some(policy) = self.awaits_data(id) else { continue };
                 if with_rate != (policy_rate(&self.shard, id) != 0) {
                     continue;
@@ -137,7 +137,7 @@ impl Puller {
         let id = recorded.version().namespace;
         let need = || self.shard.with_standing(id, |standing, _| self.need(standing));
         if let Some(Need::Copy { accepts_leaver }) = need()
-            && let Some(namespace) = self.namespaces().remove(&id)
+            && let Some(namespace) = self.namespace(id)
         {
             match self.copy(address, source, namespace, accepts_leaver).await {
                 Ok(Some(members)) => self.copies.add(recorded, source, members),

@@ -33,6 +33,8 @@ pub(super) struct Subscription {
     /// Regions that the peer cannot reach, and whose reports are forwarded to it.
     forwarded: BTreeSet<RegionId>,
     pub(super) last_heartbeat: Option<(Vec<Report>, Instant)>,
+    /// Whether the peer has got reports, and has not been told since that the gate is closed.
+    pub(super) is_announced: bool,
     /// Set once the peer has been notified that the next changes are trimmed.
     pub(super) is_trimmed: bool,
     /// The stamp of the peer's last message.
@@ -78,6 +80,7 @@ impl Subscription {
             forwarded,
             created: HybridTime::ZERO,
             last_heartbeat: None,
+            is_announced: false,
             is_trimmed: false,
             asked: Stamp::ZERO,
             closed: None,
@@ -123,6 +126,28 @@ impl Subscription {
         let recorded = shard.store().policy(self.namespace);
         let schedule = recorded.map_or(Schedule::default(), |it| it.version().settings.schedule);
         self.pacer.set_schedule(schedule, rate_shares(shard));
+    }
+
+    /// Whether changes may be sent without a further event.
+    pub(super) fn has_unsent(&self, shard: &Shard) -> bool {
+        self.pacer.resumes_at().is_some()
+            || (self.closed.is_none()
+                && !self.outgoing.unsent(&shard.frontier(self.namespace)).is_empty())
+    }
+
+    /// Whether nothing is to be told until the frontier or the policy changes, or the peer sends a message.
+    pub(super) fn is_idle(&self, shard: &Shard) -> bool {
+        match self.closed {
+            Some(Closed::NotHolder | Closed::Forbidden | Closed::Stage(Stage::Absent)) => {
+                !self.is_announced
+            }
+            Some(_) => false,
+            None => {
+                self.forwarded.is_empty()
+                    && self.last_heartbeat.as_ref().is_some_and(|(reports, _)| !reports.is_empty())
+                    && self.acknowledged.covers_all(&shard.frontier(self.namespace))
+            }
+        }
     }
 
     /// This region's report, and those that are forwarded.

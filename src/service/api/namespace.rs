@@ -261,6 +261,7 @@ impl NamespaceService for NamespaceApi {
             if self.gateway.shards().catalog().current().named(&requested.name).is_some() {
                 return Err(self.status(CatalogError::Exists(requested.name)));
             }
+            self.gateway.catalog().check_room(&requested.name).map_err(|it| self.status(it))?;
             let rule = encode_rule(requested.rule);
             let namespace = message.namespace.map(|namespace| pb::Namespace { rule, ..namespace });
             return Ok(Response::new(pb::CreateNamespaceResponse { namespace, plan: None }));
@@ -503,6 +504,7 @@ pub(crate) fn catalog_error_status(topology: &Topology, error: CatalogError) -> 
             return Reason::UpgradeNeeded.status(text, &[("regions", regions.join(","))]);
         }
         CatalogError::Exists(_) => Reason::NamespaceExists,
+        CatalogError::Full(_) => Reason::TooManyNamespaces,
         CatalogError::NotFound(_) => Reason::NamespaceNotFound,
         CatalogError::Changed { .. } => Reason::EtagMismatch,
         CatalogError::RequestReused(_) => Reason::RequestIdInvalid,

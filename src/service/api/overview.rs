@@ -91,6 +91,7 @@ struct Overview {
     peers: Mutex<BTreeMap<RegionId, Arc<Peer>>>,
     /// The schemas and modules that this node is known to have.
     found_files: Mutex<BTreeSet<AttachmentId>>,
+    suspects: Mutex<namespaces::Suspects>,
 }
 
 impl OverviewApi {
@@ -120,6 +121,7 @@ impl OverviewApi {
             past: Mutex::default(),
             peers: Mutex::default(),
             found_files: Mutex::default(),
+            suspects: Mutex::default(),
         });
         overview.load_last_reports(&files);
         let reports = Arc::clone(&overview).keep_last_reports(files);

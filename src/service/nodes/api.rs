@@ -276,6 +276,7 @@ impl NodeService for NodeApi {
         request: Request<pb::ProbeRequest>,
     ) -> Result<Response<pb::ProbeResponse>, Status> {
         let (_, extensions, message) = request.into_parts();
+        let caller = NodeId(message.identity.as_ref().map_or(0, |it| it.from_node));
         Self::check_identity(&self.gateway, &extensions, message.identity)?;
         self.nodes.learn_fence(message.fence);
         self.nodes.learn_roster(message.roster);
@@ -291,8 +292,12 @@ impl NodeService for NodeApi {
         };
         let asked = message.erased_namespaces.iter().take(Purges::ERASURES_PER_PROBE);
         let erasures = asked.filter_map(report).collect();
-        let status = Some(super::statuses::report(self.gateway.control()));
+        // A caller repeats this number only if it got the response to its previous probe.
         let has_regions = message.known_regions_id == self.regions_id;
+        if !has_regions {
+            shards.report_sizes_again(caller);
+        }
+        let status = Some(super::statuses::report(self.gateway.control(), caller));
         let regions = if has_regions { &[] } else { topology.regions.configured() };
         // Read last, because the caller compares it with the time of the response.
         let wall_us = shards.clock().wall_us();

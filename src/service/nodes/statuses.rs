@@ -9,14 +9,22 @@ use tombolo_core::{
     roster::is_zone,
 };
 use tombolo_proto::internal::v1 as pb;
-use tombolo_shard::ShardStatus;
+use tombolo_shard::{QuotaSizes, ShardStatus};
 use tombolo_storage::NamespaceSize;
 
-/// The status of this node, and of the shards that it leads.
-pub(super) fn report(control: &Control) -> pb::NodeStatus {
+/// Limits a response. The next ones bring the other sizes.
+const SIZES_MAX: usize = 16_384;
+
+/// The status of this node, and of the shards that it leads. It has the sizes that are new to `caller`.
+pub(super) fn report(control: &Control, caller: NodeId) -> pb::NodeStatus {
     let NodeStatus { zone, disk_bytes, disk_free_bytes, reserve_bytes, replicas, .. } =
         control.placement.own_status();
-    let report = |&id: &ShardId| Some(encode(id, control.shards.status_to_report(id)?));
+    let limit = SIZES_MAX / control.shards.led().count().max(1);
+    let report = |&id: &ShardId| {
+        let status = control.shards.status_to_report(id)?;
+        let sizes = control.shards.sizes_to_report(caller, id, limit);
+        Some(encode(id, status, sizes))
+    };
     pb::NodeStatus {
         zone: zone.unwrap_or_default(),
         disk_bytes,
@@ -36,8 +44,8 @@ pub(super) fn record(control: &Control, node: NodeId, response: &mut pb::ProbeRe
     let pb::NodeStatus { zone, disk_bytes, disk_free_bytes, reserve_bytes, replicas, led, splits } =
         status;
     control.splits.record_reports(node, splits.into_iter().filter_map(decode_split).collect());
-    for (id, status) in led.into_iter().filter_map(|status| decode(node, status)) {
-        control.shards.record_status(id, status);
+    for (id, status, sizes) in led.into_iter().filter_map(|status| decode(node, status)) {
+        control.shards.record_status(id, status, sizes);
     }
     let status = NodeStatus {
         zone: Some(zone).filter(|zone| is_zone(zone)),
@@ -81,7 +89,7 @@ fn decode_split(report: pb::SplitReport) -> Option<(ShardId, ShardSplit)> {
     ))
 }
 
-fn encode(id: ShardId, status: ShardStatus) -> pb::ShardStatus {
+fn encode(id: ShardId, status: ShardStatus, sizes: QuotaSizes) -> pb::ShardStatus {
     let size = |(NamespaceId(namespace), NamespaceSize { keys, bytes, .. })| pb::QuotaSize {
         namespace,
         keys,
@@ -96,7 +104,7 @@ fn encode(id: ShardId, status: ShardStatus) -> pb::ShardStatus {
         term: status.term,
         incarnation: status.member.incarnation,
         state: status.member.state.to_byte().into(),
-        quota_sizes: status.quota_sizes.into_iter().map(size).collect(),
+        quota_sizes: sizes.into_iter().map(size).collect(),
         voters: numbers(voters),
         learners: numbers(learners),
         is_changing,
@@ -108,7 +116,7 @@ fn encode(id: ShardId, status: ShardStatus) -> pb::ShardStatus {
     }
 }
 
-fn decode(leader: NodeId, status: pb::ShardStatus) -> Option<(ShardId, ShardStatus)> {
+fn decode(leader: NodeId, status: pb::ShardStatus) -> Option<(ShardId, ShardStatus, QuotaSizes)> {
     let state = MemberState::from_byte(status.state.try_into().ok()?)?;
     let size = |pb::QuotaSize { namespace, keys, bytes }| {
         (NamespaceId(namespace), NamespaceSize { keys, bytes, is_estimate: true })
@@ -117,7 +125,6 @@ fn decode(leader: NodeId, status: pb::ShardStatus) -> Option<(ShardId, ShardStat
         leader,
         term: status.term,
         member: Member { incarnation: status.incarnation, state },
-        quota_sizes: status.quota_sizes.into_iter().map(size).collect(),
         group: GroupReport {
             voters: status.voters.into_iter().map(NodeId).collect(),
             learners: status.learners.into_iter().map(NodeId).collect(),
@@ -129,5 +136,6 @@ fn decode(leader: NodeId, status: pb::ShardStatus) -> Option<(ShardId, ShardStat
         waits_for: status.waits_for,
         split_bytes: status.split_bytes,
     };
-    Some((ShardId(status.shard.try_into().ok()?), decoded))
+    let sizes = status.quota_sizes.into_iter().map(size).collect();
+    Some((ShardId(status.shard.try_into().ok()?), decoded, sizes))
 }

@@ -2,20 +2,26 @@
 //!
 //! Not here: what a shard has recorded ([`Shard::policy`]).
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    sync::Arc,
+};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tombolo_core::{
     DecodeError, HybridTime, NamespaceId, RegionId,
     catalog::{Deletion, Namespace, PolicyEntry, RegionLabels},
     policy::{Failover, Labels, NamespacePolicy, Progress, Version},
+    recent::{Cursor, Recent},
 };
-use tombolo_storage::ScanRange;
+use tombolo_storage::{ScanRange, SharedMap};
 
 use super::{
     DeletedNamespace,
-    view::{publish, read_catalog},
+    view::{only, read_catalog},
 };
 use crate::{error::ShardError, shard::Shard};
 
@@ -32,16 +38,18 @@ pub struct CatalogPolicy {
     pub progress: BTreeMap<RegionId, Progress>,
 }
 
-/// The policies in one version of the catalog.
+/// The policies in one version of the catalog. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicyView {
     /// Without deleted namespaces, and those without a policy.
-    pub namespaces: BTreeMap<NamespaceId, Arc<CatalogPolicy>>,
+    pub namespaces: SharedMap<NamespaceId, Arc<CatalogPolicy>>,
     /// The deleted namespaces for which the regions publish proofs.
-    pub deleted: BTreeMap<NamespaceId, DeletedNamespace>,
+    pub deleted: SharedMap<NamespaceId, DeletedNamespace>,
+    /// The namespaces, deleted or not, whose progress in this region lists the erasures of its nodes.
+    pub erased: SharedMap<NamespaceId, ()>,
     pub labels: BTreeMap<RegionId, Labels>,
     /// When each namespace was created, with or without a policy.
-    pub created: BTreeMap<NamespaceId, HybridTime>,
+    pub created: SharedMap<NamespaceId, HybridTime>,
     /// Whether any namespace has ever had a policy.
     pub is_in_use: bool,
 }
@@ -58,16 +66,19 @@ impl PolicyView {
 
 /// This node's latest version of the policies. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Policies(watch::Sender<Arc<PolicyView>>);
+pub struct Policies {
+    current: watch::Sender<Arc<PolicyView>>,
+    changed: Arc<Mutex<Recent<NamespaceId>>>,
+}
 
 impl Policies {
     pub fn current(&self) -> Arc<PolicyView> {
-        Arc::clone(&self.0.borrow())
+        Arc::clone(&self.current.borrow())
     }
 
     /// The policy of a namespace, if it has one.
     pub fn of(&self, namespace: NamespaceId) -> Option<Arc<CatalogPolicy>> {
-        self.0.borrow().namespaces.get(&namespace).cloned()
+        self.current.borrow().namespaces.get(&namespace).cloned()
     }
 
     /// The policy of a namespace, or version 0.
@@ -78,35 +89,63 @@ impl Policies {
 
     /// Notifies of every new version, failover, progress or label.
     pub fn subscribe(&self) -> watch::Receiver<Arc<PolicyView>> {
-        self.0.subscribe()
+        self.current.subscribe()
     }
 
-    /// Reads the policies of `namespaces` from the catalog's shard, and publishes them. Gives each
-    /// namespace the `hold` of its newest version.
+    /// The namespaces whose definition, policy or progress has changed; `None` if any may have. Read the
+    /// policies and the catalog afterwards.
+    pub fn changed(&self, cursor: &mut Cursor) -> Option<Vec<NamespaceId>> {
+        self.changed.lock().since(cursor)
+    }
+
+    /// Call it while the view that has changed is locked, so that its readers and subscribers miss nothing.
+    pub(super) fn note_changed(&self, scope: Scope<'_>) {
+        match scope {
+            Some(ids) => self.changed.lock().extend(ids.iter().copied()),
+            None => *self.changed.lock() = Recent::default(),
+        }
+    }
+
+    /// Reads the policies in `scope` from the catalog's shard, and publishes them. `namespaces` are those in
+    /// it that exist; each gets the `hold` of its newest version.
     ///
     /// The namespaces must be read before, and published after: one that is created with a policy must
     /// never be seen without it.
     pub(super) fn reload(
         &self,
         shard: &Shard,
+        scope: Scope<'_>,
         namespaces: &mut [Namespace],
     ) -> Result<(), ShardError> {
-        let (key, now) = (&shard.topology().key, shard.clock().now());
-        let mut versions = read_last::<Version>(shard)?;
-        let mut failovers = read_last::<Failover>(shard)?;
+        let (key, now, own) = (&shard.topology().key, shard.clock().now(), shard.topology().region);
+        let mut versions = read_last::<Version>(shard, scope)?;
+        let mut failovers = read_last::<Failover>(shard, scope)?;
         let mut progress = BTreeMap::<NamespaceId, BTreeMap<RegionId, Progress>>::new();
         let decode = |bytes| Progress::from_entry(key, bytes);
-        for (entry, _) in read_catalog(shard, Progress::all_catalog_keys(), now, decode)? {
-            progress.entry(entry.namespace).or_default().insert(entry.region, entry);
+        for keys in ranges(scope, Progress::all_catalog_keys, Progress::catalog_keys) {
+            for (entry, _) in read_catalog(shard, keys, now, decode)? {
+                progress.entry(entry.namespace).or_default().insert(entry.region, entry);
+            }
+        }
+        let mut deletions = Vec::new();
+        for keys in ranges(scope, Deletion::catalog_keys, |id| only(Deletion::catalog_key_of(id))) {
+            deletions.extend(read_catalog(shard, keys, now, Deletion::from_bytes)?);
         }
         let labels =
             read_catalog(shard, RegionLabels::catalog_keys(), now, RegionLabels::from_bytes)?;
-        let mut view = PolicyView {
-            namespaces: BTreeMap::new(),
-            deleted: BTreeMap::new(),
-            labels: labels.into_iter().map(|it| (it.region, it.labels)).collect(),
-            created: namespaces.iter().map(|it| (it.id, it.created)).collect(),
-            is_in_use: !versions.is_empty(),
+        let before = self.current();
+        let mut view = scope.map_or_else(PolicyView::default, |_| PolicyView::clone(&before));
+        for &id in scope.into_iter().flatten() {
+            view.namespaces.set(id, None);
+            view.deleted.set(id, None);
+            view.erased.set(id, None);
+            view.created.set(id, None);
+        }
+        view.labels = labels.into_iter().map(|it| (it.region, it.labels)).collect();
+        view.is_in_use |= !versions.is_empty();
+        namespaces.iter().for_each(|it| view.created.set(it.id, Some(it.created)));
+        let has_nodes = |progress: &BTreeMap<RegionId, Progress>| {
+            progress.get(&own).is_some_and(|it| !it.nodes.is_empty()).then_some(())
         };
         let mut default = Namespace::default_namespace();
         for namespace in namespaces.iter_mut().chain([&mut default]) {
@@ -123,26 +162,47 @@ impl Policies {
                 // The hold from its creation could settle conflicts too early.
                 false => shard.store().policy(id).and_then(|it| it.version().settings.hold_ms),
             };
-            view.namespaces.insert(id, Arc::new(listed));
+            view.erased.set(id, has_nodes(&listed.progress));
+            view.namespaces.set(id, Some(Arc::new(listed)));
         }
-        for deletion in read_catalog(shard, Deletion::catalog_keys(), now, Deletion::from_bytes)? {
+        for deletion in deletions {
             let id = deletion.namespace;
             // Another namespace may share the number, and then keeps the data.
-            if namespaces.iter().all(|it| it.id != id) {
+            if !view.created.contains_key(&id) {
                 let progress = progress.remove(&id).unwrap_or_default();
-                let (last, own) =
-                    (versions.remove(&id).and_then(Result::ok), shard.topology().region);
+                let last = versions.remove(&id).and_then(Result::ok);
                 let required_encryption = last.is_some_and(|(it, _)| {
                     it.settings.require_encryption
                         && (it.holds(own) || it.leavers.contains_key(&own))
                 });
+                view.erased.set(id, has_nodes(&progress));
                 view.deleted
-                    .insert(id, DeletedNamespace { deletion, progress, required_encryption });
+                    .set(id, Some(DeletedNamespace { deletion, progress, required_encryption }));
             }
         }
-        publish(&self.0, Arc::new(view));
+        let differs = match scope {
+            Some(ids) => !ids.is_empty() || view.labels != before.labels,
+            None => view != *before,
+        };
+        if differs {
+            self.current.send_modify(|current| {
+                *current = Arc::new(view);
+                self.note_changed(scope);
+            });
+        }
         Ok(())
     }
+}
+
+/// The namespaces whose entries are read; `None` for all.
+pub(super) type Scope<'a> = Option<&'a BTreeSet<NamespaceId>>;
+
+fn ranges(
+    scope: Scope<'_>,
+    all: impl FnOnce() -> Range<Bytes>,
+    of: impl Fn(NamespaceId) -> Range<Bytes>,
+) -> Vec<Range<Bytes>> {
+    scope.map_or_else(|| vec![all()], |ids| ids.iter().copied().map(of).collect())
 }
 
 /// An entry, and whether it is authenticated.
@@ -163,10 +223,21 @@ fn combine(
 /// The last entry of each namespace. Skips the others, because a history has no limit.
 fn read_last<T: PolicyEntry>(
     shard: &Shard,
+    scope: Scope<'_>,
 ) -> Result<BTreeMap<NamespaceId, Decoded<T>>, ShardError> {
-    let Range { start, mut end } = T::all_catalog_keys();
     let mut found = BTreeMap::new();
-    loop {
+    for keys in ranges(scope, T::all_catalog_keys, T::catalog_keys) {
+        found.extend(read_last_in::<T>(shard, keys)?);
+    }
+    Ok(found)
+}
+
+fn read_last_in<T: PolicyEntry>(
+    shard: &Shard,
+    Range { start, mut end }: Range<Bytes>,
+) -> Result<BTreeMap<NamespaceId, Decoded<T>>, ShardError> {
+    let mut found = BTreeMap::new();
+    while start < end {
         let range = ScanRange { start: Bytes::clone(&start), end: Some(end), reverse: true };
         let mut page = shard.scan(NamespaceId::CATALOG, &range, 1, usize::MAX)?;
         let Some((key, record)) = page.records.pop() else {
@@ -183,4 +254,5 @@ fn read_last<T: PolicyEntry>(
             None => key,
         };
     }
+    Ok(found)
 }

@@ -5,25 +5,22 @@
 //! without a quorum.
 
 pub(super) mod collisions;
+mod reload;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Range,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    DecodeError, HybridTime, NamespaceId, Record,
+    DecodeError, HybridTime, NamespaceId, Record, Rule,
     access::AccessPolicy,
-    catalog::{Namespace, Region, RegionBackups},
+    catalog::{Namespace, RegionBackups},
     policy::AttachmentId,
+    recent::Cursor,
 };
-use tombolo_storage::{ScanRange, ShardStore, Summary};
+use tombolo_storage::{ScanRange, ShardStore, SharedMap, Summary};
 
 use self::collisions::Collision;
 use super::{
@@ -36,11 +33,13 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const PAGE_KEYS: usize = 1000;
 const PAGE_BYTES: usize = 1 << 20;
 
-/// One version of the catalog.
+/// One version of the catalog. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Namespaces {
-    by_name: BTreeMap<String, Arc<Namespace>>,
-    by_id: BTreeMap<NamespaceId, Arc<Namespace>>,
+    by_name: SharedMap<Arc<str>, Arc<Namespace>>,
+    by_id: SharedMap<NamespaceId, Arc<Namespace>>,
+    with_hold: SharedMap<NamespaceId, Arc<Namespace>>,
+    bounded: SharedMap<NamespaceId, Arc<Namespace>>,
     collisions: BTreeSet<Collision>,
 }
 
@@ -49,11 +48,45 @@ impl Namespaces {
     pub fn new(stored: impl IntoIterator<Item = Namespace>) -> Self {
         let mut namespaces = Self::default();
         for namespace in std::iter::once(Namespace::default_namespace()).chain(stored) {
-            let namespace = Arc::new(namespace);
-            namespaces.by_id.insert(namespace.id, Arc::clone(&namespace));
-            namespaces.by_name.insert(namespace.name.clone(), namespace);
+            namespaces.insert(namespace);
         }
         namespaces
+    }
+
+    fn insert(&mut self, namespace: Namespace) {
+        let (id, namespace) = (namespace.id, Arc::new(namespace));
+        let only_if = |condition: bool| condition.then(|| Arc::clone(&namespace));
+        self.by_name.set(namespace.name.as_str().into(), only_if(true));
+        self.by_id.set(id, only_if(true));
+        self.with_hold.set(id, only_if(namespace.hold_ms.is_some()));
+        self.bounded.set(id, only_if(namespace.rule == Rule::Bounded));
+    }
+
+    fn remove(&mut self, &Namespace { id, ref name, .. }: &Namespace) {
+        self.by_name.set(name.as_str().into(), None);
+        for index in [&mut self.by_id, &mut self.with_hold, &mut self.bounded] {
+            index.set(id, None);
+        }
+    }
+
+    /// The number of namespaces beside the default one.
+    pub fn count(&self) -> usize {
+        self.by_name.count().saturating_sub(1)
+    }
+
+    /// The highest number that a namespace has.
+    pub fn highest_id(&self) -> NamespaceId {
+        self.by_id.last_key().copied().unwrap_or(NamespaceId::DEFAULT)
+    }
+
+    /// The namespaces whose conflicts are settled after some time.
+    pub fn with_hold(&self) -> impl Iterator<Item = &Arc<Namespace>> {
+        self.with_hold.values()
+    }
+
+    /// The namespaces of bounded counters.
+    pub fn bounded(&self) -> impl Iterator<Item = &Arc<Namespace>> {
+        self.bounded.values()
     }
 
     pub fn named(&self, name: &str) -> Option<&Arc<Namespace>> {
@@ -97,6 +130,7 @@ pub struct Catalog {
 #[derive(Debug, Default)]
 struct LastRead {
     catalog: Option<Summary>,
+    catalog_keys: Cursor,
     access: Option<Summary>,
 }
 
@@ -142,11 +176,6 @@ impl Catalog {
     pub fn protected_nodes(&self) -> Arc<Vec<ProtectedNode>> {
         Arc::clone(&self.protected.borrow())
     }
-
-    /// Publishes a version, if it differs.
-    pub fn publish(&self, namespaces: Namespaces) {
-        publish(&self.current, Arc::new(namespaces));
-    }
 }
 
 /// Replaces a value, and notifies subscribers if it differs.
@@ -189,23 +218,28 @@ impl Shards {
     /// # Errors
     /// If the replica's data cannot be read.
     pub fn reload_catalog(&self) -> Result<(), ShardError> {
-        let mut last = self.catalog().read.lock();
-        let shard = self.catalog_shard();
-        read_changed(shard.store(), NamespaceId::CATALOG, &mut last.catalog, || {
-            let now = shard.clock().now();
-            let mut namespaces =
-                read_catalog(shard, Namespace::catalog_keys(), now, Namespace::from_bytes)?;
-            let regions = read_catalog(shard, Region::catalog_keys(), now, Region::from_bytes)?;
-            let backups =
-                read_catalog(shard, RegionBackups::catalog_keys(), now, RegionBackups::from_bytes)?;
-            self.topology().regions.update(regions.iter().cloned());
-            self.topology().regions.homes.reload(shard)?;
-            self.topology().policies.reload(shard, &mut namespaces)?;
-            publish(&self.catalog().backups, Arc::new(backups));
-            let collisions = collisions::find(shard, &namespaces, &regions)?;
-            self.catalog().publish(Namespaces { collisions, ..Namespaces::new(namespaces) });
+        let (last, store) = (&mut *self.catalog().read.lock(), self.catalog_shard().store());
+        read_changed(store, NamespaceId::CATALOG, &mut last.catalog, || {
+            // After an error, everything is read.
+            let mut cursor = std::mem::take(&mut last.catalog_keys);
+            let changed = store.changed_catalog_keys(&mut cursor);
+            self.read_catalog_keys(changed.filter(|_| store.is_exact(NamespaceId::CATALOG)))?;
+            last.catalog_keys = cursor;
             Ok(())
         })
+    }
+
+    /// Whether the cached catalog is what reading all of it again yields. For tests.
+    ///
+    /// # Errors
+    /// If the replica's data cannot be read.
+    pub fn has_same_catalog_when_read_whole(&self) -> Result<bool, ShardError> {
+        self.reload_catalog()?;
+        let _serialized = self.catalog().read.lock();
+        let views = || (self.catalog().current(), self.topology().policies.current());
+        let cached = views();
+        self.read_catalog_keys(None)?;
+        Ok(cached == views())
     }
 
     /// Reads the access policy from this node's replica if it has changed, and publishes it.
@@ -257,6 +291,12 @@ async fn catalog_outdated(shards: &Shards, applied: &mut watch::Receiver<u64>) {
     while applied.changed().await.is_ok() && is_current() {}
 }
 
+/// The range that has only this key.
+pub(super) fn only(key: Bytes) -> Range<Bytes> {
+    let end = [&key[..], &[0]].concat().into();
+    key..end
+}
+
 /// The catalog's entries in a range of keys.
 pub fn read_catalog<T>(
     shard: &Shard,
@@ -297,8 +337,6 @@ pub fn read_records(
 
 #[cfg(test)]
 mod tests {
-    use tombolo_core::{HybridTime, Rule};
-
     use super::*;
     use crate::read::tests::{open, write};
 
@@ -326,7 +364,7 @@ mod tests {
         let mut versions = catalog.subscribe();
         assert_eq!(catalog.current().named("default").unwrap().rule, Rule::Lww);
 
-        catalog.publish(Namespaces::new([]));
+        publish(&catalog.current, Arc::new(Namespaces::new([])));
         assert!(!versions.has_changed().unwrap());
         let carts = Namespace {
             id: NamespaceId(16),
@@ -336,7 +374,7 @@ mod tests {
             hold_ms: None,
             request: None,
         };
-        catalog.publish(Namespaces::new([carts]));
+        publish(&catalog.current, Arc::new(Namespaces::new([carts])));
         assert!(versions.has_changed().unwrap());
         let names: Vec<_> =
             versions.borrow_and_update().iter().map(|entry| entry.name.clone()).collect();

@@ -52,7 +52,7 @@ impl Cleaner {
         self.deleted_among(self.shard.store().frontiers().into_keys().collect()).await
     }
 
-    async fn deleted_among(
+    pub(super) async fn deleted_among(
         &self,
         mut unknown: BTreeSet<NamespaceId>,
     ) -> Result<BTreeSet<NamespaceId>, ShardError> {
@@ -71,11 +71,31 @@ impl Cleaner {
 
     pub(super) async fn remove_deleted_namespaces(&self) -> Result<(), ShardError> {
         let topology = self.shard.topology();
+        if !self.may_have_deleted() {
+            return Ok(());
+        }
         if level::POLICIES <= topology.levels.of(topology.region) {
             self.erase_deleted().await
         } else {
             self.remove_deleted_records().await
         }
+    }
+
+    /// Whether the search is due, which reads all namespaces of the shard.
+    fn may_have_deleted(&self) -> bool {
+        let (store, mut due) = (self.shard.store(), self.due());
+        let (catalog, view) =
+            (self.shards.catalog().current(), self.shard.topology().policies.current());
+        due.retain(|&id| NamespaceId::FIRST_ASSIGNED <= id && catalog.with_id(id).is_none());
+        due.retain(|&id| !store.policy(id).is_some_and(|it| is_erased(&it)));
+        let mut agenda = self.agenda.lock();
+        agenda.settle_except(|id| {
+            due.contains(&id)
+                && (view.deleted.contains_key(&id)
+                    || store.policy(id).is_some()
+                    || !store.frontier(id).is_empty())
+        });
+        agenda.take_restart() || !due.is_empty()
     }
 
     async fn erase_deleted(&self) -> Result<(), ShardError> {
@@ -87,10 +107,7 @@ impl Cleaner {
         if shard.actor().incarnation > 1 {
             stored.extend(self.shards.deleted_namespaces().await?);
         }
-        stored.retain(|&namespace| {
-            let recorded = shard.store().policy(namespace);
-            !recorded.is_some_and(|it| it.is_deleted && it.stage == policy::Stage::Absent)
-        });
+        stored.retain(|&id| !shard.store().policy(id).is_some_and(|it| is_erased(&it)));
         let (local, deleted) = (shard.actor(), self.deleted_among(stored).await?);
         let keys = |&namespace: &NamespaceId| {
             shard.store().size(namespace, Rule::Siblings).map_or(0, |size| size.keys)
@@ -121,6 +138,10 @@ impl Cleaner {
         let search = |&namespace: &NamespaceId| shard.store().search_records(namespace);
         self.sweep(deleted.into_iter().collect(), search, remove).await
     }
+}
+
+fn is_erased(recorded: &policy::Recorded) -> bool {
+    recorded.is_deleted && recorded.stage == policy::Stage::Absent
 }
 
 /// The namespaces that the catalog has assigned, and no longer lists.

@@ -62,9 +62,12 @@ fn awaits_cut(shard: &Shard, namespace: NamespaceId) -> bool {
 
 impl Cleaner {
     pub(super) async fn keep_late_writes(&self, before: HybridTime) -> Result<(), ShardError> {
+        let mut due = self.due();
+        due.retain(|&id| keeps_late_writes(&self.shard, id));
+        self.agenda.lock().settle_except(|id| due.contains(&id));
         let catalog = self.shards.catalog().current();
-        for namespace in catalog.iter() {
-            if keeps_late_writes(&self.shard, namespace.id) {
+        for id in due {
+            if let Some(namespace) = catalog.with_id(id) {
                 Pass { cleaner: self, namespace, before }.run().await?;
             }
         }

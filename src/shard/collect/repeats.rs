@@ -1,7 +1,7 @@
 //! Keeps what recognizes an addition that two regions have executed, and confirms pending restocks.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
     collections::{BTreeMap, VecDeque},
 };
 
@@ -61,7 +61,8 @@ impl Cleaner {
         pass: &Pass<'_>,
     ) -> BTreeMap<NamespaceId, VersionVector> {
         let mut frontiers = BTreeMap::new();
-        for namespace in self.held_with(&[Rule::Bounded]) {
+        let bounded = Vec::from_iter(self.shards.catalog().current().bounded().map(|it| it.id));
+        for namespace in bounded.into_iter().filter(|&id| self.is_held(id)) {
             let followed = self.follow_reminders(namespace).await;
             pass.check_in(self.shard.id(), "confirm restocks", followed);
             frontiers.insert(namespace, self.shard.frontier(namespace));
@@ -116,20 +117,22 @@ impl Cleaner {
     ) -> impl Fn(&RequestResult) -> bool + Send + use<F> {
         let (shard, without_trail) = (self.shard.clone(), self.may_meet_by_link());
         let budget = self.config.change_log_bytes / LOG_BYTES_PER_RESULT;
-        let (mut progress, unstable) = (BTreeMap::new(), Cell::new(0));
-        // Also those that are being copied.
-        for id in self.shards.catalog().current().iter().map(|it| it.id) {
-            if shard.stage_of(id) != Stage::Absent && shard.has_namespace(id) {
-                let (stable, closed) = (shard.collectable(id).0, shard.store().closed(id));
-                progress.insert(id, (stable, closed, shard.frontier(id)));
-            }
-        }
+        let (progress, unstable) = (RefCell::new(BTreeMap::new()), Cell::new(0));
+        let catalog = self.shards.catalog().current();
         move |result| {
             let Some(trail) = &result.trail else { return without_trail(result) };
-            let found = progress
-                .get(&trail.namespace)
-                .filter(|_| trail.is_addition || result.spread().is_some());
-            let Some((stable, closed, frontier)) = found else { return false };
+            if !trail.is_addition && result.spread().is_none() {
+                return false;
+            }
+            let (id, mut progress) = (trail.namespace, progress.borrow_mut());
+            let found = progress.entry(id).or_insert_with(|| {
+                catalog.with_id(id)?;
+                // Also those that are being copied.
+                (shard.stage_of(id) != Stage::Absent && shard.has_namespace(id)).then(|| {
+                    (shard.collectable(id).0, shard.store().closed(id), shard.frontier(id))
+                })
+            });
+            let Some((stable, closed, frontier)) = &*found else { return false };
             if result.winner(frontier).is_some() {
                 shard.expect_duplicates();
                 return true;
@@ -186,7 +189,11 @@ impl Cleaner {
     fn held_with(&self, rules: &[Rule]) -> Vec<NamespaceId> {
         let catalog = self.shards.catalog().current();
         let found = catalog.iter().filter(|it| rules.contains(&it.rule)).map(|it| it.id);
-        found.filter(|&id| self.shard.holds(id) && self.shard.has_namespace(id)).collect()
+        found.filter(|&id| self.is_held(id)).collect()
+    }
+
+    fn is_held(&self, id: NamespaceId) -> bool {
+        self.shard.holds(id) && self.shard.has_namespace(id)
     }
 }
 

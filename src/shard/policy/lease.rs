@@ -219,7 +219,7 @@ impl Shard {
 
     /// The namespaces for which this shard needs confirmations.
     fn leased(&self) -> BTreeMap<NamespaceId, Arc<Recorded>> {
-        let mut policies = self.store().policies();
+        let mut policies = self.store().policies_with_duties();
         policies.retain(|_, it| needs_lease(it) && it.stage == Stage::Holding);
         policies
     }

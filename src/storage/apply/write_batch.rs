@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, sync::atomic::Ordering};
 
 use bytes::Bytes;
 use tombolo_core::{
-    Content, HybridTime, NamespaceId, Record, element, level, merkle, record::Sibling,
+    Content, HybridTime, NamespaceId, Record, element, level, merkle, recent::Recent,
+    record::Sibling,
 };
 use tombolo_sabotage::Bug;
 
@@ -124,7 +125,7 @@ impl Run<'_> {
         for namespace in self.erased.iter().filter(|_| !in_memory::is_active()) {
             let recorded = self.policies.get(namespace).cloned().flatten();
             if let Some(recorded) = recorded.filter(|it| it.check_read().is_err()) {
-                shard.view.write().policies.insert(*namespace, recorded);
+                shard.view.write().set_policy(*namespace, Some(recorded));
             }
         }
         if self.has_changed_seal {
@@ -139,6 +140,20 @@ impl Run<'_> {
         let has_new_policies = !self.policies.is_empty();
         {
             let mut view = shard.view.write();
+            // These change what readers see of any record.
+            let replaced =
+                || self.erased.iter().chain(overlay.staging.keys()).chain(overlay.staged.keys());
+            if self.started_over || replaced().any(|&it| it == NamespaceId::CATALOG) {
+                view.changed.catalog_keys = Recent::default();
+            } else if let Some(records) = overlay.records.get(&NamespaceId::CATALOG) {
+                // Copied, because a key shares the memory of its log entry.
+                view.changed
+                    .catalog_keys
+                    .extend(records.keys().map(|it| Bytes::copy_from_slice(it)));
+            }
+            let written = sizes.keys().filter(|&it| !overlay.frontiers.contains_key(it));
+            let changed = written.chain(overlay.frontiers.keys()).chain(overlay.closed.keys());
+            view.changed.data.extend(changed.chain(replaced()).copied());
             for &namespace in &self.erased {
                 view.erase(namespace);
                 self.applying.pending_leaves.remove(&namespace);
@@ -180,10 +195,7 @@ impl Run<'_> {
                 };
             }
             for (namespace, recorded) in self.policies {
-                match recorded {
-                    Some(recorded) => view.policies.insert(namespace, recorded),
-                    None => view.policies.remove(&namespace),
-                };
+                view.set_policy(namespace, recorded);
             }
             if let Some(links) = self.links {
                 view.links = links;

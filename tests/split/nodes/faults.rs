@@ -8,7 +8,6 @@ use tombolo_core::{
     catalog::Namespace,
     command::{Operation, Write},
 };
-use tombolo_shard::catalog::Namespaces;
 use tombolo_testing::{Cluster, SplitStep, TIMEOUT, TestNode, in_time, wait_until};
 
 use super::{US, equal_roots, fill};
@@ -151,10 +150,10 @@ async fn a_leader_is_not_prepared_while_its_catalog_lacks_a_namespace_of_the_sha
     })
     .await;
 
-    wait_until("it is prepared again", async || {
-        shards.catalog().publish(Namespaces::new([unlisted.clone()]));
-        shard.is_prepared()
-    })
-    .await;
+    let (key, content) = (Namespace::catalog_key("unlisted"), Content::value(unlisted.to_bytes()));
+    let operations = vec![Operation { key, content, context: None }];
+    let entry = Write { operations, ..Write::new(&Namespace::catalog()) };
+    shard.write(&entry, Instant::now() + TIMEOUT).await.unwrap();
+    wait_until("it is prepared again", async || shard.is_prepared()).await;
     cluster.stop().await;
 }

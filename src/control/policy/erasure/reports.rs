@@ -6,7 +6,7 @@
 //!
 //! Not here: which reports count ([`Progress::set_erasures`]).
 
-use std::{collections::BTreeSet, ops::Bound};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use tombolo_core::{
@@ -62,20 +62,14 @@ impl Purges {
 
     /// The namespaces about which the next probe asks a node.
     pub fn to_ask(&self, node: NodeId) -> Vec<NamespaceId> {
-        let (view, region) =
-            (self.shards.topology().policies.current(), self.shards.topology().region);
+        let view = self.shards.topology().policies.current();
         let is_leader = self.shards.catalog_shard().is_leader();
-        let is_erased = |namespace: &NamespaceId| {
-            let progress = view.progress(*namespace, region);
-            is_leader && progress.is_some_and(|it| !it.nodes.is_empty())
-        };
         let mut erasures = self.erasures.lock();
         // Otherwise, old reports could later replace those that another leader has published.
-        erasures.others.retain(|namespace, _| is_erased(namespace));
-        let after = erasures.asked.remove(&node).map_or(Bound::Unbounded, Bound::Excluded);
-        let all: BTreeSet<_> = view.namespaces.keys().chain(view.deleted.keys()).copied().collect();
-        let next = all.range((after, Bound::Unbounded)).copied();
-        let next: Vec<_> = next.filter(is_erased).take(Self::ERASURES_PER_PROBE).collect();
+        erasures.others.retain(|namespace, _| is_leader && view.erased.contains_key(namespace));
+        let first = erasures.asked.remove(&node).map_or(0, |last| last.0.saturating_add(1));
+        let count = if is_leader { Self::ERASURES_PER_PROBE } else { 0 };
+        let next: Vec<_> = view.erased.keys_in(NamespaceId(first)..).take(count).copied().collect();
         if let Some(&last) = next.get(Self::ERASURES_PER_PROBE - 1) {
             erasures.asked.insert(node, last);
         }

@@ -55,7 +55,7 @@ pub(super) fn with_predecessors(
     mut status: pb::GetNamespaceStatusResponse,
 ) -> pb::GetNamespaceStatusResponse {
     let (view, own) = (topology.policies.current(), status.namespace.as_ref().map(|it| it.id));
-    for (id, deleted) in &view.deleted {
+    for (id, deleted) in view.deleted.iter() {
         if deleted.deletion.name == name
             && Some(id.0) != own
             && !status_of(topology, deleted).finished

@@ -23,6 +23,8 @@ use crate::{edge::convert::to_millis, nodes::api::NodeApi};
 const MAX_AGE: Duration = Duration::from_millis(100);
 /// After this time, a node with a slow disk responds without its figures.
 const READ_TIMEOUT: Duration = Duration::from_millis(400);
+/// With more rows of traffic, those of namespaces that have sent only reports are left out.
+const IDLE_ROWS_MAX: usize = 256;
 
 #[tonic::async_trait]
 impl NodeSummaryService for OverviewApi {
@@ -75,8 +77,11 @@ impl Overview {
                 .ok()
         };
         let catalog = shards.catalog().current();
-        let sent = self.regions.statuses.sent().into_iter();
-        let sent = sent.filter_map(|((peer, namespace), bytes)| {
+        let mut sent = self.regions.statuses.sent();
+        if IDLE_ROWS_MAX < sent.len() {
+            sent.retain(|_, bytes| 0 < bytes.changes + bytes.repair);
+        }
+        let sent = sent.into_iter().filter_map(|((peer, namespace), bytes)| {
             Some(internal::SentBytes {
                 namespace: catalog.with_id(namespace)?.name.clone(),
                 peer_region: topology.region_name(peer),
@@ -91,7 +96,7 @@ impl Overview {
             reads: self.metrics.successes(&["Get", "BatchGet", "Scan"]),
             errors: self.metrics.faults(),
             conflicts: shards.recorded_conflicts().into_values().sum(),
-            links: merge_namespaces(self.regions.local_links()).encode_to_vec().into(),
+            links: merge_namespaces(self.regions.notable_links()).encode_to_vec().into(),
             shards: shards.led().filter_map(|it| of_shard(&it)).collect(),
             sent: sent.collect(),
             namespaces: self.namespace_faults(missing_files),

@@ -3,18 +3,31 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tombolo_core::{
-    RegionId, Rule,
+    NamespaceId, RegionId, Rule,
     catalog::Namespace,
-    policy::{AttachmentId, FailoverMode, Next, ShardProgress, Stage, Standing},
+    policy::{AttachmentId, FailoverMode, Next, OnIsolation, ShardProgress, Stage, Standing},
+    recent::Cursor,
 };
 use tombolo_health::NamespaceFacts;
 use tombolo_proto::{
     internal::v1::{FullQuota, NamespaceFaults},
     v1 as pb,
 };
-use tombolo_shard::{Quota, QuotaKind, Shard, catalog::Region};
+use tombolo_shard::{Agenda, Quota, QuotaKind, Shard, catalog::Region};
 
 use super::{Overview, gather::Gathered};
+
+/// The namespaces that may have faults.
+pub(super) struct Suspects {
+    agenda: Agenda,
+    reported_sizes: Cursor,
+}
+
+impl Default for Suspects {
+    fn default() -> Self {
+        Self { agenda: Agenda::with_data(), reported_sizes: Cursor::default() }
+    }
+}
 
 impl Overview {
     /// The schemas and modules in force that this node lacks. Reads each of the others only once.
@@ -42,11 +55,18 @@ impl Overview {
         missing: &BTreeSet<AttachmentId>,
     ) -> Vec<NamespaceFaults> {
         let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
+        let led = Vec::from_iter(shards.led());
+        // Returns the faults, and whether others may appear while nothing changes.
         let of_namespace = |namespace: &Namespace| {
             let listed = topology.policies.of(namespace.id)?;
             let version = Some(&listed.policy.version).filter(|it| it.holds(topology.region))?;
             let lacks = |id: Option<&AttachmentId>| id.is_some_and(|it| missing.contains(it));
             let quotas = shards.quota_usage(namespace, version.settings.retention);
+            let may_fail = quotas.iter().any(|(it, _)| it.limit - it.limit / 10 <= it.used)
+                || version.settings.on_isolation == OnIsolation::ReadOnly
+                || version.settings.attachments().next().is_some()
+                || namespace.rule == Rule::Bounded
+                || !led.iter().all(|it| it.has_carried_out(namespace.id));
             let mut faults = NamespaceFaults {
                 full_quota: quotas.into_iter().find_map(full_quota),
                 lacks_encryption: topology.lacks_encryption_for(namespace.id),
@@ -54,15 +74,28 @@ impl Overview {
                 lacks_module: lacks(version.settings.merge.as_ref()),
                 ..Default::default()
             };
-            for shard in shards.led() {
+            for shard in &led {
                 shard.with_standing(namespace.id, |standing, _| {
-                    add_faults(&mut faults, &shard, namespace.rule, standing);
+                    add_faults(&mut faults, shard, namespace.rule, standing);
                 });
             }
-            let is_faulty = faults != NamespaceFaults::default();
-            is_faulty.then_some(NamespaceFaults { namespace: namespace.id.0, ..faults })
+            Some((faults, may_fail))
         };
-        shards.catalog().current().iter().filter_map(|it| of_namespace(it)).collect()
+        let Suspects { agenda, reported_sizes } = &mut *self.suspects.lock();
+        match shards.changed_reported_sizes(reported_sizes) {
+            Some(changed) => agenda.add(changed),
+            None => agenda.add_all(),
+        }
+        agenda.due(&Vec::from_iter(shards.local_replicas()));
+        let (catalog, mut found) = (shards.catalog().current(), Vec::new());
+        agenda.settle_except(|id: NamespaceId| {
+            let examined = catalog.with_id(id).and_then(|it| of_namespace(it));
+            let Some((faults, may_fail)) = examined else { return false };
+            let is_faulty = faults != NamespaceFaults::default();
+            found.extend(is_faulty.then_some(NamespaceFaults { namespace: id.0, ..faults }));
+            is_faulty || may_fail
+        });
+        found
     }
 
     /// The problems of all namespaces, given the state of each region.
@@ -79,9 +112,24 @@ impl Overview {
         let names = |filter: &dyn Fn(&Region) -> bool| -> BTreeSet<String> {
             regions.iter().filter(|it| filter(it)).map(|it| it.name.clone()).collect()
         };
+        let (catalog, view) =
+            (self.gateway.shards().catalog().current(), topology.policies.current());
+        // What every region holds and writes has no problem without a fault.
+        let mut suspects = Vec::new();
+        for (id, listed) in view.namespaces.iter() {
+            let is_plain = listed.is_authenticated
+                && listed.policy.version.settings.regions.is_none()
+                && listed.policy.writers.homes.is_any();
+            if !is_plain || faults.contains_key(&id.0) {
+                suspects.extend(catalog.with_id(*id));
+            }
+        }
+        suspects.extend(catalog.bounded());
+        suspects.sort_by(|one, other| one.name.cmp(&other.name));
+        suspects.dedup_by_key(|it| it.id);
         let mut problems = Vec::new();
-        for namespace in self.gateway.shards().catalog().current().iter() {
-            let Some(listed) = topology.policies.of(namespace.id) else { continue };
+        for namespace in suspects {
+            let Some(listed) = view.namespaces.get(&namespace.id) else { continue };
             let (version, writers) = (&listed.policy.version, &listed.policy.writers);
             let homes = writers.homes.regions();
             let denies = |region: &Region, condition: &dyn Fn(&ShardProgress) -> bool| {

@@ -30,9 +30,20 @@ impl RegionApi {
 
     /// The links of this node.
     pub(crate) fn local_links(&self) -> pb::ListLinksResponse {
-        let statuses = self.statuses.all().into_iter();
+        self.encode_links(self.statuses.all())
+    }
+
+    /// The same without most of the idle links, for a summary.
+    pub(crate) fn notable_links(&self) -> pb::ListLinksResponse {
+        self.encode_links(self.statuses.notable())
+    }
+
+    fn encode_links(&self, statuses: Vec<(LinkKey, LinkStatus)>) -> pb::ListLinksResponse {
         pb::ListLinksResponse {
-            links: statuses.map(|(key, status)| self.encode_link(key, status)).collect(),
+            links: statuses
+                .into_iter()
+                .map(|(key, status)| self.encode_link(key, status))
+                .collect(),
             unreachable: Vec::new(),
             regions: self.seen_regions(),
             clocks: Vec::new(),

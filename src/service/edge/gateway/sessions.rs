@@ -46,8 +46,8 @@ impl Gateway {
         let is_unknown = |id| NamespaceId::FIRST_ASSIGNED <= id && catalog.with_id(id).is_none();
         if session.iter().any(|(id, ..)| is_unknown(id)) {
             let store = self.shards().catalog_shard().store();
-            let known = catalog.iter().map(|namespace| namespace.id);
-            let newest = known.max().filter(|_| store.is_exact(NamespaceId::CATALOG));
+            let newest =
+                Some(catalog.highest_id()).filter(|_| store.is_exact(NamespaceId::CATALOG));
             session
                 .remove_namespaces(|id| is_unknown(id) && newest.is_some_and(|newest| id < newest));
         }

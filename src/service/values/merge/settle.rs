@@ -76,7 +76,7 @@ async fn settle_shard(values: &Values, shard: &Shard, interval: Duration) {
         let mut next = Instant::now() + interval;
         let mut previous = std::mem::take(&mut all);
         let catalog = values.gateway.shards().catalog().current();
-        let held: Vec<_> = catalog.iter().filter(|it| it.hold_ms.is_some()).cloned().collect();
+        let held: Vec<_> = catalog.with_hold().cloned().collect();
         for namespace in held {
             let Some(policy) = shard.merging_policy(namespace.id) else { continue };
             // Another version may have another function or schema.

@@ -67,7 +67,12 @@ pub fn shared_number_key(number: NamespaceId) -> Bytes {
     format!("{SHARED_PREFIX}{:010}", number.0).into()
 }
 
-/// The collisions among the catalog's entries. The policies must have been reloaded.
+/// Whether a change of this key can make any namespace collide.
+pub(super) fn concerns_all(key: &Bytes) -> bool {
+    key.starts_with(SHARED_PREFIX.as_bytes()) || Region::catalog_keys().contains(key)
+}
+
+/// The collisions of these namespaces and regions. The policies must have been reloaded.
 pub(super) fn find(
     shard: &Shard,
     namespaces: &[Namespace],
@@ -111,7 +116,9 @@ pub(super) fn find(
 }
 
 /// The definitions in the catalog's ledger, each with the time of the write that won against it.
-fn dropped_definitions(shard: &Shard) -> Result<Vec<(Namespace, HybridTime)>, ShardError> {
+pub(super) fn dropped_definitions(
+    shard: &Shard,
+) -> Result<Vec<(Namespace, HybridTime)>, ShardError> {
     let (store, keys, mut ids) = (shard.store(), Namespace::catalog_keys(), Vec::new());
     store.each_conflict(NamespaceId::CATALOG, HybridTime::ZERO, None, |position, head| {
         ids.extend(keys.contains(&head.key).then_some(position.id));

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use tombolo_core::{MemberState, level, roster::Roster, split::SplitDecision};
+use tombolo_core::{MemberState, catalog::Namespace, level, roster::Roster, split::SplitDecision};
 use tombolo_health::{Code, show::list};
 use tombolo_proto::v1::{self as pb, ClusterEvent};
-use tombolo_shard::{Shards, catalog::Namespaces};
+use tombolo_shard::{Shards, catalog::Topology};
 
 use super::event;
 use crate::api::backup::encode_backups;
@@ -99,25 +99,13 @@ fn add_splits(facts: &mut Facts, roster: &Roster) {
     }
 }
 
-pub(super) fn namespaces(catalog: &Namespaces) -> Facts {
-    let mut facts = Facts::default();
-    for namespace in catalog.iter() {
-        let name = &namespace.name;
-        let text = |what| format!("namespace {name} was {what}");
-        let event =
-            event("policy", format!("namespace {} {name}", namespace.id), "", text("created"));
-        facts.add(event, Some(text("deleted"))).namespace.clone_from(name);
-    }
-    facts
-}
-
-pub(super) fn policies(shards: &Shards) -> Facts {
-    let (topology, mut facts) = (shards.topology(), Facts::default());
-    for namespace in shards.catalog().current().iter() {
-        let (id, name) = (namespace.id, &namespace.name);
-        let Some(listed) = topology.policies.of(id).filter(|it| it.is_authenticated) else {
-            continue;
-        };
+/// A namespace and its policy.
+pub(super) fn add_namespace(facts: &mut Facts, topology: &Topology, namespace: &Namespace) {
+    let (id, name) = (namespace.id, &namespace.name);
+    let text = |what| format!("namespace {name} was {what}");
+    let created = event("policy", format!("namespace {id} {name}"), "", text("created"));
+    facts.add(created, Some(text("deleted"))).namespace.clone_from(name);
+    if let Some(listed) = topology.policies.of(id).filter(|it| it.is_authenticated) {
         let (number, user) = (listed.policy.version.number, &listed.policy.version.author.user);
         let author = if user.is_empty() { String::new() } else { format!(" from user {user}") };
         let text = format!("namespace {name} got version {number} of its policy{author}");
@@ -135,7 +123,6 @@ pub(super) fn policies(shards: &Shards) -> Facts {
             added.set_severity(pb::Severity::Warning);
         }
     }
-    facts
 }
 
 /// Memberships, the settings of links, and backups.

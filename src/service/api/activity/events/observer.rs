@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
-use tombolo_core::ShardId;
+use tombolo_core::{NamespaceId, ShardId, recent::Cursor};
 use tombolo_proto::v1::{ClusterEvent, Severity};
 use tombolo_replication::LinkStatuses;
 use tombolo_shard::Shards;
@@ -78,15 +78,44 @@ impl Observer {
         shards.caught_up().await;
         let rosters = shards.catalog_shard().store().watch_roster();
         let roster = || Arc::clone(&rosters.borrow());
-        let namespaces = || self.worker().waking_on(shards.catalog().subscribe());
-        // A new namespace is published after its policy.
-        let policies = namespaces().waking_on(shards.topology().policies.subscribe());
         tokio::join!(
             self.follow(self.worker().every(POLL_INTERVAL), || facts::regions(shards)),
             self.follow(self.worker().waking_on(rosters.clone()), || facts::roster(&roster())),
-            self.follow(namespaces(), || facts::namespaces(&shards.catalog().current())),
-            self.follow(policies, || facts::policies(shards)),
+            self.follow_namespaces(),
         );
+    }
+
+    async fn follow_namespaces(&self) {
+        let (shards, topology) = (&self.shards, self.shards.topology());
+        let worker = self.worker().waking_on(shards.catalog().subscribe());
+        // A new namespace is published after its policy.
+        let mut worker = worker.waking_on(topology.policies.subscribe());
+        let describe = |ids: Option<&[NamespaceId]>| {
+            let (catalog, mut all) = (shards.catalog().current(), BTreeMap::<_, Facts>::new());
+            let namespaces: Vec<_> = match ids {
+                Some(ids) => ids.iter().filter_map(|&id| catalog.with_id(id)).collect(),
+                None => catalog.iter().collect(),
+            };
+            for namespace in namespaces {
+                facts::add_namespace(all.entry(namespace.id).or_default(), topology, namespace);
+            }
+            all
+        };
+        let mut cursor = Cursor::default();
+        let mut known = describe(topology.policies.changed(&mut cursor).as_deref());
+        while let Some(_pass) = worker.next_pass().await {
+            let changed = topology.policies.changed(&mut cursor);
+            let mut now = describe(changed.as_deref());
+            let mut ids =
+                changed.unwrap_or_else(|| known.keys().chain(now.keys()).copied().collect());
+            ids.sort_unstable();
+            ids.dedup();
+            for id in ids {
+                let mut facts = known.remove(&id).unwrap_or_default();
+                self.record_changes(&mut facts, now.remove(&id).unwrap_or_default());
+                known.extend((!facts.0.is_empty()).then_some((id, facts)));
+            }
+        }
     }
 
     async fn follow(&self, mut worker: Worker, describe: impl Fn() -> Facts) {

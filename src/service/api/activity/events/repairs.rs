@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tombolo_core::RegionId;
+use tombolo_core::{RegionId, recent::Cursor};
 use tombolo_health::show::list;
 use tombolo_proto::v1::{ClusterEvent, Severity};
 use tombolo_replication::{LinkKey, LinkPhase, LinkStatuses, RepairCounts};
@@ -15,6 +15,7 @@ use super::{Journal, event};
 pub(super) struct Repairs {
     /// The last phase with a connection, and the numbers of finished repairs and seedings.
     links: BTreeMap<LinkKey, (LinkPhase, u64, u64)>,
+    cursor: Cursor,
     counts: BTreeMap<RegionId, RepairCounts>,
     /// The regions from which no repair has succeeded since one failed.
     failing: BTreeSet<RegionId>,
@@ -67,9 +68,15 @@ impl Repairs {
     /// What each link has done since the last call.
     fn steps(&mut self, statuses: &LinkStatuses) -> Vec<(LinkKey, &'static str)> {
         use LinkPhase::{Repairing, Seeding, Streaming};
-        let (known, mut steps) = (std::mem::take(&mut self.links), Vec::new());
-        for (link, status) in statuses.all() {
-            let (before, done, seeded) = known.get(&link).copied().unwrap_or_default();
+        let mut changed = statuses.changed(&mut self.cursor).unwrap_or_else(|| {
+            self.links.keys().copied().chain(statuses.all().into_iter().map(|it| it.0)).collect()
+        });
+        changed.sort_unstable();
+        changed.dedup();
+        let mut steps = Vec::new();
+        for link in changed {
+            let (before, done, seeded) = self.links.remove(&link).unwrap_or_default();
+            let Some(status) = statuses.get(link) else { continue };
             let is_connected = matches!(status.phase, Streaming | Seeding | Repairing);
             let phase = if is_connected { status.phase } else { before };
             self.links.insert(link, (phase, status.repairs_done, status.seedings_done));
