@@ -1,27 +1,28 @@
 //! The comparison with etcd, in groups that can run separately.
 //!
-//! Invariant: except in `peers`, only one cluster is alive at a time, and its runs follow each other
+//! Invariant: except in `latency` and `peers`, only one cluster is alive at a time, and its runs follow each other
 //! without a pause. So the work that it defers, such as trimming and compactions, slows only itself.
 //!
-//! Not here: tables (`report`), and the groups that compare with a baseline (`bulk`, `store`).
+//! Not here: tables (`report`, `goals`), and the groups `latency`, `bulk` and `store`.
 
 use clap::ValueEnum;
 
-use crate::run::{Load, Run, Target};
+use crate::run::{Load, Operation, Run, Target};
 use crate::servers::Servers;
 use crate::session::Session;
-use crate::{bulk, disk, progress, store, visibility};
+use crate::{bulk, disk, latency, progress, store, visibility};
 
 // The parts of the results. Only runs of one part are compared.
 pub(crate) const PUTS: &str = "puts";
 pub(crate) const GETS: &str = "gets";
+pub(crate) const YCSB: &str = "YCSB";
 /// The closed loops that find this rate.
 pub(crate) const HIGHEST_RATE: &str = "etcd's highest rate";
 /// On two cores, higher rates measure the queues for the processors.
-const LOW_RATE: &str = "a fifth of etcd's highest rate";
+pub(crate) const LOW_RATE: &str = "a fifth of etcd's highest rate";
 pub(crate) const HALF_RATE: &str = "half of etcd's highest rate";
 pub(crate) const HIGH_RATE: &str = "80 % of etcd's highest rate";
-const LARGE_VALUES: &str = "large values";
+pub(crate) const LARGE_VALUES: &str = "large values";
 const MANY_KEYS: &str = "many keys";
 pub(crate) const MANY_SHARDS: &str = "many shards";
 pub(crate) const BULK: &str = "bulk writes";
@@ -39,18 +40,30 @@ const KEY_COUNT: u64 = 1_000_000;
 /// Shards of the two sides of [`MANY_SHARDS`].
 const SHARD_COUNTS: [u16; 2] = [16, 3];
 const LARGE_VALUE_BYTES: u32 = 4096;
+const YCSB_VALUE_BYTES: u32 = 1000;
+/// Those that write less come first. The inserts of D come last, because E would have to scan them.
+const MIXES: [Operation; 6] = [
+    Operation::YcsbC,
+    Operation::YcsbB,
+    Operation::YcsbF,
+    Operation::YcsbA,
+    Operation::YcsbE,
+    Operation::YcsbD,
+];
 
 /// Measurements that run together, in the order in which they run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Group {
     /// Puts of 1, 64 and 256 clients, CPU of the busiest node, and the counters
     Puts,
-    /// p99 of puts in an open loop
-    Latency,
     /// Linearizable gets
     Gets,
     /// Puts of 4 KiB
     Large,
+    /// p99 of puts in an open loop, in alternating windows
+    Latency,
+    /// The six mixes of YCSB, through the library
+    Ycsb,
     /// Puts with a million keys
     Keys,
     /// 16 shards against 3
@@ -77,7 +90,7 @@ impl Group {
 
     /// Whether the group runs on the same clusters as the others of which this is true.
     pub(crate) const fn is_shared(self) -> bool {
-        matches!(self, Self::Puts | Self::Latency | Self::Gets | Self::Large)
+        matches!(self, Self::Puts | Self::Gets | Self::Large)
     }
 
     /// The parts of the results that this group measures.
@@ -87,6 +100,7 @@ impl Group {
             Self::Latency => &[HIGHEST_RATE, LOW_RATE, HALF_RATE, HIGH_RATE],
             Self::Gets => &[GETS],
             Self::Large => &[LARGE_VALUES],
+            Self::Ycsb => &[YCSB],
             Self::Keys => &[MANY_KEYS],
             Self::Shards => &[MANY_SHARDS],
             Self::Load => &[BULK],
@@ -132,9 +146,11 @@ async fn try_measure(
     let Some(&group) = groups.first() else { return Ok(()) };
     let load = session.puts(Target::Tombolo, CLIENTS);
     match group {
-        Group::Puts | Group::Latency | Group::Gets | Group::Large => {
-            measure_shared(session, groups).await
+        Group::Puts | Group::Gets | Group::Large => {
+            measure_shared(session, groups, load.value_bytes, shared_loads).await
         }
+        Group::Latency => latency::measure(session).await,
+        Group::Ycsb => measure_shared(session, groups, YCSB_VALUE_BYTES, mixes).await,
         Group::Keys => {
             for target in [Target::Library, Target::Etcd] {
                 let load = Load { target, keys: KEY_COUNT.min(keys_max), ..load };
@@ -161,10 +177,7 @@ pub(crate) async fn on_new_cluster<T>(
     load: Load,
     work: impl AsyncFnOnce(&mut Session, &Servers) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let servers = match load.target {
-        Target::Etcd => session.environment.start_etcd().await?,
-        _ => session.environment.start_tombolo(shards, 1).await?,
-    };
+    let servers = session.start(shards, load).await?;
     let prepared_work = async |servers: &Servers| {
         session.store_keys(servers, load).await?;
         work(session, servers).await
@@ -188,25 +201,20 @@ async fn measure_rounds(
     .await
 }
 
-/// In each round, each side runs the loads of all `groups` on a new cluster.
-async fn measure_shared(session: &mut Session, groups: &mut Vec<Group>) -> anyhow::Result<()> {
-    let mut rate = 0.0;
-    if groups.contains(&Group::Latency) {
-        match highest_rate_of_etcd(session).await {
-            Ok(highest) => rate = highest,
-            Err(error) => {
-                discard(session, Group::Latency, &error);
-                groups.retain(|&group| group != Group::Latency);
-            }
-        }
-    }
-    for (round, &target) in session.options.turns(&[Target::Etcd, Target::Tombolo]) {
+/// In each round, each side runs those of its `loads` that belong to `groups` on a new cluster.
+async fn measure_shared(
+    session: &mut Session,
+    groups: &mut Vec<Group>,
+    value_bytes: u32,
+    loads: fn(Load) -> Vec<(&'static str, Load)>,
+) -> anyhow::Result<()> {
+    for (round, &side) in session.options.turns(&session.sides()) {
         if groups.is_empty() {
             break;
         }
-        let load = session.puts(target, CLIENTS);
+        let load = Load { value_bytes, ..side };
         on_new_cluster(session, session.options.shards, load, async |session, servers| {
-            for (part, load) in shared_loads(load, rate) {
+            for (part, load) in loads(load) {
                 let Some(group) = Group::of(part).filter(|it| groups.contains(it)) else {
                     continue;
                 };
@@ -225,15 +233,12 @@ async fn measure_shared(session: &mut Session, groups: &mut Vec<Group>) -> anyho
 
 /// The parts and loads of the shared groups for the target of `load`. Light loads come first, so that
 /// they do not pay for what heavy ones defer.
-fn shared_loads(load: Load, highest_rate: f64) -> Vec<(&'static str, Load)> {
+fn shared_loads(load: Load) -> Vec<(&'static str, Load)> {
     let library = Load { target: Target::Library, ..load };
     let mut loads = vec![
         (GETS, load.gets()),
         (GETS, library.gets()),
         (PUTS, Load { clients: 1, ..load }),
-        (LOW_RATE, load.at_rate(highest_rate * 0.2)),
-        (HALF_RATE, load.at_rate(highest_rate * 0.5)),
-        (HIGH_RATE, load.at_rate(highest_rate * 0.8)),
         (PUTS, load),
         (PUTS, Load { clients: MANY_CLIENTS, ..load }),
         (PUTS, library),
@@ -243,8 +248,13 @@ fn shared_loads(load: Load, highest_rate: f64) -> Vec<(&'static str, Load)> {
     loads
 }
 
-/// Uses its own cluster, because the open loops need the rate before the heavy puts of a round.
-async fn highest_rate_of_etcd(session: &mut Session) -> anyhow::Result<f64> {
+fn mixes(load: Load) -> Vec<(&'static str, Load)> {
+    let target = if load.target == Target::Etcd { Target::Etcd } else { Target::Library };
+    MIXES.map(|op| (YCSB, Load { target, op, ..load })).into()
+}
+
+/// Uses its own cluster, so that what these puts defer does not slow the open loops.
+pub(crate) async fn highest_rate_of_etcd(session: &mut Session) -> anyhow::Result<f64> {
     let load = session.puts(Target::Etcd, CLIENTS);
     on_new_cluster(session, None, load, async |session, servers| {
         let mut highest: f64 = 0.0;
@@ -330,7 +340,7 @@ mod tests {
     #[test]
     fn both_sides_run_the_same_loads_in_the_same_order_except_for_the_library() {
         let loads = |target| {
-            let all = shared_loads(Load::puts(target, CLIENTS, 1), 1000.0).into_iter();
+            let all = shared_loads(Load::puts(target, CLIENTS, 1)).into_iter();
             let own = all.filter(|(_, load)| target == Target::Etcd || load.target == target);
             own.map(|(part, load)| (part, load.clients, load.rate)).collect::<Vec<_>>()
         };
@@ -339,6 +349,6 @@ mod tests {
 
         assert_eq!(etcd, loads(Target::Tombolo));
         let parts: Vec<_> = etcd.iter().map(|&(part, ..)| part).collect();
-        assert_eq!(parts, [GETS, PUTS, LOW_RATE, HALF_RATE, HIGH_RATE, PUTS, PUTS, LARGE_VALUES]);
+        assert_eq!(parts, [GETS, PUTS, PUTS, PUTS, LARGE_VALUES]);
     }
 }

@@ -72,8 +72,8 @@ fn recent_share(samples: &[Sample], period: Duration) -> Option<f64> {
     Some(Duration::from_micros(used.saturating_sub(used_then)).div_duration_f64(now - then))
 }
 
-/// A node that does not reply counts as busy.
-async fn has_background_jobs(servers: &Servers) -> bool {
+/// Whether a flush or a compaction runs. A node that does not reply counts as busy.
+pub(crate) async fn has_background_jobs(servers: &Servers) -> bool {
     let Ok(metrics) = servers.metrics().await else { return true };
     BACKGROUND_JOBS.iter().any(|name| counters::sum(&metrics, name, "").is_some_and(|it| it > 0.0))
 }

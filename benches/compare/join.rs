@@ -2,24 +2,24 @@
 
 use anyhow::Context;
 
+use crate::goals::Figure;
 use crate::servers::{Cluster, Servers};
 use crate::session::Session;
 use crate::size::SizeArgs;
 use crate::{phases, scale};
 
-/// Returns the latencies of each phase, and the timeline.
+/// As [`phases::observe`].
 ///
 /// # Errors
-/// If a put fails, or replicas do not reach their hosts.
+/// If replicas do not reach their hosts.
 pub(crate) async fn measure(
     session: &Session,
     size: SizeArgs,
-    rate: u32,
-) -> anyhow::Result<String> {
+    rate: Option<u32>,
+) -> anyhow::Result<(String, Vec<Figure>)> {
     let cluster = Cluster { founders: Some(3), ..scale::cluster(session, 4) };
     let load = size.load(session);
     let measure = async |servers: &Servers| {
-        phases::store(session, servers, load).await?;
         Box::pin(phases::observe(session, servers, (load, rate), "join", join(servers))).await
     };
     size.start(session, cluster).await?.stop_after(measure).await

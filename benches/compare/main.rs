@@ -4,13 +4,14 @@
 //! What is compared alternates in rounds where that is cheap, so that other load on the machine
 //! affects both sides.
 //!
-//! Modules: `servers` and `variant` start clusters, `run` makes one measurement, `counters` and `idle`
-//! observe the servers around it, `session` collects the runs. `comparison` measures against etcd, with
-//! `bulk`, `store`, `disk`, `echo` and `visibility`; `commits` measures atomic writes; `growth` measures series; `versus` compares
+//! Modules: `servers`, `variant` and `cgroup` start clusters, `run` makes one measurement, `counters`, `idle`
+//! and `processors` observe the servers around it, `session` collects the runs. `open_loop` and `sender` put
+//! values from this process. `comparison` measures against etcd, with `latency`, `bulk`, `store`, `disk`, `echo`
+//! and `visibility`; `commits` measures atomic writes; `growth` measures series; `versus` compares
 //! servers, and has `presets`, with `schema` and `collector`. `repair`, `seed` and `moves` measure what
 //! happens between regions, with their own `calls`. `size` runs every kind of job on much data, `scale`
-//! and `join` add nodes, `split` adds shards, and `phases` and `timeline` explain stalls. `report` and
-//! `plot` show each `quantity`, and `results` and `docs` store them.
+//! and `join` add nodes, `split` adds shards, `tenants` namespaces, and `overload` too many puts. `phases` and
+//! `timeline` explain stalls. `report`, `goals` and `plot` show each `quantity`, and `results` and `docs` store them.
 //!
 //! Invariants:
 //! * The exit code does not depend on timings. It is 1 only if a measurement failed.
@@ -20,6 +21,7 @@
 
 mod bulk;
 mod calls;
+mod cgroup;
 mod collector;
 mod commits;
 mod comparison;
@@ -27,13 +29,18 @@ mod counters;
 mod disk;
 mod docs;
 mod echo;
+mod goals;
 mod growth;
 mod idle;
 mod join;
+mod latency;
 mod moves;
+mod open_loop;
+mod overload;
 mod phases;
 mod plot;
 mod presets;
+mod processors;
 mod progress;
 mod quantity;
 mod repair;
@@ -43,12 +50,14 @@ mod run;
 mod scale;
 mod schema;
 mod seed;
+mod sender;
 mod servers;
 mod session;
 mod size;
 mod split;
 mod statistics;
 mod store;
+mod tenants;
 mod timeline;
 mod variant;
 mod versus;
@@ -66,6 +75,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tombolo_bench::BenchArgs;
 
 use crate::comparison::Group;
+use crate::goals::Figure;
 use crate::growth::Series;
 use crate::presets::Preset;
 use crate::results::{Header, Results};
@@ -91,7 +101,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Compare with etcd (the default; takes about 45 minutes)
+    /// Compare with etcd (the default; takes about 90 minutes)
     #[command(alias = "goals")]
     Etcd {
         #[command(flatten)]
@@ -129,22 +139,16 @@ enum Command {
     /// Measure the share of the busiest of 3, 6 and 12 nodes, with 48 shards (about five minutes)
     Scale(MeasureArgs),
     /// Let a fourth node join a region with 5 GB while clients write (about 15 minutes, and 25 GB of disk)
-    Join {
-        /// Puts per second; they should leave the machine half idle
-        #[arg(long, value_name = "CALLS", default_value_t = scale::PUTS_PER_SECOND, value_parser = clap::value_parser!(u32).range(1..=100_000))]
-        rate: u32,
-        #[command(flatten)]
-        size: SizeArgs,
-        #[command(flatten)]
-        args: MeasureArgs,
-    },
+    Join(PhaseArgs),
     /// Double the shards of a region with 5 GB while clients write (about 45 minutes, and 35 GB of disk)
-    Split {
-        /// Puts per second [default: half of the highest rate]
-        #[arg(long, value_name = "CALLS", value_parser = clap::value_parser!(u32).range(1..=100_000))]
-        rate: Option<u32>,
-        #[command(flatten)]
-        size: SizeArgs,
+    Split(PhaseArgs),
+    /// Offer three times the highest rate of puts, and then values of 1 MiB (about seven minutes)
+    Overload(MeasureArgs),
+    /// Measure the CPU time that namespaces with a quota cost (at most about 20 minutes)
+    Tenants {
+        /// Number of namespaces
+        #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(i64::from(tenants::COUNT_MIN)..=1_000_000))]
+        namespaces: u32,
         #[command(flatten)]
         args: MeasureArgs,
     },
@@ -205,15 +209,39 @@ struct GroupArgs {
     /// Largest number of keys, for the groups `keys` and `store`
     #[arg(long, value_name = "N", default_value_t = growth::MANY_KEYS, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
+    /// Limit each node of both databases to this share of one processor; needs root. --save stores such
+    /// results separately
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(20..=10_000))]
+    node_cpu: Option<u32>,
+}
+
+#[derive(Clone, Copy, Debug, Args)]
+struct PhaseArgs {
+    /// Puts per second [default: as many as leave a third of the processors idle]
+    #[arg(long, value_name = "CALLS", value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    rate: Option<u32>,
+    #[command(flatten)]
+    size: SizeArgs,
+    #[command(flatten)]
+    args: MeasureArgs,
+}
+
+impl PhaseArgs {
+    /// A round is a window before the job.
+    fn options(self) -> Options {
+        if self.size.is_small() { self.args.options(6, 5) } else { self.args.options(12, 15) }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Args)]
 struct MeasureArgs {
-    /// Number of rounds [default: 3; for security, encryption, http, traces and schema, 5]
+    /// Number of rounds [default: 3; for security, encryption, http, traces and schema, 5; for split and
+    /// join, the windows before the job: 12, or 6 with up to a million keys]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
     /// Duration of each measurement, after a warm-up of a second [default: 30; for versus,
-    /// security, encryption, http, traces and schema, 3; for commits, 10; for growth, 1; for timeline, 60]
+    /// security, encryption, http, traces and schema, 3; for commits and overload, 10; for growth, 1; for timeline, 60;
+    /// for split and join, 15, or 5 with up to a million keys]
     #[arg(long, visible_alias = "secs", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: Option<u32>,
     /// Number of shards [default: the server's]
@@ -275,6 +303,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
         baseline: program("TOMBOLO_BASELINE"),
         etcd: program("ETCD").unwrap_or_else(|| "etcd".into()),
         data: data.path().to_owned(),
+        node_cpu: None,
     };
     let result = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
@@ -327,13 +356,27 @@ async fn measure(command: Command, environment: Environment) -> anyhow::Result<(
             ensure!(!args.save, "the results of `scale` are not stored");
             scale::shares(&Session::new(environment, args.options(1, 30))).await?
         }
-        Command::Join { rate, size, args } => {
-            ensure!(!args.save, "the results of `join` are not stored");
-            join::measure(&Session::new(environment, args.options(12, 15)), size, rate).await?
+        Command::Join(phase) => {
+            let session = Session::new(environment, phase.options());
+            let measured = join::measure(&session, phase.size, phase.rate).await?;
+            return conclude(&session, "join", measured, phase.args);
         }
-        Command::Split { rate, size, args } => {
-            ensure!(!args.save, "the results of `split` are not stored");
-            split::measure(&Session::new(environment, args.options(12, 15)), size, rate).await?
+        Command::Split(phase) => {
+            let session = Session::new(environment, phase.options());
+            let measured = split::measure(&session, phase.size, phase.rate).await?;
+            return conclude(&session, "split", measured, phase.args);
+        }
+        Command::Overload(args) => {
+            let mut session = Session::new(environment, args.options(3, 10));
+            let measured = Box::pin(overload::measure(&mut session)).await?;
+            return conclude(&session, "overload", measured, args);
+        }
+        Command::Tenants { namespaces, args } => {
+            ensure!(args.rounds.is_none(), "`tenants` has only one round");
+            let session = Session::new(environment, args.options(1, 30));
+            let count = if args.quick { tenants::COUNT_MIN } else { namespaces };
+            let figures = Box::pin(tenants::measure(&session, count)).await?;
+            return conclude(&session, "tenants", (String::new(), figures), args);
         }
         Command::Timeline { rate, keys, args } => {
             ensure!(!args.save, "the results of `timeline` are not stored");
@@ -357,6 +400,26 @@ fn show(text: &str) -> std::io::Result<()> {
     std::io::stdout().write_all(text.as_bytes())
 }
 
+/// Shows a measurement of Tombolo against itself, and stores its figures if requested.
+fn conclude(
+    session: &Session,
+    name: &str,
+    (text, figures): (String, Vec<Figure>),
+    args: MeasureArgs,
+) -> anyhow::Result<()> {
+    show(&report::join([text, goals::table("against itself", &figures)]))?;
+    if figures.is_empty() {
+        let flaw = format!("the machine was overloaded before the {name}; use a lower --rate");
+        ensure!(!args.save, "nothing is stored, because {flaw}");
+        progress::note(&format!("this run shows nothing, because {flaw}"));
+    } else if args.save {
+        let results = results_so_far(session, &session.environment.versions(false)?);
+        Results { figures, ..results }.save(&docs::results_of(name))?;
+        docs::update()?;
+    }
+    Ok(())
+}
+
 async fn measure_growth(
     environment: Environment,
     series: Vec<Series>,
@@ -364,7 +427,7 @@ async fn measure_growth(
     args: MeasureArgs,
 ) -> anyhow::Result<()> {
     let series = if series.is_empty() { Series::value_variants().to_vec() } else { series };
-    let (versions, keys) = (environment.versions()?, args.keys(keys));
+    let (versions, keys) = (environment.versions(true)?, args.keys(keys));
     for series in series {
         let mut session = Session::new(environment.clone(), args.options(3, 1));
         series.measure(&mut session, keys).await?;
@@ -384,7 +447,9 @@ async fn measure_groups(
     requested: &GroupArgs,
     args: MeasureArgs,
 ) -> anyhow::Result<()> {
-    let versions = environment.versions()?;
+    let versions = environment.versions(true)?;
+    let name = if requested.node_cpu.is_some() { docs::LIMITED } else { docs::COMPARISON };
+    let environment = Environment { node_cpu: requested.node_cpu, ..environment };
     let mut session = Session::new(environment, args.options(3, 30));
     let mut table = String::new();
     for groups in Group::select(&requested.only).chunk_by(|a, b| a.is_shared() && b.is_shared()) {
@@ -394,7 +459,7 @@ async fn measure_groups(
         }
         let mut results = results_so_far(&session, &versions);
         if args.save
-            && let Err(error) = docs::save_comparison(&mut results)
+            && let Err(error) = docs::save_comparison(name, &mut results)
         {
             session.fail("saving", &error);
         }
@@ -407,9 +472,11 @@ async fn measure_groups(
 
 fn results_so_far(session: &Session, versions: &str) -> Results {
     let now = humantime::format_rfc3339(std::time::SystemTime::now()).to_string();
+    let limit =
+        session.environment.node_cpu.map(|it| format!(", {it} % of a processor for each node"));
     let header = Header {
         date: now[..10].to_owned(),
-        machine: results::machine(),
+        machine: results::machine() + &limit.unwrap_or_default(),
         versions: versions.to_owned(),
         rounds: session.options.rounds,
         seconds: session.options.seconds,

@@ -1,147 +1,169 @@
 //! What clients notice before, during and after a long job of the servers.
 //!
-//! This process sends the puts itself, so that the load has no gaps and each phase has exact percentiles.
+//! This process sends the puts itself (`open_loop`), so that the load has no gaps.
 
-use std::cell::{Cell, RefCell};
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow};
-use futures::{StreamExt as _, TryStreamExt as _, stream};
-use tokio::time::{Instant, sleep, sleep_until};
+use anyhow::anyhow;
+use tokio::time::{Instant, sleep, timeout};
 use tombolo_bench::usage;
 
-use crate::calls::{self, NAMESPACE, WAIT_LIMIT};
+use crate::calls::WAIT_LIMIT;
+use crate::goals::{self, Figure};
+use crate::open_loop::{self, OpenLoop, Record};
+use crate::processors::Ticks;
 use crate::run::{self, Load};
 use crate::scale::{STORED, of_each_node};
 use crate::servers::Servers;
 use crate::session::Session;
-use crate::statistics::percentile;
 use crate::{idle, progress, report};
 
 const BEFORE: &str = "before";
 const UNPURGED: [&str; 1] = ["tombolo_placement_unpurged_replicas"];
-const WARMUP: Duration = Duration::from_secs(5);
+const WARMUP: Duration = Duration::from_secs(2);
+/// The idle share of the processors that the search for a rate aims at. It is more than a third, because
+/// short trials miss most flushes and compactions.
+const IDLE_WANTED: f64 = 0.4;
+/// With a smaller idle share before the job, the machine was overloaded.
+const IDLE_MIN: f64 = 0.3;
+/// Between which the search for a rate begins.
+const RATES: [u32; 2] = [50, 25_600];
+const TRIALS: u32 = 6;
+const TRIAL: Duration = Duration::from_secs(2);
 
 /// A part of the timeline.
 struct Window {
     /// At its start.
     phase: &'static str,
-    latencies: Vec<Duration>,
+    puts: Record,
     peak_bytes: u64,
+    /// Of the machine, at the start and at the end.
+    ticks: [Ticks; 2],
     /// How many processors all servers have kept busy.
     cores: f64,
     stored: Vec<f64>,
 }
 
-/// Stores all keys of a load, and waits until the servers are idle.
-pub(crate) async fn store(session: &Session, servers: &Servers, load: Load) -> anyhow::Result<()> {
+/// Stores all keys of a load, and runs a job beside `rate` puts a second; by default, as many as leave a
+/// third of the processors idle. Returns the latencies of each phase with the timeline, and the figures.
+/// There are no figures if the machine was overloaded before the job.
+///
+/// # Errors
+/// If the job fails.
+pub(crate) async fn observe(
+    session: &Session,
+    servers: &Servers,
+    (load, rate): (Load, Option<u32>),
+    phase: &'static str,
+    job: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<(String, Vec<Figure>)> {
     progress::show(&format!("storing {} keys", load.keys));
     // The load generator stores the keys before its only get.
     let store = Load { seconds: 1, ..load.gets().at_rate(1.0) };
     run::measure(&session.environment.data, servers, "", 1, store).await?;
-    idle::wait(servers, idle::SETTLED).await
+    idle::wait(servers, idle::SETTLED).await?;
+    let puts = OpenLoop::connect(servers, load).await?;
+    let rate = match rate {
+        Some(rate) => rate,
+        None => find_rate(async |rate| try_rate(servers, &puts, rate).await).await?,
+    };
+    let length = Duration::from_secs(load.seconds.into());
+    let observer = Observer { servers, length, puts: &puts };
+    let (windows, seconds) = tokio::select! {
+        ended = puts.send(rate, 2 * WAIT_LIMIT) => ended.and(Err(anyhow!("the {phase} takes too long"))),
+        observed = observer.run(session.options.rounds, phase, job) => observed,
+    }?;
+    let text = format!(
+        "The {phase} has taken {seconds} s, at {rate} puts a second.\n\n{}\n\
+         Each row is up to {} s:\n\n{}",
+        by_phase(&windows),
+        load.seconds,
+        timeline(&windows)
+    );
+    let setting = format!("{} keys, {rate} puts/s", load.keys);
+    Ok((text, figures(&windows, phase, &setting)))
 }
 
-/// Runs a job beside `rate` puts a second, until the nodes have freed the space of dropped replicas.
-/// Returns the latencies of each phase, and the timeline.
-///
-/// # Errors
-/// If a put or the job fails.
-pub(crate) async fn observe(
-    session: &Session,
-    servers: &Servers,
-    (load, rate): (Load, u32),
-    phase: &'static str,
-    job: impl Future<Output = anyhow::Result<()>>,
-) -> anyhow::Result<String> {
-    let length = Duration::from_secs(load.seconds.into());
-    let observer = Observer { servers, length, latencies: RefCell::default() };
-    tokio::select! {
-        ended = observer.put(load, rate) => ended.and(Err(anyhow!("the {phase} takes too long"))),
-        tables = observer.run(session.options.rounds, phase, job) => tables,
+/// The highest rate that leaves [`IDLE_WANTED`], by bisection of its logarithm.
+async fn find_rate(idle_at: impl AsyncFn(u32) -> anyhow::Result<f64>) -> anyhow::Result<u32> {
+    let [mut low, mut high] = RATES;
+    for _ in 0..TRIALS {
+        let rate = (low * high).isqrt();
+        if IDLE_WANTED <= idle_at(rate).await? { low = rate } else { high = rate }
     }
+    Ok(low)
+}
+
+/// The idle share at a rate; 0 if a put fails.
+async fn try_rate(servers: &Servers, puts: &Arc<OpenLoop>, rate: u32) -> anyhow::Result<f64> {
+    let earlier = Ticks::read()?;
+    puts.send(rate, TRIAL).await?;
+    let share = Ticks::read()?.idle_since(earlier);
+    progress::show(&format!("{rate} puts a second leave {:.0} % idle", 100.0 * share));
+    idle::wait(servers, idle::MOMENT).await?;
+    Ok(if puts.take().failed() == 0 { share } else { 0.0 })
 }
 
 struct Observer<'a> {
     servers: &'a Servers,
     /// Of a window.
     length: Duration,
-    /// Of the puts that have ended in the present window.
-    latencies: RefCell<Vec<Duration>>,
+    puts: &'a OpenLoop,
 }
 
 impl Observer<'_> {
-    /// Overwrites random keys in an open loop, until the time limit.
-    async fn put(&self, load: Load, rate: u32) -> anyhow::Result<()> {
-        let keys = calls::connect(self.servers.endpoints.clone()).await?.namespace(NAMESPACE);
-        let put = async |()| {
-            let key = tombolo_bench::key(rand::random_range(0..load.keys));
-            let mut value = vec![0_u8; load.value_bytes as usize];
-            rand::fill(&mut value[..]);
-            let sent_at = Instant::now();
-            keys.put(key.to_vec(), value).await.context("a put has failed")?;
-            self.latencies.borrow_mut().push(sent_at.elapsed());
-            Ok(())
-        };
-        let start = Instant::now();
-        let times = (0..).map(|number| Duration::from_secs(number) / rate);
-        let times = stream::iter(times.take_while(|time| *time < 2 * WAIT_LIMIT));
-        times
-            .then(|time| sleep_until(start + time))
-            .map(Ok)
-            .try_for_each_concurrent(None, put)
-            .await
-    }
-
+    /// Observes `count` windows before the job, and at most as many while the nodes free the space of dropped
+    /// replicas. Returns them, and the seconds that the job has taken.
     async fn run(
         &self,
-        windows_before: u32,
+        count: u32,
         phase: &'static str,
         job: impl Future<Output = anyhow::Result<()>>,
-    ) -> anyhow::Result<String> {
+    ) -> anyhow::Result<(Vec<Window>, u64)> {
         let mut windows = Vec::new();
         sleep(WARMUP).await;
-        self.latencies.take();
-        for _ in 0..windows_before {
-            windows.push(self.observe(BEFORE).await?);
+        self.puts.take();
+        for _ in 0..count {
+            windows.push(self.observe(BEFORE, sleep(self.length)).await?);
         }
-        let (started_at, has_ended) = (Instant::now(), Cell::new(false));
-        let working = async {
-            job.await?;
-            has_ended.set(true);
-            anyhow::Ok(started_at.elapsed().as_secs())
-        };
-        let observing = async {
-            while !has_ended.get() {
-                windows.push(self.observe(phase).await?);
+        let (started_at, mut job, mut ended) = (Instant::now(), pin!(job), None);
+        while ended.is_none() {
+            // The last window ends with the job, so that calm time does not dilute it.
+            let until = async { ended = timeout(self.length, &mut job).await.ok() };
+            windows.push(self.observe(phase, until).await?);
+        }
+        ended.transpose()?;
+        let seconds = started_at.elapsed().as_secs();
+        for _ in 0..count {
+            let is_freed = of_each_node(self.servers, &UNPURGED).await?.iter().all(|it| *it == 0.0);
+            let phase = if is_freed { "after" } else { "freeing space" };
+            windows.push(self.observe(phase, sleep(self.length)).await?);
+            if is_freed {
+                break;
             }
-            while of_each_node(self.servers, &UNPURGED).await?.iter().any(|it| 0.0 < *it) {
-                windows.push(self.observe("freeing space").await?);
-            }
-            let freed = started_at.elapsed().as_secs();
-            windows.push(self.observe("after").await?);
-            Ok(freed)
-        };
-        let (ended, freed) = tokio::try_join!(working, observing)?;
-        let (phases, length) = (by_phase(&windows), self.length.as_secs());
-        Ok(format!(
-            "The {phase} has taken {ended} s. The nodes have freed the space after \
-             {freed} s.\n\n{phases}\nEach row is {length} s:\n\n{}",
-            timeline(&windows)
-        ))
+        }
+        Ok((windows, seconds))
     }
 
-    async fn observe(&self, phase: &'static str) -> anyhow::Result<Window> {
+    async fn observe(
+        &self,
+        phase: &'static str,
+        until: impl Future<Output = ()>,
+    ) -> anyhow::Result<Window> {
         self.servers.pids().into_iter().try_for_each(usage::reset_peak_memory)?;
         let cpu_us = || usage::of_processes(&self.servers.pids()).map(|it| it.cpu_us);
-        let earlier_us = cpu_us()?;
-        sleep(self.length).await;
-        let cores = cpu_us()?.saturating_sub(earlier_us) as f64 / self.length.as_micros() as f64;
+        let (start, earlier_us, earlier) = (Instant::now(), cpu_us()?, Ticks::read()?);
+        until.await;
+        let cores =
+            cpu_us()?.saturating_sub(earlier_us) as f64 / start.elapsed().as_micros() as f64;
         let peaks = self.servers.pids().into_iter().filter_map(usage::peak_memory);
-        let (peak_bytes, latencies) = (peaks.max().unwrap_or(0), self.latencies.take());
+        let (peak_bytes, puts) = (peaks.max().unwrap_or(0), self.puts.take());
+        let ticks = [earlier, Ticks::read()?];
         // A new node may not listen yet.
         let stored = of_each_node(self.servers, &STORED).await.unwrap_or_default();
-        let window = Window { phase, latencies, peak_bytes, cores, stored };
+        let window = Window { phase, puts, peak_bytes, ticks, cores, stored };
         let ([_, p99, slowest], bytes) =
             (percentiles([&window]), window.stored.iter().sum::<f64>());
         progress::show(&format!(
@@ -154,9 +176,32 @@ impl Observer<'_> {
 
 /// The median, the p99 and the maximum of all puts in these windows, in milliseconds.
 fn percentiles<'a>(windows: impl IntoIterator<Item = &'a Window>) -> [f64; 3] {
-    let mut all = Vec::from_iter(windows.into_iter().flat_map(|it| &it.latencies).copied());
-    all.sort_unstable();
-    [50, 99, 100].map(|percent| percentile(&all, percent) as f64 / 1e3)
+    let latencies = windows.into_iter().flat_map(|it| &it.puts.latencies);
+    open_loop::percentiles(latencies).map(|micros| micros as f64 / 1e3)
+}
+
+/// The idle share of the processors in adjacent windows.
+fn idle_share(windows: &[Window]) -> f64 {
+    let ends = windows.first().zip(windows.last());
+    ends.map_or(0.0, |(first, last)| last.ticks[1].idle_since(first.ticks[0]))
+}
+
+fn failed(windows: &[Window]) -> u64 {
+    windows.iter().map(|it| it.puts.failed()).sum()
+}
+
+fn figures(windows: &[Window], phase: &str, setting: &str) -> Vec<Figure> {
+    let before = &windows[..windows.partition_point(|it| it.phase == BEFORE)];
+    let (idle, base) = (idle_share(before), percentiles(before)[1]);
+    if idle < IDLE_MIN || 0 < failed(before) {
+        return Vec::new();
+    }
+    let ratio = percentiles(windows.iter().filter(|it| it.phase == phase))[1] / base;
+    vec![
+        Figure::new(&format!("idle CPU before a {phase} ({setting}), %"), [100.0 * idle], None),
+        Figure::new(&format!("p99 before the {phase}, ms"), [base], None),
+        Figure::new(&format!("p99 during the {phase} / before"), [ratio], Some(goals::RESHAPING)),
+    ]
 }
 
 fn by_phase(windows: &[Window]) -> String {
@@ -172,7 +217,8 @@ fn by_phase(windows: &[Window]) -> String {
             format!("{p99:.1} ({:.2} ×)", p99 / base),
             format!("{worst:.1}"),
             format!("{slowest:.0}"),
-            format!("{:.2}", phase.iter().map(|it| it.cores).sum::<f64>() / phase.len() as f64),
+            failed(phase).to_string(),
+            format!("{:.0}", 100.0 * idle_share(phase)),
             format!("{:.0} ({:.2} ×)", bytes / 1e6, bytes / base_bytes),
         ]
     };
@@ -182,7 +228,8 @@ fn by_phase(windows: &[Window]) -> String {
         "p99, ms",
         "p99 of the worst window, ms",
         "slowest, ms",
-        "busy cores",
+        "failed",
+        "idle CPU, %",
         "stored at the end, MB",
     ];
     report::table(header, windows.chunk_by(|one, next| one.phase == next.phase).map(row))
@@ -212,4 +259,46 @@ fn timeline(windows: &[Window]) -> String {
         "stored by each node, MB",
     ];
     report::table(header, windows.iter().map(row))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::cells;
+
+    #[tokio::test]
+    async fn the_rate_is_close_below_the_one_that_leaves_too_little() {
+        let find = async |limit: f64| {
+            let idle_at = async |rate: u32| Ok(IDLE_WANTED + 1.0 - f64::from(rate) / limit);
+            find_rate(idle_at).await.unwrap()
+        };
+
+        assert!((2700..=3000).contains(&find(3000.0).await));
+        assert_eq!(find(10.0).await, RATES[0]);
+    }
+
+    #[test]
+    fn a_machine_that_was_overloaded_before_the_job_gives_no_figures() {
+        let with_idle = |idle: f64| {
+            let window = |(phase, millis): (&'static str, u64)| Window {
+                phase,
+                puts: Record {
+                    latencies: vec![Duration::from_millis(millis)],
+                    ..Record::default()
+                },
+                peak_bytes: 0,
+                ticks: [(0.0, 0.0), (100.0, idle)].map(|(all, idle)| Ticks {
+                    all,
+                    idle,
+                    stolen: 0.0,
+                }),
+                cores: 0.0,
+                stored: Vec::new(),
+            };
+            figures(&[(BEFORE, 4), ("split", 10), ("after", 99)].map(window), "split", "")
+        };
+
+        assert_eq!(cells(&goals::table("", &with_idle(35.0)), "during"), ["2.50", "", "≤ 2", "no"]);
+        assert!(with_idle(20.0).is_empty());
+    }
 }

@@ -92,12 +92,17 @@ impl Quantity {
     }
 
     /// Divides each of `ours` by the one of `theirs` in the same round.
-    pub(crate) fn ratio(self, ours: &[&Run], theirs: &[&Run]) -> Option<Spread> {
+    pub(crate) fn ratios(self, ours: &[&Run], theirs: &[&Run]) -> Vec<f64> {
         let ratios = ours.iter().filter_map(|run| {
             let other = theirs.iter().find(|other| other.round == run.round)?;
             Some((self.of)(run)? / (self.of)(other)?)
         });
-        Spread::of(ratios.filter(|ratio| ratio.is_finite()))
+        ratios.filter(|ratio| ratio.is_finite()).collect()
+    }
+
+    /// The spread of [`Self::ratios`].
+    pub(crate) fn ratio(self, ours: &[&Run], theirs: &[&Run]) -> Option<Spread> {
+        Spread::of(self.ratios(ours, theirs))
     }
 }
 

@@ -78,21 +78,25 @@ pub(crate) fn replication(runs: &[&Run]) -> String {
         .collect()
 }
 
-/// Divides each run by that of etcd or of the baseline with the same load and round; empty if there
-/// is none.
+/// Divides each run by those of etcd and of the baseline with the same load and round; empty if there
+/// are none.
 pub(crate) fn ratios(runs: &[&Run]) -> String {
-    let is_reference = |run: &Run| run.target == Target::Etcd || run.is_baseline;
     let groups = equal_measurements(runs);
-    let (references, ours): (Vec<_>, Vec<_>) = groups.iter().partition(|it| is_reference(it[0]));
-    let row = |ours: &Vec<&Run>| {
-        let has_same_load =
-            |it: &Run| (&it.part, load_key(it)) == (&ours[0].part, load_key(ours[0]));
-        let theirs = references.iter().find(|it| has_same_load(it[0]))?;
+    let is_pair = |(ours, theirs): &(&Vec<&Run>, &Vec<&Run>)| {
+        let (ours, theirs) = (ours[0], theirs[0]);
+        let is_reference = match theirs.target {
+            Target::Etcd => ours.target != Target::Etcd,
+            target => target == ours.target && theirs.is_baseline && !ours.is_baseline,
+        };
+        is_reference && (&ours.part, load_key(ours)) == (&theirs.part, load_key(theirs))
+    };
+    let pairs = groups.iter().flat_map(|ours| groups.iter().map(move |theirs| (ours, theirs)));
+    let row = |(ours, theirs): (&Vec<&Run>, &Vec<&Run>)| {
         let ratio = |quantity: Quantity| match quantity.ratio(ours, theirs) {
             Some(ratio) => format!("{:.2} × ({})", ratio.median, range(ratio)),
             None => ABSENT.to_owned(),
         };
-        Some([
+        [
             load_of(ours),
             servers_of(ours[0]),
             if theirs[0].is_baseline { "baseline" } else { "etcd" }.to_owned(),
@@ -100,11 +104,48 @@ pub(crate) fn ratios(runs: &[&Run]) -> String {
             ratio(quantity::P99),
             ratio(quantity::CPU),
             ratio(quantity::BUSIEST_CPU),
-        ])
+        ]
     };
-    let rows: Vec<_> = ours.into_iter().filter_map(row).collect();
+    let rows: Vec<_> = pairs.filter(is_pair).map(row).collect();
     let header = ["load", "path", "against", "per second", "p99", "CPU", "busiest"];
     if rows.is_empty() { String::new() } else { table(header, rows.into_iter()) }
+}
+
+/// Each round that was measured in windows, with what has disturbed it; empty if there is none.
+pub(crate) fn windows(runs: &[Run]) -> String {
+    let row = |run: &Run| {
+        let windows = run.windows?;
+        Some([
+            format!("{}, round {}", load_of(&[run]), run.round),
+            servers_of(run),
+            format!("{:.0}", windows.seconds),
+            quantity::P99.show(&[run]),
+            format!("{:.2}", windows.lateness_p99 as f64 / 1000.0),
+            format!("{:.1}", 100.0 * windows.stolen),
+            match run.target {
+                Target::Etcd => ABSENT.to_owned(),
+                _ => format!("{:.2}, {:.2}", windows.flushing, windows.compacting),
+            },
+            format!("{:.1}", 100.0 * windows.outside),
+        ])
+    };
+    let header = [
+        "windows",
+        "path",
+        "seconds",
+        "p99, ms",
+        "p99 of a timer, ms",
+        "stolen, %",
+        "flushes, compactions, CPU s",
+        "CPU at rest, %",
+    ];
+    let rows = Vec::from_iter(runs.iter().filter_map(row));
+    if rows.is_empty() { String::new() } else { table(header, rows.into_iter()) }
+}
+
+/// Separates the blocks that are not empty by empty lines.
+pub(crate) fn join(blocks: impl IntoIterator<Item = String>) -> String {
+    blocks.into_iter().filter(|block| !block.is_empty()).collect::<Vec<_>>().join("\n")
 }
 
 /// The median, and the range if there are several rounds.
@@ -119,7 +160,7 @@ pub(crate) fn range(spread: Spread) -> String {
     format!("{} to {}", number(spread.min), number(spread.max))
 }
 
-fn number(value: f64) -> String {
+pub(crate) fn number(value: f64) -> String {
     if value < 10.0 { format!("{value:.2}") } else { format!("{value:.0}") }
 }
 
@@ -381,6 +422,18 @@ mod tests {
         assert_eq!(ratios(&[&ours]), "");
         let text = ratios(&[&ours, &baseline]);
         assert_eq!(cells(&text, "tombolo load")[1..3], ["baseline", "0.75 × (0.75 to 0.75)"]);
+    }
+
+    #[test]
+    fn the_baseline_is_compared_with_etcd_and_on_the_same_path() {
+        let baseline = Run { is_baseline: true, ..put(Target::Tombolo, 1, 20.0) };
+        let (library, etcd) = (put(Target::Library, 1, 50.0), put(Target::Etcd, 1, 10.0));
+
+        let text = ratios(&[&baseline, &library, &etcd]);
+
+        assert_eq!(text.lines().count(), 4);
+        assert_eq!(cells(&text, "baseline")[1..3], ["etcd", "2.00 × (2.00 to 2.00)"]);
+        assert_eq!(cells(&text, "library")[1..3], ["etcd", "5.00 × (5.00 to 5.00)"]);
     }
 
     #[test]

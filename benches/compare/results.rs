@@ -10,6 +10,7 @@ use anyhow::Context;
 use serde::{Deserialize, Serialize};
 
 use crate::comparison::Group;
+use crate::goals::Figure;
 use crate::run::Run;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -19,6 +20,9 @@ pub(crate) struct Results {
     /// By part, the headers of runs that an earlier invocation has measured.
     #[serde(default)]
     pub(crate) earlier: BTreeMap<String, Header>,
+    /// Of a measurement that compares Tombolo with itself.
+    #[serde(default)]
+    pub(crate) figures: Vec<Figure>,
     pub(crate) runs: Vec<Run>,
 }
 
@@ -37,7 +41,7 @@ pub(crate) struct Header {
 
 impl Results {
     pub(crate) fn new(header: Header, runs: Vec<Run>) -> Self {
-        Self { header, earlier: BTreeMap::new(), runs }
+        Self { header, earlier: BTreeMap::new(), figures: Vec::new(), runs }
     }
 
     /// How the runs of a part were obtained.
@@ -75,6 +79,9 @@ impl Results {
         let mut text = format!("{},\n", header.trim_end_matches('}'));
         if !self.earlier.is_empty() {
             writeln!(text, "\"earlier\":{},", serde_json::to_string(&self.earlier)?)?;
+        }
+        if !self.figures.is_empty() {
+            writeln!(text, "\"figures\":{},", serde_json::to_string(&self.figures)?)?;
         }
         text.push_str("\"runs\":[");
         for (index, run) in self.runs.iter().enumerate() {
@@ -142,7 +149,7 @@ mod tests {
         let all = Results::load(&path).unwrap();
         let parts: Vec<_> =
             all.runs.iter().map(|run| (&*run.part, all.header_of(&run.part).seconds)).collect();
-        assert_eq!(parts, [(PUTS, 3), (HALF_RATE, 2), (GETS, 2), (STORE, 1)]);
+        assert_eq!(parts, [(PUTS, 3), (GETS, 2), (HALF_RATE, 2), (STORE, 1)]);
         assert_eq!(all.runs[0].cpu, Some(3.0));
     }
 

@@ -14,7 +14,11 @@ use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
 use crate::counters::Counters;
+use crate::latency::Windows;
 use crate::servers::Servers;
+
+/// Enough that a slow call does not delay others.
+pub(crate) const OPEN_LOOP_CLIENTS: u32 = 1024;
 
 /// Each run has its own seed, because a cache would profit from a repeated sequence of keys.
 static NEXT_SEED: AtomicU64 = AtomicU64::new(1);
@@ -46,10 +50,16 @@ pub(crate) enum Operation {
     Commit,
     CommitAcross,
     Transfer,
+    YcsbA,
+    YcsbB,
+    YcsbC,
+    YcsbD,
+    YcsbE,
+    YcsbF,
 }
 
 impl Operation {
-    /// The value of `--op`.
+    /// The value of `--op`, or `ycsb-` and that of `--workload`.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Put => "put",
@@ -57,6 +67,12 @@ impl Operation {
             Self::Commit => "commit",
             Self::CommitAcross => "commit-across",
             Self::Transfer => "transfer",
+            Self::YcsbA => "ycsb-a",
+            Self::YcsbB => "ycsb-b",
+            Self::YcsbC => "ycsb-c",
+            Self::YcsbD => "ycsb-d",
+            Self::YcsbE => "ycsb-e",
+            Self::YcsbF => "ycsb-f",
         }
     }
 }
@@ -104,6 +120,8 @@ pub(crate) struct Load {
     pub(crate) has_documents: bool,
     /// Worker threads of the load generator; one for each processor if `None`.
     pub(crate) generator_threads: Option<u16>,
+    /// Whether it is for the servers of the baseline.
+    pub(crate) is_baseline: bool,
 }
 
 impl Load {
@@ -121,6 +139,7 @@ impl Load {
             has_token: false,
             has_documents: false,
             generator_threads: None,
+            is_baseline: false,
         }
     }
 
@@ -129,7 +148,7 @@ impl Load {
         Self { op: Operation::Get, ..self }
     }
 
-    /// The same load in an open loop, with enough clients that a slow call does not delay others.
+    /// The same load in an open loop.
     pub(crate) fn at_rate(self, operations_per_second: f64) -> Self {
         #[expect(
             clippy::cast_possible_truncation,
@@ -137,7 +156,7 @@ impl Load {
             reason = "measured rates are between 0 and some million"
         )]
         let rate = (operations_per_second as u32).max(1);
-        Self { clients: 1024, rate: Some(rate), ..self }
+        Self { clients: OPEN_LOOP_CLIENTS, rate: Some(rate), ..self }
     }
 }
 
@@ -193,6 +212,8 @@ pub(crate) struct Run {
     pub(crate) link_bytes: Option<f64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) counters: Option<Counters>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) windows: Option<Windows>,
     /// Not stored.
     #[serde(skip)]
     pub(crate) per_client: PerClient,
@@ -201,7 +222,7 @@ pub(crate) struct Run {
 impl Run {
     /// A run without results yet.
     pub(crate) fn new(part: &str, round: u32, load: Load) -> Self {
-        let Load { target, op, clients, rate, value_bytes, keys, .. } = load;
+        let Load { target, op, clients, rate, value_bytes, keys, is_baseline, .. } = load;
         Self {
             part: part.to_owned(),
             round,
@@ -213,7 +234,7 @@ impl Run {
             keys,
             shards: 0,
             regions: 1,
-            is_baseline: false,
+            is_baseline,
             operations: 0,
             warmup_operations: 0,
             errors: 0,
@@ -229,6 +250,7 @@ impl Run {
             visible_p99: None,
             link_bytes: None,
             counters: None,
+            windows: None,
             per_client: PerClient::default(),
         }
     }
@@ -285,7 +307,8 @@ pub(crate) async fn measure(
     let mut command = Command::new(program);
     let op_name = op.name();
     let pids: Vec<String> = servers.pids().iter().map(u32::to_string).collect();
-    command.args(["load", "--output", "json", "--target", target.argument(), "--op", op_name]);
+    command.args(["load", "--output", "json", "--target", target.argument()]);
+    command.args(op_name.strip_prefix("ycsb-").map_or(["--op", op_name], |it| ["--workload", it]));
     let endpoints = if target == Target::Http { &servers.http_ports() } else { &servers.endpoints };
     command.args(["--endpoints", &endpoints.join(","), "--server-pids", &pids.join(",")]);
     command.arg("--disk").arg(data);

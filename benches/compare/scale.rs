@@ -13,7 +13,7 @@ use crate::variant::{SHARED_DISK, Variant};
 use crate::{counters, idle, progress, report};
 
 const SHARDS: u16 = 48;
-pub(crate) const PUTS_PER_SECOND: u32 = 1000;
+const PUTS_PER_SECOND: u32 = 1000;
 /// Nodes and replicas. The first is the base, and the last a control, in which nothing is saved.
 const SHAPES: [(u16, u16); 4] = [(3, 3), (6, 3), (12, 3), (6, 6)];
 /// So many that nearly every put adds a key.

@@ -22,6 +22,8 @@ use tombolo_demo::layout::{LayoutOptions, NodePlan, Tuning};
 use tombolo_demo::processes::{Fleet, ProcessSpec, log_tail};
 use tombolo_demo::{ports, readiness, search};
 
+use crate::cgroup::Limit;
+
 /// The region that serves the load, and the others.
 pub(crate) const REGIONS: [&str; 5] = ["us", "eu", "ap", "sa", "af"];
 /// Between two regions, in each direction.
@@ -40,10 +42,12 @@ static UNUSED_PORTS: Mutex<Vec<u16>> = Mutex::new(Vec::new());
 #[derive(Clone, Debug)]
 pub(crate) struct Environment {
     pub(crate) tombolo: PathBuf,
-    /// An earlier server to compare with.
+    /// Another server to compare with.
     pub(crate) baseline: Option<PathBuf>,
     pub(crate) etcd: PathBuf,
     pub(crate) data: PathBuf,
+    /// The percentage of a processor that each node may use.
+    pub(crate) node_cpu: Option<u32>,
 }
 
 /// The shape of a cluster of Tombolo.
@@ -92,6 +96,7 @@ pub(crate) struct Servers {
     first_port: u16,
     /// The number of keys that gets have stored, and the size of their values.
     stored: Cell<(u64, u32)>,
+    limits: Vec<Limit>,
 }
 
 #[derive(Debug)]
@@ -184,13 +189,23 @@ impl Environment {
             directory,
             first_port,
             stored: Cell::default(),
+            limits: Vec::new(),
         };
         let servers = Servers { endpoints: servers.endpoints_of(REGIONS[0]), ..servers };
         servers.wait_until_balanced().await?;
         if secure {
             self.create_token(&servers)?;
         }
-        Ok(servers)
+        self.limit(servers).await
+    }
+
+    /// Limits the CPU time of each node, if requested. Stops the servers if that fails.
+    async fn limit(&self, servers: Servers) -> anyhow::Result<Servers> {
+        let limit = |pid| Some(Limit::new(pid, self.node_cpu?));
+        match servers.pids().into_iter().filter_map(limit).collect::<anyhow::Result<_>>() {
+            Ok(limits) => Ok(Servers { limits, ..servers }),
+            Err(error) => servers.stop().await.and(Err(error)),
+        }
     }
 
     /// Starts three etcd members.
@@ -231,7 +246,7 @@ impl Environment {
             };
             servers.wait_until(is_healthy).await?;
         }
-        Ok(servers)
+        self.limit(servers).await
     }
 
     /// Starts the server of [`crate::echo`].
@@ -255,18 +270,23 @@ impl Environment {
         Ok(directory.keep())
     }
 
-    /// The versions of both databases.
+    /// The versions of the server, and if `compares`, of what it is compared with.
     ///
     /// # Errors
-    /// If one of the programs cannot run, the baseline included.
-    pub(crate) fn versions(&self) -> anyhow::Result<String> {
-        if let Some(baseline) = &self.baseline {
-            output_of(baseline, ["--version"])?;
+    /// If one of the programs cannot run.
+    pub(crate) fn versions(&self, compares: bool) -> anyhow::Result<String> {
+        let version = |program: &Path| {
+            let text = output_of(program, ["--version"])?;
+            anyhow::Ok(text.lines().next().unwrap_or_default().trim().replace(" Version:", ""))
+        };
+        let mut versions = vec![version(&self.tombolo)?];
+        if compares {
+            versions.push(version(&self.etcd)?);
         }
-        let tombolo = output_of(&self.tombolo, ["--version"])?;
-        let etcd = output_of(&self.etcd, ["--version"])?;
-        let first_line = |text: &str| text.lines().next().unwrap_or_default().trim().to_owned();
-        Ok(format!("{}, {}", first_line(&tombolo), first_line(&etcd).replace(" Version:", "")))
+        if let Some(baseline) = self.baseline.as_ref().filter(|_| compares) {
+            versions.push(format!("baseline {}", version(baseline)?));
+        }
+        Ok(versions.join(", "))
     }
 
     /// The server's default, from the example of its configuration.
@@ -294,6 +314,7 @@ impl Servers {
             processes: Processes::Fleet(fleet, names),
             directory,
             stored: Cell::default(),
+            limits: Vec::new(),
         })
     }
 
@@ -463,6 +484,7 @@ impl Servers {
     /// # Errors
     /// If the data cannot be removed.
     pub(crate) async fn stop(self) -> anyhow::Result<()> {
+        drop(self.limits);
         match &self.processes {
             Processes::Demo(demo) => {
                 demo.fleet().kill_all().await?;

@@ -1,5 +1,6 @@
 //! A series of measurements with common options, which collects their results.
 
+use crate::comparison::CLIENTS;
 use crate::counters::Totals;
 use crate::run::{self, Load, Run, Target};
 use crate::servers::{Environment, Servers};
@@ -63,6 +64,29 @@ impl Session {
     pub(crate) fn puts(&self, target: Target, clients: u32) -> Load {
         let Options { seconds, generator_threads, .. } = self.options;
         Load { generator_threads, ..Load::puts(target, clients, seconds) }
+    }
+
+    /// The usual puts for each side of the comparison: etcd, the server, and the baseline if there is one.
+    pub(crate) fn sides(&self) -> Vec<Load> {
+        let ours = self.puts(Target::Tombolo, CLIENTS);
+        let baseline =
+            self.environment.baseline.as_ref().map(|_| Load { is_baseline: true, ..ours });
+        [Load { target: Target::Etcd, ..ours }, ours].into_iter().chain(baseline).collect()
+    }
+
+    /// Starts the cluster that a load is for.
+    ///
+    /// # Errors
+    /// If a node does not start.
+    pub(crate) async fn start(&self, shards: Option<u16>, load: Load) -> anyhow::Result<Servers> {
+        let mut environment = self.environment.clone();
+        if let Some(baseline) = environment.baseline.take().filter(|_| load.is_baseline) {
+            environment.tombolo = baseline;
+        }
+        match load.target {
+            Target::Etcd => environment.start_etcd().await,
+            _ => environment.start_tombolo(shards, 1).await,
+        }
     }
 
     /// Measures and records one run, and returns it.

@@ -24,6 +24,7 @@ use crate::variant::{SHARED_DISK, Variant};
 use crate::{counters, idle, progress, report};
 
 const QUICK_KEYS: u64 = 20_000;
+const SMALL_KEYS_MAX: u64 = 1_000_000;
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct SizeArgs {
@@ -65,6 +66,11 @@ impl SizeArgs {
         Variant::parse(&[&*budget, SHARED_DISK], &session.environment)?
             .start(&session.environment, cluster)
             .await
+    }
+
+    /// Whether jobs on this data take seconds instead of minutes.
+    pub(crate) const fn is_small(self) -> bool {
+        self.keys <= SMALL_KEYS_MAX
     }
 
     /// Puts to all keys.

@@ -1,51 +1,26 @@
 //! What clients notice while a region's shards double.
 
-use anyhow::Context;
-
-use crate::run::{self, Load};
+use crate::goals::Figure;
 use crate::servers::{Cluster, Servers};
 use crate::session::Session;
 use crate::size::SizeArgs;
-use crate::{calls, idle, phases, progress};
+use crate::{calls, phases};
 
-/// The first load leaves the store's upper levels empty, and puts are cheaper until they have filled them.
-const HIGHEST_RATE_WINDOWS: u32 = 8;
-
-/// Returns the latencies of each phase, and the timeline. `rate` is by default half of the highest.
+/// As [`phases::observe`].
 ///
 /// # Errors
-/// If a put fails, or the split does not end.
+/// If the split does not end.
 pub(crate) async fn measure(
     session: &Session,
     size: SizeArgs,
     rate: Option<u32>,
-) -> anyhow::Result<String> {
+) -> anyhow::Result<(String, Vec<Figure>)> {
     let cluster = Cluster { shards: session.options.shards, ..Cluster::REGION };
     let load = size.load(session);
     let measure = async |servers: &Servers| {
-        phases::store(session, servers, load).await?;
-        let rate = match rate {
-            Some(rate) => rate,
-            None => half_of_highest_rate(session, servers, load).await?,
-        };
-        let tables =
-            Box::pin(phases::observe(session, servers, (load, rate), "split", split(servers)))
-                .await?;
-        Ok(format!("{} shards double, at {rate} puts a second. {tables}", servers.shards))
+        Box::pin(phases::observe(session, servers, (load, rate), "split", split(servers))).await
     };
     size.start(session, cluster).await?.stop_after(measure).await
-}
-
-async fn half_of_highest_rate(
-    session: &Session,
-    servers: &Servers,
-    load: Load,
-) -> anyhow::Result<u32> {
-    progress::show("finding the highest rate");
-    let load = Load { seconds: HIGHEST_RATE_WINDOWS * load.seconds, ..load };
-    let run = run::measure(&session.environment.data, servers, "", 1, load).await?;
-    idle::wait(servers, idle::SETTLED).await?;
-    load.at_rate(run.throughput / 2.0).rate.context("no rate")
 }
 
 async fn split(servers: &Servers) -> anyhow::Result<()> {

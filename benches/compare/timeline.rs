@@ -22,7 +22,7 @@ const SLICE: Duration = Duration::from_millis(200);
 const PROBES_PER_SECOND: u32 = 100;
 const SLOWEST_SHOWN: usize = 10;
 /// The threads that flush, compact, and fill segments of the log.
-const THREADS: [&str; 3] = ["rocksdb:high", "rocksdb:low", "raftlog-helper"];
+pub(crate) const THREADS: [&str; 3] = ["rocksdb:high", "rocksdb:low", "raftlog-helper"];
 /// With less CPU time in a slice, they count as idle.
 const ACTIVE_MS: f64 = 3.0;
 /// Those of the threads in milliseconds of CPU time, then syncs of over 5 ms, and removed results.

@@ -93,6 +93,7 @@ mod tests {
             baseline: baseline.map(PathBuf::from),
             etcd: PathBuf::new(),
             data: PathBuf::new(),
+            node_cpu: None,
         };
         Variant::parse(changes, &environment)
     }

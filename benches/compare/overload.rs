@@ -1,0 +1,116 @@
+//! What succeeds when far too many puts are offered, and how soon the servers recover.
+
+use std::time::Duration;
+
+use crate::comparison::{CLIENTS, MANY_CLIENTS, on_new_cluster};
+use crate::goals::{self, Figure};
+use crate::open_loop::{OpenLoop, percentiles};
+use crate::run::{Load, Target};
+use crate::servers::Servers;
+use crate::session::Session;
+use crate::{idle, report};
+
+const HIGHEST: &str = "the highest rate";
+const OVERLOAD: &str = "three times the highest rate";
+const LARGE: &str = "values of 1 MiB";
+const OFFERED: f64 = 3.0;
+/// The most that the load generator can have. Fewer would hold the puts back, and protect the servers.
+const OVERLOAD_CLIENTS: u32 = 65_536;
+/// The share of the highest rate at which latency is measured.
+const MODEST: f64 = 0.1;
+const STEP: Duration = Duration::from_millis(500);
+/// Latency is normal again after so many steps in a row whose p99 is at most twice the earlier one.
+const NORMAL_STEPS: usize = 4;
+const STEPS_BEFORE: u32 = 10;
+const STEPS_MAX: u32 = 120;
+const LARGE_KEYS: u64 = 100;
+/// In the error of the load generator.
+const ALL_FAILED: &str = "no call succeeded";
+
+/// Runs all rounds, each path on a new cluster. Returns the table of the runs, and the figures.
+///
+/// # Errors
+/// If servers do not start, or no small put of a run succeeds.
+pub(crate) async fn measure(session: &mut Session) -> anyhow::Result<(String, Vec<Figure>)> {
+    let mut figures = Vec::new();
+    for target in [Target::Tombolo, Target::Library] {
+        let (load, mut rounds) = (session.puts(target, CLIENTS), Vec::new());
+        for round in 1..=session.options.rounds {
+            let work = async |session: &mut Session, servers: &Servers| {
+                measure_round(session, servers, round, load).await
+            };
+            rounds.push(on_new_cluster(session, session.options.shards, load, work).await?);
+        }
+        let rows = [
+            ("successful puts under overload / highest rate", Some(goals::OVERLOADED_RATE)),
+            ("seconds until the last of these puts has ended", None),
+            ("seconds from then until latency is normal", Some(goals::RECOVERY_SECONDS)),
+            ("failed puts of 64 clients with 1 MiB, %", None),
+        ];
+        for (index, (name, goal)) in rows.into_iter().enumerate() {
+            let values = Vec::from_iter(rounds.iter().map(|it| it[index]));
+            figures.push(Figure::new(&format!("{}: {name}", target.path()), values, goal));
+        }
+    }
+    Ok((report::details(&session.runs), figures))
+}
+
+async fn measure_round(
+    session: &mut Session,
+    servers: &Servers,
+    round: u32,
+    load: Load,
+) -> anyhow::Result<[f64; 4]> {
+    let mut highest: f64 = 0.0;
+    for clients in [CLIENTS, MANY_CLIENTS] {
+        let run = session.measure_alone(servers, HIGHEST, round, Load { clients, ..load }).await?;
+        highest = highest.max(run.throughput);
+    }
+    let modest = load.at_rate(MODEST * highest).rate.unwrap_or(1);
+    let puts = OpenLoop::connect(servers, load).await?;
+    puts.send(modest, STEP * STEPS_BEFORE).await?;
+    let [_, p99_before, _] = percentiles(&puts.take().latencies);
+
+    let offered = Load { clients: OVERLOAD_CLIENTS, warmup: 0, ..load.at_rate(OFFERED * highest) };
+    let overloaded = session.measure(servers, OVERLOAD, round, offered).await?;
+    let (ended_at, mut steps) = (std::time::Instant::now(), Vec::new());
+    while recovery(&steps).is_none() && ended_at.elapsed() < STEP * STEPS_MAX {
+        let started = ended_at.elapsed();
+        puts.send(modest, STEP).await?;
+        steps.push((started, percentiles(&puts.take().latencies)[1] <= 2 * p99_before));
+    }
+    let recovered = recovery(&steps).unwrap_or_else(|| ended_at.elapsed());
+
+    idle::wait(servers, idle::MOMENT).await?;
+    let large = Load { value_bytes: 1 << 20, keys: LARGE_KEYS, ..load };
+    let failed_share = match session.measure(servers, LARGE, round, large).await {
+        Ok(run) => run.errors as f64 / (run.errors + run.operations) as f64,
+        Err(error) if error.to_string().contains(ALL_FAILED) => 1.0,
+        Err(error) => return Err(error),
+    };
+    Ok([
+        overloaded.throughput / highest,
+        (overloaded.operations as f64 / overloaded.throughput - f64::from(load.seconds)).max(0.0),
+        recovered.as_secs_f64(),
+        100.0 * failed_share,
+    ])
+}
+
+/// The start of the first [`NORMAL_STEPS`] normal steps in a row.
+fn recovery(steps: &[(Duration, bool)]) -> Option<Duration> {
+    steps.windows(NORMAL_STEPS).find(|row| row.iter().all(|it| it.1)).map(|row| row[0].0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lull_is_no_recovery() {
+        let normal = [false, true, true, true, false, true, true, true, true];
+        let steps = Vec::from_iter((0..).map(Duration::from_secs).zip(normal));
+
+        assert_eq!(recovery(&steps[..8]), None);
+        assert_eq!(recovery(&steps), Some(Duration::from_secs(5)));
+    }
+}
