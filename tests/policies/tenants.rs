@@ -105,6 +105,8 @@ async fn a_pass_looks_at_what_has_changed_and_at_a_few_others_in_turn() {
     let mut changed = agenda.changed(&replicas);
     changed.retain(|it| !it.is_system());
     assert_eq!(changed, [id_of(&world, "t7")].into());
+    // A node stops only when its replicas are released.
+    drop(replicas);
     world.stop().await;
 }
 
