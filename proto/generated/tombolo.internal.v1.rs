@@ -3375,7 +3375,7 @@ pub struct ShardStatus {
     pub incarnation: u32,
     #[prost(uint32, tag = "4")]
     pub state: u32,
-    /// The namespaces with a quota, as far as they are counted.
+    /// Of the namespaces with a quota: the sizes that are new to the caller, and a few others in turn.
     #[prost(message, repeated, tag = "5")]
     pub quota_sizes: ::prost::alloc::vec::Vec<QuotaSize>,
     #[prost(uint64, repeated, tag = "6")]
@@ -4585,6 +4585,7 @@ pub struct Heartbeat {
     pub time: u64,
     /// The peer's own report, then those that the caller requested. Empty if the peer holds back every
     /// subscription, and only shows that the connection works.
+    /// From level 4 on, it is also empty once when the peer stops serving the namespace.
     #[prost(message, repeated, tag = "3")]
     pub reports: ::prost::alloc::vec::Vec<Report>,
     /// The release level of the peer's region; 0 is the first.
@@ -6524,6 +6525,9 @@ pub struct SummarizeNodeRequest {
     /// The caller has just started, or has missed samples.
     #[prost(bool, tag = "2")]
     pub include_history: bool,
+    /// The caller takes a sample of the only region, so the figures may omit `at_risk`.
+    #[prost(bool, tag = "3")]
+    pub is_for_sample: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SummarizeNodeResponse {

@@ -557,6 +557,11 @@ impl ShardStore {
         self.inner.view.read().frontiers.clone()
     }
 
+    /// Returns the entry of `actor` in each of the [frontiers](Self::frontiers).
+    pub fn writes_of(&self, actor: Actor) -> BTreeMap<NamespaceId, u64> {
+        self.inner.view.read().frontiers.iter().map(|(&id, it)| (id, it.get(actor))).collect()
+    }
+
     /// Returns the namespaces that have data or a recorded policy in this shard.
     pub fn active_namespaces(&self) -> BTreeSet<NamespaceId> {
         let view = self.inner.view.read();

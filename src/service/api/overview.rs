@@ -81,17 +81,41 @@ struct Overview {
     channels: LinkChannels,
     tasks: Tasks,
     started_at: SystemTime,
+    for_readers: Readings,
+    for_samples: Readings,
+    past: Mutex<Past>,
+    peers: Mutex<BTreeMap<RegionId, Arc<Peer>>>,
+    /// The schemas and modules that this node is known to have.
+    found_files: Mutex<BTreeSet<AttachmentId>>,
+    suspects: Mutex<namespaces::Suspects>,
+}
+
+/// What the figures of the nodes are collected for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    Reader,
+    /// A sample of a cluster's only region. It counts no writes at risk, and so needs no row for each namespace.
+    Sample,
+}
+
+/// The latest figures for one [`Purpose`].
+#[derive(Default)]
+struct Readings {
     /// Of this node; `None` if they could not be read.
     figures: Mutex<Option<internal::NodeFigures>>,
     figures_refresh: Refresh,
     /// Of all nodes of the region.
     gathered: Mutex<Option<Arc<Gathered>>>,
     gathered_refresh: Refresh,
-    past: Mutex<Past>,
-    peers: Mutex<BTreeMap<RegionId, Arc<Peer>>>,
-    /// The schemas and modules that this node is known to have.
-    found_files: Mutex<BTreeSet<AttachmentId>>,
-    suspects: Mutex<namespaces::Suspects>,
+}
+
+impl Overview {
+    const fn readings(&self, purpose: Purpose) -> &Readings {
+        match purpose {
+            Purpose::Reader => &self.for_readers,
+            Purpose::Sample => &self.for_samples,
+        }
+    }
 }
 
 impl OverviewApi {
@@ -114,10 +138,8 @@ impl OverviewApi {
             channels: links.channels(),
             tasks: Tasks { node: tasks.clone(), shutdown: shutdown.clone() },
             started_at: SystemTime::now(),
-            figures: Mutex::default(),
-            figures_refresh: Refresh::default(),
-            gathered: Mutex::default(),
-            gathered_refresh: Refresh::default(),
+            for_readers: Readings::default(),
+            for_samples: Readings::default(),
             past: Mutex::default(),
             peers: Mutex::default(),
             found_files: Mutex::default(),
@@ -188,11 +210,11 @@ impl OverviewApi {
         let overview = &self.0;
         let deadline = deadline.min(Instant::now() + RESPONSE_TIME);
         tokio::join!(
-            overview.gather().finished(),
+            overview.gather(Purpose::Reader).finished(),
             overview.fetch_regions(message.include_traffic, deadline)
         );
         let stopping = || Reason::Draining.status("this node is stopping", &[]);
-        let gathered = overview.gathered.lock().clone().ok_or_else(stopping)?;
+        let gathered = overview.for_readers.gathered.lock().clone().ok_or_else(stopping)?;
         let after_seconds = message.history_after_time.map_or(i64::MIN, |time| time.seconds);
         let parts = Parts {
             nodes: message.include_nodes,

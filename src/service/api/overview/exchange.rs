@@ -24,7 +24,7 @@ use tombolo_shard::catalog::Region;
 use tonic::{Request, Response, Status};
 
 use super::{
-    Overview, OverviewApi, Parts,
+    Overview, OverviewApi, Parts, Purpose,
     assemble::Source,
     gather::lacks_service,
     history::History,
@@ -281,9 +281,12 @@ impl Overview {
         let (topology, deadline) = (self.gateway.topology(), Instant::now() + SERVE_TIME);
         let regions = topology.peers();
         if name == topology.region_name {
-            let runs = regions.iter().map(|region| self.probe(region)).chain([self.gather()]);
+            let runs = regions
+                .iter()
+                .map(|region| self.probe(region))
+                .chain([self.gather(Purpose::Reader)]);
             join_all(runs.map(|run| run.finished_soon(deadline))).await;
-            let gathered = self.gathered.lock().clone()?;
+            let gathered = self.for_readers.gathered.lock().clone()?;
             return Some((self.summarize(&gathered, parts).1, gathered.at.elapsed()));
         }
         let region = regions.iter().find(|region| region.name == name)?;

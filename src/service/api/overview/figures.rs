@@ -16,7 +16,7 @@ use tombolo_proto::{
 use tombolo_shard::{Shard, ShardError, catalog::Region};
 use tonic::{Request, Response, Status};
 
-use super::{Overview, OverviewApi};
+use super::{Overview, OverviewApi, Purpose};
 use crate::{edge::convert::to_millis, nodes::api::NodeApi};
 
 /// All nodes ask at the same time for a sample, and share one reading.
@@ -34,7 +34,8 @@ impl NodeSummaryService for OverviewApi {
     ) -> Result<Response<internal::SummarizeNodeResponse>, Status> {
         let (overview, (_, extensions, message)) = (&self.0, request.into_parts());
         NodeApi::check_identity(&overview.gateway, &extensions, message.identity)?;
-        let figures = overview.own_figures().await;
+        let purpose = if message.is_for_sample { Purpose::Sample } else { Purpose::Reader };
+        let figures = overview.own_figures(purpose).await;
         // All nodes call each other, and each reads only what the other says about itself.
         let pb::GetClusterResponse { node_id, version, mut nodes, .. } = overview.cluster.cluster();
         nodes.retain(|node| node.node_id == node_id);
@@ -54,24 +55,31 @@ impl NodeSummaryService for OverviewApi {
 
 impl Overview {
     /// `None` if they cannot be read in time.
-    pub(super) async fn own_figures(self: &Arc<Self>) -> Option<internal::NodeFigures> {
+    pub(super) async fn own_figures(
+        self: &Arc<Self>,
+        purpose: Purpose,
+    ) -> Option<internal::NodeFigures> {
         let overview = Arc::clone(self);
         let work = async move {
             let (reader, missing) = (Arc::clone(&overview), overview.missing_files().await);
-            let read = tombolo_tasks::try_blocking(move || reader.read_figures(&missing));
+            let read = tombolo_tasks::try_blocking(move || reader.read_figures(&missing, purpose));
             let figures = read.await.ok();
-            *overview.figures.lock() = figures;
+            *overview.readings(purpose).figures.lock() = figures;
         };
-        let run = self.figures_refresh.start(&self.tasks, MAX_AGE, work);
+        let run = self.readings(purpose).figures_refresh.start(&self.tasks, MAX_AGE, work);
         tokio::time::timeout(READ_TIMEOUT, run.finished()).await.ok()?;
-        self.figures.lock().clone()
+        self.readings(purpose).figures.lock().clone()
     }
 
     /// Blocks on the disk if other regions lack writes.
-    fn read_figures(&self, missing_files: &BTreeSet<AttachmentId>) -> internal::NodeFigures {
+    fn read_figures(
+        &self,
+        missing_files: &BTreeSet<AttachmentId>,
+        purpose: Purpose,
+    ) -> internal::NodeFigures {
         let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
         let of_shard = |shard: &Shard| {
-            let figures = self.shard_figures(shard);
+            let figures = self.shard_figures(shard, purpose);
             figures
                 .inspect_err(|error| tracing::debug!(%error, "cannot read a shard's figures"))
                 .ok()
@@ -103,7 +111,11 @@ impl Overview {
         }
     }
 
-    fn shard_figures(&self, shard: &Shard) -> Result<internal::ShardFigures, ShardError> {
+    fn shard_figures(
+        &self,
+        shard: &Shard,
+        purpose: Purpose,
+    ) -> Result<internal::ShardFigures, ShardError> {
         let (store, actor) = (shard.store(), shard.actor());
         let open = self.gateway.shards().open_conflicts(shard);
         let (ledgers, stuck) = (store.ledger_sizes(), shard.stuck_commits().into_iter());
@@ -114,11 +126,13 @@ impl Overview {
             stuck_commits: stuck.map(|(id, age)| (id.0.into(), age.as_secs_f64())).collect(),
             ..Default::default()
         };
-        for (namespace, frontier) in shard.own_figures(store.frontiers()) {
+        for (namespace, writes) in shard.own_figures(store.writes_of(actor)) {
             if !namespace.is_system() {
-                figures.writes += frontier.get(actor);
+                figures.writes += writes;
             }
-            figures.at_risk.extend(self.risk_of(shard, namespace)?);
+            if purpose == Purpose::Reader {
+                figures.at_risk.extend(self.risk_of(shard, namespace)?);
+            }
         }
         Ok(figures)
     }

@@ -13,7 +13,7 @@ use tombolo_proto::{
 use tombolo_shard::catalog::Node;
 use tonic::{Code, Status};
 
-use super::{Overview, figures::merge_namespaces, refresh::Run};
+use super::{Overview, Purpose, figures::merge_namespaces, refresh::Run};
 use crate::{
     api::region::link::merge_links,
     edge::{access::Caller, every_node::call_nodes, forward::RESPONSE_BYTES_MAX, reason::Reason},
@@ -66,19 +66,19 @@ struct Answer {
 
 impl Overview {
     /// Updates `gathered`, unless it is fresh. The run ends within [`NODE_TIMEOUT`].
-    pub(super) fn gather(self: &Arc<Self>) -> Run {
+    pub(super) fn gather(self: &Arc<Self>, purpose: Purpose) -> Run {
         let overview = Arc::clone(self);
-        self.gathered_refresh.start(&self.tasks, MAX_AGE, async move {
-            let gathered = overview.ask_all_nodes().await;
-            *overview.gathered.lock() = Some(Arc::new(gathered));
+        self.readings(purpose).gathered_refresh.start(&self.tasks, MAX_AGE, async move {
+            let gathered = overview.ask_all_nodes(purpose).await;
+            *overview.readings(purpose).gathered.lock() = Some(Arc::new(gathered));
         })
     }
 
-    async fn ask_all_nodes(self: &Arc<Self>) -> Gathered {
+    async fn ask_all_nodes(self: &Arc<Self>, purpose: Purpose) -> Gathered {
         let (at, topology) = (Instant::now(), self.gateway.topology());
         let others = topology.other_nodes();
-        let answers = call_nodes(&others, NODE_TIMEOUT, |node| self.ask_node(node));
-        let (own, answers) = tokio::join!(self.own_figures(), answers);
+        let answers = call_nodes(&others, NODE_TIMEOUT, |node| self.ask_node(node, purpose));
+        let (own, answers) = tokio::join!(self.own_figures(purpose), answers);
         let mut links = vec![links_in(own.as_ref())];
         let mut figures = BTreeMap::from_iter(own.map(|own| (topology.node, own)));
         let (mut clusters, unreachable) = (BTreeMap::new(), self.gateway.missing_names(&answers));
@@ -101,12 +101,13 @@ impl Overview {
         Gathered { at, nodes, replicas, placement, links, figures }
     }
 
-    async fn ask_node(&self, node: &Node) -> Result<Answer, Status> {
+    async fn ask_node(&self, node: &Node, purpose: Purpose) -> Result<Answer, Status> {
         let (include_history, sent_at) = (self.past.lock().has_gap(), Instant::now());
         let identity = Some(self.gateway.identity_to(node.id));
         let mut client = NodeSummaryServiceClient::new(self.gateway.channels().get(&node.raft)?)
             .max_decoding_message_size(RESPONSE_BYTES_MAX);
-        let request = internal::SummarizeNodeRequest { identity, include_history };
+        let is_for_sample = purpose == Purpose::Sample;
+        let request = internal::SummarizeNodeRequest { identity, include_history, is_for_sample };
         let response = match client.summarize_node(request).await {
             Ok(response) => response.into_inner(),
             Err(status) if lacks_service(&status) => return self.ask_older_node(node).await,

@@ -14,7 +14,7 @@ use std::{
 use prost::Message as _;
 use tombolo_proto::{internal::v1 as internal, v1 as pb};
 
-use super::{Overview, Parts, gather::Gathered, summary::writes_at_risk, timestamp};
+use super::{Overview, Parts, Purpose, gather::Gathered, summary::writes_at_risk, timestamp};
 use crate::edge::convert::to_millis;
 
 pub(crate) const SAMPLE_SECONDS: u32 = 5;
@@ -130,9 +130,11 @@ impl Overview {
             if previous.as_deref().is_some_and(is_late) {
                 self.past.lock().is_filled = false;
             }
-            self.gather().finished().await;
+            let is_alone = self.gateway.topology().regions().len() == 1;
+            let purpose = if is_alone { Purpose::Sample } else { Purpose::Reader };
+            self.gather(purpose).finished().await;
             pass.pause_for(until_due());
-            let gathered = self.gathered.lock().clone();
+            let gathered = self.readings(purpose).gathered.lock().clone();
             let Some(gathered) = gathered else { continue };
             // The timer and the clock drift apart, so the timer may end a moment early.
             if previous.as_ref().is_some_and(|it| Arc::ptr_eq(it, &gathered)) {
