@@ -145,6 +145,8 @@ impl Protocol for Calls {
 
     /// Half the smallest limit that a node can have.
     const FRAME_BYTES_MAX: usize = 32 << 10;
+    /// A node stops reading at 4,096. Calls would then wait in the transport, and run after their deadline.
+    const UNANSWERED_MAX: usize = 3072;
 
     async fn open(
         &self,

@@ -799,7 +799,7 @@ impl KvService for Node {
             request.calls.into_iter().map(move |call| node.clone().reply_to(call).boxed())
         };
         let respond = |replies| v1::MultiplexResponse { replies };
-        let limits = tombolo_net::ServeLimits { calls: 1000, frame_bytes: 1 << 20 };
+        let limits = tombolo_net::ServeLimits { calls: 4096, frame_bytes: 1 << 20 };
         let replies = tombolo_net::serve(request.into_inner(), start, limits, |_| 100, respond);
         Ok(Response::new(replies.take_until(broken).boxed()))
     }

@@ -68,3 +68,22 @@ async fn all_calls_leave_a_silent_node() {
     // Before the keepalive closes the connection.
     assert_eq!(put_all(&keys, Duration::from_secs(6)).await.len(), 0);
 }
+
+#[tokio::test]
+async fn calls_wait_in_the_client_before_a_node_would_stop_reading_them() {
+    const MANY: usize = 4000;
+    let region = Region::start(1).await;
+    let keys = connect(&region).await;
+    let put_many = async |seconds| {
+        let deadline = Duration::from_secs(seconds);
+        let put = |key: usize| keys.put(key.to_string(), "v").deadline(deadline).into_future();
+        join_all((0..MANY).map(put)).await.iter().filter(|it| it.is_ok()).count()
+    };
+    assert_eq!(put_many(60).await, MANY);
+
+    region.state.lock().calls.clear();
+    (0..2 * MANY).for_each(|_| region.fail(None, "put", Fault::Hang));
+    assert_eq!(put_many(2).await, 0);
+    let sent = region.calls("put").iter().filter(|it| it.is_multiplexed).count();
+    assert!(sent <= 3072, "{sent}");
+}

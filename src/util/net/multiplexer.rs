@@ -48,6 +48,8 @@ pub trait Protocol: Send + Sync + 'static {
 
     /// A frame takes no more calls if they would exceed this size.
     const FRAME_BYTES_MAX: usize;
+    /// Further calls stay in the queue, where their callers can still withdraw them.
+    const UNANSWERED_MAX: usize = usize::MAX;
 
     /// Opens a stream.
     fn open(
@@ -193,7 +195,7 @@ impl<P: Protocol> Sender<P> {
         waiting: &mut VecDeque<Queued<P>>,
     ) -> Option<Status> {
         loop {
-            let frames = self.frames.clone();
+            let (frames, may_send) = (self.frames.clone(), self.pending.len() < P::UNANSWERED_MAX);
             // All branches are cancel safe.
             tokio::select! {
                 biased;
@@ -208,7 +210,7 @@ impl<P: Protocol> Sender<P> {
                     }
                 }
                 // While the transport sends the last frame, calls accumulate for the next one.
-                room = frames.reserve(), if !waiting.is_empty() => {
+                room = frames.reserve(), if may_send && !waiting.is_empty() => {
                     let Ok(room) = room else {
                         return Some(Status::unavailable("the connection is closed"));
                     };
@@ -224,18 +226,22 @@ impl<P: Protocol> Sender<P> {
     /// Builds a frame from the first of the waiting calls.
     fn next_frame(&mut self, protocol: &P, waiting: &mut VecDeque<Queued<P>>) -> P::CallFrame {
         let (mut calls, mut bytes) = (Vec::with_capacity(waiting.len()), 0);
-        while let Some(next) = waiting.front() {
+        while self.pending.len() < P::UNANSWERED_MAX
+            && let Some(next) = waiting.front()
+        {
+            if next.reply.is_closed() {
+                // The caller was dropped.
+                waiting.pop_front();
+                continue;
+            }
             bytes += P::size_of(&next.call);
             if P::FRAME_BYTES_MAX < bytes && !calls.is_empty() {
                 break;
             }
             let Some(Queued { call, reply }) = waiting.pop_front() else { break };
-            // Otherwise, the caller was dropped.
-            if !reply.is_closed() {
-                calls.push((self.next_id, call));
-                self.pending.insert(self.next_id, reply);
-                self.next_id += 1;
-            }
+            calls.push((self.next_id, call));
+            self.pending.insert(self.next_id, reply);
+            self.next_id += 1;
         }
         protocol.encode(calls)
     }
