@@ -4,6 +4,10 @@
 //! only up to the *flushed* position. To bound both the log and the replay, the store is flushed
 //! when the log after the last flush has grown enough, or after some time.
 //!
+//! Replicas apply the same writes, so they would reach each limit at the same moment, and no quorum could
+//! avoid the flushes and the compactions after them. So each flush comes at a random part of the limits,
+//! including the size at which RocksDB itself would flush.
+//!
 //! Retained are:
 //! * all entries after the flushed position;
 //! * `raft_log.retain_bytes` over all groups, on every replica, since each may become the next
@@ -21,6 +25,7 @@
 //! One task serves all groups, because they share one store. It wakes up every [`CHECK_INTERVAL`],
 //! and does nothing on an idle node.
 
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use tombolo_raftlog::{LogErasure, LogError};
@@ -34,6 +39,8 @@ use crate::open_groups::OpenGroups;
 use crate::types::run_blocking;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The parts of its limits at which a flush can come. Smaller flushes cause more compactions.
+const TURN_PERCENTS: RangeInclusive<u32> = 65..=95;
 /// For followers that are catching up, a multiple of the usual log may be retained...
 const CATCH_UP_FACTOR: u64 = 4;
 /// ...or, if that is more, this fraction (1/n) of the disk space that would be free without the
@@ -51,6 +58,8 @@ pub(crate) struct PurgeDriver {
     flush_interval: Duration,
     flush_log_bytes: u64,
     flushed_at: Instant,
+    /// The part of the limits at which the next flush comes.
+    turn_percent: u32,
 }
 
 impl PurgeDriver {
@@ -63,6 +72,7 @@ impl PurgeDriver {
             flush_log_bytes: config.storage.flush_log_bytes,
             groups,
             flushed_at: Instant::now(),
+            turn_percent: rand::random_range(TURN_PERCENTS),
         }
     }
 
@@ -120,16 +130,19 @@ impl PurgeDriver {
         // Flushing does not help groups whose data is being restored: their log cannot be purged.
         let complete = groups.iter().filter(|group| group.rebuilding().is_none());
         let log_bytes: u64 = complete.map(unflushed).sum();
-        let by_bytes = self.flush_log_bytes <= log_bytes;
-        let by_time = self.flush_interval <= self.flushed_at.elapsed();
+        let percent = u64::from(self.turn_percent);
+        let by_bytes = self.flush_log_bytes * percent / 100 <= log_bytes
+            || percent <= self.store.memtable_percent();
+        let by_time = self.flush_interval * self.turn_percent / 100 <= self.flushed_at.elapsed();
         (by_bytes || by_time) && groups.iter().any(is_unflushed)
     }
 
     async fn flush(&mut self) -> Result<(), std::io::Error> {
         let started = Instant::now();
         let store = self.store.clone();
-        run_blocking(move || store.flush()).await?;
+        run_blocking(move || store.flush_slowly()).await?;
         self.flushed_at = Instant::now();
+        self.turn_percent = rand::random_range(TURN_PERCENTS);
         tracing::debug!(millis = started.elapsed().as_millis(), "flushed the data store");
         self.update_flushed().await
     }

@@ -257,7 +257,7 @@ impl Steward {
         let shard = group.shard();
         let flush = run_blocking(move || match store.durable_position(shard)? {
             Some(durable) if 1 <= durable.index => Ok(()),
-            Some(_) | None => store.flush(),
+            Some(_) | None => store.flush_slowly(),
         });
         let flushed = timeout(STEP_TIMEOUT / 2, flush).await.map_err(|_| Wait::Snapshot)?;
         flushed.map_err(|error| Wait::Failed(error.to_string()))?;

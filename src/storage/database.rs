@@ -5,18 +5,24 @@ use std::{
     fs::{self, File},
     io,
     ops::Deref,
-    path::Path,
-    sync::atomic::{AtomicU32, AtomicU64},
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, AtomicU64},
+    },
     time::Instant,
 };
 
 use parking_lot::{Mutex, RwLock};
-use rocksdb::{DB, LiveFile, ReadOptions, ReadTier, WriteBatch, WriteOptions, properties};
+use rocksdb::{
+    DB, IngestExternalFileOptions, LiveFile, ReadOptions, ReadTier, WriteBatch, WriteOptions,
+    properties,
+};
 use tokio::sync::watch;
 use tombolo_core::ShardId;
 use tombolo_files::if_found;
 
-use crate::{StorageError, damage, files::Files, in_memory, inventory::Inventory};
+use crate::{StorageError, damage, files::Files, in_memory, inventory::Inventory, pace::Pace};
 
 /// Its data is not complete: the data of shards is read through [`crate::pairs`].
 pub(crate) struct Database {
@@ -25,6 +31,7 @@ pub(crate) struct Database {
     pub(crate) write_options: WriteOptions,
     blocking_options: ReadOptions,
     in_memory_options: ReadOptions,
+    pub(crate) pace: Arc<Pace>,
     /// The format version of the store.
     pub(crate) format: AtomicU32,
     /// The number of keys that shards have written or deleted.
@@ -63,6 +70,7 @@ impl Database {
             write_options,
             blocking_options: ReadOptions::default(),
             in_memory_options,
+            pace: Arc::default(),
             format: AtomicU32::new(format),
             written_keys: AtomicU64::default(),
             inventory: Mutex::default(),
@@ -94,9 +102,19 @@ impl Database {
         shard: ShardId,
         batch: WriteBatch,
     ) -> Result<(), StorageError> {
-        self.db
-            .write_opt(batch, &self.write_options)
-            .map_err(|error| self.error(Some(shard), &error))
+        let written = self.db.write_opt(batch, &self.write_options);
+        self.set_pace();
+        written.map_err(|error| self.error(Some(shard), &error))
+    }
+
+    /// Adds table files. RocksDB may stop all writes until it has flushed for that.
+    pub(crate) fn ingest(
+        &self,
+        options: &IngestExternalFileOptions,
+        files: Vec<PathBuf>,
+    ) -> Result<(), rocksdb::Error> {
+        let _hurry = self.pace.hurry();
+        self.db.ingest_external_file_opts(options, files)
     }
 
     /// Whether a snapshot is older than this sequence number.

@@ -30,6 +30,7 @@ use crate::{
     files::Files,
     format,
     layout::{self, Keys, Meta, STORE_OWNER_KEY},
+    pace::Pace,
     pairs::Buffers,
     pause::CompactionPause,
     shard::{Position, Shard, ShardStore},
@@ -56,7 +57,9 @@ const OPTIONS_WITHOUT_SETTER: &str = concat!(
     // file spans their keys (`split`).
     "sst_partitioner_factory={id=SstPartitionerFixedPrefixFactory;length=2};",
     // Checksums of blocks cannot reveal a bit that flips before its file is written.
-    "memtable_protection_bytes_per_key=2;paranoid_file_checks=true",
+    "memtable_protection_bytes_per_key=2;paranoid_file_checks=true;",
+    // Flushes and compactions can pause only between two reads or writes (`pace`).
+    "writable_file_max_buffer_size=65536;compaction_readahead_size=131072",
 );
 
 /// A node's data store. Clones share it. It closes when the last one is dropped.
@@ -205,7 +208,8 @@ impl Store {
         damage::set_aside(&files, dir, &db_dir)?;
         start_threads(dir)?;
         let mut options = db_options(config, &files);
-        let pause = CompactionPause::of(&mut options);
+        let pause = CompactionPause::default();
+        let pace = Pace::of(&mut options, memtable_bytes(&config), pause.clone());
         let open = || {
             let found = names_in(&db_dir)?;
             files.check_manifest(&db_dir)?;
@@ -219,7 +223,7 @@ impl Store {
             }
             Ok::<_, StorageError>(Database::new(db, files.clone(), version))
         };
-        let db = open().or_else(|error| {
+        let mut db = open().or_else(|error| {
             // Other errors may be caused by a newer version's files, which must be left alone.
             if !error.is_damaged_file() {
                 return Err(error);
@@ -228,6 +232,7 @@ impl Store {
             damage::set_aside(&files, dir, &db_dir)?;
             open()
         })?;
+        db.pace = pace;
         snapshot_install::clean_leftovers(&files, dir)?;
         copy::clean_leftovers(&files, dir)?;
         split::clean_leftovers(&db)?;
@@ -316,6 +321,15 @@ impl Store {
     /// # Errors
     /// If the data cannot be written.
     pub fn flush(&self) -> Result<(), StorageError> {
+        let _hurry = self.engine.db.pace.hurry();
+        self.flush_slowly()
+    }
+
+    /// Like [`flush`](Self::flush), but with pauses for the clients of a busy store (`pace.rs`).
+    ///
+    /// # Errors
+    /// If the data cannot be written.
+    pub fn flush_slowly(&self) -> Result<(), StorageError> {
         if Bug::UnflushedPurge.is_on() {
             return Ok(());
         }
@@ -419,7 +433,7 @@ pub(crate) fn db_options(config: StoreConfig, files: &Files) -> Options {
     options.set_bottommost_compression_options(WINDOW_BITS, LAST_LZ4_LEVEL, 0, 0, true);
     blobs::configure(&mut options, &cache);
 
-    options.set_write_buffer_size((config.memtable_bytes / 2).max(MEMTABLE_BYTES_MIN));
+    options.set_write_buffer_size(memtable_bytes(&config));
     options.set_max_write_buffer_number(3);
     options.set_target_file_size_base(32 << 20);
     options.set_max_bytes_for_level_base(128 << 20);
@@ -428,7 +442,8 @@ pub(crate) fn db_options(config: StoreConfig, files: &Files) -> Options {
     options.set_max_file_opening_threads(1);
     options.set_skip_stats_update_on_db_open(true);
     options.set_max_background_jobs(2);
-    options.set_bytes_per_sync(1 << 20);
+    // A sync of the Raft log may have to wait for this much.
+    options.set_bytes_per_sync(256 << 10);
     options.set_avoid_unnecessary_blocking_io(true);
 
     options.set_manifest_preallocation_size(64 << 10);
@@ -444,8 +459,13 @@ pub(crate) fn db_options(config: StoreConfig, files: &Files) -> Options {
     options
 }
 
-/// Starts the two threads that flush and compact for the whole process, unless they run. Replicas do
-/// this work at the same moment, so at normal priority it would delay every quorum.
+/// The size of one memtable. Another one fills while it is flushed.
+fn memtable_bytes(config: &StoreConfig) -> usize {
+    (config.memtable_bytes / 2).max(MEMTABLE_BYTES_MIN)
+}
+
+/// Starts the two threads that flush and compact for the whole process, unless they run. At normal
+/// priority, they would delay requests whenever they cannot pause (`pace.rs`).
 fn start_threads(dir: &Path) -> Result<(), StorageError> {
     let mut env = Env::new().map_err(|error| StorageError::engine(None, &error))?;
     let started = tombolo_tasks::start_maintenance_threads(move || {

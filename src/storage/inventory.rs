@@ -213,7 +213,7 @@ impl Store {
         self.engine.delete_and_mark(shard)?;
         // If a transfer is still ending, the purge removes its files.
         self.discard_received(shard)?;
-        self.flush()
+        self.flush_slowly()
     }
 
     /// Returns the shards with data or a partly received snapshot, open or not, but no unfinished
@@ -247,7 +247,7 @@ impl Store {
                 inventory.lock().marks.remove(&mark.shard);
             }
         }
-        self.flush()
+        self.flush_slowly()
     }
 }
 

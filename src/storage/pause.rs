@@ -9,20 +9,15 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rocksdb::Options;
-use tombolo_encrypted_env::before_compaction_writes;
 
 /// The end of a store's latest pause. Clones share it.
 #[derive(Clone, Default)]
 pub(crate) struct CompactionPause(Arc<Mutex<Option<Instant>>>);
 
 impl CompactionPause {
-    /// Returns the pause of the database that will be opened with these options.
-    pub(crate) fn of(options: &mut Options) -> Self {
-        let pause = Self::default();
-        let shared = pause.clone();
-        before_compaction_writes(options, move || thread::sleep(shared.remaining()));
-        pause
+    /// Blocks until the end of the pause.
+    pub(crate) fn wait(&self) {
+        thread::sleep(self.remaining());
     }
 
     /// Begins or renews the pause. A compaction that is already waiting continues for one write.

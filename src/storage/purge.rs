@@ -101,7 +101,7 @@ impl Store {
         self.engine.buffers.write_back()?;
         self.engine.finish_portions()?;
         let erased_at = self.engine.db.latest_sequence_number();
-        self.flush()?;
+        self.flush_slowly()?;
         let shards = erased.iter().map(|&(_, shard)| shard).collect();
         let dropped_bytes = dropped.iter().map(|&shard| self.engine.disk_bytes(shard)).sum();
         let (store, phase) = (self.clone(), Phase::Snapshots);

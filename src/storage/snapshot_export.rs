@@ -28,6 +28,7 @@ use crate::{
     engine::Engine,
     layout::{self, Keys, Meta},
     pairs::{Pairs, Pinned},
+    rests::Rests,
     shard::{Shard, decode_membership},
     snapshot_chunk::{ChunkWriter, read_chunk},
 };
@@ -83,7 +84,7 @@ pub(crate) fn export(
         .name(format!("export-{shard}"))
         .stack_size(STACK_BYTES)
         .spawn(move || {
-            serve(&pairs, &metadata_tx, &request_rx);
+            serve(&owner, &pairs, &metadata_tx, &request_rx);
             // In this order, so that dropping the engine closes the store.
             drop((pairs, owner));
         })
@@ -191,7 +192,12 @@ fn thread_exited(shard: ShardId) -> StorageError {
 
 /// The thread's main function: pins the state, then responds to requests until the channel is
 /// closed.
-fn serve(pairs: &Pairs, metadata: &SyncSender<Metadata>, requests: &Receiver<Request>) {
+fn serve(
+    engine: &Engine,
+    pairs: &Pairs,
+    metadata: &SyncSender<Metadata>,
+    requests: &Receiver<Request>,
+) {
     let shard = pairs.shard;
     let mut pinned = PinnedShard {
         snapshot: pairs.pin(),
@@ -200,6 +206,7 @@ fn serve(pairs: &Pairs, metadata: &SyncSender<Metadata>, requests: &Receiver<Req
         next: Some(layout::shard_start(shard)),
         totals: SnapshotTotals::default(),
         audit: Audit::default(),
+        rests: Rests::new(engine),
     };
     // Sending fails only if the caller no longer waits.
     let _ = metadata.send(pinned.metadata());
@@ -232,6 +239,8 @@ struct PinnedShard<'a> {
     /// Totals of the chunks read so far.
     totals: SnapshotTotals,
     audit: Audit,
+    /// Only for chunks that are sent. Clients may be waiting for an audit.
+    rests: Rests<'a>,
 }
 
 impl PinnedShard<'_> {
@@ -247,9 +256,10 @@ impl PinnedShard<'_> {
     }
 
     fn chunk(&mut self, number: u64) -> Result<Option<SnapshotChunk>, StorageError> {
+        self.rests.begin_step();
         let start = usize::try_from(number).ok().and_then(|index| self.starts.get(index));
-        if let Some(start) = start {
-            let (data, _, _) = self.read(start)?;
+        if let Some(start) = start.cloned() {
+            let (data, _, _) = self.read(&start)?;
             let crc = crc32fast::hash(&data);
             return Ok(Some(SnapshotChunk { number, data, crc }));
         }
@@ -284,6 +294,7 @@ impl PinnedShard<'_> {
             key.truncate(SHARD_BYTES);
             key.extend_from_slice(&rest);
             self.audit.add(self.shard, &key, &value);
+            self.rests.after_pair(key.len() + value.len());
         }
         let crc = crc32fast::hash(&data);
         let number = self.totals.chunks;
@@ -295,7 +306,7 @@ impl PinnedShard<'_> {
 
     /// Returns the chunk that starts at `start`, its number of pairs, and the start of the next
     /// chunk.
-    fn read(&self, start: &[u8]) -> Result<(Bytes, u64, Option<Vec<u8>>), StorageError> {
+    fn read(&mut self, start: &[u8]) -> Result<(Bytes, u64, Option<Vec<u8>>), StorageError> {
         let mut pairs = self.snapshot.iterate(start.to_vec()..layout::shard_end(self.shard), false);
         pairs.seek_to_first();
         let mut chunk = ChunkWriter::new();
@@ -310,6 +321,7 @@ impl PinnedShard<'_> {
                 break;
             }
             chunk.add(&key[SHARD_BYTES..], value);
+            self.rests.after_pair(key.len() + value.len());
             pairs.advance();
         }
         pairs.check()?;

@@ -37,6 +37,8 @@ use crate::{
 
 /// Size at which a new table file is started, in bytes.
 const FILE_BYTES: u64 = 32 << 20;
+/// So many files must not land in level 0, where RocksDB would soon delay the writes of all shards.
+const MANY_FILES: usize = 4;
 /// Age at which a partially received snapshot is removed when the store opens.
 const LEFTOVER_AGE: Duration = Duration::from_hours(1);
 
@@ -389,6 +391,10 @@ impl ShardStore {
         if received.claim.shard != shard.id {
             return Err(StorageError::UnknownShard { shard: received.claim.shard });
         }
+        if MANY_FILES <= received.files.len() {
+            let _hurry = shard.engine.db.pace.hurry();
+            self.store().wait_for_level_0(|| true);
+        }
         let mut applying = shard.applying.lock();
         shard.pairs.check_not_dropped()?;
         shard.engine.note_stored(shard.id);
@@ -411,7 +417,7 @@ impl ShardStore {
         }
         shard.is_sealed.fetch_or(received.seal.is_some(), Ordering::SeqCst);
         shard.pairs.replace(|| {
-            let ingested = shard.engine.db.ingest_external_file_opts(&options, files);
+            let ingested = shard.engine.db.ingest(&options, files);
             // An error here is not recorded as damage, because these files are not part of the
             // store yet.
             ingested.map_err(|error| StorageError::engine(Some(shard.id), &error))

@@ -44,6 +44,7 @@ use crate::{
     engine::Engine,
     format,
     layout::{self, Keys, Kind, Meta},
+    rests::Rests,
 };
 
 /// The copy waits at this many files in level 0. RocksDB slows down all writes at 20.
@@ -154,15 +155,15 @@ impl ShardStore {
         if store.engine.pause.end().is_none_or(|it| PAUSE_DISTANCE <= it.elapsed()) {
             self.pause_compactions();
         }
-        // The memtable grows during a long flush.
-        for _ in 0..2 {
+        // The memtable grows during the first flush, which may be large.
+        for flush in [Store::flush_slowly, Store::flush] {
             if self.sealed().is_some() || store.has_little_to_flush() {
                 break;
             }
             if FLUSH_LEVEL_0_FILES_MAX <= store.level_0_files() {
                 return Ok(false);
             }
-            store.flush()?;
+            flush(&store)?;
         }
         Ok(true)
     }
@@ -305,12 +306,15 @@ impl ShardStore {
         let Some(plan) = plan else { return Ok(None) };
         self.check_room(0)?;
         if plan.needs_flush {
-            self.store().flush()?;
+            let flush = if self.sealed().is_some() { Store::flush } else { Store::flush_slowly };
+            flush(&self.store())?;
         }
+        let rests = &mut Rests::new(&shard.engine);
         let portion = if self.sealed().is_some() {
-            Portion::read(shard, plan, || false)
+            Portion::read(shard, plan, rests, || false)
         } else {
-            let read = || Portion::read(shard, plan, || !self.copies_in_background());
+            rests.begin_step();
+            let read = || Portion::read(shard, plan, rests, || !self.copies_in_background());
             let portion = tombolo_tasks::run_at_lowest_priority("split", read);
             portion.map_err(|source| StorageError::io(&shard.engine.dir, source))?
         };
@@ -320,17 +324,6 @@ impl ShardStore {
     /// False once clients wait for the copy, or it is abandoned.
     fn copies_in_background(&self) -> bool {
         self.sealed().is_none() && self.preparation().is_some()
-    }
-
-    /// Table files that came during a compaction of level 0 would have to pass through all levels.
-    fn wait_for_level_0(&self) {
-        let (store, deadline) = (self.store(), Instant::now() + COMPACTION_WAIT_MAX);
-        while COMPACTING_LEVEL_0_FILES <= store.level_0_files()
-            && self.copies_in_background()
-            && Instant::now() < deadline
-        {
-            thread::sleep(POLL_INTERVAL);
-        }
     }
 
     /// Reads a portion without the mirror's lock, and writes it with that.
@@ -343,7 +336,7 @@ impl ShardStore {
         };
         let copied = read.and_then(|mut portion| {
             if portion.tables.is_some() {
-                self.wait_for_level_0();
+                self.store().wait_for_level_0(|| self.copies_in_background());
             }
             let mut mirror = shard.pairs.lock_mirror();
             let Some(mirror) = mirror.as_mut() else { return Ok(None) };
@@ -362,8 +355,19 @@ impl ShardStore {
 
 impl Store {
     fn level_0_files(&self) -> u64 {
-        let level_0 = self.engine.db.property_value(properties::num_files_at_level(0));
-        level_0.ok().flatten().and_then(|it| it.parse().ok()).unwrap_or(0)
+        self.engine.db.level_0_files()
+    }
+
+    /// Waits for the end of a compaction of level 0, while the caller `may_wait`. Table files that came during
+    /// it would be added to level 0, and have to pass through all levels.
+    pub(crate) fn wait_for_level_0(&self, may_wait: impl Fn() -> bool) {
+        let deadline = Instant::now() + COMPACTION_WAIT_MAX;
+        while COMPACTING_LEVEL_0_FILES <= self.level_0_files()
+            && may_wait()
+            && Instant::now() < deadline
+        {
+            thread::sleep(POLL_INTERVAL);
+        }
     }
 
     /// Whether a seal would gain nothing from [`ShardStore::flush_ahead`].

@@ -22,6 +22,8 @@ const BUSY_TIME_MAX: Duration = Duration::from_secs(5);
 /// A step may copy what the rate limit allows in this time.
 const STEP_SECONDS: u64 = 4;
 const WRITES_AGE_MAX: Duration = Duration::from_secs(1);
+/// A longer step has rested by itself.
+const REST_MAX: Duration = Duration::from_millis(100);
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
 /// The records that show whether a namespace has typed values.
 const SAMPLE_KEYS: usize = 256;
@@ -114,7 +116,7 @@ impl Copier {
         let quiet = self.applied.get_or_insert_with(|| (sum, Instant::now())).1.elapsed();
         // While clients write, the copy rests for as long as it has worked, or waited for a processor.
         let rest = if quiet < WRITES_AGE_MAX && bytes > 0 { work } else { Duration::ZERO };
-        time_at_rate(bytes, rate).saturating_sub(work).max(rest)
+        time_at_rate(bytes, rate).saturating_sub(work).max(rest.min(REST_MAX))
     }
 
     /// Finds rules for the stored namespaces that the catalog does not list.

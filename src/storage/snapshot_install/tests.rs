@@ -90,6 +90,35 @@ fn an_installed_shard_equals_its_source_and_other_shards_are_unchanged() {
     assert_eq!(dump(&shard).records.len(), expected.records.len());
 }
 
+#[test]
+fn a_snapshot_with_many_files_is_installed_after_the_compaction_of_level_0() {
+    let (_source_dir, _source_store, source) = source();
+    let (_dir, store, shard) = fresh();
+    let (db, neighbor) = (&store.engine.db, store.shard(ShardId(2)).unwrap());
+    db.set_options(&[("disable_auto_compactions", "true")]).unwrap();
+    for wall in 0..8 {
+        run_write(&neighbor, write(wall, vec![put("key", "value")]));
+        store.flush().unwrap();
+    }
+    let mut export = source.export().unwrap();
+    for chunk in chunks(&mut export) {
+        // Each interruption ends a file.
+        receive(&mut store.begin_install(SHARD, "one").unwrap(), &chunk);
+    }
+    let install = store.begin_install(SHARD, "one").unwrap();
+    let received = install.finish(export.totals().unwrap()).unwrap();
+    assert!(MANY_FILES <= received.files.len());
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            std::thread::sleep(Duration::from_millis(300));
+            db.set_options(&[("disable_auto_compactions", "false")]).unwrap();
+        });
+        shard.install(received).unwrap();
+        assert!(db.level_0_files() < 4);
+    });
+}
+
 fn apply_membership(shard: &ShardStore) -> (Position, Bytes) {
     let position = position(shard.applied().unwrap().index + 1);
     let members = Bytes::from_static(b"members");

@@ -80,7 +80,7 @@ impl Tables {
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
         // The store does not record an error as damage, because it does not own the files yet.
-        let ingested = self.db.ingest_external_file_opts(&options, paths);
+        let ingested = self.db.ingest(&options, paths);
         ingested.map_err(|error| StorageError::engine(None, &error))
     }
 }

@@ -25,7 +25,10 @@ mod rewrite;
 mod table_writer;
 
 pub use crate::{
-    ffi::cached_env, files::EncryptedFiles, listing::ListedFile, pacing::before_compaction_writes,
+    ffi::cached_env,
+    files::EncryptedFiles,
+    listing::ListedFile,
+    pacing::{BackgroundIo, before_background_io},
     table_writer::TableWriter,
 };
 

@@ -1,4 +1,4 @@
-// A rate limiter for RocksDB that only tells pacing.rs about each write of a compaction.
+// A rate limiter for RocksDB that only tells pacing.rs about each read and write of a flush or compaction.
 //
 // After an upgrade of RocksDB, compare `rocksdb_ratelimiter_t` with db/c.cc.
 
@@ -15,16 +15,20 @@ struct rocksdb_ratelimiter_t {
 namespace {
 
 using namespace rocksdb;
-using Call = void (*)(const void* hook);
+using Call = void (*)(const void* hook, bool is_flush, bool is_write);
+using Release = void (*)(const void* hook);
 
 class Pacer final : public RateLimiter {
  public:
-  Pacer(const void* hook, Call call, Call release) : hook_(hook, release), call_(call) {}
+  Pacer(const void* hook, Call call, Release release)
+      : RateLimiter(Mode::kAllIo), hook_(hook, release), call_(call) {}
 
   using RateLimiter::Request;
-  // Flushes have a higher priority. So have compactions that begin a file while writes are delayed.
-  void Request(const int64_t, const Env::IOPriority priority) override {
-    if (priority == Env::IO_LOW) call_(hook_.get());
+  // Jobs that begin a file while writes are delayed have neither of these priorities.
+  void Request(const int64_t, const Env::IOPriority priority, Statistics*, OpType type) override {
+    if (priority == Env::IO_HIGH || priority == Env::IO_LOW) {
+      call_(hook_.get(), priority == Env::IO_HIGH, type == OpType::kWrite);
+    }
   }
 
   // RocksDB divides larger writes.
@@ -36,13 +40,13 @@ class Pacer final : public RateLimiter {
   int64_t GetTotalRequests(const Env::IOPriority) const override { return 0; }
 
  private:
-  std::unique_ptr<const void, Call> hook_;
+  std::unique_ptr<const void, Release> hook_;
   Call call_;
 };
 
 }  // namespace
 
 // Takes over `hook`. Only an allocation can throw, which ends the process, as it does in Rust.
-extern "C" rocksdb_ratelimiter_t* tombolo_pacer(const void* hook, Call call, Call release) noexcept {
+extern "C" rocksdb_ratelimiter_t* tombolo_pacer(const void* hook, Call call, Release release) noexcept {
   return new rocksdb_ratelimiter_t{std::make_shared<Pacer>(hook, call, release)};
 }

@@ -1,4 +1,4 @@
-//! Lets a running compaction wait. RocksDB's own pause waits for its end, and also stops flushes.
+//! Lets a running flush or compaction wait. RocksDB's own pause waits for its end, and stops both kinds.
 
 #![expect(unsafe_code, reason = "the bindings cannot define a rate limiter")]
 
@@ -9,14 +9,31 @@ use librocksdb_sys::{
 };
 use rocksdb::{AsRawPtr as _, Options};
 
-type Call = unsafe extern "C" fn(*const c_void);
+type Call = unsafe extern "C" fn(*const c_void, bool, bool);
+type Release = unsafe extern "C" fn(*const c_void);
 
-unsafe extern "C" {
-    fn tombolo_pacer(hook: *const c_void, call: Call, release: Call) -> *mut rocksdb_ratelimiter_t;
+/// What a job of RocksDB is about to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackgroundIo {
+    /// A write, or a read that verifies the new file.
+    Flush,
+    CompactionRead,
+    CompactionWrite,
 }
 
-/// Makes compactions call `hook` before each write, of about a megabyte. A panic in it ends the process.
-pub fn before_compaction_writes<F: Fn() + Send + Sync + 'static>(options: &mut Options, hook: F) {
+unsafe extern "C" {
+    fn tombolo_pacer(
+        hook: *const c_void,
+        call: Call,
+        release: Release,
+    ) -> *mut rocksdb_ratelimiter_t;
+}
+
+/// Makes flushes and compactions call `hook` before each read and write. A panic in it ends the process.
+pub fn before_background_io<F: Fn(BackgroundIo) + Send + Sync + 'static>(
+    options: &mut Options,
+    hook: F,
+) {
     let hook = Box::into_raw(Box::new(hook));
     // SAFETY: both functions get only this `F`. The options are borrowed exclusively, and copy the shared
     // pointer of the limiter, which is allocated as `rocksdb_ratelimiter_destroy` expects.
@@ -27,10 +44,18 @@ pub fn before_compaction_writes<F: Fn() + Send + Sync + 'static>(options: &mut O
     }
 }
 
-unsafe extern "C" fn call<F: Fn()>(hook: *const c_void) {
+unsafe extern "C" fn call<F: Fn(BackgroundIo)>(
+    hook: *const c_void,
+    is_flush: bool,
+    is_write: bool,
+) {
     // SAFETY: the limiter that calls this owns the hook.
     let hook = unsafe { &*hook.cast::<F>() };
-    hook();
+    hook(match (is_flush, is_write) {
+        (true, _) => BackgroundIo::Flush,
+        (false, false) => BackgroundIo::CompactionRead,
+        (false, true) => BackgroundIo::CompactionWrite,
+    });
 }
 
 unsafe extern "C" fn release<F>(hook: *const c_void) {

@@ -158,7 +158,7 @@ impl Purges {
             }
             ends.push((shard, end));
         }
-        self.with_store(|store| store.flush()).await?;
+        self.with_store(|store| store.flush_slowly()).await?;
         let bytes = shards.iter().map(|shard| shard.group().log_bytes()).sum();
         loop {
             let mut remaining = None;
