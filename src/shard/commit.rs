@@ -315,14 +315,18 @@ impl Shard {
         &self,
         write: &Write,
         deadline: Instant,
-    ) -> Result<Option<Place<'_>>, ShardError> {
-        let stop = |parts: &Parts| self.inner.queue.stop_of(parts, write.namespace);
-        let obstacle = |parts: &Parts| parts.holder_of_any(write).or_else(|| stop(parts));
-        if obstacle(&self.store().parts()).is_none() {
-            return Ok(None);
-        }
+    ) -> Result<Place<'_>, ShardError> {
         let place = self.inner.queue.enter_for(write);
-        self.wait_for_parts(obstacle, deadline).await.map(|()| Some(place))
+        self.wait_for_parts(|parts| self.obstacle_to(write, parts), deadline).await.map(|()| place)
+    }
+
+    /// Whether a client's write must [wait](Self::wait_for_keys).
+    pub(crate) fn is_obstructed(&self, write: &Write) -> bool {
+        self.obstacle_to(write, &self.store().parts()).is_some()
+    }
+
+    fn obstacle_to(&self, write: &Write, parts: &Parts) -> Option<Attempt> {
+        parts.holder_of_any(write).or_else(|| self.inner.queue.stop_of(parts, write.namespace))
     }
 
     /// Waits until no part obstructs a command. New ones are held back for a moment, or until the result is dropped.

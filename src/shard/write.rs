@@ -75,11 +75,10 @@ impl Shard {
         let (mut actor, mut time) = (self.actor(), self.next_timestamp(deadline).await?);
         let (mut _place, mut awaited_turn) = (None, None);
         loop {
-            if self.store().has_parts()
-                && self.is_leader()
-                && let Some(place) = Box::pin(self.wait_for_keys(write, deadline)).await?
-            {
-                _place = Some(place);
+            if self.store().has_parts() && self.is_leader() && self.is_obstructed(write) {
+                // Writes of other keys must not wait behind this one.
+                awaited_turn = None;
+                _place = Some(Box::pin(self.wait_for_keys(write, deadline)).await?);
                 // The wait may have been long.
                 Box::pin(self.admit(write, deadline)).await?;
                 time = self.next_timestamp(deadline).await?;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::{FutureExt as _, future::join_all};
 use tokio::time::Instant;
 use tombolo_client::proto as pb;
 use tombolo_core::{
@@ -174,6 +175,41 @@ async fn a_decider_without_a_majority_is_named_and_blocks_only_locked_keys() {
     for (key, expected) in [(&names[0], "v"), (&names[1], "v"), (&free, "free")] {
         assert_eq!(text(&keys, key).await, expected);
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_writes_that_wait_for_a_lock_leave_their_turns_to_others() {
+    let mut cluster =
+        Cluster::start_in_zones(&[""; 3], 3, |it| it.placement.replicas = Some(1)).await;
+    let [(near, _), (far, far_host)] =
+        separate(&cluster, [1..2, 2..3]).await.map(|(shard, hosts)| (shard, hosts[0]));
+    let [locked, free]: [String; 2] = cluster.keys_in(near, "k", 2).try_into().unwrap();
+    let names = [locked.clone(), cluster.keys_in(far, "k", 1).remove(0)];
+    let commit = Manual::begin(&cluster, "default", &names, "v").await;
+    let shard = commit.leader(0).await;
+    let namespace = cluster.nodes[0].running().shards().catalog().current();
+    let large = |key: &String| {
+        let content = Content::value(vec![0; 1 << 20]);
+        let operations = vec![Operation { key: key.clone().into(), content, context: None }];
+        Write { operations, ..Write::new(namespace.named("default").unwrap()) }
+    };
+    let (to_locked, to_free) = (large(&locked), large(&free));
+    {
+        let four = |write| join_all((0..4).map(|_| shard.write(write, Instant::now() + TIMEOUT)));
+        // The first four take all turns, and the key is locked while the others wait for them.
+        let (mut first, mut waiting) = (Box::pin(four(&to_free)), Box::pin(four(&to_locked)));
+        assert!((&mut first).now_or_never().is_none() && (&mut waiting).now_or_never().is_none());
+        commit.commit_half().await;
+        cluster.nodes[far_host].stop().await;
+        assert!(first.await.iter().all(Result::is_ok));
+        tokio::select! {
+            biased;
+            _ = waiting => panic!("the key is locked until their deadline"),
+            last = shard.write(&to_free, Instant::now() + TIMEOUT / 2) => drop(last.unwrap()),
+        }
+    }
+    drop(shard);
     cluster.stop().await;
 }
 
