@@ -393,7 +393,7 @@ impl ShardStore {
         }
         if MANY_FILES <= received.files.len() {
             let _hurry = shard.engine.db.pace.hurry();
-            self.store().wait_for_level_0(|| true);
+            self.store().wait_for_level_0(|| shard.pairs.check_not_dropped().is_ok());
         }
         let mut applying = shard.applying.lock();
         shard.pairs.check_not_dropped()?;

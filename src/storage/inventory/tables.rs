@@ -87,7 +87,8 @@ impl Database {
         readers: OldReaders,
     ) -> Result<(), rocksdb::Error> {
         let dropped_at = self.latest_sequence_number();
-        // The removal is durable at once.
+        // The removal is durable at once. The caller has locks that others wait for.
+        let _hurry = self.pace.hurry();
         self.flush()?;
         if readers == OldReaders::Continue && self.has_snapshot_before(dropped_at) {
             return Ok(());
