@@ -298,6 +298,10 @@ impl NodeService for NodeApi {
             shards.report_sizes_again(caller);
         }
         let status = Some(super::statuses::report(self.gateway.control(), caller));
+        if !has_regions {
+            // Not every caller would notice the loss of this response.
+            shards.report_sizes_again(caller);
+        }
         let regions = if has_regions { &[] } else { topology.regions.configured() };
         // Read last, because the caller compares it with the time of the response.
         let wall_us = shards.clock().wall_us();

@@ -74,15 +74,21 @@ impl Cleaner {
         if !self.may_have_deleted() {
             return Ok(());
         }
-        if level::POLICIES <= topology.levels.of(topology.region) {
+        let removed = if level::POLICIES <= topology.levels.of(topology.region) {
             self.erase_deleted().await
         } else {
             self.remove_deleted_records().await
-        }
+        };
+        // The next pass searches again.
+        removed.inspect_err(|_| self.agenda.lock().add_all())
     }
 
     /// Whether the search is due, which reads all namespaces of the shard.
     fn may_have_deleted(&self) -> bool {
+        // The search would find nothing yet, and must stay due.
+        if self.shard.own_member() != self.shards.catalog_shard().own_member() {
+            return false;
+        }
         let (store, mut due) = (self.shard.store(), self.due());
         let (catalog, view) =
             (self.shards.catalog().current(), self.shard.topology().policies.current());

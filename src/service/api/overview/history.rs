@@ -190,8 +190,10 @@ fn rates(before: &Gathered, now: &Gathered) -> (pb::Sample, TrafficRates) {
         sample.errors_per_second += rate(before.errors, now.errors);
         sample.conflicts_per_second += rate(before.conflicts, now.conflicts);
         let sent_before = BTreeMap::from_iter(before.sent.iter().map(total_sent));
-        for (path, bytes) in now.sent.iter().map(total_sent) {
-            let before = sent_before.get(&path).copied().unwrap_or(0);
+        for sent in &now.sent {
+            let (path, bytes) = total_sent(sent);
+            // A row with only reports may have been left out.
+            let before = sent_before.get(&path).copied().unwrap_or(sent.reports);
             if before < bytes {
                 let path = (path.0.to_owned(), path.1.to_owned());
                 *traffic.entry(path).or_default() += rate(before, bytes);

@@ -65,6 +65,7 @@ impl Overview {
             let may_fail = quotas.iter().any(|(it, _)| it.limit - it.limit / 10 <= it.used)
                 || version.settings.on_isolation == OnIsolation::ReadOnly
                 || version.settings.attachments().next().is_some()
+                || version.needs_encryption_in(topology.region)
                 || namespace.rule == Rule::Bounded
                 || !led.iter().all(|it| it.has_carried_out(namespace.id));
             let mut faults = NamespaceFaults {
