@@ -14,7 +14,8 @@ use tokio::sync::watch;
 use tombolo_core::{Actor, NamespaceId, ShardId, VersionVector, integrity::Integrity};
 
 use crate::{
-    ShardStore, StorageError, Store, database::Database, layout::STORE_FINDING_PREFIX, shard::Shard,
+    ShardStore, StorageError, Store, database::Database, layout::STORE_FINDING_PREFIX,
+    pairs::Pinned, shard::Shard,
 };
 
 /// Why the data of a replica cannot be trusted.
@@ -62,8 +63,14 @@ impl Database {
 impl Shard {
     /// Opens a finding, unless one is open that says as much. Does not block.
     pub(crate) fn report(&self, finding: Finding) {
+        self.report_if(finding, || true);
+    }
+
+    /// No finding can end between the call of `is_current` and the report.
+    fn report_if(&self, finding: Finding, is_current: impl FnOnce() -> bool) {
         self.finding.send_if_modified(|open| {
-            let is_new = open.as_ref().is_none_or(|it| finding.is_outvoted && !it.is_outvoted);
+            let is_new = open.as_ref().is_none_or(|it| finding.is_outvoted && !it.is_outvoted)
+                && is_current();
             if is_new {
                 tracing::error!(shard = %self.id, problem = finding.text, "found damaged data");
                 self.engine.db.note_damage(Some(self.id), &finding.text);
@@ -75,8 +82,17 @@ impl Shard {
 
     /// Makes a finding of an error that shows damage. A damaged file stops the node instead.
     pub(crate) fn suspect(&self, error: StorageError) -> StorageError {
+        self.suspect_if(error, || true)
+    }
+
+    /// The same for a pinned state, which keeps its damage when the shard is healed.
+    pub(crate) fn suspect_in(&self, pinned: &Pinned<'_>, error: StorageError) -> StorageError {
+        self.suspect_if(error, || pinned.is_of_present_data())
+    }
+
+    fn suspect_if(&self, error: StorageError, is_current: impl FnOnce() -> bool) -> StorageError {
         if error.is_corruption() && self.engine.db.damage.borrow().is_none() {
-            self.report(Finding::of(&error));
+            self.report_if(Finding::of(&error), is_current);
         }
         error
     }

@@ -97,11 +97,12 @@ impl NamespaceSnapshot<'_> {
     }
 
     fn mismatch(&self, place: &str, problem: &str) -> StorageError {
-        self.shard.suspect(StorageError::Corrupt {
+        let error = StorageError::Corrupt {
             shard: Some(self.shard.id),
             location: format!("{place} of namespace {}", self.namespace),
             detail: problem.to_owned(),
-        })
+        };
+        self.shard.suspect_in(&self.data, error)
     }
 
     /// Returns the keys and records with a value in a leaf of the tree.
@@ -115,7 +116,7 @@ impl NamespaceSnapshot<'_> {
         let mut found = Vec::new();
         for key in self.keys_in(Kind::Hash, leaf)? {
             if let Some(value) = self.data.get(keys.record(self.namespace, &key))? {
-                found.push((key, shard.record_from(value)?));
+                found.push((key, shard.record_in(&self.data, value)?));
             }
         }
         let digests = found.iter().map(|(key, record)| merkle::digest(key, record));
@@ -238,7 +239,7 @@ impl NamespaceSnapshot<'_> {
         let mut pairs = self.iterate_kind(kind)?;
         while let Some((key, value)) = pairs.item() {
             let key = Bytes::copy_from_slice(shard.user_key(key)?);
-            if !visit(key, shard.decode_record(value)?) {
+            if !visit(key, shard.record_in(&self.data, Bytes::copy_from_slice(value))?) {
                 return Ok(());
             }
             pairs.advance();
@@ -278,7 +279,7 @@ impl NamespaceSnapshot<'_> {
         if value.is_none() {
             value = self.data.get(keys.tombstone(self.namespace, key))?;
         }
-        value.map(|value| self.shard.record_from(value)).transpose()
+        value.map(|value| self.shard.record_in(&self.data, value)).transpose()
     }
 
     fn iterate_kind(&self, kind: Kind) -> Result<Cursor<'_>, StorageError> {

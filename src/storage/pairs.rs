@@ -130,8 +130,9 @@ impl Pairs {
 
     /// Pins the current state.
     pub(crate) fn pin(&self) -> Pinned<'_> {
+        let replacements = self.replacements.load(Ordering::SeqCst);
         let (layers, snapshot) = self.with_layers(|| self.db.snapshot());
-        Pinned { pairs: self, layers, snapshot }
+        Pinned { pairs: self, layers, snapshot, replacements }
     }
 
     /// Returns the buffer, and a view of RocksDB that is not newer. `open` may wait for the disk, so
@@ -271,9 +272,15 @@ pub(crate) struct Pinned<'a> {
     pairs: &'a Pairs,
     layers: Layers,
     snapshot: Snapshot<'a>,
+    replacements: u64,
 }
 
 impl Pinned<'_> {
+    /// Whether the shard's data has been neither replaced nor mended since.
+    pub(crate) fn is_of_present_data(&self) -> bool {
+        self.pairs.replacements.load(Ordering::SeqCst) == self.replacements
+    }
+
     /// Leaves out the buffer. Only for a deliberate bug.
     pub(crate) fn without_buffer(self) -> Self {
         Self { layers: Layers::default(), ..self }

@@ -97,18 +97,32 @@ impl Shard {
         if value.is_none() {
             if pinned.get(keys.hash(namespace, key))?.is_some() {
                 let problem = "a record is missing that the hash index lists";
-                return Err(self.suspect(StorageError::mismatch(self.id, namespace, problem)));
+                return Err(
+                    self.suspect_in(pinned, StorageError::mismatch(self.id, namespace, problem))
+                );
             }
             value = pinned.get(keys.tombstone(namespace, key))?;
         }
-        value.map(|value| self.record_from(value)).transpose()
+        value.map(|value| self.record_in(pinned, value)).transpose()
+    }
+
+    /// Decodes a record of a pinned state.
+    pub(crate) fn record_in(
+        &self,
+        pinned: &Pinned<'_>,
+        value: Bytes,
+    ) -> Result<Record, StorageError> {
+        let record = Record::from_bytes(value);
+        record.map_err(|error| {
+            self.suspect_in(pinned, StorageError::value(self.id, "record", &error))
+        })
     }
 
     pub(crate) fn decode_record(&self, value: &[u8]) -> Result<Record, StorageError> {
         self.record_from(Bytes::copy_from_slice(value))
     }
 
-    pub(crate) fn record_from(&self, value: Bytes) -> Result<Record, StorageError> {
+    fn record_from(&self, value: Bytes) -> Result<Record, StorageError> {
         let record = Record::from_bytes(value);
         record.map_err(|error| self.suspect(StorageError::value(self.id, "record", &error)))
     }
@@ -212,7 +226,7 @@ impl RecordSnapshot<'_> {
             let record = if is_staged {
                 self.record(&mut keys, &key)?.unwrap_or_default()
             } else {
-                shard.decode_record(value)?
+                shard.record_in(&self.snapshot, Bytes::copy_from_slice(value))?
             };
             if reverse {
                 last_visited = key.clone();
@@ -255,9 +269,11 @@ impl PinnedRecords<'_> {
         if let Some(after) = &page.next {
             *next = after.max(next).clone();
         } else if unread.take().is_some_and(|(_, sum)| sum != 0) {
-            let RecordSnapshot { shard, namespace, .. } = self.records;
+            let RecordSnapshot { shard, namespace, ref snapshot, .. } = self.records;
             let problem = "the records do not match the tree";
-            return Err(shard.suspect(StorageError::mismatch(shard.id, namespace, problem)));
+            return Err(
+                shard.suspect_in(snapshot, StorageError::mismatch(shard.id, namespace, problem))
+            );
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 use tombolo_core::{NamespaceId, merkle::leaf_of};
 
 use crate::{
-    ShardStore, StorageError,
+    ScanRange, ShardStore, StorageError,
     layout::Keys,
     testing::{LWW, SHARD, crashed, dump, fresh, open, overwrite, put, run_write, write},
 };
@@ -39,6 +39,24 @@ fn a_leaf_is_mended_only_with_records_that_match_the_tree() {
         shard.conclude(&diagnosis).unwrap();
         assert!(!shard.has_finding());
         assert_eq!(dump(&shard), dump(&sound));
+    }
+}
+
+#[test]
+fn readers_from_before_the_healing_do_not_report_the_damage_again() {
+    for value in [None, Some(&b"\xff"[..])] {
+        let (_dir, _store, shard) = fresh();
+        fill(&shard);
+        let (_, leaf) = damage(&shard, "b", value);
+        let (backup, repair) =
+            (shard.pin_audited_records(LWW).unwrap(), shard.namespace_snapshot(LWW));
+        shard.conclude(&shard.diagnose().unwrap()).unwrap();
+
+        let all = ScanRange { start: "".into(), end: None, reverse: false };
+        assert!(backup.scan(&all, 10, usize::MAX).unwrap_err().is_corruption());
+        assert!(repair.leaf(leaf).unwrap_err().is_corruption());
+        assert!(repair.each_record(|_, _| true).unwrap_err().is_corruption());
+        assert_eq!(shard.finding(), None);
     }
 }
 
