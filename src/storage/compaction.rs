@@ -247,8 +247,8 @@ impl Store {
         options.set_bottommost_level_compaction(last_level);
         // The call reports no errors.
         let errors = self.property(properties::BACKGROUND_ERRORS);
-        // It may be what frees a full disk, and a drop waits for it.
-        let _hurry = self.engine.db.pace.hurry();
+        // Clients may be waiting for the space.
+        let _hurry = self.check_free_space(0).is_err().then(|| self.engine.db.pace.hurry());
         let _compacting = self.engine.db.compacting.read();
         self.engine.db.compact_range_opt(Some(first), Some(last), &options);
         if errors < self.property(properties::BACKGROUND_ERRORS) {

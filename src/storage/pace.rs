@@ -184,7 +184,9 @@ mod tests {
     fn jobs_can_pause_after_every_few_blocks_that_they_read_or_write() {
         const BYTES: usize = 2 << 20;
         let dir = tempfile::tempdir().unwrap();
-        let mut options = db_options(StoreConfig::default(), &Files::new(dir.path(), None));
+        // The verification of a flush would leave all blocks in the cache.
+        let config = StoreConfig { block_cache_bytes: 1, ..StoreConfig::default() };
+        let mut options = db_options(config, &Files::new(dir.path(), None));
         let calls = Arc::<Mutex<Vec<BackgroundIo>>>::default();
         let noted = Arc::clone(&calls);
         before_background_io(&mut options, move |io| noted.lock().push(io));
