@@ -47,9 +47,12 @@ fn readers_from_before_the_healing_do_not_report_the_damage_again() {
     for value in [None, Some(&b"\xff"[..])] {
         let (_dir, _store, shard) = fresh();
         fill(&shard);
-        let (_, leaf) = damage(&shard, "b", value);
+        let leaf = leaf_of(b"b");
+        let copy = shard.leaf_records(LWW, leaf).unwrap();
+        let place = damage(&shard, "b", value);
         let (backup, repair) =
             (shard.pin_audited_records(LWW).unwrap(), shard.namespace_snapshot(LWW));
+        assert!(shard.mend_leaf(place, vec![copy]).unwrap());
         shard.conclude(&shard.diagnose().unwrap()).unwrap();
 
         let all = ScanRange { start: "".into(), end: None, reverse: false };
