@@ -6525,7 +6525,7 @@ pub struct SummarizeNodeRequest {
     /// The caller has just started, or has missed samples.
     #[prost(bool, tag = "2")]
     pub include_history: bool,
-    /// The caller takes a sample of the only region, so the figures may omit `at_risk`.
+    /// The caller takes a sample, so the figures may omit the rows of idle namespaces.
     #[prost(bool, tag = "3")]
     pub is_for_sample: bool,
 }

@@ -141,3 +141,17 @@ async fn idle_namespaces_rarely_report_on_links_and_wake_when_they_are_used() {
     wait_until_no_tombstones(&[&us, &eu]).await;
     world.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_overview_lists_the_traffic_of_more_idle_namespaces_than_a_sample_has() {
+    const MANY: usize = 260;
+    let world = start(MANY).await;
+    let request = pb::GetOverviewRequest { include_traffic: true, ..Default::default() };
+    wait_until("each has a row", async || {
+        let overview = world.client("us").admin().overview(request).await.unwrap();
+        let rows = overview.regions.iter().flat_map(|it| &it.report).flat_map(|it| &it.traffic);
+        rows.filter(|it| it.peer_region == "eu" && it.namespace.starts_with('t')).count() == MANY
+    })
+    .await;
+    world.stop().await;
+}

@@ -94,7 +94,7 @@ struct Overview {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     Reader,
-    /// A sample of a cluster's only region. It counts no writes at risk, and so needs no row for each namespace.
+    /// A sample needs no row for an idle namespace. In a cluster's only region, it counts no writes at risk.
     Sample,
 }
 

@@ -23,7 +23,7 @@ use crate::{edge::convert::to_millis, nodes::api::NodeApi};
 const MAX_AGE: Duration = Duration::from_millis(100);
 /// After this time, a node with a slow disk responds without its figures.
 const READ_TIMEOUT: Duration = Duration::from_millis(400);
-/// With more rows of traffic, those of namespaces that have sent only reports are left out.
+/// With more rows of traffic, a sample omits the namespaces that have sent only reports.
 const IDLE_ROWS_MAX: usize = 256;
 
 #[tonic::async_trait]
@@ -86,7 +86,7 @@ impl Overview {
         };
         let catalog = shards.catalog().current();
         let mut sent = self.regions.statuses.sent();
-        if IDLE_ROWS_MAX < sent.len() {
+        if purpose == Purpose::Sample && IDLE_ROWS_MAX < sent.len() {
             sent.retain(|_, bytes| 0 < bytes.changes + bytes.repair);
         }
         let sent = sent.into_iter().filter_map(|((peer, namespace), bytes)| {
@@ -126,11 +126,12 @@ impl Overview {
             stuck_commits: stuck.map(|(id, age)| (id.0.into(), age.as_secs_f64())).collect(),
             ..Default::default()
         };
+        let counts_risk = purpose == Purpose::Reader || 1 < shard.topology().regions().len();
         for (namespace, writes) in shard.own_figures(store.writes_of(actor)) {
             if !namespace.is_system() {
                 figures.writes += writes;
             }
-            if purpose == Purpose::Reader {
+            if counts_risk {
                 figures.at_risk.extend(self.risk_of(shard, namespace)?);
             }
         }

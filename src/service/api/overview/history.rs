@@ -130,11 +130,9 @@ impl Overview {
             if previous.as_deref().is_some_and(is_late) {
                 self.past.lock().is_filled = false;
             }
-            let is_alone = self.gateway.topology().regions().len() == 1;
-            let purpose = if is_alone { Purpose::Sample } else { Purpose::Reader };
-            self.gather(purpose).finished().await;
+            self.gather(Purpose::Sample).finished().await;
             pass.pause_for(until_due());
-            let gathered = self.readings(purpose).gathered.lock().clone();
+            let gathered = self.for_samples.gathered.lock().clone();
             let Some(gathered) = gathered else { continue };
             // The timer and the clock drift apart, so the timer may end a moment early.
             if previous.as_ref().is_some_and(|it| Arc::ptr_eq(it, &gathered)) {
