@@ -94,7 +94,7 @@ impl Patience {
     }
 
     /// Ready when an attempt that has run for one interval should end. A node that answers is only slow. Without
-    /// a token, the attempt then goes on for as long as its repeat would have.
+    /// a token, the attempt then continues for as long as its repeat would have.
     async fn expiry(self, route: &Route, repeats: &mut Repeats<'_>, upload: Option<&Upload>) {
         let transit = &route.node.channel.transit;
         let mut silence = pin!(self.silence(route, upload.is_some()));

@@ -145,11 +145,10 @@ impl Scrub {
         // If a crash loses it, the next scrub only comes early.
         let saved = db.put_opt(scrubbed_key(shard.id), value, &db.write_options);
         saved.map_err(|error| db.error(None, &error))?;
-        let is_current = self.pinned.is_of_present_data();
         if let Some(error) = self.pinned.mismatch()? {
-            return Err(if is_current { shard.suspect(error) } else { error });
+            return Err(shard.suspect_if(error, || self.pinned.is_of_present_data()));
         }
-        if let Some(checkpoint) = self.checkpoint.filter(|_| is_current) {
+        if let Some(checkpoint) = self.checkpoint.filter(|_| self.pinned.is_of_present_data()) {
             shard.publish(Checkpoint { pairs: Some(digest), ..checkpoint });
         }
         Ok(Some(records))

@@ -90,7 +90,12 @@ impl Shard {
         self.suspect_if(error, || pinned.is_of_present_data())
     }
 
-    fn suspect_if(&self, error: StorageError, is_current: impl FnOnce() -> bool) -> StorageError {
+    /// The same, if the data that was read `is_current`. A healing cannot come between that check and the report.
+    pub(crate) fn suspect_if(
+        &self,
+        error: StorageError,
+        is_current: impl FnOnce() -> bool,
+    ) -> StorageError {
         if error.is_corruption() && self.engine.db.damage.borrow().is_none() {
             self.report_if(Finding::of(&error), is_current);
         }

@@ -7,7 +7,7 @@
 //! * A job is slow only for a short time after a write to the store. So no failure can leave it slow, and an
 //!   idle store works at full speed.
 //! * A job that falls behind runs at full speed, long before RocksDB would delay writes.
-//! * So does a job that somebody waits for ([`Pace::hurry`]).
+//! * So does a job that other work waits for, such as a drop or a snapshot ([`Pace::hurry`]).
 
 use std::{
     cell::Cell,

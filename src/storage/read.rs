@@ -112,10 +112,7 @@ impl Shard {
         pinned: &Pinned<'_>,
         value: Bytes,
     ) -> Result<Record, StorageError> {
-        let record = Record::from_bytes(value);
-        record.map_err(|error| {
-            self.suspect_in(pinned, StorageError::value(self.id, "record", &error))
-        })
+        self.parse_record(value).map_err(|error| self.suspect_in(pinned, error))
     }
 
     pub(crate) fn decode_record(&self, value: &[u8]) -> Result<Record, StorageError> {
@@ -123,8 +120,11 @@ impl Shard {
     }
 
     fn record_from(&self, value: Bytes) -> Result<Record, StorageError> {
-        let record = Record::from_bytes(value);
-        record.map_err(|error| self.suspect(StorageError::value(self.id, "record", &error)))
+        self.parse_record(value).map_err(|error| self.suspect(error))
+    }
+
+    fn parse_record(&self, value: Bytes) -> Result<Record, StorageError> {
+        Record::from_bytes(value).map_err(|error| StorageError::value(self.id, "record", &error))
     }
 
     pub(crate) fn decode_diff(&self, value: &[u8]) -> Result<RecordDiff, StorageError> {

@@ -136,13 +136,10 @@ impl SnapshotExport {
     /// If the shard cannot be read, or its pairs contradict each other.
     pub fn totals(&mut self) -> Result<SnapshotTotals, StorageError> {
         let Some(error) = self.mismatch()? else { return self.unchecked_totals() };
-        Err(
-            match self.source.as_ref().and_then(Weak::upgrade).filter(|_| self.is_of_present_data())
-            {
-                Some(source) => source.suspect(error),
-                None => error,
-            },
-        )
+        Err(match self.source.as_ref().and_then(Weak::upgrade) {
+            Some(source) => source.suspect_if(error, || self.is_of_present_data()),
+            None => error,
+        })
     }
 
     /// Whether the shard's data has been neither replaced nor mended since.

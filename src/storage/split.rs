@@ -160,7 +160,7 @@ impl ShardStore {
             if self.sealed().is_some() || store.has_little_to_flush() {
                 break;
             }
-            if FLUSH_LEVEL_0_FILES_MAX <= store.level_0_files() {
+            if FLUSH_LEVEL_0_FILES_MAX <= store.engine.db.level_0_files() {
                 return Ok(false);
             }
             flush(&store)?;
@@ -172,7 +172,7 @@ impl ShardStore {
     fn pause_compactions(&self) {
         let is_large = |it: Preparation| it.is_complete && PAUSE_BYTES_MIN <= it.total_bytes;
         if self.preparation().is_some_and(is_large)
-            && self.store().level_0_files() < PAUSE_LEVEL_0_FILES_MAX
+            && self.inner.engine.db.level_0_files() < PAUSE_LEVEL_0_FILES_MAX
         {
             self.inner.engine.pause.begin(SEAL_PAUSE);
         }
@@ -354,15 +354,11 @@ impl ShardStore {
 }
 
 impl Store {
-    fn level_0_files(&self) -> u64 {
-        self.engine.db.level_0_files()
-    }
-
     /// Waits for the end of a compaction of level 0, while the caller `may_wait`. Table files that came during
     /// it would be added to level 0, and have to pass through all levels.
     pub(crate) fn wait_for_level_0(&self, may_wait: impl Fn() -> bool) {
         let deadline = Instant::now() + COMPACTION_WAIT_MAX;
-        while COMPACTING_LEVEL_0_FILES <= self.level_0_files()
+        while COMPACTING_LEVEL_0_FILES <= self.engine.db.level_0_files()
             && may_wait()
             && Instant::now() < deadline
         {
@@ -372,14 +368,14 @@ impl Store {
 
     /// Whether a seal would gain nothing from [`ShardStore::flush_ahead`].
     pub fn has_little_to_flush(&self) -> bool {
-        let is_busy = LEVEL_0_FILES_MAX <= self.level_0_files();
+        let is_busy = LEVEL_0_FILES_MAX <= self.engine.db.level_0_files();
         let bytes_max = if is_busy { BUSY_UNFLUSHED_BYTES_MAX } else { UNFLUSHED_BYTES_MAX };
         self.property(properties::CUR_SIZE_ALL_MEM_TABLES) < Some(bytes_max)
     }
 
     /// Whether more data or files could make RocksDB stall writes.
     fn is_behind(&self) -> bool {
-        LEVEL_0_FILES_MAX <= self.level_0_files()
+        LEVEL_0_FILES_MAX <= self.engine.db.level_0_files()
             || Some(0) < self.property(properties::NUM_IMMUTABLE_MEM_TABLE)
             || Some(COMPACTION_BYTES_MAX)
                 <= self.property(properties::ESTIMATE_PENDING_COMPACTION_BYTES)

@@ -21,9 +21,6 @@ const BUSY_PAUSE: Duration = Duration::from_millis(50);
 const BUSY_TIME_MAX: Duration = Duration::from_secs(5);
 /// A step may copy what the rate limit allows in this time.
 const STEP_SECONDS: u64 = 4;
-const WRITES_AGE_MAX: Duration = Duration::from_secs(1);
-/// A longer step has rested by itself.
-const REST_MAX: Duration = Duration::from_millis(100);
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
 /// The records that show whether a namespace has typed values.
 const SAMPLE_KEYS: usize = 256;
@@ -40,8 +37,6 @@ pub(super) struct Copier {
     inferred: BTreeSet<NamespaceId>,
     /// Whether the last step has copied something, and so had the rules that it needed.
     is_advancing: bool,
-    /// The sum of the replicas' applied indexes, and when it has last changed.
-    applied: Option<(u64, Instant)>,
     /// Since when every step has found the data store busy.
     busy_since: Option<Instant>,
     /// How far the latest copy has come.
@@ -96,7 +91,7 @@ impl Copier {
             PrepareStep::Copied { .. } if is_urgent => Ok(Some(Duration::ZERO)),
             PrepareStep::Copied { bytes } => {
                 self.is_advancing = true;
-                Ok(Some(self.pause(shards, (bytes, rate), begun.elapsed())))
+                Ok(Some(time_at_rate(bytes, rate).saturating_sub(begun.elapsed())))
             }
             PrepareStep::Busy => Ok(Some(BUSY_PAUSE)),
             PrepareStep::UnknownRule(namespace) => Err(Wait::UnknownRule(namespace)),
@@ -107,16 +102,6 @@ impl Copier {
     fn stays_busy(&mut self, step: PrepareStep, now: Instant) -> bool {
         self.busy_since = (step == PrepareStep::Busy).then(|| self.busy_since.unwrap_or(now));
         self.busy_since.is_some_and(|since| BUSY_TIME_MAX <= now - since)
-    }
-
-    fn pause(&mut self, shards: &Shards, (bytes, rate): (u64, u64), work: Duration) -> Duration {
-        let applied = shards.local_replicas().filter_map(|it| it.store().applied());
-        let sum = applied.map(|it| it.index).fold(0, u64::wrapping_add);
-        self.applied.take_if(|(known, _)| *known != sum);
-        let quiet = self.applied.get_or_insert_with(|| (sum, Instant::now())).1.elapsed();
-        // While clients write, the copy rests for as long as it has worked, or waited for a processor.
-        let rest = if quiet < WRITES_AGE_MAX && bytes > 0 { work } else { Duration::ZERO };
-        time_at_rate(bytes, rate).saturating_sub(work).max(rest.min(REST_MAX))
     }
 
     /// Finds rules for the stored namespaces that the catalog does not list.
