@@ -15,7 +15,7 @@ pub(crate) mod start;
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt, future, stream};
+use futures::{FutureExt as _, Stream, StreamExt, future, stream};
 use prost::Message;
 use tokio::{
     sync::mpsc,
@@ -168,25 +168,29 @@ impl Scan {
 
     /// Begins again with new snapshots. Only before the first response.
     async fn restart(&mut self) -> Result<(), Status> {
-        self.pins =
-            Box::pin(self.pins.reopen(self.namespace.id, Instant::now() + REPIN_TIMEOUT)).await?;
+        self.pins = Box::pin(self.pins.reopen(Instant::now() + REPIN_TIMEOUT)).await?;
         self.seek()
     }
 
     /// Starts the scan. `permits` are dropped when it ends.
-    fn spawn(
+    ///
+    /// A short scan of data in memory ends within this call. It then needs no task, and its whole stream goes to the
+    /// client in one write.
+    fn start(
         self,
         permits: impl Send + 'static,
     ) -> impl Stream<Item = Result<pb::ScanResponse, Status>> + Send {
         let (responses, receiver) = mpsc::channel(RESPONSES_MAX);
         let tasks = self.gateway.shards().tasks().clone();
-        let task = tasks.spawn_for_request("scan", async move {
+        let mut run = Box::pin(async move {
             let _permits = permits;
             self.run(responses).await
         });
-        ReceiverStream::new(receiver)
-            .map(|(response, _)| Ok(response))
-            .chain(error_of(task).map(Err))
+        let error = match run.as_mut().now_or_never() {
+            Some(end) => stream::iter(end.err()).left_stream(),
+            None => error_of(tasks.spawn_for_request("scan", run)).right_stream(),
+        };
+        ReceiverStream::new(receiver).map(|(response, _)| Ok(response)).chain(error.map(Err))
     }
 
     async fn run(

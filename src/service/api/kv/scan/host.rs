@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status};
 
 use super::{
     PAGE_BYTES_MIN,
-    local::{LocalPins, PageLimits},
+    local::{LocalPins, PageLimits, Records},
 };
 use crate::{
     api::wire::pack,
@@ -87,7 +87,9 @@ impl PinService for PinApi {
             return Err(Reason::Draining.status("this node is stopping", &[]));
         }
         let indexes = message.indexes.into_iter().map(|(id, at)| (shard_id(id), at)).collect();
-        let pins = LocalPins::open(&self.gateway, NamespaceId(message.namespace), indexes).await?;
+        // The request does not name the range.
+        let records = Records { namespace: NamespaceId(message.namespace), are_all: true };
+        let pins = LocalPins::open(&self.gateway, records, indexes).await?;
         let frontiers = pins.frontiers().into_iter().map(|(id, it)| (id.0.into(), pack(&it)));
         let pinned = pb::PinShardsResponse { pins: rand::random(), frontiers: frontiers.collect() };
         self.open.lock().insert(pinned.pins, pins.clone());

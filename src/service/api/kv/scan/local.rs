@@ -30,6 +30,14 @@ pub(super) struct PageLimits {
     pub(super) omits_values: bool,
 }
 
+/// The records that a scan may read.
+#[derive(Clone, Copy)]
+pub(super) struct Records {
+    pub(super) namespace: NamespaceId,
+    /// Only then can the scan audit them, for which a pin waits while entries are being applied.
+    pub(super) are_all: bool,
+}
+
 /// The snapshots of some replicas. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct LocalPins {
@@ -41,7 +49,7 @@ impl LocalPins {
     /// Pins each shard that this node serves, if it has applied the given log index.
     pub(super) async fn open(
         gateway: &Gateway,
-        namespace: NamespaceId,
+        records: Records,
         indexes: Vec<(ShardId, u64)>,
     ) -> Result<Self, Status> {
         let ready = indexes.into_iter().map(|(id, index)| async move {
@@ -52,7 +60,7 @@ impl LocalPins {
         let pins = on_disk(gateway, shards.len() * PIN_RECORDS, move || {
             let mut pins = BTreeMap::new();
             for shard in shards.iter().flatten() {
-                let pin = ShardPin::new(shard.clone(), namespace);
+                let pin = ShardPin::new(shard.clone(), records);
                 // The region may have started over since the scan was prepared.
                 let pin = pin.and_then(|pin| shard.check_seeded().map(|()| pin));
                 if shard.check_not_rebuilding().and(shard.check_open()).is_ok() {
@@ -61,7 +69,7 @@ impl LocalPins {
             }
             Ok(pins)
         });
-        Ok(Self { namespace, pins: Arc::new(pins.await?) })
+        Ok(Self { namespace: records.namespace, pins: Arc::new(pins.await?) })
     }
 
     pub(super) fn frontiers(&self) -> BTreeMap<ShardId, VersionVector> {
@@ -142,12 +150,16 @@ struct ShardPin {
 }
 
 impl ShardPin {
-    fn new(shard: Shard, namespace: NamespaceId) -> Result<Self, ShardError> {
+    fn new(shard: Shard, Records { namespace, are_all }: Records) -> Result<Self, ShardError> {
         let (requests, mut received) = mpsc::unbounded_channel::<PageRequest>();
         let ((pinned, mut frontier), store) = (oneshot::channel(), shard.store().clone());
         // The sends cannot fail, because whoever polls has the receiver.
         let mut owner: BoxFuture<'static, ()> = Box::pin(async move {
-            let snapshot = match store.pin_audited_records(namespace) {
+            let snapshot = match are_all {
+                true => store.pin_audited_records(namespace),
+                false => store.pin_records(namespace),
+            };
+            let snapshot = match snapshot {
                 Ok(snapshot) => snapshot,
                 Err(error) => return drop(pinned.send(Err(error))),
             };

@@ -4,13 +4,13 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures::{FutureExt as _, future};
 use tokio::time::Instant;
-use tombolo_core::{NamespaceId, ShardId, VersionVector, split::RangeShards};
+use tombolo_core::{ShardId, VersionVector, split::RangeShards};
 use tombolo_shard::catalog::Node;
 use tombolo_storage::{ScanPage, ScanRange};
 use tonic::Status;
 
 use super::{
-    local::{LocalPins, PageLimits},
+    local::{LocalPins, PageLimits, Records},
     remote::RemotePins,
 };
 use crate::edge::{gateway::Gateway, hosts::Route};
@@ -20,6 +20,7 @@ pub(super) struct Pins {
     gateway: Arc<Gateway>,
     local: LocalPins,
     remote: Vec<Arc<RemotePins>>,
+    records: Records,
     shards: RangeShards,
     /// The log index that each replica had to have applied.
     indexes: BTreeMap<ShardId, u64>,
@@ -30,28 +31,24 @@ impl Pins {
     /// the descendants, which begin with all its writes.
     pub(super) async fn open(
         gateway: &Arc<Gateway>,
-        namespace: NamespaceId,
+        records: Records,
         shards: RangeShards,
         indexes: BTreeMap<ShardId, u64>,
         deadline: Instant,
     ) -> Result<Self, Status> {
-        let attempt = || Self::open_leaves(gateway, namespace, &shards, &indexes, deadline);
+        let attempt = || Self::open_leaves(gateway, records, &shards, &indexes, deadline);
         gateway.across_splits(attempt).await
     }
 
     /// Pins the same shards, or their descendants, again.
-    pub(super) async fn reopen(
-        &self,
-        namespace: NamespaceId,
-        deadline: Instant,
-    ) -> Result<Self, Status> {
-        Self::open(&self.gateway, namespace, self.shards.clone(), self.indexes.clone(), deadline)
+    pub(super) async fn reopen(&self, deadline: Instant) -> Result<Self, Status> {
+        Self::open(&self.gateway, self.records, self.shards.clone(), self.indexes.clone(), deadline)
             .await
     }
 
     async fn open_leaves(
         gateway: &Arc<Gateway>,
-        namespace: NamespaceId,
+        records: Records,
         shards: &RangeShards,
         indexes: &BTreeMap<ShardId, u64>,
         deadline: Instant,
@@ -62,12 +59,13 @@ impl Pins {
         let of = |ids: &[ShardId]| ids.iter().map(|id| (*id, indexes[id])).collect::<Vec<_>>();
         let own: Vec<_> =
             indexes.keys().copied().filter(|&id| gateway.local(id).is_some()).collect();
-        let local = LocalPins::open(gateway, namespace, of(&own)).await?;
+        let local = LocalPins::open(gateway, records, of(&own)).await?;
         let pinned = local.frontiers();
         let others: Vec<_> =
             indexes.keys().copied().filter(|id| !pinned.contains_key(id)).collect();
         let pin = |host: Node, ids: Vec<ShardId>| async move {
-            let pins = Arc::new(RemotePins::open(gateway, &host, namespace, of(&ids)).await?);
+            let pins =
+                Arc::new(RemotePins::open(gateway, &host, records.namespace, of(&ids)).await?);
             let result = |id| match pins.frontiers.contains_key(&id) {
                 true => (id, Ok(Arc::clone(&pins))),
                 false => (id, Err(gateway.no_host(&[id]))),
@@ -78,7 +76,14 @@ impl Pins {
         let mut remote: Vec<_> = hosts.all()?.into_values().collect();
         remote.sort_by_key(Arc::as_ptr);
         remote.dedup_by(|left, right| Arc::ptr_eq(left, right));
-        Ok(Self { gateway: Arc::clone(gateway), local, remote, shards: shards.clone(), indexes })
+        Ok(Self {
+            gateway: Arc::clone(gateway),
+            local,
+            remote,
+            records,
+            shards: shards.clone(),
+            indexes,
+        })
     }
 
     pub(super) fn frontiers(&self) -> BTreeMap<ShardId, VersionVector> {

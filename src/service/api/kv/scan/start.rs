@@ -12,7 +12,7 @@ use tombolo_shard::Shard;
 use tombolo_trace::Stage;
 use tonic::Status;
 
-use super::{BUFFER_BYTES_MAX, Scan, pins::Pins};
+use super::{BUFFER_BYTES_MAX, Scan, local::Records, pins::Pins};
 use crate::{
     api::kv::KvApi,
     config::SCANS_MAX,
@@ -61,10 +61,12 @@ impl KvApi {
         };
         drop(admission);
         let memory = reserve_until(&gateway.memory().replies, BUFFER_BYTES_MAX, deadline).await?;
-        let pins = Pins::open(gateway, namespace.id, shards, indexes, deadline).await?;
+        let records =
+            Records { namespace: namespace.id, are_all: start.is_empty() && end.is_none() };
+        let pins = Pins::open(gateway, records, shards, indexes, deadline).await?;
         let (gateway, metrics) = (Arc::clone(gateway), Arc::clone(self.admission.metrics()));
         let scan = Scan::new(gateway, metrics, namespace, question.scan, session, memory, pins)?;
-        Ok(scan.spawn((permit, own_permit)))
+        Ok(scan.start((permit, own_permit)))
     }
 }
 
