@@ -14,6 +14,7 @@ use crate::trace::{TraceSource, traceparent};
 use crate::transit::{MeteredChannel, Transit};
 use futures::future::BoxFuture;
 use prost::Message;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::time::Instant;
@@ -112,7 +113,7 @@ impl NodeConnection {
         let request = Some(request);
         let traceparent = traceparent(self.trace_source).unwrap_or_default();
         let call = v1::MultiplexedCall { id: 0, timeout_ms: 0, no_forward, request, traceparent };
-        let reply = self.calls.send((call, deadline)).await;
+        let reply = self.calls.send((call, Instant::now()..deadline)).await;
         let is_unsupported = reply.as_ref().is_err_and(|status| {
             status.code() == Code::Unimplemented && status.details().is_empty()
         });
@@ -137,8 +138,8 @@ struct Calls {
 }
 
 impl Protocol for Calls {
-    /// With its deadline. The time that is left is taken when the call leaves the queue.
-    type Call = (v1::MultiplexedCall, Instant);
+    /// With the time until its deadline. What is left of it is taken when the call leaves the queue.
+    type Call = (v1::MultiplexedCall, Range<Instant>);
     type Reply = Reply;
     type CallFrame = v1::MultiplexRequest;
     type ReplyFrame = v1::MultiplexResponse;
@@ -162,8 +163,8 @@ impl Protocol for Calls {
 
     fn encode(&self, calls: Vec<(u64, Self::Call)>) -> v1::MultiplexRequest {
         let now = Instant::now();
-        let complete = |(id, (call, deadline)): (u64, Self::Call)| {
-            let time_left = deadline.saturating_duration_since(now).as_millis();
+        let complete = |(id, (call, time)): (u64, Self::Call)| {
+            let time_left = time.end.saturating_duration_since(now).as_millis();
             let timeout_ms = u32::try_from(time_left).unwrap_or(u32::MAX).max(1);
             v1::MultiplexedCall { id, timeout_ms, ..call }
         };
@@ -191,6 +192,10 @@ impl Protocol for Calls {
 
     fn size_of((call, _): &Self::Call) -> usize {
         call.encoded_len()
+    }
+
+    fn is_late((_, time): &Self::Call, now: Instant) -> bool {
+        time.end.saturating_duration_since(now) < now - time.start
     }
 }
 

@@ -8,7 +8,7 @@
 //! Both sides are here: [`Multiplexer`] sends calls, and [`serve`] replies to them.
 //!
 //! Invariants:
-//! * Calls start on the receiver in the order in which they were sent.
+//! * Calls start on the receiver in the order in which they were sent, unless they are [late](Protocol::is_late).
 //! * Every call gets a reply or an error, also if the stream breaks.
 //! * Dropping a call's future withdraws the call only while it is queued.
 //!
@@ -29,6 +29,7 @@ use futures::{
 use tokio::{
     sync::{mpsc, oneshot},
     task::yield_now,
+    time::Instant,
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tombolo_tasks::Tasks;
@@ -65,6 +66,12 @@ pub trait Protocol: Send + Sync + 'static {
 
     /// The approximate size of a call.
     fn size_of(call: &Self::Call) -> usize;
+
+    /// Whether a queued call should let all that are not late pass. Otherwise, a growing queue would have each
+    /// call sent just before its caller gives up.
+    fn is_late(_call: &Self::Call, _now: Instant) -> bool {
+        false
+    }
 }
 
 struct Queued<P: Protocol> {
@@ -129,10 +136,10 @@ impl<P: Protocol> Multiplexer<P> {
 async fn run<P: Protocol>(
     protocol: P,
     open_timeout: Duration,
-    mut queue: mpsc::UnboundedReceiver<Queued<P>>,
+    queue: mpsc::UnboundedReceiver<Queued<P>>,
 ) {
-    let mut waiting = VecDeque::new();
-    while !waiting.is_empty() || receive(&mut queue, &mut waiting).await {
+    let mut waiting = Waiting { queue, timely: VecDeque::new(), late: VecDeque::new() };
+    while !waiting.is_empty() || waiting.receive().await {
         let (frames, outgoing) = mpsc::channel(1);
         let mut sender = Sender { frames, pending: HashMap::new(), next_id: 0 };
         // The peer accepts the stream when it has received the first frame.
@@ -142,7 +149,7 @@ async fn run<P: Protocol>(
         }
         let opened = protocol.open(ReceiverStream::new(outgoing));
         let status = match tokio::time::timeout(open_timeout, opened).await {
-            Ok(Ok(replies)) => sender.run(&protocol, replies, &mut queue, &mut waiting).await,
+            Ok(Ok(replies)) => sender.run(&protocol, replies, &mut waiting).await,
             Ok(Err(status)) => Some(status),
             Err(_) => Some(Status::unavailable("the peer did not accept the stream in time")),
         };
@@ -154,26 +161,37 @@ async fn run<P: Protocol>(
     }
 }
 
-/// Moves queued calls to `waiting`, at least one. Returns `false` if there are no more callers.
-/// Cancel safe.
-async fn receive<P: Protocol>(
-    queue: &mut mpsc::UnboundedReceiver<Queued<P>>,
-    waiting: &mut VecDeque<Queued<P>>,
-) -> bool {
-    let Some(first) = queue.recv().await else { return false };
-    waiting.push_back(first);
-    receive_ready(queue, waiting);
-    true
+/// The calls that have not been sent.
+struct Waiting<P: Protocol> {
+    queue: mpsc::UnboundedReceiver<Queued<P>>,
+    timely: VecDeque<Queued<P>>,
+    late: VecDeque<Queued<P>>,
 }
 
-fn receive_ready<P: Protocol>(
-    queue: &mut mpsc::UnboundedReceiver<Queued<P>>,
-    waiting: &mut VecDeque<Queued<P>>,
-) {
-    while waiting.len() < FRAME_CALLS_MAX
-        && let Ok(next) = queue.try_recv()
-    {
-        waiting.push_back(next);
+impl<P: Protocol> Waiting<P> {
+    /// Ignores `queue`.
+    fn is_empty(&self) -> bool {
+        self.timely.is_empty() && self.late.is_empty()
+    }
+
+    /// Waits for a call. Returns `false` if there are no more callers. Cancel safe.
+    async fn receive(&mut self) -> bool {
+        self.queue.recv().await.map(|first| self.timely.push_back(first)).is_some()
+    }
+
+    /// Takes the queued calls, and sets the late ones aside.
+    fn update(&mut self) {
+        let (count, now) = (self.queue.len(), Instant::now());
+        self.timely.extend((0..count).map_while(|_| self.queue.try_recv().ok()));
+        while let Some(late) = self.timely.pop_front_if(|it| P::is_late(&it.call, now)) {
+            self.late.push_back(late);
+        }
+        while self.late.pop_front_if(|it| it.reply.is_closed()).is_some() {}
+    }
+
+    /// The calls that are next.
+    fn first(&mut self) -> &mut VecDeque<Queued<P>> {
+        if self.timely.is_empty() { &mut self.late } else { &mut self.timely }
     }
 }
 
@@ -191,8 +209,7 @@ impl<P: Protocol> Sender<P> {
         &mut self,
         protocol: &P,
         mut replies: Streaming<P::ReplyFrame>,
-        queue: &mut mpsc::UnboundedReceiver<Queued<P>>,
-        waiting: &mut VecDeque<Queued<P>>,
+        waiting: &mut Waiting<P>,
     ) -> Option<Status> {
         loop {
             let (frames, may_send) = (self.frames.clone(), self.pending.len() < P::UNANSWERED_MAX);
@@ -204,7 +221,7 @@ impl<P: Protocol> Sender<P> {
                     Ok(None) => return Some(Status::unavailable("the peer closed the stream")),
                     Err(status) => return Some(broken(status)),
                 },
-                is_open = receive(queue, waiting), if waiting.is_empty() => {
+                is_open = waiting.receive(), if waiting.is_empty() => {
                     if !is_open {
                         return None;
                     }
@@ -216,7 +233,6 @@ impl<P: Protocol> Sender<P> {
                     };
                     // The callers of the last replies may be about to send their next calls.
                     yield_now().await;
-                    receive_ready(queue, waiting);
                     room.send(self.next_frame(protocol, waiting));
                 }
             }
@@ -224,9 +240,13 @@ impl<P: Protocol> Sender<P> {
     }
 
     /// Builds a frame from the first of the waiting calls.
-    fn next_frame(&mut self, protocol: &P, waiting: &mut VecDeque<Queued<P>>) -> P::CallFrame {
-        let (mut calls, mut bytes) = (Vec::with_capacity(waiting.len()), 0);
+    fn next_frame(&mut self, protocol: &P, waiting: &mut Waiting<P>) -> P::CallFrame {
+        waiting.update();
+        let (mut calls, mut bytes) =
+            (Vec::with_capacity(waiting.timely.len().min(FRAME_CALLS_MAX)), 0);
         while self.pending.len() < P::UNANSWERED_MAX
+            && calls.len() < FRAME_CALLS_MAX
+            && let waiting = waiting.first()
             && let Some(next) = waiting.front()
         {
             if next.reply.is_closed() {
@@ -403,6 +423,55 @@ mod tests {
             _ => ready(number).boxed(),
         };
         frame.into_iter().map(call).collect::<Vec<_>>().into_iter()
+    }
+
+    /// Odd numbers are late.
+    struct Numbers;
+
+    impl Protocol for Numbers {
+        type Call = u32;
+        type Reply = ();
+        type CallFrame = Vec<u32>;
+        type ReplyFrame = ();
+
+        const FRAME_BYTES_MAX: usize = 100;
+        const UNANSWERED_MAX: usize = 3;
+
+        async fn open(&self, _: ReceiverStream<Vec<u32>>) -> Result<Streaming<()>, Status> {
+            pending().await
+        }
+
+        fn encode(&self, calls: Vec<(u64, u32)>) -> Vec<u32> {
+            calls.into_iter().map(|(_, number)| number).collect()
+        }
+
+        fn decode(&self, (): ()) -> Vec<(u64, Result<(), Status>)> {
+            Vec::new()
+        }
+
+        fn size_of(_: &u32) -> usize {
+            1
+        }
+
+        fn is_late(number: &u32, _: Instant) -> bool {
+            number % 2 == 1
+        }
+    }
+
+    #[test]
+    fn late_calls_get_only_the_room_that_the_others_leave() {
+        let (calls, queue) = mpsc::unbounded_channel();
+        let multiplexer = Multiplexer::<Numbers> { calls };
+        let mut waiting = Waiting { queue, timely: VecDeque::new(), late: VecDeque::new() };
+        let mut sender = Sender { frames: mpsc::channel(1).0, pending: HashMap::new(), next_id: 0 };
+        let _replies = [1, 3, 5, 2, 4, 6, 8].map(|it| multiplexer.send(it));
+
+        let frames = [(); 3].map(|()| {
+            sender.pending.clear();
+            sender.next_frame(&Numbers, &mut waiting)
+        });
+
+        assert_eq!(frames, [vec![2, 4, 6], vec![8, 1, 3], vec![5]]);
     }
 
     #[tokio::test]
