@@ -2,14 +2,18 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context;
 
 use crate::progress;
 
 const ROOT: &str = "/sys/fs/cgroup";
-/// A process that has used up its share waits until the period ends, so that must be short.
-const PERIOD_US: u32 = 5000;
+/// A process that has used up its quota waits until the period ends, so that must be short. But the kernel gives
+/// 5 ms at a time to a processor, so with less than this, the threads on a second one would wait, too.
+const QUOTA_US_MIN: u32 = 10_000;
+const REMOVE_ATTEMPTS: u32 = 20;
+const REMOVE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Dropping it lifts the limit, and removes the group.
 #[derive(Debug)]
@@ -23,11 +27,12 @@ impl Limit {
     /// # Errors
     /// If this user cannot create control groups with the controller `cpu`.
     pub(crate) fn new(pid: u32, percent: u32) -> anyhow::Result<Self> {
-        Self::create(pid, PERIOD_US * percent / 100)
+        let period_us = QUOTA_US_MIN * 100 / percent.min(100);
+        Self::create(pid, period_us * percent / 100, period_us)
             .context("--node-cpu needs root, and control groups with the controller `cpu`")
     }
 
-    fn create(pid: u32, quota_us: u32) -> anyhow::Result<Self> {
+    fn create(pid: u32, quota_us: u32, period_us: u32) -> anyhow::Result<Self> {
         let groups = fs::read_to_string("/proc/self/cgroup")?;
         let (home, is_v1) = own_group(&groups).context("this process has no control group")?;
         // In version 2, only the root can have both processes and limited children.
@@ -36,10 +41,10 @@ impl Limit {
         fs::create_dir(&group).with_context(|| format!("cannot create {}", group.display()))?;
         let limit = Self { group, home };
         if is_v1 {
-            write(&limit.group, "cpu.cfs_period_us", &PERIOD_US.to_string())?;
+            write(&limit.group, "cpu.cfs_period_us", &period_us.to_string())?;
             write(&limit.group, "cpu.cfs_quota_us", &quota_us.to_string())?;
         } else {
-            write(&limit.group, "cpu.max", &format!("{quota_us} {PERIOD_US}"))?;
+            write(&limit.group, "cpu.max", &format!("{quota_us} {period_us}"))?;
         }
         write(&limit.group, "cgroup.procs", &pid.to_string())?;
         Ok(limit)
@@ -53,9 +58,14 @@ impl Drop for Limit {
             // The process may have ended meanwhile.
             write(&self.home, "cgroup.procs", pid).ok();
         }
-        if let Err(error) = fs::remove_dir(&self.group) {
-            progress::note(&format!("cannot remove {}: {error}", self.group.display()));
+        // A process that is ending cannot be moved.
+        for _attempt in 0..REMOVE_ATTEMPTS {
+            if fs::remove_dir(&self.group).is_ok() {
+                return;
+            }
+            std::thread::sleep(REMOVE_INTERVAL);
         }
+        progress::note(&format!("cannot remove {}", self.group.display()));
     }
 }
 

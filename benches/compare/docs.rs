@@ -20,8 +20,10 @@ const FOLDER: &str = "docs/reference/performance";
 pub(crate) const COMPARISON: &str = "results";
 /// The same with a limit on the CPU time of each node.
 pub(crate) const LIMITED: &str = "limited";
+/// The results of `overload` with such a limit.
+pub(crate) const LIMITED_OVERLOAD: &str = "limited-overload";
 /// The names of the results that compare Tombolo with itself.
-const AGAINST_ITSELF: [&str; 4] = ["overload", "tenants", "split", "join"];
+const AGAINST_ITSELF: [&str; 5] = ["overload", LIMITED_OVERLOAD, "tenants", "split", "join"];
 
 /// The file with the results of the comparison, or of a series.
 pub(crate) fn results_of(name: &str) -> PathBuf {

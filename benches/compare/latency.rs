@@ -1,7 +1,7 @@
 //! The group `latency`: all clusters are up, and take turns in short windows, so that a drift of the
 //! machine's speed affects all.
 //!
-//! Resting servers keep running, because stopped ones would hold elections. Instead, a window goes on while
+//! Resting servers keep running, because stopped ones would hold elections. Instead, a window continues while
 //! its servers flush or compact, the next waits until they are idle, and what they still do outside their
 //! windows is reported.
 

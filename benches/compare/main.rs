@@ -143,11 +143,16 @@ enum Command {
     /// Double the shards of a region with 5 GB while clients write (about 45 minutes, and 35 GB of disk)
     Split(PhaseArgs),
     /// Offer three times the highest rate of puts, and then values of 1 MiB (about seven minutes)
-    Overload(MeasureArgs),
+    Overload {
+        #[command(flatten)]
+        limit: LimitArgs,
+        #[command(flatten)]
+        args: MeasureArgs,
+    },
     /// Measure the CPU time that namespaces with a quota cost (at most about 20 minutes)
     Tenants {
         /// Number of namespaces
-        #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(i64::from(tenants::COUNT_MIN)..=1_000_000))]
+        #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(i64::from(tenants::COUNT_MIN)..=10_000))]
         namespaces: u32,
         #[command(flatten)]
         args: MeasureArgs,
@@ -209,8 +214,13 @@ struct GroupArgs {
     /// Largest number of keys, for the groups `keys` and `store`
     #[arg(long, value_name = "N", default_value_t = growth::MANY_KEYS, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
-    /// Limit each node of both databases to this share of one processor; needs root. --save stores such
-    /// results separately
+    #[command(flatten)]
+    limit: LimitArgs,
+}
+
+#[derive(Clone, Copy, Debug, Args)]
+struct LimitArgs {
+    /// Limit each node to this share of one processor; needs root. --save stores such results separately
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(20..=10_000))]
     node_cpu: Option<u32>,
 }
@@ -240,7 +250,7 @@ struct MeasureArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
     /// Duration of each measurement, after a warm-up of a second [default: 30; for versus,
-    /// security, encryption, http, traces and schema, 3; for commits and overload, 10; for growth, 1; for timeline, 60;
+    /// security, encryption, http, traces and schema, 3; for commits, 10; for overload, 20; for growth, 1; for timeline, 60;
     /// for split and join, 15, or 5 with up to a million keys]
     #[arg(long, visible_alias = "secs", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: Option<u32>,
@@ -307,10 +317,12 @@ fn run(cli: Cli) -> anyhow::Result<()> {
     };
     let result = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
+        let mut hangup = signal(SignalKind::hangup())?;
         tokio::select! {
             result = Box::pin(measure(command, environment)) => result,
             _ = tokio::signal::ctrl_c() => bail!("interrupted"),
             _ = terminate.recv() => bail!("terminated"),
+            _ = hangup.recv() => bail!("the terminal has closed"),
         }
     });
     // Kills the servers, which may take a moment to end, and until then write more data.
@@ -366,10 +378,12 @@ async fn measure(command: Command, environment: Environment) -> anyhow::Result<(
             let measured = split::measure(&session, phase.size, phase.rate).await?;
             return conclude(&session, "split", measured, phase.args);
         }
-        Command::Overload(args) => {
-            let mut session = Session::new(environment, args.options(3, 10));
+        Command::Overload { limit: LimitArgs { node_cpu }, args } => {
+            let name = if node_cpu.is_some() { docs::LIMITED_OVERLOAD } else { "overload" };
+            let environment = Environment { node_cpu, ..environment };
+            let mut session = Session::new(environment, args.options(3, 20));
             let measured = Box::pin(overload::measure(&mut session)).await?;
-            return conclude(&session, "overload", measured, args);
+            return conclude(&session, name, measured, args);
         }
         Command::Tenants { namespaces, args } => {
             ensure!(args.rounds.is_none(), "`tenants` has only one round");
@@ -448,8 +462,9 @@ async fn measure_groups(
     args: MeasureArgs,
 ) -> anyhow::Result<()> {
     let versions = environment.versions(true)?;
-    let name = if requested.node_cpu.is_some() { docs::LIMITED } else { docs::COMPARISON };
-    let environment = Environment { node_cpu: requested.node_cpu, ..environment };
+    let node_cpu = requested.limit.node_cpu;
+    let name = if node_cpu.is_some() { docs::LIMITED } else { docs::COMPARISON };
+    let environment = Environment { node_cpu, ..environment };
     let mut session = Session::new(environment, args.options(3, 30));
     let mut table = String::new();
     for groups in Group::select(&requested.only).chunk_by(|a, b| a.is_shared() && b.is_shared()) {

@@ -46,7 +46,7 @@ pub(crate) fn percentiles<'a>(times: impl IntoIterator<Item = &'a Duration>) -> 
 
 #[derive(Debug)]
 pub(crate) struct OpenLoop {
-    sender: Sender,
+    sender: Arc<Sender>,
     load: Load,
     clients: Semaphore,
     record: Mutex<Record>,
@@ -58,9 +58,15 @@ impl OpenLoop {
     /// # Errors
     /// As [`Sender::connect`].
     pub(crate) async fn connect(servers: &Servers, load: Load) -> anyhow::Result<Arc<Self>> {
-        let sender = Sender::connect(servers, load.target).await?;
+        let sender = Arc::new(Sender::connect(servers, load.target).await?);
         let clients = Semaphore::new(OPEN_LOOP_CLIENTS as usize);
         Ok(Arc::new(Self { sender, load, clients, record: Mutex::default() }))
+    }
+
+    /// Another loop through the same client, in which no put waits for an earlier one.
+    pub(crate) fn flood(&self) -> Arc<Self> {
+        let (sender, clients) = (Arc::clone(&self.sender), Semaphore::new(Semaphore::MAX_PERMITS));
+        Arc::new(Self { sender, load: self.load, clients, record: Mutex::default() })
     }
 
     /// Overwrites `rate` random keys a second for some time, and waits for the replies.
@@ -81,7 +87,7 @@ impl OpenLoop {
                 puts.spawn_on(Arc::clone(&this).put(due), &runtime);
                 while puts.try_join_next().is_some() {}
             }
-            // If nobody waits, this ends the puts.
+            // If the caller has gone, this ends the puts.
             done.send(puts).ok();
         })?;
         puts.await?.join_all().await;

@@ -1,6 +1,9 @@
 //! What succeeds when far too many puts are offered, and how soon the servers recover.
 
+use std::sync::Arc;
 use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
 
 use crate::comparison::{CLIENTS, MANY_CLIENTS, on_new_cluster};
 use crate::goals::{self, Figure};
@@ -11,11 +14,10 @@ use crate::session::Session;
 use crate::{idle, report};
 
 const HIGHEST: &str = "the highest rate";
-const OVERLOAD: &str = "three times the highest rate";
 const LARGE: &str = "values of 1 MiB";
 const OFFERED: f64 = 3.0;
-/// The most that the load generator can have. Fewer would hold the puts back, and protect the servers.
-const OVERLOAD_CLIENTS: u32 = 65_536;
+/// The longest time for each step but the overload.
+const SECONDS_MAX: u32 = 5;
 /// The share of the highest rate at which latency is measured.
 const MODEST: f64 = 0.1;
 const STEP: Duration = Duration::from_millis(500);
@@ -30,8 +32,9 @@ const ALL_FAILED: &str = "no call succeeded";
 /// Runs all rounds, each path on a new cluster. Returns the table of the runs, and the figures.
 ///
 /// # Errors
-/// If servers do not start, or no small put of a run succeeds.
+/// If servers do not start, or no put succeeds before the overload.
 pub(crate) async fn measure(session: &mut Session) -> anyhow::Result<(String, Vec<Figure>)> {
+    let limit = session.environment.node_cpu.map(|it| format!(", {it} % CPU")).unwrap_or_default();
     let mut figures = Vec::new();
     for target in [Target::Tombolo, Target::Library] {
         let (load, mut rounds) = (session.puts(target, CLIENTS), Vec::new());
@@ -42,14 +45,17 @@ pub(crate) async fn measure(session: &mut Session) -> anyhow::Result<(String, Ve
             rounds.push(on_new_cluster(session, session.options.shards, load, work).await?);
         }
         let rows = [
-            ("successful puts under overload / highest rate", Some(goals::OVERLOADED_RATE)),
-            ("seconds until the last of these puts has ended", None),
-            ("seconds from then until latency is normal", Some(goals::RECOVERY_SECONDS)),
+            ("offered puts / highest rate", None),
+            ("successful puts / highest rate", Some(goals::OVERLOADED_RATE)),
+            (
+                "seconds from the end of the load until latency is normal",
+                Some(goals::RECOVERY_SECONDS),
+            ),
             ("failed puts of 64 clients with 1 MiB, %", None),
         ];
         for (index, (name, goal)) in rows.into_iter().enumerate() {
             let values = Vec::from_iter(rounds.iter().map(|it| it[index]));
-            figures.push(Figure::new(&format!("{}: {name}", target.path()), values, goal));
+            figures.push(Figure::new(&format!("{}{limit}: {name}", target.path()), values, goal));
         }
     }
     Ok((report::details(&session.runs), figures))
@@ -61,25 +67,31 @@ async fn measure_round(
     round: u32,
     load: Load,
 ) -> anyhow::Result<[f64; 4]> {
-    let mut highest: f64 = 0.0;
+    let length = Duration::from_secs(load.seconds.into());
+    let (load, mut highest) = (Load { seconds: load.seconds.min(SECONDS_MAX), ..load }, 0.0_f64);
     for clients in [CLIENTS, MANY_CLIENTS] {
         let run = session.measure_alone(servers, HIGHEST, round, Load { clients, ..load }).await?;
         highest = highest.max(run.throughput);
     }
-    let modest = load.at_rate(MODEST * highest).rate.unwrap_or(1);
+    let [modest, offered] =
+        [MODEST, OFFERED].map(|it| load.at_rate(it * highest).rate.unwrap_or(1));
     let puts = OpenLoop::connect(servers, load).await?;
     puts.send(modest, STEP * STEPS_BEFORE).await?;
     let [_, p99_before, _] = percentiles(&puts.take().latencies);
 
-    let offered = Load { clients: OVERLOAD_CLIENTS, warmup: 0, ..load.at_rate(OFFERED * highest) };
-    let overloaded = session.measure(servers, OVERLOAD, round, offered).await?;
-    let (ended_at, mut steps) = (std::time::Instant::now(), Vec::new());
-    while recovery(&steps).is_none() && ended_at.elapsed() < STEP * STEPS_MAX {
-        let started = ended_at.elapsed();
-        puts.send(modest, STEP).await?;
-        steps.push((started, percentiles(&puts.take().latencies)[1] <= 2 * p99_before));
-    }
-    let recovered = recovery(&steps).unwrap_or_else(|| ended_at.elapsed());
+    let flood = puts.flood();
+    let observe = async {
+        // In the first half, queues can hide a collapse.
+        sleep(length / 2).await;
+        let (_, half_at) = (flood.take(), Instant::now());
+        sleep(length / 2).await;
+        let (half, capacity) = (flood.take(), highest * half_at.elapsed().as_secs_f64());
+        let counts = [half.lateness.len() as u64, half.latencies.len() as u64 - half.failed()];
+        let recovered = time_until_normal(&puts, modest, p99_before).await?;
+        Ok((counts.map(|it| it as f64 / capacity), recovered))
+    };
+    let ((), ([started, successful], recovered)) =
+        tokio::try_join!(flood.send(offered, length), observe)?;
 
     idle::wait(servers, idle::MOMENT).await?;
     let large = Load { value_bytes: 1 << 20, keys: LARGE_KEYS, ..load };
@@ -88,12 +100,22 @@ async fn measure_round(
         Err(error) if error.to_string().contains(ALL_FAILED) => 1.0,
         Err(error) => return Err(error),
     };
-    Ok([
-        overloaded.throughput / highest,
-        (overloaded.operations as f64 / overloaded.throughput - f64::from(load.seconds)).max(0.0),
-        recovered.as_secs_f64(),
-        100.0 * failed_share,
-    ])
+    Ok([started, successful, recovered.as_secs_f64(), 100.0 * failed_share])
+}
+
+/// Sends `rate` puts a second until their p99 is normal, or [`STEPS_MAX`] have passed.
+async fn time_until_normal(
+    puts: &Arc<OpenLoop>,
+    rate: u32,
+    p99_before: u64,
+) -> anyhow::Result<Duration> {
+    let (start, mut steps) = (Instant::now(), Vec::new());
+    while recovery(&steps).is_none() && start.elapsed() < STEP * STEPS_MAX {
+        let started = start.elapsed();
+        puts.send(rate, STEP).await?;
+        steps.push((started, percentiles(&puts.take().latencies)[1] <= 2 * p99_before));
+    }
+    Ok(recovery(&steps).unwrap_or_else(|| start.elapsed()))
 }
 
 /// The start of the first [`NORMAL_STEPS`] normal steps in a row.

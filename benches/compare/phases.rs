@@ -21,6 +21,7 @@ use crate::session::Session;
 use crate::{idle, progress, report};
 
 const BEFORE: &str = "before";
+const FREEING: &str = "freeing space";
 const UNPURGED: [&str; 1] = ["tombolo_placement_unpurged_replicas"];
 const WARMUP: Duration = Duration::from_secs(2);
 /// The idle share of the processors that the search for a rate aims at. It is more than a third, because
@@ -138,7 +139,7 @@ impl Observer<'_> {
         let seconds = started_at.elapsed().as_secs();
         for _ in 0..count {
             let is_freed = of_each_node(self.servers, &UNPURGED).await?.iter().all(|it| *it == 0.0);
-            let phase = if is_freed { "after" } else { "freeing space" };
+            let phase = if is_freed { "after" } else { FREEING };
             windows.push(self.observe(phase, sleep(self.length)).await?);
             if is_freed {
                 break;
@@ -196,12 +197,27 @@ fn figures(windows: &[Window], phase: &str, setting: &str) -> Vec<Figure> {
     if idle < IDLE_MIN || 0 < failed(before) {
         return Vec::new();
     }
-    let ratio = percentiles(windows.iter().filter(|it| it.phase == phase))[1] / base;
-    vec![
+    let ratio = |name: &str| percentiles(windows.iter().filter(|it| it.phase == name))[1] / base;
+    let later = &windows[before.len()..];
+    let mut figures = vec![
         Figure::new(&format!("idle CPU before a {phase} ({setting}), %"), [100.0 * idle], None),
         Figure::new(&format!("p99 before the {phase}, ms"), [base], None),
-        Figure::new(&format!("p99 during the {phase} / before"), [ratio], Some(goals::RESHAPING)),
-    ]
+        Figure::new(
+            &format!("p99 during the {phase} / before"),
+            [ratio(phase)],
+            Some(goals::RESHAPING),
+        ),
+        Figure::new(
+            &format!("slowest put since the {phase} began, ms"),
+            [percentiles(later)[2]],
+            None,
+        ),
+        Figure::new(&format!("failed puts since the {phase} began"), [failed(later) as f64], None),
+    ];
+    if later.iter().any(|it| it.phase == FREEING) {
+        figures.push(Figure::new("p99 while freeing space / before", [ratio(FREEING)], None));
+    }
+    figures
 }
 
 fn by_phase(windows: &[Window]) -> String {

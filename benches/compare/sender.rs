@@ -64,7 +64,9 @@ impl Sender {
     pub(crate) async fn put(&self, key: Bytes, value: Bytes) -> Result<(), Code> {
         let any = |channels: &[Channel]| channels[rand::random_range(0..channels.len())].clone();
         match self {
-            Self::Library(keys) => keys.put(key, value).await.map(drop).map_err(|it| it.code()),
+            Self::Library(keys) => {
+                keys.put(key, value).deadline(TIMEOUT).await.map(drop).map_err(|it| it.code())
+            }
             Self::Calls(client, shards) => {
                 let shard = shard_of_key(&key, u16::try_from(shards.len()).unwrap_or(u16::MAX));
                 let kind = Some(v1::value::Kind::Data(value));

@@ -12,7 +12,7 @@ use tombolo_client::{Client, proto as v1};
 use crate::goals::{self, Figure};
 use crate::servers::Servers;
 use crate::session::Session;
-use crate::{calls, progress};
+use crate::{calls, idle, progress};
 
 const FEW: u32 = 10;
 /// The namespaces around the 100th. As many are measured at the end.
@@ -21,7 +21,7 @@ const BATCH: u32 = EARLY.end - EARLY.start;
 pub(crate) const COUNT_MIN: u32 = EARLY.end + BATCH;
 /// Of the namespaces whose creation is not measured.
 const CONCURRENT: usize = 8;
-/// After this time, the measurement goes on with the namespaces that exist.
+/// After this time, the measurement continues with the namespaces that exist.
 const FILL_LIMIT: Duration = Duration::from_secs(900);
 /// For the work that follows a creation, such as carrying out its policy.
 const AFTERMATH: Duration = Duration::from_secs(2);
@@ -52,7 +52,10 @@ pub(crate) async fn measure(session: &Session, count: u32) -> anyhow::Result<Vec
     let rest = Duration::from_secs(session.options.seconds.into());
     let measure = async |servers: &Servers| {
         let client = calls::connect(servers.endpoints.clone()).await?;
-        let idle = || cost(servers, sleep(rest).map(Ok));
+        let idle = async || {
+            sleep(idle::SETTLED).await;
+            cost(servers, sleep(rest).map(Ok)).await
+        };
         create(&client, 0..FEW, 1).await?;
         let idle_few = idle().await?;
         create(&client, FEW..EARLY.start, CONCURRENT).await?;
