@@ -286,6 +286,8 @@ impl Client {
         let mut patience = trip.patience(self);
         let mut repeats = self.inner.budget.repeats();
         let mut hint: Option<String> = None;
+        // The node that has not answered the last attempt.
+        let mut stuck: Option<Arc<str>> = None;
         // An earlier attempt may have been applied although its reply was lost.
         let mut may_have_applied = false;
         let mut last_status: Option<Status> = None;
@@ -304,7 +306,11 @@ impl Client {
                 break deadline_error(last_status, may_have_applied);
             }
             let generation = router.generation();
-            let mut route = match region.route(&plan.target, hint.take().as_deref()) {
+            let mut route = region.route(&plan.target, hint.take().as_deref());
+            if let Some(stuck) = stuck.take() {
+                route = route.and_then(|route| router.detour(route, &stuck));
+            }
+            let mut route = match route {
                 Ok(route) => route,
                 Err(error) => break error,
             };
@@ -335,6 +341,7 @@ impl Client {
                 Outcome::Silent { is_sent } => {
                     may_have_applied |= is_sent && plan.safety != Safety::Idempotent;
                     last_status = Some(no_answer(Code::DeadlineExceeded, &route.address));
+                    stuck = Some(route.address.clone());
                     let silence = no_answer(Code::Unavailable, &route.address);
                     if Instant::now() < until
                         && !trip.leaves(&silence, may_have_applied, until).await

@@ -32,6 +32,8 @@ struct Node {
     /// The rank apart from `avoid_until`.
     rank: Rank,
     avoid_until: Option<Instant>,
+    /// When the last call succeeded, unless one has failed since.
+    succeeded: Option<Instant>,
 }
 
 impl Health {
@@ -55,12 +57,22 @@ impl Health {
     }
 
     pub(crate) fn call_succeeded(&mut self, address: &Arc<str>) {
-        *self.node(address) = Node { rank: Rank::Answered, avoid_until: None };
+        let succeeded = Some(Instant::now());
+        *self.node(address) = Node { rank: Rank::Answered, avoid_until: None, succeeded };
+    }
+
+    /// Records a call that has `waited` in vain. A node at which other calls still succeed is only slow.
+    /// Avoiding it would have other nodes forward its calls, which adds load.
+    pub(crate) fn call_unanswered(&mut self, address: &Arc<str>, waited: Duration) {
+        let recent = AVOID_DURATION.min(waited / 2);
+        if self.node(address).succeeded.is_none_or(|it| recent <= it.elapsed()) {
+            self.call_failed(address);
+        }
     }
 
     pub(crate) fn call_failed(&mut self, address: &Arc<str>) {
         let avoid_until = Some(Instant::now() + AVOID_DURATION);
-        *self.node(address) = Node { rank: Rank::Failed, avoid_until };
+        *self.node(address) = Node { rank: Rank::Failed, avoid_until, succeeded: None };
     }
 
     /// Records the outcome of a request for the topology.
@@ -75,6 +87,7 @@ impl Health {
     }
 
     fn node(&mut self, address: &Arc<str>) -> &mut Node {
-        self.0.entry(address.clone()).or_insert(Node { rank: Rank::Unknown, avoid_until: None })
+        let unknown = Node { rank: Rank::Unknown, avoid_until: None, succeeded: None };
+        self.0.entry(address.clone()).or_insert(unknown)
     }
 }

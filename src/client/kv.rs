@@ -29,6 +29,8 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 /// Larger requests are sent as unary calls, and count as uploads.
 pub(crate) const CALL_BYTES_MAX: usize = 16 << 10;
+/// A queued call keeps its place for this fraction (1/n) of its time. It needs the rest in the node's own queue.
+const PATIENT_PART: u32 = 5;
 /// The release level from which typed operations have deadlines.
 const TYPED_EXPIRY_LEVEL: u32 = 2;
 
@@ -195,7 +197,7 @@ impl Protocol for Calls {
     }
 
     fn is_late((_, time): &Self::Call, now: Instant) -> bool {
-        time.end.saturating_duration_since(now) < now - time.start
+        (time.end - time.start) / PATIENT_PART < now - time.start
     }
 }
 

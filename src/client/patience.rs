@@ -12,16 +12,22 @@ use crate::config::{ATTEMPT_TIMEOUT_MIN, ClientConfig};
 use crate::router::{Route, Router};
 use crate::transit::MeteredChannel;
 use crate::upload::Upload;
+use futures::FutureExt as _;
+use futures::future::WeakShared;
+use parking_lot::Mutex;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, sleep_until};
 use tombolo_net::{Ping, ping};
 use tonic::{Code, Status};
 
 /// The part of the limit between an answer of a node and its next ping.
 const PING_DIVISOR: u32 = 4;
 const PING_INTERVAL_MAX: Duration = Duration::from_secs(2);
+/// A node that has sent data within this time is not silent.
+const QUIET_MAX: Duration = Duration::from_millis(250);
 
 /// The limit of the next attempt of one call.
 #[derive(Clone, Copy, Debug)]
@@ -117,6 +123,7 @@ impl Patience {
     async fn silence(self, route: &Route, is_upload: bool) {
         let (interval, node) = (self.interval(), &route.node);
         loop {
+            node.pings.wait_until_quiet(interval).await;
             match node.channel.transit.timeout(self.0 - interval, node.pings.share(interval)).await
             {
                 None => return,
@@ -144,11 +151,61 @@ pub(crate) struct Pings {
     channel: MeteredChannel,
     /// The end and the outcome of the last one.
     last: Arc<tokio::sync::Mutex<Option<(Instant, Ping)>>>,
+    /// Ends with the task that waits until the node is quiet.
+    listener: Arc<Mutex<Option<WeakShared<oneshot::Receiver<()>>>>>,
 }
 
 impl Pings {
     pub(crate) fn new(channel: MeteredChannel) -> Self {
-        Self { channel, last: Arc::default() }
+        Self { channel, last: Arc::default(), listener: Arc::default() }
+    }
+
+    /// Waits until the node has sent nothing for a while. One task does that for all calls: under overload, thousands
+    /// wait, and their timers would take the processor.
+    async fn wait_until_quiet(&self, interval: Duration) {
+        if self.quiet_at(interval).is_none() {
+            return;
+        }
+        let ended = {
+            let mut listener = self.listener.lock();
+            let running = listener.as_ref().and_then(WeakShared::upgrade);
+            running.filter(|it| it.peek().is_none()).unwrap_or_else(|| {
+                let (sender, receiver) = oneshot::channel();
+                tokio::spawn(self.clone().listen(interval, sender));
+                let ended = receiver.shared();
+                *listener = ended.downgrade();
+                ended
+            })
+        };
+        // The task only drops its sender.
+        let _ = ended.await;
+    }
+
+    /// Ends when the node is quiet, or no call waits. Its pings let `transit` notice a slow link.
+    async fn listen(self, interval: Duration, mut waiters: oneshot::Sender<()>) {
+        let quiet = async {
+            while let Some(time) = self.quiet_at(interval) {
+                sleep_until(time).await;
+            }
+        };
+        let pings = async {
+            loop {
+                self.share(interval).await;
+                sleep(interval).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = waiters.closed() => {}
+            () = quiet => {}
+            () = pings => {}
+        }
+    }
+
+    /// When the node will be quiet if it sends nothing more; `None` if it is already.
+    fn quiet_at(&self, interval: Duration) -> Option<Instant> {
+        let time = self.channel.transit.heard()? + interval.min(QUIET_MAX);
+        (Instant::now() < time).then_some(time)
     }
 
     async fn send(&self) -> Ping {

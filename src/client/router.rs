@@ -19,7 +19,7 @@ mod hosts;
 use self::hosts::Hosts;
 use crate::config::ClientConfig;
 use crate::error::{Error, Result};
-use crate::health::Health;
+use crate::health::{Health, Rank};
 use crate::kv::{FoundingId, NodeConnection};
 use crate::retry::{Pauses, is_connect_error, is_transport_error};
 use crate::upload::Uploads;
@@ -337,6 +337,15 @@ impl Router {
         Ok(Route { address, node, no_forward })
     }
 
+    /// The route of a repeat whose last attempt was not answered at `stuck`, which other calls may still use.
+    pub(crate) fn detour(&self, route: Route, stuck: &Arc<str>) -> Result<Route> {
+        if route.address != *stuck {
+            return Ok(route);
+        }
+        let address = self.any_node_but(Some(stuck));
+        Ok(Route { node: self.connection(&address)?, address, no_forward: false })
+    }
+
     /// The known leader of the key's shard, unless it is currently avoided.
     pub(crate) fn leader_of(&self, key: &[u8]) -> Option<Arc<str>> {
         let state = self.state.lock();
@@ -381,12 +390,12 @@ impl Router {
         self.abandon(&route.address, &route.node);
     }
 
-    /// Like [`Self::mark_failed`], for an attempt that has waited in vain since `started`. If nothing at all
+    /// Records an attempt that has waited in vain since `started`. If nothing at all
     /// has arrived on its connection, a NAT may have forgotten it, and the others too. So all that were
     /// silent meanwhile are replaced: the keepalive would take longer than a call with a short deadline.
     pub(crate) fn mark_unanswered(&self, route: &Route, started: Instant) {
-        self.mark_failed(&route.address);
         let waited = started.elapsed();
+        self.state.lock().health.call_unanswered(&route.address, waited);
         // Replies to other calls may have been on their way at the start.
         let since = started + waited / 4;
         let is_silent = |node: &Arc<NodeConnection>| node.channel.transit.fell_silent_by(since);
@@ -611,6 +620,11 @@ impl Router {
 
     /// Round robin over the addresses that rank best.
     fn any_node(&self) -> Arc<str> {
+        self.any_node_but(None)
+    }
+
+    /// The same, as if a call had just failed at `stuck`.
+    fn any_node_but(&self, stuck: Option<&Arc<str>>) -> Arc<str> {
         let mut nodes = self.known_nodes();
         let state = self.state.lock();
         // A seed that is listed under the wrong region must not get keys.
@@ -618,7 +632,9 @@ impl Router {
         if self.expected.is_some() && nodes.iter().any(is_confirmed) {
             nodes.retain(is_confirmed);
         }
-        let mut ranked: Vec<_> = nodes.iter().map(|it| (state.health.rank(it), it)).collect();
+        let rank =
+            |it: &Arc<str>| if Some(it) == stuck { Rank::Failed } else { state.health.rank(it) };
+        let mut ranked: Vec<_> = nodes.iter().map(|it| (rank(it), it)).collect();
         let best = ranked.iter().map(|(rank, _)| *rank).min();
         ranked.retain(|(rank, _)| Some(*rank) == best);
         ranked[self.next_node.fetch_add(1, Ordering::Relaxed) % ranked.len()].1.clone()
@@ -836,6 +852,23 @@ mod tests {
         router.mark_reachable(&failed);
         let route = router.route(&Target::LeaderOf("k".into()), None).expect("a node");
         assert_eq!((&*route.address, route.no_forward), ("node-1:1", true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_that_misses_deadlines_is_avoided_only_if_no_other_call_succeeds() {
+        let router = router();
+        router.merge_topology(&reply(1, 1)).expect("valid");
+        let route = router.route(&Target::LeaderOf("k".into()), None).expect("a node");
+        let started = Instant::now();
+        tokio::time::advance(Duration::from_secs(4)).await;
+        router.mark_reachable(&route.address);
+        for leader in [Some(route.address.clone()), None] {
+            tokio::time::advance(Duration::from_millis(600)).await;
+            router.mark_unanswered(&route, started);
+            assert_eq!(router.leader_of(b"k"), leader);
+            let repeat = router.detour(route.clone(), &route.address).expect("a node");
+            assert_eq!((&*repeat.address, repeat.no_forward), ("node-2:1", false));
+        }
     }
 
     #[tokio::test]

@@ -74,6 +74,11 @@ impl Transit {
         self.0.lock().heard.is_some_and(|heard| time < heard)
     }
 
+    /// When the node last sent data, or answered a ping.
+    pub(crate) fn heard(&self) -> Option<Instant> {
+        self.0.lock().heard
+    }
+
     pub(crate) fn ping_answered(&self) {
         self.0.lock().heard = Some(Instant::now());
     }

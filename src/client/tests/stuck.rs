@@ -204,3 +204,31 @@ async fn connections_that_a_nat_has_forgotten_fail_only_one_call_with_a_short_de
         call().await.unwrap_or_else(|error| panic!("{name} with {nodes} nodes: {error}"));
     }
 }
+
+#[tokio::test]
+async fn the_repeat_of_a_stuck_call_avoids_a_node_that_serves_others() {
+    let (region, _switch) = region().await;
+    let keys = connect(&region.addresses[..1], impatient()).await.namespace("default");
+    region.fail(Some(1), "put", Fault::Hang);
+    tokio::select! {
+        written = keys.put("k", "v").into_future() => drop(written.expect("repeated")),
+        () = async { while keys.get("k").await.is_ok() {} } => panic!("a read failed"),
+    }
+    let nodes = Vec::from_iter(region.calls("put").iter().map(|it| it.node));
+    assert!(nodes[0] == 1 && nodes[1] != 1, "{nodes:?}");
+}
+
+#[tokio::test]
+async fn a_call_that_is_no_longer_polled_keeps_no_other_at_a_stopped_node() {
+    let (region, switch) = region().await;
+    let keys = connect(&region.addresses[..1], impatient()).await.namespace("default");
+    region.fail(Some(1), "put", Fault::Hang);
+    let mut neglected = keys.put("neglected", "v").ack_regions(1).into_future();
+    tokio::select! {
+        _ = &mut neglected => panic!("a hanging put has ended"),
+        () = tokio::time::sleep(ATTEMPT_TIMEOUT) => {}
+        () = async { while keys.get("k").await.is_ok() {} } => panic!("a read failed"),
+    }
+    switch.stop();
+    keys.put("k", "v").ack_regions(1).await.expect("written through another node");
+}

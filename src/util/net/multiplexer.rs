@@ -67,8 +67,8 @@ pub trait Protocol: Send + Sync + 'static {
     /// The approximate size of a call.
     fn size_of(call: &Self::Call) -> usize;
 
-    /// Whether a queued call should let all that are not late pass. Otherwise, a growing queue would have each
-    /// call sent just before its caller gives up.
+    /// Whether a queued call should let all newer ones pass. Otherwise, a growing queue would have each call sent
+    /// just before its caller gives up.
     fn is_late(_call: &Self::Call, _now: Instant) -> bool {
         false
     }
@@ -165,6 +165,7 @@ async fn run<P: Protocol>(
 struct Waiting<P: Protocol> {
     queue: mpsc::UnboundedReceiver<Queued<P>>,
     timely: VecDeque<Queued<P>>,
+    /// The newest first.
     late: VecDeque<Queued<P>>,
 }
 
@@ -184,9 +185,9 @@ impl<P: Protocol> Waiting<P> {
         let (count, now) = (self.queue.len(), Instant::now());
         self.timely.extend((0..count).map_while(|_| self.queue.try_recv().ok()));
         while let Some(late) = self.timely.pop_front_if(|it| P::is_late(&it.call, now)) {
-            self.late.push_back(late);
+            self.late.push_front(late);
         }
-        while self.late.pop_front_if(|it| it.reply.is_closed()).is_some() {}
+        while self.late.pop_back_if(|it| it.reply.is_closed()).is_some() {}
     }
 
     /// The calls that are next.
@@ -471,7 +472,7 @@ mod tests {
             sender.next_frame(&Numbers, &mut waiting)
         });
 
-        assert_eq!(frames, [vec![2, 4, 6], vec![8, 1, 3], vec![5]]);
+        assert_eq!(frames, [vec![2, 4, 6], vec![8, 5, 3], vec![1]]);
     }
 
     #[tokio::test]
