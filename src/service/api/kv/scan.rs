@@ -12,7 +12,7 @@ mod pins;
 mod remote;
 pub(crate) mod start;
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{collections::VecDeque, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, Stream, StreamExt, future, stream};
@@ -186,8 +186,8 @@ impl Scan {
             let _permits = permits;
             self.run(responses).await
         });
-        let error = match run.as_mut().now_or_never() {
-            Some(end) => stream::iter(end.err()).left_stream(),
+        let error = match AssertUnwindSafe(run.as_mut()).catch_unwind().now_or_never() {
+            Some(end) => stream::iter(end.unwrap_or_else(|_| failed()).err()).left_stream(),
             None => error_of(tasks.spawn_for_request("scan", run)).right_stream(),
         };
         ReceiverStream::new(receiver).map(|(response, _)| Ok(response)).chain(error.map(Err))
@@ -521,10 +521,13 @@ fn hash_of(message: &pb::ScanRequest) -> u32 {
 
 /// A scan that stalls or fails ends with an error, so that the client does not consider it complete.
 fn error_of(task: JoinHandle<Option<Result<(), Status>>>) -> impl Stream<Item = Status> {
-    stream::once(task).filter_map(|end| {
-        let failed = || Err(Reason::Internal.status("the scan has failed", &[]));
-        future::ready(end.ok().flatten().unwrap_or_else(failed).err())
-    })
+    stream::once(task)
+        .filter_map(|end| future::ready(end.ok().flatten().unwrap_or_else(failed).err()))
+}
+
+/// The end of a scan that has panicked.
+fn failed() -> Result<(), Status> {
+    Err(Reason::Internal.status("the scan has failed", &[]))
 }
 
 #[cfg(test)]
