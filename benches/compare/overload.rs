@@ -1,9 +1,9 @@
 //! What succeeds when far too many puts are offered, and how soon the servers recover.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use futures::{StreamExt as _, stream::FuturesOrdered};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::comparison::{CLIENTS, MANY_CLIENTS, on_new_cluster};
 use crate::goals::{self, Figure};
@@ -103,19 +103,27 @@ async fn measure_round(
     Ok([started, successful, recovered.as_secs_f64(), 100.0 * failed_share])
 }
 
-/// Sends `rate` puts a second until their p99 is normal, or [`STEPS_MAX`] have passed.
+/// Sends `rate` puts a second until their p99 is normal, or [`STEPS_MAX`] have passed. A put counts for the step in
+/// which it was due, and no step waits for an earlier one.
 async fn time_until_normal(
-    puts: &Arc<OpenLoop>,
+    puts: &OpenLoop,
     rate: u32,
     p99_before: u64,
 ) -> anyhow::Result<Duration> {
     let (start, mut steps) = (Instant::now(), Vec::new());
-    while recovery(&steps).is_none() && start.elapsed() < STEP * STEPS_MAX {
-        let started = start.elapsed();
+    let step = async |number: u32| {
+        sleep_until(start + STEP * number).await;
+        let puts = puts.flood();
         puts.send(rate, STEP).await?;
-        steps.push((started, percentiles(&puts.take().latencies)[1] <= 2 * p99_before));
+        anyhow::Ok((STEP * number, percentiles(&puts.take().latencies)[1] <= 2 * p99_before))
+    };
+    let mut results = FuturesOrdered::from_iter((0..STEPS_MAX).map(step));
+    while recovery(&steps).is_none()
+        && let Some(result) = results.next().await
+    {
+        steps.push(result?);
     }
-    Ok(recovery(&steps).unwrap_or_else(|| start.elapsed()))
+    Ok(recovery(&steps).unwrap_or(STEP * STEPS_MAX))
 }
 
 /// The start of the first [`NORMAL_STEPS`] normal steps in a row.
