@@ -319,7 +319,7 @@ pub(crate) async fn ctl(args: &Ctl, io: &mut Io) -> Result<Exit, Failure> {
     match &args.command {
         CtlCommand::Status { fail, shards, connection } => {
             let (client, _) = connection.connect(io, None).await?;
-            let status = Status::read(&client).await?;
+            let status = Box::pin(Status::read(&client)).await?;
             status.print(connection.format(io), *shards, &mut io.out)?;
             if *fail && !status.is_healthy() { Err(Failure::Unhealthy) } else { Ok(Exit::Ok) }
         }
