@@ -165,7 +165,7 @@ fn mistakes_in_a_query_are_found() {
 
 #[test]
 fn every_alert_has_a_test_a_row_in_the_manual_and_a_runbook_that_names_it() {
-    let manual = include_str!("../../../docs/operate/monitoring.md");
+    let manual = include_str!("../../../docs/reference/monitoring.md");
     assert!(alerts().next().is_some());
     for (name, alert) in alerts() {
         let path = alert.lines().find_map(|line| line.trim().strip_prefix("runbook: "));
