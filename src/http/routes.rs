@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn the_manual_has_the_same_routes() {
-        let manual = include_str!("../../docs/develop/http.md").lines();
+        let manual = include_str!("../../docs/reference/http.md").lines();
         let rows: Vec<_> =
             manual.filter(|it| it.starts_with("| `") && it.contains(" /v1/")).collect();
         let row =

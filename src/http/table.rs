@@ -4,7 +4,7 @@
 //! `{field}` is a segment of the path that sets this field of the request, and `{name=field}` one that
 //! has another name than its field. `{key}` is the whole rest of the path. `:verb` ends a path.
 //!
-//! A test fails if an RPC has no row, or if `docs/develop/http.md` has other ones.
+//! A test fails if an RPC has no row, or if `docs/reference/http.md` has other ones.
 
 use axum::http::Method;
 

@@ -1,4 +1,4 @@
-//! Runs the README's quick start, the tutorial and the Python page as a reader would: in this order, and on
+//! Runs the README's quick start, the tutorial and the Python pages as a reader would: in this order, and on
 //! one demo, but on ports of the test's own.
 //!
 //! Every line of a `sh` block is a command. In a `console` block, commands begin with `$ `, and the
@@ -200,6 +200,7 @@ fn the_tutorial_and_the_python_page_work_after_the_quick_start() {
     reader.run_python(&readme);
     reader.follow(&read("docs/start.md"));
     reader.run_python(&read("docs/develop/python.md"));
+    reader.run_python(&read("docs/reference/python.md"));
 }
 
 #[test]

@@ -17,7 +17,8 @@ Listing = dict[str, set[str]]
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 MODULES = ["tombolo", "tombolo.asyncio", "tombolo.errors"]
-PAGES = ["docs/develop/python.md", "clients/python/README.md", "README.md"]
+REFERENCE = "docs/reference/python.md"
+PAGES = ["docs/develop/python.md", REFERENCE, "clients/python/README.md", "README.md"]
 SEPARATOR = " | "
 # The beginning of a fact that is a demand on programs, such as a parameter without a default.
 NEEDS = "needs "
@@ -201,7 +202,8 @@ def breaks(released: Listing, current: Listing) -> list[str]:
 
 def examples(root: Path) -> str:
     """The examples in the documentation, as one program."""
-    texts = [(root / page).read_text() for page in PAGES]
+    # Releases before 0.5 have all examples in the guide.
+    texts = [(root / page).read_text() for page in PAGES if page != REFERENCE or (root / page).exists()]
     return "\n".join(it for text in texts for it in re.findall(r"^```python\n(.*?)^```", text, re.S | re.M))
 
 

@@ -12,6 +12,7 @@ from support import ENVIRONMENT, PATIENCE, ROOT, eventually, free_ports, running
 
 PROJECT = ROOT / "clients" / "python"
 MANUAL = ROOT / "docs" / "develop" / "python.md"
+REFERENCE = ROOT / "docs" / "reference" / "python.md"
 
 
 def examples(page):
@@ -63,7 +64,8 @@ def test_the_first_programs_run_from_the_wheel_on_a_fresh_server(installed, serv
     # OpenTelemetry is optional.
     start = "import sys\nsys.modules['opentelemetry'] = None\n"
     end = f"assert tombolo.__file__.startswith({str(installed)!r})\n"
-    programs = [examples(MANUAL)[0], *examples(PROJECT / "README.md"), *examples(ROOT / "README.md")]
+    guide = [it for it in examples(MANUAL) if "tombolo.TLS(" not in it]
+    programs = [*guide, *examples(PROJECT / "README.md"), *examples(ROOT / "README.md")]
     check_program(start + "".join(programs) + end, server, tmp_path, path=installed)
 
 
@@ -83,7 +85,8 @@ def test_the_examples_in_the_manual(installed, demo, secure, connect):
     eu.await_replication(1)
     eu.namespace("carts").await_replication(1)
 
-    program = "import tombolo\n" + "".join(examples(MANUAL)[1:]).replace(".shop.", f".{secure.cluster_id}.")
+    blocks = examples(MANUAL)[1:] + examples(REFERENCE)
+    program = "import tombolo\n" + "".join(blocks).replace(".shop.", f".{secure.cluster_id}.")
     addresses = {
         "localhost:7101": demo.nodes["us-1"],
         "localhost:7105": demo.nodes["us-2"],

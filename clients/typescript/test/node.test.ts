@@ -217,14 +217,16 @@ test('a mirror follows its prefix, also after it was saved', async (t) => {
   }
 });
 
-test('the examples of the guide print what it says', async () => {
-  const page = readFileSync(join(ROOT, 'docs/develop/typescript.md'), 'utf8');
-  const blocks = [...page.matchAll(/```ts\n(.*?)```/gs)].map((it) => it[1] ?? '').filter((it) => !it.includes('tls:'));
-  const program = blocks.join('').replace('localhost:7104', node.endpoint).replace('10_000', String(PATIENCE));
-  const { stdout } = await promisify(execFile)(process.execPath, ['--input-type=module', '-e', program]);
-  const shown = [...program.matchAll(/console\.log\(.*\); \/\/ (.*)/g)].map((it) => it[1]);
-  assert.deepEqual(stdout.trimEnd().split('\n'), shown);
-});
+for (const path of ['docs/develop/typescript.md', 'docs/reference/typescript.md']) {
+  test(`the examples of ${path} print what it says`, async () => {
+    const page = readFileSync(join(ROOT, path), 'utf8');
+    const blocks = [...page.matchAll(/```ts\n(.*?)```/gs)].map((it) => it[1] ?? '').filter((it) => !it.includes('tls:'));
+    const program = blocks.join('').replace('localhost:7104', node.endpoint).replace('10_000', String(PATIENCE));
+    const { stdout } = await promisify(execFile)(process.execPath, ['--input-type=module', '-e', program]);
+    const shown = [...program.matchAll(/console\.log\(.*\); \/\/ (.*)/g)].map((it) => it[1]);
+    assert.deepEqual(stdout.trimEnd().split('\n'), shown);
+  });
+}
 
 test('two Express servers share logins and one exact limit', async (t) => {
   // All requests are in one window.

@@ -19,7 +19,7 @@ pub(super) type Route = (&'static str, &'static str, &'static str);
 
 /// From the manual, which another test compares with the server's table.
 pub(super) fn routes() -> impl Iterator<Item = Route> {
-    include_str!("../../../docs/develop/http.md").lines().filter_map(|line| {
+    include_str!("../../../docs/reference/http.md").lines().filter_map(|line| {
         let (route, rpc) = line.strip_prefix("| `")?.strip_suffix("` |")?.split_once("` | `")?;
         let (method, path) = route.split_once(' ')?;
         path.starts_with("/v1/").then_some((method, path, rpc))
