@@ -139,7 +139,7 @@ def project(tmp_path_factory):
     execute(tsc, "--noCheck", "--outDir", package / "dist", cwd=TYPESCRIPT)
     shutil.copy(TYPESCRIPT / "package.json", package)
     (directory / "node_modules/@types").symlink_to(TYPESCRIPT / "node_modules/@types")
-    options = "--strict --noUncheckedIndexedAccess --skipLibCheck --module nodenext --types node"
+    options = "--strict --noUncheckedIndexedAccess --skipLibCheck --module nodenext --lib es2022 --types node"
     execute(tsc, *options.split(), *directory.glob("*.mts"), cwd=directory)
     return directory
 

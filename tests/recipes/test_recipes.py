@@ -4,7 +4,7 @@ import contextlib
 import hashlib
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
@@ -17,6 +17,12 @@ REGIONS = ("us", "eu")
 def at_once(function, arguments):
     with ThreadPoolExecutor(8) as pool:
         return list(pool.map(function, arguments))
+
+
+def waits(recipe, call):
+    """Whether a call in `eu` gives no answer for a moment. A slow machine can only hide an answer."""
+    race = f"Promise.race([{call}, new Promise((end) => setTimeout(end, 500, 'waits'))])"
+    return recipe.call("eu", race) == ["waits"]
 
 
 def test_every_page_has_a_test():
@@ -53,6 +59,8 @@ def test_rate_limiter(recipe):
     # A call that `eu` has to repeat reads a later sum, so fewer may pass.
     assert sum(at_once(lambda region: allowed(region, "shared", 10), REGIONS)) <= 10
     assert [it.value for it in recipe.client("us", "rates").scan("shared/")] == [20]
+    with recipe.partition():
+        assert waits(recipe, "admit('cut off')")
 
 
 def test_login(recipe):
@@ -63,9 +71,7 @@ def test_login(recipe):
     eu = recipe.client("eu", "logins")
     with recipe.partition():
         (cookie,) = recipe.call("us", "logIn('bob')")
-        # `eu` waits for the login instead of denying it, so only a timeout can end the call.
-        waits = f"Promise.race([userOf('{cookie}'), new Promise((end) => setTimeout(end, 300, 'waits'))])"
-        assert recipe.call("eu", waits) == ["waits"]
+        assert waits(recipe, f"userOf('{cookie}')")
     assert recipe.call("eu", f"userOf('{cookie}')", "userOf('')", "userOf('a.%')") == ["bob", None, None]
 
     first = deadline()
@@ -84,6 +90,12 @@ def test_unique_name(recipe):
     winner = f"u{results.index(True)}"
     assert sides[1].set_name(winner, "Kim")
     assert sides[0].users.get("name/kim") == winner.encode()
+
+    with ThreadPoolExecutor() as pool, recipe.partition():
+        assert sides[0].set_name("near", "Lee")
+        far = pool.submit(sides[1].set_name, "far", "Lee")
+        assert not wait([far], timeout=0.3).done
+    assert not far.result()
 
 
 def test_transfer(recipe):
@@ -146,13 +158,11 @@ def test_search_index(recipe):
     sides = us, eu = [recipe.load(region) for region in REGIONS]
     assert all(finds(side, {"tea": ["assam"]}) for side in sides)
     with recipe.partition():
-        us.products.put("assam", "Malty")
-        eu.products.put("assam", "Strong")
-        assert finds(us, {"malty": ["assam"], "tea": []})
-    # With the tag, these keys are in the shard of `assam`, so each region's indexer gets them after both writes.
-    for side, region in zip(sides, REGIONS, strict=True):
-        side.products.put(f"{{assam}}{region}", "last")
-    eventually(lambda: us.products.get("assam") == eu.products.get("assam"))
-    winner = us.products.get("assam").decode()
-    expected = {"Malty": [], "Strong": [], winner: ["assam"], "last": ["{assam}eu", "{assam}us"]}
+        eu.products.put("{t}", "strong")
+        us.products.put("{t}", "malty")
+        assert finds(us, {"malty": ["{t}"]})
+    eventually(lambda: us.products.get("{t}") == eu.products.get("{t}"))
+    # It has the same hash tag, so it follows both writes in the feed.
+    us.products.put("{t}2", "last")
+    expected = {"malty": [], "strong": [], us.products.get("{t}").decode(): ["{t}"], "last": ["{t}2"]}
     assert all(finds(side, expected) for side in sides)
