@@ -368,12 +368,10 @@ async fn assign(args: &ServerArgs, loaded: LoadedConfig) -> anyhow::Result<Confi
     }
     // The assignment records the addresses and the number of shards.
     node::check_machine(&loaded.config).await?;
+    let is_set = |key: &str| loaded.origin(key).is_some_and(|it| *it != Origin::Default);
     match &loaded.config.join_at {
-        Some(address) => {
-            let is_set = |key: &str| loaded.origin(key).is_some_and(|it| *it != Origin::Default);
-            assignment::join(&loaded.config, address, is_set).await?;
-        }
-        None => assignment::found(&loaded.config)?,
+        Some(address) => assignment::join(&loaded.config, address, is_set).await?,
+        None => assignment::found(&loaded.config, is_set)?,
     }
     Ok(args.load()?.config)
 }

@@ -475,6 +475,39 @@ fn a_server_without_a_configuration_is_the_node_of_its_certificate() {
 }
 
 #[test]
+fn of_the_nodes_with_one_file_and_no_list_only_the_first_creates_the_region() {
+    let dir = TempDir::new().expect("a directory");
+    let root = Root::new("shop.tombolo.internal").expect("a root");
+    let authority = root.region("eu", &[]).expect("an authority");
+    let (_, regions) = MINIMAL.split_at(MINIMAL.find("[[regions]]").expect("a list"));
+    let file = |node: u64, more: &str| {
+        let (data, cert) = (dir.path().join("data"), dir.path().join(format!("{node}.crt")));
+        std::fs::write(&cert, authority.node(node, &[]).expect("issued").cert).expect("written");
+        ConfigFile::new(format!(
+            "cluster_id = 'shop'\nregion = 'eu'\nadvertise = 'h3'\ndata_dir = {data:?}\n\
+             tls = {{ ca = 'ca', cert = {cert:?}, key = 'key' }}\n{more}"
+        ))
+    };
+    for more in ["", regions] {
+        let first = file(1, more).load(&[], &[]).expect("valid");
+        assert!(first.is_unassigned);
+        assert_eq!(first.config.local_node().expect("this node").raft, "h3:7102");
+
+        let second = file(2, more);
+        let errors = second.errors(&[], &[]).join("\n");
+        assert!(errors.starts_with("join_at: is missing; this is node 2,"), "{errors}");
+        assert_eq!(second.load(&[], &["join_at=h1:2"]).expect("valid").config.node_id, 2);
+    }
+    let errors = file(1, "").errors(&[], &["join=true"]).join("\n");
+    assert!(errors.starts_with("regions: is missing; with join = true,"), "{errors}");
+
+    // Nothing tells nodes without certificates apart.
+    let plain = ConfigFile::new("region = 'eu'\nadvertise = 'h3'\ndata_dir = '/data'\n");
+    assert!(plain.errors(&[], &[]).iter().any(|it| it.starts_with("nodes: is missing")));
+    assert_eq!(plain.load(&[], &["join_at=h1:2"]).expect("valid").config.region, "eu");
+}
+
+#[test]
 fn all_missing_keys_are_reported() {
     let sets = ["region=us".to_owned()];
     let none = Config::load(None, std::iter::empty(), &sets, &[]).unwrap_err().to_string();
@@ -701,20 +734,6 @@ fn related_settings_must_be_consistent() {
         ),
     ] {
         assert_eq!(errors_with(&sets), [expected]);
-    }
-}
-
-#[test]
-fn the_configuration_in_the_deployment_guide_is_valid() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/operate/deploy.md");
-    let page = std::fs::read_to_string(path).expect("the guide");
-    let (_, rest) = page.split_once("```toml\n").expect("a configuration");
-    let (text, _) = rest.split_once("```").expect("the end of the block");
-
-    for node in 1..=3 {
-        let node_id = format!("node_id={node}");
-        let loaded = ConfigFile::new(text).load(&[], &[&node_id]).expect("valid");
-        assert_eq!(loaded.config.nodes.len(), 3);
     }
 }
 

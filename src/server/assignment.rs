@@ -1,13 +1,13 @@
 //! Which node of which cluster a data directory belongs to, for servers that are started without
-//! `[[nodes]]` and `[[regions]]`.
+//! `[[nodes]]`.
 //!
 //! The first start assigns the directory: to a new region of its own, or, with `--join`, to one that
 //! exists. The result is the file `FILE`, which later starts read as a layer of the configuration
 //! below all others. With TLS, the node's certificate determines its number and region.
 //!
 //! Invariants:
-//! * A new region has a random cluster id. A node that lost its disk and is started again does not
-//!   mistake its new region for the old one, and neither do others.
+//! * A new region has a random cluster id, unless one is configured. A node that lost its disk and is
+//!   started again then does not mistake its new region for the old one, and neither do others.
 //! * A directory that belongs to a node is never given to a region.
 //! * A node that asks to join gets the same id however often it asks, because its directory has an id
 //!   before the first request.
@@ -75,12 +75,14 @@ pub(crate) struct Assignment {
 }
 
 impl Assignment {
-    /// The only node of a region that does not exist yet. `certificate` is the node's own.
-    pub(crate) fn of_new_region(certificate: Option<CertifiedNode>) -> Self {
+    /// The only node of a region that does not exist yet. `certificate` is the node's own, and
+    /// `region` the configured name. The start checks that they agree.
+    pub(crate) fn of_new_region(certificate: Option<CertifiedNode>, region: Option<&str>) -> Self {
         let (name, id, tls_domain) = match certificate {
             Some(CertifiedNode { region, id, domain }) => (region, id, Some(domain)),
             None => ("main".to_owned(), 1, None),
         };
+        let name = region.map_or(name, str::to_owned);
         let address = |port: u16| format!("127.0.0.1:{port}");
         let node = config::Node {
             id,
@@ -162,11 +164,11 @@ fn random() -> String {
     uuid::Uuid::new_v4().simple().to_string()
 }
 
-/// Assigns the data directory to a new region.
+/// Assigns the data directory to a new region. It keeps the settings for which `is_set` holds.
 ///
 /// # Errors
 /// If it cannot be written, or no other machine could reach the node.
-pub fn found(config: &Config) -> anyhow::Result<()> {
+pub fn found(config: &Config, is_set: impl Fn(&str) -> bool) -> anyhow::Result<()> {
     directory::check_unowned(&config.data_dir)?;
     if planned_directory_id(&config.data_dir).is_some() {
         bail!(
@@ -176,17 +178,23 @@ pub fn found(config: &Config) -> anyhow::Result<()> {
     let node = own_node(config)?;
     let (name, link) = (config.region.clone(), vec![node.link.clone()]);
     let key = config.cluster_key.as_ref();
-    let assignment = Assignment {
+    let mut assignment = Assignment {
         cluster_id: format!("tombolo-{}", &random()[..8]),
         cluster_key: key.map_or_else(String::new, |key| key.expose().to_owned()),
         region: name.clone(),
         node_id: node.id,
         shards: Some(config.shards),
-        catalog_home: name.clone(),
+        catalog_home: config.catalog.home.clone(),
         nodes: vec![node],
         regions: vec![config::Region { name, number: 1, link }],
         tls_domain: config.tls.domain.clone(),
     };
+    if is_set("cluster_id") {
+        assignment.cluster_id.clone_from(&config.cluster_id);
+    }
+    if is_set("regions[0].name") {
+        assignment.regions.clone_from(&config.regions);
+    }
     let locked = CheckedKey::read_blocking(config)?.lock()?;
     if config.data_dir.join(FILE).exists() {
         bail!("another process has just started with the same data directory");

@@ -178,18 +178,17 @@ fn subjects(args: &CreateCert, domain: &str) -> Result<Vec<Subject>, Failure> {
     Ok(hosts.into_iter().map(|(owner, hosts)| Subject { owner, hosts }).collect())
 }
 
-/// Prints the settings that use the new files: those of the first node, and of the first user.
+/// Prints the settings that use the new files: those of any node, and of the first user.
 fn print_settings(
     directory: &Directory,
     args: &CreateCert,
     owners: &[Principal],
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
-    let first_node = owners.iter().find(|owner| matches!(owner, Principal::Node { .. }));
-    if let Some(node) = first_node {
-        writeln!(out, "\nConfiguration of {node}, if the files are in {CONFIG_DIRECTORY}:\n")?;
+    if owners.iter().any(|owner| matches!(owner, Principal::Node { .. })) {
+        writeln!(out, "\nConfiguration of a node, if you install its files under these names:\n")?;
         writeln!(out, "[tls]")?;
-        print_paths(Path::new(CONFIG_DIRECTORY), &directory.name(node), out)?;
+        print_paths(Path::new(CONFIG_DIRECTORY), "node", out)?;
         if !is_default_domain(directory.domain()) {
             writeln!(out, "domain = \"{}\"", directory.domain())?;
         }

@@ -46,12 +46,12 @@ async fn create_says_which_files_go_where() {
     node 2 of region `us`  node-2.us.crt  node-2.us.key
     user `admin`           admin.user.crt  admin.user.key
 
-    Configuration of node 1 of region `eu`, if the files are in /etc/tombolo:
+    Configuration of a node, if you install its files under these names:
 
     [tls]
     ca = "/etc/tombolo/ca.crt"
-    cert = "/etc/tombolo/node-1.eu.crt"
-    key = "/etc/tombolo/node-1.eu.key"
+    cert = "/etc/tombolo/node.crt"
+    key = "/etc/tombolo/node.key"
 
     Contexts of user `admin`, for ~/.config/tombolo/contexts.toml:
 
@@ -81,12 +81,12 @@ async fn create_says_which_files_go_where() {
     node 7 of region `ap`  node-7.ap.crt  node-7.ap.key
     node 2 of region `eu`  node-2.eu.crt  node-2.eu.key
 
-    Configuration of node 7 of region `ap`, if the files are in /etc/tombolo:
+    Configuration of a node, if you install its files under these names:
 
     [tls]
     ca = "/etc/tombolo/ca.crt"
-    cert = "/etc/tombolo/node-7.ap.crt"
-    key = "/etc/tombolo/node-7.ap.key"
+    cert = "/etc/tombolo/node.crt"
+    key = "/etc/tombolo/node.key"
 
     certs/authority has the private keys of the CAs, which can issue certificates for every node and
     user. Store it in a safe place, not on a node.

@@ -121,6 +121,9 @@ pub fn render_markdown() -> String {
          5. named flags\n\n\
          An unknown key is an error in every layer. The lists `nodes` and `regions` can only be\n\
          set in the file.\n\n\
+         The file in [Deploy a region](../operate/deploy.md) has `advertise` instead of `node_id` and `nodes`,\n\
+         and needs `regions` only in a cluster of several regions.\n\
+         [Nodes and placement](placement.md#configuration-files) says when these keys are required.\n\n\
          `tombolo config check` reports all problems at once, also those of the certificates and\n\
          keys. Run it as a user who may read them. `tombolo config show --origin` prints each value\n\
          with its origin, `tombolo config example` prints a commented file.\n\n\

@@ -492,29 +492,58 @@ impl Layers {
         let data_dir = self.data_dir();
         let file = data_dir.join(assignment::FILE);
         let has_lists = self.is_set("nodes") || self.is_set("regions");
+        let advertises = self.is_set("advertise") && !self.is_set("nodes");
         let mut assigned = Self::default();
         if file.exists() {
             assigned.add_file(&file)?;
             self.add_lower(assigned);
-            if !has_lists {
+            if !has_lists || advertises {
                 self.add_own_addresses();
             }
             return Ok(false);
         }
-        let joins = self.is_set("join_at") && !data_dir.join("raft").exists();
+        let is_empty = !data_dir.join("raft").exists();
+        let joins = self.is_set("join_at") && is_empty;
         let names_node = ["cluster_id", "region", "node_id"].iter().any(|key| self.is_set(key));
-        if has_lists || (names_node && !joins) {
+        let needs_lists = has_lists || (names_node && !joins);
+        let is_certified = self.is_set("tls.cert") && !self.is_set("node_id");
+        if needs_lists && !(advertises && is_empty && (joins || is_certified)) {
             // Without its lists, each node would create a region of its own.
             return Ok(joins);
         }
         let text = |path: &str| self.values.get(path).and_then(Value::as_str);
         let certificate = text("tls.cert")
             .and_then(|cert| CertifiedNode::read(Path::new(cert), text("tls.domain")));
-        let assignment = Assignment::of_new_region(certificate).to_toml();
-        assigned.add_file_text(&file, &assignment, |_| Origin::Default)?;
+        let region = text("region").filter(|_| self.problems.is_empty());
+        let assignment = Assignment::of_new_region(certificate, region);
+        if needs_lists && !joins {
+            self.check_founder(assignment.node_id);
+        }
+        assigned.add_file_text(&file, &assignment.to_toml(), |_| Origin::Default)?;
+        // It follows from the regions, which may be configured.
+        assigned.values.remove("catalog.home");
         self.add_lower(assigned);
         self.add_own_addresses();
         Ok(true)
+    }
+
+    /// Checks that a node without `[[nodes]]` may create the region that its configuration names. Only
+    /// one certificate of a region has the number 1, so nodes with the same file create one region.
+    fn check_founder(&mut self, certified_id: u64) {
+        let joins_cluster = self.values.get("join").and_then(Value::as_bool) == Some(true);
+        let (key, action) = if certified_id != 1 {
+            let action = format!(
+                "this is node {certified_id}, and only node 1 creates a region: set the Raft \
+                 address of a running node, such as \"10.0.0.1:7102\""
+            );
+            ("join_at", action)
+        } else if joins_cluster && !self.is_set("regions") {
+            ("regions", "with join = true, list this region and all others in [[regions]]".into())
+        } else {
+            return;
+        };
+        let (key, problem) = (key.to_owned(), "is missing".to_owned());
+        self.problems.push(Problem { key, origin: None, problem, action });
     }
 
     /// Adds the values of a layer below this one, except for the node: there, the lower one counts.
