@@ -269,13 +269,20 @@ pub(crate) async fn run_all_cases(layout: Layout) {
     let mut ways = [(0, false), (3, false), (3, true)]
         .map(|(node, is_http)| Way::new(&certificates, &cluster.nodes[node], is_http));
     let (shards, known) = (remote_shards(&cluster), cluster.nodes[0].running().shards());
+    let count = known.wanted_count();
+    let cancelled = match layout {
+        // A shard is sealed, so the split can only go on.
+        Layout::Splitting => r#""reason":"NODE_REFUSED""#.to_owned(),
+        Layout::Founded | Layout::Split => format!(r#""previousCount":{count},"count":{count}"#),
+    };
     for (number, way) in ways.iter_mut().enumerate() {
         let variables = [
             ("n", number.to_string()),
             ("key", key(shards[number], 'a')),
             ("first", key(shards[0], 'b')),
             ("shard", shards[0].to_string()),
-            ("count", known.wanted_count().to_string()),
+            ("count", count.to_string()),
+            ("cancelled", cancelled.clone()),
             ("groups", known.ids().len().to_string()),
             ("keys", json!(keys).to_string()),
             ("module", json!(include_str!("../../examples/merge/longest.wat")).to_string()),
