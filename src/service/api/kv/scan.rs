@@ -526,7 +526,7 @@ fn error_of(task: JoinHandle<Option<Result<(), Status>>>) -> impl Stream<Item = 
 }
 
 /// The end of a scan that has panicked.
-fn failed() -> Result<(), Status> {
+fn failed<T>() -> Result<T, Status> {
     Err(Reason::Internal.status("the scan has failed", &[]))
 }
 

@@ -13,7 +13,7 @@ use tombolo_shard::{Shard, ShardError};
 use tombolo_storage::{ScanPage, ScanRange, StorageError, in_memory};
 use tonic::Status;
 
-use crate::edge::{gateway::Gateway, reason::Reason};
+use crate::edge::gateway::Gateway;
 
 /// Work of up to this many records is first tried on the caller's thread, because for a short scan, the switch to
 /// another thread costs more than the read.
@@ -132,7 +132,7 @@ async fn on_disk<T: Send + 'static>(
         }
     }
     let result = tombolo_tasks::try_blocking(read).await;
-    let result = result.map_err(|_| Reason::Internal.status("the scan has failed", &[]))?;
+    let result = result.or_else(|_| super::failed())?;
     result.map_err(|error| gateway.status(error))
 }
 
