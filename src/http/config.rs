@@ -8,7 +8,7 @@ settings! {
         /// What listen.http serves besides probes and metrics. full: the HTTP/JSON API and the console; read: only what changes nothing; off: nothing.
         pub http: Option<Mode> = Kind::Choice(&["full", "read", "off"])
             .optional("full on a loopback address or with access control, otherwise off", "full"),
-        /// Host names under which the HTTP/JSON API may be called, besides localhost, IP addresses and the host of this node's HTTP address.
+        /// Host names under which the HTTP/JSON API may be called, besides localhost, IP addresses, the host of this node's HTTP address, and the region's name in the certificates.
         pub http_hosts: Vec<String> = Kind::Hosts.with_default(Vec::<String>::new()),
     }
 }

@@ -160,6 +160,17 @@ fn app_grant(verb: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_console_opens_under_the_name_in_the_certificates() {
+    let region = Protected::start(1).await;
+    let browser = region.caller(0, None);
+    for (name, status) in [("us", 200), ("eu", 403)] {
+        let host = format!("{name}.{}:7104", tombolo_testing::DOMAIN);
+        assert_eq!(browser.with("host", host).get("/console/").await.status, status, "{name}");
+    }
+    region.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_route_allows_exactly_what_its_rpc_allows() {
     let region = Protected::start(1).await;
     let mut callers = vec![(None, None), (None, Some("tbl1_damaged".to_owned()))];
