@@ -9,7 +9,7 @@
 //
 //   clang --target=wasm32 -O2 -nostdlib -Wl,--no-entry -o cart.wasm cart.c
 //
-// See docs/develop/merge-functions.md.
+// See docs/develop/merge-functions.md, and docs/reference/merge-functions.md for the interface.
 
 #include <stdbool.h>
 #include <stdint.h>

@@ -11,7 +11,7 @@ rule_files:
 
 scrape_configs:
   - job_name: tombolo-us
-    # With TLS and access control (docs/operate/secure.md):
+    # With TLS and access control (docs/operate/monitoring.md):
     # scheme: https
     # tls_config: { ca_file: /etc/prometheus/ca.crt, server_name: us.shop.tombolo.internal }
     # authorization: { credentials_file: /etc/prometheus/tombolo.token }
@@ -21,6 +21,9 @@ scrape_configs:
       - { targets: ["10.0.0.3:7104"], labels: { cluster: shop, region: us, node: us-3 } }
 
   - job_name: tombolo-eu
+    # scheme: https
+    # tls_config: { ca_file: /etc/prometheus/ca.crt, server_name: eu.shop.tombolo.internal }
+    # authorization: { credentials_file: /etc/prometheus/tombolo.token }
     static_configs:
       - { targets: ["10.2.0.1:7104"], labels: { cluster: shop, region: eu, node: eu-1 } }
       - { targets: ["10.2.0.2:7104"], labels: { cluster: shop, region: eu, node: eu-2 } }

@@ -238,7 +238,7 @@ impl IntoFuture for AcquireLock {
 
 impl Lock {
     /// A number that is higher than that of every earlier holder of this lock, and below 2^63. See
-    /// `docs/develop/lock.md`.
+    /// `docs/reference/locks.md`.
     pub fn fencing_number(&self) -> u64 {
         self.fencing_number
     }

@@ -1,4 +1,4 @@
-//! Request ids from text. All client libraries compute the same ones (`docs/concepts/exactly-once.md`).
+//! Request ids from text. All client libraries compute the same ones (`docs/reference/request-ids.md`).
 
 use crate::error::{Error, Result};
 use aws_lc_rs::digest::{Context, SHA256};

@@ -7,6 +7,7 @@ use std::time::SystemTime;
 
 use serde::Serialize;
 use tombolo_audit::{Head, Line, Problem, Report};
+use tombolo_health::show::counted;
 
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
@@ -186,7 +187,7 @@ async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> {
             json(&mut io.out, format, &report)?;
         }
         Format::Table | Format::Raw => {
-            writeln!(io.out, "{lines} lines, from {first_seq} to {}", head.seq)?;
+            writeln!(io.out, "{}, from {first_seq} to {}", counted(lines, "line"), head.seq)?;
             writeln!(io.out, "head {head}")?;
             if !problems.is_empty() {
                 let row = |it: ProblemJson| {
@@ -255,7 +256,8 @@ fn show(args: &Show, io: &mut Io) -> Result<Exit, Failure> {
         }
     }
     if unreadable > 0 {
-        writeln!(io.err, "{unreadable} lines are unreadable; run `tombolo audit verify`")?;
+        let subject = if unreadable == 1 { "line is" } else { "lines are" };
+        writeln!(io.err, "{unreadable} {subject} unreadable; run `tombolo audit verify`")?;
         return Ok(Exit::CheckFailed);
     }
     Ok(Exit::Ok)
@@ -264,7 +266,7 @@ fn show(args: &Show, io: &mut Io) -> Result<Exit, Failure> {
 fn row(line: &Line) -> [String; 8] {
     let event = &line.event;
     let mut outcome = event.outcome.to_string();
-    if !event.reason.is_empty() {
+    if !event.reason.is_empty() && event.reason != outcome {
         outcome += &format!(" ({})", event.reason);
     }
     if let Some(count) = event.count {
@@ -280,4 +282,24 @@ fn row(line: &Line) -> [String; 8] {
         outcome,
         event.target.clone(),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reason_is_shown_unless_it_repeats_the_outcome() {
+        let outcome = |reason: &str| {
+            let line = serde_json::json!({
+                "seq": 1, "time": "2026-03-01T00:00:00.000Z", "node": "us-1", "caller": "user:ada",
+                "credential": "", "address": "", "method": "Put", "namespace": "carts",
+                "outcome": "PERMISSION_DENIED", "reason": reason, "prev": "",
+            });
+            let cells = row(&serde_json::from_str(&line.to_string()).unwrap());
+            cells.into_iter().find(|it| it.starts_with("PERMISSION_DENIED")).unwrap()
+        };
+        assert_eq!(outcome("PERMISSION_DENIED"), "PERMISSION_DENIED");
+        assert_eq!(outcome("HOST_REFUSED"), "PERMISSION_DENIED (HOST_REFUSED)");
+    }
 }

@@ -23,6 +23,7 @@ use tombolo_client::{
     proto::{self as v1, record_backup_request::Report},
 };
 use tombolo_core::{ShardId, split::ShardMap};
+use tombolo_health::show::counted;
 use tombolo_text::printable;
 
 use self::cut::store_at_one_cut;
@@ -143,6 +144,7 @@ Example:
         /// A directory, or a URL such as s3://bucket/folder
         #[arg(value_name = "PLACE")]
         place: String,
+        /// The backup, by its name in `backup list`
         #[arg(value_name = "NAME")]
         name: String,
         #[command(flatten)]
@@ -359,7 +361,7 @@ async fn verify(backup: &Backup<'_>, summary: &Summary, io: &mut Io) -> Result<(
         }
     }
     for (namespace, count) in records {
-        writeln!(io.out, "{}: {count} records", printable(&namespace))?;
+        writeln!(io.out, "{}: {}", printable(&namespace), counted(count, "record"))?;
     }
     policies::note_missing(summary, io)?;
     let source = if summary.from_survivors { "the surviving replicas" } else { "the region" };

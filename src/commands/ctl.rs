@@ -151,6 +151,7 @@ Example:
 Example:
   tombolo ctl link pause eu")]
     Pause {
+        /// The region to stop pulling from, by its name in `ctl link list`
         #[arg(value_name = "REGION")]
         peer: String,
         #[command(flatten)]
@@ -161,6 +162,7 @@ Example:
 Example:
   tombolo ctl link resume eu")]
     Resume {
+        /// The region to pull from again, by its name in `ctl link list`
         #[arg(value_name = "REGION")]
         peer: String,
         #[command(flatten)]
@@ -171,6 +173,7 @@ Example:
 Example:
   tombolo ctl link limit eu 10485760")]
     Limit {
+        /// The region that is pulled from, by its name in `ctl link list`
         #[arg(value_name = "REGION")]
         peer: String,
         /// Bytes per second and node; 0 removes the limit
@@ -190,6 +193,7 @@ Examples:
   tombolo ctl namespace create orders --rule siblings --hold 7d
   tombolo ctl namespace create orders --ack-regions 2")]
     Create {
+        /// The name of the new namespace
         name: String,
         /// How concurrent values of a key are merged; cannot be changed later
         #[arg(long, value_enum, default_value = "lww")]
@@ -223,6 +227,7 @@ Example:
 Example:
   tombolo ctl namespace get carts")]
     Get {
+        /// The namespace, by its name in `ctl namespace list`
         name: String,
         #[command(flatten)]
         connection: Connection,
@@ -235,6 +240,7 @@ Examples:
   tombolo ctl namespace delete carts
   tombolo ctl namespace delete carts --wait")]
     Delete {
+        /// The namespace, by its name in `ctl namespace list`
         name: String,
         /// Wait until all nodes have erased it, for an hour or --timeout, and print their proofs
         #[arg(long)]

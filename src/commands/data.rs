@@ -34,13 +34,15 @@ Examples:
   date | tombolo put now - --ack-regions 1
   tombolo put cart '3 lemons' --context-token \"$context\"")]
 pub struct Put {
+    /// The key, written as --key-encoding says
     pub key: String,
     /// The value; - reads standard input, @FILE a file
     pub value: String,
     #[command(flatten)]
     pub condition: Unchanged,
     /// Replace what the read with this context returned, and leave later values to the namespace's rule
-    /// (base64, from get -o json)
+    /// (base64, from get -o json); with the rule json, fail instead of changing a field that was
+    /// written since
     #[arg(long, value_name = "CONTEXT")]
     pub context_token: Option<String>,
     /// Expire the value after this time, such as 90s, 30m or 7d
@@ -60,6 +62,7 @@ Examples:
   tombolo delete --prefix cache: --dry-run
   tombolo delete cart --context-token \"$context\"")]
 pub struct Delete {
+    /// The key, written as --key-encoding says
     #[arg(required_unless_present_any = ["prefix", "all"])]
     pub key: Option<String>,
     #[command(flatten)]

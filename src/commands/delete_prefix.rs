@@ -11,6 +11,7 @@ use serde::Serialize;
 use std::io::Write;
 use std::time::{Duration, Instant};
 use tombolo_client::{DeletePrefix, DeletePrefixOutcome, Keyspace};
+use tombolo_health::show::counted;
 
 /// Default of `--timeout`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -105,8 +106,10 @@ async fn delete(
         Format::Table => table(&mut io.out, ["DELETED", "KEPT"], [[deleted, kept]])?,
         Format::Raw => writeln!(io.out, "{deleted}")?,
     }
-    if outcome.kept > 0 {
-        writeln!(io.err, "{} keys were written meanwhile, and still have a value", outcome.kept)?;
+    match outcome.kept {
+        0 => {}
+        1 => writeln!(io.err, "1 key was written meanwhile, and still has a value")?,
+        kept => writeln!(io.err, "{kept} keys were written meanwhile, and still have a value")?,
     }
     if write.ack_regions > 0 {
         tokio::select! {
@@ -158,7 +161,7 @@ async fn list(
         writeln!(io.out, "{}]}}", if count == 0 { "{\"keys\":[" } else { "" })?;
     }
     io.out.flush()?;
-    writeln!(io.err, "dry run: {count} keys would be deleted")?;
+    writeln!(io.err, "dry run: {} would be deleted", counted(count, "key"))?;
     Ok(Exit::Ok)
 }
 

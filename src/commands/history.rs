@@ -25,6 +25,7 @@ Examples:
   tombolo history basket -n carts
   tombolo history basket -n carts --limit 0 -o json")]
 pub struct History {
+    /// The key, written as --key-encoding says
     pub key: String,
     /// Maximum number of writes; 0 for no limit
     #[arg(long, value_name = "N", default_value_t = 100)]

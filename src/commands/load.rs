@@ -142,8 +142,10 @@ pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
     let mut summary = loader.progress.finish();
     let expired = loader.writer.expired();
     summary.leave_out(expired);
-    if expired > 0 {
-        writeln!(io.err, "{expired} records have expired, and were left out")?;
+    match expired {
+        0 => {}
+        1 => writeln!(io.err, "1 record has expired, and was left out")?,
+        _ => writeln!(io.err, "{expired} records have expired, and were left out")?,
     }
     if let Err(failure) = result {
         // The options do not fit the input, so there is nothing to continue.
@@ -236,7 +238,10 @@ impl Load {
             (None, _) if loaded.records == 0 => String::new(),
             (None, _) => "; the progress was not saved, but loading them again is harmless".into(),
         };
-        let hint = format!("the first {} records are loaded{advice}", loaded.records);
+        let hint = match loaded.records {
+            1 => format!("the first record is loaded{advice}"),
+            records => format!("the first {records} records are loaded{advice}"),
+        };
         match failure {
             Failure::Interrupted(_) => Failure::Interrupted(format!("; {hint}")),
             // The cause comes first.

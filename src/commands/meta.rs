@@ -14,6 +14,7 @@ use std::path::PathBuf;
 Example:
   tombolo completions bash > ~/.local/share/bash-completion/completions/tombolo")]
 pub struct Completions {
+    /// The shell to print completions for
     #[arg(value_enum)]
     pub shell: Shell,
 }
@@ -34,6 +35,7 @@ pub struct ManPages {
 Example:
   tombolo version -o json")]
 pub struct Version {
+    /// Output format
     #[arg(short, long, value_enum, value_name = "FORMAT")]
     pub output: Option<Format>,
 }

@@ -26,6 +26,7 @@ Examples:
   tombolo mutate ada address/city:assign=Oslo visits:add=1 -n profiles
   tombolo mutate online insert=ada --ttl 5m -n presence")]
 pub struct Mutate {
+    /// The key, written as --key-encoding says
     pub key: String,
     /// `[PATH:]NAME[=VALUE]`
     #[arg(required = true, value_name = "OPERATION", allow_negative_numbers = true)]

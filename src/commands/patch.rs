@@ -18,6 +18,7 @@ Examples:
   tombolo patch ada '{\"phone\": null}' -n profiles
   tombolo patch ada @changes.json -n profiles")]
 pub struct Patch {
+    /// The key of the document, written as --key-encoding says
     pub key: String,
     /// The patch; - reads standard input, @FILE a file
     pub patch: String,

@@ -5,6 +5,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 use std::io::Write;
 use std::time::{Duration, Instant};
+use tombolo_health::show::counted;
 
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -97,6 +98,7 @@ impl Summary {
 
     pub(crate) fn line(&self) -> String {
         let Self { records, bytes, seconds, records_per_second } = self;
-        format!("{records} records, {bytes} bytes, {seconds:.1} s, {records_per_second:.0} ops/s")
+        let records = counted(records, "record");
+        format!("{records}, {bytes} bytes, {seconds:.1} s, {records_per_second:.0} ops/s")
     }
 }

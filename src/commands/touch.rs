@@ -18,6 +18,7 @@ use tombolo_client::{Dot, Error, TouchOutcome};
 Example:
   tombolo touch session:ada --ttl 30m")]
 pub struct Touch {
+    /// The key, written as --key-encoding says
     pub key: String,
     /// Expire the value after this time, from now
     #[arg(long, value_name = "DURATION")]

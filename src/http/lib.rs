@@ -1,7 +1,7 @@
 //! The HTTP/JSON API and the console.
 //!
 //! A request is matched against the table of routes, and becomes a call of the node's gRPC service
-//! for clients, in the same process. `docs/develop/http.md` is the contract.
+//! for clients, in the same process. `docs/reference/http.md` is the contract.
 //!
 //! Invariants:
 //! * This crate decides nothing about callers. The service checks access, admits, audits and forwards,

@@ -28,7 +28,7 @@ const REMOVED_PART: u64 = 4;
 /// deletion is compacted once, at its end, and a busy shard is left to RocksDB.
 const QUIET_FACTOR: u64 = 64;
 /// If all such areas together free less than the same fraction of the store, they also wait until no
-/// shard has been busy for this many intervals.
+/// shard has been busy for this many intervals: a minute.
 const SETTLED_INTERVALS: u32 = 20;
 /// They wait at most an hour.
 const WAITED_INTERVALS_MAX: u32 = 1200;

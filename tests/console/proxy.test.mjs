@@ -108,7 +108,7 @@ describe('behind nginx', () => {
       'proxy_connect_timeout 5s': `proxy_connect_timeout ${PATIENCE}ms`,
       '/etc/nginx': directory,
       '/etc/tombolo': join(demo.ready.data_dir, 'certs'),
-      '.prod.': `.${demo.ready.cluster_id}.`,
+      '.shop.': `.${demo.ready.cluster_id}.`,
     });
     const withoutTls = { 'upstream tombolo': 'upstream plain', 'https://tombolo': 'http://plain', $tombolo_: '$plain_' };
     nginx = await startNginx(

@@ -1,4 +1,4 @@
-//! A running region becomes encrypted node by node, as `docs/operate/encryption-at-rest.md` says.
+//! A running region becomes encrypted node by node, as `docs/operate/encrypt-region.md` says.
 
 use std::collections::BTreeSet;
 

@@ -94,7 +94,7 @@ async fn a_namespace_of_each_rule_survives_dump_and_load() {
     let extremes = at(&["best"]).maximum("6").field(["worst"]).minimum("4");
     us.namespace("map-csv").mutate("ada", extremes).await.unwrap();
     let err = run("dump newest.tsv -n siblings".to_owned()).await;
-    assert!(err.contains("1 keys have concurrent") && err.contains("1 values expire"), "{err}");
+    assert!(err.contains("1 key has concurrent") && err.contains("1 value expires"), "{err}");
 
     cluster.node("us").stop().await;
     let data = cluster.node("us").config.data_dir.display().to_string();
@@ -129,7 +129,7 @@ async fn records_expire_and_follow_the_rule_of_their_namespace() {
 {"key":"until","value":"x","expires":"2100-01-01T02:00:00+02:00"}"#;
     let before = SystemTime::now() - Duration::from_secs(1);
     let err = run("load", text).await.reports();
-    assert!(err.contains("1 records have expired") && err.contains("\n3 records, "), "{err}");
+    assert!(err.contains("1 record has expired") && err.contains("\n3 records, "), "{err}");
     for key in ["session:1", "seconds"] {
         let got = us.namespace("default").get(key).await.unwrap();
         let latest = SystemTime::now() + Duration::from_secs(1);

@@ -43,7 +43,7 @@ fn filling(version: &pb::Version) -> u8 {
     }
 }
 
-/// The fillings of all versions, in ascending order. Reads the omitted ones as docs/develop/grpc.md says.
+/// The fillings of all versions, in ascending order. Reads the omitted ones as docs/reference/grpc.md says.
 async fn complete(
     channel: &Channel,
     namespace: &str,

@@ -100,6 +100,8 @@ pub struct State {
     pub links: Vec<v1::Link>,
     /// The incarnation and membership of `eu` in the next replies.
     pub memberships: VecDeque<(u32, v1::Membership)>,
+    /// The state of `eu` in the next replies.
+    pub region_states: VecDeque<v1::RegionState>,
     /// Scripted replies to watches.
     pub watches: VecDeque<watch::ScriptedStream>,
     /// Received watches, by node.
@@ -1181,12 +1183,13 @@ impl RegionService for Node {
         };
         let next = self.state.lock().memberships.pop_front();
         let (incarnation, membership) = next.unwrap_or((1, v1::Membership::Active));
+        let state = self.state.lock().region_states.pop_front();
         let eu = v1::Region {
             name: "eu".into(),
             number: 2,
             local: false,
             link_addresses: vec!["127.0.0.1:7203".into()],
-            state: v1::RegionState::Degraded.into(),
+            state: state.unwrap_or(v1::RegionState::Degraded).into(),
             lag_seconds: 12.5,
             membership: membership.into(),
             incarnation,

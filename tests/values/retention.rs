@@ -353,7 +353,7 @@ async fn expired_elements_are_hidden_at_once_and_dumps_keep_deadlines() {
     restore("restored").await.succeeds();
     assert!(run(&world, "dump - -n restored").await.succeeds().starts_with(&dump));
     let error = restore("short").await.error();
-    assert!(error.contains("`max_ttl`") && error.contains("restored 1 keys"), "{error}");
+    assert!(error.contains("`max_ttl`") && error.contains("restored 1 key of"), "{error}");
     assert_eq!(key_count(&client.namespace("short")).await, 2);
     world.stop().await;
 }

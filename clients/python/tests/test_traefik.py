@@ -25,7 +25,7 @@ def routes(demo: Demo) -> str:
     for shown, own in {
         "10.0.0.1:7101": node,
         "7104": int(node.split(":")[1]) + 3,
-        ".prod.": f".{demo.cluster_id}.",
+        ".shop.": f".{demo.cluster_id}.",
         "/etc/tombolo/ca.crt": certs / "ca.crt",
         "/etc/traefik/db.pem": certs / "node-1.us.crt",
         "/etc/traefik/db.key": certs / "node-1.us.key",

@@ -12,7 +12,7 @@ export type Rule = 'lww' | 'siblings' | 'json' | 'counter' | 'bounded' | 'set' |
 export interface CreateOptions extends ReplicationOptions {
   /** `lww` by default. */
   rule?: Rule | undefined;
-  /** A `NamespacePolicy` in the JSON of docs/develop/http.md. */
+  /** A `NamespacePolicy` in the JSON of docs/reference/http.md. */
   policy?: object | undefined;
   /** Accepts a namespace that exists, if it has this rule. Its policy is not compared. */
   ifAbsent?: boolean | undefined;

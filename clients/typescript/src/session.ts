@@ -3,7 +3,7 @@
 import { invalid } from './error.js';
 import { urlSafe } from './wire.js';
 
-/** The first byte of a token set; see docs/concepts/consistency.md. */
+/** The first byte of a token set; see docs/reference/consistency.md. */
 const TOKEN_SET = 0x23;
 const TOKEN_SET_MAX = 1024;
 /** The characters above which a node joins the tokens. A cookie has room for about 4,000. */

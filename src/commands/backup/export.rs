@@ -5,6 +5,7 @@ use std::{cmp::Reverse, io::Write};
 use tombolo_backup::{Backup, Cut, PartWriter, ShardIndex};
 use tombolo_client::{Client, Code, Status, Streaming, proto as v1};
 use tombolo_core::split::ShardMap;
+use tombolo_health::show::counted;
 use tombolo_text::printable;
 
 use super::SHARD_SPLIT;
@@ -36,7 +37,8 @@ pub(super) async fn store_shards(
             && let Some(records) = store_shard(client, backup, request, io).await?
         {
             number += 1;
-            writeln!(io.err, "shard {id}: {records} records ({number} of {} shards)", map.count())?;
+            let (records, shards) = (counted(records, "record"), counted(map.count(), "shard"));
+            writeln!(io.err, "shard {id}: {records} ({number} of {shards})")?;
         } else {
             map.split(id);
             pending.extend(tree.children(id).into_iter().flatten().rev());

@@ -11,6 +11,7 @@ use tombolo_client::{
     proto::{self as v1, export_shard_response::Body},
 };
 use tombolo_core::{RegionId, VersionVector};
+use tombolo_health::show::counted;
 use tombolo_text::printable;
 
 use self::{
@@ -91,8 +92,9 @@ pub(super) async fn restore_region(
     for (number, (shard, index)) in (1..).zip(&indexes) {
         has_changed |= import.shard(backup, *shard, index).await?;
         if has_changed {
-            let (records, count) = (index.records, indexes.len());
-            writeln!(io.err, "shard {shard}: {records} records ({number} of {count} shards)")?;
+            let records = counted(index.records, "record");
+            let shards = counted(indexes.len(), "shard");
+            writeln!(io.err, "shard {shard}: {records} ({number} of {shards})")?;
         }
     }
     // The catalog's shard goes first, so that it has the new policies before the region is ready.

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use tombolo_backup::{Backup, Restored, ShardIndex, Summary, Values};
 use tombolo_client::{BulkWriter, Client, FailedWrite, Keyspace, Operations, proto as v1};
 use tombolo_core::Rule;
+use tombolo_health::show::counted;
 
 use super::{policies::missing_text, shard_of};
 use crate::exit::Failure;
@@ -49,7 +50,11 @@ pub(super) async fn restore_namespace(
     let (mut is_known, mut conflicts) = (false, 0);
     let shards = summary.shard_map().leaves();
     for (number, &shard) in (1..).zip(&shards) {
-        writeln!(writer.io.err, "reading shard {shard} ({number} of {} shards)", shards.len())?;
+        writeln!(
+            writer.io.err,
+            "reading shard {shard} ({number} of {})",
+            counted(shards.len(), "shard")
+        )?;
         let (index, mut values) = (shard_of(backup, shard).await?, Values::new(name));
         if matches!(writer.rule, Rule::Map | Rule::Bounded) {
             writer.write_shard(backup, &index, &mut values, Values::survey).await?;
@@ -67,15 +72,22 @@ pub(super) async fn restore_namespace(
         }
         return Err(Failure::Absent(format!("the backup has no data of namespace `{name}`")));
     }
-    writeln!(io.err, "restored {restored} keys of `{name}` in `{new}`")?;
+    writeln!(io.err, "restored {} of `{name}` in `{new}`", counted(restored, "key"))?;
     if conflicts > 0 {
-        writeln!(io.err, "{conflicts} keys had several values; the newest was restored")?;
+        writeln!(
+            io.err,
+            "{} had several values; the newest was restored",
+            counted(conflicts, "key")
+        )?;
     }
     if let Some(text) = missing {
         return Err(Failure::Other(format!("only some shards were restored: {text}")));
     }
     if failed > 0 {
-        let text = format!("{failed} keys, which are named above, are missing or incomplete");
+        let text = match failed {
+            1 => "1 key, which is named above, is missing or incomplete".to_owned(),
+            _ => format!("{failed} keys, which are named above, are missing or incomplete"),
+        };
         return Err(Failure::Other(text));
     }
     if inexact {

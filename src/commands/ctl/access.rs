@@ -53,7 +53,9 @@ pub enum UserCommand {
 Example:
   tombolo ctl access user create app --role carts-writer")]
     Create {
+        /// The name of the new user
         name: String,
+        /// Give the user this role from `role list`; repeat or separate by commas
         #[arg(long = "role", value_name = "ROLE", value_delimiter = ',')]
         roles: Vec<String>,
         #[command(flatten)]
@@ -72,7 +74,9 @@ Example:
 Example:
   tombolo ctl access user grant app carts-writer")]
     Grant {
+        /// The user, by its name in `user list`
         name: String,
+        /// The roles to add, by their names in `role list`
         #[arg(value_name = "ROLE", required = true)]
         roles: Vec<String>,
         #[command(flatten)]
@@ -83,7 +87,9 @@ Example:
 Example:
   tombolo ctl access user revoke app carts-writer")]
     Revoke {
+        /// The user, by its name in `user list`
         name: String,
+        /// The roles to remove, as `user list` shows them
         #[arg(value_name = "ROLE", required = true)]
         roles: Vec<String>,
         #[command(flatten)]
@@ -94,6 +100,7 @@ Example:
 Example:
   tombolo ctl access user disable app")]
     Disable {
+        /// The user, by its name in `user list`
         name: String,
         #[command(flatten)]
         connection: Connection,
@@ -103,6 +110,7 @@ Example:
 Example:
   tombolo ctl access user enable app")]
     Enable {
+        /// The user, by its name in `user list`
         name: String,
         #[command(flatten)]
         connection: Connection,
@@ -122,7 +130,9 @@ Examples:
   tombolo ctl access role create eu-reader read:customers:eu/
   tombolo ctl access role create operator 'read:*' operate")]
     Create {
+        /// The name of the new role
         name: String,
+        /// What the role allows, such as `read:carts`, `write:carts:eu/` or `observe`
         #[arg(value_name = "GRANT")]
         grants: Vec<String>,
         #[command(flatten)]
@@ -141,7 +151,9 @@ Example:
 Example:
   tombolo ctl access role grant carts-writer write:orders")]
     Grant {
+        /// The role, by its name in `role list`
         name: String,
+        /// The grants to add, such as `read:carts`, `write:carts:eu/` or `observe`
         #[arg(value_name = "GRANT", required = true)]
         grants: Vec<String>,
         #[command(flatten)]
@@ -152,7 +164,9 @@ Example:
 Example:
   tombolo ctl access role revoke carts-writer write:orders")]
     Revoke {
+        /// The role, by its name in `role list`
         name: String,
+        /// The grants to remove, as `role list` shows them
         #[arg(value_name = "GRANT", required = true)]
         grants: Vec<String>,
         #[command(flatten)]
@@ -194,6 +208,7 @@ Example:
 Example:
   tombolo ctl access token rotate 00f1a2b3c4d5e6f7 --overlap 24h -o raw > app.token")]
     Rotate {
+        /// The token, by its id in `token list`; not its secret
         id: String,
         /// How long the old token stays valid [default: 24h]
         #[arg(long, value_name = "DURATION", value_parser = tombolo_text::parse_duration)]
@@ -206,6 +221,7 @@ Example:
 Example:
   tombolo ctl access token revoke 00f1a2b3c4d5e6f7")]
     Revoke {
+        /// The token, by its id in `token list`; not its secret
         id: String,
         #[command(flatten)]
         connection: Connection,

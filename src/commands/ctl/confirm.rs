@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader, IsTerminal, Read, Write};
 
 use tombolo_client::Client;
 use tombolo_core::catalog::DEFAULT_NAME;
+use tombolo_health::show::counted;
 
 use super::show_size;
 use crate::exit::Failure;
@@ -25,7 +26,7 @@ pub(super) async fn confirm_deletion(
     let namespace = client.admin().get_namespace(name).await?;
     let sizes = client.admin().namespace_sizes([name]).await?;
     let contents = match sizes.first().and_then(|size| size.total).map(show_size) {
-        Some([keys, bytes]) => format!("its {keys} keys ({bytes})"),
+        Some([keys, bytes]) => format!("its {} ({bytes})", counted(keys, "key")),
         None => "all its keys".to_owned(),
     };
     let cluster = client.cluster().await?.cluster_id;

@@ -42,7 +42,7 @@ Examples:
         /// Only values recorded since a time (RFC 3339), or within a duration, as in 2h
         #[arg(long, value_name = "TIME", value_parser = parse_since, conflicts_with = "open")]
         since: Option<SystemTime>,
-        /// Only values that nobody has reviewed, restored or merged in this region
+        /// Only values that nobody has reviewed, restored or merged
         #[arg(long, conflicts_with_all = ["open", "reviewed"])]
         unreviewed: bool,
         /// Only the others
@@ -63,6 +63,7 @@ Examples:
   tombolo ctl conflict show 792a11d4fd76ae70f5b28eeb0b13d4a1
   tombolo ctl conflict show 792a11d4fd76ae70f5b28eeb0b13d4a1 -o raw")]
     Show {
+        /// The conflict, by its id in `ctl conflict list`
         #[arg(value_name = "ID")]
         id: String,
         #[command(flatten)]
@@ -73,6 +74,7 @@ Examples:
 Example:
   tombolo ctl conflict restore 792a11d4fd76ae70f5b28eeb0b13d4a1 --context-token \"$context\"")]
     Restore {
+        /// The conflict, by its id in `ctl conflict list`
         #[arg(value_name = "ID")]
         id: String,
         /// The context that `show` printed (base64)
@@ -93,6 +95,7 @@ Examples:
   tombolo ctl conflict resolve basket -n carts --context-token \"$context\" --choose 1.1:1
   tombolo ctl conflict resolve basket -n carts --context-token \"$context\" --value 'plums, pears'")]
     Resolve {
+        /// The key, as in `ctl conflict list --open`
         #[arg(value_name = "KEY")]
         key: String,
         /// The context from `list --open -o json` or `get -o json` (base64)

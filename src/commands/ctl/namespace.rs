@@ -55,6 +55,7 @@ Examples:
   tombolo ctl namespace update logs --priority low --interval 1m
   tombolo ctl namespace update orders --schema order.json --dry-run")]
     Update {
+        /// The namespace, by its name in `ctl namespace list`
         name: String,
         #[command(flatten)]
         settings: Box<Settings>,
@@ -73,6 +74,7 @@ Examples:
   tombolo ctl namespace export orders > orders.toml
   tombolo ctl namespace export orders --files . > orders.toml")]
     Export {
+        /// The namespace, by its name in `ctl namespace list`
         name: String,
         /// Write the schema and the merge function into this directory; save the output there, too
         #[arg(long, value_name = "DIRECTORY")]
@@ -85,6 +87,7 @@ Examples:
 Example:
   tombolo ctl namespace history orders")]
     History {
+        /// The namespace, by its name in `ctl namespace list`
         name: String,
         #[command(flatten)]
         connection: Connection,
@@ -94,6 +97,7 @@ Example:
 Example:
   tombolo ctl namespace rollback orders --to 3 --wait")]
     Rollback {
+        /// The namespace, by its name in `ctl namespace list`
         name: String,
         /// The version, as in `history`
         #[arg(long, value_name = "VERSION")]
@@ -122,6 +126,7 @@ Examples:
 Example:
   tombolo ctl namespace move-home orders --to uk --wait")]
     MoveHome {
+        /// The namespace, by its name in `ctl namespace list`
         name: String,
         /// The new home
         #[arg(long, value_name = "REGION")]
@@ -141,6 +146,7 @@ Example:
 Example:
   tombolo ctl namespace failover orders --context uk")]
     Failover {
+        /// The namespace, by its name in `ctl namespace list`
         name: String,
         /// The home to replace, if there are several
         #[arg(long, value_name = "REGION")]
@@ -153,6 +159,7 @@ Example:
 Example:
   tombolo ctl namespace late-writes orders")]
     LateWrites {
+        /// The namespace, by its name in `ctl namespace list`
         name: String,
         /// Maximum number of writes
         #[arg(long, value_name = "NUMBER", default_value_t = 1000)]
@@ -167,6 +174,7 @@ Example:
 Example:
   tombolo ctl namespace reclaim stock --from ap --to eu")]
     Reclaim {
+        /// The namespace, by its name in `ctl namespace list`
         name: String,
         /// The region that was fenced, removed or recovered
         #[arg(long, value_name = "REGION")]

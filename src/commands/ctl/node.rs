@@ -36,6 +36,7 @@ Examples:
   tombolo ctl node safe-to-stop 2 5
   tombolo ctl node safe-to-stop --zone b --wait")]
     SafeToStop {
+        /// The nodes that would stop together, by their numbers in `ctl node list`
         #[arg(value_name = "NODE", required_unless_present = "zone")]
         nodes: Vec<u64>,
         /// Also all nodes in this zone
@@ -55,6 +56,7 @@ Examples:
 Example:
   tombolo ctl node drain 2 --wait")]
     Drain {
+        /// The node, by its number in `ctl node list`
         #[arg(value_name = "NODE")]
         node: u64,
         /// Wait until the node leads no shard, for an hour or --timeout
@@ -70,6 +72,7 @@ Example:
 Example:
   tombolo ctl node undrain 2")]
     Undrain {
+        /// The node, by its number in `ctl node list`
         #[arg(value_name = "NODE")]
         node: u64,
         #[command(flatten)]
@@ -84,6 +87,7 @@ Examples:
   tombolo ctl node remove 3 --wait
   tombolo ctl node remove 3 --cancel")]
     Remove {
+        /// The node, by its number in `ctl node list`
         #[arg(value_name = "NODE")]
         node: u64,
         /// Wait until no shard has a replica there, for an hour or --timeout
@@ -184,7 +188,7 @@ async fn safe_to_stop(
     admin: &Admin,
     named: &[u64],
     zone: Option<&str>,
-    waiting: Option<Waiting>,
+    mut waiting: Option<Waiting>,
     io: &mut Io,
 ) -> Result<Exit, Failure> {
     loop {
@@ -202,6 +206,9 @@ async fn safe_to_stop(
         if risks.is_empty() {
             writeln!(io.err, "every shard keeps its majority")?;
             return Ok(Exit::Ok);
+        }
+        if let Some(waiting) = &mut waiting {
+            waiting.report(risks.iter().map(|it| format!("waiting  {it}")).collect(), io)?;
         }
         match &waiting {
             Some(waiting) if waiting.next_poll().await => {}

@@ -35,6 +35,7 @@ Examples:
 Example:
   tombolo ctl placement replicas 5 --wait")]
     Replicas {
+        /// The number of replicas of each shard, usually 3 or 5
         #[arg(value_name = "NUMBER")]
         replicas: u32,
         /// Wait until every shard has them, for an hour or --timeout
@@ -66,6 +67,7 @@ Example:
 Example:
   tombolo ctl placement cancel 31")]
     Cancel {
+        /// The shard, by its number in `ctl placement status`
         #[arg(value_name = "SHARD")]
         shard: u32,
         #[command(flatten)]
@@ -78,6 +80,7 @@ Example:
 Example:
   tombolo ctl placement move 31 --from 2 --to 7 --wait")]
     Move {
+        /// The shard, by its number in `ctl placement status --shards`
         #[arg(value_name = "SHARD")]
         shard: u32,
         /// A node that hosts the shard

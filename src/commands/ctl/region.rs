@@ -2,7 +2,7 @@
 
 mod commits;
 
-use std::{collections::BTreeMap, io::Write};
+use std::{collections::BTreeMap, io::Write, time::Duration};
 
 use clap::Subcommand;
 use serde::Serialize;
@@ -20,6 +20,10 @@ use crate::output::{
     Format, KeyEncoding, MessageJson, fail_if_unreachable, json, json_list, object, show_seconds,
     table, table_with_optional, warn_unreachable,
 };
+
+/// How long `--wait` waits for the links to a region that has become active. They connect a moment
+/// later, and until then its state looks like a failure.
+const LINKS_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum RegionCommand {
@@ -40,6 +44,7 @@ Examples:
   tombolo ctl region add ap --number 3 --link 10.2.0.1:7103,10.2.0.2:7103 --wait
   tombolo ctl region add eu --wait")]
     Add {
+        /// The region's name: `region` in the configuration of its nodes
         #[arg(value_name = "REGION")]
         name: String,
         /// For a new region: its number, which becomes part of every write; never reuse one
@@ -63,6 +68,7 @@ Examples:
 Example:
   tombolo ctl region fence eu")]
     Fence {
+        /// The region, by its name in `ctl region list`
         #[arg(value_name = "REGION")]
         name: String,
         #[command(flatten)]
@@ -75,6 +81,7 @@ Example:
 Example:
   tombolo ctl region remove eu")]
     Remove {
+        /// The region, by its name in `ctl region list`
         #[arg(value_name = "REGION")]
         name: String,
         /// Give up the namespaces that only this region holds
@@ -93,8 +100,10 @@ Examples:
   tombolo ctl region label eu jurisdiction=europe
   tombolo ctl region label eu --remove jurisdiction")]
     Label {
+        /// The region, by its name in `ctl region list`
         #[arg(value_name = "REGION")]
         name: String,
+        /// The labels to set, such as `jurisdiction=europe`
         #[arg(value_name = "NAME=VALUE", value_parser = parse_label, required_unless_present = "remove")]
         labels: Vec<(String, String)>,
         /// Remove the label with this name
@@ -115,6 +124,7 @@ Examples:
   tombolo ctl region move-catalog eu
   tombolo ctl region move-catalog eu --force")]
     MoveCatalog {
+        /// The new home, which must be the contacted region
         #[arg(value_name = "REGION")]
         name: String,
         /// The present home is lost: fence it, and give up the writes that only it has
@@ -133,6 +143,7 @@ Examples:
 Example:
   tombolo ctl region recover eu --wait")]
     Recover {
+        /// The region, by its name in `ctl region list`
         #[arg(value_name = "REGION")]
         name: String,
         /// Wait until the region is active, for an hour or --timeout
@@ -281,7 +292,7 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
         (
             RegionCommand::Add { wait: true, .. } | RegionCommand::Recover { wait: true, .. },
             Some(region),
-        ) => wait_active(&client, &region, Waiting::new(connection), io).await?,
+        ) => wait_active(&client, &region, connection, io).await?,
         (_, region) => region,
     };
     match region {
@@ -324,19 +335,45 @@ fn explain_fence(name: &str, reply: &v1::FenceRegionResponse, io: &mut Io) -> st
     Ok(())
 }
 
-/// Waits until the contacted region considers the other one active, in the incarnation that it began.
+/// The region, if the contacted one considers it active, in the incarnation that it began.
+async fn find_active(client: &Client, begun: &v1::Region) -> Result<Option<v1::Region>, Failure> {
+    let regions = client.admin().list_regions().await?.regions;
+    // The contacted node may not have the decision yet.
+    let is_current = |it: &v1::Region| begun.incarnation <= it.incarnation;
+    let found = regions.into_iter().find(|it| it.name == begun.name && is_current(it));
+    Ok(found.filter(|it| it.membership() == v1::Membership::Active))
+}
+
+/// Waits for the links to an active region. The command has succeeded, so this cannot fail.
+async fn wait_linked(client: &Client, mut region: v1::Region, timeout: Duration) -> v1::Region {
+    let waiting = Waiting::with_timeout(timeout).quick();
+    while region.state() != v1::RegionState::Up && waiting.next_poll().await {
+        let Ok(Some(newer)) = find_active(client, &region).await else { break };
+        region = newer;
+    }
+    region
+}
+
+/// Waits until a region is active, and then briefly for the links to it.
 async fn wait_active(
     client: &Client,
     begun: &v1::Region,
-    waiting: Waiting,
+    connection: &Connection,
     io: &mut Io,
 ) -> Result<Option<v1::Region>, Failure> {
+    let waiting = Waiting::new(connection);
     loop {
-        let regions = client.admin().list_regions().await?.regions;
-        // The contacted node may not have the decision yet.
-        let is_current = |it: &v1::Region| begun.incarnation <= it.incarnation;
-        let found = regions.into_iter().find(|it| it.name == begun.name && is_current(it));
-        if let Some(region) = found.filter(|it| it.membership() == v1::Membership::Active) {
+        if let Some(region) = find_active(client, begun).await? {
+            let region = wait_linked(client, region, waiting.time_left().min(LINKS_TIMEOUT)).await;
+            // Unlike JSON, the table does not show that the region is active.
+            if region.state() != v1::RegionState::Up && connection.format(io) == Format::Table {
+                let name = printable(&region.name);
+                writeln!(
+                    io.err,
+                    "note: {name} is active, but not all links are up yet; see `tombolo ctl \
+                     link list`"
+                )?;
+            }
             return Ok(Some(region));
         }
         if !waiting.next_poll().await {

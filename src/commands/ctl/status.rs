@@ -12,6 +12,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::Write;
 use tombolo_client::{Client, Code, Error, proto as v1};
+use tombolo_health::show::counted;
 use tombolo_health::{
     Facts, PlacementFacts, forget_lost_leaders, is_encrypted, is_warning, lacks_leader,
     show::show_offset,
@@ -144,8 +145,9 @@ impl Status {
             count => format!("{count} problems"),
         };
         let v1::GetClusterResponse { cluster_id, region, version, shard_count, .. } = &self.cluster;
+        let shards = counted(shard_count, "shard");
         let title = format!(
-            "cluster {cluster_id}, region {region}, {shard_count} shards, version {version}: {summary}"
+            "cluster {cluster_id}, region {region}, {shards}, version {version}: {summary}"
         );
         writeln!(out, "{}", printable(&title))?;
         if let Some(split) = self.overview().and_then(show_split) {

@@ -79,18 +79,24 @@ impl Losses {
         let losses = [
             (
                 self.conflicts,
-                "keys have concurrent values; only the newest of each was written (--siblings \
-                 writes all)",
+                ["key has", "keys have"],
+                "concurrent values; only the newest of each was written (--siblings writes all)",
             ),
-            (self.deadlines, "values expire, which tsv cannot represent; jsonl and csv can"),
+            (
+                self.deadlines,
+                ["value expires,", "values expire,"],
+                "which tsv cannot represent; jsonl and csv can",
+            ),
             (
                 self.unknown_types,
-                "fields were written as registers, because the server is too old to tell them from \
-                 maxima and minima",
+                ["field was written as a register,", "fields were written as registers,"],
+                "because the server is too old to tell registers from maxima and minima",
             ),
         ];
-        let mut losses = losses.into_iter().filter(|(count, _)| *count > 0);
-        losses.try_for_each(|(count, text)| writeln!(err, "{count} {text}"))
+        let mut losses = losses.into_iter().filter(|(count, ..)| *count > 0);
+        losses.try_for_each(|(count, [one, several], text)| {
+            writeln!(err, "{count} {} {text}", if count == 1 { one } else { several })
+        })
     }
 }
 

@@ -731,8 +731,17 @@ async fn administrative_lists_are_printed_as_tables_and_json() {
     // At first, the contacted node does not have the decision yet.
     let (active, recovering) = (proto::Membership::Active, proto::Membership::Recovering);
     region.state.lock().memberships = [(1, active), (2, recovering), (2, active)].into();
-    let text = line("ctl region recover eu --wait").on_tty().at(&region).await.text();
+    let unlinked = line("ctl region recover eu --wait").on_tty().at(&region).await;
+    assert!(unlinked.err.contains("eu is active, but not all links"), "{}", unlinked.err);
+    let text = String::from_utf8_lossy(&unlinked.out);
     assert!(text.contains("degraded") && region.state.lock().memberships.is_empty(), "{text}");
+    // The links connect a moment after the region has become active.
+    region.state.lock().memberships = [(2, active); 3].into();
+    region.state.lock().region_states =
+        [proto::RegionState::Unreachable, proto::RegionState::Degraded, proto::RegionState::Up]
+            .into();
+    let text = line("ctl region recover eu --wait").on_tty().at(&region).await.text();
+    assert!(text.contains(" up "), "{text}");
     assert_snapshot!(line("ctl region review").on_tty().at(&region).await.text(), @"
     NAMESPACE  KEY     DOT    VALUE
     default    cart    2.1:7  v

@@ -54,7 +54,7 @@ async fn a_dump_is_sorted_and_has_the_newest_of_concurrent_values() {
     region.put_concurrent("default", "a", "new");
     let dump = line("dump --format tsv").at(&region).await;
     assert_eq!(String::from_utf8_lossy(&dump.out), "Z\told\na\tnew\na\\x7f\told\nb\told\né\told\n");
-    assert!(dump.err.contains("1 keys have concurrent values"), "{}", dump.err);
+    assert!(dump.err.contains("1 key has concurrent values"), "{}", dump.err);
     let prefixed = line("dump --format tsv --prefix a").at(&region).await;
     assert_eq!(String::from_utf8_lossy(&prefixed.out), "a\tnew\na\\x7f\told\n");
 

@@ -16,6 +16,7 @@ fn message(error: &ValidationError<'_>, subject: &str) -> String {
         Kind::Not { schema } if let Some(source) = schema[SOURCE].as_str() => {
             format!("{source} is not allowed for {subject}")
         }
+        Kind::Format { format } => format!("{subject} does not have the format \"{format}\""),
         Kind::PropertyNames { error } => message(error, &error.instance().to_string()),
         _ => error.masked_with(subject).to_string(),
     }

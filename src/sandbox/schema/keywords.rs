@@ -13,6 +13,7 @@ use jsonschema::{
 use serde_json::{Map, Value};
 
 use crate::{
+    explain::explained,
     metered::{self, Metered, MeteredNode},
     pattern::Pattern,
     shortened,
@@ -169,7 +170,7 @@ impl<'a> Keyword<'a, Metered> for Shared {
             }
             Check::Delegated { validator, .. } => match validator.validate(value) {
                 Ok(()) => return Ok(()),
-                Err(error) => error.masked_with(subject).to_string(),
+                Err(error) => explained(&error, &subject),
             },
         };
         Err(ValidationError::custom(shortened(&problem)))

@@ -173,7 +173,9 @@ impl AccessApi {
     ) -> Result<(pb::Token, String), AccessError> {
         let shards = self.gateway.shards();
         if self.gateway.catalog().latest_access_policy(call.deadline).await?.user(owner).is_none() {
-            return Err(AccessError::NotFound(format!("user `{owner}`")));
+            // A name in `access.admins` is not a user yet.
+            let remedy = "create it with `tombolo ctl access user create`";
+            return Err(AccessError::NotFound(format!("user `{owner}`; {remedy}")));
         }
         let secret = Secret { id: TokenId(rand::random()), bytes: rand::random() };
         let created = shards.clock().now();

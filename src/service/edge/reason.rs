@@ -416,8 +416,9 @@ reasons! {
         "The write is committed in this region, but fewer than `ack_regions` others confirmed it \
          in time."
         "Do not retry: the write will be replicated. Metadata: `dot` identifies the write, \
-         `missing` names the regions that lack some of it, and `session_token` is the session \
-         token after it (base64; absent if longer than 4 KiB)."
+         `missing` names the regions that lack some of it, `behind` has the number of events that \
+         each lacks, and `session_token` is the session token after it (base64; absent if longer \
+         than 4 KiB)."
     ReplicationPending "REPLICATION_PENDING" DeadlineExceeded Never 0
         "Before the deadline, fewer other regions than requested received all writes that the \
          session has seen."

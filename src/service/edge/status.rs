@@ -10,6 +10,7 @@ use tombolo_core::{
     DecodeError, MemberState, ShardId,
     key::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, KeyError},
 };
+use tombolo_health::show::counted;
 use tombolo_shard::{ShardError, catalog::Topology};
 use tombolo_storage::StorageError;
 use tonic::Status;
@@ -86,14 +87,18 @@ pub(crate) fn shard_error_status(topology: &Topology, error: ShardError) -> Stat
         }
         ShardError::NotCaughtUp { shard, needed, frontier } => {
             let behind = needed.events_beyond(&frontier);
+            let writes = counted(behind, "write");
             Reason::SessionNotCaughtUp.status(
-                format!("region `{}` is {behind} writes behind: {text}", topology.local_name()),
+                format!("region `{}` is {writes} behind: {text}", topology.local_name()),
                 &[("shard", shard.to_string()), ("events_behind", behind.to_string())],
             )
         }
         ShardError::SeenWritesLost { shard, needed, surviving, .. } => {
             let lost = needed.events_beyond(&surviving);
-            let text = format!("{lost} writes were lost with their region: {text}");
+            let text = match lost {
+                1 => format!("1 write was lost with its region: {text}"),
+                _ => format!("{lost} writes were lost with their region: {text}"),
+            };
             Reason::SeenWritesLost
                 .status(text, &[("shard", shard.to_string()), ("lost", lost.to_string())])
         }

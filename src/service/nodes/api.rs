@@ -85,7 +85,7 @@ impl NodeApi {
         if identity.cluster_id != topology.cluster_id || identity.region != topology.local_name() {
             return mismatch(format!(
                 "node {} of cluster `{}`, region `{}` called a node of cluster `{}`, region `{}`: \
-                 check the addresses in [[nodes]]",
+                 check `advertise`, or the addresses in [[nodes]]",
                 identity.from_node,
                 identity.cluster_id,
                 identity.region,
@@ -101,7 +101,8 @@ impl NodeApi {
         }
         if identity.to_node != topology.node.0 {
             return mismatch(format!(
-                "node {} called node {} but this is node {}: check the addresses in [[nodes]]",
+                "node {} called node {} but this is node {}: check `advertise`, or the \
+                 addresses in [[nodes]]",
                 identity.from_node, identity.to_node, topology.node
             ));
         }

@@ -111,8 +111,8 @@ fn limit_status(limit: Limit, text: String) -> Status {
 pub(crate) fn refusal_status(refusal: Refusal) -> Status {
     match refusal {
         Refusal::Moved => {
-            let text = "the write would change a field that was written after its context was \
-                        read; read the document again, or send a patch without a context";
+            let text = "the write would change a field that may have changed after its context \
+                        was read; read the document again, or send a patch without a context";
             Reason::ConflictMoved.status(text, &[])
         }
         Refusal::Stale => {

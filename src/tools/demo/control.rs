@@ -36,7 +36,9 @@ pub enum Request {
     Status,
     /// Partition two regions from each other.
     Partition {
+        /// One region, such as us.
         a: String,
+        /// The other region, such as eu.
         b: String,
         #[serde(rename = "cut", default)]
         #[command(flatten)]
@@ -44,6 +46,7 @@ pub enum Request {
     },
     /// Partition one region from all others.
     Isolate {
+        /// The region, such as eu.
         region: String,
         #[serde(rename = "cut", default)]
         #[command(flatten)]
@@ -52,20 +55,44 @@ pub enum Request {
     /// End all partitions.
     Heal,
     /// Kill a node with SIGKILL.
-    Kill { node: String },
+    Kill {
+        /// The node, by its name in `demo status`, such as us-1.
+        node: String,
+    },
     /// Restart a node, and wait until it is ready.
-    Restart { node: String },
+    Restart {
+        /// The node, by its name in `demo status`, such as us-1.
+        node: String,
+    },
     /// Kill all nodes in a zone of a region with SIGKILL.
-    KillZone { region: String, zone: String },
+    KillZone {
+        /// The region, such as us.
+        region: String,
+        /// The zone, one of those that the demo got with --zones.
+        zone: String,
+    },
     /// Restart all nodes in a zone of a region, and wait until they are ready.
-    RestartZone { region: String, zone: String },
+    RestartZone {
+        /// The region, such as us.
+        region: String,
+        /// The zone, one of those that the demo got with --zones.
+        zone: String,
+    },
     /// Freeze a node with SIGSTOP.
-    Pause { node: String },
+    Pause {
+        /// The node, by its name in `demo status`, such as us-1.
+        node: String,
+    },
     /// Resume a frozen node.
-    Resume { node: String },
+    Resume {
+        /// The node, by its name in `demo status`, such as us-1.
+        node: String,
+    },
     /// Set the round-trip time between two regions.
     Latency {
+        /// One region, such as us.
         a: String,
+        /// The other region, such as eu.
         b: String,
         /// For example 80ms.
         #[arg(id = "round_trip", value_name = "ROUND_TRIP", value_parser = parse_milliseconds)]

@@ -50,6 +50,7 @@ Examples:
   tombolo drill disk-loss
   tombolo drill node-loss --skip-repair")]
 pub struct DrillArgs {
+    /// The drill to run
     #[arg(value_enum)]
     drill: Drill,
     /// Leave out the repair, to see that the drill then fails

@@ -11,7 +11,7 @@
 //! * Values and secrets are in no log line, metric or error, and keys in no metric or stored report.
 //! * From release level 3 on, a position with keys is stored only encrypted (`seal`).
 //!
-//! Not here: the command line (`tombolo-commands`). `docs/develop/sinks.md` describes the events.
+//! Not here: the command line (`tombolo-commands`). `docs/reference/sinks.md` describes the events.
 
 mod delivery;
 mod event;

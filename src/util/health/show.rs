@@ -14,6 +14,12 @@ pub fn label(name: &str, prefix: &str) -> String {
     name.trim_start_matches(prefix).to_lowercase().replace('_', " ")
 }
 
+/// "1 record" or "2 records".
+pub fn counted(number: impl Display, noun: &str) -> String {
+    let number = number.to_string();
+    format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
+}
+
 /// "node 2", "nodes 1 and 3", or the first of many: "nodes 1, 2, … and 30 more".
 pub fn list(noun: &str, items: impl IntoIterator<Item: ToString>) -> String {
     const SHOWN_MAX: usize = 10;
@@ -101,5 +107,16 @@ pub fn show_state(region: &v1::Region) -> String {
             format!("{state}, {} shards done", region.shards_active)
         }
         _ => label(membership.as_str_name(), "MEMBERSHIP_"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_one_is_singular() {
+        let texts = [0, 1, 11].map(|number| counted(number, "record"));
+        assert_eq!(texts, ["0 records", "1 record", "11 records"]);
     }
 }

@@ -1,7 +1,7 @@
 //! The JSON form of the public API, derived from the descriptors of the protocol files.
 //!
 //! It is proto3 JSON, except that keys and values are text if they are UTF-8, and that replies
-//! contain default values. `docs/develop/http.md` describes it.
+//! contain default values. `docs/reference/http.md` describes it.
 //!
 //! ```
 //! use prost_reflect::DynamicMessage;

@@ -57,7 +57,7 @@ class MoreSettings(TypedDict, total=False):
 
 
 class Settings(MoreSettings, total=False):
-    """Settings of a policy; see docs/operate/policies.md. `None` stands for the default of each."""
+    """Settings of a policy; see docs/reference/policies.md. `None` stands for the default of each."""
 
     hold: Duration | None
     holders: Iterable[str] | None

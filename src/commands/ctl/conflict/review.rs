@@ -21,6 +21,7 @@ Examples:
   tombolo ctl conflict review 792a11d4fd76ae70f5b28eeb0b13d4a1
   tombolo ctl conflict list --unreviewed --limit 0 -o raw | xargs -r tombolo ctl conflict review")]
 pub struct Review {
+    /// The conflicts, by their ids in `ctl conflict list`
     #[arg(value_name = "ID", required = true)]
     pub ids: Vec<String>,
     /// Remove the mark instead

@@ -5,6 +5,7 @@ use std::io::Write;
 use indicatif::{DecimalBytes, HumanCount};
 use serde::Serialize;
 use tombolo_client::{HybridTime, proto as v1};
+use tombolo_health::show::counted;
 use tombolo_text::printable;
 
 use super::values::show_values;
@@ -90,11 +91,13 @@ fn describe_change(change: &v1::RegionChange) -> String {
     let about = if change.estimated { "about " } else { "" };
     let size = change.keys.zip(change.bytes).map_or_else(
         || "an unknown amount".to_owned(),
-        |(keys, bytes)| format!("{about}{} keys, {}", HumanCount(keys), DecimalBytes(bytes)),
+        |(keys, bytes)| {
+            format!("{about}{}, {}", counted(HumanCount(keys), "key"), DecimalBytes(bytes))
+        },
     );
     let action = match (change.effect(), change.handover_writes) {
         (v1::RegionEffect::Erase, Some(writes)) => {
-            format!("hands over {} writes, then erases", HumanCount(writes))
+            format!("hands over {}, then erases", counted(HumanCount(writes), "write"))
         }
         (v1::RegionEffect::Erase, None) => "hands over its writes, then erases".to_owned(),
         (v1::RegionEffect::Copy | v1::RegionEffect::Unspecified, _) => "copies".to_owned(),

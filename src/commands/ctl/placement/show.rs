@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use indicatif::DecimalBytes;
 use tombolo_client::proto as v1;
-use tombolo_health::show::{by_reason, list};
+use tombolo_health::show::{by_reason, counted, list};
 use tombolo_text::printable;
 
 use crate::output::{Format, MessageJson, json, table_with_optional};
@@ -69,7 +69,6 @@ fn title(placement: &v1::GetPlacementResponse) -> String {
                 have a leader"
             .to_owned();
     }
-    let count = |n: usize, noun| format!("{n} {noun}{}", if n == 1 { "" } else { "s" });
     let state = match (moves.len(), blocked.len()) {
         _ if placement.stable => "stable".to_owned(),
         (0, 0) if placement.splitting => "splitting".to_owned(),
@@ -78,10 +77,11 @@ fn title(placement: &v1::GetPlacementResponse) -> String {
         (moving, blocked) => format!("{moving} moving, {blocked} blocked"),
     };
     format!(
-        "{} on {}, {}{replicas} replicas of each: {state}{}",
-        count(shards.iter().filter(|it| !it.sealed).count(), "shard"),
-        count(nodes.len(), "node"),
+        "{} on {}, {}{} of each: {state}{}",
+        counted(shards.iter().filter(|it| !it.sealed).count(), "shard"),
+        counted(nodes.len(), "node"),
         if nodes.len() < *replicas as usize { "up to " } else { "" },
+        counted(replicas, "replica"),
         if placement.paused { ", paused" } else { "" },
     )
 }

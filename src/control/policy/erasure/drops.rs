@@ -19,6 +19,8 @@ const QUIET_TIME: Duration = Duration::from_secs(3);
 const SPLIT_ROOM_FACTOR: u64 = 3;
 
 const RELEASE_REST_FACTOR: u32 = 20;
+/// The table files of a dropped replica are freed at about this rate, so that the disk stays
+/// responsive. Until then, `df` shows more than `du`.
 const RELEASE_BYTES_PER_SECOND: u64 = 32 << 20;
 const RELEASE_REST_MAX: Duration = Duration::from_secs(1);
 

@@ -75,7 +75,7 @@ fn formats_are_enforced_on_request_and_otherwise_named() {
     let it = violation(&enforced, r#"["a@example.com", "secret"]"#).unwrap();
     assert_eq!(
         [it.pointer, it.constraint, it.problem],
-        ["/1", "format", "the value is not a \"uuid\""]
+        ["/1", "format", "the value does not have the format \"uuid\""]
     );
     let host = json!({"$schema": DRAFT_4, ENFORCE_FORMATS: true, "format": "hostname"});
     assert_verdicts(&host, json!(["r1--cache.example"]), json!(["-a"]));

@@ -216,10 +216,14 @@ impl Feed {
         if reason != ResetReason::Split
             || (self.position.shard(shard).has_seen_any() && !follows_parent)
         {
+            let remedy = match reason == ResetReason::HistoryGone {
+                true => "; to avoid this, raise watch.history_bytes",
+                false => "",
+            };
             self.monitor.log(format!(
-            "warning: shard {shard} gets a new snapshot, because {cause}; the receiver may have \
-             missed deletions"
-        ));
+                "warning: shard {shard} gets a new snapshot, because {cause}; the receiver may \
+                 have missed deletions{remedy}"
+            ));
             self.monitor.update(|it| it.resets += 1);
         }
         self.inherit(shard);

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use tombolo_core::{MemberState, catalog::Namespace, level, roster::Roster, split::SplitDecision};
+use tombolo_health::show::counted;
 use tombolo_health::{Code, show::list};
 use tombolo_proto::v1::{self as pb, ClusterEvent};
 use tombolo_shard::{Shards, catalog::Topology};
@@ -167,7 +168,7 @@ pub(super) fn regions(shards: &Shards) -> Facts {
     );
     let backups = shards.catalog().backups_of(&topology.region_name).map(encode_backups);
     if let Some(pb::CompleteBackup { name, records, .. }) = backups.and_then(|it| it.complete) {
-        let text = format!("backup {name} was completed with {records} records");
+        let text = format!("backup {name} was completed with {}", counted(records, "record"));
         facts.add(event("backup", format!("backup {name}"), "", text), None);
     }
     facts
