@@ -7,7 +7,7 @@ export default [
   js.configs.recommended,
   { rules: { eqeqeq: ['error', 'smart'], 'prefer-const': 'error', 'no-var': 'error' } },
   {
-    files: ['src/http/console/**/*.js'],
+    files: ['src/http/console/**/*.js', 'docs/site/*.js'],
     languageOptions: { globals: globals.browser },
     rules: {
       'no-eval': 'error',
@@ -22,5 +22,5 @@ export default [
   },
   { files: ['**/*.mjs'], languageOptions: { globals: globals.node } },
   // Tests also contain functions that run in the page.
-  { files: ['tests/console/*.mjs'], languageOptions: { globals: globals.browser } },
+  { files: ['tests/{console,site}/*.mjs'], languageOptions: { globals: globals.browser } },
 ];
