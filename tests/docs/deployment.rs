@@ -92,6 +92,8 @@ fn a_write_arrives_in_the_second_region_of_the_guides() {
     (1..=3).for_each(|node| it.start(&deploy, us, node));
     it.wait_for(command(&deploy, "ctl node safe-to-stop"), |_| true);
     it.wait_for(command(&deploy, "put"), |_| true);
+    let third = it.with_own_ports("10.0.0.3:7103");
+    it.wait_for("ctl region list", |out| out.contains(&third));
 
     it.home.run(command(&add, "cert create")).succeeds();
     (1..=3).for_each(|node| it.start(&add, eu, node));

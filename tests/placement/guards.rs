@@ -17,6 +17,8 @@ async fn stops_and_removals_are_checked_and_a_removal_and_a_move_are_cancelled()
         .command(US, "ctl node safe-to-stop 1 --zone b")
         .await
         .fails(4, "shards 0 and 1 would have no majority");
+    let waited = cluster.command(US, "ctl node safe-to-stop 1 2 --wait --timeout 5s").await;
+    assert!(waited.err.starts_with("waiting  shards 0 and 1 would have no"), "{}", waited.err);
     cluster.command(US, "ctl node safe-to-stop 9").await.fails(2, "no node 9");
     cluster.command(US, "ctl node remove 3 --if-safe").await.fails(4, "2 replicas instead of 3");
     assert!(cluster.roster(US).placement.leaving.is_empty());

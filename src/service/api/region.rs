@@ -133,7 +133,15 @@ impl RegionApi {
     ) -> pb::Region {
         let seen = links.regions.iter().find(|seen| seen.region == region.name).cloned();
         let seen = seen.unwrap_or_default();
-        let state = if region.id == self.gateway.topology().region {
+        let topology = self.gateway.topology();
+        let is_local = region.id == topology.region;
+        // Other regions learn where the present nodes are. The configuration may name only the first one.
+        let link_addresses = if is_local && topology.regions.learns_addresses() {
+            topology.nodes().iter().map(|node| node.link.clone()).collect()
+        } else {
+            region.link_addresses.clone()
+        };
+        let state = if is_local {
             self.local_state(links.unreachable.len())
         } else {
             let state = peer_state(region, links, self.gateway.shards());
@@ -146,7 +154,7 @@ impl RegionApi {
             name: region.name.clone(),
             backups: backups.map(encode_backups),
             number: u32::from(region.id.0),
-            link_addresses: region.link_addresses.clone(),
+            link_addresses,
             level: level.max(seen.level),
             clock_ahead_seconds: seen.clock_ahead_seconds,
             clock_rejected_changes: seen.clock_rejected_changes,
