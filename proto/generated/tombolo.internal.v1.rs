@@ -6572,6 +6572,8 @@ pub struct NodeFigures {
     /// Only namespaces with a fault.
     #[prost(message, repeated, tag = "9")]
     pub namespaces: ::prost::alloc::vec::Vec<NamespaceFaults>,
+    #[prost(uint64, tag = "10")]
+    pub refusals: u64,
 }
 /// Why a node, or any shard that it leads, refuses requests for a namespace that its region holds.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

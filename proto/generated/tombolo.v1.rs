@@ -96,7 +96,7 @@ pub struct Version {
     pub expire_time: ::core::option::Option<::prost_types::Timestamp>,
     /// `value` is absent, and a Get with this dot in `value_of` returns it. Only set for requests with
     /// `value_of`, or with the metadata `x-tombolo-limit-replies: 1`, which keeps replies below 4 MiB; see
-    /// docs/develop/grpc.md.
+    /// docs/reference/grpc.md.
     #[prost(bool, tag = "7")]
     pub value_omitted: bool,
 }
@@ -170,7 +170,7 @@ pub struct Revision {
 }
 /// Makes a write safe to repeat: it is applied once, and a repeated request returns the outcome of the
 /// first one. If two regions execute the same request concurrently, clients see one version. A region
-/// keeps outcomes for ten minutes, and at most 16,384 per client and shard; see docs/concepts/exactly-once.md.
+/// keeps outcomes for ten minutes, and at most 16,384 per client and shard; see docs/reference/request-ids.md.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RequestId {
     /// A random number other than zero, chosen once by each client instance.
@@ -2434,7 +2434,7 @@ pub mod watch_service_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Streams changes to clients. docs/concepts/change-feed.md describes its guarantees and costs.
+    /// Streams changes to clients. docs/reference/change-feed.md describes its guarantees and costs.
     #[derive(Debug, Clone)]
     pub struct WatchServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2571,7 +2571,7 @@ pub mod watch_service_server {
             request: tonic::Request<super::WatchRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
     }
-    /// Streams changes to clients. docs/concepts/change-feed.md describes its guarantees and costs.
+    /// Streams changes to clients. docs/reference/change-feed.md describes its guarantees and costs.
     #[derive(Debug)]
     pub struct WatchServiceServer<T> {
         inner: Arc<T>,
@@ -8996,6 +8996,9 @@ pub struct Sample {
     /// A node or the leader of a shard gave no figures, so the real ones may be higher.
     #[prost(bool, tag = "8")]
     pub incomplete: bool,
+    /// Reads and writes of keys that were refused for another cause than the cluster, such as their content or a permission.
+    #[prost(double, tag = "9")]
+    pub refusals_per_second: f64,
 }
 /// The flow of changes from one region to another, over all namespaces and shards. The sender knows the lag, and the
 /// receiver knows the connections. Figures are absent if the region that knows them has no current report.
@@ -15365,6 +15368,13 @@ pub struct RequestLoad {
     /// Only between nodes, which add them up: the number of requests by the upper bound of their time in microseconds.
     #[prost(map = "uint32, uint32", tag = "8")]
     pub buckets: ::std::collections::HashMap<u32, u32>,
+    /// Those that were refused for another cause, such as their content, a permission or a policy, by the reason of the error.
+    /// A commit whose check fails has a reply, and does not count.
+    #[prost(map = "string, double", tag = "9")]
+    pub refusals_per_second: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        f64,
+    >,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MethodLoad {
@@ -15557,7 +15567,7 @@ pub struct SlowCall {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StageTime {
-    /// A name from `docs/operate/tracing.md`, such as `raft_sync`.
+    /// A name from `docs/reference/tracing.md`, such as `raft_sync`.
     #[prost(string, tag = "1")]
     pub stage: ::prost::alloc::string::String,
     #[prost(double, tag = "2")]

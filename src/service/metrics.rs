@@ -29,6 +29,10 @@ pub use crate::metrics_process::count_dropped_log_line;
 const DURATION_BUCKETS: [f64; 14] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
+/// The methods that read and write keys.
+pub(crate) const READS: &[&str] = &["Get", "BatchGet", "Scan"];
+pub(crate) const WRITES: &[&str] = &["Put", "Delete", "Mutate", "Commit", "Touch"];
+
 type Labels<const N: usize> = [(&'static str, &'static str); N];
 
 /// Metrics of one node since its start.
@@ -57,6 +61,8 @@ struct MethodMetrics {
     succeeded: OnceLock<Counter>,
     /// Requests that failed because of the cluster, not because of their content or their caller.
     faults: Counter,
+    /// The other failed requests of clients.
+    refusals: Counter,
     /// Without forwarded and redirected requests, which count on another node.
     of_clients: Latencies,
     requests: Family<Labels<3>, Counter>,
@@ -152,21 +158,28 @@ impl Metrics {
             duration: self.durations.get_or_create_owned(&[("method", name)]),
             succeeded: OnceLock::new(),
             faults: Counter::default(),
+            refusals: Counter::default(),
             of_clients: Latencies::new(),
             requests: self.requests.clone(),
         });
         Arc::clone(self.methods.write().entry(name).or_insert(method))
     }
 
-    /// The number of successful requests of these methods.
-    pub(crate) fn successes(&self, names: &[&str]) -> u64 {
+    /// The number of successful reads of keys.
+    pub(crate) fn reads(&self) -> u64 {
         let methods = self.methods.read();
-        names.iter().filter_map(|name| Some(methods.get(*name)?.succeeded.get()?.get())).sum()
+        READS.iter().filter_map(|name| Some(methods.get(name)?.succeeded.get()?.get())).sum()
     }
 
     /// The number of requests that failed because of the cluster.
     pub(crate) fn faults(&self) -> u64 {
         self.methods.read().values().map(|method| method.faults.get()).sum()
+    }
+
+    /// The number of reads and writes of keys that were refused because of their content or their caller.
+    pub(crate) fn refusals(&self) -> u64 {
+        let methods = self.methods.read();
+        READS.iter().chain(WRITES).filter_map(|name| Some(methods.get(name)?.refusals.get())).sum()
     }
 
     /// The requests that clients have sent to this node since the last call that `resets`.
@@ -230,7 +243,7 @@ impl RpcGuard {
 impl Drop for RpcGuard {
     fn drop(&mut self) {
         let (code, reason) = self.outcome.unwrap_or((Code::Cancelled, None));
-        let MethodMetrics { name, in_flight, duration, succeeded, faults, of_clients, requests } =
+        let MethodMetrics { name, in_flight, duration, succeeded, of_clients, requests, .. } =
             &*self.method;
         let is_fault = matches!(
             code,
@@ -243,11 +256,15 @@ impl Drop for RpcGuard {
         );
         // A leader hint only redirects the client.
         if is_fault && reason != Some(Reason::NotLeader) {
-            faults.inc();
+            self.method.faults.inc();
         }
         let elapsed = self.started.elapsed();
         if !self.is_forwarded && reason != Some(Reason::NotLeader) {
             of_clients.record(elapsed, is_fault);
+            if !is_fault && !matches!(code, Code::Ok | Code::Cancelled) {
+                self.method.refusals.inc();
+                of_clients.record_refusal(reason.map_or(code_name(code), Reason::as_str));
+            }
         }
         let reason = reason.map_or("", Reason::as_str);
         in_flight.dec();
@@ -264,6 +281,23 @@ impl Drop for RpcGuard {
 mod tests {
     use super::*;
     use std::time::{SystemTime, UNIX_EPOCH};
+
+    #[test]
+    fn a_refusal_counts_once_on_the_node_that_the_client_called() {
+        let metrics = Metrics::default();
+        for reason in [Reason::CrossShardBatch, Reason::NotLeader, Reason::NoLeader] {
+            let failed: Result<(), _> = Err(reason.status("", &[]));
+            metrics.rpc("Commit").finish_with(&failed);
+            metrics.rpc("Commit").forwarded(true).finish_with(&failed);
+        }
+        metrics.rpc("Commit").finish_with(&Ok(()));
+        drop(metrics.rpc("Commit"));
+
+        let counts = metrics.client_requests("Commit", true).unwrap();
+        assert_eq!((counts.faults, counts.refusals), (1, [("CROSS_SHARD_BATCH", 1)].into()));
+        assert!(metrics.client_requests("Commit", false).unwrap().refusals.is_empty());
+        assert_eq!(metrics.refusals(), 1);
+    }
 
     #[test]
     fn requests_are_counted_by_method_code_and_reason() {

@@ -102,6 +102,7 @@ describe('a region with access control', () => {
     await signIn(page, tokens.root);
     await shows(page.getByRole('region', { name: 'Map' }), 'no quorum');
     await shows(page.getByRole('region', { name: 'Problems' }), 'no leader');
+    await shows(page.getByRole('region', { name: 'Problems' }), 'Node us-2 is unreachable');
     for (const [name, text] of [
       ['Region', 'no quorum'],
       ['Nodes', /us-2\s*unreachable.*no leader/s],
@@ -121,6 +122,7 @@ describe('a region with access control', () => {
       await pages(page).getByText(name, { exact: true }).click();
       await page.getByRole('heading', { level: 1, name }).waitFor();
       await shows(page.getByRole('main'), text);
+      assert.doesNotMatch(await page.getByRole('main').innerText(), /(?<!--)\bnodes? \d+ /i, name);
     }
   });
 });

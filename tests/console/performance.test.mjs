@@ -34,6 +34,22 @@ test('requests show as rates, latencies, resources and hot keys', async (t) => {
   assert.match(await runShown(page, 'ctl top'), /Put/);
 });
 
+test('refused commits show as errors, with their reason', async (t) => {
+  const demo = await sharedDemo();
+  const page = await open(t, '#/requests');
+  const whileRefused = (locator, pattern) =>
+    eventually(async () => {
+      const commit = { writes: [{ key: 'a', put: { data: 'b' } }] };
+      await assert.rejects(demo.api('us', 'POST', '/v1/kv/no-such-namespace:commit', commit), /NAMESPACE_NOT_FOUND/);
+      assert.match(await locator.innerText(), pattern);
+    });
+  await whileRefused(page.getByRole('main'), /Commit\s+NAMESPACE_NOT_FOUND\s+[<\d]/);
+  await accessible(page);
+  assert.match(await runShown(page, 'ctl top'), /Commit.*NAMESPACE_NOT_FOUND/s);
+  await link(page, 'Overview').click();
+  await whileRefused(page.locator('.stats'), /Errors per second\s+(?!0\s)\d/);
+});
+
 test('the arrow keys read all charts at one moment, and a silent node keeps its past', async (t) => {
   const page = await open(t, '#/unknown', { timezoneId: 'UTC' });
   const sample = (second, cpuCores, memoryBytes, diskSyncSeconds) => ({ time: `2026-01-01T12:00:${second}Z`, resources: { cpuCores, cpuLimitCores: 4, memoryBytes, diskSyncSeconds } });
@@ -104,7 +120,7 @@ test('events arrive without a reload, and can be filtered and paged', async (t) 
   await page.route('**/v1/events?*', (route) => route.continue({ url: `${route.request().url()}&limit=1` }));
   await page.getByLabel('Kind').selectOption('Elections');
   await page.getByLabel('Period').selectOption('Last day');
-  const only = (event) => eventually(async () => assert.deepEqual(await table.getByRole('link').allTextContents(), [event.text]));
+  const only = (event) => eventually(async () => assert.deepEqual(await table.getByRole('link').allTextContents(), [event.text.replace('node 1', 'node us-1')]));
   await only(events[0]);
   assert((await runShown(page, '--kind election --since 1d')).includes(events[0].text));
   await link(page, 'Earlier').click();

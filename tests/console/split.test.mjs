@@ -23,8 +23,8 @@ test('a split shows what it waits for, and then its new shards', async (t) => {
   await card('Split').waitFor({ state: 'detached' });
   await shows(card('Shards'), '8 of 8 shards are serving');
   const marks = await card('Shards').locator('.hosts rect:not(.track)').evaluateAll((all) => all.map((it) => parseFloat(it.getAttribute('x'))));
-  assert.equal(marks.filter((percent) => percent < 100).length, 9);
-  await page.getByRole('button', { name: 'List all 8' }).click();
+  assert.equal(marks.filter((percent) => percent < 100).length, 8);
+  await page.getByRole('button', { name: 'List all 8, and the catalog' }).click();
   await page.getByRole('row', { name: /only the catalog\) serving/ }).waitFor();
   await page.getByRole('row', { name: /^13 serving leader [\d.]+ \w*B/ }).waitFor();
 });

@@ -545,7 +545,7 @@ type Version struct {
 	ExpireTime *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=expire_time,json=expireTime,proto3" json:"expire_time,omitempty"`
 	// `value` is absent, and a Get with this dot in `value_of` returns it. Only set for requests with
 	// `value_of`, or with the metadata `x-tombolo-limit-replies: 1`, which keeps replies below 4 MiB; see
-	// docs/develop/grpc.md.
+	// docs/reference/grpc.md.
 	ValueOmitted  bool `protobuf:"varint,7,opt,name=value_omitted,json=valueOmitted,proto3" json:"value_omitted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1086,7 +1086,7 @@ func (x *Revision) GetIndex() uint64 {
 
 // Makes a write safe to repeat: it is applied once, and a repeated request returns the outcome of the
 // first one. If two regions execute the same request concurrently, clients see one version. A region
-// keeps outcomes for ten minutes, and at most 16,384 per client and shard; see docs/concepts/exactly-once.md.
+// keeps outcomes for ten minutes, and at most 16,384 per client and shard; see docs/reference/request-ids.md.
 type RequestId struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A random number other than zero, chosen once by each client instance.

@@ -54,6 +54,13 @@ export function timestamp(time) {
 /** "us, eu and ap". @param {string[]} names */
 export const list = (names) => new Intl.ListFormat('en-GB').format(names);
 
+/**
+ * Servers call a node by its number in its region, as commands do. The console shows several regions, so it says "node us-2".
+ * Commands in the text stay as they are. @param {string} text @param {string} region
+ */
+export const withNodeNames = (text, region) =>
+  text.replace(/`[^`]*`|\b[Nn]odes? \d+\b(?! of (?:region|cluster))(?:(?:,| and| or) \d+\b(?! more))*/g, (it) => (it[0] === '`' ? it : it.replace(/\d+/g, (id) => `${region}-${id}`)));
+
 /** The value of an enum in words: `word('NODE_STATE_NOT_READY', 'NODE_STATE')` is "not ready". */
 export const word = (value = '', prefix = '') =>
   value.replace(new RegExp(`^${prefix}_`), '').toLowerCase().replaceAll('_', ' ').replace('unspecified', '');

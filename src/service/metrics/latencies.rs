@@ -6,16 +6,19 @@ use std::{
     time::Duration,
 };
 
+use parking_lot::Mutex;
+
 /// Buckets for each doubling of the time.
 const STEPS: u32 = 8;
 /// Enough for any 32-bit number of microseconds.
 const BUCKETS: usize = 30 * STEPS as usize;
 
-/// Counts requests without a lock.
+/// Counts requests. Only refusals take a lock.
 #[derive(Debug)]
 pub(super) struct Latencies {
     buckets: [AtomicU32; BUCKETS],
     faults: AtomicU32,
+    refusals: Mutex<BTreeMap<&'static str, u32>>,
 }
 
 /// The requests of some time.
@@ -24,11 +27,17 @@ pub(crate) struct RequestCounts {
     /// By the upper bound of their time in microseconds.
     pub(crate) buckets: BTreeMap<u32, u32>,
     pub(crate) faults: u32,
+    /// By their reason.
+    pub(crate) refusals: BTreeMap<&'static str, u32>,
 }
 
 impl Latencies {
     pub(super) const fn new() -> Self {
-        Self { buckets: [const { AtomicU32::new(0) }; BUCKETS], faults: AtomicU32::new(0) }
+        Self {
+            buckets: [const { AtomicU32::new(0) }; BUCKETS],
+            faults: AtomicU32::new(0),
+            refusals: Mutex::new(BTreeMap::new()),
+        }
     }
 
     pub(super) fn record(&self, time: Duration, is_fault: bool) {
@@ -39,6 +48,10 @@ impl Latencies {
         }
     }
 
+    pub(super) fn record_refusal(&self, reason: &'static str) {
+        *self.refusals.lock().entry(reason).or_default() += 1;
+    }
+
     pub(super) fn read(&self, resets: bool) -> RequestCounts {
         let read = |count: &AtomicU32| match resets {
             true => count.swap(0, Ordering::Relaxed),
@@ -46,7 +59,9 @@ impl Latencies {
         };
         let used = (0..).zip(self.buckets.iter().map(read)).filter(|&(_, count)| count > 0);
         let buckets = used.map(|(bucket, count)| (upper_bound(bucket), count)).collect();
-        RequestCounts { buckets, faults: read(&self.faults) }
+        let mut refusals = self.refusals.lock();
+        let refusals = if resets { std::mem::take(&mut *refusals) } else { refusals.clone() };
+        RequestCounts { buckets, faults: read(&self.faults), refusals }
     }
 }
 

@@ -1,6 +1,9 @@
 //! The tables of `ctl top`, `hot-keys`, `slow-requests` and `events`.
 
-use std::io::{Result, Write};
+use std::{
+    collections::BTreeSet,
+    io::{Result, Write},
+};
 
 use indicatif::DecimalBytes;
 use tombolo_client::proto as v1;
@@ -23,6 +26,15 @@ pub(super) fn load(load: &v1::GetLoadResponse, out: &mut dyn Write) -> Result<()
     });
     table(out, ["LAST MINUTE", "PER SECOND", "ERRORS/S", "P50", "P95", "P99", "MAX"], rows)?;
     writeln!(out)?;
+    let refusals = load.methods.iter().flat_map(|method| {
+        let reasons = method.requests.iter().flat_map(|it| &it.refusals_per_second);
+        reasons.map(|(reason, it)| [method.method.clone(), reason.clone(), rate(*it)])
+    });
+    let refusals = BTreeSet::from_iter(refusals);
+    if !refusals.is_empty() {
+        table(out, ["REFUSED", "REASON", "PER SECOND"], refusals)?;
+        writeln!(out)?;
+    }
     requests(
         "NODE",
         load.nodes.iter().map(|it| (it.node_id.to_string(), [&it.reads, &it.writes])),

@@ -1,7 +1,7 @@
 // The overview of the cluster: its states in words, its problems, and their runbooks, which the node serves.
 import { get, send, url, usePoll } from '../api.js';
 import { Ago, Badge, Card, Dialog, Icon, Loaded, Note, Tabs, withCode } from '../components.js';
-import { capital, duration, word } from '../format.js';
+import { capital, duration, withNodeNames, word } from '../format.js';
 import { html, useRef, useState } from '../preact.js';
 import { href, navigate, route, withQuery } from '../router.js';
 import { HISTORY_SECONDS } from './chart.js';
@@ -113,6 +113,9 @@ export const Verdict = ({ tone, title, children }) =>
 /** "a=b, c=d". @param {Record<string, string>} [labels] */
 export const labelText = (labels = {}) => Object.entries(labels).map((it) => it.join('=')).join(', ');
 
+/** The tone of failed requests: the cluster causes errors, and callers cause refusals. @param {number} errors @param {number} refusals */
+export const failureTone = (errors, refusals) => (errors ? 'bad' : refusals ? 'warn' : undefined);
+
 const SHOWN = 5;
 
 /** The present view, with or without a runbook. @param {string} runbook */
@@ -133,7 +136,7 @@ export function Problems({ overview, problems }) {
     return html`<li key=${JSON.stringify([it.code, it.subject, it.reporterRegion])} class=${tone}>
       <${Icon} name=${tone} />
       <div>
-        <a href=${target}>${withCode(capital(it.text))}</a>
+        <a href=${target}>${withCode(capital(withNodeNames(it.text, it.subject.region)))}</a>
         <p class="muted">${notes.filter(Boolean).join(' · ')}${!runbook && it.runbook && ` · ${it.runbook}`}</p>
       </div>
       ${runbook && html`<a class="button" href=${withRunbook(runbook)}>Runbook</a>`}
@@ -154,12 +157,13 @@ const inline = (text) =>
     const [title, target] = part.slice(1, -1).split('](');
     const runbook = /^([\w-]+)\.md/.exec(target)?.[1];
     if (runbook) return html`<a href=${withRunbook(runbook)}>${inline(title)}</a>`;
-    return html`${inline(title)}${target.startsWith('../') && ` (${new URL(target, 'file:/docs/operate/runbooks/').pathname.slice(1)})`}`;
+    return html`${inline(title)}${target.startsWith('../') && ` (${new URL(target, 'file:///docs/operate/runbooks/').href.replace('file:///', '')})`}`;
   });
 
 /** Renders the Markdown that runbooks use. @param {string} text */
 function block(text) {
   if (text[0] === '#') return html`<h3>${inline(text.replace(/^#+ /, ''))}</h3>`;
+  if (text[0] === '>') return html`<${Note} tone="warn">${inline(text.replace(/^> ?(\[!WARNING\]\n)?/gm, ''))}<//>`;
   if (text[0] === '|') {
     const [head, , ...rows] = text.split('\n').map((it) => it.split(/(?<!\\)\|/).slice(1, -1).map(inline));
     return html`<table><tr>${head.map((it) => html`<th>${it}</th>`)}</tr>${rows.map((row) => html`<tr>${row.map((it) => html`<td>${it}</td>`)}</tr>`)}</table>`;
@@ -170,6 +174,9 @@ function block(text) {
     ${items.length > 0 && html`<${start ? 'ol' : 'ul'} start=${start}>${items.map((it) => html`<li>${inline(it)}</li>`)}<//>`}`;
 }
 
+/** Code without the indent of the step that it belongs to. @param {string} code */
+const unindented = (code) => code.replace(new RegExp(`^${/^ */.exec(code)?.[0]}`, 'gm'), '');
+
 /** The runbook that the URL names. */
 export function Runbook() {
   const name = route.use().query.runbook;
@@ -177,7 +184,7 @@ export function Runbook() {
   if (!name) return null;
   const [, title = 'Runbook', body = ''] = /^# (.*)\n([^]*)/.exec(poll.data ?? '') ?? [];
   const blocks = body.split(/^ *```.*\n/m).map((part, index) =>
-    index % 2 ? html`<pre>${part}</pre>` : part.split(/\n\n+/).map((it) => it.trim() && block(it.trim())),
+    index % 2 ? html`<pre>${unindented(part)}</pre>` : part.split(/\n\n+/).map((it) => it.trim() && block(it.trim())),
   );
   return html`<${Dialog} key=${name} wide title=${title} onClose=${() => navigate(withRunbook(''), { replace: true })}>
     <${Loaded} poll=${poll}>${() => html`<div class="stack runbook" tabindex="0">${blocks}</div>`}<//>

@@ -5,7 +5,7 @@ import { plural, timestamp } from '../format.js';
 import { html } from '../preact.js';
 import { withQuery } from '../router.js';
 import { session } from '../session.js';
-import { EventTable, toneOf } from './activity/events.js';
+import { EventTable, textOf, toneOf } from './activity/events.js';
 import { Filter, Missing } from './activity/parts.js';
 
 /** @import { ClusterEvent, ListEventsResponse } from '../types.js' */
@@ -27,7 +27,7 @@ function Timeline({ events, end }) {
   const kinds = [...new Set([...KINDS.keys(), ...events.map((it) => it.kind)])];
   /** @param {ClusterEvent} it */
   const mark = (it) =>
-    html`<span class=${toneOf(it)} style=${{ left: `${(100 * (Date.parse(it.time) - from)) / (to - from)}%` }} title="${timestamp(it.time)} ${it.text}">
+    html`<span class=${toneOf(it)} style=${{ left: `${(100 * (Date.parse(it.time) - from)) / (to - from)}%` }} title="${timestamp(it.time)} ${textOf(it)}">
       ${toneOf(it) !== 'info' && html`<${Icon} name=${toneOf(it)} />`}
     </span>`;
   const lanes = kinds.map((kind) => {

@@ -2,7 +2,7 @@
 import { get, url, usePoll } from '../api.js';
 import { getOverview, isCurrent, labelText, Problems, Runbook, useOverview, When } from '../cluster/state.js';
 import { Badge, Card, Command, Empty, Facts, Loaded, Note, Page, Stats, Table, Tabs, withCode } from '../components.js';
-import { bytes, count, list, period, plural, quote, sum, word } from '../format.js';
+import { bytes, count, list, period, plural, quote, sum, withNodeNames, word } from '../format.js';
 import { html } from '../preact.js';
 import { href } from '../router.js';
 import { session, useNamespaces } from '../session.js';
@@ -98,7 +98,7 @@ const PROGRESS = [
   { title: 'Accepts writes', cell: (it) => (it.open ? 'yes' : 'no') },
   { title: 'Version', cell: (it) => it.version },
   { title: 'Erased nodes', cell: ({ nodes }) => (nodes.length ? `${nodes.filter((it) => it.erased).length} of ${nodes.length}` : '–') },
-  { title: 'Waits for', cell: (it) => withCode([...it.waitsFor, ...it.nodes.flatMap((node) => node.blockers.map((text) => `node ${node.nodeId}: ${text}`))].join('; ') || '–') },
+  { title: 'Waits for', cell: (it) => withCode(withNodeNames([...it.waitsFor, ...it.nodes.flatMap((node) => node.blockers.map((text) => `node ${node.nodeId}: ${text}`))].join('; '), it.region) || '–') },
 ];
 
 /** @type {Columns<PolicyVersion>} */

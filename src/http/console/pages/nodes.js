@@ -85,7 +85,7 @@ function Details({ overview, it: { region, report } }) {
       cell: ({ node }) => html`<button aria-label="${verb(node)} ${name(node)}" onClick=${() => choose(node)}>${verb(node)}</button>`,
     },
   ];
-  const hint = report && `As ${region.name}-${report.nodeId} sees them.`;
+  const hint = report && `As ${region.name}-${report.nodeId} sees them.${report.shards.some((it) => it.sealed) ? ' Here, the catalog counts as one more shard.' : ''}`;
   const zoneOf = zoneHeadings(nodes.map((it) => it.node));
   return html`<${Split} overview=${overview} />
     ${placement && html`<${Moves} region=${region.name} placement=${placement} />`}

@@ -1,9 +1,9 @@
 // What is broken, and since when?
 import { Chart } from '../cluster/chart.js';
 import { FEW_REGIONS, LinkDialog, Matrix, RegionMap } from '../cluster/links.js';
-import { isCurrent, isMember, lagText, largestLag, Problems, regionState, Runbook, shownRegions, StateBadge, useHistory, useOverview, Verdict } from '../cluster/state.js';
+import { failureTone, isCurrent, isMember, lagText, largestLag, Problems, regionState, Runbook, shownRegions, StateBadge, useHistory, useOverview, Verdict } from '../cluster/state.js';
 import { Card, Loaded, Note, Page, Stats, Table } from '../components.js';
-import { count, decimal, list, plural, sum } from '../format.js';
+import { count, decimal, list, plural, sum, withNodeNames } from '../format.js';
 import { html } from '../preact.js';
 import { href, navigate } from '../router.js';
 
@@ -19,15 +19,17 @@ function Figures({ overview }) {
   const [up, nodes] = [sum(reports, (it) => it.nodesUp), sum(members, (it) => it.report?.nodeCount)];
   const lag = largestLag(overview.links);
   const slowest = Number(lag) >= 1 && overview.links.find((it) => it.lagSeconds === lag);
+  const [errors, refusals] = [sum(reports, (it) => it.latest?.errorsPerSecond), sum(reports, (it) => it.latest?.refusalsPerSecond)];
   const items = [
     { label: 'Nodes up', value: `${up} of ${nodes}`, note: without || `in ${plural(members.length, 'region')}` },
     { label: 'Writes per second', value: decimal(sum(reports, (it) => it.latest?.writesPerSecond)), note: without || `and ${decimal(sum(reports, (it) => it.latest?.readsPerSecond))} reads` },
+    { label: 'Errors per second', value: decimal(errors + refusals), tone: failureTone(errors, refusals), note: html`<a href=${href('requests')}>Show requests in ${overview.region}</a>` },
     { label: 'Largest lag', value: lagText(lag) || '–', note: slowest ? `${slowest.fromRegion} to ${slowest.toRegion}` : `of ${plural(overview.links.length, 'link')}` },
     { label: 'Writes at risk', value: count(sum(reports, (it) => it.atRisk?.writes)), note: partial || 'not yet in a second region' },
     { label: 'Dropped values', value: count(Math.max(0, ...reports.map((it) => Number(it.ledgerEntries)))), note: html`<a href=${href('conflicts')}>Review conflicts</a>` },
   ];
   // The others are about replication.
-  return html`<${Stats} items=${members.length > 1 ? items : items.slice(0, 2)} />`;
+  return html`<${Stats} items=${members.length > 1 ? items : items.slice(0, 3)} />`;
 }
 
 /** @param {{ overview: Overview }} props */
@@ -73,7 +75,9 @@ export default function OverviewPage({ query }) {
   const poll = useOverview();
   /** @param {Overview} overview */
   const view = (overview) => {
-    const { problems, summary } = overview;
+    const { problems } = overview;
+    // It tells the first error.
+    const summary = withNodeNames(overview.summary, problems.find((it) => it.severity !== 'SEVERITY_WARNING')?.subject.region ?? overview.region);
     const regions = shownRegions(overview);
     const few = regions.length <= FEW_REGIONS;
     const tone = poll.error ? 'idle' : !overview.healthy ? 'bad' : problems.length ? 'warn' : 'ok';

@@ -102,7 +102,7 @@ function Details({ overview, it, keys }) {
       ${linked && chart('Writes at risk over time', [{ name, of: (sample) => sample.writesAtRisk }], 10)}
       ${linked && chart('Lag in seconds', links.map(({ toRegion }) => ({ name: `to ${toRegion}`, of: (sample) => sample.lagSeconds[toRegion] })))}
       ${chart('Requests per second', [{ name: 'reads', of: (sample) => sample.readsPerSecond }, { name: 'writes', of: (sample) => sample.writesPerSecond }])}
-      ${chart('Errors per second', [{ name, of: (sample) => sample.errorsPerSecond }])}
+      ${chart('Errors per second', [{ name: 'failed', of: (sample) => sample.errorsPerSecond }, { name: 'refused', of: (sample) => sample.refusalsPerSecond ?? 0 }])}
     </div>
     ${keys && region.local && html`<${KeysAtRisk} namespace=${keys} onClose=${() => navigate(href('region', [name]), { replace: true })} />`}`;
 }

@@ -10,7 +10,7 @@ import { Bar, Filter, latency, Missing, NamespaceFilter, nodeName } from './acti
 /** @import { ListSlowRequestsResponse, SlowCall, StageTime } from '../types.js' */
 /** @template T @typedef {import('../components.js').Column<T>[]} Columns */
 
-/** What a request waits for in each stage of docs/operate/tracing.md. @type {Record<string, string>} */
+/** What a request waits for in each stage of docs/reference/tracing.md. @type {Record<string, string>} */
 const STAGES = {
   admission: 'a free slot for a scan',
   forward: 'the shard’s leader or host',

@@ -20,11 +20,9 @@ use crate::{
         region::to_u32,
     },
     edge::{gateway::Gateway, key_samples::RECENT_PERIODS},
-    metrics::{Metrics, RequestCounts},
+    metrics::{Metrics, READS, RequestCounts, WRITES},
 };
 
-const READS: &[&str] = &["Get", "BatchGet", "Scan"];
-const WRITES: &[&str] = &["Put", "Delete", "Mutate", "Commit", "Touch"];
 /// The rates of a shorter time would be noise.
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 
@@ -126,7 +124,7 @@ impl Recorder {
         let is_wanted = |it: &&pb::LoadSample| {
             request.include_history && order_of(request.history_after_time) < order_of(it.time)
         };
-        let hosted = || shards.ids().filter_map(|id| shards.replica(id).ok());
+        let hosted = || shards.data_ids().filter_map(|id| shards.replica(id).ok());
         let node = pb::NodeLoad {
             node_id: shards.topology().node.0,
             start_time: Some(self.started_at.into()),
@@ -184,6 +182,10 @@ fn load_of(periods: &[&Period], methods: &[&str]) -> Option<pb::RequestLoad> {
     let all = periods.iter().flat_map(|it| &it.methods);
     for (_, counts) in all.filter(|(name, _)| methods.contains(name)) {
         load.errors_per_second += f64::from(counts.faults) / seconds;
+        for (&reason, &count) in &counts.refusals {
+            *load.refusals_per_second.entry(reason.to_owned()).or_default() +=
+                f64::from(count) / seconds;
+        }
         add_buckets(&mut load, &counts.buckets);
     }
     load.per_second = load.count as f64 / seconds;
@@ -207,6 +209,9 @@ fn add(sum: &mut Option<pb::RequestLoad>, part: &mut Option<pb::RequestLoad>) {
         let sum = sum.get_or_insert_default();
         sum.per_second += part.per_second;
         sum.errors_per_second += part.errors_per_second;
+        for (reason, rate) in &part.refusals_per_second {
+            *sum.refusals_per_second.entry(reason.clone()).or_default() += rate;
+        }
         add_buckets(sum, &part.buckets);
         finish(part);
     }

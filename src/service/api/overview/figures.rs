@@ -101,8 +101,9 @@ impl Overview {
         internal::NodeFigures {
             started_ms: to_millis(self.started_at),
             disk_free_bytes: shards.headroom().free_bytes(),
-            reads: self.metrics.successes(&["Get", "BatchGet", "Scan"]),
+            reads: self.metrics.reads(),
             errors: self.metrics.faults(),
+            refusals: self.metrics.refusals(),
             conflicts: shards.recorded_conflicts().into_values().sum(),
             links: merge_namespaces(self.regions.notable_links()).encode_to_vec().into(),
             shards: shards.led().filter_map(|it| of_shard(&it)).collect(),

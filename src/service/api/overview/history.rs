@@ -186,6 +186,7 @@ fn rates(before: &Gathered, now: &Gathered) -> (pb::Sample, TrafficRates) {
         };
         sample.reads_per_second += rate(before.reads, now.reads);
         sample.errors_per_second += rate(before.errors, now.errors);
+        sample.refusals_per_second += rate(before.refusals, now.refusals);
         sample.conflicts_per_second += rate(before.conflicts, now.conflicts);
         let sent_before = BTreeMap::from_iter(before.sent.iter().map(total_sent));
         for sent in &now.sent {

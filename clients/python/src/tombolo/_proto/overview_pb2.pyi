@@ -228,7 +228,7 @@ class NamespaceTraffic(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., peer_region: _Optional[str] = ..., change_bytes: _Optional[int] = ..., repair_bytes: _Optional[int] = ..., report_bytes: _Optional[int] = ..., bytes_per_second: _Optional[float] = ...) -> None: ...
 
 class Sample(_message.Message):
-    __slots__ = ("time", "writes_at_risk", "lag_seconds", "reads_per_second", "writes_per_second", "errors_per_second", "conflicts_per_second", "incomplete")
+    __slots__ = ("time", "writes_at_risk", "lag_seconds", "reads_per_second", "writes_per_second", "errors_per_second", "conflicts_per_second", "incomplete", "refusals_per_second")
     class LagSecondsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -244,6 +244,7 @@ class Sample(_message.Message):
     ERRORS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     CONFLICTS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
+    REFUSALS_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     time: _timestamp_pb2.Timestamp
     writes_at_risk: int
     lag_seconds: _containers.ScalarMap[str, float]
@@ -252,7 +253,8 @@ class Sample(_message.Message):
     errors_per_second: float
     conflicts_per_second: float
     incomplete: bool
-    def __init__(self, time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., writes_at_risk: _Optional[int] = ..., lag_seconds: _Optional[_Mapping[str, float]] = ..., reads_per_second: _Optional[float] = ..., writes_per_second: _Optional[float] = ..., errors_per_second: _Optional[float] = ..., conflicts_per_second: _Optional[float] = ..., incomplete: _Optional[bool] = ...) -> None: ...
+    refusals_per_second: float
+    def __init__(self, time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., writes_at_risk: _Optional[int] = ..., lag_seconds: _Optional[_Mapping[str, float]] = ..., reads_per_second: _Optional[float] = ..., writes_per_second: _Optional[float] = ..., errors_per_second: _Optional[float] = ..., conflicts_per_second: _Optional[float] = ..., incomplete: _Optional[bool] = ..., refusals_per_second: _Optional[float] = ...) -> None: ...
 
 class RegionLink(_message.Message):
     __slots__ = ("from_region", "to_region", "state", "since_time", "lag_seconds", "unacknowledged_events", "unacknowledged_bytes", "last_error", "age_seconds")

@@ -3,9 +3,10 @@ import { get, usePoll } from '../../api.js';
 import { HISTORY_SECONDS } from '../../cluster/chart.js';
 import { seconds } from '../../cluster/state.js';
 import { Ago, Badge, Card, Loaded, Table, withCode } from '../../components.js';
-import { timestamp, word } from '../../format.js';
+import { timestamp, withNodeNames, word } from '../../format.js';
 import { html } from '../../preact.js';
 import { href } from '../../router.js';
+import { session } from '../../session.js';
 import { nodeName } from './parts.js';
 
 /** @import { ClusterEvent, ListEventsResponse } from '../../types.js' */
@@ -18,6 +19,9 @@ const severity = (event) => word(`${event.severity}`, 'SEVERITY');
 /** @param {ClusterEvent} event */
 export const toneOf = (event) => ({ '': 'info', warning: 'warn' })[severity(event)] ?? 'bad';
 
+/** An event of a namespace may quote its user, and names no node. @param {ClusterEvent} event */
+export const textOf = ({ text, namespace }) => (namespace ? text : withNodeNames(text, session.value.region));
+
 /** The page with the present state of what an event concerns. @param {ClusterEvent} event */
 function target({ kind, namespace, peerRegion, nodeId }) {
   if (namespace) return href('namespaces', [namespace]);
@@ -28,7 +32,7 @@ function target({ kind, namespace, peerRegion, nodeId }) {
 /** @type {import('../../components.js').Column<ClusterEvent>[]} */
 const COLUMNS = [
   { title: 'Time', cell: (it) => html`<time datetime=${it.time} title=${it.time}>${timestamp(it.time)}</time>` },
-  { title: 'Event', cell: (it) => html`<div class="event">${severity(it) && html`<${Badge} tone=${toneOf(it)}>${severity(it)}<//> `}<a href=${target(it)}>${withCode(it.text)}</a></div>` },
+  { title: 'Event', cell: (it) => html`<div class="event">${severity(it) && html`<${Badge} tone=${toneOf(it)}>${severity(it)}<//> `}<a href=${target(it)}>${withCode(textOf(it))}</a></div>` },
   { title: 'Kind', cell: (it) => html`<${Badge}>${it.kind}<//>` },
   { title: 'Seen by', numeric: true, cell: (it) => nodeName(it.reporterNodeId) },
   { title: 'Age', numeric: true, cell: (it) => html`<${Ago} time=${it.time} />` },

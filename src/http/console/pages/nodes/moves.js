@@ -1,6 +1,6 @@
 // The replicas that are moving, and those that cannot.
 import { Card, Note, Table, withCode } from '../../components.js';
-import { bytes, list } from '../../format.js';
+import { bytes, list, withNodeNames } from '../../format.js';
 import { html } from '../../preact.js';
 
 /** @import { GetPlacementResponse, ReplicaMove } from '../../types.js' */
@@ -27,11 +27,11 @@ export function Moves({ region, placement: { moves, blocked, paused } }) {
     { title: 'From', cell: (it) => name(it.fromNodeId) },
     { title: 'To', cell: (it) => name(it.toNodeId) },
     { title: 'Copied', cell: progress },
-    { title: 'State', cell: (it) => it.waitsFor || 'running' },
+    { title: 'State', cell: (it) => withNodeNames(it.waitsFor, region) || 'running' },
   ];
   const reasons = [...new Set(blocked.map((it) => it.reason))].map((reason) => {
     const shards = blocked.filter((it) => it.reason === reason).map((it) => `${it.shard}`);
-    return html`<${Note} tone="warn" title="${shards.length > 1 ? 'Shards' : 'Shard'} ${list(shards)} cannot move:">${withCode(reason)}<//>`;
+    return html`<${Note} tone="warn" title="${shards.length > 1 ? 'Shards' : 'Shard'} ${list(shards)} cannot move:">${withCode(withNodeNames(reason, region))}<//>`;
   });
   const hint = moves.length > SHOWN && withCode(`The first ${SHOWN} of ${moves.length}; \`tombolo ctl placement status\` lists all.`);
   return html`<${Card} title="Moves" hint=${hint}>

@@ -1,6 +1,6 @@
 // Which nodes have each shard. A large region gets a map, and a table of the shards that are not serving.
 import { Badge, Card, Table } from '../../components.js';
-import { bytes, count, plural } from '../../format.js';
+import { bytes, count, plural, withNodeNames } from '../../format.js';
 import { html, useState } from '../../preact.js';
 
 /** @import { Node, Report, Shard } from '../../types.js' */
@@ -33,9 +33,8 @@ function roleOf(report, shard, node) {
   return shard.leaderNodeId === id ? 'leader' : votes ? 'voter' : arrives ? 'arriving' : 'learner';
 }
 
-/** A row for each node, with a mark for each of its shards. @param {{ region: string, report: Report, nodes: Node[] }} props */
-function HostMap({ region, report, nodes }) {
-  const { shards } = report;
+/** A row for each node, with a mark for each of its shards. @param {{ region: string, report: Report, shards: Shard[], nodes: Node[] }} props */
+function HostMap({ region, report, shards, nodes }) {
   /** @param {number} columns */
   const across = (columns) => `${(100 * columns) / shards.length}%`;
   const headings = nodes.map(zoneHeadings(nodes));
@@ -67,6 +66,8 @@ function HostMap({ region, report, nodes }) {
 export function Shards({ region, report, nodes }) {
   const [all, setAll] = useState(false);
   const { shards = [], placement } = report ?? {};
+  // After a split, the catalog stays in a group of its own, which is not counted as a shard.
+  const withKeys = shards.filter((it) => !it.sealed);
   const isLarge = nodes.length > FEW_NODES || shards.length > FEW_SHARDS;
   /** @param {Shard} shard */
   const fault = (shard) => {
@@ -90,7 +91,7 @@ export function Shards({ region, report, nodes }) {
   /** @type {(import('../../components.js').Column<Shard> | false)[]} */
   const columns = [
     { title: 'Shard', cell: (it) => (it.sealed ? `${it.shard} (only the catalog)` : it.shard) },
-    { title: 'State', cell: (it) => html`<${Badge} tone=${fault(it) ? 'bad' : 'ok'}>${fault(it) || (it.leaderNodeId === '0' ? 'starting' : 'serving')}<//> ${it.problem || it.waitsFor}` },
+    { title: 'State', cell: (it) => html`<${Badge} tone=${fault(it) ? 'bad' : 'ok'}>${fault(it) || (it.leaderNodeId === '0' ? 'starting' : 'serving')}<//> ${withNodeNames(it.problem || it.waitsFor || '', region)}` },
     ...(nodes.length > FEW_NODES ? byRole : nodes.map(ofNode)),
     !!placement?.placed && { title: 'Data', numeric: true, cell: (it) => (fault(it) ? '–' : bytes(placementOf(report, it)?.bytes)) },
     { title: 'Term', numeric: true, cell: (it) => count(it.term) },
@@ -98,12 +99,11 @@ export function Shards({ region, report, nodes }) {
   ];
   const faulty = shards.filter(fault);
   const rows = isLarge && !all ? faulty : shards;
-  const replicas = placement?.placed ? ` Each should have ${plural(Math.min(placement.replicas, nodes.length), 'replica')}; every node has the one with the catalog.` : '';
-  const withKeys = shards.filter((it) => !it.sealed);
+  const replicas = placement?.placed ? ` Each should have ${plural(Math.min(placement.replicas, nodes.length), 'replica')}; every node has the catalog.` : '';
   const hint = isLarge && `${withKeys.filter((it) => !fault(it)).length} of ${plural(withKeys.length, 'shard')} are serving.${replicas}`;
-  const toggle = isLarge && html`<button class="quiet" onClick=${() => setAll(!all)}>${all ? 'List fewer' : `List all ${withKeys.length}`}</button>`;
+  const toggle = isLarge && html`<button class="quiet" onClick=${() => setAll(!all)}>${all ? 'List fewer' : `List all ${withKeys.length}${withKeys.length < shards.length ? ', and the catalog' : ''}`}</button>`;
   return html`<${Card} title="Shards" hint=${hint} actions=${toggle}>
-    ${isLarge && html`<${HostMap} region=${region} report=${report} nodes=${nodes} />`}
+    ${isLarge && html`<${HostMap} region=${region} report=${report} shards=${withKeys} nodes=${nodes} />`}
     ${(!isLarge || rows.length > 0) && html`<${Table} label="Shards by node" columns=${columns} rows=${rows} empty="Unknown" />`}
   <//>`;
 }

@@ -1,7 +1,7 @@
 // How far each region has split its shards.
 import { isCurrent, isMember } from '../../cluster/state.js';
 import { Badge, Card, Table, withCode } from '../../components.js';
-import { bytes, duration } from '../../format.js';
+import { bytes, duration, withNodeNames } from '../../format.js';
 import { html } from '../../preact.js';
 
 /** @import { Overview, RegionOverview, ShardSplit } from '../../types.js' */
@@ -44,7 +44,7 @@ export function Split({ overview }) {
   const steps = (it) => {
     const texts = [...new Set(splitOf(it)?.shards.flatMap(step) ?? [it.reportError])];
     if (texts.length > SHOWN) texts.push(`and ${texts.splice(SHOWN).length} more`);
-    return texts.map((text) => html`<div>${withCode(text)}</div>`);
+    return texts.map((text) => html`<div>${withCode(withNodeNames(text, it.region.name))}</div>`);
   };
   /** @type {import('../../components.js').Column<RegionOverview>[]} */
   const columns = [
