@@ -1,23 +1,8 @@
 //! Relative links in Markdown files, and the pages that other files name.
 
-use std::{path::Path, process::Command};
+use std::path::Path;
 
-use crate::docs::{markdown::Page, read, root};
-
-/// Recordings of releases, which name the pages of their time, and this test's own examples.
-const EXEMPT: [&str; 2] = [":!tests/released/*/*", ":!tests/docs"];
-
-/// The files that git lists, separated by NUL, unless they are deleted in the work tree.
-fn git_files(arguments: &[&str]) -> Vec<String> {
-    let mut git = Command::new("git");
-    let output = git.current_dir(root()).args(arguments).args(EXEMPT).output().expect("git runs");
-    assert!(output.status.success(), "git: {}", String::from_utf8_lossy(&output.stderr));
-    let names = String::from_utf8_lossy(&output.stdout);
-    let files = names.split('\0').filter(|name| root().join(name).is_file());
-    let files: Vec<_> = files.map(str::to_owned).collect();
-    assert!(!files.is_empty(), "git {arguments:?} lists no file");
-    files
-}
+use crate::docs::{git_files, markdown::Page, read, root};
 
 /// What is wrong with a link in the file `from`.
 fn problem(from: &Path, link: &str) -> Option<&'static str> {
@@ -72,7 +57,7 @@ fn broken_links_are_found() {
     let check = |link| problem(Path::new("docs/start.md"), link);
     assert_eq!(check("../README.md#quick-start"), None);
     assert_eq!(check("concepts/"), None);
-    assert_eq!(check("README.md"), Some("no such file"));
+    assert_eq!(check("CHANGELOG.md"), Some("no such file"));
     assert_eq!(check("#quick-start"), Some("no such heading"));
     let text = "See docs/a.md. (`../docs/b/c.md#d`), docs/e/ and docs/f.svg";
     assert_eq!(named_pages(text), ["docs/a.md", "docs/b/c.md#d"]);

@@ -46,6 +46,12 @@ impl<'a> Page<'a> {
         anchors
     }
 
+    /// The number of words outside blocks of code.
+    pub(crate) fn words(&self) -> usize {
+        let words = self.prose.iter().flat_map(|line| line.split_whitespace());
+        words.filter(|word| word.contains(char::is_alphanumeric)).count()
+    }
+
     /// The targets of links and images, except those in inline code.
     pub(crate) fn links(&self) -> Vec<String> {
         let mut links = Vec::new();

@@ -1,10 +1,28 @@
 //! Keeps the manual true: its links lead somewhere, and the commands for a newcomer work.
 
 mod commands;
+mod deployment;
+mod help;
 mod links;
 mod markdown;
+mod shape;
 
-use std::path::Path;
+use std::{path::Path, process::Command};
+
+/// Recordings of releases, which name the pages of their time, and this test's own examples.
+const EXEMPT: [&str; 2] = [":!tests/released/*/*", ":!tests/docs"];
+
+/// The files that git lists, separated by NUL, unless they are deleted in the work tree.
+fn git_files(arguments: &[&str]) -> Vec<String> {
+    let mut git = Command::new("git");
+    let output = git.current_dir(root()).args(arguments).args(EXEMPT).output().expect("git runs");
+    assert!(output.status.success(), "git: {}", String::from_utf8_lossy(&output.stderr));
+    let names = String::from_utf8_lossy(&output.stdout);
+    let files = names.split('\0').filter(|name| root().join(name).is_file());
+    let files: Vec<_> = files.map(str::to_owned).collect();
+    assert!(!files.is_empty(), "git {arguments:?} lists no file");
+    files
+}
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
