@@ -314,7 +314,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Namespace {{ $labels.namespace }} has nearly used up its quota of {{ $labels.quota }} in {{ $labels.region }}.
-          runbook: docs/operate/retention.md
+          runbook: docs/operate/quotas.md
 
       - alert: TomboloDiskSlow
         expr: |

@@ -54,7 +54,7 @@ settings! {
     pub struct Config {
         /// Cluster that this node belongs to; nodes reject connections from other clusters.
         pub cluster_id: String = Kind::Name { max: 64 }.required("demo-7f3a"),
-        /// Secret that authenticates the tokens of clients; the same on every node of every region.
+        /// Secret that authenticates the session tokens, contexts and page tokens of clients; the same on every node of every region.
         pub cluster_key: Option<Secret> =
             SECRET.optional("none: tokens can be forged", "a long random secret"),
         /// File with cluster_key in its first line and accepted_cluster_key, if any, in its second; lines that begin with # do not count.

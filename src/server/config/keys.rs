@@ -166,7 +166,7 @@ All other keys can be changed node by node. These matter while nodes differ:
 - `raft_log.segment_bytes`: a link waits at a change that exceeds a quarter of the receiver's
   segments. Raise it in all regions before `limits.max_value_bytes` and `limits.max_message_bytes`.
   A write must fit the limits of both the receiving node and the leader.
-- Cluster keys and `tls.*` must [change in rounds](../operate/secure.md#a-running-cluster).
+- Cluster keys and `tls.*` must [change in rounds](../operate/add-tls.md).
 - `ledger.*`, `watch.history_bytes`, `replication.change_log_bytes`: each shard's leader decides.
 - `placement.*`: the leader of the catalog's shard decides, except for `bytes_per_second` and
   `purge_delay`.

@@ -528,7 +528,7 @@ impl Layers {
     }
 
     /// Checks that a node without `[[nodes]]` may create the region that its configuration names. Only
-    /// one certificate of a region has the number 1, so nodes with the same file create one region.
+    /// node 1 may, so nodes with the same file and their own certificates create one region.
     fn check_founder(&mut self, certified_id: u64) {
         let joins_cluster = self.values.get("join").and_then(Value::as_bool) == Some(true);
         let (key, action) = if certified_id != 1 {
