@@ -26,7 +26,12 @@ from support import ENVIRONMENT, PATIENCE, ROOT, Demo, command, eventually, runn
 PAGES = {it.stem: it for it in (ROOT / "docs/develop/recipes").glob("*.md") if it.stem != "README"}
 TYPESCRIPT = ROOT / "clients/typescript"
 # What would otherwise expire on a slow machine.
-LONGER = {"WINDOW_MS = 60_000": "WINDOW_MS = 3600_000", "ttl=30,": "ttl=3600,", '("report")': '("report", ttl=3600)'}
+LONGER = {
+    "WINDOW_MS = 60_000": "WINDOW_MS = 3600_000",
+    "TIMEOUT_MS = 2000": f"TIMEOUT_MS = {PATIENCE * 1000}",
+    "ttl=30,": "ttl=3600,",
+    '("report")': '("report", ttl=3600)',
+}
 # Makes concurrent calls of a program's functions, and prints their results.
 CALLER = "console.log(JSON.stringify(await Promise.all([{}]))); process.exit();"
 

@@ -59,8 +59,13 @@ def test_rate_limiter(recipe):
     # A call that `eu` has to repeat reads a later sum, so fewer may pass.
     assert sum(at_once(lambda region: allowed(region, "shared", 10), REGIONS)) <= 10
     assert [it.value for it in recipe.client("us", "rates").scan("shared/")] == [20]
+    passed = recipe.call("us", *["admitOrPass('x'.repeat(9000))"] * 12)
+    assert sum(it["allowed"] for it in passed) == 10
     with recipe.partition():
         assert waits(recipe, "admit('cut off')")
+        recipe.edit("TIMEOUT_MS = 2000", "TIMEOUT_MS = 100")
+        passed = recipe.call("eu", "admitOrPass('cut off').then((it) => [it.allowed, pausedUntil])")
+        assert passed == [[True, 5000]]
 
 
 def test_login(recipe):

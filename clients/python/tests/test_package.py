@@ -91,7 +91,7 @@ def test_the_examples_in_the_manual(installed, demo, secure, connect):
         "localhost:7101": demo.nodes["us-1"],
         "localhost:7105": demo.nodes["us-2"],
         "localhost:7113": demo.nodes["eu-1"],
-        "10.9.0.1:7101": secure.nodes["us-1"],
+        "10.0.0.1:7101": secure.nodes["us-1"],
     }
     check_program(program, addresses, secure.directory, path=installed)
     assert carts.get("ada") == b"lemons, lemons"
