@@ -15,6 +15,7 @@ import tombolo
 import wire
 from support import PATIENCE, eventually, run
 from tombolo import _patience
+from tombolo._async.router import _REFRESH_INTERVAL
 from tombolo._proto.watch_pb2 import WatchResponse
 from wire import CLOSE, GRPC, OK, Frame, Node, details, go_away, headers, message, reset, settings, trailers, u32
 
@@ -283,6 +284,8 @@ def test_forgotten_connections_fail_only_one_call(
         eventually(lambda: db.get("k") or all(it.requests("Get") for it in nodes))
         for peer in node.peers + other.peers:
             peer.is_forgotten = True
+        # The call then also starts a refresh of the topology, which gets no answer.
+        time.sleep(_REFRESH_INTERVAL)
         with pytest.raises((tombolo.DeadlineExceededError, asyncio.TimeoutError)):
             run(asyncio.wait_for(db.target.get("k"), 1)) if limit == "wait_for" else db.get("k", timeout=1)
         eventually(lambda: db.get("k") or not any(it.requests("Get")[-1].peer.is_forgotten for it in nodes))

@@ -50,16 +50,20 @@ class Doubt:
     """
 
     def __init__(self) -> None:
-        self._silent_since = -math.inf
+        self._cast_at = -math.inf
 
     def note_given_up(self, connection: Connection) -> None:
         if connection.silence() >= _SILENCE_MAX:
-            self._silent_since = monotonic() - _SILENCE_MAX
+            self._cast_at = monotonic()
 
     def check(self, connection: Connection) -> None:
         """Before a new call. The calls in flight keep the connection."""
-        if connection.received_at <= self._silent_since:
+        if connection.received_at <= self._cast_at - _SILENCE_MAX:
             connection.retire()
+
+    def includes(self, sent_at: float) -> bool:
+        """Whether a request that still has no answer may be waiting on a dead connection."""
+        return sent_at <= min(self._cast_at, monotonic() - _SILENCE_MAX)
 
 
 class Watchdog:

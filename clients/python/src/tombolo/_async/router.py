@@ -1,7 +1,7 @@
 """Chooses a node of one region for each attempt. Owns the region's channels, and keeps its topology current.
 
 Invariants:
-* At most one refresh runs at a time, however many calls fail at once.
+* At most one refresh runs at a time, however many calls fail at once. One on doubtful connections does not count.
 * A call to a presumed leader forbids forwarding, so that a wrong guess returns a redirect.
 """
 
@@ -100,7 +100,10 @@ class Router:
     def follow_topology(self, age_max: float = _AGE_MAX) -> Job[TomboloError | None]:
         """Starts a refresh, unless one runs or is recent. Returns the latest."""
         with self._lock:
-            if self._refresh is None or (self._refresh.done() and monotonic() - self._refreshed_at >= age_max):
+            is_due = monotonic() - self._refreshed_at >= age_max
+            if self._refresh is None or (
+                is_due and (self._refresh.done() or self.runtime.doubt.includes(self._refreshed_at))
+            ):
                 self._refreshed_at = monotonic()
                 self._refresh = self.runtime.spawn(self._fetch)
             return self._refresh
@@ -147,6 +150,7 @@ class Router:
         """Asks all known nodes at once. One reply is enough; later ones are merged in the background."""
         pending = {self.runtime.spawn(self._ask, address): address for address in self.topology.known_nodes()}
         until, failures, has_reply = monotonic() + 2 * self.config.connect_timeout + 1, [], False
+        generation = self.generation
         while pending and await self.runtime.wait(pending, until):
             for job in [job for job in pending if job.done()]:
                 address, error = pending.pop(job), job.result()
@@ -154,7 +158,8 @@ class Router:
                     failures.append(status.prefixed(address, error))
                 elif not has_reply:
                     has_reply, until = True, monotonic() + _LINGER
-        self.is_unreachable = not has_reply
+        # A later refresh may have succeeded on new connections.
+        self.is_unreachable = not has_reply and generation == self.generation
         if not has_reply:
             return status.combined(failures + [status.no_answer(address) for address in pending.values()])
         for job, address in pending.items():
