@@ -27,7 +27,7 @@
 //!   the code 2. It always means level 1.
 //!
 //! To change a stored format or the outcome of a command: increase [`NEWEST`], name the feature below, and
-//! do it only for entries with at least its code. `CHANGELOG.md` says what the level changes.
+//! do it only for entries with at least its code. `docs/reference/upgrades.md` says what the level changes.
 //!
 //! [`Roster::finish_upgrade`]: crate::roster::Roster::finish_upgrade
 //! [`Batch::level`]: crate::command::Batch::level

@@ -209,14 +209,12 @@ async fn safe_to_stop(
         }
         if let Some(waiting) = &mut waiting {
             waiting.report(risks.iter().map(|it| format!("waiting  {it}")).collect(), io)?;
-        }
-        match &waiting {
-            Some(waiting) if waiting.next_poll().await => {}
-            _ => {
-                warn(&risks, io)?;
-                return Err(Failure::Unsafe("it is not safe to stop these nodes"));
+            if waiting.next_poll().await {
+                continue;
             }
         }
+        warn(&risks, io)?;
+        return Err(Failure::Unsafe("it is not safe to stop these nodes"));
     }
 }
 

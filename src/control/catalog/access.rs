@@ -38,6 +38,9 @@ pub enum AccessError {
     /// Check the name.
     #[error("there is no {0}")]
     NotFound(String),
+    /// A token needs a user. A name in `access.admins` is not a user yet.
+    #[error("there is no user `{0}`; create it with `tombolo ctl access user create`")]
+    NoOwner(String),
     /// Correct the request.
     #[error("{0}")]
     Invalid(String),

@@ -9,7 +9,7 @@ use tombolo_consensus::Serve;
 use tombolo_http::{Api, Settings};
 use tombolo_memory::Pools;
 use tombolo_metrics::Registry;
-use tombolo_net::{Callers, Listener, Security, default_domain, host_of, region_dns_name};
+use tombolo_net::{Callers, Listener, Security, host_of, region_dns_name};
 use tombolo_proto::{
     internal::v1::{
         head_service_server::HeadServiceServer, node_service_server::NodeServiceServer,
@@ -362,7 +362,7 @@ fn api_settings(config: &Config, memory: Pools) -> Settings {
     let own = config.local_node().map(|node| &node.http).into_iter().chain([&config.listen.http]);
     let own = own.map(|address| host_of(address).to_owned());
     // A browser must use the name in the certificates.
-    let domain = config.tls.domain.clone().unwrap_or_else(|| default_domain(&config.cluster_id));
+    let domain = config.tls.domain_of(&config.cluster_id);
     let certified = config.tls.cert.as_ref().map(|_| region_dns_name(&config.region, &domain));
     Settings {
         mode: config.api.mode(&config.listen.http, !config.access.admins.is_empty()),

@@ -94,7 +94,9 @@ impl AccessApi {
         match error {
             AccessError::Shard(error) => shard_error_status(self.gateway.topology(), error),
             AccessError::Exists(_) => Reason::AccessEntryExists.status(text, &[]),
-            AccessError::NotFound(_) => Reason::AccessEntryNotFound.status(text, &[]),
+            AccessError::NotFound(_) | AccessError::NoOwner(_) => {
+                Reason::AccessEntryNotFound.status(text, &[])
+            }
             AccessError::Invalid(_) => Reason::RequestInvalid.status(text, &[]),
             AccessError::Unreadable(_) => Reason::Internal.status(text, &[]),
             AccessError::Overloaded => Reason::Overloaded.status(text, &[]),
@@ -173,9 +175,7 @@ impl AccessApi {
     ) -> Result<(pb::Token, String), AccessError> {
         let shards = self.gateway.shards();
         if self.gateway.catalog().latest_access_policy(call.deadline).await?.user(owner).is_none() {
-            // A name in `access.admins` is not a user yet.
-            let remedy = "create it with `tombolo ctl access user create`";
-            return Err(AccessError::NotFound(format!("user `{owner}`; {remedy}")));
+            return Err(AccessError::NoOwner(owner.to_owned()));
         }
         let secret = Secret { id: TokenId(rand::random()), bytes: rand::random() };
         let created = shards.clock().now();

@@ -148,8 +148,8 @@ impl RegionApi {
             pb::Region { client_addresses: seen.client_addresses, ..state }
         };
         let backups = self.gateway.shards().catalog().backups_of(&region.name);
-        let level = tombolo_core::level::of_region(self.gateway.topology().levels.of(region.id));
-        let labels = self.gateway.topology().policies.current().labels.get(&region.id).cloned();
+        let level = tombolo_core::level::of_region(topology.levels.of(region.id));
+        let labels = topology.policies.current().labels.get(&region.id).cloned();
         pb::Region {
             name: region.name.clone(),
             backups: backups.map(encode_backups),
@@ -161,7 +161,7 @@ impl RegionApi {
             other_cluster_key: seen.other_cluster_key,
             lacks_access_control: self.calls.nodes().lacks_access_control(region),
             labels: labels.into_iter().flatten().collect(),
-            catalog_home: region.id == self.gateway.topology().catalog_home(),
+            catalog_home: region.id == topology.catalog_home(),
             ..state
         }
     }

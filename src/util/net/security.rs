@@ -37,7 +37,7 @@ pub(crate) use credentials::Role as TlsRole;
 pub use credentials::{CertifiedNode, TlsError, TlsFiles};
 pub use verifier::Callers;
 
-use crate::names::{Principal, default_domain, region_dns_name};
+use crate::names::{Principal, region_dns_name};
 use connections::Connections;
 use credentials::{Credentials, Owner, explain};
 
@@ -387,7 +387,7 @@ fn node_files(
 ) -> Option<(TlsFiles, Owner)> {
     let identity = Some((config.cert.clone()?, config.key.clone()?));
     let files = TlsFiles { ca: config.ca.clone()?, identity };
-    let domain = config.domain.clone().unwrap_or_else(|| default_domain(cluster_id));
+    let domain = config.domain_of(cluster_id);
     let node = Principal::Node { region: region.to_owned(), id: node_id };
     Some((files, Owner { domain: domain.into(), node: Some(node) }))
 }

@@ -9,7 +9,7 @@ use std::{
 use indicatif::DecimalBytes;
 use tombolo_client::proto as v1;
 use tombolo_core::split::SplitDecision;
-use tombolo_health::show::list;
+use tombolo_health::show::{counted, list};
 use tombolo_text::printable;
 
 /// While it waits, the command prints a line for each of so many parts of a copy.
@@ -59,7 +59,7 @@ pub(super) fn print_plan(
 }
 
 pub(super) fn shards(count: u32) -> String {
-    format!("{count} shard{}", if count == 1 { "" } else { "s" })
+    counted(count, "shard")
 }
 
 /// As in "us 9 of 12 shards, eu 8 of 12".

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use tombolo_health::{Code, is_warning};
+use tombolo_health::{Code, is_warning, show::counted};
 use tombolo_proto::{internal::v1 as internal, v1 as pb};
 
 use super::{summary::Summary, timestamp};
@@ -219,14 +219,14 @@ fn sentence(members: &[&Source], problems: &[pb::Problem]) -> String {
     let Some(worst) = errors.first() else {
         return match problems.len() {
             0 => format!("{}.", all_healthy(members)),
-            warnings => format!("{}, with {}.", all_healthy(members), count(warnings, "warning")),
+            warnings => format!("{}, with {}.", all_healthy(members), counted(warnings, "warning")),
         };
     };
     let region = region_of(worst);
     let (text, told) = if Code::ShardNoLeader.is_of(worst) {
         let same = errors.iter().filter(|it| it.code == worst.code && region_of(it) == region);
         let shards = same.count();
-        (format!("region {region} has no leader for {}", count(shards, "shard")), shards)
+        (format!("region {region} has no leader for {}", counted(shards, "shard")), shards)
     } else {
         // The advice follows a semicolon.
         (worst.text.split("; ").next().unwrap_or_default().to_owned(), 1)
@@ -236,7 +236,7 @@ fn sentence(members: &[&Source], problems: &[pb::Problem]) -> String {
         String::from_iter(letters.next().map(|it| it.to_ascii_uppercase())) + letters.as_str();
     match errors.len() - told {
         0 => format!("{text}."),
-        more => format!("{text} (and {}).", count(more, "more problem")),
+        more => format!("{text} (and {}).", counted(more, "more problem")),
     }
 }
 
@@ -249,8 +249,4 @@ fn all_healthy(members: &[&Source]) -> String {
         (regions, Some(nodes)) => format!("All {regions} regions and {nodes} nodes are healthy"),
         (_, None) => "No problem is known, but not all regions have reported".to_owned(),
     }
-}
-
-fn count(number: usize, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }

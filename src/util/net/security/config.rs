@@ -4,6 +4,8 @@ use std::{path::PathBuf, time::Duration};
 
 use tombolo_settings::{Kind, Reporter, Setting, Value, Values, duration, settings};
 
+use crate::names::default_domain;
+
 settings! {
     /// Section `[tls]`: encryption, and certificates that prove who connects.
     pub struct TlsConfig {
@@ -51,6 +53,11 @@ impl TlsConfig {
     pub fn is_required(&self) -> bool {
         let is_on = self.ca.is_some() && self.cert.is_some() && self.key.is_some();
         is_on && self.mode == TlsMode::Require
+    }
+
+    /// The domain of the names in the certificates of a cluster.
+    pub fn domain_of(&self, cluster_id: &str) -> String {
+        self.domain.clone().unwrap_or_else(|| default_domain(cluster_id))
     }
 
     /// Reports missing files.
