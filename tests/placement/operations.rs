@@ -1,6 +1,6 @@
 //! What operators see of placement, and change: commands, the overview and metrics.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use serde_json::{Value, json};
 use tombolo_client::proto::GetOverviewRequest;
@@ -93,6 +93,11 @@ async fn a_node_without_a_shard_reports_its_missing_replica_and_then_its_lost_ma
         status.out.contains(&format!("shard {shard} has no leader"))
     })
     .await;
+    // It still does when the leader's last report has expired.
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let placement = cluster.nodes[hosts[2]].placement().await;
+    let row = placement.shards.iter().find(|it| it.shard == u32::from(shard.0)).unwrap();
+    assert_eq!(row.leader_node_id, 0, "{placement:?}");
     cluster.stop().await;
 }
 

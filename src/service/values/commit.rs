@@ -180,7 +180,7 @@ impl Values {
             async move { ask_leaves(self, [id], &question, deadline).await.all() }
         };
         let arrived = try_join_all(Vec::from_iter(keys.into_iter().map(wait))).await;
-        arrived.map(drop).map_err(|_| self.regions.still_at_home(home, &response.session_token))
+        arrived.map(drop).or_else(|_| self.regions.still_at_home(home, response))
     }
 }
 

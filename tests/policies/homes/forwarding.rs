@@ -69,6 +69,7 @@ async fn a_forwarded_write_that_does_not_come_back_is_pending() {
     let pending = refused(eu.impatient().put("a", "2").await, "ACK_REGIONS_PENDING");
     assert_eq!((&*metadata(&pending, "write"), &*metadata(&pending, "missing")), ("stands", "eu"));
     assert_ne!(metadata(&pending, "session_token"), "");
+    assert_ne!(metadata(&pending, "dot"), "");
     assert_eq!(us.values("a", LINEARIZABLE).await.unwrap(), ["2"]);
     refused(eu.impatient().read("a", GLOBAL).await, "REGION_UNREACHABLE");
     // A failed check has written nothing, and must not say otherwise.

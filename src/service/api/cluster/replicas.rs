@@ -51,7 +51,10 @@ pub(super) fn split_state(shards: &Shards, id: ShardId) -> (bool, bool) {
 /// The number of a shard's leader; 0 if there is none, or if it has lost its majority.
 pub(super) fn working_leader(Control { shards, placement, .. }: &Control, id: ShardId) -> u64 {
     let is_silent = |node: &&NodeId| placement.silence_of(**node).is_some();
-    let voters = shards.status_of(id).map(|status| status.group.voters);
+    // The status of a lost leader expires, but a replica keeps naming that leader.
+    let own =
+        || Some(shards.with_data(id)?.group().metrics().voters.into_iter().map(NodeId).collect());
+    let voters = shards.status_of(id).map(|status| status.group.voters).or_else(own);
     let has_majority = voters.is_none_or(|it| 2 * it.iter().filter(is_silent).count() < it.len());
     shards.leader_of(id).filter(|_| has_majority).map_or(0, |leader| leader.0)
 }

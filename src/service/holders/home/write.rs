@@ -25,7 +25,7 @@ use tonic::Status;
 use super::{Attempts, decode_frontier, encode_call, is_temporary};
 use crate::{
     edge::{
-        convert::encode_revision,
+        convert::{decode_dot, encode_revision},
         forward::RESPONSE_BYTES_MAX,
         gateway::{CallOptions, Gateway, halfway_to},
         methods::{ForwardedRequest, Leader},
@@ -35,20 +35,23 @@ use crate::{
     holders::RegionCalls,
 };
 
+/// The session token after a write, and its last dot.
+type Written<'a> = (&'a Bytes, Option<pb::Dot>);
+
 /// The response to a write that a region can forward.
 pub(crate) trait WriteResponse {
-    /// The session token after the write; `None` if nothing was written.
-    fn written(&self) -> Option<&Bytes>;
+    /// `None` if nothing was written.
+    fn written(&self) -> Option<Written<'_>>;
 
     /// Replaces the position in the home's log by one in this region's.
     fn set_revision(&mut self, revision: Revision);
 }
 
 macro_rules! write_responses {
-    ($($response:ident $(if $condition:ident)?,)*) => {$(
+    ($($response:ident),*) => {$(
         impl WriteResponse for pb::$response {
-            fn written(&self) -> Option<&Bytes> {
-                Some(&self.session_token)$(.filter(|_| self.$condition))?
+            fn written(&self) -> Option<Written<'_>> {
+                Some((&self.session_token, self.dot))
             }
 
             fn set_revision(&mut self, revision: Revision) {
@@ -59,12 +62,18 @@ macro_rules! write_responses {
 }
 
 write_responses! {
-    PutResponse,
-    DeleteResponse,
-    MutateResponse,
-    CommitResponse if committed,
-    RestoreConflictResponse,
-    ResolveConflictResponse,
+    PutResponse, DeleteResponse, MutateResponse, RestoreConflictResponse, ResolveConflictResponse
+}
+
+impl WriteResponse for pb::CommitResponse {
+    fn written(&self) -> Option<Written<'_>> {
+        let dot = self.results.iter().filter_map(|it| it.dot).max_by_key(|it| it.seq);
+        self.committed.then_some((&self.session_token, dot))
+    }
+
+    fn set_revision(&mut self, revision: Revision) {
+        self.revision = Some(encode_revision(revision));
+    }
 }
 
 /// A write's shard, its namespace, and one of its keys.
@@ -196,27 +205,30 @@ impl RegionCalls {
                 return Err(Reason::ConflictMoved.status(text, &[]));
             }
         };
-        match (
-            apply(&self.gateway, (shard, namespace, key), frontier, deadline).await,
-            reply.written(),
-        ) {
-            (Some(revision), _) => reply.set_revision(revision),
-            // Nothing was written, and the session token covers the values in the response.
-            (None, None) => {}
-            (None, Some(token)) => return Err(self.still_at_home(home, token)),
+        match apply(&self.gateway, (shard, namespace, key), frontier, deadline).await {
+            Some(revision) => reply.set_revision(revision),
+            None => self.still_at_home(home, &reply)?,
         }
         Ok(reply)
     }
 
-    /// The status if a write has not come back from its home in time. `token` is the session's after the write.
-    pub(crate) fn still_at_home(&self, home: RegionId, token: &Bytes) -> Status {
+    /// Fails because a write has not come back from its home in time.
+    pub(crate) fn still_at_home(
+        &self,
+        home: RegionId,
+        reply: &impl WriteResponse,
+    ) -> Result<(), Status> {
+        // If nothing was written, the session token covers the values in the response.
+        let Some((token, dot)) = reply.written() else { return Ok(()) };
         let topology = self.gateway.topology();
         let (home, region) = (topology.region_name(home), topology.local_name());
         let text = format!(
             "the write is committed in its home `{home}`, but has not reached region `{region}` yet"
         );
-        let metadata = [("regions", home), ("missing", region)];
-        with_token(&Reason::AckRegionsPending.status(text, &metadata), "session_token", token)
+        let mut metadata = vec![("regions", home), ("missing", region)];
+        // By the dot, clients know that the outcome is certain.
+        metadata.extend(dot.and_then(|it| decode_dot(it).ok()).map(|it| ("dot", it.to_string())));
+        Err(with_token(&Reason::AckRegionsPending.status(text, &metadata), "session_token", token))
     }
 }
 
