@@ -23,7 +23,8 @@ pub const REPLY_BYTES_MAX: usize = 8 << 10;
 /// the host of its parent.
 pub const HOST_VARIABLE: &str = "SCHEDULER_HOST";
 /// An absolute path of the working directory that is the same wherever that is. Programs log their paths,
-/// and the length of a line can change the schedule.
+/// and the length of a line can change the schedule. Guests do not see that it is a link. In a request, it names
+/// the working directory of the scheduler.
 pub const WORKING_DIRECTORY: &str = "/proc/self/cwd";
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -36,11 +36,7 @@ impl Batch {
         let mut plans = plans.into_iter().peekable();
         let is_virtual = plans.peek().is_some_and(|it| it.network == NetworkKind::Virtual);
         ensure!(is_virtual || !self.is_twice, "--twice needs --network virtual");
-        let at_once = if is_virtual && !tombolo_guest::is_virtual() {
-            std::thread::available_parallelism()?.get()
-        } else {
-            1
-        };
+        let at_once = if is_virtual { std::thread::available_parallelism()?.get() } else { 1 };
         let timed = |plan: Plan| async move {
             let started = Instant::now();
             let result = self.run_one(&plan).await;
@@ -91,18 +87,21 @@ impl Batch {
         };
         let aborted =
             |error, dir: &Path| format!("the run was aborted: {error:#}\n{}", replay(dir));
-        let mut report = execute(plan, &dir).await.map_err(|it| anyhow!(aborted(it, &dir)))?;
+        let events = ["first", "second"].map(|it| dir.with_extension(format!("{it}-events")));
+        let report = execute(plan, &dir, self.is_twice.then_some(&events[0])).await;
+        let mut report = report.map_err(|it| anyhow!(aborted(it, &dir)))?;
         if self.is_twice
             && let Some(first) = report.trace.clone()
         {
-            let second = execute(plan, &again(&dir)).await;
+            let second = execute(plan, &again(&dir), Some(&events[1])).await;
             let second =
                 second.map_or_else(|it| format!("{it:#}"), |it| it.trace.unwrap_or_default());
-            if first != second {
-                report.worsen(
-                    Verdict::Unknown,
-                    format!("it does not replay: {first}, then {second}"),
-                );
+            if first == second {
+                events.iter().try_for_each(std::fs::remove_file)?;
+            } else {
+                let place = first_difference(&events).unwrap_or_default();
+                let text = format!("it does not replay: {first}, then {second}{place}");
+                report.worsen(Verdict::Unknown, text);
             }
         }
         let is_valid = report.accepted() == Verdict::Valid;
@@ -113,9 +112,10 @@ impl Batch {
         if self.shrinks && report.verdict == Verdict::Invalid {
             let dir = self.dir.join(plan.name() + "-shrunk");
             let shortest =
-                generator::shrink(report.clone(), async |plan| execute(plan, &dir).await).await;
+                generator::shrink(report.clone(), async |plan| execute(plan, &dir, None).await)
+                    .await;
             text += "shrunk: ";
-            text += &match execute(&shortest, &dir).await {
+            text += &match execute(&shortest, &dir, None).await {
                 Ok(shortest) => shortest.text() + &replay(&dir),
                 Err(error) => aborted(error, &dir),
             };
@@ -132,7 +132,7 @@ pub(crate) fn replay(dir: &Path, out: &mut dyn Write) -> anyhow::Result<ExitCode
         let report = if tombolo_guest::is_virtual() {
             runner::run(&plan, dir).await?
         } else {
-            execute(&plan, &again(dir)).await?
+            execute(&plan, &again(dir), None).await?
         };
         write!(out, "{}", report.text())?;
         Ok(report.accepted())
@@ -144,19 +144,33 @@ fn again(dir: &Path) -> PathBuf {
     dir.components().as_path().with_extension("again")
 }
 
-/// Executes a run in an empty directory.
-async fn execute(plan: &Plan, dir: &Path) -> anyhow::Result<RunReport> {
+/// The first lines of two files of events that differ in more than their excerpts.
+fn first_difference(files: &[PathBuf; 2]) -> Option<String> {
+    let [first, second] = files.each_ref().map(|it| std::fs::read_to_string(it).ok());
+    let (first, second) = first.zip(second)?;
+    let mut pairs = first.lines().zip(second.lines());
+    let (one, other) = pairs.find(|(one, it)| one.split(':').next() != it.split(':').next())?;
+    Some(format!("\n    the first run has {one}\n    the second run has {other}"))
+}
+
+/// Executes a run in an empty directory. In virtual time, it can write its events to a file.
+async fn execute(plan: &Plan, dir: &Path, events: Option<&Path>) -> anyhow::Result<RunReport> {
     if dir.exists() {
         std::fs::remove_dir_all(dir).with_context(|| dir.display().to_string())?;
     }
-    if plan.network != NetworkKind::Virtual || tombolo_guest::is_virtual() {
+    if plan.network != NetworkKind::Virtual {
         return Box::pin(runner::run(plan, dir)).await;
     }
     std::fs::create_dir(dir)?;
     std::fs::write(dir.join(runner::PLAN), serde_json::to_vec(plan)?)?;
     let harness = std::env::current_exe().context("finding this executable")?;
     let mut scheduler = tokio::process::Command::new(harness.with_file_name("scheduler"));
-    scheduler.arg(&harness).arg("replay").arg(dir).env("TOMBOLO_SEED", plan.seed.to_string());
+    if let Some(file) = events {
+        scheduler.arg("--events").arg(file);
+    }
+    // Paths and variables change the addresses on the heap, and by those `parking_lot` decides who gets a lock next.
+    scheduler.arg(&harness).args(["replay", tombolo_guest::WORKING_DIRECTORY]).current_dir(dir);
+    scheduler.env_clear().env("TOMBOLO_SEED", plan.seed.to_string());
     let output = scheduler
         .stdin(Stdio::null())
         .kill_on_drop(true)

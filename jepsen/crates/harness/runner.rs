@@ -54,12 +54,10 @@ const OK_EACH_MIN: usize = 10;
 /// Also cleans up processes and namespaces after an error, and if the future is dropped.
 pub(crate) async fn run(plan: &Plan, dir: &Path) -> anyhow::Result<RunReport> {
     std::fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
-    let mut dir = dir.canonicalize()?;
+    let dir = dir.canonicalize()?;
     if plan.network == NetworkKind::Virtual {
         // Files outside a disk would have real times.
         tombolo_guest::mount(tombolo_guest::add_host()?, &dir)?;
-        std::env::set_current_dir(&dir)?;
-        dir = tombolo_guest::WORKING_DIRECTORY.into();
     }
     std::fs::write(dir.join(PLAN), serde_json::to_vec_pretty(plan)?)?;
     let recorder = Arc::new(Recorder::create(&dir.join(HISTORY))?);

@@ -93,6 +93,7 @@ pub(crate) fn handle(call: &mut Call<'_>) -> Outcome {
         fsync | fdatasync => files::sync(call),
         statfs | fstatfs => files::space(call),
         flock => files::lock(call),
+        readlink => files::read_link(call),
         getdents64 => machine::list(call),
         stat | newfstatat => machine::find_file(call),
 
@@ -106,6 +107,7 @@ pub(crate) fn handle(call: &mut Call<'_>) -> Outcome {
 
         clock_gettime | gettimeofday | time => machine::read_clock(call),
         getrandom => machine::random(call, call.arguments[0], call.arguments[1]),
+        mmap => machine::place_stack(call),
         arch_prctl => machine::prepare_libraries(call),
         sched_getaffinity | getrusage | sysinfo | getpriority | uname => machine::describe(call),
         // The scheduler chooses the threads, and only a sync makes data durable.
@@ -153,6 +155,10 @@ impl<'a> Call<'a> {
         };
         match self.name() {
             Some(Sysno::stat | Sysno::newfstatat | Sysno::arch_prctl | Sysno::uname) => true,
+            // The C library reuses stacks up to a total size, and their size depends on the machine's limits.
+            Some(Sysno::mmap) => true,
+            // One for each part of a path that is resolved.
+            Some(Sysno::readlink) => true,
             // The loader looks for libraries, and the C library reads the paths in `/proc/self/maps`.
             Some(Sysno::openat) => is_starting || self.given_path(0).is_ok_and(is_outside),
             Some(Sysno::read | Sysno::pread64) => is_starting && is_on_no_disk(),
@@ -186,10 +192,10 @@ impl<'a> Call<'a> {
         self.world.wall_clock_start(self.host()) + self.world.now
     }
 
-    pub(crate) fn record(&mut self, bytes: u64) {
+    pub(crate) fn record(&mut self, bytes: u64, excerpt: Vec<u8>) {
         let (time, thread) = (self.world.now, self.thread.id);
         let call = self.name().map_or("", |it| it.name());
-        self.world.trace.record(Event { time, thread, call, bytes });
+        self.world.trace.record(Event { time, thread, call, bytes, excerpt });
     }
 
     fn unknown(&self, call: String) -> Failure {

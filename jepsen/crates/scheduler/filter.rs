@@ -1,6 +1,6 @@
 //! The seccomp filter, which stops a thread at every system call but the harmless ones.
 
-use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W};
+use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_K, BPF_LD, BPF_RET, BPF_W};
 use nix::errno::Errno;
 use syscalls::Sysno::{self, *};
 
@@ -14,7 +14,7 @@ use crate::{
 #[rustfmt::skip]
 const HARMLESS: &[Sysno] = &[
     // Memory
-    brk, madvise, membarrier, mlock, mmap, mprotect, mremap, munlock, munmap,
+    brk, madvise, membarrier, mlock, mprotect, mremap, munlock, munmap,
     // The own process
     exit_group, getegid, geteuid, getgid, getgroups, getpgrp, getresgid, getresuid,
     getrlimit, getuid, prlimit64, rt_sigaction, rt_sigprocmask, rt_sigreturn, set_robust_list,
@@ -24,8 +24,10 @@ const HARMLESS: &[Sysno] = &[
     lseek, memfd_create, pipe, pipe2, shutdown, socketpair,
     // Metadata of files
     access, chdir, chmod, faccessat, faccessat2, fadvise64, fchdir, fchmod, fchmodat, fchown,
-    fchownat, fstat, getcwd, lstat, readahead, readlink, readlinkat, statx, utimensat,
+    fchownat, fstat, getcwd, lstat, readahead, readlinkat, statx, utimensat,
 ];
+/// Its offset in a `seccomp_data`.
+const FOURTH_ARGUMENT_AT: u32 = 40;
 
 /// Installs the filter in a new program, with the instruction `syscall` at `gate`. Children inherit it.
 ///
@@ -40,7 +42,14 @@ pub(crate) fn install(tracee: &mut Tracee, gate: u64) -> Result<()> {
         program.push(instruction(BPF_JMP | BPF_JEQ | BPF_K, 1, call.id().cast_unsigned()));
         program.push(instruction(BPF_RET | BPF_K, 0, libc::SECCOMP_RET_ALLOW));
     }
-    program.push(instruction(BPF_RET | BPF_K, 0, libc::SECCOMP_RET_TRACE));
+    // `mmap` is harmless, too, unless it makes a stack.
+    program.extend([
+        instruction(BPF_JMP | BPF_JEQ | BPF_K, 2, mmap.id().cast_unsigned()),
+        instruction(BPF_LD | BPF_W | BPF_ABS, 0, FOURTH_ARGUMENT_AT),
+        instruction(BPF_JMP | BPF_JSET | BPF_K, 1, libc::MAP_STACK.cast_unsigned()),
+        instruction(BPF_RET | BPF_K, 0, libc::SECCOMP_RET_TRACE),
+        instruction(BPF_RET | BPF_K, 0, libc::SECCOMP_RET_ALLOW),
+    ]);
 
     // A `sock_fprog` and its program, on the unused part of the stack.
     let length = program.len() as u64;

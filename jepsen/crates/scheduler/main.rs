@@ -1,8 +1,9 @@
-//! `scheduler [--twice] PROGRAM [ARGUMENT...]` runs a program and its children on one host in virtual
-//! time, with the seed in `TOMBOLO_SEED`. `TMPDIR` is that host's disk. Cargo can use it as the runner
+//! `scheduler [--twice] [--events FILE] PROGRAM [ARGUMENT...]` runs a program and its children on one host in
+//! virtual time, with the seed in `TOMBOLO_SEED`. `TMPDIR` is that host's disk. Cargo can use it as the runner
 //! of tests.
 //!
 //! The output appears when the program has ended. With `--twice`, a second run must have the same events.
+//! `--events` writes them to a file, one on each line.
 
 use std::process::ExitCode;
 

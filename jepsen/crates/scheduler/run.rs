@@ -76,7 +76,7 @@ impl World {
             }
             let mut call = Call::new(self, &mut thread);
             if !call.depends_on_machine() {
-                call.record(0);
+                call.record(0, Vec::new());
                 self.now += CALL_TIME;
                 if self.rng.random_ratio(1, PREEMPTION_ONE_IN) {
                     self.preempt(thread);

@@ -5,7 +5,7 @@ use std::{
     error::Error,
     ffi::OsString,
     fs::{self, File},
-    io,
+    io::{self, BufWriter, Write},
     process::{Command, ExitCode, ExitStatus, Stdio},
     time::Duration,
 };
@@ -18,18 +18,24 @@ const TIME_MAX: Duration = Duration::from_secs(3600);
 pub(crate) fn main() -> Result<ExitCode, Box<dyn Error>> {
     let mut words = env::args_os().skip(1).peekable();
     let is_twice = words.next_if_eq("--twice").is_some();
+    let events_file = words.next_if_eq("--events").and_then(|_| words.next());
     let line = Vec::from_iter(words);
     if line.first().is_none_or(|it| it.as_encoded_bytes().starts_with(b"-")) {
-        return Err("usage: scheduler [--twice] PROGRAM [ARGUMENT...]".into());
+        return Err("usage: scheduler [--twice] [--events FILE] PROGRAM [ARGUMENT...]".into());
     }
     let seed = env::var("TOMBOLO_SEED").map_or(Ok(1), |it| it.parse());
     let seed = seed.map_err(|_| "TOMBOLO_SEED must be a whole number")?;
 
     let directory = TempDir::new()?;
-    let first = run(seed, &line, &directory, is_twice);
+    let first = run(seed, &line, &directory, is_twice || events_file.is_some());
     io::copy(&mut File::open(directory.path().join("out"))?, &mut io::stdout())?;
     io::copy(&mut File::open(directory.path().join("err"))?, &mut io::stderr())?;
     let (status, trace) = first.map_err(|error| format!("seed {seed}: {error}"))?;
+    if let Some((path, events)) = events_file.zip(trace.events()) {
+        let mut file = BufWriter::new(File::create(path)?);
+        events.iter().try_for_each(|it| writeln!(file, "{it}"))?;
+        file.flush()?;
+    }
     if is_twice && let Some(it) = trace.difference(&run(seed, &line, &directory, true)?.1) {
         return Err(format!("seed {seed} does not replay: {it}").into());
     }

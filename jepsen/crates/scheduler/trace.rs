@@ -14,17 +14,24 @@ pub struct Trace {
     events: Option<Vec<Event>>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone)]
 pub(crate) struct Event {
     pub(crate) time: Duration,
     pub(crate) thread: ThreadId,
     pub(crate) call: &'static str,
     pub(crate) bytes: u64,
+    /// The first of those bytes, if events are kept. They explain a difference, and are not compared.
+    pub(crate) excerpt: Vec<u8>,
 }
 
 impl Trace {
     pub(crate) fn keep_events(&mut self) {
         self.events.get_or_insert_default();
+    }
+
+    /// `None` unless they are [kept](crate::World::keep_events).
+    pub fn events(&self) -> Option<&[impl fmt::Display]> {
+        self.events.as_deref()
     }
 
     pub(crate) fn record(&mut self, event: Event) {
@@ -50,7 +57,8 @@ impl Trace {
         let (Some(own), Some(others)) = (&self.events, &other.events) else {
             return Some(format!("the first run has {self}, and the second {other}"));
         };
-        let index = own.iter().zip(others).take_while(|(own, other)| own == other).count();
+        let key = |it: &Event| (it.time, it.thread, it.call, it.bytes);
+        let index = own.iter().zip(others).take_while(|(own, it)| key(own) == key(it)).count();
         let [first, second] =
             [own, others].map(|it| it.get(index).map_or("its end".into(), Event::to_string));
         Some(format!(
@@ -67,8 +75,12 @@ impl fmt::Display for Trace {
 
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { time, thread, call, bytes } = self;
+        let Self { time, thread, call, bytes, excerpt } = self;
         write!(f, "{call} by thread {} at {time:?}", thread.0)?;
-        if *bytes > 0 { write!(f, " with {bytes} bytes") } else { Ok(()) }
+        if *bytes > 0 {
+            write!(f, " with {bytes} bytes: {}", excerpt.escape_ascii())
+        } else {
+            Ok(())
+        }
     }
 }

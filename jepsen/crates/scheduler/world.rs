@@ -47,6 +47,8 @@ pub struct World {
     pub(crate) threads: Threads,
     pub(crate) network: Network,
     pub(crate) trace: Trace,
+    /// How many stacks the guests have mapped.
+    pub(crate) stacks: u64,
     pub(crate) vdso: Vdso,
     pub(crate) random_device: Option<RandomDevice>,
     pub(crate) watchdog: Watchdog,
@@ -71,6 +73,7 @@ impl World {
             hosts: Vec::new(),
             threads: Threads::default(),
             trace: Trace::default(),
+            stacks: 0,
             vdso: Vdso::inspect()?,
             random_device: RandomDevice::find(),
             watchdog: Watchdog::start(),

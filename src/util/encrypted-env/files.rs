@@ -1,7 +1,6 @@
 //! Opens and creates the encrypted files of a directory tree.
 
 use std::{
-    collections::HashMap,
     fs::{self, File, Metadata},
     io::{self, ErrorKind},
     os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
@@ -9,6 +8,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
+use indexmap::IndexMap;
 use parking_lot::{Mutex, RwLock};
 use tombolo_encryption::{FileKey, HEADER_BYTES, Keyring};
 use tombolo_files::if_found;
@@ -27,8 +27,9 @@ pub struct EncryptedFiles {
     keyring: Keyring,
     /// Shared while a file is opened or a name changes. Listings and rewrites lock it briefly.
     pub(crate) names: RwLock<()>,
-    /// The open files that have a key.
-    pub(crate) opened: Mutex<HashMap<Inode, Weak<OpenFile>>>,
+    /// The open files that have a key. For a run to replay in virtual time, neither inode numbers nor their reuse
+    /// may decide when an entry is freed.
+    pub(crate) opened: Mutex<IndexMap<Inode, Weak<OpenFile>>>,
     /// Locked during a rewrite.
     pub(crate) rewriting: Mutex<()>,
 }
@@ -116,11 +117,7 @@ impl EncryptedFiles {
         if let Some(first) = opened.get(&inode).and_then(Weak::upgrade) {
             return first;
         }
-        if opened.len() == opened.capacity() {
-            opened.retain(|_, file| 0 < file.strong_count());
-            let count = opened.len();
-            opened.reserve(count);
-        }
+        opened.retain(|_, file| 0 < file.strong_count());
         opened.insert(inode, Arc::downgrade(&file));
         file
     }

@@ -1,12 +1,13 @@
 //! Finds the data key of every file. A missed file could lose its key.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::BTreeMap,
     fs, io,
     os::unix::fs::{DirEntryExt as _, MetadataExt as _},
     path::{Path, PathBuf},
 };
 
+use indexmap::IndexMap;
 use tombolo_encryption::{DataKeyId, HEADER_BYTES};
 use tombolo_files::if_found;
 
@@ -84,7 +85,7 @@ impl EncryptedFiles {
     /// # Errors
     /// Any I/O error.
     pub fn list(&self) -> io::Result<Vec<ListedFile>> {
-        let mut known = HashMap::new();
+        let mut known = BTreeMap::new();
         for entry in Tree::read(&self.root)?.files {
             let file = self.changing_names(|| self.inspect(&entry.0))?;
             known.extend(file.map(|file| (entry, file)));
@@ -126,12 +127,11 @@ impl EncryptedFiles {
 }
 
 fn join_links(files: impl IntoIterator<Item = ListedFile>) -> Vec<ListedFile> {
-    let mut joined = BTreeMap::<_, ListedFile>::new();
+    let mut joined = IndexMap::<_, ListedFile>::new();
     for file in files {
         let entry = joined.entry((file.data_key, file.inode));
         entry.and_modify(|first| first.paths.extend_from_slice(&file.paths)).or_insert(file);
     }
-    // Inode numbers would give every run another order.
     let mut files = Vec::from_iter(joined.into_values());
     files.sort_by(|one, other| (one.data_key, &one.paths).cmp(&(other.data_key, &other.paths)));
     files

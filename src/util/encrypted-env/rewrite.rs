@@ -98,7 +98,7 @@ impl EncryptedFiles {
         *old.stored.write() = new.stored();
         writing.unsynced_dir = Some(dir);
         let mut opened = self.opened.lock();
-        opened.remove(&file.inode);
+        opened.swap_remove(&file.inode);
         opened.insert(new_inode, Arc::downgrade(old));
         drop((opened, writing, names));
         old.sync().map(|()| true)

@@ -35,8 +35,7 @@ impl Hosts {
                 let delay = plan.round_trip() / 2;
                 hosts.change(&from.name, &to.name, |link| {
                     link.delay = delay + *link.delay.start()..=delay + *link.delay.end();
-                    // The scheduler has another working directory.
-                    link.recording = recording.and_then(|it| it.canonicalize().ok());
+                    link.recording = recording;
                 })?;
             }
         }

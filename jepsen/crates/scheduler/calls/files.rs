@@ -150,6 +150,13 @@ pub(super) fn open(call: &mut Call<'_>) -> Outcome {
     }
 }
 
+/// Denies that [`WORKING_DIRECTORY`] has links, so that a guest that resolves a path never learns the real one.
+pub(super) fn read_link(call: &Call<'_>) -> Outcome {
+    let path = OsString::from_vec(call.tracee().read_string(call.arguments[0])?);
+    let is_hidden = Path::new(WORKING_DIRECTORY).starts_with(&path) && !path.is_empty();
+    if is_hidden { Err(Errno::EINVAL.into()) } else { Ok(Step::Continue) }
+}
+
 pub(super) fn create(call: &mut Call<'_>) -> Outcome {
     let is_link = !call.is(Sysno::mkdir) && !call.is(Sysno::mkdirat);
     match call.path_on_disk(is_link.into())? {

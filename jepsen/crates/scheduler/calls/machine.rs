@@ -19,6 +19,9 @@ const RANDOM_BYTES_MAX: u64 = 32 << 20;
 const GENERATION_DEVICE: &str = "/dev/sysgenid";
 /// The part of the stack below its pointer that a function may use.
 const RED_ZONE_BYTES: u64 = 128;
+/// Far from the heap, and from the addresses that the kernel chooses.
+const STACKS_START: u64 = 1 << 45;
+const STACK_SLOT_BYTES: u64 = 64 << 20;
 /// The offsets of `d_reclen` and `d_name` in a `linux_dirent64`.
 const ENTRY_LENGTH_AT: usize = 16;
 const ENTRY_NAME_AT: usize = 19;
@@ -44,6 +47,17 @@ pub(super) fn random(call: &mut Call<'_>, buffer: u64, length: u64) -> Outcome {
     call.process().entropy.fill_bytes(&mut bytes);
     call.tracee().write(buffer, &bytes)?;
     returning(bytes.len() as u64)
+}
+
+/// Maps a stack at the end of the next slot. The kernel's choice would depend on the program's other memory, and so
+/// on its paths and variables. RocksDB seeds each thread's random numbers with the thread's address.
+pub(super) fn place_stack(call: &mut Call<'_>) -> Outcome {
+    let mut arguments @ [address, length, ..] = call.arguments;
+    if address == 0 && length <= STACK_SLOT_BYTES {
+        call.world.stacks += 1;
+        arguments[0] = STACKS_START + call.world.stacks * STACK_SLOT_BYTES - length;
+    }
+    returning(call.execute_with(arguments)?)
 }
 
 /// The loader makes this call when it has mapped a program's libraries, and before any of them runs.

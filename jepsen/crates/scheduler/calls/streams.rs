@@ -15,10 +15,15 @@ use nix::{
 use syscalls::Sysno;
 
 use super::{Call, Outcome, Step, Wake, files, machine, returning, wait, waits::is_any_ready};
-use crate::{threads::Cause, tracee::int};
+use crate::{
+    threads::Cause,
+    tracee::{int, size},
+};
 
 /// `/dev/random` and `/dev/urandom`.
 const RANDOM_DEVICES: [u64; 2] = [libc::makedev(1, 8), libc::makedev(1, 9)];
+/// Enough for most lines of a log.
+const EXCERPT_BYTES: u64 = 200;
 
 pub(super) fn read(call: &mut Call<'_>) -> Outcome {
     // Only a file has positions, and looking it up would take longer than the call.
@@ -39,8 +44,16 @@ pub(super) fn read(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(super) fn write(call: &mut Call<'_>) -> Outcome {
-    let (file, length) = (call.file(call.arguments[0])?, written_length(call)?);
-    call.record(length);
+    let (file, parts) = (call.file(call.arguments[0])?, written_parts(call)?);
+    let (length, mut excerpt) = (parts.iter().map(|[_, length]| length).sum(), Vec::new());
+    if let Some(&[address, length]) = parts.first()
+        && call.world.trace.events().is_some()
+    {
+        excerpt.resize(size(length.min(EXCERPT_BYTES)), 0);
+        // The kernel reports a bad address.
+        let _ = call.tracee().read(address, &mut excerpt);
+    }
+    call.record(length, excerpt);
     if file.metadata()?.is_file() {
         return files::write(call, &file, length);
     }
@@ -58,15 +71,16 @@ pub(super) fn write(call: &mut Call<'_>) -> Outcome {
     })
 }
 
-fn written_length(call: &Call<'_>) -> nix::Result<u64> {
+/// Their addresses and lengths.
+fn written_parts(call: &Call<'_>) -> nix::Result<Vec<[u64; 2]>> {
     let [_, data, count, ..] = call.arguments;
     let [parts, count] = match call.name() {
         Some(Sysno::writev | Sysno::pwritev) => [data, count],
         // `msg_iov` and `msg_iovlen`.
         Some(Sysno::sendmsg) => call.tracee().read_words(data + 16)?,
-        _ => return Ok(count),
+        _ => return Ok(vec![[data, count]]),
     };
-    (0..count).map(|it| call.tracee().read_words(parts + 16 * it).map(|[_, length]| length)).sum()
+    (0..count).map(|it| call.tracee().read_words(parts + 16 * it)).collect()
 }
 
 pub(super) fn flags_of(file: &File) -> nix::Result<OFlag> {

@@ -231,6 +231,16 @@ fn links_and_renamed_directories_are_durable_like_other_names() {
 }
 
 #[test]
+fn resolving_a_path_in_the_working_directory_does_not_reveal_the_real_one() {
+    as_guest(|_| {
+        symlink(".", "link").unwrap();
+        let path = format!("{}/link", tombolo_guest::WORKING_DIRECTORY);
+        print!("{}", fs::canonicalize(path).unwrap().display());
+    });
+    assert_eq!(Stage::new(1).play(0, "resolver"), tombolo_guest::WORKING_DIRECTORY);
+}
+
+#[test]
 fn a_path_in_the_working_directory_ignores_the_directory_of_its_call() {
     as_guest(|_| {
         let path = format!("{}/new", tombolo_guest::WORKING_DIRECTORY);

@@ -3,6 +3,7 @@
 use std::{
     collections::HashSet,
     fs::{self, File},
+    hint::black_box,
     io::{Read, Write},
     process::{self, Command},
     sync::{
@@ -15,7 +16,10 @@ use std::{
 
 use tombolo_scheduler::Trace;
 
-use crate::network::{connect, echo_or, ping, with_echo};
+use crate::{
+    Stage, as_guest,
+    network::{connect, echo_or, ping, with_echo},
+};
 
 /// Prints all that differs between two real runs, and the winners of races.
 fn run(seed: u64) -> (Trace, String) {
@@ -67,4 +71,17 @@ fn other_seeds_give_other_runs_and_the_first_difference_is_named() {
     assert!(output.lines().zip(other_output.lines()).all(|(one, other)| one != other));
     let difference = trace.difference(&other_trace).unwrap();
     assert!(difference.contains(" equal events, the first run has "), "{difference}");
+}
+
+/// The heap differs with the length of a path, and RocksDB seeds its random numbers with a thread's address.
+#[test]
+fn the_address_of_a_thread_does_not_depend_on_the_heap() {
+    as_guest(|megabytes| {
+        let blocks = (0..megabytes.parse().unwrap()).map(|_: u8| Vec::<u8>::with_capacity(1 << 20));
+        let _blocks = black_box(Vec::from_iter(blocks));
+        thread::spawn(|| println!("{:p}", &black_box(0))).join().unwrap();
+    });
+    let [small, large] = ["0", "200"].map(|megabytes| Stage::new(1).play(0, megabytes));
+    assert!(small.starts_with("0x"), "{small}");
+    assert_eq!(small, large);
 }
