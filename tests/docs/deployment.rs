@@ -103,3 +103,12 @@ fn a_write_arrives_in_the_second_region_of_the_guides() {
     it.wait_for("put back home --context eu", |_| true);
     it.wait_for("get back --context us", |out| out.contains("home"));
 }
+
+#[test]
+fn the_file_with_a_list_of_nodes_is_valid() {
+    let home = Home::new();
+    home.write("node.toml", file(&read("docs/reference/placement.md"), "[[nodes]]"));
+    home.write("key", "a secret that has enough bytes");
+    let check = "config check --config node.toml --set insecure=true --set cluster_key_file=key";
+    home.run(check).succeeds();
+}
