@@ -18,6 +18,9 @@ async fn a_step_that_keeps_failing_is_a_problem_until_it_recovers() {
 
     let ctl = async |line: &str| cluster.command("us", &format!("ctl {line}")).await;
     let problem = "the background task `event journal` of node 2 keeps failing";
+    let series = "\ntombolo_task_failing{task=\"event journal\"}";
+    let is_failing = async || metrics(&cluster.nodes[1]).await.contains(&format!("{series} 1"));
+    wait_until("the metric shows it", is_failing).await;
     wait_until("the status has the problem", async || {
         let status = ctl("status --fail -o json").await;
         !status.is_success() && status.out.contains(problem)
@@ -37,8 +40,7 @@ async fn a_step_that_keeps_failing_is_a_problem_until_it_recovers() {
         has_error(&task) && task["failingSeconds"].as_f64() >= Some(10.0)
     })
     .await;
-    let series = "\ntombolo_task_failing{task=\"event journal\"}";
-    assert!(metrics(&cluster.nodes[1]).await.contains(&format!("{series} 1")));
+    assert!(is_failing().await);
     ctl("tasks --node 9").await.fails(1, "no node 9");
 
     fs::remove_dir(&obstacle).unwrap();

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use tombolo::config::Config;
 use tombolo_client::{Client, proto};
 use tombolo_testing::{
-    Cluster, US_AND_EU, metric, values, wait_for_keys, wait_until, wait_until_equal,
+    Cluster, US_AND_EU, metric, sized, values, wait_for_keys, wait_until, wait_until_equal,
     wait_until_no_tombstones,
 };
 
@@ -162,7 +162,7 @@ async fn a_region_can_write_while_it_is_repaired() {
     };
     // Repairs have a low priority, so each has its own timeout.
     let repairing = async {
-        for count in 1..=20 {
+        for count in 1..=sized(5, 20) {
             wait_until("eu has been repaired again", async || {
                 eu.admin().start_repair("us", Some("default")).await.unwrap();
                 // A link looks for requests once per second.

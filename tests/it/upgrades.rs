@@ -15,7 +15,7 @@ use tombolo_core::level::{FIRST, TEST_CLUSTER_ID};
 use tombolo_proto::internal::v1::{JoinRequest, node_service_client::NodeServiceClient};
 use tombolo_testing::{
     Cluster, TIMEOUT, TestNode, Writing, assert_reason, at_level_1, channel, copy_dir,
-    free_address, in_time, metric, values, wait_for_keys, wait_until,
+    free_address, in_time, metric, sized, values, wait_for_keys, wait_until,
 };
 
 use crate::it::repair::{small_log, wait_until_trimmed};
@@ -176,7 +176,9 @@ async fn nodes_are_upgraded_in_any_order_and_return_while_clients_write() {
     let admin = client.admin();
     wait_until("there is nothing to finish", async || admin.finish_upgrade().await.is_ok()).await;
     let writing = Writing::start(&client);
-    for (upgrade, order_back) in ORDERS.into_iter().zip(ORDERS.into_iter().rev()) {
+    for (upgrade, order_back) in
+        ORDERS.into_iter().zip(ORDERS.into_iter().rev()).step_by(sized(3, 1))
+    {
         for node in upgrade {
             restart(&mut cluster, node, true).await;
         }

@@ -100,7 +100,9 @@ async fn kill_at_each_new_file(server: &mut Server) {
             if !entry.file_name().to_string_lossy().contains(|it: char| it.is_ascii_digit()) {
                 files.insert(entry.path());
             }
-            list(&entry.path(), files);
+            if entry.file_type().is_ok_and(|it| it.is_dir()) {
+                list(&entry.path(), files);
+            }
         }
     }
     let (mut seen, deadline) = (BTreeSet::new(), std::time::Instant::now() + TIMEOUT);

@@ -426,8 +426,11 @@ async fn a_region_whose_writes_are_not_pulled_is_unhealthy() {
             let is_stalled = links.iter().any(|it| {
                 0.0 < if sends { it.send_stall_seconds } else { it.receive_stall_seconds }
             });
+            if !is_stalled {
+                return false;
+            }
             let status = region.server.command("ctl status --fail").await;
-            is_stalled && !status.is_success() && status.text().contains("from eu to us is paused")
+            !status.is_success() && status.text().contains("from eu to us is paused")
         })
         .await;
     }
