@@ -12,7 +12,7 @@ use tombolo_proto::v1::{
     self as pb, conflict_service_client::ConflictServiceClient, kv_service_client::KvServiceClient,
 };
 use tombolo_testing::{
-    Cluster, TIMEOUT, US_AND_EU, channel, metric, new_request_id, put_request, random_bytes, sized,
+    Cluster, TIMEOUT, US_AND_EU, channel, metric, new_request_id, put_request, random_bytes,
     wait_until, wait_until_paused, wait_within, world::reason,
 };
 use tonic::{Request, transport::Channel};
@@ -105,7 +105,6 @@ async fn callers_that_never_retry_see_no_error_and_no_old_value_while_a_shard_mo
             }
             let all = kv.batch_get(batch(&keys)).await.unwrap().into_inner();
             assert_eq!(data(&all.results[node].versions), value.as_bytes());
-            tokio::time::sleep(Duration::from_millis(sized(20, 0))).await;
         }
     };
     let moves = async {

@@ -160,7 +160,8 @@ class Router:
                 elif not has_reply:
                     has_reply, until = True, monotonic() + _LINGER
         # A later refresh may have succeeded on new connections.
-        self.is_unreachable = not has_reply and generation == self.generation
+        if has_reply or generation == self.generation:
+            self.is_unreachable = not has_reply
         if not has_reply:
             return status.combined(failures + [status.no_answer(address) for address in pending.values()])
         for job, address in pending.items():
