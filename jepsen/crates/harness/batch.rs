@@ -147,8 +147,8 @@ fn again(dir: &Path) -> PathBuf {
 /// The first lines of two files of events that differ in more than their excerpts.
 fn first_difference(files: &[PathBuf; 2]) -> Option<String> {
     let [first, second] = files.each_ref().map(|it| std::fs::read_to_string(it).ok());
-    let (first, second) = first.zip(second)?;
-    let mut pairs = first.lines().zip(second.lines());
+    let (first, second) = first.zip(second.filter(|it| !it.is_empty()))?;
+    let mut pairs = first.lines().chain(["its end"]).zip(second.lines().chain(["its end"]));
     let (one, other) = pairs.find(|(one, it)| one.split(':').next() != it.split(':').next())?;
     Some(format!("\n    the first run has {one}\n    the second run has {other}"))
 }
@@ -166,11 +166,15 @@ async fn execute(plan: &Plan, dir: &Path, events: Option<&Path>) -> anyhow::Resu
     let harness = std::env::current_exe().context("finding this executable")?;
     let mut scheduler = tokio::process::Command::new(harness.with_file_name("scheduler"));
     if let Some(file) = events {
+        // An aborted run writes none, and must not be compared by those of an earlier one.
+        std::fs::write(file, "")?;
         scheduler.arg("--events").arg(file);
     }
     // Paths and variables change the addresses on the heap, and by those `parking_lot` decides who gets a lock next.
     scheduler.arg(&harness).args(["replay", tombolo_guest::WORKING_DIRECTORY]).current_dir(dir);
-    scheduler.env_clear().env("TOMBOLO_SEED", plan.seed.to_string());
+    let is_for_nodes = |name: &str| name == "TOMBOLO_SABOTAGE" || name.starts_with("TOMBOLO__");
+    let kept = std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_for_nodes));
+    scheduler.env_clear().envs(kept).env("TOMBOLO_SEED", plan.seed.to_string());
     let output = scheduler
         .stdin(Stdio::null())
         .kill_on_drop(true)

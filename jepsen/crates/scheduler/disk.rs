@@ -9,7 +9,7 @@ mod data;
 mod names;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet, VecDeque, btree_map::Entry},
     fs::{self, File},
     io,
     os::unix::fs::MetadataExt,
@@ -23,6 +23,8 @@ use self::data::UnsyncedFile;
 pub(crate) use self::names::{NameChange, Removed};
 
 pub(crate) const BLOCK_BYTES: u64 = 4096;
+/// More than the closed files that a node remembers by their inodes.
+const RETIRED_MAX: usize = 256;
 
 pub(crate) struct Disk {
     pub(crate) root: PathBuf,
@@ -32,6 +34,9 @@ pub(crate) struct Disk {
     /// By inode. The open files keep their numbers from being used again.
     files: BTreeMap<u64, UnsyncedFile>,
     names: Vec<UnsyncedName>,
+    /// The last removals. Their open files keep the inode numbers from being reused, which would depend on other
+    /// programs. `None` on tmpfs, which reuses no number, and has little space.
+    retired: Option<VecDeque<NameChange>>,
     /// Its own, so that what a power cut undoes depends on nothing but the seed and the changes.
     rng: StdRng,
 }
@@ -46,7 +51,9 @@ struct UnsyncedName {
 impl Disk {
     pub(crate) fn new(root: PathBuf, rng: StdRng) -> Self {
         let faults = DiskFaults::default();
-        Self { root, faults, changes: 0, files: BTreeMap::new(), names: Vec::new(), rng }
+        let is_tmpfs = rustix::fs::statfs(&root).is_ok_and(|it| it.f_type == libc::TMPFS_MAGIC);
+        let retired = (!is_tmpfs).then(VecDeque::new);
+        Self { root, faults, changes: 0, files: BTreeMap::new(), names: Vec::new(), retired, rng }
     }
 
     /// The length of the disk's own path, if the disk contains `path`.
@@ -116,7 +123,12 @@ impl Disk {
     pub(crate) fn sync_names(&mut self, inode: u64, changes: u64) {
         let is_synced = |it: &UnsyncedName| it.number < changes && it.directories.contains(&inode);
         let Some(last) = self.names.iter().rposition(is_synced) else { return };
-        self.names.drain(..=last);
+        let synced = self.names.drain(..=last).map(|it| it.change);
+        let removals = Vec::from_iter(synced.filter(|it| it.removed_inode().is_some()));
+        if let Some(retired) = &mut self.retired {
+            retired.extend(removals);
+            retired.drain(..retired.len().saturating_sub(RETIRED_MAX));
+        }
         // Nothing can bring back a file without a name, unless its removal is undone.
         let removed =
             BTreeSet::from_iter(self.names.iter().filter_map(|it| it.change.removed_inode()));

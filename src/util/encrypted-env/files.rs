@@ -27,8 +27,7 @@ pub struct EncryptedFiles {
     keyring: Keyring,
     /// Shared while a file is opened or a name changes. Listings and rewrites lock it briefly.
     pub(crate) names: RwLock<()>,
-    /// The open files that have a key. For a run to replay in virtual time, neither inode numbers nor their reuse
-    /// may decide when an entry is freed.
+    /// The open files that have a key. Inode numbers differ between runs, so they must not decide the order.
     pub(crate) opened: Mutex<IndexMap<Inode, Weak<OpenFile>>>,
     /// Locked during a rewrite.
     pub(crate) rewriting: Mutex<()>,
@@ -117,7 +116,11 @@ impl EncryptedFiles {
         if let Some(first) = opened.get(&inode).and_then(Weak::upgrade) {
             return first;
         }
-        opened.retain(|_, file| 0 < file.strong_count());
+        if opened.len() == opened.capacity() {
+            opened.retain(|_, file| 0 < file.strong_count());
+            let count = opened.len();
+            opened.reserve(count);
+        }
         opened.insert(inode, Arc::downgrade(&file));
         file
     }

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeSet,
     fs::{self, File},
     io::{ErrorKind, Write},
-    os::unix::fs::{FileExt, symlink},
+    os::unix::fs::{FileExt, MetadataExt, symlink},
     thread::sleep,
     time::Instant,
 };
@@ -228,6 +228,20 @@ fn links_and_renamed_directories_are_durable_like_other_names() {
         text(it, "link")
     };
     assert_eq!(after_power_cuts(prepare, look), set(["none", "one", "two"]));
+}
+
+#[test]
+fn a_new_file_does_not_get_the_inode_of_a_removed_one() {
+    as_guest(|_| {
+        let inodes = (0..20).map(|_| {
+            let inode = File::create("file").unwrap().metadata().unwrap().ino();
+            fs::remove_file("file").unwrap();
+            File::open(".").unwrap().sync_all().unwrap();
+            inode
+        });
+        print!("{}", BTreeSet::from_iter(inodes).len());
+    });
+    assert_eq!(Stage::new(1).play(0, "creator"), "20");
 }
 
 #[test]
