@@ -2,7 +2,7 @@
 //!
 //! Each shard of `us` has one replica, so that stopping a node stops one part of a commit.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use tokio::time::Instant;
 use tombolo::config::Config;
@@ -151,6 +151,8 @@ async fn a_stuck_commit_is_a_problem_and_a_metric_that_name_the_shard_that_it_wa
     let (outcome, _) = shard.step(prepare, false, Instant::now() + TIMEOUT).await.unwrap();
     assert!(matches!(outcome.vote, Some(Vote::Prepared(_))), "{outcome:?}");
 
+    // Each look at the status starts a process, and a commit is stuck only after ten seconds.
+    tokio::time::sleep(Duration::from_secs(9)).await;
     let problem = format!("commits have waited for shard {far} for ");
     let status = async || cluster.command("us", "ctl status -o json").await.text();
     let status =
