@@ -9,11 +9,20 @@ import tombolo
 from support import ROOT
 from tombolo import _methods, _status
 from tombolo._config import is_loopback
-from tombolo._topology import hash_tag, shard_of
+from tombolo._topology import Topology, hash_tag, shard_of
 
 
 def test_generated_files_are_current():
     assert not list(generate.changes()), "run scripts/lib/test-python --generate"
+
+
+def test_a_refresh_that_ends_after_a_later_one_does_not_count():
+    topology = Topology(["node:1"], None)
+    topology.refreshed("node:1", 2, has_answered=True)
+    topology.refreshed("node:1", 1, has_answered=False)
+    assert topology.is_usable("node:1")
+    topology.refreshed("node:1", 3, has_answered=False)
+    assert not topology.is_usable("node:1")
 
 
 def test_the_hash_matches_the_vectors_of_the_server():

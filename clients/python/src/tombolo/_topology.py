@@ -87,6 +87,7 @@ class Topology:
         self._hosts: dict[int, list[str]] = {}
         self._ranks: dict[str, _Rank] = {}
         self._avoid_until: dict[str, float] = {}
+        self._asked_at: dict[str, float] = {}
         self._confirmed: set[str] = set()
         self._turn = 0
 
@@ -220,8 +221,12 @@ class Topology:
         self._ranks[address] = _Rank.FAILED
         self._avoid_until[address] = time.monotonic() + _AVOID_FOR
 
-    def refreshed(self, address: str, has_answered: bool) -> None:
-        self._ranks[address] = _Rank.ANSWERED if has_answered else _Rank.FAILED
+    def refreshed(self, address: str, asked_at: float, has_answered: bool) -> None:
+        """Ignores an outcome if a later request has had one. The earlier may have waited on a dead connection."""
+        with self._lock:
+            if self._asked_at.get(address, asked_at) <= asked_at:
+                self._asked_at[address] = asked_at
+                self._ranks[address] = _Rank.ANSWERED if has_answered else _Rank.FAILED
 
     def note_late(self, address: str) -> None:
         """Records that other nodes have answered a request, and this one has not yet."""

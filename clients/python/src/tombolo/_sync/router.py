@@ -171,13 +171,14 @@ class Router:
         return None
 
     def _ask(self, address: str) -> TomboloError | None:
+        asked_at = monotonic()
         try:
             self.topology.merge(address, self._cluster_at(address))
         except TomboloError as error:
             log.debug("no topology from %s: %s", address, error)
-            self.topology.refreshed(address, has_answered=False)
+            self.topology.refreshed(address, asked_at, has_answered=False)
             return _explained(error, has_tls=bool(self._certificates))
-        self.topology.refreshed(address, has_answered=True)
+        self.topology.refreshed(address, asked_at, has_answered=True)
         return None
 
     def _cluster_at(self, address: str) -> GetClusterResponse:
