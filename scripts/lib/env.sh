@@ -18,6 +18,9 @@ has() { command -v "$1" >/dev/null 2>&1; }
 # Whether tests have their full size; see scripts/test.
 is_full_size() { [ -n "${TOMBOLO_FULL_SIZE:-}" ]; }
 
+# Whether the scheduler works here. Containers that forbid `setarch` also forbid other calls of it.
+has_virtual_time() { [ "$(uname -sm)" = "Linux x86_64" ] && setarch -R true 2>/dev/null; }
+
 # Exports TOMBOLO_BIN as an absolute path, by default that of the last build. Exits if there is no such program.
 require_server() {
     export TOMBOLO_BIN="${TOMBOLO_BIN:-$TARGET/debug/tombolo}"

@@ -10,8 +10,6 @@ from tombolo._topology import shard_of
 
 SETTINGS = [
     "--set=raft.balance=false",
-    "--set=raft.election_timeout_min=5s",
-    "--set=raft.election_timeout_max=6s",
     "--set=placement.max_disk_percent=100",
     "--set=raft_log.segment_bytes=18874368",
     "--set=storage.ballast_bytes=0",
