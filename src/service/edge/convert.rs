@@ -157,6 +157,11 @@ pub(crate) fn decode_dot(dot: pb::Dot) -> Result<Dot, Status> {
     Ok(Dot { actor, seq: dot.seq })
 }
 
+/// The dot that identifies a write in errors: the last one of the executing `region` if there is one.
+pub(crate) fn write_dot(dots: impl Iterator<Item = Dot>, region: RegionId) -> Option<Dot> {
+    dots.max_by_key(|&dot| (dot.actor.region == region, dot))
+}
+
 /// The id of the region with this name.
 pub(crate) fn decode_region(topology: &Topology, name: &str) -> Result<RegionId, Status> {
     topology.region_named(name).map(|region| region.id).ok_or_else(|| region_not_found(name))

@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use futures::FutureExt as _;
 use tombolo_core::{
-    Content, Dot, NamespaceId, RegionId, Rule, ShardId, VersionVector,
+    Content, NamespaceId, Rule, ShardId, VersionVector,
     access::Verb,
     catalog::Namespace,
     command::{FailedCheck, Write, WriteResult},
@@ -34,7 +34,9 @@ use super::{
 };
 use crate::edge::{
     access::{Allowed, KEYS},
-    convert::{decode_expiration, decode_request_id, encode_dot, encode_revision, timestamp},
+    convert::{
+        decode_expiration, decode_request_id, encode_dot, encode_revision, timestamp, write_dot,
+    },
     gateway::CallOptions,
     methods::{ForwardedRequest, Leader},
     reason::Reason,
@@ -468,7 +470,8 @@ impl Values {
         call: &CallOptions,
     ) -> Result<(), Status> {
         let count = prepared.ack_regions as usize;
-        let Some(dot) = write_dot(results, self.gateway.topology().region) else { return Ok(()) };
+        let dots = results.iter().map(|written| written.dot);
+        let Some(dot) = write_dot(dots, self.gateway.topology().region) else { return Ok(()) };
         // The write is committed. On "not leader", the node that forwarded it would send it again.
         let call = &CallOptions { no_forward: false, ..call.clone() };
         let metadata = [("dot", dot.to_string())];
@@ -591,12 +594,6 @@ pub(super) fn check_grants(namespace: &Allowed, write: &Write) -> Result<(), Sta
     // Failed checks return values.
     write.checks.iter().try_for_each(|it| namespace.check_key(Verb::Read, &it.key))?;
     write.written_keys().try_for_each(|key| namespace.check_key(Verb::Write, key))
-}
-
-/// The dot that identifies a write in errors: the last one of this region if there is one.
-fn write_dot(results: &[WriteResult], region: RegionId) -> Option<Dot> {
-    let dots = || results.iter().map(|written| written.dot);
-    dots().filter(|dot| dot.actor.region == region).max().or_else(|| dots().max())
 }
 
 /// Returns one result for each of `count` operations. If another region executed the request, the

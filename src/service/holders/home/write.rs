@@ -25,7 +25,7 @@ use tonic::Status;
 use super::{Attempts, decode_frontier, encode_call, is_temporary};
 use crate::{
     edge::{
-        convert::{decode_dot, encode_revision},
+        convert::{decode_dot, encode_revision, write_dot},
         forward::RESPONSE_BYTES_MAX,
         gateway::{CallOptions, Gateway, halfway_to},
         methods::{ForwardedRequest, Leader},
@@ -35,23 +35,21 @@ use crate::{
     holders::RegionCalls,
 };
 
-/// The session token after a write, and its last dot.
-type Written<'a> = (&'a Bytes, Option<pb::Dot>);
-
 /// The response to a write that a region can forward.
 pub(crate) trait WriteResponse {
-    /// `None` if nothing was written.
-    fn written(&self) -> Option<Written<'_>>;
+    /// The session token after the write, and its dots. `None` if nothing was written.
+    fn written(&self) -> Option<(&Bytes, Vec<pb::Dot>)>;
 
     /// Replaces the position in the home's log by one in this region's.
     fn set_revision(&mut self, revision: Revision);
 }
 
 macro_rules! write_responses {
-    ($($response:ident),*) => {$(
+    ($($response:ident),* => |$it:ident| $dots:expr) => {$(
         impl WriteResponse for pb::$response {
-            fn written(&self) -> Option<Written<'_>> {
-                Some((&self.session_token, self.dot))
+            fn written(&self) -> Option<(&Bytes, Vec<pb::Dot>)> {
+                let $it = self;
+                Some((&self.session_token, Vec::from_iter($dots?)))
             }
 
             fn set_revision(&mut self, revision: Revision) {
@@ -63,17 +61,10 @@ macro_rules! write_responses {
 
 write_responses! {
     PutResponse, DeleteResponse, MutateResponse, RestoreConflictResponse, ResolveConflictResponse
+        => |it| Some(it.dot)
 }
-
-impl WriteResponse for pb::CommitResponse {
-    fn written(&self) -> Option<Written<'_>> {
-        let dot = self.results.iter().filter_map(|it| it.dot).max_by_key(|it| it.seq);
-        self.committed.then_some((&self.session_token, dot))
-    }
-
-    fn set_revision(&mut self, revision: Revision) {
-        self.revision = Some(encode_revision(revision));
-    }
+write_responses! {
+    CommitResponse => |it| it.committed.then(|| it.results.iter().filter_map(|result| result.dot))
 }
 
 /// A write's shard, its namespace, and one of its keys.
@@ -219,7 +210,8 @@ impl RegionCalls {
         reply: &impl WriteResponse,
     ) -> Result<(), Status> {
         // If nothing was written, the session token covers the values in the response.
-        let Some((token, dot)) = reply.written() else { return Ok(()) };
+        let Some((token, dots)) = reply.written() else { return Ok(()) };
+        let dot = write_dot(dots.into_iter().filter_map(|it| decode_dot(it).ok()), home);
         let topology = self.gateway.topology();
         let (home, region) = (topology.region_name(home), topology.local_name());
         let text = format!(
@@ -227,7 +219,7 @@ impl RegionCalls {
         );
         let mut metadata = vec![("regions", home), ("missing", region)];
         // By the dot, clients know that the outcome is certain.
-        metadata.extend(dot.and_then(|it| decode_dot(it).ok()).map(|it| ("dot", it.to_string())));
+        metadata.extend(dot.map(|it| ("dot", it.to_string())));
         Err(with_token(&Reason::AckRegionsPending.status(text, &metadata), "session_token", token))
     }
 }
