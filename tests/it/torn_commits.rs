@@ -2,7 +2,7 @@
 //!
 //! Each shard of `us` has one replica, so that stopping a node stops one part of a commit.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use tokio::time::Instant;
 use tombolo::config::Config;
@@ -151,15 +151,14 @@ async fn a_stuck_commit_is_a_problem_and_a_metric_that_name_the_shard_that_it_wa
     let (outcome, _) = shard.step(prepare, false, Instant::now() + TIMEOUT).await.unwrap();
     assert!(matches!(outcome.vote, Some(Vote::Prepared(_))), "{outcome:?}");
 
-    // Each look at the status starts a process, and a commit is stuck only after ten seconds.
-    tokio::time::sleep(Duration::from_secs(9)).await;
+    let name = "tombolo_commit_stuck_seconds";
+    let scrape = async || metrics(&cluster.nodes[near_host]).await;
+    let scraped = repeat_until("the commit is stuck", scrape, |it| 0.0 < sum_of(it, name)).await;
     let problem = format!("commits have waited for shard {far} for ");
     let status = async || cluster.command("us", "ctl status -o json").await.text();
     let status =
         repeat_until("the status has the problem", status, |it| it.contains(&problem)).await;
     assert!(status.contains(&format!("keep keys of shard {near} locked")), "{status}");
-    let name = "tombolo_commit_stuck_seconds";
-    let scraped = metrics(&cluster.nodes[near_host]).await;
     let series = format!("{name}{{shard=\"{far}\"}} ");
     let seconds = scraped.lines().find_map(|it| it.strip_prefix(&series)?.parse::<f64>().ok());
     assert!(Some(10.0) <= seconds && sum_of(&scraped, name) <= seconds.unwrap(), "{seconds:?}");
