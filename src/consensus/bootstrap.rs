@@ -13,17 +13,23 @@
 //! has lost its data directory cannot create a group again: its peers have stored its previous
 //! directory id and reject it ([`crate::network::identity`]), and the node reports a failure.
 //!
-//! Once the roster has hosts, no group is created: most nodes may then lack one that exists.
-//! Children begin in another way ([`crate::children`]).
+//! Once the roster has hosts, no group is created in this way: most nodes may then lack one that exists.
+//!
+//! In a large region, only the catalog's group begins like that, and the first roster gives the other shards their
+//! hosts. Each of these writes the same first entry ([`begin_log`]), so nobody creates the group. Children begin
+//! similarly ([`crate::children`]).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::sync::watch;
+use tombolo_core::NodeId;
 use tombolo_core::roster::Roster;
 use tombolo_proto::internal::v1::HelloResponse;
+use tombolo_raftlog::{Entry, EntryKind, LogId, Vote};
 use tonic::Code;
 
 use crate::config::ConsensusConfig;
@@ -32,12 +38,42 @@ use crate::log_store::has_state;
 use crate::network::client::Transport;
 use crate::network::identity::needs_new_id;
 use crate::open_groups::OpenGroups;
+use crate::types::{Member, Membership, bad_data, encode_membership};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const QUERY_INTERVAL: Duration = Duration::from_millis(200);
+/// The vote of a first host until its first election. No node has the id 0. The term is above that of the entry with
+/// which [`run`] creates a group, so no first host votes for such a creator.
+pub(crate) const FIRST_VOTE: Vote = Vote { term: 1, node: 0, committed: false };
+
+/// Gives an empty log the entry that makes the first hosts its voters. Returns whether it was empty.
+///
+/// This is safe at any time: if the group has moved on, the replica only lags.
+pub(crate) fn begin_log(
+    log: &tombolo_raftlog::Group,
+    hosts: &BTreeSet<NodeId>,
+    region: &str,
+) -> io::Result<bool> {
+    let state = log.state();
+    if state.last.is_some() {
+        return Ok(false);
+    }
+    let members = hosts.iter().map(|host| (host.0, Member { region: region.to_owned() }));
+    let members = BTreeMap::from_iter(members);
+    let first = Membership::new(vec![members.keys().copied().collect()], members);
+    let payload = encode_membership(&first.map_err(bad_data)?);
+    if state.vote.is_none() {
+        log.save_vote(FIRST_VOTE, Box::new(drop)).map_err(io::Error::other)?;
+    }
+    let id = LogId { term: FIRST_VOTE.term, node: FIRST_VOTE.node, index: 0 };
+    // The log has one queue, so this is durable before any later vote or entry.
+    log.append(vec![Entry { id, kind: EntryKind::Membership, payload }], Box::new(drop))
+        .map_err(io::Error::other)?;
+    Ok(true)
+}
 
 /// Creates missing groups. Returns when this node has state of every open group, or of the
-/// catalog's if the roster has hosts.
+/// catalog's if the roster has hosts. The creator also waits for the groups that open with the first roster.
 pub(crate) async fn run(
     config: ConsensusConfig,
     groups: OpenGroups,
@@ -56,12 +92,16 @@ pub(crate) async fn run(
     let mut worker = config.tasks.worker("bootstrap").every(QUERY_INTERVAL);
     while let Some(_pass) = worker.next_pass().await {
         let mut missing = groups.all();
+        let opens_more =
+            is_creator && !is_placed() && missing.len() < usize::from(config.shard_count);
         missing.retain(|it| {
             let may_found = it.shard().0 < config.shard_count && !is_placed();
             !has_state(it.log()) && (it.shard() == config.catalog_shard || may_found)
         });
-        if missing.is_empty() {
-            return;
+        match (missing.is_empty(), opens_more) {
+            (true, true) => continue,
+            (true, false) => return,
+            (false, _) => {}
         }
         // Every node sends the queries, to detect early that it needs a new id.
         let queries = peers.iter().map(|peer| transport.query_groups(*peer, QUERY_TIMEOUT));

@@ -146,7 +146,7 @@ pub struct ConsensusConfig {
     pub is_new_region: bool,
     /// Whether the node has joined a region that existed. Then it never creates groups.
     pub has_joined: bool,
-    /// Whether the roster that is known at the start has hosts. Then all groups exist.
+    /// Whether the roster that is known at the start has hosts. Then no node creates groups.
     pub is_placed: bool,
     /// Number of shards at the founding. Must be equal on all nodes, and never changes.
     pub shard_count: u16,

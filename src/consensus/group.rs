@@ -28,6 +28,7 @@ use tombolo_sabotage::Bug;
 use tombolo_storage::{ReceivedSnapshot, ShardStore, Store};
 use tombolo_tasks::Tasks;
 
+use crate::bootstrap;
 use crate::checks::Checks;
 use crate::children;
 use crate::config::{ConsensusConfig, millis};
@@ -367,7 +368,8 @@ impl Group {
         };
         let log_store = LogStore::new(log.clone(), data.clone(), machine.syncs.clone());
 
-        let may_have_promised = !Bug::ForgottenLease.is_on() && has_state(&log) && !is_new_child;
+        let is_new = is_new_child || log.state().vote == Some(bootstrap::FIRST_VOTE);
+        let may_have_promised = !Bug::ForgottenLease.is_on() && has_state(&log) && !is_new;
         let parts = Parts { node: node.0, config: raft_config, network, log: log_store, machine };
         let cores = Arc::new(Cores::start(parts).await?);
         own_cores.get_or_init(|| Arc::downgrade(&cores));
@@ -761,7 +763,7 @@ impl Group {
         }
     }
 
-    /// Makes a new child start an election as soon as a majority has opened it.
+    /// Makes a new replica start an election as soon as a majority has opened it.
     pub fn campaign_when_open(&self) {
         let campaign = children::campaign(self.clone(), self.inner.transport.clone());
         self.inner.replica.helpers.spawn("first election", campaign);

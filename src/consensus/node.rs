@@ -374,6 +374,19 @@ impl Consensus {
         })
     }
 
+    /// Prepares the log of a shard that is not open, and whose [first hosts](Roster::first_hosts) include this node.
+    /// Returns whether this node should be its first leader.
+    ///
+    /// # Errors
+    /// If the log has failed.
+    pub fn begin_log(&self, shard: ShardId, hosts: &BTreeSet<NodeId>) -> Result<bool, StartError> {
+        let Inner { config, node, .. } = &*self.inner;
+        let is_new = bootstrap::begin_log(&node.log.group(shard.0.into()), hosts, &config.region);
+        let leader = hosts.iter().cycle().nth(shard.0.into());
+        let is_new = is_new.map_err(|problem| StartError::Group { shard, problem })?;
+        Ok(is_new && leader == Some(&config.node_id))
+    }
+
     /// Closes the group of a shard, if it is open. Afterwards, nothing here changes the shard's data
     /// or its log, and it holds no snapshot. A node that is stopping leaves that to
     /// [`Self::shutdown`], and gets no more answers from [`Self::ask_leader`].

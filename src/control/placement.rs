@@ -18,6 +18,7 @@ use parking_lot::RwLock;
 use tokio::time::Instant;
 use tombolo_core::{
     NamespaceId, NodeId,
+    allocator::with_first_hosts,
     command::ChangeRoster,
     level::LOCAL,
     roster::{Addresses, Roster, RosterError, RosterNode},
@@ -31,6 +32,8 @@ use self::survey::Probed;
 const LOG_TARGET: &str = "tombolo_shard::catalog::roster";
 /// Limit on attempts to change the roster while others change it.
 const ATTEMPTS: usize = 16;
+/// How long a large new region waits for its last nodes. Those that start later get their shards in moves.
+const LATE_NODES_WAIT: Duration = Duration::from_secs(3);
 
 /// The reason the nodes were not changed.
 #[derive(Debug, thiserror::Error)]
@@ -61,6 +64,8 @@ pub struct Placement {
     pub(crate) shards: Shards,
     probed: RwLock<BTreeMap<NodeId, Probed>>,
     other_nodes: OnceLock<Weak<dyn OtherNodes>>,
+    /// When this node has first tried to create the roster.
+    founding_since: OnceLock<Instant>,
 }
 
 impl Placement {
@@ -68,7 +73,8 @@ impl Placement {
     pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
     pub(crate) fn new(shards: Shards) -> Self {
-        Self { shards, probed: RwLock::default(), other_nodes: OnceLock::new() }
+        let (probed, other_nodes, founding_since) = Default::default();
+        Self { shards, probed, other_nodes, founding_since }
     }
 
     /// Changes the roster. `change` gets the latest one, and returns the next one, or `None` if
@@ -106,7 +112,8 @@ impl Placement {
     /// `level`.
     ///
     /// It waits for all nodes, because a missing one may run an earlier release. If another region writes
-    /// at level 3 or above, such a node would be of no use, and a majority is enough.
+    /// at level 3 or above, such a node would be of no use, and a majority is enough. It is also enough for a large new
+    /// region after a while, because that has no shards until the roster names their hosts.
     ///
     /// # Errors
     /// See [`Self::change_roster`].
@@ -116,8 +123,19 @@ impl Placement {
         all_respond: bool,
         deadline: Instant,
     ) -> Result<(), NodesError> {
-        let is_needed = LOCAL < level && level == self.shards.topology().levels.needed();
-        if !all_respond && !is_needed {
+        let (topology, survey) = (self.shards.topology(), self.survey_region());
+        let awaits_hosts = self.shards.local_replicas().len() < survey.shards.len();
+        let is_needed = LOCAL < level
+            && if awaits_hosts {
+                LATE_NODES_WAIT < self.founding_since.get_or_init(Instant::now).elapsed()
+                    && 2 * survey.silent.len() < topology.nodes().len()
+            } else {
+                level == topology.levels.needed()
+            };
+        // Otherwise a restart would take the hosts for proof that the region has data of its own.
+        let members = self.shards.catalog_shard().store().members();
+        let awaits_join = topology.joins && members.recorded(topology.region).is_none();
+        if (!all_respond && !is_needed) || (awaits_hosts && awaits_join) {
             return Ok(());
         }
         let directories = self.shards.catalog_shard().group().directories();
@@ -127,15 +145,17 @@ impl Placement {
             let addresses = Addresses { client, raft, link, http };
             Some((id, RosterNode { directory, addresses, is_drained }))
         };
-        let nodes: Option<Vec<_>> = self.shards.topology().nodes().iter().map(entry).collect();
+        let nodes: Option<Vec<_>> = topology.nodes().iter().map(entry).collect();
         let Some(nodes) = nodes else { return Ok(()) };
         // The first node identifies the region. It has created the Raft groups, so it has started.
         if nodes.iter().map(|(id, _)| id).min().is_some_and(|id| !directories.contains_key(id)) {
             return Ok(());
         }
-        let replicas = self.shards.topology().placement.replicas.map(u32::from);
-        let first =
-            Roster::new(level, nodes).founded_with(replicas, self.shards.topology().zone.is_some());
+        let replicas = topology.placement.replicas.map(u32::from);
+        let mut first = Roster::new(level, nodes).founded_with(replicas, topology.zone.is_some());
+        if awaits_hosts {
+            first = with_first_hosts(&first, &survey).unwrap_or(first);
+        }
         let create = |present: &Roster| Ok(((), (present.version == 0).then(|| first.clone())));
         self.change_roster(deadline, create).await
     }

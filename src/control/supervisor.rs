@@ -180,10 +180,19 @@ impl Supervisor {
     }
 
     async fn open(&self, id: ShardId) -> Result<(), StartError> {
-        if self.shards.replica(id).is_err() && !self.shards.roster().has_retired(id) {
-            self.shards.add(self.consensus.open(id).await?);
-            tracing::info!(target: LOG_TARGET, shard = %id, "opened a replica");
+        let (roster, own) = (self.shards.roster(), self.shards.topology().node);
+        if self.shards.replica(id).is_ok() || roster.has_retired(id) {
+            return Ok(());
         }
+        let leads_first = match roster.first_hosts(id).filter(|hosts| hosts.contains(&own)) {
+            Some(hosts) => self.consensus.begin_log(id, hosts)?,
+            None => false,
+        };
+        let shard = self.shards.add(self.consensus.open(id).await?);
+        if leads_first {
+            shard.group().campaign_when_open();
+        }
+        tracing::info!(target: LOG_TARGET, shard = %id, "opened a replica");
         Ok(())
     }
 

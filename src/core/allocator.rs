@@ -30,7 +30,7 @@ use self::planner::Planner;
 pub use self::survey::{GroupReport, Limits, NodeStatus, Survey};
 use crate::{
     id::{NodeId, ShardId},
-    level::PLACEMENT,
+    level::{FIRST_HOSTS, PLACEMENT},
     roster::{Hosts, Roster, RosterError, is_zone},
 };
 
@@ -97,6 +97,22 @@ pub fn plan(roster: &Roster, survey: &Survey) -> Plan {
     Plan { roster: Some(next).filter(|next| next.placement != roster.placement), blocked }
 }
 
+/// Adds hosts to the `first` roster of a region whose nodes have only the catalog's shard. They are among the nodes that
+/// respond. `None` if the level is too low, or a node has another shard.
+pub fn with_first_hosts(first: &Roster, survey: &Survey) -> Option<Roster> {
+    let mut replicas = survey.nodes.values().flat_map(|status| &status.replicas);
+    if first.level < FIRST_HOSTS || replicas.any(|shard| *shard != survey.catalog) {
+        return None;
+    }
+    let voters = first.nodes.keys().copied().collect();
+    let mut placed = first.place(survey.shards.keys().copied(), survey.catalog, &voters);
+    placed.version = first.version;
+    // Zones count only if every node has one.
+    placed.nodes.retain(|&node, _| survey.responds(node));
+    record_zones(&mut placed, survey);
+    Some(Roster { nodes: first.nodes.clone(), ..Planner::new(placed, survey).keep_best_hosts() })
+}
+
 /// Begins the move that an operator asks for. `None` if it is running already.
 ///
 /// # Errors
@@ -151,7 +167,7 @@ pub fn cancel_move(
     Ok(Some(roster.with_hosts(shard, hosts.present.clone())))
 }
 
-/// The next version of the roster, with hosts. No group is founded afterwards, so all must exist.
+/// The next version of the roster, with all nodes as hosts. No group is founded afterwards, so all must exist.
 fn placed(roster: &Roster, survey: &Survey) -> Option<Roster> {
     if roster.is_placed() {
         return Some(roster.changed(|_| {}));

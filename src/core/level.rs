@@ -65,6 +65,8 @@ pub const ENCRYPTION: u32 = THIRD;
 pub const SHARED_MARKS: u32 = THIRD;
 /// The state machine keeps a value that a deletion has not seen.
 pub const SEEN_DELETIONS: u32 = THIRD;
+/// The first roster can have hosts, which create the shards' groups.
+pub const FIRST_HOSTS: u32 = FOURTH;
 
 // These need it in all regions:
 

@@ -24,7 +24,8 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::placement::{
-    Hosts, Placement, REPLICAS_MAX, REPLICAS_MIN, Wanted, ZONE_BYTES_MAX, is_zone,
+    Hosts, Placement, REPLICAS_MAX, REPLICAS_MIN, Wanted, ZONE_BYTES_MAX, awaits_first_hosts,
+    is_zone,
 };
 use crate::{
     allocator::Blocker,

@@ -32,6 +32,7 @@ pub(super) struct Shape {
 
 pub(super) const THREE_NODES: Shape =
     Shape { regions: &["us"], nodes: 3, shards: 3, zones: &[], is_encrypted: false, settings: &[] };
+pub(super) const ZONED: Shape = Shape { zones: &["a", "b", "c"], ..THREE_NODES };
 
 pub(super) struct Node {
     pub(super) name: String,
@@ -90,6 +91,12 @@ fn configuration(shape: Shape, region: usize, node: usize) -> String {
 impl Cluster {
     /// Waits until all regions are healthy.
     pub(super) fn start(seed: u64, shape: Shape) -> Self {
+        let mut cluster = Self::spawn_nodes(seed, shape);
+        cluster.wait_until_healthy();
+        cluster
+    }
+
+    pub(super) fn spawn_nodes(seed: u64, shape: Shape) -> Self {
         let (mut world, directory) = (World::new(seed).unwrap(), TempDir::new().unwrap());
         if shape.nodes < 10 {
             world.keep_events();
@@ -119,7 +126,6 @@ impl Cluster {
                 cluster.add_node(&name, &arguments);
             }
         }
-        cluster.wait_until_healthy();
         cluster
     }
 

@@ -6,9 +6,7 @@ use serde_json::Value;
 use tombolo_scheduler::Signal;
 use tombolo_testing::seed;
 
-use super::cluster::{Cluster, Shape, THREE_NODES};
-
-const ZONES: [&str; 3] = ["a", "b", "c"];
+use super::cluster::{Cluster, Node, Shape, ZONED};
 
 /// The totals of all nodes.
 #[derive(Clone, Copy, Default)]
@@ -31,11 +29,23 @@ fn cost_so_far(cluster: &Cluster) -> Cost {
     }
 }
 
+/// Of all nodes, without those of the catalog's shard.
+fn opened_replicas(cluster: &Cluster) -> usize {
+    let count = |it: &Node| cluster.output(&it.name).matches("opened a replica").count();
+    cluster.nodes.iter().map(count).sum()
+}
+
+/// Writes ten keys for each node.
+fn write(cluster: &mut Cluster, prefix: &str) {
+    let lines = (0..10 * cluster.nodes.len()).map(|it| format!("{prefix}-{it}\tvalue\n"));
+    std::fs::write(cluster.path("keys.tsv"), String::from_iter(lines)).unwrap();
+    cluster.run(&format!("load keys.tsv --format tsv -e {}", cluster.endpoints(0)));
+}
+
 /// Each node has three replicas and the catalog. Prints what each phase costs a node, and returns its
 /// packets and bytes.
 fn life_of_region(nodes: usize) -> BTreeMap<&'static str, [u64; 2]> {
-    let mut cluster =
-        Cluster::start(seed(), Shape { nodes, shards: nodes, zones: &ZONES, ..THREE_NODES });
+    let mut cluster = Cluster::start(seed(), Shape { nodes, shards: nodes, ..ZONED });
     let (at, count) = (format!("-e {}", cluster.endpoints(0)), u32::try_from(nodes).unwrap());
     let mut costs = BTreeMap::new();
     let mut report = |phase, cluster: &Cluster, before: Cost| {
@@ -48,15 +58,12 @@ fn life_of_region(nodes: usize) -> BTreeMap<&'static str, [u64; 2]> {
     };
     cluster.run(&format!("ctl placement status --wait {at}"));
     report("founding", &cluster, Cost::default());
-    let write = |cluster: &mut Cluster, prefix: &str| {
-        let lines = (0..10 * nodes).map(|it| format!("{prefix}-{it}\tvalue\n"));
-        std::fs::write(cluster.path("keys.tsv"), String::from_iter(lines)).unwrap();
-        cluster.run(&format!("load keys.tsv --format tsv {at}"));
-    };
+    assert_eq!(opened_replicas(&cluster), 3 * (nodes - 1));
     write(&mut cluster, "before");
 
     let before = cost_so_far(&cluster);
-    cluster.sleep(5000);
+    // Two whole rounds of the rare probes, whenever they begin.
+    cluster.sleep(6000);
     report("idle", &cluster, before);
 
     // Each round of probes now waits for this node, and the others must still know all leaders.
@@ -76,7 +83,7 @@ fn life_of_region(nodes: usize) -> BTreeMap<&'static str, [u64; 2]> {
     cluster.signal(nodes - 1, Signal::SIGCONT);
     cluster.wait_until_healthy();
 
-    let lost = Vec::from_iter((0..nodes).step_by(ZONES.len()));
+    let lost = Vec::from_iter((0..nodes).step_by(ZONED.zones.len()));
     lost.iter().for_each(|&it| cluster.signal(it, Signal::SIGKILL));
     let before = cost_so_far(&cluster);
     write(&mut cluster, "without");
@@ -91,6 +98,24 @@ fn life_of_region(nodes: usize) -> BTreeMap<&'static str, [u64; 2]> {
     assert_eq!(cluster.run(&format!("count -o raw {at}")), format!("{}\n", 20 * nodes));
     cluster.finish();
     costs
+}
+
+#[test]
+fn a_large_region_begins_without_its_late_nodes_and_with_no_replica_to_drop() {
+    let mut cluster = Cluster::spawn_nodes(seed(), Shape { nodes: 7, shards: 5, ..ZONED });
+    let late = [5, 6];
+    late.iter().for_each(|&it| cluster.signal(it, Signal::SIGKILL));
+    cluster.sleep(6000);
+    write(&mut cluster, "early");
+    assert_eq!(opened_replicas(&cluster), 3 * 4);
+
+    late.iter().for_each(|&it| cluster.restart(it));
+    cluster.wait_until_healthy();
+    let at = format!("-e {}", cluster.endpoints(0));
+    cluster.run(&format!("ctl placement status --wait {at}"));
+    assert!(cluster.output("us-6").contains("opened a replica"));
+    assert_eq!(cluster.run(&format!("count -o raw {at}")), "70\n");
+    cluster.finish();
 }
 
 #[test]

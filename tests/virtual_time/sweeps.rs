@@ -1,4 +1,4 @@
-//! A node loses its power at each file operation of a split, a move, a restore or a renewal of keys.
+//! A node loses its power at each file operation of a founding, a split, a move, a restore or a renewal of keys.
 //!
 //! All runs of a sweep have one seed, and so are the same until the power fails.
 
@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, fs, time::Duration};
 use serde_json::Value;
 use tombolo_testing::{seed, sized};
 
-use super::cluster::{Cluster, Shape, THREE_NODES, address};
+use super::cluster::{Cluster, Shape, THREE_NODES, ZONED, address};
 
 const ONE_NODE: Shape = Shape { nodes: 1, shards: 1, ..THREE_NODES };
 const KEYS: usize = 200;
@@ -23,20 +23,24 @@ struct Sweep {
     has_ended: fn(&mut Cluster, bool) -> bool,
 }
 
+/// `TOMBOLO_SWEEP=all` tries every file operation. Otherwise, the seed selects some. `run_once` returns the number of
+/// file operations before the power has failed or the operation has ended.
+fn sweep(run_once: impl Fn(u64) -> u64) {
+    let count = run_once(u64::MAX);
+    assert!(count >= 20, "only {count} file operations");
+    let is_whole = std::env::var_os("TOMBOLO_SWEEP").is_some();
+    let step = if is_whole { 1 } else { count / sized(2, 10) };
+    for point in (0..count).filter(|it| it % step == (seed() + step / 2) % step) {
+        eprintln!("seed {}: the power fails at file operation {point} of {count}", seed());
+        assert_eq!(run_once(point), point, "the power has not failed");
+    }
+}
+
 impl Sweep {
-    /// `TOMBOLO_SWEEP=all` tries every file operation. Otherwise, the seed selects some.
     fn run(&self) {
-        let count = self.run_once(u64::MAX);
-        assert!(count >= 20, "only {count} file operations");
-        let is_whole = std::env::var_os("TOMBOLO_SWEEP").is_some();
-        let step = if is_whole { 1 } else { count / sized(2, 10) };
-        for point in (0..count).filter(|it| it % step == (seed() + step / 2) % step) {
-            eprintln!("seed {}: the power fails at file operation {point} of {count}", seed());
-            assert_eq!(self.run_once(point), point, "the power has not failed");
-        }
+        sweep(|point| self.run_once(point));
     }
 
-    /// Returns the number of file operations before the power has failed or the operation has ended.
     fn run_once(&self, point: u64) -> u64 {
         let mut cluster = Cluster::start(seed(), self.shape);
         let written = fill(&mut cluster);
@@ -104,6 +108,29 @@ fn ask(cluster: &mut Cluster, line: &str) -> Value {
     // A command that waits reports its progress first.
     let parse = |it: String| serde_json::from_str(&it[it.find('{').unwrap_or(0)..]).expect(&it);
     printed.map_or(Value::Null, parse)
+}
+
+/// The first node creates the roster. At every other point, all nodes lose their power with it.
+#[test]
+fn the_founding_of_a_large_region() {
+    sweep(|point| {
+        let mut cluster = Cluster::spawn_nodes(seed(), Shape { nodes: 6, ..ZONED });
+        let (host, process) = (cluster.nodes[0].host, cluster.nodes[0].process);
+        cluster.world.disk_faults(host).operations_until_power_cut = Some(point);
+        while cluster.world.status(process).is_none() && cluster.world.now().as_secs() < 2 {
+            cluster.sleep(1);
+        }
+        let left = cluster.world.disk_faults(host).operations_until_power_cut.take();
+        if point % 2 == 1 {
+            cluster.cut_all_power();
+        }
+        cluster.restart_ended();
+        cluster.wait_until_healthy();
+        cluster.run(&format!("ctl placement status --wait -e {}", cluster.endpoints(0)));
+        assert!(fill(&mut cluster) == contents(&mut cluster, 0), "the data differs");
+        cluster.finish();
+        point - left.unwrap_or(0)
+    });
 }
 
 #[test]

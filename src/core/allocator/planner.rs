@@ -93,6 +93,17 @@ impl<'a> Planner<'a> {
         (self.roster, self.blocked)
     }
 
+    /// Reduces each shard but the catalog's to its number of hosts at once.
+    pub(super) fn keep_best_hosts(mut self) -> Roster {
+        let nodes = BTreeSet::from_iter(self.available.iter().copied());
+        for shard in &self.idle - &BTreeSet::from([self.survey.catalog]) {
+            let hosts = self.best_of(shard, nodes.clone(), self.host_count(shard));
+            self.begin(shard, hosts.clone());
+            self.roster.end_move(shard, hosts);
+        }
+        self.roster
+    }
+
     fn act_on(&mut self, shard: ShardId, proposal: Proposal) {
         // A change of the catalog's voters copies nothing.
         let is_paused = self.roster.placement.is_paused && shard != self.survey.catalog;

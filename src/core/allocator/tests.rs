@@ -88,6 +88,34 @@ fn a_large_new_region_only_drops_replicas() {
 }
 
 #[test]
+fn first_hosts_are_spread_over_the_nodes_that_respond_and_need_no_move() {
+    let mut region = Region::at_level(FIRST_HOSTS, "abcabcabcabc", 49);
+    region.roster.version = 1;
+    assert_eq!(with_first_hosts(&region.roster, &region.survey), None, "the groups exist");
+    (1..=12).for_each(|node| region.status(node).replicas = [CATALOG].into());
+    let older = Roster { level: PLACEMENT, ..region.roster.clone() };
+    assert_eq!(with_first_hosts(&older, &region.survey), None);
+
+    let mut survey = region.survey.clone();
+    survey.nodes.remove(&NodeId(2));
+    let first = with_first_hosts(&region.roster, &survey).unwrap();
+    assert_eq!((first.version, first.nodes.len(), first.first_hosts(CATALOG)), (1, 12, None));
+    for hosts in (1..49).map(|shard| first.first_hosts(ShardId(shard)).unwrap()) {
+        let zones = hosts.iter().map(|node| first.zone(*node).unwrap());
+        assert_eq!(std::collections::BTreeSet::from_iter(zones).len(), 3, "{hosts:?}");
+    }
+    let (lost, forced) = ([NodeId(1)].into(), [(ONE, NodeId(3))].into());
+    assert_eq!(first.without_lost(&lost, &forced, CATALOG).unwrap().first_hosts(ONE), None);
+    assert_eq!(first.with_move(ONE, lost).first_hosts(ONE), None);
+
+    region.roster = with_first_hosts(&region.roster, &region.survey).unwrap();
+    region.follow(|| true);
+    region.settle();
+    assert_eq!(region.counts(), [12; 12]);
+    assert!((1..49).all(|shard| region.roster.first_hosts(ShardId(shard)).is_some()));
+}
+
+#[test]
 fn five_voters_stay_five_after_an_upgrade_and_in_a_new_region_without_zones() {
     for (zones, upgraded, new) in [("----", 3, 3), ("-----", 5, 5), ("abcabc", 5, 3)] {
         let mut region = Region::at_level(PACKED, zones, 4);

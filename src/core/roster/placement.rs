@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Roster, RosterError, voter_count};
+use super::{Roster, RosterError, VOTERS_MAX, voter_count};
 use crate::{
     codec::fields,
     id::{NodeId, ShardId},
@@ -45,7 +45,8 @@ pub struct Hosts {
     pub present: BTreeSet<NodeId>,
     /// The hosts after the running move.
     pub next: Option<BTreeSet<NodeId>>,
-    /// The version of the roster in which the last move began; 0 if the shard has never moved.
+    /// The version of the roster in which the last move began; 0 if the shard has never moved, or 1 if it also has
+    /// its [first hosts](Roster::first_hosts).
     pub since: u64,
 }
 
@@ -64,6 +65,12 @@ fields!(Hosts { present, next, since });
 pub fn is_zone(name: &str) -> bool {
     let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
     (1..=ZONE_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
+}
+
+/// Whether so many nodes that create a region together wait for its first roster before they open shards other than
+/// the catalog's. Fewer nodes would keep most of the shards anyway.
+pub fn awaits_first_hosts(nodes: usize) -> bool {
+    VOTERS_MAX < nodes
 }
 
 impl Hosts {
@@ -114,6 +121,12 @@ impl Roster {
             None if self.is_placed() => BTreeSet::new(),
             None => self.nodes.keys().copied().collect(),
         }
+    }
+
+    /// The hosts of a shard, while they are those that the first roster has given it. They are the first voters of its
+    /// group.
+    pub fn first_hosts(&self, shard: ShardId) -> Option<&BTreeSet<NodeId>> {
+        self.placement.shards.get(&shard).filter(|it| it.since == 1).map(|it| &it.present)
     }
 
     /// The hosts of a shard after its move, if it is moving.
@@ -283,6 +296,10 @@ impl Roster {
     pub(crate) fn end_move(&mut self, shard: ShardId, present: BTreeSet<NodeId>) {
         if let Some(hosts) = self.placement.shards.get_mut(&shard) {
             (hosts.present, hosts.next) = (present, None);
+            // A forced recovery replaces first hosts without beginning a move.
+            if hosts.since == 1 {
+                hosts.since = self.version;
+            }
         }
     }
 

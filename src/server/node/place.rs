@@ -9,7 +9,7 @@ use tombolo_control::deleted_shards;
 use tombolo_core::{
     NodeId, RegionId, ShardId,
     level::understood,
-    roster::{Addresses, Roster},
+    roster::{Addresses, Roster, awaits_first_hosts},
     token::TokenKey,
 };
 use tombolo_net::Security;
@@ -139,7 +139,8 @@ pub(super) fn has_own_writes(data: &ShardStore, region: RegionId) -> bool {
 pub(super) async fn settle_join(consensus: Consensus, shards: Shards, stop: CancellationToken) {
     let topology = shards.topology();
     let has_record = |shard: &Shard| shard.store().members().recorded(topology.region).is_some();
-    while topology.joins && !shards.local_replicas().all(|it| has_record(&it)) {
+    let is_settled = || shards.has_caught_up() && shards.local_replicas().all(|it| has_record(&it));
+    while topology.joins && !is_settled() {
         if stop.run_until_cancelled(tokio::time::sleep(JOIN_POLL_INTERVAL)).await.is_none() {
             return;
         }
@@ -157,12 +158,18 @@ fn shards_to_open(
 ) -> BTreeSet<ShardId> {
     let Directory { log, store, .. } = directory;
     let (stored, deleted) = (store.stored_shards(), deleted_shards(store));
-    // Without a roster, a founder has all shards. A node that has joined has yet to learn its own.
-    let knows_shards = !has_joined || roster.nodes.contains_key(&topology.node);
+    // Without a roster, a founder of a small region has all shards. Other nodes have yet to learn their own.
+    let is_new = roster.version == 0
+        && logged_shards(log).all(|id| id == topology.catalog_shard() || !has_log(log, id));
+    let knows_shards = roster.nodes.contains_key(&topology.node)
+        || !(has_joined || (is_new && awaits_first_hosts(topology.nodes().len())));
     // A child that the roster lacks may still have to be built.
     let listed = BTreeSet::from_iter(roster.shard_map(topology.tree()).groups());
+    // The supervisor begins the log of a first host.
+    let is_given =
+        |id| Role::of(topology, roster, id) != Role::Unassigned && roster.first_hosts(id).is_none();
     let opens = |&id: &ShardId| {
-        (knows_shards && listed.contains(&id) && Role::of(topology, roster, id) != Role::Unassigned)
+        (knows_shards && listed.contains(&id) && is_given(id))
             || stored.contains(&id)
             // Data that was damaged, or never flushed, leaves only the log.
             || (has_log(log, id) && !deleted.contains(&id))

@@ -158,13 +158,15 @@ impl PeerMonitor {
                     self.gateway.shards().balance(balancer, &self.fit).await;
                 }
             }
+            let had_roster = self.gateway.shards().roster().version > 0;
             let maintained = self.maintain_roster(&results).await;
             pass.check("update the region's roster", maintained.map_err(failure_of));
             self.report_isolation(results.is_empty());
             // Without a roster, the region writes at the first release level.
-            let is_roster_due =
-                self.gateway.shards().roster().version == 0 && self.all_respond(&results);
-            if !state.allows_writes() || is_roster_due {
+            let is_roster_due = !had_roster && self.all_respond(&results);
+            // The shards of a large region elect their first leaders now.
+            let is_founded = !had_roster && self.gateway.shards().roster().is_placed();
+            if !state.allows_writes() || is_roster_due || is_founded {
                 pass.pause_for(INTERVAL_URGENT);
             } else if CLOSE_PEERS_MAX < results.len() {
                 // A silent node must not make the rare probes rarer.
