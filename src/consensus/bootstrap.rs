@@ -38,13 +38,16 @@ use crate::log_store::has_state;
 use crate::network::client::Transport;
 use crate::network::identity::needs_new_id;
 use crate::open_groups::OpenGroups;
-use crate::types::{Member, Membership, bad_data, encode_membership};
+use crate::types::{Member, Membership, NO_NODE, bad_data, encode_membership};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const QUERY_INTERVAL: Duration = Duration::from_millis(200);
-/// The vote of a first host until its first election. No node has the id 0. The term is above that of the entry with
-/// which [`run`] creates a group, so no first host votes for such a creator.
-pub(crate) const FIRST_VOTE: Vote = Vote { term: 1, node: 0, committed: false };
+/// The entry that first hosts write. Its term is above that of the entry with which [`run`] creates a group, so no
+/// first host votes for such a creator.
+pub(crate) const FIRST_ENTRY: LogId = LogId { term: 1, node: NO_NODE, index: 0 };
+/// The vote of a first host until its first election.
+pub(crate) const FIRST_VOTE: Vote =
+    Vote { term: FIRST_ENTRY.term, node: NO_NODE, committed: false };
 
 /// Gives an empty log the entry that makes the first hosts its voters. Returns whether it was empty.
 ///
@@ -65,10 +68,9 @@ pub(crate) fn begin_log(
     if state.vote.is_none() {
         log.save_vote(FIRST_VOTE, Box::new(drop)).map_err(io::Error::other)?;
     }
-    let id = LogId { term: FIRST_VOTE.term, node: FIRST_VOTE.node, index: 0 };
+    let entry = Entry { id: FIRST_ENTRY, kind: EntryKind::Membership, payload };
     // The log has one queue, so this is durable before any later vote or entry.
-    log.append(vec![Entry { id, kind: EntryKind::Membership, payload }], Box::new(drop))
-        .map_err(io::Error::other)?;
+    log.append(vec![entry], Box::new(drop)).map_err(io::Error::other)?;
     Ok(true)
 }
 

@@ -15,11 +15,10 @@ use tombolo_core::command::{decode_batch, encode_batch};
 use tombolo_core::{Command, level, split};
 use tombolo_proto::internal::v1 as pb;
 
+use crate::bootstrap::FIRST_ENTRY;
 use crate::group::Group;
-use crate::types::{self, Entry, Membership, TypeConfig, Vote, log_id, log_id_to_wire};
+use crate::types::{self, Entry, Membership, NO_NODE, TypeConfig, Vote, log_id, log_id_to_wire};
 
-/// The id of the leader that writes the entries. No node has it.
-const NO_NODE: u64 = 0;
 const BLANKS_PER_APPEND: u64 = 4096;
 /// How far back the last write is searched.
 const SEARCHED_ENTRIES_MAX: u64 = 256;
@@ -55,7 +54,8 @@ impl Group {
         survivor.committed =
             survivor.committed.max(self.store().applied().map_or(0, |it| it.index));
         survivor.is_open = true;
-        survivor.has_data = !replica.rebuild.is_running() && !survivor.voters.is_empty();
+        let has_begun = !survivor.voters.is_empty() && self.log().state().last != Some(FIRST_ENTRY);
+        survivor.has_data = has_begun && !replica.rebuild.is_running();
         survivor.is_damaged = replica.lacks_data();
         survivor.is_disputed = self.is_disputed();
         survivor.is_in_doubt = replica.claim().is_some();

@@ -87,6 +87,9 @@ impl fmt::Display for Command {
 #[derive(Debug, Default)]
 pub(crate) struct Outcomes(pub(crate) Vec<Outcome>, pub(crate) Option<EntryTimes>);
 
+/// The leader of the entries that nodes write for themselves, at a founding or in a forced recovery.
+pub(crate) const NO_NODE: u64 = 0;
+
 /// A member of a group. The membership records no address; see `raft.proto`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Member {

@@ -117,7 +117,8 @@ pub(crate) fn add_data_check(checks: &Checks, shards: Shards) {
 }
 
 /// Adds a check that fails until a new region has its first roster. Before that, it has the first release
-/// level, and refuses most features. The roster waits for all nodes, so the check does not wait for long.
+/// level, and refuses most features. The roster may wait for all nodes, so a node that has all shards does not wait
+/// for long.
 pub(crate) fn add_founding_check(checks: &Checks, shards: Shards) {
     let caught_up_at = OnceLock::new();
     let check = move || {

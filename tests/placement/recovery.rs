@@ -7,6 +7,7 @@ use tombolo_client::{
     Client, Consistency,
     proto::{Membership, RecoverShardsRequest},
 };
+use tombolo_core::ShardId;
 use tombolo_testing::{
     Certificates, Cluster, TestNode, in_time, put_all, tombolo, values, wait_for_membership,
     wait_for_voters, wait_until,
@@ -194,5 +195,31 @@ async fn of_five_nodes_with_split_shards_only_a_shard_without_survivors_loses_it
     for line in ["backup create .", "backup verify ."] {
         assert!(cluster.command(US, line).dir(&place).await.is_success());
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shard_that_loses_two_of_its_first_hosts_is_recovered() {
+    let three = |config: &mut Config| config.placement.replicas = Some(3);
+    let mut cluster = Cluster::start_in_zones(&[""; 6], 2, three).await;
+    let roster = cluster.roster(US);
+    let with_first_hosts = |id| Some((id, roster.first_hosts(id)?));
+    let (shard, first) = (0..2).map(ShardId).find_map(with_first_hosts).unwrap();
+    let hosts = cluster.hosts(US, shard);
+    let (survivor, lost) = (&cluster.nodes[hosts[0]], &hosts[1..]);
+    let us = survivor.client().await;
+    fill(&us).await;
+    let before = values(&us, "default").await;
+    // Such a log stays on a first host that was down until its shard had split.
+    survivor.running().consensus().begin_log(ShardId(99), first).unwrap();
+
+    lose(&mut cluster, lost).await;
+    let request = request(&Vec::from_iter(lost.iter().map(|&it| cluster.nodes[it].id().0)));
+    us.admin().recover_shards(request).await.unwrap();
+    cluster.wait_for_placement(US).await;
+    cluster.wait_ready().await;
+    assert_eq!(values(&us, "default").await, before);
+    assert_eq!(cluster.hosts(US, shard).len(), 3);
+    fill(&us).await;
     cluster.stop().await;
 }

@@ -128,6 +128,9 @@ fn the_founding_of_a_large_region() {
         cluster.wait_until_healthy();
         cluster.run(&format!("ctl placement status --wait -e {}", cluster.endpoints(0)));
         assert!(fill(&mut cluster) == contents(&mut cluster, 0), "the data differs");
+        for log in cluster.nodes.iter().map(|it| cluster.output(&it.name)) {
+            assert!(!log.contains("dropped a replica"), "{log}");
+        }
         cluster.finish();
         point - left.unwrap_or(0)
     });

@@ -23,6 +23,9 @@ def test_a_refresh_that_ends_after_a_later_one_does_not_count():
     assert topology.is_usable("node:1")
     topology.refreshed("node:1", 3, has_answered=False)
     assert not topology.is_usable("node:1")
+    topology.call_succeeded("node:1")
+    topology.refreshed("node:1", 3, has_answered=False)
+    assert topology.is_usable("node:1")
 
 
 def test_the_hash_matches_the_vectors_of_the_server():

@@ -93,7 +93,8 @@ impl<'a> Planner<'a> {
         (self.roster, self.blocked)
     }
 
-    /// Reduces each shard but the catalog's to its number of hosts at once.
+    /// Reduces each shard but the catalog's to its number of hosts at once. In the first roster, these moves begin and
+    /// end in version 1, which marks [first hosts](Roster::first_hosts).
     pub(super) fn keep_best_hosts(mut self) -> Roster {
         let nodes = BTreeSet::from_iter(self.available.iter().copied());
         for shard in &self.idle - &BTreeSet::from([self.survey.catalog]) {

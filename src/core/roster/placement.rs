@@ -109,7 +109,8 @@ impl Placement {
 }
 
 impl Roster {
-    /// Whether the shards have hosts. Until then, every node has every shard.
+    /// Whether the shards have hosts. Until then, every node has every shard, unless it
+    /// [awaits the first roster](awaits_first_hosts).
     pub fn is_placed(&self) -> bool {
         !self.placement.shards.is_empty()
     }

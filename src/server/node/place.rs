@@ -1,6 +1,6 @@
 //! The place of a starting node in its cluster, according to its configuration and its data directory.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use tokio_util::sync::CancellationToken;
@@ -8,7 +8,7 @@ use tombolo_consensus::{Consensus, ConsensusConfig, PeerAddress, has_log, logged
 use tombolo_control::deleted_shards;
 use tombolo_core::{
     NodeId, RegionId, ShardId,
-    level::understood,
+    level::{FIRST_HOSTS, understood},
     roster::{Addresses, Roster, awaits_first_hosts},
     token::TokenKey,
 };
@@ -154,15 +154,15 @@ fn shards_to_open(
     topology: &Topology,
     roster: &Roster,
     directory: &Directory,
-    has_joined: bool,
+    data_dir: &Path,
 ) -> BTreeSet<ShardId> {
     let Directory { log, store, .. } = directory;
     let (stored, deleted) = (store.stored_shards(), deleted_shards(store));
     // Without a roster, a founder of a small region has all shards. Other nodes have yet to learn their own.
-    let is_new = roster.version == 0
-        && logged_shards(log).all(|id| id == topology.catalog_shard() || !has_log(log, id));
+    let awaits_hosts = FIRST_HOSTS <= assignment::first_level(data_dir)
+        && awaits_first_hosts(topology.nodes().len());
     let knows_shards = roster.nodes.contains_key(&topology.node)
-        || !(has_joined || (is_new && awaits_first_hosts(topology.nodes().len())));
+        || !(awaits_hosts || assignment::has_joined(data_dir));
     // A child that the roster lacks may still have to be built.
     let listed = BTreeSet::from_iter(roster.shard_map(topology.tree()).groups());
     // The supervisor begins the log of a first host.
@@ -203,7 +203,7 @@ pub(super) fn consensus_config(
         is_placed: roster.is_placed(),
         shard_count: config.shards,
         catalog_shard: topology.catalog_shard(),
-        open_shards: shards_to_open(topology, roster, directory, has_joined),
+        open_shards: shards_to_open(topology, roster, directory, &config.data_dir),
         snapshot_bytes_per_second: config.placement.bytes_per_second,
         peers: topology.nodes().iter().map(peer).collect(),
         security: security.clone(),

@@ -302,7 +302,10 @@ impl Recovery<'_> {
             self.check_empty(&plan)?;
             let incarnation = reports.values().map(|it| it.incarnation).max().unwrap_or(1);
             let is_regressed = reports.values().any(|it| it.is_regressed);
-            let is_applied = |it: &internal::Survivor| it.last.is_none_or(|last| last.node != 0);
+            // A log with only a first host's entry also ends with the node 0, and may stay so after a split.
+            let is_applied = |it: &internal::Survivor| {
+                it.last.is_none_or(|last| last.node != 0 || last.index == 0)
+            };
             let next = roster.without_lost(&self.lost, &plan.only_voters, catalog);
             let (step, result) = if let Some(choice) = plan.choices.get(&catalog) {
                 ended = Some(incarnation);

@@ -215,6 +215,7 @@ class Topology:
 
     def call_succeeded(self, address: str) -> None:
         self._ranks[address] = _Rank.ANSWERED
+        self._asked_at[address] = time.monotonic()
         self._avoid_until.pop(address, None)
 
     def call_failed(self, address: str) -> None:

@@ -127,7 +127,7 @@ fn choose(
     Ok(node.map(|node| Choice { node, replica: None, force }))
 }
 
-/// Whether a log has begun, other than by an interrupted recovery.
+/// Whether a log has begun, other than by an interrupted recovery, or with only a first host's entry.
 fn has_log(replica: &Survivor) -> bool {
     replica.last.is_some_and(|it| it.node != 0)
 }
