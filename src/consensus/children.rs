@@ -112,6 +112,10 @@ pub(crate) async fn campaign(group: Group, transport: Arc<Transport>) {
 }
 
 async fn until_majority_is_open(group: &Group, transport: &Transport) {
+    // A core that has just started has not reported its members yet.
+    while group.latest_members().voter_ids().next().is_none() {
+        sleep(ASK_PAUSE_MIN).await;
+    }
     let (members, own) = (group.latest_members(), group.node().0);
     let (begun, number) = (Instant::now(), group.replica().group());
     let until_open = |voter| async move {

@@ -45,7 +45,7 @@ fn write(cluster: &mut Cluster, prefix: &str) {
 /// Each node has three replicas and the catalog. Prints what each phase costs a node, and returns its
 /// packets and bytes.
 fn life_of_region(nodes: usize) -> BTreeMap<&'static str, [u64; 2]> {
-    let mut cluster = Cluster::start(seed(), Shape { nodes, shards: nodes, ..ZONED });
+    let mut cluster = Cluster::spawn_nodes(seed(), Shape { nodes, shards: nodes, ..ZONED });
     let (at, count) = (format!("-e {}", cluster.endpoints(0)), u32::try_from(nodes).unwrap());
     let mut costs = BTreeMap::new();
     let mut report = |phase, cluster: &Cluster, before: Cost| {
@@ -56,6 +56,8 @@ fn life_of_region(nodes: usize) -> BTreeMap<&'static str, [u64; 2]> {
         eprintln!("| {phase} | {nodes} | {time:.1?} | {sent} | {} KiB | {cpu:.2?} |", bytes >> 10);
         costs.insert(phase, [sent, bytes]);
     };
+    cluster.sleep(2000);
+    cluster.run(&format!("ctl status --fail {at}"));
     cluster.run(&format!("ctl placement status --wait {at}"));
     report("founding", &cluster, Cost::default());
     assert_eq!(opened_replicas(&cluster), 3 * (nodes - 1));
