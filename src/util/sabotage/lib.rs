@@ -77,7 +77,7 @@ bugs! {
     /// A snapshot lacks the first key of every block but the first.
     SnapshotGap: "--workload g-set --nemesis leader-kill --short-log --secs 20",
     /// A replica that restores damaged data takes its members from the configuration.
-    ConfiguredMembers: "--workload g-set --past --nemesis bit-flip --secs 30",
+    ConfiguredMembers: "test disks::a_node_that_lost_its_data_has_no_members_until_it_is_restored",
     /// A restore imports writes of a history that the cluster has given up.
     AbandonedBackup: "--workload g-set --past --regions 2 --secs 5",
     /// A node that drops a replica forgets its vote.
