@@ -16,8 +16,8 @@
 //! Once the roster has hosts, no group is created in this way: most nodes may then lack one that exists.
 //!
 //! In a large region, only the catalog's group begins like that, and the first roster gives the other shards their
-//! hosts. Each of these writes the same first entry ([`begin_log`]), so nobody creates the group. Children begin
-//! similarly ([`crate::children`]).
+//! hosts. Each host writes the same first entry to its own log ([`begin_log`]), so these groups need no creating node.
+//! Nor do the children of a split ([`crate::children`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
