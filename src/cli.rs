@@ -353,7 +353,7 @@ fn run_server(args: &ServerArgs) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!(target: "tombolo::cli", error = hide_secrets(&format!("{error:#}")), "the node stopped");
+            tombolo_log::error!(error = hide_secrets(&format!("{error:#}")), "the node stopped");
             let is_invalid =
                 error.is::<InvalidKeyFile>() || error.is::<KeyProblem>() || error.is::<TlsError>();
             fail(&one_line(&error), if is_invalid { USAGE.into() } else { ExitCode::FAILURE })

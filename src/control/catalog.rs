@@ -47,7 +47,6 @@ pub use self::{
 };
 use crate::placement::{Placement, ShardFacts};
 
-const LOG_TARGET: &str = "tombolo_shard::catalog::write";
 /// Limit on attempts to create a namespace while concurrent creations take its number.
 const CREATE_ATTEMPTS: usize = 32;
 /// Limit on attempts to write a decision while the region's entry changes.
@@ -352,8 +351,7 @@ impl CatalogWriter {
                 operations.push(self.outdate_bases());
             }
             if let WriteOutcome::Written(_) = self.commit(checks, operations, deadline).await? {
-                tracing::warn!(
-                    target: LOG_TARGET,
+                tombolo_log::warn!(
                     region = name,
                     incarnation = member.incarnation,
                     state = ?member.state,

@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! * No part stores its progress. After a crash, the catalog, the roster and the data show what is left to do.
-//! * Log targets begin with `tombolo_shard`, because operators name them in filters and queries.
+//! * Log targets begin with `tombolo_shard`, because operators name them in filters and queries (`tombolo-log`).
 //!
 //! Not here: the rules (`tombolo-core`), the cached catalog and roster (`tombolo-shard`), and calls to other
 //! nodes (`tombolo-service`).

@@ -29,7 +29,6 @@ use tombolo_tasks::Failure;
 pub use self::facts::{OtherNodes, ShardFacts, Unanswered};
 use self::survey::Probed;
 
-const LOG_TARGET: &str = "tombolo_shard::catalog::roster";
 /// Limit on attempts to change the roster while others change it.
 const ATTEMPTS: usize = 16;
 /// How long a large new region waits for its last nodes. Those that start later get their shards in moves.
@@ -100,7 +99,7 @@ impl Placement {
             let (is_changed, _) = shard.execute(ChangeRoster(next), deadline).await?;
             if is_changed {
                 if has_other_nodes {
-                    tracing::info!(target: LOG_TARGET, version, ?nodes, "the nodes of this region have changed");
+                    tombolo_log::info!(version, ?nodes, "the nodes of this region have changed");
                 }
                 return Ok(result);
             }

@@ -36,8 +36,6 @@ pub use self::{
 };
 use crate::placement::Placement;
 
-const LOG_TARGET: &str = "tombolo_shard::split";
-
 /// The regions, other than fenced and removed ones, because of which shards must not split.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnreadyRegions {

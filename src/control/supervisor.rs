@@ -24,7 +24,6 @@ use tombolo_tasks::{Failure, Pass};
 
 use crate::split::{SplitStep, Splits, Splitter};
 
-const LOG_TARGET: &str = "tombolo_shard::supervisor";
 /// The time between two questions to a shard's leader.
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
 /// The time until a drop that has failed is repeated.
@@ -165,7 +164,7 @@ impl Supervisor {
 
     async fn discard(&self, shard: &Shard) -> io::Result<()> {
         let (id, store) = (shard.id(), self.store.clone());
-        tracing::warn!(target: LOG_TARGET, shard = %id, "discarding outdated data to make room for a smaller copy");
+        tombolo_log::warn!(shard = %id, "discarding outdated data to make room for a smaller copy");
         self.shards.close(id).await;
         self.consensus.close(id).await;
         self.consensus.purge_applied(shard.group()).await?;
@@ -192,7 +191,7 @@ impl Supervisor {
         if leads_first {
             shard.group().campaign_when_open();
         }
-        tracing::info!(target: LOG_TARGET, shard = %id, "opened a replica");
+        tombolo_log::info!(shard = %id, "opened a replica");
         Ok(())
     }
 
@@ -245,11 +244,11 @@ impl Supervisor {
         pass: &Pass<'_>,
     ) -> io::Result<()> {
         self.begin(DropStep::DeleteData).await;
-        tracing::info!(target: LOG_TARGET, shard = %id, leader = %answer.leader, "a replica has moved: deleting its data");
+        tombolo_log::info!(shard = %id, leader = %answer.leader, "a replica has moved: deleting its data");
         let store = self.store.clone();
         tombolo_tasks::blocking(move || store.drop_shard(id)).await.map_err(io::Error::other)?;
         self.begin(DropStep::DropLog).await;
-        tracing::info!(target: LOG_TARGET, shard = %id, "a replica has moved: deleting its log entries");
+        tombolo_log::info!(shard = %id, "a replica has moved: deleting its log entries");
         while !self.consensus.drop_log(id, &answer).await? {
             sleep(ASK_INTERVAL).await;
             if !self.is_unassigned(id) {
@@ -257,7 +256,7 @@ impl Supervisor {
             }
             answer = self.ask_leader(id, pass).await.unwrap_or(answer);
         }
-        tracing::info!(target: LOG_TARGET, shard = %id, "dropped a replica");
+        tombolo_log::info!(shard = %id, "dropped a replica");
         Ok(())
     }
 
@@ -287,7 +286,7 @@ impl Supervisor {
         let store = self.store.clone();
         tombolo_tasks::blocking(move || store.drop_shard(id)).await.map_err(io::Error::other)?;
         self.consensus.drop_whole_log(id).await?;
-        tracing::info!(target: LOG_TARGET, shard = %id, "dropped a shard that has split");
+        tombolo_log::info!(shard = %id, "dropped a shard that has split");
         Ok(())
     }
 

@@ -39,8 +39,6 @@ use crate::{
 pub use tombolo_control::{DropStep, SplitStep};
 pub use tombolo_encryption::forbid_core_dumps;
 
-/// Also of the modules below this one, because operators name it in queries.
-const LOG_TARGET: &str = module_path!();
 /// Time limit for transferring leadership after data was found damaged.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for the exit of the process after a part of the node failed.

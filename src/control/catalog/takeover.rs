@@ -16,8 +16,6 @@ use tombolo_shard::ShardError;
 
 use super::{CatalogWriter, put, unchanged};
 
-const LOG_TARGET: &str = "tombolo_shard::policy::lease::failover";
-
 impl CatalogWriter {
     /// Replaces the home of this epoch, unless the epoch has ended or this region is no better. Only on
     /// the leader of the catalog's shard.
@@ -60,8 +58,7 @@ impl CatalogWriter {
         let outcome = self.commit(checks, operations, deadline).await?;
         let is_written = matches!(outcome, WriteOutcome::Written(_));
         if is_written {
-            tracing::warn!(
-                target: LOG_TARGET,
+            tombolo_log::warn!(
                 %namespace,
                 from = topology.region_name(failover.from),
                 epoch = %failover.writers.epoch,

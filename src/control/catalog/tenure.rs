@@ -17,7 +17,6 @@ use tombolo_shard::{Consistency, ShardError, catalog::wait_end};
 
 use super::{CatalogError, CatalogWriter, put};
 
-const LOG_TARGET: &str = "tombolo_shard::catalog::write::tenure";
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// How long a change waits for a handover: longer than links take to connect.
 const HANDOVER_WAIT: Duration = Duration::from_secs(10);
@@ -179,7 +178,7 @@ impl CatalogWriter {
         let entry =
             put(Tenure::catalog_key(tenure.rank()), tenure.to_entry(&self.shards.topology().key));
         let checks = self.no_later_claim(&candidate.succession);
-        tracing::info!(target: LOG_TARGET, ?tenure, "writing this region's tenure as the catalog's home");
+        tombolo_log::info!(?tenure, "writing this region's tenure as the catalog's home");
         self.commit(checks, std::iter::once(entry).chain(range).collect(), deadline).await?;
         self.shards.reload_catalog()
     }

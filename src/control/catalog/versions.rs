@@ -22,7 +22,6 @@ use tombolo_shard::catalog::PolicyView;
 
 use super::{CatalogError, CatalogWriter, Entry, HistoryEntry, REFUSED, put, unchanged};
 
-const LOG_TARGET: &str = "tombolo_shard::catalog::write::versions";
 /// Limit on attempts to commit while the leader changes.
 pub(super) const ATTEMPTS: usize = 8;
 const COMMENT_BYTES_MAX: usize = 500;
@@ -469,7 +468,7 @@ impl CatalogWriter {
         if is_written {
             let (namespace, user) = (&change.name, &change.author.user);
             let entry = entry.catalog_key();
-            tracing::info!(target: LOG_TARGET, namespace, user, ?entry, "an operator changed a namespace's policy");
+            tombolo_log::info!(namespace, user, ?entry, "an operator changed a namespace's policy");
         }
         Ok(is_written)
     }

@@ -35,7 +35,6 @@ use tombolo_tasks::blocking;
 
 use self::{drops::DropTimer, files::PurgeError};
 
-const LOG_TARGET: &str = "tombolo_shard::policy::erasure";
 /// The time between two searches for erasures.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// A purge begins this long after an erasure. Meanwhile, the other shards erase the namespace, and
@@ -124,7 +123,7 @@ impl Purges {
         due.retain(|_, (replica, _)| replica.check_open().is_ok() && !replica.is_sealed());
         let (time, mut changed) = (self.shards.clock().now(), Notes::new());
         for (namespace, freed_bytes) in freed {
-            tracing::info!(target: LOG_TARGET, %namespace, freed_bytes, "purged an erased namespace from the files");
+            tombolo_log::info!(%namespace, freed_bytes, "purged an erased namespace from the files");
             let mut note = notes.get(&namespace).cloned().unwrap_or_default();
             let shards = due.iter().filter(|((erased, _), _)| *erased == namespace);
             note.shards.extend(shards.map(|(&(_, shard), &(_, purged))| (shard, purged)));
@@ -153,7 +152,7 @@ impl Purges {
         }
         let shards = Vec::from_iter(marks.iter().map(|mark| mark.shard.0));
         self.with_store(move |store| store.clear_drop_marks(&marks)).await?;
-        tracing::info!(target: LOG_TARGET, ?shards, "purged dropped replicas from the files");
+        tombolo_log::info!(?shards, "purged dropped replicas from the files");
         Ok(())
     }
 

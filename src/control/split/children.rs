@@ -7,8 +7,6 @@ use tombolo_tasks::blocking;
 
 use super::wait::Wait;
 
-const LOG_TARGET: &str = "tombolo_shard::split::children";
-
 /// The children of one shard on this node.
 pub(super) struct Children<'a> {
     pub(super) shards: &'a Shards,
@@ -36,7 +34,7 @@ impl Children<'_> {
     pub(super) async fn build(&self, parent: &Shard, members: FirstMembers) -> Result<(), Wait> {
         let (store, ids) = (parent.store().clone(), self.unbuilt());
         blocking(move || store.build_children(&ids, Some(members.stored))).await?;
-        tracing::info!(target: LOG_TARGET, shard = %parent.id(), "built the children of a shard");
+        tombolo_log::info!(shard = %parent.id(), "built the children of a shard");
         Ok(())
     }
 
@@ -55,7 +53,7 @@ impl Children<'_> {
                 if parent.is_leader() {
                     child.group().campaign_when_open();
                 }
-                tracing::info!(target: LOG_TARGET, shard = %id, parent = %parent.id(), "started a child");
+                tombolo_log::info!(shard = %id, parent = %parent.id(), "started a child");
             }
         }
         Ok(())

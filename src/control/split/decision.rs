@@ -8,7 +8,7 @@ use tombolo_core::{
     split::SplitDecision,
 };
 
-use super::{LOG_TARGET, Splits};
+use super::Splits;
 use crate::placement::{NodesError, Placement};
 
 impl Splits {
@@ -96,9 +96,9 @@ impl Splits {
         };
         let [before, after] = self.placement.change_roster(deadline, change).await?;
         if before.count < after.count {
-            tracing::info!(target: LOG_TARGET, shards = after.count, "this region begins to split its shards");
+            tombolo_log::info!(shards = after.count, "this region begins to split its shards");
         } else if after.count < before.count {
-            tracing::info!(target: LOG_TARGET, shards = after.count, "the split is cancelled");
+            tombolo_log::info!(shards = after.count, "the split is cancelled");
         }
         Ok([before, after])
     }

@@ -14,7 +14,6 @@ use tombolo_tasks::{blocking, time_at_rate};
 
 use super::wait::Wait;
 
-const LOG_TARGET: &str = "tombolo_shard::split::prepare";
 /// The pause while the data store is behind with its own work.
 const BUSY_PAUSE: Duration = Duration::from_millis(50);
 /// Shorter waits for the data store are a normal part of a copy.
@@ -165,7 +164,7 @@ async fn check_room(shards: &Shards, shard: &Shard) -> Result<(), Wait> {
 /// Deletes a replica's copy, if it has one.
 pub(super) async fn abandon(shard: &Shard) -> Result<(), Wait> {
     if shard.store().preparation().is_some() {
-        tracing::info!(target: LOG_TARGET, shard = %shard.id(), "abandoning the copy for a split");
+        tombolo_log::info!(shard = %shard.id(), "abandoning the copy for a split");
         let store = shard.store().clone();
         blocking(move || store.abandon_preparation()).await?;
     }

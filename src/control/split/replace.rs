@@ -9,8 +9,6 @@ use tombolo_shard::Shards;
 use super::{ShardSplit, SplitPhase, SplitStep, Splits, seal::is_absent};
 use crate::placement::{NodesError, Placement};
 
-const LOG_TARGET: &str = "tombolo_shard::split::replace";
-
 impl Splits {
     /// The nodes whose next report may let this one flush for a seal, or seal or replace a shard.
     pub fn awaited_nodes(&self) -> BTreeSet<NodeId> {
@@ -53,9 +51,12 @@ impl Splits {
                 .change_roster(Instant::now() + Placement::CHANGE_TIMEOUT, replace)
                 .await?
             {
-                tracing::info!(target: LOG_TARGET, shard = %parent, children = ?children.map(|it| it.0), "a shard has split");
+                tombolo_log::info!(shard = %parent, children = ?children.map(|it| it.0), "a shard has split");
                 if !shards.roster().is_splitting() {
-                    tracing::info!(target: LOG_TARGET, shards = shards.wanted_count(), "this region has split its shards");
+                    tombolo_log::info!(
+                        shards = shards.wanted_count(),
+                        "this region has split its shards"
+                    );
                 }
             }
         }

@@ -13,7 +13,6 @@ use tombolo_shard::Shard;
 
 use super::{ShardSplit, SplitPhase, SplitStep, Splits, prepare::Rules, wait::Wait};
 
-const LOG_TARGET: &str = "tombolo_shard::split::seal";
 /// One late probe must not cost a node its copy.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 const SEAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -95,7 +94,7 @@ pub(super) async fn seal(
     let (outcome, revision) = shard.execute(seal, Instant::now() + SEAL_TIMEOUT).await?;
     outcome.map_err(Wait::Refused)?;
     shard.group().announce(revision.index);
-    tracing::info!(target: LOG_TARGET, shard = %id, term = revision.term, index = revision.index, "sealed a shard");
+    tombolo_log::info!(shard = %id, term = revision.term, index = revision.index, "sealed a shard");
     Ok(())
 }
 

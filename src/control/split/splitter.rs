@@ -18,7 +18,6 @@ use super::{
     wait::Wait,
 };
 
-const LOG_TARGET: &str = "tombolo_shard::split::splitter";
 /// The time until a step that had to wait is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The same after a refusal or a failure, which may cost a log entry each time.
@@ -215,10 +214,10 @@ impl<'a> Splitter<'a> {
         let shard = self.id;
         match Some(phase).filter(|it| std::mem::replace(&mut self.phase, *it) != *it) {
             Some(SplitPhase::Preparing) => {
-                tracing::info!(target: LOG_TARGET, %shard, bytes, "preparing a split")
+                tombolo_log::info!(%shard, bytes, "preparing a split")
             }
             Some(SplitPhase::Prepared) => {
-                tracing::info!(target: LOG_TARGET, %shard, "prepared a split")
+                tombolo_log::info!(%shard, "prepared a split")
             }
             Some(SplitPhase::Queued | SplitPhase::Sealed) | None => {}
         }
@@ -228,7 +227,7 @@ impl<'a> Splitter<'a> {
         if let Some((reason, since)) = &mut self.wait
             && since.take_if(|it| LOGGED_WAIT_MIN <= it.elapsed()).is_some()
         {
-            tracing::info!(target: LOG_TARGET, %shard, %reason, "a split is waiting");
+            tombolo_log::info!(%shard, %reason, "a split is waiting");
         }
     }
 }

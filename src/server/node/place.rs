@@ -20,7 +20,6 @@ use tombolo_shard::{
 use tombolo_storage::ShardStore;
 use tombolo_tasks::Tasks;
 
-use super::LOG_TARGET;
 use crate::{
     assignment,
     config::{self, Config},
@@ -89,8 +88,7 @@ fn check_roster(config: &Config, topology: &Topology, roster: &Roster) -> anyhow
     let unknown: Vec<u64> = config.nodes.iter().filter(is_unknown).map(|node| node.id).collect();
     // A node that has joined knows the nodes of that moment.
     if roster.version > 0 && !unknown.is_empty() && !assignment::has_joined(&config.data_dir) {
-        tracing::warn!(
-            target: LOG_TARGET,
+        tombolo_log::warn!(
             nodes = ?unknown,
             "[[nodes]] lists nodes that are not in this region: it was only used for the first start, \
              and new nodes must be started with --join"
@@ -119,7 +117,7 @@ pub(super) async fn find_nodes(
         match assignment::ask_for_nodes(config, address, security, &directory.id).await {
             Ok(found) => topology.nodes = nodes(&found),
             Err(error) => {
-                tracing::warn!(target: LOG_TARGET, address, %error, "cannot ask for the region's nodes");
+                tombolo_log::warn!(address, %error, "cannot ask for the region's nodes");
             }
         }
     }

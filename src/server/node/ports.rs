@@ -34,7 +34,7 @@ use tombolo_service::{
 };
 use tonic::{Status, body::Body, service::Routes};
 
-use super::{LOG_TARGET, Node, SetLogFilter};
+use super::{Node, SetLogFilter};
 use crate::{assignment, config::Config, readiness, reflection};
 
 /// A connection to the HTTP port ends after this time without a request.
@@ -90,7 +90,7 @@ impl Ports {
                 let _cut = cut.drop_guard();
                 let server = tombolo_net::server().add_routes(services.into());
                 if let Err(error) = server.serve_with_incoming(port.into_stream()).await {
-                    tracing::error!(target: LOG_TARGET, %error, port = "raft", "serving the port failed");
+                    tombolo_log::error!(%error, port = "raft", "serving the port failed");
                 }
             })
         })
@@ -199,8 +199,7 @@ impl Node {
             let reports = report_protection(backend.nodes(), self.audit_log.clone(), stop());
             self.tasks.spawn("protection report", reports);
         } else if config.tls.is_required() {
-            tracing::warn!(
-                target: LOG_TARGET,
+            tombolo_log::warn!(
                 "access control is off: everyone who reaches this node may read and change everything; \
                  to turn it on, name an administrator in access.admins"
             );
@@ -334,7 +333,7 @@ impl Node {
         let tasks = self.tasks.clone();
         self.tasks.spawn("port", async move {
             if let Err(error) = server.await {
-                tracing::error!(target: LOG_TARGET, %error, port, "serving the port failed");
+                tombolo_log::error!(%error, port, "serving the port failed");
                 tasks.fail(&format!("serving the {port} port: {error}"));
             }
         });

@@ -25,7 +25,7 @@ use tombolo_storage::Store;
 use tombolo_tasks::Tasks;
 
 use super::{
-    LOG_TARGET, Node, SetLogFilter, load_cluster_keys, open_clock_offset,
+    Node, SetLogFilter, load_cluster_keys, open_clock_offset,
     place::{consensus_config, find_nodes, has_own_writes, settle_join, topology},
     ports::Ports,
 };
@@ -54,7 +54,7 @@ impl Node {
         let master_key = CheckedKey::read(config).await?;
         let keys = load_cluster_keys(config, &master_key)?;
         for warning in keys.warnings.iter().chain(&budget_warning(config.memory_bytes)) {
-            tracing::warn!(target: LOG_TARGET, "{warning}");
+            tombolo_log::warn!("{warning}");
         }
         let clock_offset = open_clock_offset(config)?;
         let all_tasks = Tasks::default();
@@ -293,11 +293,11 @@ impl Data {
         consensus.follow(&shards.watch_located_nodes());
 
         if let Err(error) = shards.reload_catalog() {
-            tracing::error!(target: LOG_TARGET, %error, "cannot read the catalog");
+            tombolo_log::error!(%error, "cannot read the catalog");
         }
         if let Err(error) = shards.reload_access_policy() {
             // Clients are refused until it can be read.
-            tracing::error!(target: LOG_TARGET, %error, "cannot read users, roles and tokens");
+            tombolo_log::error!(%error, "cannot read users, roles and tokens");
         }
         Ok(Self { log, store, directory_id, consensus, clock, headroom, shards, states_join })
     }
@@ -334,7 +334,7 @@ fn raise_file_limit() {
     if current != maximum
         && setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).is_err()
     {
-        tracing::warn!(target: LOG_TARGET, ?current, "cannot raise the limit on open files");
+        tombolo_log::warn!(?current, "cannot raise the limit on open files");
     }
 }
 

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use tombolo_audit::Event;
 use tombolo_tasks::blocking;
 
-use super::{LOG_TARGET, Node};
+use super::Node;
 use crate::config::Config;
 
 /// Time limit for each step of a stop after the drain.
@@ -30,7 +30,7 @@ impl SlowStep {
     async fn run(self, warning: &str, step: impl Future<Output = ()>) {
         let mut step = pin!(step);
         if timeout(CLOSE_TIMEOUT, &mut step).await.is_err() {
-            tracing::warn!(target: LOG_TARGET, "{warning}");
+            tombolo_log::warn!("{warning}");
             if self == Self::Wait {
                 step.await;
             }
@@ -73,12 +73,12 @@ impl Node {
 
     /// Hands over the leadership, and ends requests, links and Raft groups.
     async fn drain(&self, config: &Config, slow: SlowStep) {
-        tracing::info!(target: LOG_TARGET, timeout = ?config.drain.timeout, "draining");
+        tombolo_log::info!(timeout = ?config.drain.timeout, "draining");
         self.checks.start_drain();
         tokio::time::sleep(config.drain.initial_wait).await;
         let shards = self.consensus.transfer_leadership(config.drain.timeout).await;
         if shards > 0 {
-            tracing::warn!(target: LOG_TARGET, shards, "leadership was not transferred in time");
+            tombolo_log::warn!(shards, "leadership was not transferred in time");
         }
         self.admission.start_drain();
         self.stop_streams.cancel();
@@ -87,7 +87,7 @@ impl Node {
         slow.run("the Raft groups did not stop in time", self.consensus.shutdown()).await;
         self.shards().end_waits_for_entries();
         if timeout(config.drain.timeout, self.tasks.wait()).await.is_err() {
-            tracing::warn!(target: LOG_TARGET, "some streams did not end in time");
+            tombolo_log::warn!("some streams did not end in time");
         }
         self.cut_connections.cancel();
     }

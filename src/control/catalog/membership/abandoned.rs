@@ -14,8 +14,6 @@ use tombolo_shard::Shard;
 
 use crate::catalog::{CatalogError, CatalogWriter};
 
-const LOG_TARGET: &str = "tombolo_shard::catalog::membership::abandoned";
-
 /// Runs on the leader of `shard`. Namespaces with a policy are disowned instead ([`Step::Disown`]).
 pub(super) async fn review_abandoned(
     catalog: &CatalogWriter,
@@ -51,8 +49,7 @@ pub(super) async fn review_abandoned(
         }
         if let Some(recorded) = shard.store().policy(id).filter(|it| it.stage == Stage::Returning) {
             shard.take_step(&recorded, Step::Reset(VersionVector::new()), deadline).await?;
-            tracing::warn!(
-                target: LOG_TARGET,
+            tombolo_log::warn!(
                 shard = %shard.id(),
                 namespace = %id,
                 "the cluster has no such namespace: `tombolo ctl region review` lists its values"

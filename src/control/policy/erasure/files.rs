@@ -17,7 +17,6 @@ use tombolo_tasks::{Failure, blocking};
 
 use super::{Due, Purges, erasures_of, results};
 
-const LOG_TARGET: &str = "tombolo_shard::policy::erasure::files";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A wait is reported after this time.
 const QUIET_TIME: Duration = Duration::from_secs(10);
@@ -186,7 +185,7 @@ impl Purges {
     /// Waits for a moment. Reports `what` as the cause of the delay if the wait began long ago.
     async fn pause(&self, since: Instant, what: &str) {
         if QUIET_TIME <= since.elapsed() && self.set_delay(what) {
-            tracing::warn!(target: LOG_TARGET, waits_for = what, "the purge of erased or dropped data is delayed");
+            tombolo_log::warn!(waits_for = what, "the purge of erased or dropped data is delayed");
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -200,7 +199,7 @@ impl Purges {
         };
         // The worker warns of the other failures.
         if self.set_delay(cause) && is_full {
-            tracing::warn!(target: LOG_TARGET, %error, "cannot purge erased or dropped data, will retry");
+            tombolo_log::warn!(%error, "cannot purge erased or dropped data, will retry");
         }
         Failure::of(error).expected_if(is_full)
     }
