@@ -167,7 +167,7 @@ impl Shard {
         }
         let verdict = match recorded.check_write(write.keys()) {
             Ok(()) if self.topology().lacks_encryption_for(namespace) => Err(Refusal::Seeding),
-            Ok(()) => self.check_confirmed(&recorded, deadline).await,
+            Ok(()) => self.leases().check_confirmed(&recorded, deadline).await,
             refused => refused,
         };
         let Err(refusal) = verdict else { return Ok(()) };

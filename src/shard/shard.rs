@@ -23,7 +23,7 @@ use crate::{
     locks::LockTerms,
     metrics::Timings,
     peers::PeerFrontiers,
-    policy::{Urgent, lease::Leases, waits::Waits},
+    policy::{Urgent, lease::LeaseState, waits::Waits},
     trust::Trust,
     write::{Turns, WriteTraces},
 };
@@ -82,7 +82,7 @@ pub(crate) struct Inner {
     pub(crate) scrubbing: tokio::sync::Mutex<()>,
     pub(crate) readings: Readings,
     pub(crate) in_place: Mutex<Marks>,
-    pub(crate) leases: Leases,
+    pub(crate) leases: LeaseState,
     pub(crate) lock_terms: LockTerms,
     pub(crate) queue: Queue,
     /// See [`Shard::send_at_once`].
@@ -124,7 +124,7 @@ impl Shard {
             scrubbing: tokio::sync::Mutex::new(()),
             readings: Readings::default(),
             in_place: Mutex::default(),
-            leases: Leases::default(),
+            leases: LeaseState::default(),
             lock_terms: LockTerms::default(),
             queue: Queue::default(),
             urgent: watch::Sender::default(),

@@ -80,7 +80,7 @@ impl CatalogWriter {
         deadline: Instant,
     ) -> Result<(), PolicyError> {
         let catalog = self.shards.catalog_shard();
-        let mut heard = catalog.answering_holders(namespace, deadline).await;
+        let mut heard = catalog.leases().answering_holders(namespace, deadline).await;
         if catalog.is_sealed()
             && let Some(others) = self.placement.other_nodes()
         {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tombolo_core::{
-    Actor, Member, Members, NamespaceId, RegionId, ShardId,
+    Actor, Member, MemberState, Members, NamespaceId, RegionId, ShardId,
     codec::{Codec, DecodeError, Reader, Writer},
     policy::{Stage, Standing},
 };
@@ -36,7 +36,8 @@ pub trait OtherNodes: Send + Sync {
         deadline: Instant,
     ) -> BoxFuture<'_, BTreeMap<ShardId, ShardFacts>>;
 
-    /// [`Shard::answering_holders`] in the shard that has succeeded the catalog's; empty if it has no leader.
+    /// [`tombolo_shard::lease::Leases::answering_holders`] in the shard that has succeeded the catalog's;
+    /// empty if it has no leader.
     fn ask_answering_holders(
         &self,
         namespace: NamespaceId,
@@ -92,7 +93,7 @@ impl ShardFacts {
             writers,
             stages: policies.iter().map(|(&id, it)| (id, it.stage)).collect(),
             copying: policies.into_keys().filter(|&id| is_copying(shard, id)).collect(),
-            is_working: shard.is_working(),
+            is_working: !shard.is_leaderless() && member.state == MemberState::Active,
         }
     }
 

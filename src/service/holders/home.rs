@@ -170,7 +170,8 @@ impl RegionCalls {
             Some(Reason::RegionUnreachable)
                 if shard.is_leader() && shard.stamp(namespace).epoch == recorded.epoch() =>
             {
-                let confirmed = shard.check_confirmed(recorded, halfway_to(deadline)).await;
+                let confirmed =
+                    shard.leases().check_confirmed(recorded, halfway_to(deadline)).await;
                 return confirmed
                     .err()
                     .map_or(status, |it| self.gateway.status(shard.refused(namespace, it)));

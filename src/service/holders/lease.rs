@@ -51,7 +51,7 @@ pub(super) async fn serve(
     require_unsealed(gateway, shard)?;
     let confirm = |asked: &internal::NamespaceEpoch| {
         let (namespace, epoch) = (NamespaceId(asked.namespace), Epoch::from_bits(asked.epoch));
-        let confirmed = shard.confirm(caller, namespace, epoch)?;
+        let confirmed = shard.leases().confirm(caller, namespace, epoch)?;
         Some(internal::Confirmation {
             namespace: asked.namespace,
             silence_ms: u64::try_from(confirmed.silence.as_millis()).unwrap_or(u64::MAX),
@@ -77,7 +77,7 @@ async fn renew(regions: &RegionCalls, shard: &Shard) {
     let (mut calls, mut called) = (FuturesUnordered::new(), BTreeSet::new());
     let mut worker = lease_worker(&regions.gateway, shard, "leases");
     while let Some(mut pass) = worker.next_pass().await {
-        let Some(inquiries) = shard.inquiries() else { continue };
+        let Some(inquiries) = shard.leases().inquiries() else { continue };
         // The replies arrive during the pause, so it is a part of the pass.
         pass.pause_for(Duration::ZERO);
         let due = inquiries.into_iter().filter(|it| called.insert(it.region));
@@ -85,7 +85,7 @@ async fn renew(regions: &RegionCalls, shard: &Shard) {
         let mut pause = std::pin::pin!(async {
             tokio::time::sleep(URGENT_INTERVAL).await;
             let rest = INTERVAL.saturating_sub(URGENT_INTERVAL);
-            let _ = tokio::time::timeout(rest, shard.wait_for_lease_demand()).await;
+            let _ = tokio::time::timeout(rest, shard.leases().wait_for_demand()).await;
         });
         loop {
             // Cancellation safe: both futures are kept.
@@ -129,7 +129,7 @@ async fn ask(regions: &RegionCalls, shard: &Shard, inquiry: Inquiry) -> RegionId
         is_holding: it.holding,
     };
     let confirmations: Vec<_> = reply.confirmations.iter().map(decode).collect();
-    shard.record_confirmations(&inquiry, &confirmations);
+    shard.leases().record_confirmations(&inquiry, &confirmations);
     region
 }
 
@@ -137,11 +137,11 @@ async fn ask(regions: &RegionCalls, shard: &Shard, inquiry: Inquiry) -> RegionId
 async fn watch_homes(gateway: &Gateway, shard: &Shard) {
     let mut worker = lease_worker(gateway, shard, "failovers");
     while let Some(mut pass) = worker.next_pass().await {
-        if shard.inquiries().is_none() {
+        if shard.leases().inquiries().is_none() {
             continue;
         }
         pass.pause_for(INTERVAL / 2);
-        for (namespace, epoch) in shard.silent_homes() {
+        for (namespace, epoch) in shard.leases().silent_homes() {
             let reported = report_silence(gateway, namespace, epoch).await.map_err(failure_of);
             if pass.check_in(shard.id(), "begin an automatic failover", reported).is_none() {
                 break;

@@ -54,7 +54,7 @@ impl Question for ReportProgress {
     }
 }
 
-/// Asks for [`Shard::answering_holders`].
+/// Asks for [`tombolo_shard::lease::Leases::answering_holders`].
 #[derive(Clone, prost::Message)]
 pub(crate) struct AnsweringHolders {
     #[prost(uint32, tag = "1")]
@@ -79,7 +79,7 @@ impl Question for AnsweringHolders {
         shard: &Shard,
         deadline: Instant,
     ) -> Result<Regions, Status> {
-        let regions = shard.answering_holders(NamespaceId(self.namespace), deadline).await;
+        let regions = shard.leases().answering_holders(NamespaceId(self.namespace), deadline).await;
         Ok(Regions { numbers: regions.iter().map(|it| it.0.into()).collect() })
     }
 }

@@ -56,9 +56,16 @@ pub struct Inquiry {
     sent_at: Instant,
 }
 
+/// The leases of one shard: those that it needs, and those that it confirms.
+#[derive(Clone, Copy)]
+pub struct Leases<'a> {
+    shard: &'a Shard,
+    state: &'a LeaseState,
+}
+
 /// The confirmations that one shard has received.
 #[derive(Debug, Default)]
-pub struct Leases {
+pub(crate) struct LeaseState {
     namespaces: Mutex<BTreeMap<NamespaceId, Lease>>,
     /// A request waits for a lease.
     demand: Notify,
@@ -99,6 +106,12 @@ fn isolation_after(recorded: &Recorded) -> Duration {
 }
 
 impl Shard {
+    pub fn leases(&self) -> Leases<'_> {
+        Leases { shard: self, state: &self.inner.leases }
+    }
+}
+
+impl Leases<'_> {
     /// Checks that this region is not isolated, if the policy cares. Only on the leader. If the lease is
     /// missing, as after an election or in a new epoch, asks for it and waits briefly.
     ///
@@ -107,7 +120,7 @@ impl Shard {
     /// # Errors
     /// [`Refusal::Isolated`].
     pub async fn check_confirmed(
-        &self,
+        self,
         recorded: &Recorded,
         deadline: Instant,
     ) -> Result<(), Refusal> {
@@ -118,8 +131,8 @@ impl Shard {
         Box::pin(self.wait_confirmed(recorded, deadline)).await
     }
 
-    async fn wait_confirmed(&self, recorded: &Recorded, deadline: Instant) -> Result<(), Refusal> {
-        let (leases, stamp, now) = (&self.inner.leases, recorded.stamp(), Instant::now());
+    async fn wait_confirmed(self, recorded: &Recorded, deadline: Instant) -> Result<(), Refusal> {
+        let (stamp, now) = (recorded.stamp(), Instant::now());
         let lacking_since = self.with_lease(recorded, |lease| {
             lease.lacking.take_if(|it| it.0 != stamp);
             lease.lacking.get_or_insert((stamp, now)).1
@@ -127,47 +140,47 @@ impl Shard {
         let wait_ends = lacking_since.ok_or(Refusal::Isolated)? + WAIT_MAX;
         // The caller needs time to receive the refusal.
         let until = wait_ends.min(now + deadline.saturating_duration_since(now) / 2);
-        let mut answered = leases.answered.subscribe();
+        let mut answered = self.state.answered.subscribe();
         while !self.is_confirmed(recorded) {
-            if self.is_sealed() {
+            if self.shard.is_sealed() {
                 return Err(Refusal::Isolated);
             }
             if until <= Instant::now() {
                 self.report_isolation(recorded);
                 return Err(Refusal::Isolated);
             }
-            leases.demand.notify_one();
+            self.state.demand.notify_one();
             // Cancellation safe: both branches only wait.
             tokio::select! {
                 _ = tokio::time::timeout_at(until, answered.changed()) => {}
-                _ = self.sealed() => {}
+                _ = self.shard.sealed() => {}
             }
         }
         Ok(())
     }
 
     /// Whether this leader would refuse a write as isolated, although it has had the time to ask for a lease.
-    pub fn is_isolated(&self, recorded: &Recorded) -> bool {
+    pub fn is_isolated(self, recorded: &Recorded) -> bool {
         needs_lease(recorded)
             && recorded.stage == Stage::Holding
             && self.with_lease(recorded, |it| WAIT_MAX <= it.began_at.elapsed()) == Some(true)
-            && self.group().has_quorum(QUORUM_AGE_MAX)
+            && self.shard.group().has_quorum(QUORUM_AGE_MAX)
             && !self.is_confirmed(recorded)
     }
 
-    fn report_isolation(&self, recorded: &Recorded) {
+    fn report_isolation(self, recorded: &Recorded) {
         let was_reported =
             self.with_lease(recorded, |it| std::mem::replace(&mut it.is_reported, true));
         if was_reported == Some(false) {
             tracing::warn!(
-                shard = %self.id(),
+                shard = %self.shard.id(),
                 namespace = %recorded.version().namespace,
                 "refusing writes, because no majority of the holders confirms this region"
             );
         }
     }
 
-    fn is_confirmed(&self, recorded: &Recorded) -> bool {
+    fn is_confirmed(self, recorded: &Recorded) -> bool {
         let stamp = recorded.stamp();
         let is_valid = |(of, until): (Stamp, Instant)| of == stamp && Instant::now() < until;
         if self.with_lease(recorded, |lease| lease.verdict).flatten().is_some_and(is_valid) {
@@ -176,7 +189,7 @@ impl Shard {
         let (namespace, now) = (recorded.version().namespace, Instant::now());
         let answers = self.with_lease(recorded, |it| (it.term, it.answers.clone()));
         let Some((term, answers)) = answers else { return false };
-        let quorum = self.with_standing(namespace, |it, _| it.quorum(|it| answers.has(it)));
+        let quorum = self.shard.with_standing(namespace, |it, _| it.quorum(|it| answers.has(it)));
         let confirmed_at = quorum.and_then(|quorum| answers.confirmed_at(&quorum, now));
         let Some(confirmed_at) = confirmed_at else { return false };
         let verdict = (stamp, (confirmed_at + isolation_after(recorded)).min(now + VERDICT_TIME));
@@ -191,24 +204,20 @@ impl Shard {
     }
 
     /// The present term, if this node leads the shard. A sealed shard neither has nor confirms a lease.
-    fn leading_term(&self) -> Option<u64> {
-        if self.is_sealed() {
+    fn leading_term(self) -> Option<u64> {
+        if self.shard.is_sealed() {
             return None;
         }
-        let leadership = self.group().leadership();
+        let leadership = self.shard.group().leadership();
         let leadership = leadership.borrow();
         leadership.is_leader.then_some(leadership.term)
     }
 
     /// Calls `change` with the lease of the present term and of the epoch of `recorded`; `None` if this
     /// node does not lead, or has begun a later epoch.
-    fn with_lease<T>(
-        &self,
-        recorded: &Recorded,
-        change: impl FnOnce(&mut Lease) -> T,
-    ) -> Option<T> {
+    fn with_lease<T>(self, recorded: &Recorded, change: impl FnOnce(&mut Lease) -> T) -> Option<T> {
         let (term, epoch) = (self.leading_term()?, recorded.epoch());
-        let mut leases = self.inner.leases.namespaces.lock();
+        let mut leases = self.state.namespaces.lock();
         let new = || Lease::new(term, epoch);
         let lease = leases.entry(recorded.version().namespace).or_insert_with(new);
         if (lease.term, lease.epoch) < (term, epoch) {
@@ -218,46 +227,48 @@ impl Shard {
     }
 
     /// The namespaces for which this shard needs confirmations.
-    fn leased(&self) -> BTreeMap<NamespaceId, Arc<Recorded>> {
-        let mut policies = self.store().policies_with_duties();
+    fn leased(self) -> BTreeMap<NamespaceId, Arc<Recorded>> {
+        let mut policies = self.shard.store().policies_with_duties();
         policies.retain(|_, it| needs_lease(it) && it.stage == Stage::Holding);
         policies
     }
 
     /// The inquiries to send now, one for each region; `None` if this node needs no leases for the shard.
-    pub fn inquiries(&self) -> Option<Vec<Inquiry>> {
+    pub fn inquiries(self) -> Option<Vec<Inquiry>> {
         let (leased, term) = (self.leased(), self.leading_term());
-        self.inner.leases.namespaces.lock().retain(|id, _| leased.contains_key(id));
+        self.state.namespaces.lock().retain(|id, _| leased.contains_key(id));
         let term = term.filter(|_| !leased.is_empty())?;
-        if self.own_member().state != MemberState::Active
-            || !self.group().has_quorum(QUORUM_AGE_MAX)
+        if self.shard.own_member().state != MemberState::Active
+            || !self.shard.group().has_quorum(QUORUM_AGE_MAX)
         {
             // It cannot write, so a home must fall silent.
             return Some(Vec::new());
         }
-        let (members, sent_at) = (self.store().members(), Instant::now());
+        let (members, sent_at) = (self.shard.store().members(), Instant::now());
         let inquiry = |region: RegionId| {
             let held = leased.iter().filter(|(_, it)| it.version().holds(region));
             let epochs: BTreeMap<_, _> = held.map(|(&id, it)| (id, it.epoch())).collect();
             let is_asked = !epochs.is_empty() && !members.get(region).state.is_excluded();
             is_asked.then_some(Inquiry { region, epochs, term, sent_at })
         };
-        Some(self.known_regions(&members).into_iter().filter_map(inquiry).collect())
+        Some(self.shard.known_regions(&members).into_iter().filter_map(inquiry).collect())
     }
 
     /// Waits until a request lacks a lease.
     ///
     /// Cancellation safe: it only waits.
-    pub async fn wait_for_lease_demand(&self) {
-        self.inner.leases.demand.notified().await;
+    pub async fn wait_for_demand(self) {
+        self.state.demand.notified().await;
     }
 
     /// Records the reply to an inquiry, which is empty if the call has failed.
-    pub fn record_confirmations(&self, inquiry: &Inquiry, confirmations: &[Confirmation]) {
+    pub fn record_confirmations(self, inquiry: &Inquiry, confirmations: &[Confirmation]) {
         for confirmation in confirmations {
             let Confirmation { namespace, silence, is_holding } = *confirmation;
             let is_asked = |it: &Arc<Recorded>| inquiry.epochs.get(&namespace) == Some(&it.epoch());
-            let Some(recorded) = self.store().policy(namespace).filter(is_asked) else { continue };
+            let Some(recorded) = self.shard.store().policy(namespace).filter(is_asked) else {
+                continue;
+            };
             self.with_lease(&recorded, |lease| {
                 if lease.term == inquiry.term {
                     let answer = Answer { sent_at: inquiry.sent_at, silence, is_holding };
@@ -265,24 +276,25 @@ impl Shard {
                 }
             });
         }
-        self.inner.leases.answered.send_replace(());
+        self.state.answered.send_replace(());
     }
 
     /// Confirms another holder, if it is in this shard's epoch. Only on the leader, after a read index.
     pub fn confirm(
-        &self,
+        self,
         caller: Actor,
         namespace: NamespaceId,
         epoch: Epoch,
     ) -> Option<Confirmation> {
-        let recorded = self.store().policy(namespace)?;
+        let recorded = self.shard.store().policy(namespace)?;
         let (version, homes) = (recorded.version(), &recorded.policy.writers.homes);
         let is_holding = recorded.stage == Stage::Holding;
         // A region that has lost its data may also have forgotten an epoch for which a new home counts it.
         let is_newcomer =
             recorded.stage == Stage::Seeding && version.settings.failover == FailoverMode::Manual;
         // A region on an old disk image would confirm an epoch that it has left.
-        let is_member = self.is_trusted() && self.store().with_members(|it| it.admits(caller));
+        let is_member =
+            self.shard.is_trusted() && self.shard.store().with_members(|it| it.admits(caller));
         if !(is_holding || is_newcomer) || !is_member || !version.holds(caller.region) {
             return None;
         }

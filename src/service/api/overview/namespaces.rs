@@ -185,7 +185,7 @@ fn add_faults(faults: &mut NamespaceFaults, shard: &Shard, rule: Rule, standing:
         return;
     }
     faults.closed |= !recorded.is_open;
-    faults.isolated |= recorded.is_open && shard.is_isolated(recorded);
+    faults.isolated |= recorded.is_open && shard.leases().is_isolated(recorded);
     if let Next::Wait(regions) = standing.next() {
         add(&mut faults.awaited_regions, regions);
     }

@@ -213,7 +213,7 @@ impl RegionCalls {
         while Instant::now() < deadline {
             require_unsealed(&self.gateway, shard)?;
             if shard.is_leader() {
-                let confirmed = shard.check_confirmed(recorded, deadline).await;
+                let confirmed = shard.leases().check_confirmed(recorded, deadline).await;
                 return confirmed
                     .map_err(|refusal| self.gateway.status(shard.refused(namespace, refusal)));
             }
@@ -242,7 +242,7 @@ pub(crate) async fn confirm_if_asked(
     let Some(namespace) = number.map(NamespaceId) else { return Ok(()) };
     let recorded = shard.store().policy(namespace).filter(|_| shard.is_leader());
     let recorded = recorded.ok_or_else(|| gateway.no_leader(shard))?;
-    let confirmed = Box::pin(shard.check_confirmed(&recorded, halfway_to(deadline))).await;
+    let confirmed = Box::pin(shard.leases().check_confirmed(&recorded, halfway_to(deadline))).await;
     confirmed.map_err(|refusal| gateway.status(shard.refused(namespace, refusal)))
 }
 

@@ -12,13 +12,12 @@ use tombolo_core::{
     policy::{Epoch, FailoverMode, Quorum, Recorded},
 };
 
-use super::{WAIT_MAX, isolation_after};
-use crate::shard::Shard;
+use super::{Leases, WAIT_MAX, isolation_after};
 
-impl Shard {
+impl Leases<'_> {
     /// The namespaces in which it is this region's turn to replace the home, each with its epoch. Empty
     /// unless this node leads the shard.
-    pub fn silent_homes(&self) -> Vec<(NamespaceId, Epoch)> {
+    pub fn silent_homes(self) -> Vec<(NamespaceId, Epoch)> {
         let due = self.leased().into_iter().filter(|(_, it)| self.is_turn_to_take_over(it));
         due.map(|(namespace, recorded)| (namespace, recorded.epoch())).collect()
     }
@@ -28,41 +27,36 @@ impl Shard {
     ///
     /// Cancellation safe: it only waits.
     pub async fn answering_holders(
-        &self,
+        self,
         namespace: NamespaceId,
         deadline: Instant,
     ) -> BTreeSet<RegionId> {
         let asked_at = Instant::now();
         let until = asked_at + WAIT_MAX.min(deadline.saturating_duration_since(asked_at) / 2);
-        let quorum = Quorum::majority(self.holders(namespace));
-        let mut answered = self.inner.leases.answered.subscribe();
+        let quorum = Quorum::majority(self.shard.holders(namespace));
+        let mut answered = self.state.answered.subscribe();
         loop {
-            let recorded = self.store().policy(namespace);
+            let recorded = self.shard.store().policy(namespace);
             let heard =
                 recorded.and_then(|it| self.with_lease(&it, |it| it.answers.since(asked_at)));
             let heard = &heard.unwrap_or_default() & &quorum.voters;
-            if quorum.needed <= heard.len() || until <= Instant::now() || self.is_sealed() {
+            if quorum.needed <= heard.len() || until <= Instant::now() || self.shard.is_sealed() {
                 return heard;
             }
-            self.inner.leases.demand.notify_one();
+            self.state.demand.notify_one();
             let _ = tokio::time::timeout_at(until, answered.changed()).await;
         }
     }
 
-    /// Whether this shard is active, and has a leader with a majority.
-    pub fn is_working(&self) -> bool {
-        !self.is_leaderless() && self.own_member().state == MemberState::Active
-    }
-
-    fn is_turn_to_take_over(&self, recorded: &Recorded) -> bool {
+    fn is_turn_to_take_over(self, recorded: &Recorded) -> bool {
         let (version, own) = (recorded.version(), recorded.local.region);
         if version.settings.failover != FailoverMode::Auto
             || recorded.policy.writers.homes.include(own)
-            || self.own_member().state != MemberState::Active
+            || self.shard.own_member().state != MemberState::Active
         {
             return false;
         }
-        let (others, limit) = (self.holders(version.namespace), isolation_after(recorded));
+        let (others, limit) = (self.shard.holders(version.namespace), isolation_after(recorded));
         let is_turn = self.with_lease(recorded, |lease| {
             let silence = lease.home_heard_at.elapsed();
             lease.answers.is_turn_of((own, silence), &others, limit, Instant::now())
