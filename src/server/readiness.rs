@@ -107,7 +107,10 @@ pub(crate) fn add_data_check(checks: &Checks, shards: Shards) {
         if !shards.has_caught_up() {
             return Err("this node has not caught up with its region since it started".to_owned());
         }
-        if shards.local_replicas().any(|it| it.is_restoring() && shards.role(it.id()).is_host()) {
+        if shards
+            .local_replicas()
+            .any(|it| it.restore().is_running() && shards.role(it.id()).is_host())
+        {
             Err(RESTORING.to_owned())
         } else {
             Ok(())

@@ -1,7 +1,5 @@
 //! A shard: its Raft group, its data on this node, and the state that its callers wait for.
 
-mod restore;
-
 use std::{
     collections::BTreeSet,
     sync::{
@@ -24,6 +22,7 @@ use crate::{
     metrics::Timings,
     peers::PeerFrontiers,
     policy::{Urgent, lease::LeaseState, waits::Waits},
+    restore::ImportLock,
     trust::Trust,
     write::{Turns, WriteTraces},
 };
@@ -76,8 +75,7 @@ pub(crate) struct Inner {
     last_write_ms: AtomicU64,
     /// See [`Shard::expect_duplicates`].
     pub(crate) expects_duplicates: AtomicBool,
-    /// See [`Shard::lock_imports`].
-    imports: tokio::sync::Mutex<()>,
+    pub(crate) imports: ImportLock,
     /// Locked during a scrub.
     pub(crate) scrubbing: tokio::sync::Mutex<()>,
     pub(crate) readings: Readings,
@@ -120,7 +118,7 @@ impl Shard {
             fresh_as_of: Mutex::new(None),
             last_write_ms: AtomicU64::new(0),
             expects_duplicates: AtomicBool::new(false),
-            imports: tokio::sync::Mutex::new(()),
+            imports: ImportLock::default(),
             scrubbing: tokio::sync::Mutex::new(()),
             readings: Readings::default(),
             in_place: Mutex::default(),
@@ -329,7 +327,7 @@ impl Shard {
         namespace: NamespaceId,
         needed: &VersionVector,
     ) -> Result<(), ShardError> {
-        let surviving = self.surviving_part(namespace, needed);
+        let surviving = self.restore().surviving_part(namespace, needed);
         let Some(surviving) = surviving else { return Ok(()) };
         let (needed, frontier) = (needed.clone(), self.frontier(namespace));
         Err(ShardError::SeenWritesLost {

@@ -71,7 +71,7 @@ async fn a_backup_from_the_middle_of_a_split_is_restored_with_equal_roots() {
     old.split(2).await;
     // The seal waits for this lock.
     let second = old.nodes[0].running().shards().replica(ShardId(2)).unwrap();
-    let lock = second.lock_imports().await;
+    let lock = second.restore().lock_imports().await;
     old.begin_split(4).await;
     wait_until("one shard has split", async || old.shard_ids("us").len() == 3).await;
     let (place, manifest) = back_up(&old).await;

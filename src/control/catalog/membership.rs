@@ -59,7 +59,7 @@ pub(crate) async fn propose_decisions(shard: &Shard) -> Result<(), ShardError> {
         it.member().state.is_excluded() && it.member().max(members.get(it.id)).state.is_excluded()
     };
     let is_only_region = topology.others().iter().all(is_gone);
-    if own_member.state.is_joining() && is_only_region && !shard.is_restoring() {
+    if own_member.state.is_joining() && is_only_region && !shard.restore().is_running() {
         // There is no region to copy from.
         set(shard, own, Member { state: MemberState::Active, ..own_member }).await?;
     }

@@ -76,7 +76,7 @@ pub(super) async fn seal(
 ) -> Result<(), Wait> {
     let (id, topology) = (shard.id(), shard.topology());
     // No restore begins between the check and the seal.
-    let _imports = shard.lock_imports().await;
+    let _imports = shard.restore().lock_imports().await;
     let checked = check_region(splits, shard, rules);
     shard.set_prepared(checked.is_ok());
     checked?;
@@ -104,7 +104,7 @@ fn check_region(splits: &Splits, shard: &Shard, rules: &Rules) -> Result<(), Wai
     if shards.roster().next(id).is_some() || !group.has_settled_members {
         return Err(Wait::Refused(SealRefusal::Moving));
     }
-    if shard.is_restoring() {
+    if shard.restore().is_running() {
         return Err(Wait::Restore);
     }
     if 2 * present_voters(splits, shard).len() <= group.voters.len() {

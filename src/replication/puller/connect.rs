@@ -138,7 +138,7 @@ impl Puller {
         if member.state == MemberState::Recovering {
             self.check_split_finished(contact)?;
         }
-        let _lock = self.shard.lock_imports().await;
+        let _lock = self.shard.restore().lock_imports().await;
         if handshake.own.state == MemberState::Joining {
             // The empty command follows all that an import has proposed.
             self.shard.record_members(Members::new(), deadline).await?;

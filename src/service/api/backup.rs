@@ -230,14 +230,14 @@ impl BackupApi {
             if request.cut.is_some() {
                 return Err(Reason::RequestInvalid.status("`finish` cannot have a cut", &[]));
             }
-            shard.finish_restore(local, call.deadline).await.map_err(failed)?;
+            shard.restore().finish(local, call.deadline).await.map_err(failed)?;
             let topology = self.gateway.topology();
             if shard.id() == topology.catalog_shard() && topology.peers().is_empty() {
                 let policies = &self.gateway.control().policies;
                 policies.publish_restored_policies(call.deadline).await.map_err(failed)?;
             }
         }
-        let (incarnation, restoring) = (local.incarnation, shard.is_restoring());
+        let (incarnation, restoring) = (local.incarnation, shard.restore().is_running());
         let level = level::of_region(shard.topology().levels.of(local.region));
         let response = pb::ImportShardResponse {
             incarnation,
@@ -312,7 +312,7 @@ impl BackupApi {
             branches,
             forgotten: tombolo_core::codec::Added(None),
         };
-        let lock = shard.lock_imports().await;
+        let lock = shard.restore().lock_imports().await;
         let advanced = shard.advance(advance, call.deadline).await;
         drop(lock);
         match advanced.map_err(failed)? {
@@ -367,9 +367,9 @@ impl BackupApi {
             return Ok(local);
         }
         self.check_unused(incarnation, call).await?;
-        let _lock = shard.lock_imports().await;
+        let _lock = shard.restore().lock_imports().await;
         if request.await_finish {
-            let announced = shard.announce_restore(incarnation, call.deadline).await;
+            let announced = shard.restore().announce(incarnation, call.deadline).await;
             announced.map_err(|error| self.gateway.status(error))?;
         }
         let (known, members) = (BTreeMap::new(), shard.store().members());

@@ -32,7 +32,7 @@ pub(crate) async fn import_large_records(
     let bytes_max = shard.group().command_bytes_max().saturating_sub(OVERHEAD_BYTES);
     let large: Vec<RecordDiff> = stage.diffs.extract_if(.., |it| bytes_max < it.bytes()).collect();
     for record in large {
-        let _lock = shard.lock_imports().await;
+        let _lock = shard.restore().lock_imports().await;
         for sibling in &record.siblings {
             let diffs = vec![RecordDiff { siblings: vec![sibling.clone()], ..record.clone() }];
             let source_frontier = VersionVector::new();

@@ -99,7 +99,11 @@ pub(super) async fn record(
         return Err(not_holder(shard, cut, "is not a holder"));
     };
     check_encryption(gateway, shard, (cut, &policy.version), deadline).await?;
-    shard.record_imported_policy(policy, deadline).await.map_err(|error| gateway.status(error))
+    shard
+        .restore()
+        .record_imported_policy(policy, deadline)
+        .await
+        .map_err(|error| gateway.status(error))
 }
 
 /// Checks that a shard may take the records of a cut. Returns false if it needs none.

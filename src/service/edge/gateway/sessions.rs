@@ -150,7 +150,7 @@ impl Question for SurvivingWrites {
         for (namespace, seen) in required {
             // The namespace may be erased meanwhile.
             if shard.holds(namespace)
-                && let Some(surviving) = shard.surviving_part(namespace, &seen)
+                && let Some(surviving) = shard.restore().surviving_part(namespace, &seen)
                 && shard.holds(namespace)
             {
                 parts.push(Seen::new(namespace, shard.id(), &surviving));

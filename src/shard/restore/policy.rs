@@ -11,24 +11,25 @@
 use tokio::time::Instant;
 use tombolo_core::policy::{NamespacePolicy, Stage, Step};
 
-use crate::{error::ShardError, shard::Shard};
+use super::Restore;
+use crate::error::ShardError;
 
-impl Shard {
+impl Restore<'_> {
     /// Records the policy of a namespace that is about to be imported.
     ///
     /// # Errors
     /// See [`ShardError`]. Safe to repeat.
     pub async fn record_imported_policy(
-        &self,
+        self,
         policy: NamespacePolicy,
         deadline: Instant,
     ) -> Result<(), ShardError> {
         let namespace = policy.version.namespace;
-        self.record_policy(policy, true, deadline).await?;
+        self.shard.record_policy(policy, true, deadline).await?;
         // The catalog's shard takes no steps after its split.
-        match self.store().policy(namespace).filter(|_| !self.is_sealed()) {
+        match self.shard.store().policy(namespace).filter(|_| !self.shard.is_sealed()) {
             Some(recorded) if recorded.is_holder() && recorded.stage != Stage::Holding => {
-                self.take_step(&recorded, Step::Hold, deadline).await.map(drop)
+                self.shard.take_step(&recorded, Step::Hold, deadline).await.map(drop)
             }
             Some(_) | None => Ok(()),
         }

@@ -12,8 +12,7 @@ use tombolo_core::{
     Actor, Member, MemberState, NamespaceId, RegionId, VersionVector, command::LinkSetting,
 };
 
-use super::Shard;
-use crate::error::ShardError;
+use crate::{error::ShardError, shard::Shard};
 
 /// No region has this number. In place of a rate, the settings of the link from it have the incarnation
 /// whose restore is incomplete. They survive the start of that incarnation, and every release stores
@@ -22,34 +21,47 @@ const BACKUP: RegionId = RegionId(0);
 /// A node that has had contact with its region within this time knows the regions that have written.
 const CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
 
+/// The restore of a backup in one shard. Its progress is in the shard's log.
+#[derive(Clone, Copy)]
+pub struct Restore<'a> {
+    shard: &'a Shard,
+    imports: &'a ImportLock,
+}
+
+/// See [`Restore::lock_imports`].
+#[derive(Default)]
+pub(crate) struct ImportLock(tokio::sync::Mutex<()>);
+
 impl Shard {
+    pub fn restore(&self) -> Restore<'_> {
+        Restore { shard: self, imports: &self.inner.imports }
+    }
+}
+
+impl<'a> Restore<'a> {
     /// Records that the data of an incarnation will be incomplete until
-    /// [`finish_restore`](Self::finish_restore). Must precede the start of that incarnation.
+    /// [`finish`](Self::finish). Must precede the start of that incarnation.
     ///
     /// # Errors
     /// See [`ShardError`]. Safe to repeat.
-    pub async fn announce_restore(
-        &self,
-        incarnation: u32,
-        deadline: Instant,
-    ) -> Result<(), ShardError> {
+    pub async fn announce(self, incarnation: u32, deadline: Instant) -> Result<(), ShardError> {
         let mark = LinkSetting { paused: false, bytes_per_second: incarnation.into() };
-        self.set_link(BACKUP, mark, deadline).await
+        self.shard.set_link(BACKUP, mark, deadline).await
     }
 
     /// Records that the shard has all data of the backup. Without other regions, it then accepts writes.
     ///
     /// # Errors
     /// See [`ShardError`]. Safe to repeat.
-    pub async fn finish_restore(&self, local: Actor, deadline: Instant) -> Result<(), ShardError> {
-        if !self.is_restoring() {
+    pub async fn finish(self, local: Actor, deadline: Instant) -> Result<(), ShardError> {
+        if !self.is_running() {
             return Ok(());
         }
-        if self.topology().peers().is_empty() {
+        if self.shard.topology().peers().is_empty() {
             let active = Member { incarnation: local.incarnation, state: MemberState::Active };
-            return self.set_member(local.region, active, deadline).await;
+            return self.shard.set_member(local.region, active, deadline).await;
         }
-        self.set_link(BACKUP, LinkSetting::default(), deadline).await
+        self.shard.set_link(BACKUP, LinkSetting::default(), deadline).await
     }
 
     /// Held on the leader while imported data becomes visible, and while a recovery decides whether to
@@ -57,27 +69,27 @@ impl Shard {
     /// restore begins and while the shard is sealed, which exclude each other.
     ///
     /// Cancellation safe: it only waits.
-    pub async fn lock_imports(&self) -> MutexGuard<'_, ()> {
-        self.inner.imports.lock().await
+    pub async fn lock_imports(self) -> MutexGuard<'a, ()> {
+        self.imports.0.lock().await
     }
 
     /// Whether a restore has begun, and has neither finished nor been overtaken by a decision of other
     /// regions.
-    pub fn is_restoring(&self) -> bool {
-        let own = self.own_member();
+    pub fn is_running(self) -> bool {
+        let own = self.shard.own_member();
         own.state == MemberState::Joining
-            && self.store().link(BACKUP).bytes_per_second == u64::from(own.incarnation)
+            && self.shard.store().link(BACKUP).bytes_per_second == u64::from(own.incarnation)
     }
 
     /// The part of `needed` that still exists in some region; `None` if nothing was lost.
     pub fn surviving_part(
-        &self,
+        self,
         namespace: NamespaceId,
         needed: &VersionVector,
     ) -> Option<VersionVector> {
-        let unclosed = self.store().surviving_part(namespace, needed);
-        let (frontier, members) = self.store().frontier_and_members(namespace);
-        let is_complete = || self.own_member().state == MemberState::Active;
+        let unclosed = self.shard.store().surviving_part(namespace, needed);
+        let (frontier, members) = self.shard.store().frontier_and_members(namespace);
+        let is_complete = || self.shard.own_member().state == MemberState::Active;
         let Some(restored) = members.restored().filter(|_| is_complete()) else { return unclosed };
         // Every region has all writes of the former cluster that were in the backup.
         let is_former = |actor: Actor| {
@@ -96,17 +108,18 @@ impl Shard {
 
     /// Whether a region belongs only to the cluster of the backup. An unknown region could also be a new
     /// one, unless this region is the one that adds them, or the backup has provided writes of it.
-    fn is_former_region(&self, region: RegionId) -> bool {
-        let topology = self.topology();
+    fn is_former_region(self, region: RegionId) -> bool {
+        let topology = self.shard.topology();
         let would_know = || {
-            topology.is_catalog_home() && self.group().not_ready_reason(CONTACT_AGE_MAX).is_none()
+            topology.is_catalog_home()
+                && self.shard.group().not_ready_reason(CONTACT_AGE_MAX).is_none()
         };
         topology.region(region).is_none() && (would_know() || self.has_writes_of(region))
     }
 
     /// Whether this replica has applied a write of a region, in any namespace.
-    pub fn has_writes_of(&self, region: RegionId) -> bool {
-        let frontiers = self.store().frontiers();
+    fn has_writes_of(self, region: RegionId) -> bool {
+        let frontiers = self.shard.store().frontiers();
         frontiers.values().any(|it| it.iter().any(|(actor, _)| actor.region == region))
     }
 }
