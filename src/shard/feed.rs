@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tombolo_core::{
-    Actor, Change, Dot, MemberState, NamespaceId, Record, Rule, VersionVector,
+    Actor, Change, Dot, NamespaceId, Record, Rule, VersionVector,
     feed::{
         Conflict, Extent, Feed, Filter, FilteredChange, Page, ResetReason, Source, Step,
         conflict_of, is_current,
@@ -43,6 +43,24 @@ pub struct FeedRequest {
     pub filter: Filter,
     /// Limit on the replaced values of one atomic batch; `None` if they are not requested.
     pub previous_bytes_max: Option<usize>,
+}
+
+impl FeedRequest {
+    /// Reads the next part of a feed from a replica. Blocks on the disk.
+    ///
+    /// # Errors
+    /// As [`FeedReader::check`], and if the replica's data cannot be read. The feed is then
+    /// unchanged.
+    pub fn next_batch(&self, shard: &Shard, feed: &mut Feed) -> Result<FeedBatch, ShardError> {
+        let reader = shard.feed(self.namespace);
+        let position = feed.cursor().clone();
+        let batch = reader.read_batch(feed, self);
+        let batch = reader.check().and(batch);
+        if batch.is_err() {
+            *feed = Feed::new(position);
+        }
+        batch
+    }
 }
 
 /// A write, with the details that a watcher receives.
@@ -92,19 +110,20 @@ pub struct FeedBatch {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FeedHead {
     pub frontier: VersionVector,
-    /// Whether [`Shard::check_feed`] passes.
+    /// Whether [`FeedReader::check`] passes.
     pub is_served: bool,
     /// A log index that includes both.
     pub index: u64,
 }
 
-/// One namespace of a replica.
-struct Replica<'a> {
+/// Reads the feed of one namespace from a replica.
+pub struct FeedReader<'a> {
+    shard: &'a Shard,
     store: &'a ShardStore,
     namespace: NamespaceId,
 }
 
-impl Source for Replica<'_> {
+impl Source for FeedReader<'_> {
     type Error = StorageError;
 
     fn extent(&self) -> Extent {
@@ -139,33 +158,8 @@ impl Source for Replica<'_> {
 }
 
 impl Shard {
-    /// Fails unless this region is active. Otherwise it may not receive the other regions' changes,
-    /// and its watchers would not notice.
-    ///
-    /// # Errors
-    /// [`ShardError::NotActive`].
-    pub fn check_active(&self) -> Result<(), ShardError> {
-        let member = self.own_member();
-        if member.state == MemberState::Active {
-            return Ok(());
-        }
-        Err(ShardError::NotActive { shard: self.id(), member })
-    }
-
-    /// Fails if what was read for a watcher may be incomplete. An erased or dropped namespace would look
-    /// like one whose history is gone.
-    ///
-    /// # Errors
-    /// If the replica is sealed, closed or being restored, or the region is not active or no holder.
-    pub fn check_feed(&self, namespace: NamespaceId) -> Result<(), ShardError> {
-        self.check_unsealed(namespace)?;
-        let verdict = self.check_active().and_then(|()| self.check_still_held(namespace));
-        self.check_open().and_then(|()| self.check_not_rebuilding()).and(verdict)
-    }
-
-    pub fn feed_head(&self, namespace: NamespaceId) -> FeedHead {
-        let (frontier, is_served) = (self.frontier(namespace), self.check_feed(namespace).is_ok());
-        FeedHead { frontier, is_served, index: self.stream_index() }
+    pub fn feed(&self, namespace: NamespaceId) -> FeedReader<'_> {
+        FeedReader { shard: self, store: self.store(), namespace }
     }
 
     /// The log index that another replica needs to continue a scan or watch after this one.
@@ -191,42 +185,38 @@ impl Shard {
             Ok(Err(_)) | Err(_) => Err(ShardError::NotLeader { shard: self.id(), leader: None }),
         }
     }
+}
 
-    /// Reads the next part of a feed from this replica. Blocks on the disk.
+impl FeedReader<'_> {
+    /// Fails if what was read for a watcher may be incomplete. An erased or dropped namespace would look
+    /// like one whose history is gone.
     ///
     /// # Errors
-    /// As [`Self::check_feed`], and if the replica's data cannot be read. The feed is then
-    /// unchanged.
-    pub fn next_batch(
-        &self,
-        feed: &mut Feed,
-        request: &FeedRequest,
-    ) -> Result<FeedBatch, ShardError> {
-        let position = feed.cursor().clone();
-        let batch = self.read_batch(feed, request);
-        let batch = self.check_feed(request.namespace).and(batch);
-        if batch.is_err() {
-            *feed = Feed::new(position);
-        }
-        batch
+    /// If the replica is sealed, closed or being restored, or the region is not active or no holder.
+    pub fn check(&self) -> Result<(), ShardError> {
+        let Self { shard, namespace, .. } = *self;
+        shard.check_unsealed(namespace)?;
+        let verdict = shard.check_active().and_then(|()| shard.check_still_held(namespace));
+        shard.check_open().and_then(|()| shard.check_not_rebuilding()).and(verdict)
+    }
+
+    pub fn head(&self) -> FeedHead {
+        let (frontier, is_served) = (self.store.frontier(self.namespace), self.check().is_ok());
+        FeedHead { frontier, is_served, index: self.shard.stream_index() }
     }
 
     fn read_batch(&self, feed: &mut Feed, request: &FeedRequest) -> Result<FeedBatch, ShardError> {
-        let source = Replica { store: self.store(), namespace: request.namespace };
         let mut events = Vec::new();
-        let position = self.store().position();
-        let step = feed.step(&source, &request.filter, BATCH_BYTES_MAX, |mut change| {
+        let position = self.store.position();
+        let step = feed.step(self, &request.filter, BATCH_BYTES_MAX, |mut change| {
             // The log of a child has its parent's changes whole.
-            change.deltas.retain(|it| owns(position, request.rule, &it.key));
-            source.add_events(change, request.previous_bytes_max, &mut events)
+            change.deltas.retain(|delta| owns(position, request.rule, &delta.key));
+            self.add_events(change, request.previous_bytes_max, &mut events)
         })?;
-        let head = self.feed_head(request.namespace);
         let Step { reset, records, is_done, moved, waits } = step;
-        Ok(FeedBatch { reset, events, records, is_done, moved, waits, head })
+        Ok(FeedBatch { reset, events, records, is_done, moved, waits, head: self.head() })
     }
-}
 
-impl Replica<'_> {
     /// Adds the events of a change, and returns the size of the values that they replaced. The
     /// limit applies to each change, because a change is delivered as a whole.
     fn add_events(

@@ -62,7 +62,7 @@ pub use compact::Compacted;
 pub use config::{ClockConfig, LedgerConfig, PlacementConfig};
 pub use damage::Damage;
 pub use error::ShardError;
-pub use feed::{Event, FeedBatch, FeedHead, FeedRequest, Previous};
+pub use feed::{Event, FeedBatch, FeedHead, FeedReader, FeedRequest, Previous};
 pub use headroom::Headroom;
 pub use hub::WatchHub;
 pub use merge::Settlement;

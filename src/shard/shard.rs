@@ -211,6 +211,19 @@ impl Shard {
         }
     }
 
+    /// Fails unless this region is active. Otherwise it may not receive the other regions' changes,
+    /// and its watchers would not notice.
+    ///
+    /// # Errors
+    /// [`ShardError::NotActive`].
+    pub fn check_active(&self) -> Result<(), ShardError> {
+        let member = self.own_member();
+        if member.state == MemberState::Active {
+            return Ok(());
+        }
+        Err(ShardError::NotActive { shard: self.id(), member })
+    }
+
     /// Fails while this region is being seeded or recovered: its data is incomplete.
     ///
     /// # Errors

@@ -378,7 +378,7 @@ impl Watcher {
         // The other shards refuse the next read.
         let needed = shards.data_ids().filter(|&id| needs(id));
         for shard in needed.filter_map(|id| self.shared.gateway.local(id)) {
-            let verdict = shard.check_feed(self.namespace.id);
+            let verdict = shard.feed(self.namespace.id).check();
             if shard.check_open().is_ok() && !self.shard_map().has_split(shard.id()) {
                 verdict?;
             }

@@ -119,7 +119,7 @@ impl Announcer {
         let mut heads = Vec::new();
         for &namespace in &self.changed {
             // In this order, the head's index includes the members.
-            let (members, head) = (shard.store().members(), shard.feed_head(namespace));
+            let (members, head) = (shard.store().members(), shard.feed(namespace).head());
             let state = (head.frontier.clone(), head.is_served, members);
             if self.announced.get(&(shard.id(), namespace)) != Some(&state) {
                 self.announced.insert((shard.id(), namespace), state);

@@ -39,8 +39,8 @@ impl StartFeed {
         if self.linearizable {
             gateway.prepare_read(shard, namespace, &Consistency::Linearizable, deadline).await?;
         }
-        let head = shard.feed_head(namespace);
-        shard.check_feed(namespace).map_err(|error| gateway.status(error))?;
+        let head = shard.feed(namespace).head();
+        shard.feed(namespace).check().map_err(|error| gateway.status(error))?;
         Ok(head)
     }
 }
@@ -102,7 +102,7 @@ impl Question for ReadFeed {
         shard.take_over_stream(self.index).await.map_err(|error| gateway.status(error))?;
         let (shard, bytes_max) = (shard.clone(), self.bytes_max);
         let read = blocking(move || {
-            let batch = shard.next_batch(&mut feed, &request)?;
+            let batch = request.next_batch(&shard, &mut feed)?;
             let step = pack(&(feed, batch));
             let bytes = step.len() as u64;
             Ok::<_, ShardError>(FeedStep { step: (bytes <= bytes_max).then_some(step), bytes })
@@ -137,7 +137,7 @@ impl Question for ReadDocuments {
         let read = blocking(move || {
             let documents = question.read(&shard);
             // An incomplete replica would make a document look deleted.
-            shard.check_feed(NamespaceId(question.namespace)).and(documents).map(|it| pack(&it))
+            shard.feed(NamespaceId(question.namespace)).check().and(documents).map(|it| pack(&it))
         });
         read.await.map_err(|error| gateway.status(error))
     }

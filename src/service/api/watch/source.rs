@@ -214,7 +214,7 @@ impl Watcher {
         let before = own.cursor().clone();
         let mut feed = std::mem::replace(&mut own.feed, Feed::new(Cursor::snapshot()));
         let (feed, batch) = blocking(move || {
-            let batch = Some(shard.next_batch(&mut feed, &request));
+            let batch = Some(request.next_batch(&shard, &mut feed));
             (feed, batch.filter(|it| it.is_ok() || shard.check_open().is_ok()))
         })
         .await;
