@@ -99,7 +99,7 @@ pub(crate) struct LeaderContact {
     started: tokio::time::Instant,
     last: Mutex<Option<tokio::time::Instant>>,
     committed: AtomicU64,
-    /// See [`crate::room`].
+    /// See [`crate::disk_full`].
     is_withheld: AtomicBool,
     /// What each leader has reported about its own log; see [`crate::regression`].
     logs: LeaderLogs,

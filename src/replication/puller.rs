@@ -32,7 +32,7 @@ use tombolo_control::Control;
 use tombolo_core::{
     Actor, NamespaceId, catalog::Namespace, command::LinkSetting, policy::Schedule,
 };
-use tombolo_shard::{Agenda, Consistency, Shard, ShardError, catalog::Region};
+use tombolo_shard::{Consistency, DirtyNamespaces, Shard, ShardError, catalog::Region};
 use tombolo_tasks::{Failure, RateLimiter};
 use tombolo_trace::Tracer;
 use tonic::Status;
@@ -252,7 +252,7 @@ impl Puller {
     /// The namespaces of the shard: all until its seal, and those of the system in the catalog's shard.
     pub(crate) fn namespaces(&self) -> BTreeMap<NamespaceId, Arc<Namespace>> {
         let catalog = self.control.shards.catalog().current();
-        let ids = catalog.iter().map(|it| it.id).chain(Agenda::UNLISTED);
+        let ids = catalog.iter().map(|it| it.id).chain(DirtyNamespaces::UNLISTED);
         ids.filter_map(|id| Some((id, self.namespace(id)?))).collect()
     }
 

@@ -26,7 +26,7 @@ use tombolo_core::{
     policy::Priority, recent::Cursor,
 };
 use tombolo_proto::internal::v1::{self as pb, pull_response::Body};
-use tombolo_shard::{Agenda, Shard};
+use tombolo_shard::{DirtyNamespaces, Shard};
 use tonic::{Status, Streaming};
 
 pub(crate) use self::pacer::is_paced;
@@ -290,7 +290,7 @@ impl ChangeSender {
 
     /// Has idle namespaces report again: all of them, or those whose turn it is.
     fn take_turns(&mut self, needs_all: bool) {
-        if needs_all || self.subscriptions.len() <= Agenda::TURNS {
+        if needs_all || self.subscriptions.len() <= DirtyNamespaces::RECHECKS {
             return self.reporting.extend(self.subscriptions.keys());
         }
         let mut later = self.subscriptions.range(self.turn..).map(|(&id, _)| id);

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{Actor, VersionVector, policy::Stage, recent::Cursor};
-use tombolo_shard::{Agenda, Shard};
+use tombolo_shard::{DirtyNamespaces, Shard};
 
 use crate::status::{LinkKey, LinkPhase, LinkStatuses};
 
@@ -109,17 +109,17 @@ impl Allowance {
 pub(crate) async fn run(shard: Shard, statuses: Arc<LinkStatuses>, shutdown: CancellationToken) {
     let worker = shard.group().tasks().worker("stall detection");
     let mut worker = worker.after(INTERVAL).every(INTERVAL).until(shutdown);
-    let (mut agenda, mut cursor) = (Agenda::with_data(), Cursor::default());
+    let (mut dirty, mut cursor) = (DirtyNamespaces::with_data(), Cursor::default());
     while let Some(_pass) = worker.next_pass().await {
         match statuses.changed(&mut cursor) {
             Some(keys) => {
-                agenda.add(keys.iter().filter(|it| it.shard == shard.id()).map(|it| it.namespace))
+                dirty.add(keys.iter().filter(|it| it.shard == shard.id()).map(|it| it.namespace))
             }
-            None => agenda.add_all(),
+            None => dirty.add_all(),
         }
-        agenda.due(std::slice::from_ref(&shard));
+        dirty.due(std::slice::from_ref(&shard));
         let peers = shard.topology().others();
-        agenda.settle_except(|namespace| {
+        dirty.settle_except(|namespace| {
             let mut has_backlog = false;
             for peer in &peers {
                 let key = LinkKey { peer: peer.id, namespace, shard: shard.id() };

@@ -13,7 +13,7 @@ use tombolo_core::{
     recent::{Cursor, Recent},
     split::SplitDecision,
 };
-use tombolo_shard::{Agenda, catalog::Region};
+use tombolo_shard::{DirtyNamespaces, catalog::Region};
 
 use crate::{
     awaited::AwaitedPeers,
@@ -247,7 +247,7 @@ impl LinkStatuses {
             let is_idle = status.phase == LinkPhase::Streaming
                 && status.last_error.is_none()
                 && !status.has_backlog();
-            if *count <= Agenda::TURNS || !is_idle {
+            if *count <= DirtyNamespaces::RECHECKS || !is_idle {
                 notable.push((key, status.clone()));
             }
         }

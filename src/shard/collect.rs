@@ -43,7 +43,8 @@ pub use self::commits::{AppliedPart, Confirmer};
 pub(crate) use self::state::Cleanup;
 use self::{kept::Blocked, late::LateLimit, state::Progress};
 use crate::{
-    agenda::Agenda, config::LedgerConfig, error::ShardError, shard::Shard, shards::Shards,
+    config::LedgerConfig, dirty_namespaces::DirtyNamespaces, error::ShardError, shard::Shard,
+    shards::Shards,
 };
 
 /// Limits on the data that is kept.
@@ -193,7 +194,7 @@ impl Collector {
             self.shards.spawn_in_each_replica("cleanup", &shutdown, move |shard| {
                 let cleaner = Cleaner {
                     shards: shards.clone(),
-                    agenda: Mutex::new(Agenda::with_data()),
+                    dirty: Mutex::new(DirtyNamespaces::with_data()),
                     ages: repeats::Ages::default(),
                     progress: shards.cleanup.progress_of(kind, shard.id()),
                     shard,
@@ -227,7 +228,7 @@ impl Shards {
 struct Cleaner {
     shards: Shards,
     shard: Shard,
-    agenda: Mutex<Agenda>,
+    dirty: Mutex<DirtyNamespaces>,
     ages: repeats::Ages,
     kind: Garbage,
     config: CollectConfig,
@@ -317,7 +318,7 @@ impl Cleaner {
                 }
                 let waiting = trimmed?;
                 let is_due = |id| waiting.contains(&id) || awaits_closing(&self.shard, id);
-                self.agenda.lock().settle_except(is_due);
+                self.dirty.lock().settle_except(is_due);
                 Ok(())
             }
         }
@@ -325,7 +326,7 @@ impl Cleaner {
 
     /// The namespaces that may have garbage of this kind.
     fn due(&self) -> BTreeSet<NamespaceId> {
-        self.agenda.lock().due(std::slice::from_ref(&self.shard))
+        self.dirty.lock().due(std::slice::from_ref(&self.shard))
     }
 
     async fn expire_values(&self) -> Result<(), ShardError> {
@@ -341,7 +342,7 @@ impl Cleaner {
             Ok::<_, StorageError>(expiring)
         })
         .await?;
-        self.agenda.lock().settle_except(|id| expiring.contains(&id));
+        self.dirty.lock().settle_except(|id| expiring.contains(&id));
         let (catalog, mut places) = (self.shards.catalog().current(), Vec::new());
         for namespace in expiring.into_iter().filter_map(|id| catalog.with_id(id)) {
             let mut regions = expiring_regions(shard, namespace.id);

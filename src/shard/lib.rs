@@ -13,7 +13,6 @@
 //! Not here: gRPC (`tombolo-service`), links (`tombolo-replication`), Raft (`tombolo-consensus`), and changes of
 //! the catalog, placement and splits (`tombolo-control`).
 
-mod agenda;
 mod annex;
 pub mod catalog;
 mod catch_up;
@@ -23,6 +22,7 @@ mod commit;
 mod compact;
 mod config;
 mod damage;
+mod dirty_namespaces;
 mod duplicates;
 mod error;
 mod feed;
@@ -54,13 +54,13 @@ mod stuck;
 mod trust;
 mod write;
 
-pub use agenda::Agenda;
 pub use clock::{Clock, ClockError, NodeClock, RegionClock, RegionClockChange};
 pub use collect::{AppliedPart, CollectConfig, Collector, Confirmer, is_first};
 pub use commit::Turn;
 pub use compact::Compacted;
 pub use config::{ClockConfig, LedgerConfig, PlacementConfig};
 pub use damage::Damage;
+pub use dirty_namespaces::DirtyNamespaces;
 pub use error::ShardError;
 pub use feed::{Event, FeedBatch, FeedHead, FeedReader, FeedRequest, Previous};
 pub use headroom::Headroom;

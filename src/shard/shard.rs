@@ -24,7 +24,7 @@ use crate::{
     policy::{Urgent, lease::LeaseState, waits::Waits},
     restore::ImportLock,
     trust::Trust,
-    write::{Turns, WriteTraces},
+    write::{LargeWriteLimiter, WriteTraces},
 };
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
@@ -87,7 +87,7 @@ pub(crate) struct Inner {
     pub(crate) urgent: watch::Sender<Urgent>,
     pub(crate) waits: Waits,
     traces: WriteTraces,
-    pub(crate) turns: Turns,
+    pub(crate) large_writes: LargeWriteLimiter,
 }
 
 impl Shard {
@@ -128,7 +128,7 @@ impl Shard {
             urgent: watch::Sender::default(),
             waits: Waits::default(),
             traces,
-            turns: Turns::default(),
+            large_writes: LargeWriteLimiter::default(),
         };
         Self { inner: Arc::new(inner) }
     }

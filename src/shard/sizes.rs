@@ -12,7 +12,7 @@ use tombolo_core::{ShardId, catalog::Namespace, roster::Roster};
 use tombolo_storage::{NamespaceSize, StorageError};
 use tombolo_tasks::{Failure, blocking};
 
-use crate::{agenda::Agenda, role::Role, shard::Shard, shards::Shards};
+use crate::{dirty_namespaces::DirtyNamespaces, role::Role, shard::Shard, shards::Shards};
 
 /// The time between two searches for namespaces to scan.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -67,16 +67,16 @@ impl Shards {
         let mut resting = BTreeMap::<(ShardId, _), (_, Option<Failure>)>::new();
         let worker = self.tasks().worker("sizes").every(INTERVAL).after(INTERVAL);
         let mut worker = worker.until(shutdown.clone());
-        let mut agenda = Agenda::with_data();
+        let mut dirty = DirtyNamespaces::with_data();
         while let Some(pass) = worker.next_pass().await {
             resting.retain(|_, (until, _)| Instant::now() < *until);
             for ((shard, _), (_, failure)) in &resting {
                 failure.iter().for_each(|it| pass.fail_in(shard, "count the keys", it));
             }
             let replicas = Vec::from_iter(self.local_replicas().filter(|it| !it.is_sealed()));
-            agenda.due(&replicas);
+            dirty.due(&replicas);
             let (catalog, mut namespaces) = (self.catalog().current(), Vec::new());
-            agenda.settle_except(|id| {
+            dirty.settle_except(|id| {
                 let needs_scan = |it: &&Arc<Namespace>| {
                     replicas.iter().any(|shard| shard.store().needs_measuring(id, it.rule))
                 };

@@ -16,7 +16,7 @@ use tombolo_core::{
 };
 use tombolo_storage::NamespaceSize;
 
-use crate::{agenda::Agenda, shard::Shard, shards::Shards};
+use crate::{dirty_namespaces::DirtyNamespaces, shard::Shard, shards::Shards};
 
 /// Several probes may fail before a shard counts as unknown.
 const AGE_MAX: Duration = Duration::from_secs(5);
@@ -53,7 +53,7 @@ struct Reported {
 
 /// For each other node and each shard, the sizes that the node has not been told yet.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Untold(Arc<Mutex<BTreeMap<NodeId, BTreeMap<ShardId, Agenda>>>>);
+pub(crate) struct Untold(Arc<Mutex<BTreeMap<NodeId, BTreeMap<ShardId, DirtyNamespaces>>>>);
 
 impl Statuses {
     /// A replaced leader may still report, so the highest term wins.
@@ -136,10 +136,11 @@ impl Shards {
     pub fn sizes_to_report(&self, node: NodeId, id: ShardId, limit: usize) -> QuotaSizes {
         let (mut untold, mut sizes) = (self.untold.0.lock(), QuotaSizes::new());
         let Ok(shard) = self.replica(id) else { return sizes };
-        let agenda = untold.entry(node).or_default().entry(id).or_insert_with(Agenda::with_data);
-        agenda.due(std::slice::from_ref(&shard));
+        let dirty =
+            untold.entry(node).or_default().entry(id).or_insert_with(DirtyNamespaces::with_data);
+        dirty.due(std::slice::from_ref(&shard));
         let catalog = self.catalog().current();
-        agenda.settle_except(|id| {
+        dirty.settle_except(|id| {
             if limit <= sizes.len() {
                 return true;
             }

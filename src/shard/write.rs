@@ -1,7 +1,7 @@
 //! Writes to a shard: assigns a timestamp, proposes the command to Raft, and waits for its outcome.
 
+mod limiter;
 mod traces;
-mod turns;
 
 use std::time::Duration;
 
@@ -23,8 +23,8 @@ use tombolo_core::{
 };
 use tombolo_sabotage::Bug;
 
+pub(crate) use self::limiter::LargeWriteLimiter;
 pub use self::traces::WriteTraces;
-pub(crate) use self::turns::Turns;
 use crate::{
     clock::RegionClockChange,
     error::ShardError,
@@ -73,11 +73,11 @@ impl Shard {
     ) -> Result<WriteReply, ShardError> {
         self.admit(write, deadline).await?;
         let (mut actor, mut time) = (self.actor(), self.next_timestamp(deadline).await?);
-        let (mut _place, mut awaited_turn) = (None, None);
+        let (mut _place, mut awaited_permit) = (None, None);
         loop {
             if self.store().has_parts() && self.is_leader() && self.is_obstructed(write) {
                 // Writes of other keys must not wait behind this one.
-                awaited_turn = None;
+                awaited_permit = None;
                 _place = Some(Box::pin(self.wait_for_keys(write, deadline)).await?);
                 // The wait may have been long.
                 Box::pin(self.admit(write, deadline)).await?;
@@ -88,11 +88,12 @@ impl Shard {
                 true => Write { checks: Vec::new(), ..write.clone() }.to_command_bytes(actor, time),
                 false => write.to_command_bytes(actor, time),
             };
-            let (turns, size) = (&self.inner.turns, bytes.len());
-            let Some(turn) = awaited_turn.take().or_else(|| turns.try_take(size)) else {
+            let (limiter, size) = (&self.inner.large_writes, bytes.len());
+            let Some(permit) = awaited_permit.take().or_else(|| limiter.try_take(size)) else {
                 drop(bytes);
-                let turn = Box::pin(turns.wait(size, start_by(deadline))).await;
-                awaited_turn = Some(turn.ok_or(ShardError::Overloaded { shard: self.inner.id })?);
+                let permit = Box::pin(limiter.wait(size, start_by(deadline))).await;
+                awaited_permit =
+                    Some(permit.ok_or(ShardError::Overloaded { shard: self.inner.id })?);
                 // The wait may have been long.
                 Box::pin(self.admit(write, deadline)).await?;
                 time = self.next_timestamp(deadline).await?;
@@ -105,7 +106,7 @@ impl Shard {
             self.traces().add_local(time);
             let start_by = (!write.namespace.is_system()).then(|| start_by(deadline));
             let proposed = self.propose_by(bytes, start_by, deadline).await?;
-            drop(turn);
+            drop(permit);
             if matches!(proposed.0, Outcome::Locked) {
                 continue;
             }

@@ -25,10 +25,10 @@ use tombolo_sabotage::Bug;
 use crate::{
     Position, ShardStore, SnapshotChunk, SnapshotTotals, StorageError,
     audit::Audit,
+    copy_throttle::CopyThrottle,
     engine::Engine,
     layout::{self, Keys, Meta},
     pairs::{Pairs, Pinned},
-    rests::Rests,
     shard::{Shard, decode_membership},
     snapshot_chunk::{ChunkWriter, read_chunk},
 };
@@ -203,7 +203,7 @@ fn serve(
         next: Some(layout::shard_start(shard)),
         totals: SnapshotTotals::default(),
         audit: Audit::default(),
-        rests: Rests::new(engine),
+        throttle: CopyThrottle::new(engine),
     };
     // Sending fails only if the caller no longer waits.
     let _ = metadata.send(pinned.metadata());
@@ -237,7 +237,7 @@ struct PinnedShard<'a> {
     totals: SnapshotTotals,
     audit: Audit,
     /// Only for chunks that are sent. Clients may be waiting for an audit.
-    rests: Rests<'a>,
+    throttle: CopyThrottle<'a>,
 }
 
 impl PinnedShard<'_> {
@@ -253,7 +253,7 @@ impl PinnedShard<'_> {
     }
 
     fn chunk(&mut self, number: u64) -> Result<Option<SnapshotChunk>, StorageError> {
-        self.rests.begin_step();
+        self.throttle.begin_step();
         let start = usize::try_from(number).ok().and_then(|index| self.starts.get(index));
         if let Some(start) = start.cloned() {
             let (data, _, _) = self.read(&start)?;
@@ -291,7 +291,7 @@ impl PinnedShard<'_> {
             key.truncate(SHARD_BYTES);
             key.extend_from_slice(&rest);
             self.audit.add(self.shard, &key, &value);
-            self.rests.after_pair(key.len() + value.len());
+            self.throttle.after_pair(key.len() + value.len());
         }
         let crc = crc32fast::hash(&data);
         let number = self.totals.chunks;
@@ -318,7 +318,7 @@ impl PinnedShard<'_> {
                 break;
             }
             chunk.add(&key[SHARD_BYTES..], value);
-            self.rests.after_pair(key.len() + value.len());
+            self.throttle.after_pair(key.len() + value.len());
             pairs.advance();
         }
         pairs.check()?;

@@ -41,10 +41,10 @@ use self::{portion::Portion, route::Router};
 use crate::{
     Position, ShardStore, StorageError, Store,
     compaction::check_step_space,
+    copy_throttle::CopyThrottle,
     engine::Engine,
     format,
     layout::{self, Keys, Kind, Meta},
-    rests::Rests,
 };
 
 /// The copy waits at this many files in level 0. RocksDB slows down all writes at 20.
@@ -309,12 +309,12 @@ impl ShardStore {
             let flush = if self.sealed().is_some() { Store::flush } else { Store::flush_slowly };
             flush(&self.store())?;
         }
-        let rests = &mut Rests::new(&shard.engine);
+        let throttle = &mut CopyThrottle::new(&shard.engine);
         let portion = if self.sealed().is_some() {
-            Portion::read(shard, plan, rests, || false)
+            Portion::read(shard, plan, throttle, || false)
         } else {
-            rests.begin_step();
-            let read = || Portion::read(shard, plan, rests, || !self.copies_in_background());
+            throttle.begin_step();
+            let read = || Portion::read(shard, plan, throttle, || !self.copies_in_background());
             let portion = tombolo_tasks::run_at_lowest_priority("split", read);
             portion.map_err(|source| StorageError::io(&shard.engine.dir, source))?
         };

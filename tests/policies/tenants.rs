@@ -4,14 +4,14 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tombolo_core::NamespaceId;
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{Agenda, Shards};
+use tombolo_shard::{DirtyNamespaces, Shards};
 use tombolo_testing::{
     metrics, wait_until, wait_until_no_tombstones,
     world::{World, held_by, held_by_all, with_home},
 };
 
 /// Several times as many as take turns in a pass.
-const TENANTS: usize = 3 * Agenda::TURNS;
+const TENANTS: usize = 3 * DirtyNamespaces::RECHECKS;
 
 fn with_quota(keys: u64) -> pb::NamespacePolicy {
     pb::NamespacePolicy { quota: Some(pb::Quota { keys, ..Default::default() }), ..held_by_all() }
@@ -88,21 +88,25 @@ async fn the_cached_catalog_equals_one_that_is_read_whole_after_each_kind_of_cha
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pass_looks_at_what_has_changed_and_at_a_few_others_in_turn() {
     let world = start(TENANTS).await;
-    let (replicas, mut agenda) =
-        (Vec::from_iter(shards(&world, 0).local_replicas()), Agenda::with_data());
+    let (replicas, mut dirty) =
+        (Vec::from_iter(shards(&world, 0).local_replicas()), DirtyNamespaces::with_data());
     let mut pass = || {
-        let due = agenda.due(&replicas);
-        agenda.settle_except(|_| false);
+        let due = dirty.due(&replicas);
+        dirty.settle_except(|_| false);
         due
     };
     let all = pass();
-    assert_eq!(all.len(), TENANTS + Agenda::UNLISTED.len());
+    assert_eq!(all.len(), TENANTS + DirtyNamespaces::UNLISTED.len());
     let round = [pass(), pass(), pass()];
-    assert!(round.iter().all(|it| it.len() == Agenda::TURNS + Agenda::UNLISTED.len()));
+    assert!(
+        round
+            .iter()
+            .all(|it| it.len() == DirtyNamespaces::RECHECKS + DirtyNamespaces::UNLISTED.len())
+    );
     assert_eq!(BTreeSet::from_iter(round.into_iter().flatten()), all);
 
     world.client("us").namespace("t7").put("key", "value").await.unwrap();
-    let mut changed = agenda.changed(&replicas);
+    let mut changed = dirty.changed(&replicas);
     changed.retain(|it| !it.is_system());
     assert_eq!(changed, [id_of(&world, "t7")].into());
     // A node stops only when its replicas are released.

@@ -36,6 +36,7 @@ use tombolo_tasks::{RateLimiter, Tasks};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::disk_full::Disks;
 use crate::lazy::Commits;
 use crate::lease::Lease;
 use crate::network::appends::{
@@ -47,7 +48,6 @@ use crate::network::identity::{Identities, was_removed};
 use crate::network::snapshot::TRANSFERS_MAX;
 use crate::network::votes::{VoteProtocol, VoteStream};
 use crate::raft_core::Cores;
-use crate::room::Disks;
 use crate::snapshot::SnapshotData;
 use crate::state_machine::ShardSnapshot;
 use crate::types::{
@@ -481,7 +481,7 @@ impl Connection {
         pb::AppendRequest { is_withheld: self.is_withheld(), ..append_to_wire(request, &self.log) }
     }
 
-    /// See [`crate::room`].
+    /// See [`crate::disk_full`].
     fn is_withheld(&self) -> bool {
         let disks = self.transport.disks.read();
         let cores =

@@ -14,7 +14,7 @@ use tombolo_core::{
     MemberState, NamespaceId, level,
     policy::{Next, Recorded, Stage, Stamp, Step},
 };
-use tombolo_shard::{Agenda, Shard, ShardError, Shards, catalog::has_required_encryption};
+use tombolo_shard::{DirtyNamespaces, Shard, ShardError, Shards, catalog::has_required_encryption};
 use tombolo_tasks::{Pass, Worker};
 
 use super::PolicyRollout;
@@ -80,7 +80,7 @@ async fn reconcile_shard(shards: &Shards, shard: Shard) {
 
 /// Determines when to look at which namespaces.
 struct Schedule {
-    agenda: Agenda,
+    dirty: DirtyNamespaces,
     /// The end of each namespace's busy time.
     busy: BTreeMap<NamespaceId, Instant>,
     full_at: Instant,
@@ -89,18 +89,18 @@ struct Schedule {
 impl Schedule {
     fn start(shards: &Shards, task: &'static str) -> (Worker, Self) {
         let worker = shards.tasks().worker(task).waking_on(shards.topology().policies.subscribe());
-        let (agenda, busy) = Default::default();
-        (worker, Self { agenda, busy, full_at: Instant::now() })
+        let (dirty, busy) = Default::default();
+        (worker, Self { dirty, busy, full_at: Instant::now() })
     }
 
     /// The namespaces of a pass.
     fn due(&mut self, replicas: &[Shard], pass: &mut Pass<'_>) -> BTreeSet<NamespaceId> {
         let now = Instant::now();
         self.busy.retain(|_, until| now < *until);
-        self.busy.extend(self.agenda.changed(replicas).into_iter().map(|id| (id, now + BUSY_TIME)));
+        self.busy.extend(self.dirty.changed(replicas).into_iter().map(|id| (id, now + BUSY_TIME)));
         if self.full_at <= now {
             self.full_at = now + INTERVAL;
-            return self.agenda.unsettled_and_turns();
+            return self.dirty.unsettled_and_rechecks();
         }
         pass.set_partial();
         self.busy.keys().copied().collect()
@@ -114,7 +114,7 @@ impl Schedule {
         unsettled: &BTreeSet<NamespaceId>,
     ) {
         for namespace in due.into_iter().filter(|it| !unsettled.contains(it)) {
-            self.agenda.settle(namespace);
+            self.dirty.settle(namespace);
             self.busy.remove(&namespace);
         }
         let rest = self.full_at.saturating_duration_since(Instant::now());

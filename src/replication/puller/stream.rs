@@ -22,7 +22,7 @@ use tombolo_core::{
     reports::Report,
 };
 use tombolo_proto::internal::v1 as pb;
-use tombolo_shard::{Agenda, PeerSplit, ShardError};
+use tombolo_shard::{DirtyNamespaces, PeerSplit, ShardError};
 use tonic::{Status, Streaming};
 
 use super::{
@@ -48,7 +48,7 @@ pub(super) struct Stream<'a> {
     pub(super) requests: mpsc::Sender<pb::PullRequest>,
     pub(super) subscriptions: BTreeMap<NamespaceId, Subscription>,
     /// The namespaces whose subscription, acknowledgement or relays may be outdated.
-    pub(super) agenda: Agenda,
+    pub(super) dirty: DirtyNamespaces,
     /// Has all subscriptions that [have work](Subscription::has_work).
     pub(super) working: BTreeSet<NamespaceId>,
     /// The namespaces that are still to be compared in this round.
@@ -89,7 +89,7 @@ impl<'a> Stream<'a> {
             gate: puller.gate(),
             requests,
             subscriptions: BTreeMap::new(),
-            agenda: Agenda::with_data(),
+            dirty: DirtyNamespaces::with_data(),
             working: BTreeSet::new(),
             unchecked: Vec::new(),
             peer_split: PeerSplit::default(),
@@ -160,7 +160,7 @@ impl<'a> Stream<'a> {
                     changed.map_err(|_| PullError::Stopped)?;
                     let awaited = self.puller.paths.ever_awaited();
                     self.acknowledge_each(&awaited).await?;
-                    self.agenda.add(awaited);
+                    self.dirty.add(awaited);
                 }
                 changed = repair_locks.changed() => changed.map_err(|_| PullError::Stopped)?,
                 () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
@@ -231,7 +231,7 @@ impl<'a> Stream<'a> {
                 let id = NamespaceId(heartbeat.namespace);
                 if let Some(subscription) = self.subscriptions.get_mut(&id) {
                     subscription.is_withdrawn = reports.is_empty();
-                    self.agenda.add([id]);
+                    self.dirty.add([id]);
                     if heartbeat.is_awaited {
                         self.puller.paths.note_awaited(id);
                     }

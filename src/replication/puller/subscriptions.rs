@@ -14,7 +14,7 @@ use tombolo_core::{
     reports::Report,
 };
 use tombolo_proto::internal::v1 as pb;
-use tombolo_shard::Agenda;
+use tombolo_shard::DirtyNamespaces;
 
 use super::{PullError, broken, repairs::ScheduledRepair, stream::Stream};
 use crate::{
@@ -102,8 +102,8 @@ impl Stream<'_> {
     /// Follows what has changed in the catalog and in this shard.
     pub(super) async fn follow_changes(&mut self) -> Result<(), PullError> {
         self.follow_paths();
-        let mut changed = self.agenda.changed(std::slice::from_ref(&self.puller.shard));
-        changed.extend(Agenda::UNLISTED);
+        let mut changed = self.dirty.changed(std::slice::from_ref(&self.puller.shard));
+        changed.extend(DirtyNamespaces::UNLISTED);
         self.subscribe(&changed).await?;
         self.acknowledge_each(&changed).await
     }
@@ -113,8 +113,8 @@ impl Stream<'_> {
         let (puller, shard) = (self.puller, &self.puller.shard);
         self.follow_paths();
         let unserved = puller.paths.unserved_beside(puller.peer.id).into_iter();
-        self.agenda.add(unserved.filter(|id| self.subscriptions.contains_key(id)));
-        let due = self.agenda.due(std::slice::from_ref(shard));
+        self.dirty.add(unserved.filter(|id| self.subscriptions.contains_key(id)));
+        let due = self.dirty.due(std::slice::from_ref(shard));
         self.acknowledge_each(&due).await?;
         // A leaver stops counting when its cut is applied.
         self.subscribe(&due).await?;
@@ -122,7 +122,7 @@ impl Stream<'_> {
         self.resume_trimmed().await?;
         due.iter().for_each(|&id| self.update_lag(id));
         let is_quiet = self.is_quiet();
-        self.agenda.settle_except(|id| {
+        self.dirty.settle_except(|id| {
             let is_active = |it: &Subscription| {
                 it.held_reports.is_some()
                     || (it.served_at.is_some() && (it.is_withdrawn || !is_quiet))
@@ -155,7 +155,7 @@ impl Stream<'_> {
             );
         }
         if relayed != self.relayed || split != self.peer_split {
-            self.agenda.add_all();
+            self.dirty.add_all();
         }
         (self.relayed, self.peer_split) = (relayed, split);
     }

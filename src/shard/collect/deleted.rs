@@ -80,7 +80,7 @@ impl Cleaner {
             self.remove_deleted_records().await
         };
         // The next pass searches again.
-        removed.inspect_err(|_| self.agenda.lock().add_all())
+        removed.inspect_err(|_| self.dirty.lock().add_all())
     }
 
     /// Whether the search is due, which reads all namespaces of the shard.
@@ -94,14 +94,14 @@ impl Cleaner {
             (self.shards.catalog().current(), self.shard.topology().policies.current());
         due.retain(|&id| NamespaceId::FIRST_ASSIGNED <= id && catalog.with_id(id).is_none());
         due.retain(|&id| !store.policy(id).is_some_and(|it| is_erased(&it)));
-        let mut agenda = self.agenda.lock();
-        agenda.settle_except(|id| {
+        let mut dirty = self.dirty.lock();
+        dirty.settle_except(|id| {
             due.contains(&id)
                 && (view.deleted.contains_key(&id)
                     || store.policy(id).is_some()
                     || !store.frontier(id).is_empty())
         });
-        agenda.take_restart() || !due.is_empty()
+        dirty.take_restart() || !due.is_empty()
     }
 
     async fn erase_deleted(&self) -> Result<(), ShardError> {

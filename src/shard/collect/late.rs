@@ -64,7 +64,7 @@ impl Cleaner {
     pub(super) async fn keep_late_writes(&self, before: HybridTime) -> Result<(), ShardError> {
         let mut due = self.due();
         due.retain(|&id| keeps_late_writes(&self.shard, id));
-        self.agenda.lock().settle_except(|id| due.contains(&id));
+        self.dirty.lock().settle_except(|id| due.contains(&id));
         let catalog = self.shards.catalog().current();
         for id in due {
             if let Some(namespace) = catalog.with_id(id) {

@@ -11,7 +11,7 @@ use super::{
     route::{Route, RouteError, Router, Writes},
     tables::Tables,
 };
-use crate::{StorageError, blobs, layout, pairs::Key, rests::Rests, shard::Shard};
+use crate::{StorageError, blobs, copy_throttle::CopyThrottle, layout, pairs::Key, shard::Shard};
 
 /// Limits on a portion in batches. The parent cannot write back while RocksDB takes one.
 const BATCH_BYTES_MAX: u64 = 512 << 10;
@@ -56,7 +56,7 @@ impl Portion {
     pub(super) fn read(
         parent: &Shard,
         plan: Plan,
-        rests: &mut Rests<'_>,
+        throttle: &mut CopyThrottle<'_>,
         is_interrupted: impl Fn() -> bool,
     ) -> Result<Self, StorageError> {
         let Plan { router, start, table_bytes, .. } = plan;
@@ -96,7 +96,7 @@ impl Portion {
             if blobs::VALUE_BYTES_MIN <= value.len() {
                 blob_bytes += value.len() as u64;
             }
-            rests.after_pair(key.len() + value.len());
+            throttle.after_pair(key.len() + value.len());
             cursor.advance();
         };
         cursor.check()?;

@@ -13,19 +13,19 @@ use tombolo_proto::{
     internal::v1::{FullQuota, NamespaceFaults},
     v1 as pb,
 };
-use tombolo_shard::{Agenda, Quota, QuotaKind, Shard, catalog::Region};
+use tombolo_shard::{DirtyNamespaces, Quota, QuotaKind, Shard, catalog::Region};
 
 use super::{Overview, gather::Gathered};
 
 /// The namespaces that may have faults.
 pub(super) struct Suspects {
-    agenda: Agenda,
+    dirty: DirtyNamespaces,
     reported_sizes: Cursor,
 }
 
 impl Default for Suspects {
     fn default() -> Self {
-        Self { agenda: Agenda::with_data(), reported_sizes: Cursor::default() }
+        Self { dirty: DirtyNamespaces::with_data(), reported_sizes: Cursor::default() }
     }
 }
 
@@ -82,14 +82,14 @@ impl Overview {
             }
             Some((faults, may_fail))
         };
-        let Suspects { agenda, reported_sizes } = &mut *self.suspects.lock();
+        let Suspects { dirty, reported_sizes } = &mut *self.suspects.lock();
         match shards.changed_reported_sizes(reported_sizes) {
-            Some(changed) => agenda.add(changed),
-            None => agenda.add_all(),
+            Some(changed) => dirty.add(changed),
+            None => dirty.add_all(),
         }
-        agenda.due(&Vec::from_iter(shards.local_replicas()));
+        dirty.due(&Vec::from_iter(shards.local_replicas()));
         let (catalog, mut found) = (shards.catalog().current(), Vec::new());
-        agenda.settle_except(|id: NamespaceId| {
+        dirty.settle_except(|id: NamespaceId| {
             let examined = catalog.with_id(id).and_then(|it| of_namespace(it));
             let Some((faults, may_fail)) = examined else { return false };
             let is_faulty = faults != NamespaceFaults::default();

@@ -60,8 +60,8 @@ fn a_portion_that_ends_early_leaves_the_rest_to_the_next_one() {
     let pairs = &parent.inner.pairs;
     let read = |is_interrupted| {
         let plan = pairs.lock_mirror().as_mut().unwrap().begin_portion(u64::MAX).unwrap();
-        let rests = &mut Rests::new(&parent.inner.engine);
-        Portion::read(&parent.inner, plan, rests, || is_interrupted).unwrap()
+        let throttle = &mut CopyThrottle::new(&parent.inner.engine);
+        Portion::read(&parent.inner, plan, throttle, || is_interrupted).unwrap()
     };
     let whole = read(false).routes.len();
 

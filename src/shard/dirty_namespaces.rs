@@ -1,7 +1,7 @@
 //! Tells a background loop which namespaces to look at, so that idle ones cost nothing.
 //!
 //! A namespace is due from the moment that its entries in the catalog or its state in a replica change, until
-//! the loop settles it. All are due when a replica's circumstances change. A few others take turns in each
+//! the loop settles it. All are due when a replica's circumstances change. A few others are rechecked in each
 //! pass, so a loop that has settled a namespace too early is only late.
 
 use std::{
@@ -19,15 +19,15 @@ use crate::{
 
 /// The namespaces that one loop has yet to look at.
 #[derive(Debug, Default)]
-pub struct Agenda {
+pub struct DirtyNamespaces {
     follows_data: bool,
     catalog: Cursor,
     /// The catalog at the last call, which has the namespaces that were deleted since.
     listed: Arc<PolicyView>,
     replicas: BTreeMap<ShardId, Seen>,
     unsettled: BTreeSet<NamespaceId>,
-    /// The number at which the next turns begin.
-    turn: u32,
+    /// The number at which the next rechecks begin.
+    next_recheck: u32,
     is_restarted: bool,
 }
 
@@ -69,10 +69,10 @@ impl Circumstances {
     }
 }
 
-impl Agenda {
+impl DirtyNamespaces {
     /// The settled namespaces that a pass looks at.
-    pub const TURNS: usize = 32;
-    /// Those that the catalog does not list. They have a turn in every pass.
+    pub const RECHECKS: usize = 32;
+    /// Those that the catalog does not list. They are rechecked in every pass.
     pub const UNLISTED: [NamespaceId; 3] =
         [NamespaceId::CATALOG, NamespaceId::DEFAULT, NamespaceId::ACCESS];
 
@@ -114,27 +114,28 @@ impl Agenda {
         changed
     }
 
-    /// The namespaces of a pass: those that are not settled, and those whose turn it is.
+    /// The namespaces of a pass: those that are not settled, and the next few to recheck.
     pub fn due(&mut self, replicas: &[Shard]) -> BTreeSet<NamespaceId> {
         self.changed(replicas);
-        self.unsettled_and_turns()
+        self.unsettled_and_rechecks()
     }
 
     /// Like [`due`](Self::due), for a loop that has just called [`changed`](Self::changed).
-    pub fn unsettled_and_turns(&mut self) -> BTreeSet<NamespaceId> {
-        let (PolicyView { created, deleted, .. }, first) = (&*self.listed, NamespaceId(self.turn));
-        let later = created.keys_in(first..).take(Self::TURNS + 1);
-        let mut turns: Vec<_> =
-            later.chain(deleted.keys_in(first..).take(Self::TURNS + 1)).copied().collect();
-        turns.sort_unstable();
-        self.is_restarted |= self.turn == 0;
-        self.turn = turns.get(Self::TURNS).map_or(0, |next| next.0);
-        turns.truncate(Self::TURNS);
-        self.unsettled.extend(turns.into_iter().chain(Self::UNLISTED));
+    pub fn unsettled_and_rechecks(&mut self) -> BTreeSet<NamespaceId> {
+        let (PolicyView { created, deleted, .. }, first) =
+            (&*self.listed, NamespaceId(self.next_recheck));
+        let later = created.keys_in(first..).take(Self::RECHECKS + 1);
+        let mut rechecks: Vec<_> =
+            later.chain(deleted.keys_in(first..).take(Self::RECHECKS + 1)).copied().collect();
+        rechecks.sort_unstable();
+        self.is_restarted |= self.next_recheck == 0;
+        self.next_recheck = rechecks.get(Self::RECHECKS).map_or(0, |next| next.0);
+        rechecks.truncate(Self::RECHECKS);
+        self.unsettled.extend(rechecks.into_iter().chain(Self::UNLISTED));
         self.unsettled.clone()
     }
 
-    /// Whether all namespaces have become due, or a round of turns has begun, since the last call.
+    /// Whether all namespaces have become due, or a round of rechecks has begun, since the last call.
     pub const fn take_restart(&mut self) -> bool {
         std::mem::replace(&mut self.is_restarted, false)
     }
