@@ -11,6 +11,7 @@
 //!
 //! Not here: writing the file (the harness).
 
+#![cfg(target_os = "linux")]
 #![allow(unsafe_code, reason = "it replaces C functions, and shares memory with another process")]
 
 use libc::{c_int, clockid_t, time_t, timespec, timeval};

@@ -167,6 +167,7 @@ mod tests {
         assert_eq!(disk_written(Path::new("/no such directory")), None);
     }
 
+    #[cfg(target_os = "linux")]
     #[test]
     fn kernel_counters_are_known_only_for_a_running_process() {
         let pid = std::process::id();
@@ -176,6 +177,7 @@ mod tests {
         assert_eq!((peak_memory(u32::MAX), reads_and_writes(u32::MAX)), (None, None));
     }
 
+    #[cfg(target_os = "linux")]
     #[test]
     fn a_missing_process_is_an_error() {
         assert!(of_processes(&[u32::MAX]).is_err());
