@@ -335,6 +335,7 @@ pub trait Codec: Sized {
 }
 
 /// Implements [`Codec`] for a struct: its fields, in the order listed.
+#[macro_export]
 macro_rules! fields {
     ($type:ident { $($field:tt),+ $(,)? }) => {
         impl $crate::codec::Codec for $type {
@@ -352,10 +353,11 @@ macro_rules! fields {
         }
     };
 }
-pub(crate) use fields;
+pub use fields;
 
 /// Implements [`Codec`] for an enum: a byte for the variant, then its fields. `else` gives the
 /// error for unknown variants, if it is not the one for invalid values.
+#[macro_export]
 macro_rules! variants {
     ($type:ident {
         $($tag:tt = $variant:ident $(($($field:ident),+))?),+ $(,)?
@@ -388,11 +390,11 @@ macro_rules! variants {
         }
     };
 }
-pub(crate) use variants;
+pub use variants;
 
 /// The [`Codec::BYTES_MIN`] of a field, inferred from a function that borrows it, because the macro
 /// has only the names of the fields.
-pub(crate) const fn bytes_min<T, F: Codec>(_field: fn(&T) -> &F) -> usize {
+pub const fn bytes_min<T, F: Codec>(_field: fn(&T) -> &F) -> usize {
     F::BYTES_MIN
 }
 

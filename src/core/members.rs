@@ -31,7 +31,7 @@ mod trust;
 use std::collections::BTreeMap;
 
 use crate::{
-    codec::{Codec, DecodeError, Reader, Writer},
+    codec::{Codec, DecodeError, Reader, Writer, scalar},
     id::{Actor, RegionId},
 };
 
@@ -107,6 +107,8 @@ impl Default for Member {
         Self { incarnation: 1, state: MemberState::Active }
     }
 }
+
+scalar!(Member, 2, |writer, member| Member::encode(member, writer), Member::decode);
 
 impl Member {
     pub fn encode(self, writer: &mut Writer) {

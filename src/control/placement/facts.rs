@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tombolo_core::{
     Actor, Member, MemberState, Members, NamespaceId, RegionId, ShardId,
-    codec::{Codec, DecodeError, Reader, Writer},
+    codec::{Codec, DecodeError, Reader, Writer, fields},
     policy::{Stage, Standing},
 };
 use tombolo_shard::{Shard, ShardError};
@@ -75,6 +75,8 @@ pub struct ShardFacts {
     pub(crate) is_working: bool,
 }
 
+fields!(ShardFacts { member, members, writers, stages, copying, is_working });
+
 impl ShardFacts {
     pub fn of(shard: &Shard) -> Self {
         // First: a shard records the policies before it becomes active.
@@ -100,28 +102,14 @@ impl ShardFacts {
     pub fn to_bytes(&self) -> Bytes {
         Writer::exact(|writer| {
             writer.u8(VERSION);
-            self.member.encode(writer);
-            Codec::encode(&self.members, writer);
-            self.writers.encode(writer);
-            self.stages.encode(writer);
-            self.copying.encode(writer);
-            self.is_working.encode(writer);
+            self.encode(writer);
         })
     }
 
     /// # Errors
     /// If the bytes are not from [`to_bytes`](Self::to_bytes).
     pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
-        Reader::read_all("facts of a shard", VERSION, bytes, |reader| {
-            Ok(Self {
-                member: Member::decode(reader)?,
-                members: Codec::decode(reader)?,
-                writers: Codec::decode(reader)?,
-                stages: Codec::decode(reader)?,
-                copying: Codec::decode(reader)?,
-                is_working: Codec::decode(reader)?,
-            })
-        })
+        Reader::read_all("facts of a shard", VERSION, bytes, Self::decode)
     }
 }
 

@@ -12,12 +12,7 @@
 
 use std::collections::BTreeMap;
 
-use tombolo_core::{
-    DecodeError,
-    access::policy::Merge,
-    catalog::Entry,
-    codec::{Codec, Reader, Writer},
-};
+use tombolo_core::{access::policy::Merge, catalog::Entry, codec::fields};
 
 /// A node that has access control, or had it once.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,18 +24,7 @@ pub struct ProtectedNode {
     pub heads: BTreeMap<u64, String>,
 }
 
-impl Codec for ProtectedNode {
-    const BYTES_MIN: usize = 2;
-
-    fn encode(&self, writer: &mut Writer) {
-        self.name.encode(writer);
-        self.heads.encode(writer);
-    }
-
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self { name: Codec::decode(reader)?, heads: Codec::decode(reader)? })
-    }
-}
+fields!(ProtectedNode { name, heads });
 
 impl Merge for ProtectedNode {
     fn merge(mut self, other: Self) -> Self {

@@ -2,7 +2,7 @@
 
 use tombolo_core::{
     DecodeError,
-    codec::{Codec, Reader, Writer},
+    codec::{Codec, Reader, Writer, fields, variants},
     record::{Delta, Eviction},
 };
 
@@ -25,14 +25,11 @@ macro_rules! bound_fields {
             }
         }
     };
-    ($type:ident { $($field:ident),+ }) => {
-        bound_fields!($type { $($field),+ } as $($field),+);
-    };
 }
 
-bound_fields!(FeedRequest { namespace, rule, filter, previous_bytes_max });
-bound_fields!(FeedHead { frontier, is_served, index });
-bound_fields!(FeedBatch { reset, events, records, is_done, moved, waits, head });
+fields!(FeedRequest { namespace, rule, filter, previous_bytes_max });
+fields!(FeedHead { frontier, is_served, index });
+fields!(FeedBatch { reset, events, records, is_done, moved, waits, head });
 bound_fields!(
     Event {
         delta: Delta { key, sibling, supersedes, evicted: Eviction { dots, cause } },
@@ -53,26 +50,4 @@ bound_fields!(
     is_current
 );
 
-impl Codec for Previous {
-    const BYTES_MIN: usize = 1;
-
-    fn encode(&self, writer: &mut Writer) {
-        match self {
-            Self::Unknown => writer.u8(0),
-            Self::TooLarge => writer.u8(1),
-            Self::Known(sibling) => {
-                writer.u8(2);
-                sibling.encode(writer);
-            }
-        }
-    }
-
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        match reader.u8()? {
-            0 => Ok(Self::Unknown),
-            1 => Ok(Self::TooLarge),
-            2 => Codec::decode(reader).map(Self::Known),
-            tag => Err(reader.invalid(u64::from(tag))),
-        }
-    }
-}
+variants!(Previous { 0 = Unknown, 1 = TooLarge, 2 = Known(sibling) });

@@ -4,10 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use tombolo_core::{
-    DecodeError, HybridTime, NamespaceId, ShardId,
-    codec::{Codec, Reader, Writer},
-};
+use tombolo_core::{HybridTime, NamespaceId, ShardId, codec::fields};
 
 use crate::{
     StorageError, Store,
@@ -37,32 +34,9 @@ pub struct PurgedNamespace {
     pub has_copies: bool,
 }
 
-impl Codec for PurgedShard {
-    const BYTES_MIN: usize = 3;
+fields!(PurgedShard { incarnation, erasures, has_reviews });
 
-    fn encode(&self, writer: &mut Writer) {
-        ((self.incarnation, self.erasures), self.has_reviews).encode(writer);
-    }
-
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let ((incarnation, erasures), has_reviews) = Codec::decode(reader)?;
-        Ok(Self { incarnation, erasures, has_reviews })
-    }
-}
-
-impl Codec for PurgedNamespace {
-    const BYTES_MIN: usize = 4;
-
-    fn encode(&self, writer: &mut Writer) {
-        self.shards.encode(writer);
-        ((self.time, self.freed_bytes), self.has_copies).encode(writer);
-    }
-
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let (shards, ((time, freed_bytes), has_copies)) = Codec::decode(reader)?;
-        Ok(Self { shards, time, freed_bytes, has_copies })
-    }
-}
+fields!(PurgedNamespace { shards, time, freed_bytes, has_copies });
 
 impl Store {
     /// Returns the notes on all namespaces. One that cannot be decoded is left out, so that its purge is
