@@ -7,7 +7,7 @@
 use crate::lines::{Compression, LineFormat, RECORD_BYTES_MAX, Record, is_stream, record_too_long};
 use flate2::write::GzEncoder;
 use std::fs::{self, File, TryLockError};
-use std::io::{self, BufWriter, ErrorKind, Seek, SeekFrom, Write};
+use std::io::{self, BufWriter, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use tombolo_text::{SMALL_FILE_BYTES_MAX, read_text};
@@ -200,11 +200,9 @@ fn save_options(path: &Path, options: &str) -> io::Result<()> {
 
 /// Opens and locks a file; `None` if it does not exist.
 fn open_existing(path: &Path) -> io::Result<Option<File>> {
-    match File::options().read(true).write(true).open(path) {
-        Ok(file) => lock(file).map(Some),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
+    tombolo_files::if_found(File::options().read(true).write(true).open(path))?
+        .map(lock)
+        .transpose()
 }
 
 fn lock(file: File) -> io::Result<File> {
@@ -217,11 +215,8 @@ fn lock(file: File) -> io::Result<File> {
 
 /// Creates a file that can replace `earlier`: with its permissions, and only if that may be written.
 fn create_like(path: &Path, earlier: &Path) -> io::Result<File> {
-    let earlier = match File::options().write(true).open(earlier) {
-        Ok(file) => Some(file.metadata()?),
-        Err(error) if error.kind() == ErrorKind::NotFound => None,
-        Err(error) => return Err(error),
-    };
+    let earlier = tombolo_files::if_found(File::options().write(true).open(earlier))?;
+    let earlier = earlier.map(|file| file.metadata()).transpose()?;
     if let Some(_locked) = open_existing(path)? {
         fs::remove_file(path)?;
     }

@@ -51,7 +51,7 @@ pub(super) async fn run() -> io::Result<ExitStatus> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(std::env::args_os().skip(1)).env(VARIABLE, getpid().as_raw_nonzero().to_string());
     processes::adopt_orphans()?;
-    processes::signal_on_death(&mut command, Signal::CONT);
+    tombolo_tasks::signal_on_death(&mut command, Signal::CONT);
     let mut keeper = command.spawn()?;
     loop {
         let signal = tokio::select! {

@@ -42,7 +42,7 @@ impl Job {
     pub(super) fn start(mut command: Command, signals: Signals) -> io::Result<Self> {
         discard_job_control();
         processes::adopt_orphans()?;
-        processes::signal_on_death(&mut command, Signal::KILL);
+        tombolo_tasks::signal_on_death(&mut command, Signal::KILL);
         Ok(Self {
             child: command.spawn()?,
             signals,

@@ -1,7 +1,7 @@
 //! The command that `watch` runs for each batch of events.
 
 use crate::exit::Failure;
-use crate::processes::{descendants, id_of, send, signal_on_death};
+use crate::processes::{descendants, id_of, send};
 use bytes::Bytes;
 use rustix::process::Signal;
 use std::ffi::OsString;
@@ -44,7 +44,7 @@ impl<'a> Consumer<'a> {
         let failed = |error| Failure::Other(format!("cannot run `{name}`: {error}"));
         let mut command = Command::new(self.program);
         command.args(self.arguments).stdin(Stdio::piped()).kill_on_drop(true);
-        signal_on_death(&mut command, Signal::KILL);
+        tombolo_tasks::signal_on_death(&mut command, Signal::KILL);
         let mut child = command.spawn().map_err(failed)?;
         if let Some(mut input) = child.stdin.take() {
             // The command need not read everything: only its exit status counts.

@@ -12,6 +12,7 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use tempfile::{PathPersistError, TempPath};
+use tombolo_files::if_found;
 use tombolo_text::ReadError;
 
 use crate::store::{Notes, Object, Store, StoreError};
@@ -65,7 +66,7 @@ impl Store for Directory {
     async fn get(&self, object: &str, limit: u64) -> Result<Option<Bytes>, StoreError> {
         self.run(object, move |path| match tombolo_text::read(path, limit) {
             Ok(bytes) => Ok(Some(bytes.into())),
-            Err(ReadError::Io(error)) => unless_absent(Err(error)),
+            Err(ReadError::Io(error)) => if_found(Err(error)),
             Err(error) => Err(io::Error::other(error)),
         })
         .await
@@ -73,7 +74,7 @@ impl Store for Directory {
 
     async fn folders(&self) -> Result<Vec<String>, StoreError> {
         let list = |root: &Path| {
-            let Some(entries) = unless_absent(fs::read_dir(root))? else { return Ok(None) };
+            let Some(entries) = if_found(fs::read_dir(root))? else { return Ok(None) };
             let mut names = Vec::new();
             for entry in entries {
                 let entry = entry?;
@@ -108,7 +109,7 @@ impl Store for Directory {
     async fn delete(&self, object: &str) -> Result<(), StoreError> {
         // Without the sync, a crash could bring back the summary of a backup, but not its parts.
         self.run(object, |path| {
-            unless_absent(fs::remove_file(path).and_then(|()| sync_folder(parent(path)))).map(drop)
+            if_found(fs::remove_file(path).and_then(|()| sync_folder(parent(path)))).map(drop)
         })
         .await
     }
@@ -120,7 +121,7 @@ impl Store for Directory {
                 if metadata.is_dir() {
                     sync_folder(&path)?;
                 } else if metadata.is_file() {
-                    unless_absent(File::open(path).and_then(|file| file.sync_all()))?;
+                    if_found(File::open(path).and_then(|file| file.sync_all()))?;
                 }
             }
             sync_ancestors(&folder)?;
@@ -173,20 +174,13 @@ fn parent(path: &Path) -> &Path {
     path.parent().unwrap_or(path)
 }
 
-fn unless_absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
-}
-
 /// Everything below a folder. Links are not followed.
 fn descendants(folder: &Path) -> io::Result<Vec<(PathBuf, fs::Metadata)>> {
     let (mut found, mut folders) = (Vec::new(), vec![folder.to_owned()]);
     while let Some(folder) = folders.pop() {
-        for entry in unless_absent(fs::read_dir(folder))?.into_iter().flatten() {
+        for entry in if_found(fs::read_dir(folder))?.into_iter().flatten() {
             let entry = entry?;
-            let Some(metadata) = unless_absent(entry.metadata())? else { continue };
+            let Some(metadata) = if_found(entry.metadata())? else { continue };
             folders.extend(metadata.is_dir().then(|| entry.path()));
             found.push((entry.path(), metadata));
         }

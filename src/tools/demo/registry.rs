@@ -202,11 +202,9 @@ impl Registry {
     }
 
     fn current(&self) -> io::Result<Option<PathBuf>> {
-        match std::fs::read_to_string(self.runtime_dir.join(CURRENT_FILE)) {
-            Ok(text) => Ok(Some(PathBuf::from(text))),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        let text =
+            tombolo_files::if_found(std::fs::read_to_string(self.runtime_dir.join(CURRENT_FILE)))?;
+        Ok(text.map(PathBuf::from))
     }
 }
 

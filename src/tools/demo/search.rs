@@ -7,6 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use tombolo_encryption::{FileKey, HEADER_BYTES, Keyring};
+use tombolo_files::if_found;
 
 use crate::key_file::KeyFile;
 use crate::layout::Layout;
@@ -49,8 +50,8 @@ pub fn files_with(
 
 pub fn files_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for entry in unless_gone(std::fs::read_dir(dir))?.into_iter().flatten() {
-        let Some(path) = unless_gone(entry)?.map(|it| it.path()) else { continue };
+    for entry in if_found(std::fs::read_dir(dir))?.into_iter().flatten() {
+        let Some(path) = if_found(entry)?.map(|it| it.path()) else { continue };
         if path.is_dir() {
             found.extend(files_below(&path)?);
         } else {
@@ -62,7 +63,7 @@ pub fn files_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// The bytes of a file, followed by what the keyring decrypts of them.
 pub fn contents(path: &Path, keyring: Option<&Keyring>) -> io::Result<Vec<u8>> {
-    let file = unless_gone(std::fs::read(path))?.unwrap_or_default();
+    let file = if_found(std::fs::read(path))?.unwrap_or_default();
     let decrypted = keyring.and_then(|keyring| decrypt(keyring, &file));
     // Most of a log segment is zeros, and skipping them is faster than searching them.
     let blocks = file.chunks(ZEROS.len()).filter(|block| *block != ZEROS);
@@ -80,11 +81,4 @@ fn decrypt_store_file(keyring: &Keyring, file: &[u8]) -> Option<Vec<u8>> {
     let mut content = file[HEADER_BYTES..].to_vec();
     cipher.apply(0, &mut content);
     Some(content)
-}
-
-fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }

@@ -46,32 +46,10 @@ impl Spawner {
     /// If the future is dropped, the child is killed as soon as it has started.
     pub(crate) async fn spawn(&self, mut command: Command) -> io::Result<Child> {
         command.kill_on_drop(true).process_group(0);
-        die_with_parent(&mut command);
+        tombolo_tasks::signal_on_death(&mut command, rustix::process::Signal::KILL);
         let ended = || io::Error::other("the thread that starts processes has ended");
         let (reply, child) = oneshot::channel();
         self.requests.send((command, reply)).map_err(|_| ended())?;
         child.await.map_err(|_| ended())?
     }
 }
-
-#[cfg(target_os = "linux")]
-#[expect(unsafe_code, reason = "only the child can request a signal on its parent's death")]
-fn die_with_parent(command: &mut Command) {
-    use rustix::process::{Signal, getppid, set_parent_process_death_signal};
-
-    let parent = rustix::process::getpid();
-    let request_signal = move || {
-        set_parent_process_death_signal(Some(Signal::KILL))?;
-        if getppid() == Some(parent) {
-            return Ok(());
-        }
-        // The parent died before the request, so no signal will be sent.
-        Err(io::Error::from(rustix::io::Errno::SRCH))
-    };
-    // SAFETY: `request_signal` runs between fork and exec, where only async-signal-safe work is
-    // allowed. It makes two system calls, and neither allocates nor locks.
-    unsafe { command.pre_exec(request_signal) };
-}
-
-#[cfg(not(target_os = "linux"))]
-fn die_with_parent(_: &mut Command) {}

@@ -36,6 +36,7 @@
 //! Not here: the reaction to a failure (`src/server/node.rs`), and logging the place and backtrace of
 //! a panic (`src/server/telemetry.rs`).
 
+mod child;
 mod failure;
 mod panics;
 mod priority;
@@ -46,6 +47,7 @@ mod tasks;
 mod thread_safe;
 mod worker;
 
+pub use child::signal_on_death;
 pub use failure::Failure;
 pub use panics::{Panic, blocking, try_blocking};
 pub use priority::{
