@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use tombolo_bench::usage;
 
 use crate::servers::Servers;
+use crate::usage;
 
 const ENTRIES: &str = "tombolo_raft_proposed_entries_total";
 const SYNCS: &str = "tombolo_raft_log_syncs_total";

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use tombolo_bench::usage;
 
 use crate::servers::Servers;
+use crate::usage;
 use crate::{counters, progress};
 
 /// The shortest time for which servers must be quiet. The kernel reports CPU time in steps of 10 ms.

@@ -11,7 +11,6 @@ use std::time::Duration;
 use anyhow::bail;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use tombolo_bench::usage;
 
 use crate::comparison::{self, HALF_RATE, HIGH_RATE, LOW_RATE};
 use crate::idle;
@@ -21,6 +20,7 @@ use crate::run::{Load, Run, Target};
 use crate::servers::Servers;
 use crate::session::Session;
 use crate::timeline::THREADS;
+use crate::usage;
 
 /// The parts, with their shares of etcd's highest rate.
 const RATES: [(&str, f64); 3] = [(LOW_RATE, 0.2), (HALF_RATE, 0.5), (HIGH_RATE, 0.8)];

@@ -59,6 +59,7 @@ mod statistics;
 mod store;
 mod tenants;
 mod timeline;
+mod usage;
 mod variant;
 mod versus;
 mod visibility;

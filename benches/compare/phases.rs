@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use tokio::time::{Instant, sleep, timeout};
-use tombolo_bench::usage;
 
 use crate::calls::WAIT_LIMIT;
 use crate::goals::{self, Figure};
@@ -18,6 +17,7 @@ use crate::run::{self, Load};
 use crate::scale::{STORED, of_each_node};
 use crate::servers::Servers;
 use crate::session::Session;
+use crate::usage;
 use crate::{idle, progress, report};
 
 const BEFORE: &str = "before";

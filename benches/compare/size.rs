@@ -9,7 +9,6 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use futures::TryStreamExt as _;
 use tokio::process::Command;
-use tombolo_bench::usage;
 use tombolo_client::{Client, proto as v1};
 use tombolo_demo::demo::Demo;
 use tombolo_demo::extra_region::ExtraRegion;
@@ -20,6 +19,7 @@ use crate::comparison::CLIENTS;
 use crate::run::{self, Load, Target};
 use crate::servers::{Cluster, REGIONS, Servers};
 use crate::session::Session;
+use crate::usage;
 use crate::variant::{SHARED_DISK, Variant};
 use crate::{counters, idle, progress, report};
 

@@ -4,14 +4,13 @@
 //! store dominates. The server and the baseline run one after the other, because the compactions of
 //! one would slow the other. Each has one long run: a median of rounds would omit large compactions.
 
-use tombolo_bench::usage;
-
 use crate::comparison::{MANY_CLIENTS, STORE};
 use crate::growth::MANY_KEYS;
 use crate::idle;
 use crate::run::{self, Load, Run, Target};
 use crate::servers::{Cluster, Environment};
 use crate::session::Session;
+use crate::usage;
 
 /// A shorter run ends before most compactions start.
 const SECONDS_MIN: u32 = 30;

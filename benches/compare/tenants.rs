@@ -6,12 +6,12 @@ use std::time::Duration;
 use anyhow::Context;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep};
-use tombolo_bench::usage;
 use tombolo_client::{Client, proto as v1};
 
 use crate::goals::{self, Figure};
 use crate::servers::Servers;
 use crate::session::Session;
+use crate::usage;
 use crate::{calls, idle, progress};
 
 const FEW: u32 = 10;

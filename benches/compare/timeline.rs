@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep, sleep_until};
-use tombolo_bench::usage;
 
 use crate::calls::{self, NAMESPACE};
 use crate::run::{self, Target};
 use crate::servers::Servers;
 use crate::session::Session;
 use crate::statistics::Spread;
+use crate::usage;
 use crate::{counters, report};
 
 const SLICE: Duration = Duration::from_millis(200);

@@ -1,4 +1,4 @@
-//! CPU time, memory and kernel counters of processes, and writes to a disk, from `/proc` and `/sys`.
+//! CPU time and memory of processes, and writes to a disk, from `/proc` and `/sys`.
 //! Linux only.
 //!
 //! On a shared machine, CPU time per operation is more meaningful than throughput.
@@ -6,11 +6,9 @@
 //! Writes are those of the whole disk. The kernel also counts them for each process, but adds up to a
 //! megabyte when a write changes a few bytes of a file that was created with large writes.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::Context;
 
@@ -59,50 +57,8 @@ pub(crate) fn of_each(pids: &[u32]) -> anyhow::Result<Vec<Usage>> {
     pids.iter().map(of_process).collect()
 }
 
-/// The highest resident memory of a process since its start, in bytes; `None` if unknown.
-pub fn peak_memory(pid: u32) -> Option<u64> {
-    Some(field(&read(pid, "status").ok()?, "VmHWM:")? << 10)
-}
-
-/// Makes [`peak_memory`] count from now.
-///
-/// # Errors
-/// If the process is not running.
-pub fn reset_peak_memory(pid: u32) -> anyhow::Result<()> {
-    let path = format!("/proc/{pid}/clear_refs");
-    fs::write(&path, "5").context(path)
-}
-
-/// The name and the CPU time so far of each thread of a process.
-pub fn cpu_of_threads(pid: u32) -> Vec<(String, Duration)> {
-    let of_thread = |entry: fs::DirEntry| {
-        let read = |file: &str| fs::read_to_string(entry.path().join(file)).ok();
-        let nanos = read("schedstat")?.split(' ').next()?.parse().ok()?;
-        Some((read("comm")?.trim_end().to_owned(), Duration::from_nanos(nanos)))
-    };
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten();
-    threads.flatten().filter_map(of_thread).collect()
-}
-
-/// The context switches so far of each thread of a process, by thread id; `None` if unknown.
-pub fn context_switches(pid: u32) -> Option<BTreeMap<u32, u64>> {
-    let of_thread = |entry: fs::DirEntry| {
-        let status = fs::read_to_string(entry.path().join("status")).ok()?;
-        let voluntary = field(&status, "voluntary_ctxt_switches:")?;
-        let forced = field(&status, "nonvoluntary_ctxt_switches:")?;
-        Some((entry.file_name().to_str()?.parse().ok()?, voluntary + forced))
-    };
-    Some(fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten().filter_map(of_thread).collect())
-}
-
-/// The calls of `read`, `write` and their variants so far; `None` if unknown. The kernel counts no
-/// other system calls for a process, not even `send` and `recv`.
-pub fn reads_and_writes(pid: u32) -> Option<u64> {
-    let io = read(pid, "io").ok()?;
-    Some(field(&io, "syscr:")? + field(&io, "syscw:")?)
-}
-
-fn read(pid: u32, file: &str) -> anyhow::Result<String> {
+/// Reads a file of a process in `/proc`.
+pub fn read(pid: u32, file: &str) -> anyhow::Result<String> {
     let path = format!("/proc/{pid}/{file}");
     fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))
 }
@@ -136,7 +92,7 @@ fn cpu_time(stat: &str) -> Option<u64> {
 }
 
 /// The number in the line that starts with `name`.
-fn field(text: &str, name: &str) -> Option<u64> {
+pub fn field(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     line.split_whitespace().next()?.parse().ok()
 }
@@ -165,16 +121,6 @@ mod tests {
         let stat = "  9688  2000  810610  4477  32104  41213  1290080  59262  0  25672  63740\n";
         assert_eq!(sectors_written(stat), Some(1_290_080));
         assert_eq!(disk_written(Path::new("/no such directory")), None);
-    }
-
-    #[cfg(target_os = "linux")]
-    #[test]
-    fn kernel_counters_are_known_only_for_a_running_process() {
-        let pid = std::process::id();
-        assert!(context_switches(pid).unwrap().contains_key(&pid));
-        assert!(peak_memory(pid).unwrap() > 0);
-        assert_eq!(context_switches(u32::MAX), None);
-        assert_eq!((peak_memory(u32::MAX), reads_and_writes(u32::MAX)), (None, None));
     }
 
     #[cfg(target_os = "linux")]
