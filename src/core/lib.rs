@@ -10,9 +10,8 @@
 //! [`repair`] and [`staging`] implement replication, [`feed`] change feeds, [`members`] the
 //! rules of membership for regions, and [`roster`] those for nodes; [`allocator`] assigns shards to them,
 //! [`split`] divides shards, and [`commit`] spans several.
-//! [`reports`] and [`stability`] determine which data may be dropped, and
-//! [`invariant`] defines the invariants of a cluster. [`access`] decides what callers may do,
-//! and [`policy`] where a namespace may be and who writes it.
+//! [`reports`] and [`stability`] determine which data may be dropped. [`access`] decides what
+//! callers may do, and [`policy`] where a namespace may be and who writes it.
 //! [`format5`] reads the data of the first release.
 //!
 //! Not here: storage, consensus, networks, and every decision about *when* something happens.
@@ -37,7 +36,6 @@ pub mod format5;
 pub mod hlc;
 pub mod id;
 pub mod integrity;
-pub mod invariant;
 pub mod key;
 pub mod key_hash;
 pub mod late;

@@ -17,10 +17,10 @@ mod world;
 
 use std::{fmt, rc::Rc};
 
-use tombolo_core::invariant::Invariant;
-
 use self::world::Sim;
 pub use crate::catalog::Counts;
+
+use crate::invariant::Invariant;
 
 /// A deliberate bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]

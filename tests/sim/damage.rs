@@ -6,15 +6,13 @@ use bytes::Bytes;
 use tombolo_core::{
     Actor, Command, HybridTime, Record, ShardState, VersionVector,
     command::{Merge, Regain},
-    execute,
-    invariant::Invariant,
-    level,
+    execute, level,
     merkle::digest,
     repair::RecordDiff,
     testing::{MemoryRepair, MemoryState},
 };
 
-use crate::{oracle::Finding, region::NAMESPACE};
+use crate::{invariant::Invariant, oracle::Finding, region::NAMESPACE};
 
 /// Returns the number of losses that were tried. Both states have the same history, and are folded in.
 ///

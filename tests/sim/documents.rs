@@ -10,11 +10,11 @@ use tombolo_core::{
     command::{Write, WriteResult},
     document::{Document, Mode, Nodes, node_key},
     element,
-    invariant::Invariant,
     typed::Action,
 };
 
 use crate::{
+    invariant::Invariant,
     oracle::Finding,
     region::{Data, NAMESPACE},
 };

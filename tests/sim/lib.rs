@@ -10,7 +10,7 @@
 //! A history is a list of [`Step`]s that contain every choice, so any part of it is a history, too.
 //! This allows [`minimize`] to shorten failing ones. After every step, and again after all faults
 //! are healed, the simulation compares the regions with a complete record of all writes
-//! ([`oracle`]), and checks each [`tombolo_core::invariant::Invariant`].
+//! ([`oracle`]), and checks each [`Invariant`].
 //!
 //! Invariants:
 //! * One seed gives one history and one outcome: no clock, no hash-map order, no threads.
@@ -27,6 +27,7 @@ pub mod catalog;
 pub mod commits;
 pub mod damage;
 pub mod documents;
+pub mod invariant;
 pub mod link;
 pub mod minimize;
 pub mod mutant;
@@ -38,7 +39,7 @@ pub mod split;
 pub mod step;
 pub mod world;
 
-use tombolo_core::invariant::Invariant;
+use crate::invariant::Invariant;
 
 pub use mutant::Mutant;
 pub use step::{History, Step};

@@ -2,7 +2,7 @@
 //!
 //! Each changes a decision around the core for the worse. The core itself has no switch for them.
 
-use tombolo_core::invariant::Invariant;
+use crate::invariant::Invariant;
 
 /// A deliberate bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use tombolo_core::{
-    Actor, Change, Dot, HybridTime, Record, RequestId, Rule, VersionVector,
-    command::WriteResult,
-    invariant::{self, Event, Invariant},
+    Actor, Change, Dot, HybridTime, Record, RequestId, Rule, VersionVector, command::WriteResult,
     record::Sibling,
 };
 
-use crate::region::{Data, NAMESPACE};
+use crate::{
+    invariant::{self, Event, Invariant},
+    region::{Data, NAMESPACE},
+};
 
 /// A violated invariant, and the observation.
 pub type Finding = (Invariant, String);

@@ -31,7 +31,6 @@ use tombolo_core::{
     },
     element::user_key,
     execute,
-    invariant::{self, Invariant},
     staging::{Basis, Folding, Staging},
     typed::{Action, Mutation},
 };
@@ -39,6 +38,7 @@ use tombolo_core::{
 use crate::{
     Violation,
     documents::{self, Documents, Records},
+    invariant::{self, Invariant},
     link::{DueRepair, Link, Request},
     mutant::Mutant,
     oracle::{Finding, Oracle},

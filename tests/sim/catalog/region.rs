@@ -8,13 +8,12 @@ use std::{
 use tombolo_core::{
     Actor, Dot, Member, MemberState, Members, RegionId, VersionVector,
     catalog::{self, Candidate, NumberRange, Numbering, Succession, Tenure},
-    invariant::Invariant,
     members::{CopySources, joins_beside},
     policy::Version,
     reports::Reports,
 };
 
-use crate::oracle::Finding;
+use crate::{invariant::Invariant, oracle::Finding};
 
 /// The number of each region. Its name is its index.
 pub(super) const NUMBERS: [u16; 6] = [1, 2, 3, 4, 4, 5];

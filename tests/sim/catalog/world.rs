@@ -6,7 +6,6 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tombolo_core::{
     Member, MemberState, Members, NamespaceId,
     catalog::{Duty, Namespace},
-    invariant::Invariant,
     members::{Cluster, Decision, Handshake, Histories, NextStep, check_served, joins_beside},
     policy::{Author, NamespacePolicy, Planner, Wanted},
     reports::Report,
@@ -17,7 +16,7 @@ use super::{
     Change, Counts, Mutant, Step,
     region::{Disk, Entry, FOUNDERS, Memory, NUMBERS, Region, id_of},
 };
-use crate::{Violation, oracle::Finding};
+use crate::{Violation, invariant::Invariant, oracle::Finding};
 
 const ALL: std::ops::Range<usize> = 0..NUMBERS.len();
 /// More than a decision or a handover needs to reach all regions.

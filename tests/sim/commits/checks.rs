@@ -6,12 +6,11 @@ use bytes::Bytes;
 use tombolo_core::{
     RequestId, ShardId,
     command::{RequestResult, Write},
-    invariant::Invariant,
     key_hash::hash_of_key,
 };
 
 use super::world::{NAMESPACE, World};
-use crate::oracle::Finding;
+use crate::{invariant::Invariant, oracle::Finding};
 
 /// Something that takes effect at one moment in a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

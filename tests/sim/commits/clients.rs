@@ -12,7 +12,6 @@ use tombolo_core::{
     Content, ShardId, ShardState as _, VersionVector,
     command::{Answer, Check, Condition, Extent, Operation, Write},
     commit::{Attempt, Part, Reply, Vote, coordinate},
-    invariant::Invariant,
     key_hash::hash_of_key,
 };
 
@@ -22,6 +21,7 @@ use super::{
     network::Sender,
     world::{Message, NAMESPACE, Sim, World, actor, id_of, time_at},
 };
+use crate::invariant::Invariant;
 
 /// No history needs longer to become quiet.
 const END: u64 = 300_000;

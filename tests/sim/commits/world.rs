@@ -14,7 +14,6 @@ use tombolo_core::{
     command::{Answer, Rejection, RequestResult, Write, WriteOutcome},
     commit::{Attempt, Prepared, Step, StepOutcome, Verdict, Vote},
     execute,
-    invariant::Invariant,
     key_hash::shard_of_key,
     level,
     split::{ShardMap, ShardTree, owns},
@@ -26,7 +25,7 @@ use super::{
     checks::{Entry, Node, Observed, Request},
     clock::Clock,
 };
-use crate::oracle::Finding;
+use crate::{invariant::Invariant, oracle::Finding};
 
 pub(super) const NAMESPACE: NamespaceId = NamespaceId(5);
 const FOUNDING_SHARDS: u16 = 3;

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use tombolo_core::{
     Dot, Members, RegionId, Rule, VersionVector,
-    invariant::{Event, survivors},
     policy::{Epoch, Version},
     record::Delta,
 };
+
+use crate::invariant::{Event, survivors};
 
 #[derive(Clone, Debug)]
 pub(super) struct Write {

@@ -28,7 +28,6 @@ use tombolo_core::{
     catalog::Namespace,
     command::AdvanceOutcome,
     execute,
-    invariant::Invariant,
     members::CopySources,
     policy::{self, Account, Epoch, NamespacePolicy, Recorded, Stage},
     split::ShardMap,
@@ -42,7 +41,7 @@ use super::{
     region::{FIRST_SHARD, Leader, Proposal, Region, Started, has, id_of, tree},
     step::{ALL, CATALOG, COLLECT, CONFIRM, KEYS, PUBLISH, PULL, PUSH, RECONCILE, RELAY, Step},
 };
-use crate::{Violation, region::NAMESPACE};
+use crate::{Violation, invariant::Invariant, region::NAMESPACE};
 
 /// The `isolation_after` of every policy.
 const LEASE_MS: u64 = 5_000;

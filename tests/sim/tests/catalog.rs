@@ -1,8 +1,10 @@
 //! Histories of the catalog's home.
 
 use clap::ValueEnum as _;
-use tombolo_core::invariant::Invariant;
-use tombolo_sim::catalog::{Counts, Mutant, check};
+use tombolo_sim::{
+    catalog::{Counts, Mutant, check},
+    invariant::Invariant,
+};
 
 const EVENTS: [&str; 14] = [
     "planned moves",

@@ -1,8 +1,10 @@
 //! Histories of commits over several shards.
 
 use clap::ValueEnum as _;
-use tombolo_core::invariant::Invariant;
-use tombolo_sim::commits::{Counts, Mutant, check};
+use tombolo_sim::{
+    commits::{Counts, Mutant, check},
+    invariant::Invariant,
+};
 
 const EVENTS: [&str; 13] = [
     "commits",

@@ -2,6 +2,7 @@
 
 mod catalog;
 mod commits;
+mod invariant;
 mod policies;
 mod regions;
 mod splits;

@@ -1,15 +1,18 @@
 //! The seeds of namespace policies in every test run, and proof that the checks are effective.
 
-use tombolo_core::{Rule, invariant::Invariant};
-use tombolo_sim::policy::{
-    Counts, History,
-    Incident::{DeleteNamespace, Restore, Rewind, Save, Split},
-    Mutant, check, run,
-    step::{
-        ALL, CATALOG, COLLECT, CONFIRM, Home, Mode, PUBLISH, PULL, PUSH, RECONCILE, Start,
-        Step::{self, *},
+use tombolo_core::Rule;
+use tombolo_sim::{
+    invariant::Invariant,
+    policy::{
+        Counts, History,
+        Incident::{DeleteNamespace, Restore, Rewind, Save, Split},
+        Mutant, check, run,
+        step::{
+            ALL, CATALOG, COLLECT, CONFIRM, Home, Mode, PUBLISH, PULL, PUSH, RECONCILE, Start,
+            Step::{self, *},
+        },
+        trace,
     },
-    trace,
 };
 
 use crate::run_until_covered;

@@ -1,8 +1,9 @@
 //! The seeds of every test run, and proof that the checks are effective.
 
-use tombolo_core::{Rule, invariant::Invariant};
+use tombolo_core::Rule;
 use tombolo_sim::{
     Counts, History, Mutant, Step, check,
+    invariant::Invariant,
     mutant::Detection,
     run, run_history,
     step::{Event, seeding},

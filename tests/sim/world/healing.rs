@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use tombolo_core::{RegionId, Rule, ShardState, invariant::Invariant};
+use tombolo_core::{RegionId, Rule, ShardState};
 
 use crate::{
+    invariant::Invariant,
     link::{Link, Reply, Stream},
     oracle::Finding,
     region::{NAMESPACE, Region},

@@ -14,11 +14,11 @@ use tombolo_core::{
     Actor, Command, Member, MemberState, Members, RegionId, ShardState, VersionVector, catalog,
     command::StartOver,
     execute,
-    invariant::Invariant,
     members::{Cluster, CopySources, Decision, Handshake, Histories, NextStep, joins_beside},
 };
 
 use crate::{
+    invariant::Invariant,
     link::{DueRepair, Stream},
     mutant::Mutant,
     oracle::Finding,

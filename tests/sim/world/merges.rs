@@ -2,11 +2,10 @@
 //! which includes every change of the settling region.
 
 use bytes::Bytes;
-use tombolo_core::{
-    Command, Dot, HybridTime, Rule, VersionVector, command::SettleMerged, invariant::Invariant,
-};
+use tombolo_core::{Command, Dot, HybridTime, Rule, VersionVector, command::SettleMerged};
 
 use crate::{
+    invariant::Invariant,
     oracle::{Finding, merge_function},
     region::{Data, NAMESPACE, Waiter},
     step::keys,

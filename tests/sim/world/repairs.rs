@@ -5,11 +5,11 @@ use std::time::Duration;
 use tombolo_core::{
     Command, ShardState, VersionVector,
     command::{Advance, AdvanceOutcome, Fold, MergeOutcome, SourceRejected, Stage},
-    invariant::Invariant,
     testing::MemoryRepair,
 };
 
 use crate::{
+    invariant::Invariant,
     link::{DueRepair, Stream},
     mutant::Mutant,
     oracle::Finding,

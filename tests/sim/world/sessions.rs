@@ -3,10 +3,11 @@
 use std::{borrow::Cow, collections::BTreeMap};
 
 use bytes::Bytes;
-use tombolo_core::{Actor, ShardState, VersionVector, invariant::Invariant, token::SessionToken};
+use tombolo_core::{Actor, ShardState, VersionVector, token::SessionToken};
 
 use super::World;
 use crate::{
+    invariant::Invariant,
     mutant::Mutant,
     oracle::Finding,
     region::{Data, NAMESPACE},

@@ -7,7 +7,6 @@ use tombolo_core::{
     Actor, Command, Member, MemberState, Outcome, ShardId,
     command::{EraseDeleted, Fold, LinkSetting, StartOver},
     execute,
-    invariant::Invariant,
     members::CopySources,
     split::Seal,
     testing::MemoryState,
@@ -15,6 +14,7 @@ use tombolo_core::{
 
 use super::World;
 use crate::{
+    invariant::Invariant,
     mutant::Mutant,
     oracle::Finding,
     region::{Data, NAMESPACE, Region, Waiter},

@@ -5,12 +5,11 @@ use tombolo_core::{
     Record, Rule,
     document::{Document, Edit, Mode, OBJECT, node_key, shown},
     element::Element,
-    invariant::Invariant,
     typed::{Action, Mutation},
 };
 
 use super::{Finding, key_of};
-use crate::mutant::Mutant;
+use crate::{invariant::Invariant, mutant::Mutant};
 
 /// Returns a put, patch or deletion of one of two documents. Their fields change between objects and leaves.
 pub(super) fn document_mutation(

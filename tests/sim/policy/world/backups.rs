@@ -8,7 +8,6 @@ use tombolo_core::{
     bounded::{Surplus, restock::Clearance},
     command::{Close, Operation, RecordPolicy, StartOver, TakeStep, Write},
     execute,
-    invariant::{Invariant, live_dots},
     members::RESTORED_INCARNATION_MIN,
     policy::{NamespacePolicy, Next, Stage, Step},
     reports::Reports,
@@ -21,6 +20,7 @@ use super::{
     rights::{mutation, sum_in},
 };
 use crate::{
+    invariant::{Invariant, live_dots},
     policy::{
         Mutant,
         catalog::Catalog,

@@ -3,7 +3,6 @@
 use tombolo_core::{
     Actor, Command, Dot, Outcome, VersionVector,
     command::{Collect, Rejection, StopReason},
-    invariant::{Invariant, live_dots},
     policy::{Stage, Step},
 };
 
@@ -13,6 +12,7 @@ use super::{
     step_name,
 };
 use crate::{
+    invariant::{Invariant, live_dots},
     policy::{
         oracle::{Promise, Write},
         region::{Region, id_of},

@@ -1,10 +1,11 @@
 //! The deletion of the namespace. Its data must leave every region, whatever its stage, and stay away
 //! despite late messages, old images and backups.
 
-use tombolo_core::{Command, command::EraseDeleted, invariant::Invariant, policy::Stage};
+use tombolo_core::{Command, command::EraseDeleted, policy::Stage};
 
 use super::World;
 use crate::{
+    invariant::Invariant,
     policy::{Mutant, catalog::Entry, region::Region},
     region::NAMESPACE,
 };

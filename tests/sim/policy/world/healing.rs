@@ -3,12 +3,12 @@
 use tombolo_core::{
     Dot, Rule,
     bounded::{Counter, restock::Mark},
-    invariant::Invariant,
     policy::{FailoverMode, Stage},
 };
 
 use super::{LEASE_MS, World};
 use crate::{
+    invariant::Invariant,
     policy::{
         region::{Region, id_of},
         step::ALL,

@@ -5,13 +5,13 @@
 
 use tombolo_core::{
     Member, MemberState, Members, ShardState, VersionVector,
-    invariant::Invariant,
     members::{Handshake, Histories},
     policy::Stage,
 };
 
 use super::World;
 use crate::{
+    invariant::Invariant,
     policy::{
         Mutant,
         catalog::Entry,

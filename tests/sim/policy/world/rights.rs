@@ -8,7 +8,6 @@ use tombolo_core::{
     bounded::{Counter, Transfer},
     command::Write,
     execute,
-    invariant::Invariant,
     policy::{Account, NamespacePolicy, Recorded, Stage},
     testing::MemoryState,
     typed::{Action, Mutation},
@@ -16,6 +15,7 @@ use tombolo_core::{
 
 use super::World;
 use crate::{
+    invariant::Invariant,
     policy::{Mutant, step::ALL},
     region::NAMESPACE,
 };

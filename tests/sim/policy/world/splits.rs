@@ -9,15 +9,14 @@ use std::{borrow::Cow, collections::BTreeMap, mem::swap, sync::Arc};
 use tombolo_core::{
     Command, Dot, MemberState, Outcome, RegionId, ShardId, VersionVector,
     command::RecordPolicy,
-    execute,
-    invariant::Invariant,
-    level,
+    execute, level,
     policy::{EpochKind, OnIsolation, Progress, Stage},
     split::Seal,
 };
 
 use super::{LEASE_MS, World, restocks::Restocks};
 use crate::{
+    invariant::Invariant,
     policy::{
         Mutant,
         oracle::Write,

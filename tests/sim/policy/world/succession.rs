@@ -3,10 +3,8 @@
 //!
 //! Not here: the handover itself, and forced moves ([`crate::catalog`]).
 
-use tombolo_core::invariant::Invariant;
-
 use super::World;
-use crate::policy::catalog::Entry;
+use crate::{invariant::Invariant, policy::catalog::Entry};
 
 impl World {
     /// Lets the operator decide in another region if `at`, which is about to stop, is the home. Returns

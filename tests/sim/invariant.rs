@@ -1,13 +1,13 @@
 //! Invariants of all regions together, which hold despite network, clock and process failures.
 //!
-//! The seeded simulation (`tests/sim`) checks them after every step of every history, and
+//! The seeded simulation checks them after every step of every history, and
 //! reports a failure by its name. `docs/internals/testing.md` lists them.
 //!
 //! [`survivors`] determines what a region must hold for a key from nothing but the writes that it
 //! has applied. It ignores merges, repairs and the order of arrival, so it is an independent check
 //! of all of them.
 //!
-//! Not here: the histories, and the checks that compare regions (`tests/sim`).
+//! Not here: the histories, and the checks that compare regions (`world`, `oracle`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,8 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-
-use crate::{
+use tombolo_core::{
     change::Change,
     id::Dot,
     record::{Delta, Record, Rule},
@@ -267,94 +266,4 @@ pub fn have_equal_values(left: &BTreeMap<Bytes, Record>, right: &BTreeMap<Bytes,
         (!live.is_empty()).then(|| (key.clone(), live))
     };
     left.iter().filter_map(live).eq(right.iter().filter_map(live))
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::record::{Content, Eviction};
-
-    use super::*;
-    use crate::{
-        hlc::HybridTime,
-        id::{Actor, RegionId},
-        record::Sibling,
-    };
-
-    fn dot(region: u16, seq: u64) -> Dot {
-        Dot { actor: Actor { region: RegionId(region), incarnation: 1 }, seq }
-    }
-
-    fn delta(dot: Dot, wall: u64, value: &'static str, supersedes: &[Dot]) -> Delta {
-        let time = HybridTime::new(wall, 0).unwrap();
-        let content = if value.is_empty() { Content::Tombstone } else { Content::value(value) };
-        let sibling =
-            Sibling { epoch: crate::policy::Epoch::ZERO, dot, time, request: None, content };
-        Delta {
-            key: "k".into(),
-            sibling,
-            supersedes: supersedes.to_vec(),
-            evicted: Eviction::default(),
-        }
-    }
-
-    fn kept(writes: &[(Delta, VersionVector)], rule: Rule) -> Vec<Dot> {
-        let events = writes.iter().map(|(delta, seen)| Event { delta, seen, is_expiry: false });
-        survivors(events, rule)
-    }
-
-    #[test]
-    fn an_expiry_does_not_restore_values_that_lost_to_the_expired_one() {
-        let nothing = VersionVector::new();
-        let value = delta(dot(1, 1), 5, "v", &[]);
-        let expiry = delta(dot(1, 2), 9, "", &[dot(1, 1)]);
-        let kept = |other: &Delta| {
-            let event = |delta, is_expiry| Event { delta, seen: &nothing, is_expiry };
-            let events = [event(&value, false), event(&expiry, true), event(other, false)];
-            survivors(events, Rule::Lww)
-        };
-        assert_eq!(kept(&delta(dot(2, 1), 4, "earlier", &[])), []);
-        assert_eq!(kept(&delta(dot(2, 1), 6, "later", &[])), [dot(2, 1)]);
-    }
-
-    #[test]
-    fn only_concurrent_values_survive_according_to_the_rule() {
-        let nothing = VersionVector::new();
-        let writes = [
-            (delta(dot(1, 1), 5, "old", &[]), nothing.clone()),
-            (
-                delta(dot(1, 2), 6, "new", &[dot(1, 1)]),
-                [(dot(1, 1).actor, 1)].into_iter().collect(),
-            ),
-            (delta(dot(2, 1), 3, "other", &[]), nothing),
-        ];
-        assert_eq!(kept(&writes, Rule::Siblings), [dot(1, 2), dot(2, 1)]);
-        assert_eq!(kept(&writes, Rule::Lww), [dot(1, 2)]);
-    }
-
-    #[test]
-    fn a_write_wins_against_a_later_tombstone_that_it_has_seen() {
-        let seen: VersionVector = [(dot(1, 1).actor, 1)].into_iter().collect();
-        let deletion = (delta(dot(1, 1), 9, "", &[]), VersionVector::new());
-        let concurrent = (delta(dot(2, 1), 3, "w", &[]), VersionVector::new());
-        let later = (delta(dot(2, 1), 3, "w", &[]), seen);
-        assert_eq!(kept(&[deletion.clone(), concurrent], Rule::Lww), []);
-        assert_eq!(kept(&[deletion, later], Rule::Lww), [dot(2, 1)]);
-    }
-
-    #[test]
-    fn a_log_that_lacks_changes_is_not_complete() {
-        let change = |seq| Change {
-            actor: dot(1, 1).actor,
-            branch: crate::branch::Branch::default(),
-            first_seq: seq,
-            depends_on: VersionVector::new(),
-            commit: Vec::new(),
-            request: None,
-            deltas: vec![delta(dot(1, seq), 1, "v", &[])],
-        };
-        let upto = |seq| -> VersionVector { [(dot(1, 1).actor, seq)].into_iter().collect() };
-        let log = [change(3), change(4)];
-        assert!(is_complete(&log, &upto(2), &upto(4)));
-        assert!(!is_complete(&log, &upto(1), &upto(4)) && !is_complete(&log, &upto(2), &upto(5)));
-    }
 }
