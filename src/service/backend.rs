@@ -46,7 +46,7 @@ impl Backend {
         Arc::clone(&self.values)
     }
 
-    pub(crate) fn pins(&self) -> Arc<Pins> {
+    pub fn pins(&self) -> Arc<Pins> {
         Arc::clone(&self.pins)
     }
 }

@@ -10,6 +10,7 @@ pub(crate) mod ask;
 pub(crate) mod ask_many;
 pub(crate) mod audit;
 pub(crate) mod backoff;
+pub(crate) mod checks;
 pub(crate) mod convert;
 pub(crate) mod every_node;
 pub(crate) mod forward;

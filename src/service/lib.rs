@@ -25,8 +25,6 @@ mod failure;
 mod holders;
 pub mod http;
 pub mod metrics;
-mod metrics_process;
-mod metrics_tls;
 mod nodes;
 mod questions;
 mod router;
@@ -35,6 +33,10 @@ mod values;
 pub use api::activity::{ActivityApi, ActivitySources, DiskUse, Machine};
 pub use api::cluster::encryption::Encryption;
 pub use api::kv::scan::host::PinApi;
+pub use api::metrics::{
+    encryption::EncryptionMetrics, placement::PlacementMetrics, split::SplitMetrics,
+    tls::TlsMetrics,
+};
 pub use api::{
     access::AccessApi, backup::BackupApi, cluster::ClusterApi, conflict::ConflictApi,
     debug::DebugApi, history::HistoryApi, kv::KvApi, namespace::NamespaceApi,
@@ -55,8 +57,6 @@ pub use edge::{
     wrong_port::WrongPort,
 };
 pub use holders::{RegionCalls, api::HolderApi, lease::keep_leases, marks::copy_marks};
-pub use metrics::encryption::EncryptionMetrics;
-pub use metrics_tls::TlsMetrics;
 pub use nodes::{
     Nodes, allocate::place_shards, api::NodeApi, peer_monitor::PeerMonitor,
     protection::report_protection, splits::finish_splits, start_check::check_start,

@@ -1,14 +1,9 @@
 //! Metrics of requests, watches, the process and the binary.
 
-pub(crate) mod encryption;
 mod latencies;
-mod placement;
-mod split;
+pub(crate) mod process;
 
-use crate::{
-    edge::{reason::Reason, user_limits::LIMITS},
-    metrics_process,
-};
+use crate::edge::{reason::Reason, user_limits::LIMITS};
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,8 +17,7 @@ use tonic::Code;
 
 use self::latencies::Latencies;
 pub(crate) use self::latencies::RequestCounts;
-pub use self::{placement::PlacementMetrics, split::SplitMetrics};
-pub use crate::metrics_process::count_dropped_log_line;
+pub use self::process::count_dropped_log_line;
 
 /// Upper bounds of the request duration buckets, in seconds.
 const DURATION_BUCKETS: [f64; 14] =
@@ -130,7 +124,7 @@ impl Collector for Metrics {
             "Ended watches, by reason (empty if the client ended the watch)",
             &self.watch_ends,
         )?;
-        metrics_process::write(&mut out)?;
+        process::write(&mut out)?;
         out.metric(
             "tombolo_build_info",
             "Always 1; its labels describe the binary",

@@ -18,7 +18,8 @@ use tombolo_raftlog::RaftLog;
 use tombolo_replication::{LinkMetrics, Links};
 use tombolo_service::{
     Access, Admission, Auditor, Backend, EncryptionMetrics, Gateway, MemoryMetrics, MergeMetrics,
-    NamespaceApi, NodeChannels, TlsMetrics, UserLimits, WatchApi, http, metrics::Metrics,
+    NamespaceApi, NodeChannels, PlacementMetrics, SplitMetrics, TlsMetrics, UserLimits, WatchApi,
+    http, metrics::Metrics,
 };
 use tombolo_shard::{Clock, Headroom, Shard, Shards};
 use tombolo_storage::Store;
@@ -222,10 +223,8 @@ impl Node {
         let link_metrics = LinkMetrics { links: links.statuses(), shards: shards.clone() };
         registry.register_collector(Box::new(link_metrics));
         registry.register_collector(Box::new(shards.clone()));
-        registry.register_collector(Box::new(tombolo_service::metrics::PlacementMetrics(
-            self.control.clone(),
-        )));
-        registry.register_collector(Box::new(tombolo_service::metrics::SplitMetrics(overview)));
+        registry.register_collector(Box::new(PlacementMetrics(self.control.clone())));
+        registry.register_collector(Box::new(SplitMetrics(overview)));
         registry.register_collector(Box::new(self.log.clone()));
         registry.register_collector(Box::new(self.store.clone()));
         registry.register_collector(Box::new(MergeMetrics::of(&backend.values())));

@@ -66,19 +66,16 @@ use self::{
     pins::{Pin, Snapshots},
     relay::Relay,
 };
-use crate::{
-    api::namespace::catalog_error_status,
-    backend::Backend,
-    edge::{
-        ask::{Question, ask_all_shards},
-        convert::{timestamp, timestamp_ms},
-        gateway::{CallOptions, Gateway},
-        hosts::Route,
-        memory::Uncounted,
-        methods::IMPORT_BYTES_MAX,
-        reason::Reason,
-        reply_limit::ReplyLimit,
-    },
+use crate::edge::{
+    ask::{Question, ask_all_shards},
+    convert::{timestamp, timestamp_ms},
+    gateway::{CallOptions, Gateway},
+    hosts::Route,
+    memory::Uncounted,
+    methods::IMPORT_BYTES_MAX,
+    reason::Reason,
+    reply_limit::ReplyLimit,
+    status::catalog_error_status,
 };
 
 /// Limit on the texts of a report, which every region stores.
@@ -102,8 +99,8 @@ pub struct BackupApi {
 
 impl BackupApi {
     /// The tonic service.
-    pub fn service(backend: &Backend) -> BackupServiceServer<Self> {
-        let api = Self { gateway: backend.gateway(), pins: backend.pins() };
+    pub fn service(gateway: Arc<Gateway>, pins: Arc<Pins>) -> BackupServiceServer<Self> {
+        let api = Self { gateway, pins };
         BackupServiceServer::new(api).max_decoding_message_size(IMPORT_BYTES_MAX)
     }
 

@@ -27,16 +27,15 @@ use self::{
     encryption::{Encryption, KeyChange, change_keys, status_of},
 };
 use crate::{
-    api::region::to_u32,
     edge::{
-        convert::timestamp,
+        checks::Checks,
+        convert::{timestamp, to_u32},
         every_node::Replies,
         forward::with_caller_of,
         gateway::Gateway,
         methods::{ForwardedRequest, Leader, Needs},
         reason::Reason,
     },
-    http::Checks,
     nodes::Nodes,
 };
 

@@ -43,11 +43,10 @@ pub(crate) use self::{
     stats::CountLedger,
 };
 use crate::{
-    api::namespace::encode_rule,
     edge::{
         access::Allowed,
         ask::Answers,
-        convert::{encode_data, encode_dot, encode_without_value, timestamp},
+        convert::{encode_data, encode_dot, encode_rule, encode_without_value, timestamp},
         gateway::{CallOptions, Gateway},
         hosts::Route,
         memory::reserved_response,

@@ -20,11 +20,11 @@ use tombolo_tasks::blocking;
 use tonic::{Request, Response, Status};
 
 use crate::{
-    api::{conflict::encode_cause, namespace::encode_rule, watch::encode_element},
+    api::{conflict::encode_cause, watch::encode_element},
     edge::{
         convert::{
-            decode_page_size, decode_text_token, encode_dot, encode_text_token, encode_version,
-            encode_without_value, hash_parts, timestamp,
+            decode_page_size, decode_text_token, encode_dot, encode_rule, encode_text_token,
+            encode_version, encode_without_value, hash_parts, timestamp,
         },
         gateway::{CallOptions, Gateway},
         hosts::Route,

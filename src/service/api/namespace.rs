@@ -13,7 +13,6 @@ mod history;
 mod plan;
 mod policy;
 mod sizes;
-mod status;
 mod trials;
 
 use std::{sync::Arc, time::Duration};
@@ -25,35 +24,33 @@ use tombolo_core::{
     Dot, NamespaceId, Rule,
     catalog::{DEFAULT_NAME, Namespace},
     key::is_namespace_name,
-    members::DecisionError,
-    policy::{PolicyError, Settings, Wanted},
+    policy::{Settings, Wanted},
 };
 use tombolo_proto::v1::{
     self as pb,
     namespace_service_server::{NamespaceService, NamespaceServiceServer},
 };
 use tombolo_replication::{admit_call, is_from_region};
-use tombolo_shard::catalog::{Namespaces, Topology};
+use tombolo_shard::catalog::Namespaces;
 use tonic::{
     Request, Response, Status,
     service::{Interceptor, interceptor::InterceptedService},
 };
 
-pub(crate) use self::status::unfinished_changes;
 use crate::{
-    api::overview::OverviewApi,
+    api::{overview::OverviewApi, policy_status},
     edge::{
         access::{Caller, KEYS},
         audit::note_namespace,
         convert::{
-            decode_duration, decode_page_size, decode_request_id, decode_text_token,
+            decode_duration, decode_page_size, decode_request_id, decode_text_token, encode_rule,
             encode_text_token, timestamp,
         },
         gateway::{CallOptions, Gateway},
         methods::{ForwardedRequest, Leader},
         reason::Reason,
         replicated::{AwaitedWrites, pending_status},
-        status::{invalid_namespace, region_not_found, shard_error_status},
+        status::{catalog_error_status, invalid_namespace},
         wrong_port::WrongPort,
     },
     values::Values,
@@ -384,7 +381,7 @@ impl NamespaceService for NamespaceApi {
             Ok(namespace) => namespace,
             Err(error) => {
                 let status = self.deleted_status(name, error, call).await?;
-                return Ok(Response::new(status::distrusting_regressed(
+                return Ok(Response::new(policy_status::distrusting_regressed(
                     self.gateway.shards(),
                     status,
                 )));
@@ -395,9 +392,9 @@ impl NamespaceService for NamespaceApi {
             Some(listed) => self.encode_with(&namespace, &listed.policy)?,
             None => self.encode_plain(&namespace)?,
         };
-        let status = status::of(self.gateway.topology(), listed.as_deref());
+        let status = policy_status::of(self.gateway.topology(), listed.as_deref());
         let status = erasure::with_predecessors(self.gateway.topology(), name, status);
-        let mut status = status::distrusting_regressed(self.gateway.shards(), status);
+        let mut status = policy_status::distrusting_regressed(self.gateway.shards(), status);
         status.problems = self.overview.problems_of(&namespace, call.deadline).await?;
         Ok(Response::new(pb::GetNamespaceStatusResponse { namespace: Some(encoded), ..status }))
     }
@@ -472,52 +469,6 @@ fn decode_creation(message: &pb::CreateNamespaceRequest) -> Result<Namespace, St
     let hold_ms = decode_hold(hold, rule)?;
     let request = decode_request_id(message.request_id)?;
     Ok(Namespace { name, rule, hold_ms, request, ..Namespace::default_namespace() })
-}
-
-pub(crate) fn catalog_error_status(topology: &Topology, error: CatalogError) -> Status {
-    let text = error.to_string();
-    let reason = match error {
-        CatalogError::Shard(error) => return shard_error_status(topology, error),
-        CatalogError::Decision(DecisionError::NoRegion(region)) => {
-            return region_not_found(&region);
-        }
-        CatalogError::Decision(DecisionError::NotCatalogHome(home)) => {
-            return Reason::NotCatalogHome.status(text, &[("home", home)]);
-        }
-        CatalogError::Decision(DecisionError::Busy(region)) => {
-            return Reason::RegionBusy.status(text, &[("region", region)]);
-        }
-        CatalogError::Decision(DecisionError::Invalid(_)) => Reason::RegionInvalid,
-        CatalogError::Handover { home, awaited } => {
-            let metadata = [("home", home), ("regions", awaited.join(","))];
-            return Reason::NotCatalogHome.status(text, &metadata);
-        }
-        CatalogError::HomeDiffers { home, .. } => {
-            return Reason::NotCatalogHome.status(text, &[("home", home)]);
-        }
-        CatalogError::Policy(PolicyError::Invalid(_)) => Reason::PolicyInvalid,
-        CatalogError::Policy(PolicyError::Busy { regions, .. }) => {
-            let regions = policy::names(topology, &regions).join(",");
-            return Reason::PolicyBusy.status(text, &[("regions", regions)]);
-        }
-        CatalogError::UpgradeNeeded(regions) => {
-            return Reason::UpgradeNeeded.status(text, &[("regions", regions.join(","))]);
-        }
-        CatalogError::Exists(_) => Reason::NamespaceExists,
-        CatalogError::Full(_) => Reason::TooManyNamespaces,
-        CatalogError::NotFound(_) => Reason::NamespaceNotFound,
-        CatalogError::Changed { .. } => Reason::EtagMismatch,
-        CatalogError::RequestReused(_) => Reason::RequestIdInvalid,
-        CatalogError::Overloaded => Reason::Overloaded,
-        CatalogError::Damaged => Reason::StorageFailed,
-        CatalogError::Internal(_) => Reason::Internal,
-    };
-    reason.status(text, &[])
-}
-
-/// The number of a [`pb::Rule`]; the stored number is the same.
-pub(crate) fn encode_rule(rule: Rule) -> i32 {
-    rule.to_byte().into()
 }
 
 fn encode_hold(hold_ms: Option<u64>) -> Option<prost_types::Duration> {

@@ -31,13 +31,14 @@ use tonic::{Request, Response, Status};
 
 use self::{membership::encode_membership, repair::row_limit};
 use crate::{
-    api::{backup::encode_backups, namespace::catalog_error_status},
+    api::backup::encode_backups,
     edge::{
+        convert::to_u32,
         forward::{THIS_NODE_ONLY, is_set, with_caller_of},
         gateway::{CallOptions, Gateway},
         methods::{ForwardedRequest, Leader},
         reply_limit::ReplyLimit,
-        status::region_not_found,
+        status::{catalog_error_status, region_not_found},
     },
     holders::RegionCalls,
 };
@@ -268,10 +269,6 @@ const fn urgency(state: MemberState) -> u8 {
         MemberState::Fenced => 3,
         MemberState::Removed => 4,
     }
-}
-
-pub(crate) fn to_u32(count: usize) -> u32 {
-    u32::try_from(count).unwrap_or(u32::MAX)
 }
 
 /// Whether a row of `namespace` belongs to a list of one namespace, or of all.

@@ -1,11 +1,11 @@
 //! Conversions between protobuf messages and the types of `core`.
 
-use std::time::SystemTime;
+use std::{collections::BTreeSet, time::SystemTime};
 
 use bytes::Bytes;
 use prost_types::Timestamp;
 use tombolo_core::{
-    Actor, Content, Dot, HybridTime, RegionId, RequestId,
+    Actor, Content, Dot, HybridTime, RegionId, RequestId, Rule,
     key::KEY_BYTES_MAX,
     record::Sibling,
     token::{TokenKey, decode_page, encode_page},
@@ -231,6 +231,19 @@ pub(crate) fn timestamp(time: HybridTime) -> Timestamp {
 /// The smallest key that is greater than this one.
 pub(crate) fn key_after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
+}
+
+/// The number of a [`pb::Rule`]; the stored number is the same.
+pub(crate) fn encode_rule(rule: Rule) -> i32 {
+    rule.to_byte().into()
+}
+
+pub(crate) fn to_u32(count: usize) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
+pub(crate) fn region_names(topology: &Topology, regions: &BTreeSet<RegionId>) -> Vec<String> {
+    regions.iter().map(|&region| topology.region_name(region)).collect()
 }
 
 #[cfg(test)]

@@ -21,11 +21,12 @@ use tombolo_core::{
     NamespaceId, NodeId, ShardId, VersionVector, catalog::Namespace, policy::Next, token::TokenKey,
 };
 use tombolo_memory::{Pool, Pools};
+use tombolo_net::may_be_from;
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
 use tombolo_sabotage::Bug;
 use tombolo_shard::{Consistency, Revision, Shard, ShardError, Shards, catalog::Topology};
 use tombolo_trace::{Entered, Stage};
-use tonic::{Request, Response, Status, metadata::MetadataMap, transport::Channel};
+use tonic::{Extensions, Request, Response, Status, metadata::MetadataMap, transport::Channel};
 
 use self::rounds::Rounds;
 pub(crate) use self::{
@@ -419,6 +420,44 @@ impl Gateway {
         }
     }
 
+    /// Checks that a call comes from a node of this region, and is meant for this one.
+    pub(crate) fn check_identity(
+        &self,
+        extensions: &Extensions,
+        identity: Option<internal::Identity>,
+    ) -> Result<(), Status> {
+        let topology = self.topology();
+        let mismatch = |text: String| Err(Reason::ClusterMismatch.status(text, &[]));
+        let Some(identity) = identity else {
+            return mismatch("the request has no identity".to_owned());
+        };
+        if identity.cluster_id != topology.cluster_id || identity.region != topology.local_name() {
+            return mismatch(format!(
+                "node {} of cluster `{}`, region `{}` called a node of cluster `{}`, region `{}`: \
+                 check `advertise`, or the addresses in [[nodes]]",
+                identity.from_node,
+                identity.cluster_id,
+                identity.region,
+                topology.cluster_id,
+                topology.local_name()
+            ));
+        }
+        if !may_be_from(extensions, &identity.region, Some(identity.from_node)) {
+            let (node, region) = (identity.from_node, identity.region);
+            return mismatch(format!(
+                "the caller's certificate is not that of node {node} of region `{region}`"
+            ));
+        }
+        if identity.to_node != topology.node.0 {
+            return mismatch(format!(
+                "node {} called node {} but this is node {}: check `advertise`, or the \
+                 addresses in [[nodes]]",
+                identity.from_node, identity.to_node, topology.node
+            ));
+        }
+        Ok(())
+    }
+
     /// Asks the leader for a read index, once.
     pub(crate) async fn read_index_from(
         &self,
@@ -533,7 +572,7 @@ pub(crate) fn forwarded_metadata(call: &CallOptions, stage: &Entered) -> Metadat
 }
 
 pub(crate) fn with_metadata<T>(message: T, metadata: MetadataMap) -> Request<T> {
-    Request::from_parts(metadata, tonic::Extensions::default(), message)
+    Request::from_parts(metadata, Extensions::default(), message)
 }
 
 /// Parses the gRPC timeout header: up to eight digits and a unit.

@@ -6,9 +6,12 @@ use std::collections::BTreeSet;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use tombolo_control::CatalogError;
 use tombolo_core::{
     DecodeError, MemberState, ShardId,
     key::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, KeyError},
+    members::DecisionError,
+    policy::PolicyError,
 };
 use tombolo_health::show::counted;
 use tombolo_shard::{ShardError, catalog::Topology};
@@ -18,6 +21,7 @@ use tonic_types::StatusExt;
 
 pub(crate) use self::refusal::Refused;
 use crate::edge::{
+    convert::region_names,
     reason::Reason,
     splits::{interrupted, naming_shard},
 };
@@ -193,6 +197,47 @@ pub(crate) fn batch_too_large(items: &str, count: usize) -> Status {
         format!("the request has {count} {items}; the limit is {BATCH_OPERATIONS_MAX}"),
         &[("max", BATCH_OPERATIONS_MAX.to_string())],
     )
+}
+
+pub(crate) fn catalog_error_status(topology: &Topology, error: CatalogError) -> Status {
+    let text = error.to_string();
+    let reason = match error {
+        CatalogError::Shard(error) => return shard_error_status(topology, error),
+        CatalogError::Decision(DecisionError::NoRegion(region)) => {
+            return region_not_found(&region);
+        }
+        CatalogError::Decision(DecisionError::NotCatalogHome(home)) => {
+            return Reason::NotCatalogHome.status(text, &[("home", home)]);
+        }
+        CatalogError::Decision(DecisionError::Busy(region)) => {
+            return Reason::RegionBusy.status(text, &[("region", region)]);
+        }
+        CatalogError::Decision(DecisionError::Invalid(_)) => Reason::RegionInvalid,
+        CatalogError::Handover { home, awaited } => {
+            let metadata = [("home", home), ("regions", awaited.join(","))];
+            return Reason::NotCatalogHome.status(text, &metadata);
+        }
+        CatalogError::HomeDiffers { home, .. } => {
+            return Reason::NotCatalogHome.status(text, &[("home", home)]);
+        }
+        CatalogError::Policy(PolicyError::Invalid(_)) => Reason::PolicyInvalid,
+        CatalogError::Policy(PolicyError::Busy { regions, .. }) => {
+            let regions = region_names(topology, &regions).join(",");
+            return Reason::PolicyBusy.status(text, &[("regions", regions)]);
+        }
+        CatalogError::UpgradeNeeded(regions) => {
+            return Reason::UpgradeNeeded.status(text, &[("regions", regions.join(","))]);
+        }
+        CatalogError::Exists(_) => Reason::NamespaceExists,
+        CatalogError::Full(_) => Reason::TooManyNamespaces,
+        CatalogError::NotFound(_) => Reason::NamespaceNotFound,
+        CatalogError::Changed { .. } => Reason::EtagMismatch,
+        CatalogError::RequestReused(_) => Reason::RequestIdInvalid,
+        CatalogError::Overloaded => Reason::Overloaded,
+        CatalogError::Damaged => Reason::StorageFailed,
+        CatalogError::Internal(_) => Reason::Internal,
+    };
+    reason.status(text, &[])
 }
 
 #[cfg(test)]

@@ -21,9 +21,9 @@ use tonic::{Extensions, Request, Response, Status};
 
 use super::Nodes;
 use crate::{
-    edge::{gateway::Gateway, reason::Reason},
+    edge::{checks::Checks, gateway::Gateway, reason::Reason},
     holders::home::confirm_if_asked,
-    http::Checks,
+    nodes::roster::encode_addresses,
 };
 
 /// Implements `NodeService`, on the Raft port.
@@ -69,44 +69,6 @@ impl NodeApi {
             first_level,
             regions_id: RandomState::new().hash_one(0) | 1,
         }
-    }
-
-    /// Checks that a call comes from a node of this region, and is meant for this one.
-    pub(crate) fn check_identity(
-        gateway: &Gateway,
-        extensions: &Extensions,
-        identity: Option<pb::Identity>,
-    ) -> Result<(), Status> {
-        let topology = gateway.topology();
-        let mismatch = |text: String| Err(Reason::ClusterMismatch.status(text, &[]));
-        let Some(identity) = identity else {
-            return mismatch("the request has no identity".to_owned());
-        };
-        if identity.cluster_id != topology.cluster_id || identity.region != topology.local_name() {
-            return mismatch(format!(
-                "node {} of cluster `{}`, region `{}` called a node of cluster `{}`, region `{}`: \
-                 check `advertise`, or the addresses in [[nodes]]",
-                identity.from_node,
-                identity.cluster_id,
-                identity.region,
-                topology.cluster_id,
-                topology.local_name()
-            ));
-        }
-        if !may_be_from(extensions, &identity.region, Some(identity.from_node)) {
-            let (node, region) = (identity.from_node, identity.region);
-            return mismatch(format!(
-                "the caller's certificate is not that of node {node} of region `{region}`"
-            ));
-        }
-        if identity.to_node != topology.node.0 {
-            return mismatch(format!(
-                "node {} called node {} but this is node {}: check `advertise`, or the \
-                 addresses in [[nodes]]",
-                identity.from_node, identity.to_node, topology.node
-            ));
-        }
-        Ok(())
     }
 
     /// Checks a request to join, and returns the applicant.
@@ -211,11 +173,6 @@ fn encode_region(region: &Region) -> pb::ClusterRegion {
     }
 }
 
-pub(crate) fn encode_addresses(addresses: &Addresses) -> pb::NodeAddresses {
-    let Addresses { client, raft, link, http } = addresses.clone();
-    pb::NodeAddresses { client, raft, link, http }
-}
-
 fn decode_addresses(addresses: pb::NodeAddresses) -> Addresses {
     let pb::NodeAddresses { client, raft, link, http } = addresses;
     Addresses { client, raft, link, http }
@@ -228,7 +185,7 @@ impl NodeService for NodeApi {
         request: Request<pb::ReadIndexRequest>,
     ) -> Result<Response<pb::ReadIndexResponse>, Status> {
         let (metadata, extensions, message) = request.into_parts();
-        Self::check_identity(&self.gateway, &extensions, message.identity)?;
+        self.gateway.check_identity(&extensions, message.identity)?;
         let shard = &self.gateway.replica(self.gateway.shard_of_number(message.group)?)?;
         let deadline = Instant::now() + READ_INDEX_TIMEOUT;
         confirm_if_asked(&self.gateway, &metadata, shard, deadline).await?;
@@ -247,7 +204,7 @@ impl NodeService for NodeApi {
     ) -> Result<Response<pb::ReportProtectionResponse>, Status> {
         let (_, extensions, message) = request.into_parts();
         let node = message.identity.as_ref().map_or(0, |identity| identity.from_node);
-        Self::check_identity(&self.gateway, &extensions, message.identity)?;
+        self.gateway.check_identity(&extensions, message.identity)?;
         let head = Some(&*message.audit_head).filter(|head| !head.is_empty());
         self.nodes.record_protection(NodeId(node), message.started_ms, head).await?;
         Ok(Response::new(pb::ReportProtectionResponse {}))
@@ -258,7 +215,7 @@ impl NodeService for NodeApi {
         request: Request<pb::ReplaceHomeRequest>,
     ) -> Result<Response<pb::ReplaceHomeResponse>, Status> {
         let (_, extensions, mut message) = request.into_parts();
-        Self::check_identity(&self.gateway, &extensions, message.identity.take())?;
+        self.gateway.check_identity(&extensions, message.identity.take())?;
         crate::holders::lease::replace_home(&self.gateway, &message).await?;
         Ok(Response::new(pb::ReplaceHomeResponse {}))
     }
@@ -268,7 +225,7 @@ impl NodeService for NodeApi {
         request: Request<pb::RecoverRequest>,
     ) -> Result<Response<pb::RecoverResponse>, Status> {
         let (_, extensions, message) = request.into_parts();
-        Self::check_identity(&self.gateway, &extensions, message.identity)?;
+        self.gateway.check_identity(&extensions, message.identity)?;
         self.nodes.recover_here(message.step).await.map(Response::new)
     }
 
@@ -278,7 +235,7 @@ impl NodeService for NodeApi {
     ) -> Result<Response<pb::ProbeResponse>, Status> {
         let (_, extensions, message) = request.into_parts();
         let caller = NodeId(message.identity.as_ref().map_or(0, |it| it.from_node));
-        Self::check_identity(&self.gateway, &extensions, message.identity)?;
+        self.gateway.check_identity(&extensions, message.identity)?;
         self.nodes.learn_fence(message.fence);
         self.nodes.learn_roster(message.roster);
         self.nodes.await_roster(message.await_roster_version).await;

@@ -31,10 +31,7 @@ use tonic::{Code, Status};
 
 use self::plan::{Choice, Plan, Reports, end_of, plan};
 use super::Nodes;
-use crate::{
-    api::namespace::catalog_error_status,
-    edge::{convert::timestamp, reason::Reason},
-};
+use crate::edge::{convert::timestamp, reason::Reason, status::catalog_error_status};
 
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);

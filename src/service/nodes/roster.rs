@@ -11,14 +11,14 @@ use tokio::time::Instant;
 use tombolo_control::NodesError;
 use tombolo_core::{
     NodeId,
-    roster::{Roster, RosterError},
+    roster::{Addresses, Roster, RosterError},
 };
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
 use tombolo_shard::catalog::Node;
 use tonic::Status;
 
 use super::{Nodes, statuses};
-use crate::{edge::reason::Reason, nodes::api::encode_addresses};
+use crate::edge::reason::Reason;
 
 /// A node responds if it does so within this time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -190,4 +190,9 @@ impl Nodes {
             self.gateway.shards().learn_roster(roster);
         }
     }
+}
+
+pub(crate) fn encode_addresses(addresses: &Addresses) -> internal::NodeAddresses {
+    let Addresses { client, raft, link, http } = addresses.clone();
+    internal::NodeAddresses { client, raft, link, http }
 }

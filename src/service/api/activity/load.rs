@@ -15,11 +15,8 @@ use super::{
     resources::{Machine, Reading},
 };
 use crate::{
-    api::{
-        overview::{SAMPLE_SECONDS, SAMPLES_MAX},
-        region::to_u32,
-    },
-    edge::{gateway::Gateway, key_samples::RECENT_PERIODS},
+    api::overview::{SAMPLE_SECONDS, SAMPLES_MAX},
+    edge::{convert::to_u32, gateway::Gateway, key_samples::RECENT_PERIODS},
     metrics::{Metrics, READS, RequestCounts, WRITES},
 };
 

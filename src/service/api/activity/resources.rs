@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use tombolo_proto::v1 as pb;
 
-use crate::metrics_process::{cpu_seconds, io_bytes, status_bytes};
+use crate::metrics::process::{cpu_seconds, io_bytes, status_bytes};
 
 /// What the server knows of a node's resources.
 pub struct Machine {

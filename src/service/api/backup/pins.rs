@@ -28,7 +28,7 @@ use crate::edge::{gateway::Gateway, reason::Reason};
 const LEASE: Duration = Duration::from_secs(60);
 
 /// The pins of this node.
-pub(crate) struct Pins {
+pub struct Pins {
     gateway: Arc<Gateway>,
     /// By the id of their backup. A task owns each pin, and drops it with the sender.
     kept: Mutex<BTreeMap<(u64, ShardId), Kept>>,

@@ -15,7 +15,7 @@ use tombolo_proto::v1 as pb;
 use tombolo_shard::Shards;
 use tonic::Status;
 
-use crate::{api::namespace::unfinished_changes, edge::reason::Reason, nodes::Nodes};
+use crate::{api::policy_status::unfinished_changes, edge::reason::Reason, nodes::Nodes};
 
 /// Runs on the leader of the catalog's shard.
 pub(super) async fn decide(

@@ -5,18 +5,11 @@ use tombolo_proto::v1 as pb;
 use tombolo_shard::catalog::{DeletedNamespace, Topology};
 use tonic::Status;
 
-use super::{
-    NamespaceApi,
-    status::{awaited_node, node_erasures},
+use super::NamespaceApi;
+use crate::{
+    api::policy_status::{OUT_OF_REACH, awaited_node, node_erasures},
+    edge::{convert::timestamp, gateway::CallOptions, reason::Reason},
 };
-use crate::edge::{convert::timestamp, gateway::CallOptions, reason::Reason};
-
-/// Where data may remain that no region can report on.
-pub(super) const OUT_OF_REACH: [&str; 3] = [
-    "backups",
-    "nodes that were removed from their region",
-    "sink positions from before release level 3",
-];
 
 impl NamespaceApi {
     /// The status of the last deleted namespace with a name, or with `#` and a number. `error` is that of

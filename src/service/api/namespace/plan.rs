@@ -16,8 +16,10 @@ use tombolo_proto::{
 };
 use tombolo_shard::catalog::Topology;
 
-use super::policy::names;
-use crate::holders::{RegionCalls, describe};
+use crate::{
+    edge::convert::region_names,
+    holders::{RegionCalls, describe},
+};
 
 /// The answers of the regions that responded.
 type Described = BTreeMap<RegionId, DescribeResponse>;
@@ -122,7 +124,7 @@ fn missing_writes(
 }
 
 fn list(topology: &Topology, regions: &BTreeSet<RegionId>) -> String {
-    names(topology, regions).join(", ")
+    region_names(topology, regions).join(", ")
 }
 
 fn describe_step(topology: &Topology, from: &Wanted, to: &Wanted) -> String {

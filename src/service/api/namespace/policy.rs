@@ -17,7 +17,7 @@ use tonic::Status;
 
 use super::{attachments, decode_hold, decode_rule, encode_hold};
 use crate::edge::{
-    convert::{decode_duration, decode_region},
+    convert::{decode_duration, decode_region, region_names},
     reason::Reason,
 };
 
@@ -30,10 +30,6 @@ pub(super) fn optional_region(topology: &Topology, name: &str) -> Result<Option<
     (!name.is_empty()).then(|| decode_region(topology, name)).transpose()
 }
 
-pub(super) fn names(topology: &Topology, regions: &BTreeSet<RegionId>) -> Vec<String> {
-    regions.iter().map(|&region| topology.region_name(region)).collect()
-}
-
 pub(super) fn encode_homes(topology: &Topology, homes: &Homes) -> Vec<pb::Home> {
     let homes = homes.0.iter();
     homes
@@ -44,7 +40,7 @@ pub(super) fn encode_homes(topology: &Topology, homes: &Homes) -> Vec<pb::Home> 
 pub(super) fn encode(topology: &Topology, policy: &Wanted) -> pb::NamespacePolicy {
     let Wanted { settings, homes } = policy;
     let duration = |ms| Duration::from_millis(ms).try_into().ok();
-    let holders = settings.regions.as_ref().map(|regions| names(topology, regions));
+    let holders = settings.regions.as_ref().map(|regions| region_names(topology, regions));
     let elsewhere = match settings.elsewhere {
         Elsewhere::Forward => pb::Elsewhere::Forward,
         Elsewhere::Refuse => pb::Elsewhere::Refuse,

@@ -17,7 +17,7 @@ use tombolo_shard::{Shard, ShardError, catalog::Region};
 use tonic::{Request, Response, Status};
 
 use super::{Overview, OverviewApi, Purpose};
-use crate::{edge::convert::to_millis, nodes::api::NodeApi};
+use crate::edge::convert::to_millis;
 
 /// All nodes ask at the same time for a sample, and share one reading.
 const MAX_AGE: Duration = Duration::from_millis(100);
@@ -33,7 +33,7 @@ impl NodeSummaryService for OverviewApi {
         request: Request<internal::SummarizeNodeRequest>,
     ) -> Result<Response<internal::SummarizeNodeResponse>, Status> {
         let (overview, (_, extensions, message)) = (&self.0, request.into_parts());
-        NodeApi::check_identity(&overview.gateway, &extensions, message.identity)?;
+        overview.gateway.check_identity(&extensions, message.identity)?;
         let purpose = if message.is_for_sample { Purpose::Sample } else { Purpose::Reader };
         let figures = overview.own_figures(purpose).await;
         // All nodes call each other, and each reads only what the other says about itself.

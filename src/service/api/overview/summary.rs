@@ -13,7 +13,7 @@ use tombolo_proto::{internal::v1 as internal, v1 as pb};
 use tombolo_shard::catalog::Region;
 
 use super::{Overview, Parts, exchange::Contact, gather::Gathered, split, timestamp};
-use crate::{api::region::to_u32, edge::convert::to_millis};
+use crate::edge::convert::{to_millis, to_u32};
 
 /// How long the links of a shard may take to reconnect when its leader changes.
 const RECONNECT_TIME: Duration = Duration::from_secs(2);

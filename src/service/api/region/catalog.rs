@@ -16,9 +16,10 @@ use tombolo_replication::LinkPhase;
 use tonic::Status;
 
 use super::RegionApi;
-use crate::{
-    api::namespace::catalog_error_status,
-    edge::{gateway::CallOptions, reason::Reason, status::region_not_found},
+use crate::edge::{
+    gateway::CallOptions,
+    reason::Reason,
+    status::{catalog_error_status, region_not_found},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

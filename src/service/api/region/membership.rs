@@ -12,13 +12,11 @@ use tombolo_tasks::blocking;
 use tonic::Status;
 
 use super::{RegionApi, is_requested, repair::row_limit};
-use crate::{
-    api::namespace::catalog_error_status,
-    edge::{
-        convert::{decode_dot, encode_dot},
-        gateway::CallOptions,
-        reason::Reason,
-    },
+use crate::edge::{
+    convert::{decode_dot, encode_dot},
+    gateway::CallOptions,
+    reason::Reason,
+    status::catalog_error_status,
 };
 
 /// A node lists no more reviews when they have this many bytes.

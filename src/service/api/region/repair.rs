@@ -15,8 +15,12 @@ use tombolo_storage::Summary;
 use tombolo_tasks::blocking;
 use tonic::Status;
 
-use super::{RegionApi, to_u32};
-use crate::edge::{convert::encode_dot, gateway::CallOptions, reason::Reason};
+use super::RegionApi;
+use crate::edge::{
+    convert::{encode_dot, to_u32},
+    gateway::CallOptions,
+    reason::Reason,
+};
 
 /// The number of rows to return: 100 by default, and at most 10,000.
 pub(crate) fn row_limit(limit: u32) -> usize {

@@ -17,7 +17,7 @@ use tombolo_shard::Shard;
 use tonic::{Request, Response, Status};
 
 use super::{Shared, WatchApi};
-use crate::{api::wire::pack, nodes::api::NodeApi};
+use crate::api::wire::pack;
 
 /// The shortest and the longest time between two messages.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
@@ -33,7 +33,7 @@ impl HeadService for WatchApi {
     ) -> Result<Response<Self::FollowHeadsStream>, Status> {
         let (_, extensions, message) = request.into_parts();
         let shared = &self.shared;
-        NodeApi::check_identity(&shared.gateway, &extensions, message.identity)?;
+        shared.gateway.check_identity(&extensions, message.identity)?;
         let changes = |namespace: NamespaceId| {
             let changes =
                 stream::unfold(shared.hub.subscribe(namespace), move |mut it| async move {

@@ -28,7 +28,6 @@ use super::{
 use crate::{
     api::wire::pack,
     edge::{gateway::Gateway, memory::reserved_response, reason::Reason},
-    nodes::api::NodeApi,
 };
 
 /// Enough for the longest bounds in every shard.
@@ -82,7 +81,7 @@ impl PinService for PinApi {
         request: Request<pb::PinShardsRequest>,
     ) -> Result<Response<Self::PinShardsStream>, Status> {
         let (_, extensions, message) = request.into_parts();
-        NodeApi::check_identity(&self.gateway, &extensions, message.identity)?;
+        self.gateway.check_identity(&extensions, message.identity)?;
         if self.stop.is_cancelled() {
             return Err(Reason::Draining.status("this node is stopping", &[]));
         }
@@ -102,7 +101,7 @@ impl PinService for PinApi {
         request: Request<pb::ReadPinnedRequest>,
     ) -> Result<Response<pb::ReadPinnedResponse>, Status> {
         let (_, extensions, message) = request.into_parts();
-        NodeApi::check_identity(&self.gateway, &extensions, message.identity)?;
+        self.gateway.check_identity(&extensions, message.identity)?;
         let pins = self.open.lock().get(&message.pins).cloned();
         let pins = pins.ok_or_else(|| Reason::ReplicaFailed.status("the pins have ended", &[]))?;
         let mut memory = self.gateway.memory().replies.charge(0);

@@ -16,11 +16,17 @@ use tombolo_shard::{
     catalog::{CatalogPolicy, Topology},
 };
 
-use super::policy::names;
-use crate::edge::convert::timestamp;
+use crate::edge::convert::{region_names, timestamp};
+
+/// Where data may remain that no region can report on.
+pub(crate) const OUT_OF_REACH: [&str; 3] = [
+    "backups",
+    "nodes that were removed from their region",
+    "sink positions from before release level 3",
+];
 
 /// The status without its namespace.
-pub(super) fn of(
+pub(crate) fn of(
     topology: &Topology,
     listed: Option<&CatalogPolicy>,
 ) -> pb::GetNamespaceStatusResponse {
@@ -44,8 +50,7 @@ pub(super) fn of(
     }
     let finished = regions.iter().all(|it| it.finished || it.excluded);
     let has_leavers = listed.is_some_and(|it| !it.policy.version.leavers.is_empty());
-    let unconfirmed = super::erasure::OUT_OF_REACH;
-    let not_confirmed = unconfirmed.iter().filter(|_| has_leavers).map(|&it| it.into()).collect();
+    let not_confirmed = OUT_OF_REACH.iter().filter(|_| has_leavers).map(|&it| it.into()).collect();
     pb::GetNamespaceStatusResponse {
         namespace: None,
         regions,
@@ -69,7 +74,7 @@ fn has_held(listed: &CatalogPolicy, region: &Region) -> bool {
 }
 
 /// Removes the claims of regions that have regressed: their disks may have other data than they reported.
-pub(super) fn distrusting_regressed(
+pub(crate) fn distrusting_regressed(
     shards: &Shards,
     mut status: pb::GetNamespaceStatusResponse,
 ) -> pb::GetNamespaceStatusResponse {
@@ -149,7 +154,8 @@ fn awaited_report(policy: &NamespacePolicy, region: &Region) -> String {
 
 fn awaited_step(topology: &Topology, shards: &[&ShardProgress], stage: Option<Stage>) -> String {
     let regions: BTreeSet<_> = shards.iter().flat_map(|it| &it.waits_for).copied().collect();
-    let regions: Vec<_> = names(topology, &regions).iter().map(|it| format!("`{it}`")).collect();
+    let regions: Vec<_> =
+        region_names(topology, &regions).iter().map(|it| format!("`{it}`")).collect();
     let (list, any) = (regions.join(", "), regions.join(" or "));
     match (stage, regions.is_empty()) {
         (Some(Stage::Leaving), false) => format!("{list} to receive all of its data"),
@@ -162,7 +168,7 @@ fn awaited_step(topology: &Topology, shards: &[&ShardProgress], stage: Option<St
     }
 }
 
-pub(super) fn awaited_node(node: &pb::NodeErasure) -> String {
+pub(crate) fn awaited_node(node: &pb::NodeErasure) -> String {
     match (node.erase_time, node.blockers.is_empty()) {
         (_, false) => format!("node {}: {}", node.node_id, node.blockers.join(", ")),
         (None, true) => format!("node {}, which has not reported an erasure", node.node_id),
@@ -170,7 +176,7 @@ pub(super) fn awaited_node(node: &pb::NodeErasure) -> String {
     }
 }
 
-pub(super) fn node_erasures(topology: &Topology, progress: &Progress) -> Vec<pb::NodeErasure> {
+pub(crate) fn node_erasures(topology: &Topology, progress: &Progress) -> Vec<pb::NodeErasure> {
     let nodes = progress.nodes.iter().map(|(id, report)| pb::NodeErasure {
         node_id: id.0,
         erased: report.as_ref().is_some_and(|it| progress.is_purged(topology.tree(), it)),
