@@ -6,7 +6,8 @@ use tokio_util::sync::CancellationToken;
 use tombolo_replication::LinkChannels;
 
 use crate::{
-    api::backup::Pins, edge::gateway::Gateway, holders::RegionCalls, nodes::Nodes, values::Values,
+    api::backup::BackupSnapshots, edge::gateway::Gateway, holders::RegionCalls, nodes::Nodes,
+    values::Values,
 };
 
 /// The shared parts of a node. Each service is made from the one that it needs.
@@ -16,7 +17,7 @@ pub struct Backend {
     nodes: Arc<Nodes>,
     regions: Arc<RegionCalls>,
     values: Arc<Values>,
-    pins: Arc<Pins>,
+    snapshots: Arc<BackupSnapshots>,
 }
 
 impl Backend {
@@ -26,8 +27,8 @@ impl Backend {
         gateway.placement().connect(Arc::<Nodes>::downgrade(&nodes));
         let regions = Arc::new(RegionCalls::new(Arc::clone(&nodes), links));
         let values = Arc::new(Values::new(Arc::clone(&regions)));
-        let pins = Arc::new(Pins::new(Arc::clone(&gateway), stop));
-        Self { gateway, nodes, regions, values, pins }
+        let snapshots = Arc::new(BackupSnapshots::new(Arc::clone(&gateway), stop));
+        Self { gateway, nodes, regions, values, snapshots }
     }
 
     pub fn gateway(&self) -> Arc<Gateway> {
@@ -46,7 +47,7 @@ impl Backend {
         Arc::clone(&self.values)
     }
 
-    pub fn pins(&self) -> Arc<Pins> {
-        Arc::clone(&self.pins)
+    pub fn snapshots(&self) -> Arc<BackupSnapshots> {
+        Arc::clone(&self.snapshots)
     }
 }

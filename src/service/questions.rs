@@ -52,7 +52,7 @@ macro_rules! questions {
 
 questions! {
     crate::api::backup::IsUsed => gateway,
-    crate::api::backup::PinShard => pins,
+    crate::api::backup::PinShard => snapshots,
     crate::api::conflict::CountLedger => gateway,
     crate::api::conflict::DescribeOpen => values,
     crate::api::conflict::IsStale => gateway,

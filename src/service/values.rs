@@ -40,7 +40,7 @@ mod write;
 
 use std::sync::Arc;
 
-use self::{documents::PatchLocks, schema::Schemas, turns::Turns};
+use self::{documents::PatchLocks, schema::Schemas, turns::TransactionClaims};
 pub(crate) use self::{merge::TryModule, schema::TrySchema, scope::Scope};
 use crate::{edge::gateway::Gateway, holders::RegionCalls};
 
@@ -50,7 +50,7 @@ pub struct Values {
     regions: Arc<RegionCalls>,
     schemas: Schemas,
     patch_locks: PatchLocks,
-    turns: Turns,
+    turns: TransactionClaims,
     /// Runs merge functions.
     merges: merge::Pool,
 }
@@ -70,7 +70,7 @@ impl Values {
             regions,
             schemas: Schemas::default(),
             patch_locks: PatchLocks::default(),
-            turns: Turns::default(),
+            turns: TransactionClaims::default(),
             merges,
         }
     }

@@ -272,7 +272,7 @@ impl Node {
             .add_service(ActivityServiceServer::new(activity))
             .add_service(NamespaceServiceServer::new(namespaces))
             .add_service(AccessApi::service(backend.gateway()))
-            .add_service(BackupApi::service(backend.gateway(), backend.pins()))
+            .add_service(BackupApi::service(backend.gateway(), backend.snapshots()))
             .add_service(health_service.max_decoding_message_size(HEALTH_REQUEST_BYTES_MAX))
             .add_service(reflection::v1())
             .add_service(reflection::v1alpha());

@@ -26,9 +26,9 @@ mod cut;
 mod export;
 mod large_records;
 mod marks;
-mod pins;
 mod policy;
 mod relay;
+mod snapshots;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -59,12 +59,12 @@ use tombolo_shard::{Consistency, Shard, ShardError};
 use tombolo_tasks::{Pace, spawn_low_priority};
 use tonic::{Request, Response, Status};
 
-pub(crate) use self::{cut::PinShard, pins::Pins};
+pub(crate) use self::{cut::PinShard, snapshots::BackupSnapshots};
 use self::{
     export::Export,
     large_records::{check_no_large_records, divide, import_large_records},
-    pins::{Pin, Snapshots},
     relay::Relay,
+    snapshots::{NamespaceSnapshots, Pin},
 };
 use crate::edge::{
     ask::{Question, ask_all_shards},
@@ -94,13 +94,16 @@ type ExportStream = BoxStream<'static, Result<pb::ExportShardResponse, Status>>;
 /// Implements `BackupService`.
 pub struct BackupApi {
     gateway: Arc<Gateway>,
-    pins: Arc<Pins>,
+    snapshots: Arc<BackupSnapshots>,
 }
 
 impl BackupApi {
     /// The tonic service.
-    pub fn service(gateway: Arc<Gateway>, pins: Arc<Pins>) -> BackupServiceServer<Self> {
-        let api = Self { gateway, pins };
+    pub fn service(
+        gateway: Arc<Gateway>,
+        snapshots: Arc<BackupSnapshots>,
+    ) -> BackupServiceServer<Self> {
+        let api = Self { gateway, snapshots };
         BackupServiceServer::new(api).max_decoding_message_size(IMPORT_BYTES_MAX)
     }
 
@@ -118,7 +121,7 @@ impl BackupApi {
     /// The pin that an export names, if this node has it.
     fn kept_pin(&self, id: ShardId, request: &pb::ExportShardRequest) -> Option<Arc<Pin>> {
         let wanted = request.pin?;
-        self.pins.find(wanted.id, id).filter(|it| it.steps == Some(wanted.commit_steps))
+        self.snapshots.find(wanted.id, id).filter(|it| it.steps == Some(wanted.commit_steps))
     }
 
     /// The snapshots that an export reads: those that it names, or else new ones.
@@ -173,7 +176,7 @@ impl BackupApi {
         let pin = self.pin_for(&export.shard, &request).await?;
         let ((sender, messages), runtime) = (mpsc::channel(MESSAGES_BUFFERED), Handle::current());
         let errors = sender.clone();
-        let send_all = move |snapshots: &Snapshots<'_>| {
+        let send_all = move |snapshots: &NamespaceSnapshots<'_>| {
             // A slow caller must not keep the files of a dropped replica.
             let deliver = |message| {
                 runtime.block_on(async {
@@ -473,7 +476,7 @@ impl BackupService for BackupApi {
         request: Request<pb::PinRegionRequest>,
     ) -> Result<Response<pb::PinRegionResponse>, Status> {
         let deadline = self.gateway.call_options(&request).deadline;
-        cut::pin_region(&self.pins, deadline).await.map(Response::new)
+        cut::pin_region(&self.snapshots, deadline).await.map(Response::new)
     }
 
     async fn keep_pins(
@@ -481,8 +484,8 @@ impl BackupService for BackupApi {
         request: Request<pb::KeepPinsRequest>,
     ) -> Result<Response<pb::KeepPinsResponse>, Status> {
         match *request.get_ref() {
-            pb::KeepPinsRequest { id, release: true } => self.pins.release(id),
-            pb::KeepPinsRequest { id, release: false } => self.pins.renew(id),
+            pb::KeepPinsRequest { id, release: true } => self.snapshots.release(id),
+            pb::KeepPinsRequest { id, release: false } => self.snapshots.renew(id),
         }
         self.gateway.call_other_nodes(&request, KEEP_TIMEOUT).await;
         Ok(Response::new(pb::KeepPinsResponse {}))

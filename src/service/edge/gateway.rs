@@ -8,8 +8,8 @@
 
 mod levels;
 mod namespaces;
+mod read_index_batch;
 mod residency;
-mod rounds;
 mod sessions;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -28,7 +28,7 @@ use tombolo_shard::{Consistency, Revision, Shard, ShardError, Shards, catalog::T
 use tombolo_trace::{Entered, Stage};
 use tonic::{Extensions, Request, Response, Status, metadata::MetadataMap, transport::Channel};
 
-use self::rounds::Rounds;
+use self::read_index_batch::ReadIndexBatches;
 pub(crate) use self::{
     residency::{RequireHeld, halfway_to},
     sessions::SurvivingWrites,
@@ -60,7 +60,7 @@ pub struct Gateway {
     /// `placement.ignore_local_replicas`.
     ignores_replicas: bool,
     key_samples: KeySamples,
-    read_indexes: Rounds<Result<internal::ReadIndexResponse, Status>>,
+    read_indexes: ReadIndexBatches<Result<internal::ReadIndexResponse, Status>>,
 }
 
 tombolo_tasks::thread_safe!(Gateway {
@@ -140,7 +140,7 @@ impl Gateway {
             access,
             ignores_replicas,
             key_samples: KeySamples::default(),
-            read_indexes: Rounds::new(),
+            read_indexes: ReadIndexBatches::new(),
         })
     }
 

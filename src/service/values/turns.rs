@@ -186,7 +186,7 @@ impl Question for EndTurn {
 
 /// The claims at a node, the oldest first.
 #[derive(Default)]
-pub(super) struct Turns(watch::Sender<BTreeMap<(u64, u64), Claim>>);
+pub(super) struct TransactionClaims(watch::Sender<BTreeMap<(u64, u64), Claim>>);
 
 struct Claim {
     read: BTreeSet<u64>,
@@ -195,7 +195,7 @@ struct Claim {
     until: Instant,
 }
 
-impl Turns {
+impl TransactionClaims {
     /// Cancellation safe: the claim expires.
     async fn take(&self, turn: &TakeTurn) -> bool {
         let (id, mut claims) = ((turn.since, turn.number), self.0.subscribe());
@@ -249,7 +249,7 @@ mod tests {
 
     /// How long a transaction of this age waits. The clock of these tests only advances by timers.
     async fn wait_of(
-        turns: &Turns,
+        turns: &TransactionClaims,
         since: u64,
         [read, written]: [u64; 2],
         will_read: bool,
@@ -277,7 +277,7 @@ mod tests {
             (6, [2, 0], false, false),
             (6, [2, 0], true, true),
         ] {
-            let turns = Turns::default();
+            let turns = TransactionClaims::default();
             assert_eq!(wait_of(&turns, 5, [1, 2], true).await, Duration::ZERO);
             let wait = wait_of(&turns, since, keys, will_read).await;
             assert_eq!(wait, MARGIN * u32::from(waits), "{since} {keys:?} {will_read}");
@@ -286,7 +286,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_long_queue_delays_a_commit_by_a_second() {
-        let turns = Turns::default();
+        let turns = TransactionClaims::default();
         let waits =
             futures::future::join_all((0..7).map(|since| wait_of(&turns, since, [1, 1], true)));
         assert_eq!(waits.await, [0, 1, 2, 3, 4, 4, 4].map(|it| it * MARGIN));

@@ -16,7 +16,7 @@ use tonic::Status;
 
 use super::{
     await_policies, catch_up,
-    pins::{Pin, Pins},
+    snapshots::{BackupSnapshots, Pin},
 };
 use crate::edge::{
     ask::{Question, ask_all_shards},
@@ -54,15 +54,16 @@ impl Question for PinShard {
     const NAME: &'static str = "pin for a backup";
     const ROUTE: Route = Route::Leader;
     type Answer = PinAnswer;
-    type Context = Pins;
+    type Context = BackupSnapshots;
 
     async fn answer(
         &self,
-        pins: &Pins,
+        snapshots: &BackupSnapshots,
         shard: &Shard,
         deadline: Instant,
     ) -> Result<PinAnswer, Status> {
-        let (gateway, hold): (&Gateway, _) = (pins.as_ref(), Duration::from_millis(self.hold_ms));
+        let (gateway, hold): (&Gateway, _) =
+            (snapshots.as_ref(), Duration::from_millis(self.hold_ms));
         let until = deadline.min(Instant::now() + hold);
         if !hold.is_zero() {
             shard.hold_prepares(hold);
@@ -74,17 +75,17 @@ impl Question for PinShard {
         let _ = shard.wait_without_parts(until).await;
         let pin = Pin::take(shard.clone()).await?;
         let answer = PinAnswer { node: gateway.topology().node.0, steps: pin.steps };
-        pins.keep(self.id, pin);
+        snapshots.keep(self.id, pin);
         Ok(answer)
     }
 }
 
 /// Has no pins below the level of commits over several shards.
 pub(super) async fn pin_region(
-    pins: &Pins,
+    snapshots: &BackupSnapshots,
     deadline: Instant,
 ) -> Result<pb::PinRegionResponse, Status> {
-    let gateway: &Gateway = pins.as_ref();
+    let gateway: &Gateway = snapshots.as_ref();
     if gateway.topology().written_level() < level::COMMITS {
         return Ok(pb::PinRegionResponse::default());
     }
@@ -97,7 +98,7 @@ pub(super) async fn pin_region(
                 break;
             }
             let question = PinShard { id, hold_ms: left.as_millis().try_into().unwrap_or(0) };
-            let answers = ask_all_shards(pins, &question, deadline).await.all()?;
+            let answers = ask_all_shards(snapshots, &question, deadline).await.all()?;
             busy = busy_shards(&earlier, &answers);
             if busy.is_empty() {
                 let pin = |(shard, answer): (ShardId, PinAnswer)| pb::ShardPin {

@@ -29,7 +29,7 @@ use tombolo_shard::{
 use tombolo_storage::{NamespaceSnapshot, StorageError};
 use tonic::Status;
 
-use super::{pins::Snapshots, policy::describe};
+use super::{policy::describe, snapshots::NamespaceSnapshots};
 use crate::edge::{gateway::Gateway, reason::Reason};
 
 /// Size of a message, unless it has only one record. A log entry has room for it.
@@ -58,7 +58,7 @@ impl Export {
     /// Sends the data of the shard, until `send` returns false.
     pub(super) fn run(
         &self,
-        pinned: &Snapshots<'_>,
+        pinned: &NamespaceSnapshots<'_>,
         mut send: impl FnMut(Body) -> bool,
     ) -> Result<(), Status> {
         let (shard, system) = (&self.shard, Namespace::system());

@@ -8,8 +8,8 @@
 mod delimiter;
 pub(crate) mod host;
 mod local;
-mod pins;
 mod remote;
+mod snapshots;
 pub(crate) mod start;
 
 use std::{collections::VecDeque, panic::AssertUnwindSafe, sync::Arc, time::Duration};
@@ -35,7 +35,7 @@ use tombolo_shard::end_of_prefix;
 use tombolo_storage::{ScanPage, ScanRange};
 use tonic::Status;
 
-use self::{local::PageLimits, pins::Pins};
+use self::{local::PageLimits, snapshots::ScanSnapshots};
 use crate::{
     edge::{
         access::Allowed,
@@ -78,7 +78,7 @@ struct Scan {
     session: SessionToken,
     /// In a typed namespace: the key whose elements are being read.
     current: Option<TypedKey>,
-    pins: Pins,
+    snapshots: ScanSnapshots,
     /// A bound for the records of the next pages, which doubles with each read. With a delimiter, it begins low.
     page_keys: usize,
     /// Covers the pages.
@@ -118,11 +118,11 @@ impl Scan {
         request: pb::ScanRequest,
         session: SessionToken,
         memory: Reservation,
-        pins: Pins,
+        snapshots: ScanSnapshots,
     ) -> Result<Self, Status> {
         let mut scan = Self {
             shards: Vec::new(),
-            pins,
+            snapshots,
             session,
             limit: if request.limit == 0 { u64::MAX } else { request.limit },
             request_hash: hash_of(&request),
@@ -151,7 +151,7 @@ impl Scan {
             page: VecDeque::new(),
             frontier,
         };
-        self.shards = self.pins.frontiers().into_iter().map(shard_scan).collect();
+        self.shards = self.snapshots.frontiers().into_iter().map(shard_scan).collect();
         (self.range, self.current) = (range, None);
         Ok(())
     }
@@ -168,7 +168,7 @@ impl Scan {
 
     /// Begins again with new snapshots. Only before the first response.
     async fn restart(&mut self) -> Result<(), Status> {
-        self.pins = Box::pin(self.pins.reopen(Instant::now() + REPIN_TIMEOUT)).await?;
+        self.snapshots = Box::pin(self.snapshots.reopen(Instant::now() + REPIN_TIMEOUT)).await?;
         self.seek()
     }
 
@@ -222,7 +222,7 @@ impl Scan {
             let sent = tokio::select! {
                 biased;
                 sent = send => sent.map_err(|_| stall_status())?,
-                refusal = self.pins.ended() => return Err(self.final_status(refusal)),
+                refusal = self.snapshots.ended() => return Err(self.final_status(refusal)),
             };
             if is_last || sent.is_err() {
                 return Ok(());
@@ -269,7 +269,7 @@ impl Scan {
             Some(next) => encode_page(self.gateway.token_key(), self.request_hash, &next),
             None => Bytes::new(),
         };
-        self.pins.check()?;
+        self.snapshots.check()?;
         for ShardScan { id, frontier, .. } in &self.shards {
             self.session.observe(self.namespace.id, *id, frontier);
         }
@@ -370,7 +370,7 @@ impl Scan {
                 return Ok(());
             }
             let limits = self.page_limits(ranges.len());
-            let mut pages = Box::pin(self.pins.read(ranges, limits)).await?;
+            let mut pages = Box::pin(self.snapshots.read(ranges, limits)).await?;
             self.metrics.scan_has_read(pages.values().map(|page| page.records.len()).sum());
             self.page_keys = self.page_keys.saturating_mul(2);
             for shard in &mut self.shards {

@@ -12,7 +12,7 @@ use tombolo_shard::Shard;
 use tombolo_trace::Stage;
 use tonic::Status;
 
-use super::{BUFFER_BYTES_MAX, Scan, local::Records, pins::Pins};
+use super::{BUFFER_BYTES_MAX, Scan, local::Records, snapshots::ScanSnapshots};
 use crate::{
     api::kv::KvApi,
     config::SCANS_MAX,
@@ -63,9 +63,10 @@ impl KvApi {
         let memory = reserve_until(&gateway.memory().replies, BUFFER_BYTES_MAX, deadline).await?;
         let records =
             Records { namespace: namespace.id, are_all: start.is_empty() && end.is_none() };
-        let pins = Pins::open(gateway, records, shards, indexes, deadline).await?;
+        let snapshots = ScanSnapshots::open(gateway, records, shards, indexes, deadline).await?;
         let (gateway, metrics) = (Arc::clone(gateway), Arc::clone(self.admission.metrics()));
-        let scan = Scan::new(gateway, metrics, namespace, question.scan, session, memory, pins)?;
+        let scan =
+            Scan::new(gateway, metrics, namespace, question.scan, session, memory, snapshots)?;
         Ok(scan.start((permit, own_permit)))
     }
 }

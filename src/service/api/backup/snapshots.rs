@@ -28,7 +28,7 @@ use crate::edge::{gateway::Gateway, reason::Reason};
 const LEASE: Duration = Duration::from_secs(60);
 
 /// The pins of this node.
-pub struct Pins {
+pub struct BackupSnapshots {
     gateway: Arc<Gateway>,
     /// By the id of their backup. A task owns each pin, and drops it with the sender.
     kept: Mutex<BTreeMap<(u64, ShardId), Kept>>,
@@ -40,13 +40,13 @@ struct Kept {
     renewals: watch::Sender<()>,
 }
 
-impl AsRef<Gateway> for Pins {
+impl AsRef<Gateway> for BackupSnapshots {
     fn as_ref(&self) -> &Gateway {
         &self.gateway
     }
 }
 
-impl Pins {
+impl BackupSnapshots {
     pub(crate) fn new(gateway: Arc<Gateway>, stop: CancellationToken) -> Self {
         Self { gateway, kept: Mutex::default(), stop }
     }
@@ -94,9 +94,9 @@ pub(super) struct Pinned<'a> {
 }
 
 /// The namespaces of which the shard had data, or the catalog a policy.
-pub(super) type Snapshots<'a> = BTreeMap<NamespaceId, Pinned<'a>>;
+pub(super) type NamespaceSnapshots<'a> = BTreeMap<NamespaceId, Pinned<'a>>;
 
-type Read = Box<dyn FnOnce(&Snapshots<'_>) + Send>;
+type Read = Box<dyn FnOnce(&NamespaceSnapshots<'_>) + Send>;
 
 /// The snapshots of one replica. They borrow its store, so a future owns both, and each read polls it once.
 pub(super) struct Pin {
@@ -144,7 +144,7 @@ impl Pin {
     /// Runs `read` on this thread, after any other read.
     pub(super) fn read(
         &self,
-        read: impl FnOnce(&Snapshots<'_>) -> Result<(), Status> + Send + 'static,
+        read: impl FnOnce(&NamespaceSnapshots<'_>) -> Result<(), Status> + Send + 'static,
     ) -> Result<(), Status> {
         let (mut owner, (sender, mut result)) = (self.owner.lock(), oneshot::channel());
         if self.reads.send(Box::new(move |snapshots| drop(sender.send(read(snapshots))))).is_ok() {
@@ -156,7 +156,7 @@ impl Pin {
 }
 
 /// `None` if a policy keeps changing.
-fn snapshots(shard: &Shard) -> Option<Snapshots<'_>> {
+fn snapshots(shard: &Shard) -> Option<NamespaceSnapshots<'_>> {
     let (store, listed) = (shard.store(), shard.topology().policies.current());
     let mut ids: BTreeSet<_> = store.frontiers().into_keys().collect();
     ids.extend(listed.namespaces.keys());

@@ -16,7 +16,7 @@ use super::{
 use crate::edge::{gateway::Gateway, hosts::Route};
 
 /// The snapshots of one scan.
-pub(super) struct Pins {
+pub(super) struct ScanSnapshots {
     gateway: Arc<Gateway>,
     local: LocalPins,
     remote: Vec<Arc<RemotePins>>,
@@ -26,7 +26,7 @@ pub(super) struct Pins {
     indexes: BTreeMap<ShardId, u64>,
 }
 
-impl Pins {
+impl ScanSnapshots {
     /// Pins each shard in a replica that has applied the given log index. Of a shard that has split, it pins
     /// the descendants, which begin with all its writes.
     pub(super) async fn open(

@@ -25,14 +25,14 @@ use tombolo_core::{NodeId, ShardId};
 const PATIENCE: Duration = Duration::from_millis(2);
 
 /// The newest call to each leader of each shard.
-pub(super) struct Rounds<T>(Mutex<BTreeMap<(ShardId, NodeId), Round<T>>>);
+pub(super) struct ReadIndexBatches<T>(Mutex<BTreeMap<(ShardId, NodeId), Batch<T>>>);
 
-struct Round<T> {
+struct Batch<T> {
     is_sent: Arc<AtomicBool>,
     answer: WeakShared<BoxFuture<'static, T>>,
 }
 
-impl<T: Clone + Send + Sync + 'static> Rounds<T> {
+impl<T: Clone + Send + Sync + 'static> ReadIndexBatches<T> {
     pub(super) fn new() -> Self {
         Self(Mutex::default())
     }
@@ -43,23 +43,23 @@ impl<T: Clone + Send + Sync + 'static> Rounds<T> {
         leader: (ShardId, NodeId),
         call: impl Future<Output = T> + Send + 'static,
     ) -> Shared<BoxFuture<'static, T>> {
-        let mut rounds = self.0.lock();
-        let last = rounds.get(&leader).and_then(|it| Some((it.answer.upgrade()?, &it.is_sent)));
+        let mut batches = self.0.lock();
+        let last = batches.get(&leader).and_then(|it| Some((it.answer.upgrade()?, &it.is_sent)));
         let previous = match last {
             Some((answer, is_sent)) if !is_sent.load(Ordering::SeqCst) => return answer,
             last => last.map(|(answer, _)| answer),
         };
         let is_sent = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&is_sent);
-        let round = async move {
+        let batch = async move {
             if let Some(previous) = previous {
                 let _ = tokio::time::timeout(PATIENCE, previous).await;
             }
             flag.store(true, Ordering::SeqCst);
             call.await
         };
-        let answer = round.boxed().shared();
-        rounds.extend(answer.downgrade().map(|answer| (leader, Round { is_sent, answer })));
+        let answer = batch.boxed().shared();
+        batches.extend(answer.downgrade().map(|answer| (leader, Batch { is_sent, answer })));
         answer
     }
 }
@@ -76,28 +76,28 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn readers_that_arrive_during_a_call_share_the_next_one() {
-        let (rounds, (reply, replied)) = (Rounds::new(), oneshot::channel());
-        let mut first = rounds.join(LEADER, async { replied.await.unwrap() });
+        let (batches, (reply, replied)) = (ReadIndexBatches::new(), oneshot::channel());
+        let mut first = batches.join(LEADER, async { replied.await.unwrap() });
         assert_eq!((&mut first).now_or_never(), None);
 
-        let mut second = rounds.join(LEADER, ready(2));
+        let mut second = batches.join(LEADER, ready(2));
         assert_eq!((&mut second).now_or_never(), None);
-        let third = rounds.join(LEADER, ready(3));
+        let third = batches.join(LEADER, ready(3));
         drop(second);
-        assert_eq!(rounds.join((ShardId(1), NodeId(1)), ready(4)).await, 4);
+        assert_eq!(batches.join((ShardId(1), NodeId(1)), ready(4)).await, 4);
         reply.send(1).unwrap();
 
         assert_eq!((third.await, first.await), (2, 1));
-        assert_eq!(rounds.join(LEADER, ready(5)).await, 5);
+        assert_eq!(batches.join(LEADER, ready(5)).await, 5);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_stuck_call_does_not_stop_the_next_one() {
-        let rounds = Rounds::new();
-        let mut stuck = rounds.join(LEADER, pending());
+        let batches = ReadIndexBatches::new();
+        let mut stuck = batches.join(LEADER, pending());
         assert_eq!((&mut stuck).now_or_never(), None);
 
-        let next = tokio::time::timeout(2 * PATIENCE, rounds.join(LEADER, ready(2)));
+        let next = tokio::time::timeout(2 * PATIENCE, batches.join(LEADER, ready(2)));
         assert_eq!(next.await, Ok(2));
     }
 }
