@@ -31,10 +31,11 @@ use std::{collections::BTreeMap, sync::Arc};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tombolo_core::{RegionId, ShardId};
+use tombolo_edge::gateway::Gateway;
 use tombolo_replication::LinkChannels;
 
 use self::rights::Waiting;
-use crate::{edge::gateway::Gateway, nodes::Nodes};
+use crate::nodes::Nodes;
 
 /// This node's calls to other regions.
 pub struct RegionCalls {

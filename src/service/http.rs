@@ -12,10 +12,6 @@
 
 mod serve;
 
-use crate::edge::access::Access;
-use crate::edge::audit::{Auditor, Origin, Outcome};
-use crate::edge::methods::Needs;
-use crate::edge::wrong_port::{self, WrongPort};
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, Query, Request, State};
@@ -31,12 +27,18 @@ use std::time::Duration;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tombolo_core::access::Verb;
+use tombolo_edge::{
+    access::Access,
+    audit::{Auditor, Origin, Outcome},
+    methods::Needs,
+    wrong_port::{self, WrongPort},
+};
 use tombolo_metrics::{Format, Registry};
 use tombolo_tasks::Tasks;
 use tonic::Code;
 
 pub use self::serve::serve;
-pub use crate::edge::checks::{Check, CheckResult, Checks};
+pub use tombolo_edge::checks::{Check, CheckResult, Checks};
 
 /// Duration of a log filter override if the request does not set one.
 const LOG_FILTER_DEFAULT: Duration = Duration::from_secs(10 * 60);

@@ -19,43 +19,32 @@
 
 mod api;
 mod backend;
-mod config;
-mod edge;
-mod failure;
 mod holders;
 pub mod http;
-pub mod metrics;
 mod nodes;
 mod questions;
 mod router;
 mod values;
 
-pub use api::activity::{ActivityApi, ActivitySources, DiskUse, Machine};
-pub use api::cluster::encryption::Encryption;
-pub use api::kv::scan::host::PinApi;
-pub use api::metrics::{
-    encryption::EncryptionMetrics, placement::PlacementMetrics, split::SplitMetrics,
-    tls::TlsMetrics,
-};
 pub use api::{
-    access::AccessApi, backup::BackupApi, cluster::ClusterApi, conflict::ConflictApi,
-    debug::DebugApi, history::HistoryApi, kv::KvApi, namespace::NamespaceApi,
-    overview::OverviewApi, region::RegionApi, watch::WatchApi,
+    access::AccessApi,
+    activity::{ActivityApi, ActivitySources, DiskUse, Machine},
+    backup::BackupApi,
+    cluster::{ClusterApi, encryption::Encryption},
+    conflict::ConflictApi,
+    debug::DebugApi,
+    history::HistoryApi,
+    kv::{KvApi, scan::host::PinApi},
+    metrics::{
+        encryption::EncryptionMetrics, placement::PlacementMetrics, split::SplitMetrics,
+        tls::TlsMetrics,
+    },
+    namespace::NamespaceApi,
+    overview::OverviewApi,
+    region::RegionApi,
+    watch::WatchApi,
 };
 pub use backend::Backend;
-pub use config::{AccessConfig, Limits, WatchConfig};
-pub use edge::{
-    access::Access,
-    admission::Admission,
-    audit::{AuditLayer, Auditor},
-    forward::NodeChannels,
-    gateway::Gateway,
-    memory::MemoryMetrics,
-    reason,
-    trace::TraceLayer,
-    user_limits::UserLimits,
-    wrong_port::WrongPort,
-};
 pub use holders::{RegionCalls, api::HolderApi, lease::keep_leases, marks::copy_marks};
 pub use nodes::{
     Nodes, allocate::place_shards, api::NodeApi, peer_monitor::PeerMonitor,
@@ -63,6 +52,19 @@ pub use nodes::{
 };
 pub use questions::QuestionApi;
 pub use router::{ClientRouter, ClientService, for_client_port, for_raft_port};
+pub use tombolo_edge::{
+    access::Access,
+    admission::Admission,
+    audit::{AuditLayer, Auditor},
+    config::{AccessConfig, Limits, WatchConfig},
+    forward::NodeChannels,
+    gateway::Gateway,
+    memory::MemoryMetrics,
+    metrics, reason,
+    trace::TraceLayer,
+    user_limits::UserLimits,
+    wrong_port::WrongPort,
+};
 pub use values::{
     Values,
     commit::clean_up_commits,

@@ -20,8 +20,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use parking_lot::Mutex;
 use tombolo_core::NodeId;
-
-use crate::edge::gateway::Gateway;
+use tombolo_edge::gateway::Gateway;
 
 /// What this node asks and knows of the other nodes of its region.
 pub struct Nodes {

@@ -1,4 +1,4 @@
-//! `QuestionService`, and the table of the questions that nodes ask about shards ([`crate::edge::ask`]).
+//! `QuestionService`, and the table of the questions that nodes ask about shards ([`tombolo_edge::ask`]).
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,6 +7,12 @@ use prost::Message as _;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::split::SHARD_IDS_MAX;
+use tombolo_edge::{
+    ask::{Question, encode_answer, serve},
+    ask_many::FRAME_BYTES,
+    memory::reserved_response,
+    reason::Reason,
+};
 use tombolo_net::ServeLimits;
 use tombolo_proto::internal::v1::{
     AskManyRequest, AskManyResponse, AskShardsRequest, AskShardsResponse, NumberedAnswer,
@@ -15,15 +21,7 @@ use tombolo_proto::internal::v1::{
 };
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
-use crate::{
-    backend::Backend,
-    edge::{
-        ask::{Question, encode_answer, serve},
-        ask_many::FRAME_BYTES,
-        memory::reserved_response,
-        reason::Reason,
-    },
-};
+use crate::backend::Backend;
 
 /// The largest questions have a module, or a page of the longest keys.
 const REQUEST_BYTES_MAX: usize = 16 << 20;
@@ -66,8 +64,8 @@ questions! {
     crate::api::watch::questions::ReadDocuments => gateway,
     crate::api::watch::questions::ReadFeed => gateway,
     crate::api::watch::questions::StartFeed => gateway,
-    crate::edge::gateway::RequireHeld => gateway,
-    crate::edge::gateway::SurvivingWrites => gateway,
+    tombolo_edge::gateway::RequireHeld => gateway,
+    tombolo_edge::gateway::SurvivingWrites => gateway,
     crate::holders::commits::ConfirmParts => gateway,
     crate::holders::commits::FindParts => regions,
     crate::holders::describe::DescribeShard => gateway,

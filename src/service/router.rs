@@ -9,25 +9,23 @@ use std::{
 };
 
 use futures::{TryFutureExt as _, future::Either};
+use tombolo_edge::{
+    access::{Access, AccessLayer},
+    admission::{Admission, AdmissionService},
+    advice::Adviser,
+    audit::{AuditLayer, Auditor},
+    gzip::GzipService,
+    memory::{Arrival, Uncounted, with_stream},
+    methods::MULTIPLEX,
+    trace::TraceLayer,
+};
 use tombolo_memory::{Pools, Reply};
 use tombolo_proto::v1::kv_service_server::{KvServiceServer, SERVICE_NAME};
 use tombolo_trace::Tracer;
 use tonic::{body::Body, codegen::http, service::Routes};
 use tower::{Service, ServiceBuilder, service_fn, util::MapResponseLayer};
 
-use crate::{
-    api::kv::KvApi,
-    edge::{
-        access::{Access, AccessLayer},
-        admission::{Admission, AdmissionService},
-        advice::Adviser,
-        audit::{AuditLayer, Auditor},
-        gzip::GzipService,
-        memory::{Arrival, Uncounted, with_stream},
-        methods::MULTIPLEX,
-        trace::TraceLayer,
-    },
-};
+use crate::api::kv::KvApi;
 
 type Request = http::Request<Body>;
 

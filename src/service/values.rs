@@ -40,9 +40,11 @@ mod write;
 
 use std::sync::Arc;
 
+use tombolo_edge::gateway::Gateway;
+
 use self::{documents::PatchLocks, schema::Schemas, turns::TransactionClaims};
 pub(crate) use self::{merge::TryModule, schema::TrySchema, scope::Scope};
-use crate::{edge::gateway::Gateway, holders::RegionCalls};
+use crate::holders::RegionCalls;
 
 /// Writes values, and reads those that are more than a record.
 pub struct Values {

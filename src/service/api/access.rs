@@ -4,7 +4,7 @@
 //! node has applied, because it decides in the same way.
 //!
 //! Not here: what grants allow ([`tombolo_core::access`]), and their enforcement
-//! ([`crate::edge::access`]).
+//! ([`tombolo_edge::access`]).
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -17,14 +17,7 @@ use tombolo_core::{
         User, Verb, is_name,
     },
 };
-use tombolo_proto::v1::{
-    self as pb,
-    access_service_server::{AccessService, AccessServiceServer},
-    check_access_request::Subject,
-};
-use tonic::{Request, Response, Status};
-
-use crate::edge::{
+use tombolo_edge::{
     access::{Access, everything},
     audit::note_target,
     convert::{decode_duration, timestamp},
@@ -34,6 +27,12 @@ use crate::edge::{
     reason::Reason,
     status::{key_error_status, shard_error_status},
 };
+use tombolo_proto::v1::{
+    self as pb,
+    access_service_server::{AccessService, AccessServiceServer},
+    check_access_request::Subject,
+};
+use tonic::{Request, Response, Status};
 
 /// How long a list waits for the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);

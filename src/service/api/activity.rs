@@ -17,6 +17,14 @@ use std::{
 
 use tokio_util::sync::CancellationToken;
 use tombolo_core::access::Verb;
+use tombolo_edge::{
+    audit::note_listed,
+    forward::{THIS_NODE_ONLY, is_set},
+    gateway::Gateway,
+    methods::{EveryNode, ForwardedRequest},
+    metrics::Metrics,
+    status::namespace_not_found,
+};
 use tombolo_encryption::SmallFiles;
 use tombolo_proto::v1::{self as pb, activity_service_server::ActivityService};
 use tombolo_replication::LinkStatuses;
@@ -28,17 +36,7 @@ use self::{
     events::{Journal, Observer},
     load::Recorder,
 };
-use crate::{
-    api::overview::OverviewApi,
-    edge::{
-        audit::note_listed,
-        forward::{THIS_NODE_ONLY, is_set},
-        gateway::Gateway,
-        methods::{EveryNode, ForwardedRequest},
-        status::namespace_not_found,
-    },
-    metrics::Metrics,
-};
+use crate::api::overview::OverviewApi;
 
 /// How long another node may take.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -50,6 +50,17 @@ use tombolo_core::{
     policy::Progress,
     repair::RecordDiff,
 };
+use tombolo_edge::{
+    ask::{Question, ask_all_shards},
+    convert::{timestamp, timestamp_ms},
+    gateway::{CallOptions, Gateway},
+    hosts::Route,
+    memory::Uncounted,
+    methods::IMPORT_BYTES_MAX,
+    reason::Reason,
+    reply_limit::ReplyLimit,
+    status::catalog_error_status,
+};
 use tombolo_proto::v1::{
     self as pb,
     backup_service_server::{BackupService, BackupServiceServer},
@@ -65,17 +76,6 @@ use self::{
     large_records::{check_no_large_records, divide, import_large_records},
     relay::Relay,
     snapshots::{NamespaceSnapshots, Pin},
-};
-use crate::edge::{
-    ask::{Question, ask_all_shards},
-    convert::{timestamp, timestamp_ms},
-    gateway::{CallOptions, Gateway},
-    hosts::Route,
-    memory::Uncounted,
-    methods::IMPORT_BYTES_MAX,
-    reason::Reason,
-    reply_limit::ReplyLimit,
-    status::catalog_error_status,
 };
 
 /// Limit on the texts of a report, which every region stores.

@@ -17,6 +17,15 @@ use tombolo_core::{
     level,
     roster::{Roster, RosterError},
 };
+use tombolo_edge::{
+    checks::Checks,
+    convert::{timestamp, to_u32},
+    every_node::Replies,
+    forward::with_caller_of,
+    gateway::Gateway,
+    methods::{ForwardedRequest, Leader, Needs},
+    reason::Reason,
+};
 use tombolo_net::Security;
 use tombolo_proto::v1::{self as pb, cluster_service_server::ClusterService};
 use tombolo_shard::{Consistency, NodeClock, Shards, catalog::Node};
@@ -26,18 +35,7 @@ use self::{
     compact::compact,
     encryption::{Encryption, KeyChange, change_keys, status_of},
 };
-use crate::{
-    edge::{
-        checks::Checks,
-        convert::{timestamp, to_u32},
-        every_node::Replies,
-        forward::with_caller_of,
-        gateway::Gateway,
-        methods::{ForwardedRequest, Leader, Needs},
-        reason::Reason,
-    },
-    nodes::Nodes,
-};
+use crate::nodes::Nodes;
 
 /// Implements `ClusterService`.
 pub struct ClusterApi {

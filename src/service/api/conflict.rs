@@ -29,6 +29,15 @@ use tombolo_core::{
     ledger::{Cause, LedgerHead, LedgerPosition},
     level,
 };
+use tombolo_edge::{
+    access::Allowed,
+    ask::Answers,
+    convert::{encode_data, encode_dot, encode_rule, encode_without_value, timestamp},
+    gateway::{CallOptions, Gateway},
+    hosts::Route,
+    memory::reserved_response,
+    reply_limit::ReplyLimit,
+};
 use tombolo_proto::v1::{
     self as pb,
     conflict_service_server::{ConflictService, ConflictServiceServer},
@@ -42,20 +51,9 @@ pub(crate) use self::{
     open::{DescribeOpen, ListOpen},
     stats::CountLedger,
 };
-use crate::{
-    edge::{
-        access::Allowed,
-        ask::Answers,
-        convert::{encode_data, encode_dot, encode_rule, encode_without_value, timestamp},
-        gateway::{CallOptions, Gateway},
-        hosts::Route,
-        memory::reserved_response,
-        reply_limit::ReplyLimit,
-    },
-    values::{
-        Scope, Values,
-        ledger::{Found, encode_review, refresh_shard, shard_name},
-    },
+use crate::values::{
+    Scope, Values,
+    ledger::{Found, encode_review, refresh_shard, shard_name},
 };
 
 /// Most entries of one shard that are read for one page. The page is shorter if too few match.

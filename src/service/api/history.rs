@@ -10,6 +10,16 @@ use bytes::Bytes;
 use tombolo_core::{
     Content, Dot, HybridTime, Rule, ShardId, access::Verb, element::Element, key::check_key,
 };
+use tombolo_edge::{
+    convert::{
+        decode_page_size, decode_text_token, encode_dot, encode_rule, encode_text_token,
+        encode_version, encode_without_value, hash_parts, timestamp,
+    },
+    gateway::{CallOptions, Gateway},
+    hosts::Route,
+    memory::reserved_response,
+    status::key_error_status,
+};
 use tombolo_proto::v1::{
     self as pb,
     history_service_server::{HistoryService, HistoryServiceServer},
@@ -21,16 +31,6 @@ use tonic::{Request, Response, Status};
 
 use crate::{
     api::{conflict::encode_cause, watch::encode_element},
-    edge::{
-        convert::{
-            decode_page_size, decode_text_token, encode_dot, encode_rule, encode_text_token,
-            encode_version, encode_without_value, hash_parts, timestamp,
-        },
-        gateway::{CallOptions, Gateway},
-        hosts::Route,
-        memory::reserved_response,
-        status::key_error_status,
-    },
     values::{
         documents::is_implied,
         ledger::{encode_review, refresh_shard},

@@ -11,6 +11,16 @@ use futures::{FutureExt as _, TryStreamExt as _};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::token::SessionToken;
+use tombolo_edge::{
+    access::KEYS,
+    admission::Admission,
+    audit::{Auditor, Origin},
+    config::SCANS_MAX,
+    gateway::Gateway,
+    memory::{Placeholder, admit_write, reserved_response, reserved_stream},
+    replicated::encode_coverage,
+    reply_limit::ReplyLimit,
+};
 use tombolo_net::Conditions;
 use tombolo_proto::v1::{
     self as pb,
@@ -18,19 +28,7 @@ use tombolo_proto::v1::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::{
-    config::SCANS_MAX,
-    edge::{
-        access::KEYS,
-        admission::Admission,
-        audit::{Auditor, Origin},
-        gateway::Gateway,
-        memory::{Placeholder, admit_write, reserved_response, reserved_stream},
-        replicated::encode_coverage,
-        reply_limit::ReplyLimit,
-    },
-    values::Values,
-};
+use crate::values::Values;
 
 /// Implements `KvService`.
 #[derive(Clone)]

@@ -26,6 +26,20 @@ use tombolo_core::{
     key::is_namespace_name,
     policy::{Settings, Wanted},
 };
+use tombolo_edge::{
+    access::{Caller, KEYS},
+    audit::note_namespace,
+    convert::{
+        decode_duration, decode_page_size, decode_request_id, decode_text_token, encode_rule,
+        encode_text_token, timestamp,
+    },
+    gateway::{CallOptions, Gateway},
+    methods::{ForwardedRequest, Leader},
+    reason::Reason,
+    replicated::{AwaitedWrites, pending_status},
+    status::{catalog_error_status, invalid_namespace},
+    wrong_port::WrongPort,
+};
 use tombolo_proto::v1::{
     self as pb,
     namespace_service_server::{NamespaceService, NamespaceServiceServer},
@@ -39,20 +53,6 @@ use tonic::{
 
 use crate::{
     api::{overview::OverviewApi, policy_status},
-    edge::{
-        access::{Caller, KEYS},
-        audit::note_namespace,
-        convert::{
-            decode_duration, decode_page_size, decode_request_id, decode_text_token, encode_rule,
-            encode_text_token, timestamp,
-        },
-        gateway::{CallOptions, Gateway},
-        methods::{ForwardedRequest, Leader},
-        reason::Reason,
-        replicated::{AwaitedWrites, pending_status},
-        status::{catalog_error_status, invalid_namespace},
-        wrong_port::WrongPort,
-    },
     values::Values,
 };
 

@@ -39,6 +39,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{RegionId, catalog::Namespace, policy::AttachmentId};
+use tombolo_edge::{
+    gateway::{Gateway, halfway_to},
+    metrics::Metrics,
+    reason::Reason,
+};
 use tombolo_encryption::SmallFiles;
 use tombolo_proto::{
     internal::v1 as internal,
@@ -57,12 +62,7 @@ use self::{
 };
 use crate::{
     api::{cluster::ClusterApi, region::RegionApi},
-    edge::{
-        gateway::{Gateway, halfway_to},
-        reason::Reason,
-    },
     holders::RegionCalls,
-    metrics::Metrics,
 };
 
 /// How long a request waits for other regions.

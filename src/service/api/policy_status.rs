@@ -10,13 +10,12 @@ use tombolo_core::{
     catalog::Region,
     policy::{NamespacePolicy, Progress, ShardProgress, Stage},
 };
+use tombolo_edge::convert::{region_names, timestamp};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{
     Shards,
     catalog::{CatalogPolicy, Topology},
 };
-
-use crate::edge::convert::{region_names, timestamp};
 
 /// Where data may remain that no region can report on.
 pub(crate) const OUT_OF_REACH: [&str; 3] = [

@@ -24,24 +24,21 @@ use tombolo_core::{
     element::user_key,
     members::{Decision, DecisionError},
 };
+use tombolo_edge::{
+    convert::to_u32,
+    forward::{THIS_NODE_ONLY, is_set, with_caller_of},
+    gateway::{CallOptions, Gateway},
+    methods::{ForwardedRequest, Leader},
+    reply_limit::ReplyLimit,
+    status::{catalog_error_status, region_not_found},
+};
 use tombolo_proto::v1::{self as pb, region_service_server::RegionService};
 use tombolo_replication::{Comparer, LinkStatuses};
 use tombolo_shard::{Shards, catalog::Region};
 use tonic::{Request, Response, Status};
 
 use self::{membership::encode_membership, repair::row_limit};
-use crate::{
-    api::backup::encode_backups,
-    edge::{
-        convert::to_u32,
-        forward::{THIS_NODE_ONLY, is_set, with_caller_of},
-        gateway::{CallOptions, Gateway},
-        methods::{ForwardedRequest, Leader},
-        reply_limit::ReplyLimit,
-        status::{catalog_error_status, region_not_found},
-    },
-    holders::RegionCalls,
-};
+use crate::{api::backup::encode_backups, holders::RegionCalls};
 
 /// Implements `RegionService`.
 pub struct RegionApi {

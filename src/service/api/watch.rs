@@ -42,6 +42,17 @@ use tombolo_core::{
     split::RangeShards,
     token::encode_resume,
 };
+use tombolo_edge::{
+    access::Allowed,
+    config::WatchConfig,
+    gateway::Gateway,
+    memory::{Placeholder, Reserved, reserved_stream},
+    metrics::Metrics,
+    reason::Reason,
+    reply_limit::ReplyLimit,
+    status::with_token,
+    streams::Progress,
+};
 use tombolo_proto::v1::{self as pb, watch_service_server::WatchService};
 use tombolo_shard::{FeedBatch, FeedHead, FeedRequest, ShardError, WatchHub};
 use tonic::{Request, Response, Status};
@@ -52,20 +63,7 @@ use self::{
     questions::StartFeed,
     source::{Read, ShardFeed},
 };
-use crate::{
-    config::WatchConfig,
-    edge::{
-        access::Allowed,
-        gateway::Gateway,
-        memory::{Placeholder, Reserved, reserved_stream},
-        reason::Reason,
-        reply_limit::ReplyLimit,
-        status::with_token,
-        streams::Progress,
-    },
-    metrics::Metrics,
-    values::Scope,
-};
+use crate::values::Scope;
 
 /// Responses that are buffered for a slow client.
 const RESPONSES_MAX: usize = 1;

@@ -2,9 +2,8 @@
 
 use bytes::Bytes;
 use tombolo_core::codec::{Codec, Reader, Writer};
+use tombolo_edge::reason::Reason;
 use tonic::Status;
-
-use crate::edge::reason::Reason;
 
 pub(super) fn pack(value: &impl Codec) -> Bytes {
     Writer::exact(|writer| value.encode(writer))

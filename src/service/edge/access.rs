@@ -40,14 +40,12 @@ use tonic::{
 };
 
 use self::identity::{Identity, unauthenticated};
-pub(crate) use self::{allowed::Allowed, caller::Caller, layer::AccessLayer};
+pub use self::{allowed::Allowed, caller::Caller, layer::AccessLayer};
 use crate::{
     config::AccessConfig,
-    edge::{
-        methods::Needs,
-        reason::Reason,
-        user_limits::{Usage, UserLimits},
-    },
+    methods::Needs,
+    reason::Reason,
+    user_limits::{Usage, UserLimits},
 };
 
 /// Metadata of a client's request: the founding id of the region to which it has connected.
@@ -57,7 +55,7 @@ const FOUNDING_ID: &str = "x-tombolo-founding-id";
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Reading or writing keys.
-pub(crate) const KEYS: &[Verb] = &[Verb::Read, Verb::Write];
+pub const KEYS: &[Verb] = &[Verb::Read, Verb::Write];
 
 /// Decides about the requests of a node. The default allows everything and identifies nobody.
 #[derive(Default)]
@@ -84,18 +82,18 @@ impl Access {
     }
 
     /// Whether requests need grants on this node.
-    pub(crate) fn is_on(&self) -> bool {
+    pub fn is_on(&self) -> bool {
         self.enforced().is_some()
     }
 
     /// Whether the configuration of this node makes a user an administrator.
-    pub(crate) fn is_admin(&self, name: &str) -> bool {
+    pub fn is_admin(&self, name: &str) -> bool {
         self.enforced().is_some_and(|control| control.admins.contains(name))
     }
 
     /// Identifies the caller of a request, and adds it to the request's extensions. Refuses a caller
     /// without a grant for what the request needs.
-    pub(crate) fn admit(
+    pub fn admit(
         &self,
         needs: Needs,
         headers: &HeaderMap,
@@ -123,7 +121,7 @@ impl Access {
 
     /// The wait after which an admitted request must be admitted again, if it relies on grants that the
     /// start check may yet revoke.
-    pub(crate) fn pending_check(&self, extensions: &Extensions) -> Option<BoxFuture<'static, ()>> {
+    pub fn pending_check(&self, extensions: &Extensions) -> Option<BoxFuture<'static, ()>> {
         let shard = self.enforced()?.shards.catalog_shard();
         let has_grants = || extensions.get::<Caller>().is_some_and(|it| it.grants().is_some());
         let shard = (shard.is_checking_start() && has_grants()).then(|| shard.clone())?;
@@ -131,7 +129,7 @@ impl Access {
     }
 
     /// The caller of a request that was admitted.
-    pub(crate) fn caller(&self, extensions: &Extensions) -> Caller {
+    pub fn caller(&self, extensions: &Extensions) -> Caller {
         let unknown = || match self.enforced() {
             Some(_) => Caller::new(Identity::Unknown, Some(Arc::default()), None),
             None => Caller::ANYONE,
@@ -140,7 +138,7 @@ impl Access {
     }
 
     /// The same caller with its current grants.
-    pub(crate) fn renew(&self, caller: &Caller) -> Result<Caller, Status> {
+    pub fn renew(&self, caller: &Caller) -> Result<Caller, Status> {
         match (self.enforced(), caller.identity()) {
             (Some(control), Some(identity)) => {
                 control.with_grants(identity.clone(), caller.usage().cloned())
@@ -151,7 +149,7 @@ impl Access {
 
     /// The client whose request another region has forwarded, with the grants that it has here. See
     /// [`Caller::for_other_region`].
-    pub(crate) fn of_other_region(&self, client: &str) -> Result<Caller, Status> {
+    pub fn of_other_region(&self, client: &str) -> Result<Caller, Status> {
         let identity = match Identity::parse(client) {
             // Only this region's configuration makes an administrator here.
             Some(Identity::User(name) | Identity::Admin(name)) => Identity::User(name),
@@ -174,7 +172,7 @@ impl Access {
     }
 
     /// Waits until [`Self::check_again`] fails.
-    pub(crate) async fn refusal(&self, caller: &Caller, needs: Needs) -> Status {
+    pub async fn refusal(&self, caller: &Caller, needs: Needs) -> Status {
         let Some(control) = self.enforced() else { return pending().await };
         let mut policies = control.shards.catalog().watch_access_policy();
         let mut membership = control.shards.watch_own_member();
@@ -201,7 +199,7 @@ impl Access {
     }
 
     /// What a user with a certificate may do; `None` if it does not exist or is disabled.
-    pub(crate) fn user_grants(&self, name: &str, policy: &AccessPolicy) -> Option<Arc<Grants>> {
+    pub fn user_grants(&self, name: &str, policy: &AccessPolicy) -> Option<Arc<Grants>> {
         match &self.0 {
             Some(control) if control.admins.contains(name) => Some(Arc::new(everything())),
             Some(_) | None => policy.user_grants(name).cloned(),
@@ -213,7 +211,7 @@ impl Access {
     /// Where access control is on, [`Self::admit`] has already checked it. Elsewhere, everyone may
     /// change them until access control was turned on at any node of the cluster: from then on,
     /// strangers could give themselves permissions there.
-    pub(crate) fn check_change(&self, caller: &Caller) -> Result<(), Status> {
+    pub fn check_change(&self, caller: &Caller) -> Result<(), Status> {
         let Some(control) = self.0.as_ref().filter(|_| self.enforced().is_none()) else {
             return Ok(());
         };
@@ -235,7 +233,7 @@ impl Access {
 }
 
 /// The grants of administrators.
-pub(crate) fn everything() -> Grants {
+pub fn everything() -> Grants {
     Grants::new([Grant::everywhere(Verb::Admin)])
 }
 

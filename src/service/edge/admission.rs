@@ -29,15 +29,13 @@ use tonic::{Code, Status, body::Body, codegen::http};
 use tower::Service;
 
 use crate::{
-    edge::{
-        access::Caller,
-        forward::is_forwarded,
-        methods::{Class, Method, Needs, is_stream},
-        reason::Reason,
-        streams::trailers_of,
-        user_limits::Usage,
-    },
+    access::Caller,
+    forward::is_forwarded,
+    methods::{Class, Method, Needs, is_stream},
     metrics::{Metrics, RpcGuard},
+    reason::Reason,
+    streams::trailers_of,
+    user_limits::Usage,
 };
 
 /// Limits the requests that a node serves concurrently.
@@ -58,7 +56,7 @@ impl Admission {
         Arc::new(Self { metrics, in_flight, at_limit, draining: AtomicBool::new(false) })
     }
 
-    pub(crate) const fn metrics(&self) -> &Arc<Metrics> {
+    pub const fn metrics(&self) -> &Arc<Metrics> {
         &self.metrics
     }
 
@@ -89,7 +87,7 @@ impl Admission {
 
     /// Runs a request that is part of a multiplexed stream, as if it were a call of its own. `bytes`
     /// is its size.
-    pub(crate) async fn run<T: Message>(
+    pub async fn run<T: Message>(
         &self,
         path: &str,
         caller: &Caller,
@@ -174,9 +172,9 @@ fn hold_until_sent(body: Body, permit: Option<OwnedSemaphorePermit>) -> Body {
 
 /// A gRPC service behind [`Admission`].
 #[derive(Clone)]
-pub(crate) struct AdmissionService<S> {
-    pub(crate) admission: Arc<Admission>,
-    pub(crate) inner: S,
+pub struct AdmissionService<S> {
+    pub admission: Arc<Admission>,
+    pub inner: S,
 }
 
 impl<S> Service<http::Request<Body>> for AdmissionService<S>

@@ -23,14 +23,14 @@ use tonic::{
 };
 use tonic_types::StatusExt as _;
 
-use crate::edge::{
+use crate::{
     methods::{MULTIPLEX, is_read, is_stream},
     reason::{DOMAIN, Reason, Retry},
 };
 
 /// What has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Failed {
+pub enum Failed {
     Read,
     Write,
     /// A stream of `Multiplex`. Whatever has ended it, its unanswered calls may have been executed.
@@ -38,7 +38,7 @@ pub(crate) enum Failed {
 }
 
 /// The status for the caller.
-pub(crate) fn advised(status: &Status, failed: Failed) -> Status {
+pub fn advised(status: &Status, failed: Failed) -> Status {
     if status.code() == Code::Unimplemented && status.details().is_empty() {
         return status.clone();
     }
@@ -81,14 +81,14 @@ const fn without_reason(code: Code) -> (Retry, Option<&'static str>) {
 }
 
 /// What is kept of a call, to complete its error.
-pub(crate) struct Adviser {
+pub struct Adviser {
     uri: Uri,
     /// For `Multiplex`: whether any calls have arrived.
     has_calls: Option<Arc<AtomicBool>>,
 }
 
 impl Adviser {
-    pub(crate) fn of(request: &mut Request<Body>) -> Self {
+    pub fn of(request: &mut Request<Body>) -> Self {
         let has_calls = (request.uri().path() == MULTIPLEX).then(Arc::<AtomicBool>::default);
         if let Some(has_calls) = has_calls.clone() {
             let body = std::mem::take(request.body_mut()).map_frame(move |frame| {
@@ -101,7 +101,7 @@ impl Adviser {
     }
 
     /// Completes the error with which a response begins, or with which its stream ends.
-    pub(crate) fn advise(self, mut response: Response<Body>) -> Response<Body> {
+    pub fn advise(self, mut response: Response<Body>) -> Response<Body> {
         if self.complete(response.headers_mut()) || !is_stream(self.uri.path()) {
             return response;
         }
@@ -145,7 +145,7 @@ mod tests {
     use tonic_types::ErrorDetails;
 
     use super::*;
-    use crate::edge::streams::trailers_of;
+    use crate::streams::trailers_of;
 
     /// The metadata `retry` and `write`.
     fn advice(status: &Status) -> String {

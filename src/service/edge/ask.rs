@@ -28,8 +28,8 @@ use tombolo_shard::{Shard, catalog::Node};
 use tombolo_trace::Stage;
 use tonic::{Code, Request, Status};
 
-pub(crate) use crate::edge::hosts::Answers;
-use crate::edge::{
+pub use crate::hosts::Answers;
+use crate::{
     ask_many::QUESTION_BYTES_MAX,
     forward::RESPONSE_BYTES_MAX,
     gateway::Gateway,
@@ -38,7 +38,7 @@ use crate::edge::{
 };
 
 /// A question that one replica of a shard answers.
-pub(crate) trait Question: Message + Default + 'static {
+pub trait Question: Message + Default + 'static {
     /// Identifies it between nodes.
     const NAME: &'static str;
     /// Until the roster is placed, this node's replica answers in any case.
@@ -75,7 +75,7 @@ impl AsRef<Self> for Gateway {
 }
 
 /// Asks each of these shards, with at most one call to each node unless hosts fail.
-pub(crate) async fn ask_shards<Q: Question>(
+pub async fn ask_shards<Q: Question>(
     context: &impl Borrow<Q::Context>,
     shards: impl IntoIterator<Item = ShardId>,
     question: &Q,
@@ -106,7 +106,7 @@ pub(crate) async fn ask_shards<Q: Question>(
 }
 
 /// Asks the shards that have the keys of these ones, which may have split or split meanwhile.
-pub(crate) async fn ask_leaves<Q: Question>(
+pub async fn ask_leaves<Q: Question>(
     context: &impl Borrow<Q::Context>,
     shards: impl IntoIterator<Item = ShardId>,
     question: &Q,
@@ -133,7 +133,7 @@ pub(crate) async fn ask_leaves<Q: Question>(
 }
 
 /// [`ask_leaves`] for all shards of the region.
-pub(crate) async fn ask_all_shards<Q: Question>(
+pub async fn ask_all_shards<Q: Question>(
     context: &impl Borrow<Q::Context>,
     question: &Q,
     deadline: Instant,
@@ -145,7 +145,7 @@ pub(crate) async fn ask_all_shards<Q: Question>(
 }
 
 /// [`ask_shards`] for one shard.
-pub(crate) async fn ask_shard<Q: Question>(
+pub async fn ask_shard<Q: Question>(
     context: &impl Borrow<Q::Context>,
     shard: ShardId,
     question: &Q,
@@ -170,7 +170,7 @@ pub(crate) async fn ask_shard<Q: Question>(
 }
 
 /// Answers the question of another node.
-pub(crate) async fn serve<Q: Question>(
+pub async fn serve<Q: Question>(
     context: &Q::Context,
     request: internal::AskShardsRequest,
     deadline: Instant,
@@ -190,16 +190,16 @@ pub(crate) async fn serve<Q: Question>(
 }
 
 /// A value of `core` as a field of a question or an answer.
-pub(crate) fn encode(value: &impl Codec) -> Bytes {
+pub fn encode(value: &impl Codec) -> Bytes {
     Writer::exact(|writer| value.encode(writer))
 }
 
-pub(crate) fn decode<T: Codec>(bytes: &Bytes) -> Result<T, Status> {
+pub fn decode<T: Codec>(bytes: &Bytes) -> Result<T, Status> {
     T::decode(&mut Reader::new("message", bytes.clone())).map_err(|_| unreadable())
 }
 
 /// The status if a question or an answer is malformed.
-pub(crate) fn unreadable() -> Status {
+pub fn unreadable() -> Status {
     Reason::Internal.status("a message of another node cannot be read", &[])
 }
 
@@ -258,7 +258,7 @@ async fn send(
     Ok(response.into_inner().answers)
 }
 
-pub(crate) fn encode_answer(outcome: Result<impl Message, Status>) -> internal::ShardAnswer {
+pub fn encode_answer(outcome: Result<impl Message, Status>) -> internal::ShardAnswer {
     match outcome {
         Ok(answer) => {
             internal::ShardAnswer { content: answer.encode_to_vec().into(), ..Default::default() }

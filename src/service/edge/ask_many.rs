@@ -11,20 +11,20 @@ use tombolo_net::{Multiplexer, Protocol};
 use tombolo_proto::internal::v1::{self as pb, question_service_client::QuestionServiceClient};
 use tonic::{Response, Status, Streaming, transport::Channel};
 
-use crate::edge::forward::RESPONSE_BYTES_MAX;
+use crate::forward::RESPONSE_BYTES_MAX;
 
 /// A larger question gets a call of its own, so that others do not wait behind it.
 pub(crate) const QUESTION_BYTES_MAX: usize = 16 << 10;
-pub(crate) const FRAME_BYTES: usize = 256 << 10;
+pub const FRAME_BYTES: usize = 256 << 10;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// By the address of the other node.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct QuestionStreams(Arc<Mutex<BTreeMap<String, Multiplexer<Questions>>>>);
+pub struct QuestionStreams(Arc<Mutex<BTreeMap<String, Multiplexer<Questions>>>>);
 
 impl QuestionStreams {
     /// The other node goes on until the deadline, also if the result is dropped.
-    pub(crate) async fn send(
+    pub async fn send(
         &self,
         address: &str,
         channel: impl FnOnce() -> Result<Channel, Status>,

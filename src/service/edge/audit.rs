@@ -36,7 +36,7 @@ use tonic::{
 };
 use tower::{Layer, Service};
 
-use crate::edge::{
+use crate::{
     access,
     admission::outcome_of,
     forward::{BY_NODE, NO_FORWARD},
@@ -59,17 +59,17 @@ struct Notes {
 }
 
 /// Notes the namespace of the current call. Does nothing if the call is not recorded.
-pub(crate) fn note_namespace(name: &str) {
+pub fn note_namespace(name: &str) {
     NOTES.try_with(|notes| notes.borrow_mut().namespace = targets::shown(name).to_owned()).ok();
 }
 
 /// Notes the namespaces whose keys the current call shows, for one that names none.
-pub(crate) fn note_listed<'a>(names: impl IntoIterator<Item = &'a String>) {
+pub fn note_listed<'a>(names: impl IntoIterator<Item = &'a String>) {
     NOTES.try_with(|notes| notes.borrow_mut().listed.extend(names.into_iter().cloned())).ok();
 }
 
 /// Adds to the target of the current command what its request does not name, such as a new token.
-pub(crate) fn note_target(kind: &str, name: &str) {
+pub fn note_target(kind: &str, name: &str) {
     let part = format!(" {kind}:{}", targets::shown(name));
     NOTES.try_with(|notes| notes.borrow_mut().target += &part).ok();
 }
@@ -84,7 +84,7 @@ pub struct Auditor {
 
 /// Who sent a request, and from where. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Origin {
+pub struct Origin {
     address: Option<SocketAddr>,
     /// `None` if the connection has no certificate.
     principal: Option<Arc<Principal>>,
@@ -95,7 +95,7 @@ pub(crate) struct Origin {
 
 impl Origin {
     /// The origin of a request with these extensions.
-    pub(crate) fn of(extensions: &Extensions) -> Self {
+    pub fn of(extensions: &Extensions) -> Self {
         let connection = extensions.get::<Caller>().map(Self::from).unwrap_or_default();
         Self { identified: extensions.get().cloned(), ..connection }
     }
@@ -123,9 +123,9 @@ impl From<&Caller> for Origin {
 
 /// How a call ended.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Outcome {
-    pub(crate) code: Code,
-    pub(crate) reason: Option<Reason>,
+pub struct Outcome {
+    pub code: Code,
+    pub reason: Option<Reason>,
 }
 
 impl Outcome {
@@ -177,7 +177,7 @@ impl Auditor {
     }
 
     /// Records that access control has refused a call.
-    pub(crate) fn record_refusal(&self, name: &'static str, origin: &Origin, refusal: &Status) {
+    pub fn record_refusal(&self, name: &'static str, origin: &Origin, refusal: &Status) {
         let outcome = Outcome { code: refusal.code(), reason: Reason::of(refusal) };
         if let Some(log) = self.log.as_ref().filter(|_| outcome.is_denial()) {
             log.record_denial(outcome.complete(origin.event(name)));
@@ -194,7 +194,7 @@ impl Auditor {
 
     /// Runs a request that is multiplexed or comes from another region, and records it as a call of its
     /// own.
-    pub(crate) async fn run<T>(
+    pub async fn run<T>(
         &self,
         path: &str,
         origin: &Origin,
@@ -210,7 +210,7 @@ impl Auditor {
     }
 
     /// Runs an operator command that is not an RPC. An error means that it did not run.
-    pub(crate) async fn run_command<T>(
+    pub async fn run_command<T>(
         &self,
         name: &'static str,
         origin: &Origin,

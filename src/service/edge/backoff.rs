@@ -41,7 +41,7 @@ pub(crate) async fn pause_for_hosts(waited: Duration, deadline: Instant) {
 
 /// The pauses of one request on a node with a replica.
 #[derive(Debug, Default)]
-pub(crate) struct ReplicaBackoff(Option<Wait>);
+pub struct ReplicaBackoff(Option<Wait>);
 
 #[derive(Clone, Copy, Debug)]
 struct Wait {
@@ -53,7 +53,7 @@ struct Wait {
 impl ReplicaBackoff {
     /// Waits before the next attempt, but not past the deadline. An election ends the pause, and makes the
     /// following ones short again.
-    pub(crate) async fn pause(&mut self, shard: &Shard, deadline: Instant) {
+    pub async fn pause(&mut self, shard: &Shard, deadline: Instant) {
         self.pause_watching(shard.group().leadership(), deadline).await;
     }
 

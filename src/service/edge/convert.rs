@@ -14,19 +14,19 @@ use tombolo_proto::v1 as pb;
 use tombolo_shard::{Revision, catalog::Topology, end_of_prefix};
 use tonic::Status;
 
-use crate::edge::{
+use crate::{
     reason::Reason,
     status::{region_not_found, token_error_status},
 };
 
 /// Decodes a duration; `None` if it is negative or its parts are out of range.
-pub(crate) fn decode_duration(duration: prost_types::Duration) -> Option<std::time::Duration> {
+pub fn decode_duration(duration: prost_types::Duration) -> Option<std::time::Duration> {
     let nanos = u32::try_from(duration.nanos).ok().filter(|nanos| *nanos < 1_000_000_000)?;
     Some(std::time::Duration::new(u64::try_from(duration.seconds).ok()?, nanos))
 }
 
 /// The number of rows of a page: 100 by default, and at most 1000.
-pub(crate) fn decode_page_size(page_size: i32) -> Result<usize, Status> {
+pub fn decode_page_size(page_size: i32) -> Result<usize, Status> {
     match usize::try_from(page_size) {
         Ok(0) => Ok(100),
         Ok(size) => Ok(size.min(1000)),
@@ -35,12 +35,12 @@ pub(crate) fn decode_page_size(page_size: i32) -> Result<usize, Status> {
 }
 
 /// Encodes a page token as text.
-pub(crate) fn encode_text_token(key: &TokenKey, request_hash: u32, position: &[u8]) -> String {
+pub fn encode_text_token(key: &TokenKey, request_hash: u32, position: &[u8]) -> String {
     hex::encode(encode_page(key, request_hash, position))
 }
 
 /// Like [`decode_page_token`], for tokens of [`encode_text_token`]; `None` for the first page.
-pub(crate) fn decode_text_token<P>(
+pub fn decode_text_token<P>(
     key: &TokenKey,
     request_hash: u32,
     token: &str,
@@ -56,7 +56,7 @@ pub(crate) fn decode_text_token<P>(
 }
 
 /// The position that a page token continues from, if it belongs to the request with this hash.
-pub(crate) fn decode_page_token(
+pub fn decode_page_token(
     key: &TokenKey,
     request_hash: u32,
     token: &Bytes,
@@ -72,7 +72,7 @@ pub(crate) fn decode_page_token(
 }
 
 /// Encodes a version without its value.
-pub(crate) fn encode_without_value(topology: &Topology, dot: Dot, time: HybridTime) -> pb::Version {
+pub fn encode_without_value(topology: &Topology, dot: Dot, time: HybridTime) -> pb::Version {
     let origin_region = match dot.actor.region {
         region if region == topology.region => topology.local_name(),
         region => topology.region_name(region),
@@ -86,12 +86,12 @@ pub(crate) fn encode_without_value(topology: &Topology, dot: Dot, time: HybridTi
     }
 }
 
-pub(crate) fn encode_data(data: Bytes) -> pb::Value {
+pub fn encode_data(data: Bytes) -> pb::Value {
     pb::Value { kind: Some(pb::value::Kind::Data(data)), ..Default::default() }
 }
 
 /// Encodes a sibling, even if it has expired; `None` for deletions.
-pub(crate) fn encode_version(topology: &Topology, sibling: &Sibling) -> Option<pb::Version> {
+pub fn encode_version(topology: &Topology, sibling: &Sibling) -> Option<pb::Version> {
     let (kind, expire) = match &sibling.content {
         Content::Value { data, expire } => (pb::value::Kind::Data(data.clone()), *expire),
         Content::Count { count, expire, .. } => (pb::value::Kind::Counter(count.total), *expire),
@@ -113,7 +113,7 @@ pub(crate) fn encode_version(topology: &Topology, sibling: &Sibling) -> Option<p
 }
 
 /// The keys from `start` up to but excluding `end` that have a prefix. An empty `end` is unbounded.
-pub(crate) fn key_range(
+pub fn key_range(
     prefix: &Bytes,
     start: &Bytes,
     end: &Bytes,
@@ -129,7 +129,7 @@ pub(crate) fn key_range(
 }
 
 /// Hashes parameters of a request, to bind page tokens to it.
-pub(crate) fn hash_parts<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> crc32fast::Hasher {
+pub fn hash_parts<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> crc32fast::Hasher {
     let mut hasher = crc32fast::Hasher::new();
     for part in parts {
         hasher.update(&(part.len() as u64).to_le_bytes());
@@ -138,7 +138,7 @@ pub(crate) fn hash_parts<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> crc32
     hasher
 }
 
-pub(crate) fn encode_dot(dot: Dot) -> pb::Dot {
+pub fn encode_dot(dot: Dot) -> pb::Dot {
     pb::Dot {
         region: u32::from(dot.actor.region.0),
         incarnation: dot.actor.incarnation,
@@ -146,7 +146,7 @@ pub(crate) fn encode_dot(dot: Dot) -> pb::Dot {
     }
 }
 
-pub(crate) fn decode_dot(dot: pb::Dot) -> Result<Dot, Status> {
+pub fn decode_dot(dot: pb::Dot) -> Result<Dot, Status> {
     let region = u16::try_from(dot.region)
         .map_err(|_| Reason::RequestInvalid.status("the region of a dot exceeds 65535", &[]))?;
     if dot.seq == 0 {
@@ -158,20 +158,20 @@ pub(crate) fn decode_dot(dot: pb::Dot) -> Result<Dot, Status> {
 }
 
 /// The dot that identifies a write in errors: the last one of the executing `region` if there is one.
-pub(crate) fn write_dot(dots: impl Iterator<Item = Dot>, region: RegionId) -> Option<Dot> {
+pub fn write_dot(dots: impl Iterator<Item = Dot>, region: RegionId) -> Option<Dot> {
     dots.max_by_key(|&dot| (dot.actor.region == region, dot))
 }
 
 /// The id of the region with this name.
-pub(crate) fn decode_region(topology: &Topology, name: &str) -> Result<RegionId, Status> {
+pub fn decode_region(topology: &Topology, name: &str) -> Result<RegionId, Status> {
     topology.region_named(name).map(|region| region.id).ok_or_else(|| region_not_found(name))
 }
 
-pub(crate) fn encode_revision(revision: Revision) -> pb::Revision {
+pub fn encode_revision(revision: Revision) -> pb::Revision {
     pb::Revision { shard: u32::from(revision.shard.0), term: revision.term, index: revision.index }
 }
 
-pub(crate) fn decode_request_id(id: Option<pb::RequestId>) -> Result<Option<RequestId>, Status> {
+pub fn decode_request_id(id: Option<pb::RequestId>) -> Result<Option<RequestId>, Status> {
     match id {
         None => Ok(None),
         Some(pb::RequestId { client: 0, .. }) => Err(Reason::RequestIdInvalid
@@ -181,7 +181,7 @@ pub(crate) fn decode_request_id(id: Option<pb::RequestId>) -> Result<Option<Requ
 }
 
 /// Decodes the time when a value expires.
-pub(crate) fn decode_expiration(
+pub fn decode_expiration(
     expiration: Option<pb::put_request::Expiration>,
     now: HybridTime,
 ) -> Result<Option<HybridTime>, Status> {
@@ -209,19 +209,19 @@ pub(crate) fn decode_expiration(
 }
 
 /// Milliseconds since 1970; `None` if the time is earlier or its parts are out of range.
-pub(crate) fn timestamp_ms(time: Timestamp) -> Option<u64> {
+pub fn timestamp_ms(time: Timestamp) -> Option<u64> {
     let seconds = u64::try_from(time.seconds).ok()?;
     let nanos = u64::try_from(time.nanos).ok().filter(|nanos| *nanos < 1_000_000_000)?;
     Some(seconds.saturating_mul(1000).saturating_add(nanos / 1_000_000))
 }
 
 /// Milliseconds since the Unix epoch.
-pub(crate) fn to_millis(time: SystemTime) -> u64 {
+pub fn to_millis(time: SystemTime) -> u64 {
     let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     since_epoch.as_millis().try_into().unwrap_or(u64::MAX)
 }
 
-pub(crate) fn timestamp(time: HybridTime) -> Timestamp {
+pub fn timestamp(time: HybridTime) -> Timestamp {
     let ms = time.physical_ms();
     let seconds = i64::try_from(ms / 1000).unwrap_or(i64::MAX);
     let nanos = i32::try_from(ms % 1000 * 1_000_000).unwrap_or(0);
@@ -229,20 +229,20 @@ pub(crate) fn timestamp(time: HybridTime) -> Timestamp {
 }
 
 /// The smallest key that is greater than this one.
-pub(crate) fn key_after(key: &[u8]) -> Bytes {
+pub fn key_after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
 /// The number of a [`pb::Rule`]; the stored number is the same.
-pub(crate) fn encode_rule(rule: Rule) -> i32 {
+pub fn encode_rule(rule: Rule) -> i32 {
     rule.to_byte().into()
 }
 
-pub(crate) fn to_u32(count: usize) -> u32 {
+pub fn to_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-pub(crate) fn region_names(topology: &Topology, regions: &BTreeSet<RegionId>) -> Vec<String> {
+pub fn region_names(topology: &Topology, regions: &BTreeSet<RegionId>) -> Vec<String> {
     regions.iter().map(|&region| topology.region_name(region)).collect()
 }
 

@@ -8,7 +8,7 @@ use tombolo_proto::v1 as pb;
 use tombolo_shard::catalog::Node;
 use tonic::{Code, Request, Status, metadata::MetadataValue};
 
-use crate::edge::{
+use crate::{
     access::Caller,
     forward::{THIS_NODE_ONLY, is_set, send},
     gateway::Gateway,
@@ -17,10 +17,10 @@ use crate::edge::{
 };
 
 /// The outcome of each node that was called.
-pub(crate) type Replies<T> = BTreeMap<NodeId, Result<T, Absence>>;
+pub type Replies<T> = BTreeMap<NodeId, Result<T, Absence>>;
 
 /// Why a node has given no reply.
-pub(crate) enum Absence {
+pub enum Absence {
     /// Its release lacks the method.
     TooOld,
     Late,
@@ -29,7 +29,7 @@ pub(crate) enum Absence {
 }
 
 /// Runs `call` for all of these nodes at once.
-pub(crate) async fn call_nodes<'a, T, F: Future<Output = Result<T, Status>>>(
+pub async fn call_nodes<'a, T, F: Future<Output = Result<T, Status>>>(
     nodes: &'a [Node],
     timeout: Duration,
     call: impl Fn(&'a Node) -> F,
@@ -46,7 +46,7 @@ pub(crate) async fn call_nodes<'a, T, F: Future<Output = Result<T, Status>>>(
 impl Gateway {
     /// [`Self::call_other_nodes`] for a caller that needs only the responses, beginning with the `local` one,
     /// and the names of the missing nodes.
-    pub(crate) async fn fan_out<M: ForwardedRequest<Target = EveryNode>>(
+    pub async fn fan_out<M: ForwardedRequest<Target = EveryNode>>(
         &self,
         request: &Request<M>,
         timeout: Duration,
@@ -59,7 +59,7 @@ impl Gateway {
 
     /// Sends a request to every other node of the region, unless it came from one. The nodes check again what
     /// the caller may do.
-    pub(crate) async fn call_other_nodes<M: ForwardedRequest<Target = EveryNode>>(
+    pub async fn call_other_nodes<M: ForwardedRequest<Target = EveryNode>>(
         &self,
         request: &Request<M>,
         timeout: Duration,
@@ -73,7 +73,7 @@ impl Gateway {
     }
 
     /// Sends a request that concerns only one node to that node.
-    pub(crate) async fn call_node<M: ForwardedRequest<Target = EveryNode>>(
+    pub async fn call_node<M: ForwardedRequest<Target = EveryNode>>(
         &self,
         node: &Node,
         caller: &Caller,
@@ -86,12 +86,12 @@ impl Gateway {
     }
 
     /// The names of the nodes without a reply, such as `us-2`.
-    pub(crate) fn missing_names<T>(&self, replies: &Replies<T>) -> Vec<String> {
+    pub fn missing_names<T>(&self, replies: &Replies<T>) -> Vec<String> {
         replies.iter().filter(|(_, it)| it.is_err()).map(|(&id, _)| self.node_name(id)).collect()
     }
 
     /// The nodes without a reply, each with its cause.
-    pub(crate) fn missing_nodes<T>(&self, replies: &Replies<T>) -> Vec<pb::MissingNode> {
+    pub fn missing_nodes<T>(&self, replies: &Replies<T>) -> Vec<pb::MissingNode> {
         let missing = replies.iter().filter_map(|(&id, it)| Some((id, it.as_ref().err()?)));
         let describe = |(id, absence): (NodeId, &Absence)| {
             let cause = match absence {

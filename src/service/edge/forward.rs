@@ -22,7 +22,7 @@ use tonic::{
 use tonic_prost::ProstCodec;
 use tower::ServiceExt as _;
 
-use crate::edge::{
+use crate::{
     ask_many::QuestionStreams,
     gateway::{CallOptions, Gateway, RetrySafety, with_metadata},
     gzip::PREFIX_BYTES,
@@ -38,10 +38,10 @@ pub(crate) const NO_FORWARD: &str = "x-tombolo-no-forward";
 /// Its value in a request that a node has forwarded.
 pub(crate) const BY_NODE: &str = "node";
 /// Metadata of a request that concerns only the node that receives it.
-pub(crate) const THIS_NODE_ONLY: &str = "x-tombolo-this-node-only";
+pub const THIS_NODE_ONLY: &str = "x-tombolo-this-node-only";
 
 /// Large, because a failed commit returns up to 128 values.
-pub(crate) const RESPONSE_BYTES_MAX: usize = 192 << 20;
+pub const RESPONSE_BYTES_MAX: usize = 192 << 20;
 /// How long a leader has to answer the ping before a request that cannot be repeated.
 const PING_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -50,7 +50,7 @@ const PING_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct NodeChannels {
     channels: Channels,
     questions: Channels,
-    pub(crate) streams: QuestionStreams,
+    pub streams: QuestionStreams,
     security: ChannelSecurity,
 }
 
@@ -61,17 +61,17 @@ impl NodeChannels {
     }
 
     /// The channel to `address`.
-    pub(crate) fn get(&self, address: &str) -> Result<Channel, Status> {
+    pub fn get(&self, address: &str) -> Result<Channel, Status> {
         self.channels.get(address, &self.security).map_err(invalid_address)
     }
 
     /// Another channel, so that large answers do not delay probes and read indexes.
-    pub(crate) fn for_questions(&self, address: &str) -> Result<Channel, Status> {
+    pub fn for_questions(&self, address: &str) -> Result<Channel, Status> {
         self.questions.get(address, &self.security).map_err(invalid_address)
     }
 
     /// A new channel, for a stream that would block other calls while its client does not read.
-    pub(crate) fn exclusive(&self, address: &str) -> Result<Channel, Status> {
+    pub fn exclusive(&self, address: &str) -> Result<Channel, Status> {
         ChannelConfig::default().open(address, &self.security).map_err(invalid_address)
     }
 }
@@ -81,7 +81,7 @@ fn invalid_address(error: impl ToString) -> Status {
 }
 
 /// Whether a metadata flag is set.
-pub(crate) fn is_set(metadata: &MetadataMap, flag: &str) -> bool {
+pub fn is_set(metadata: &MetadataMap, flag: &str) -> bool {
     metadata.get(flag).is_some_and(|value| value != "0")
 }
 
@@ -91,12 +91,12 @@ pub(crate) fn is_forwarded(headers: &HeaderMap) -> bool {
 }
 
 /// Another request of the same caller.
-pub(crate) fn with_caller_of<T, M>(request: &Request<T>, message: M) -> Request<M> {
+pub fn with_caller_of<T, M>(request: &Request<T>, message: M) -> Request<M> {
     Request::from_parts(MetadataMap::new(), request.extensions().clone(), message)
 }
 
 /// Sends a request to another node.
-pub(crate) async fn send<M: ForwardedRequest>(
+pub async fn send<M: ForwardedRequest>(
     channel: Channel,
     request: Request<M>,
 ) -> Result<M::Reply, Status> {
@@ -104,7 +104,7 @@ pub(crate) async fn send<M: ForwardedRequest>(
 }
 
 /// Like [`send`], but gives the response up at its first bytes if it has no room in `memory`.
-pub(crate) async fn send_counted<M: ForwardedRequest>(
+pub async fn send_counted<M: ForwardedRequest>(
     channel: Channel,
     request: Request<M>,
     memory: ReadMemory,
@@ -147,7 +147,7 @@ fn is_data(path: &str) -> bool {
 impl Gateway {
     /// Runs `local` if this node leads the shard, and otherwise sends `message` to the leader. See
     /// [`Self::on_leader`].
-    pub(crate) async fn forward<M, L>(
+    pub async fn forward<M, L>(
         &self,
         shard: &Shard,
         call: &CallOptions,
@@ -165,7 +165,7 @@ impl Gateway {
     }
 
     /// [`Self::forward`] for the catalog's shard.
-    pub(crate) async fn on_catalog_leader<M, L>(
+    pub async fn on_catalog_leader<M, L>(
         &self,
         call: &CallOptions,
         message: &M,
@@ -179,7 +179,7 @@ impl Gateway {
     }
 
     /// One attempt to have a request executed by the presumed leader of a shard.
-    pub(super) async fn send_to_leader<M: ForwardedRequest<Target = Leader>>(
+    pub(crate) async fn send_to_leader<M: ForwardedRequest<Target = Leader>>(
         &self,
         shard: ShardId,
         address: String,

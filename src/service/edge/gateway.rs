@@ -29,21 +29,19 @@ use tombolo_trace::{Entered, Stage};
 use tonic::{Extensions, Request, Response, Status, metadata::MetadataMap, transport::Channel};
 
 use self::read_index_batch::ReadIndexBatches;
-pub(crate) use self::{
+pub use self::{
     residency::{RequireHeld, halfway_to},
     sessions::SurvivingWrites,
 };
 use crate::{
+    access::{Access, Caller},
+    backoff::ReplicaBackoff,
     config::Limits,
-    edge::{
-        access::{Access, Caller},
-        backoff::ReplicaBackoff,
-        forward::{BY_NODE, NO_FORWARD, NodeChannels},
-        key_samples::KeySamples,
-        reason::Reason,
-        status::{Refused, shard_error_status},
-        trace::pass_on,
-    },
+    forward::{BY_NODE, NO_FORWARD, NodeChannels},
+    key_samples::KeySamples,
+    reason::Reason,
+    status::{Refused, shard_error_status},
+    trace::pass_on,
 };
 
 /// Shared by all handlers of a node.
@@ -78,24 +76,24 @@ tombolo_tasks::thread_safe!(Gateway {
 
 /// The caller and deadline of a request, and the rules for forwarding it.
 #[derive(Clone, Debug)]
-pub(crate) struct CallOptions {
-    pub(crate) caller: Caller,
+pub struct CallOptions {
+    pub caller: Caller,
     /// When the response must be sent.
-    pub(crate) deadline: Instant,
+    pub deadline: Instant,
     /// Return a leader hint instead of forwarding the request.
-    pub(crate) no_forward: bool,
-    pub(crate) retry_safety: RetrySafety,
+    pub no_forward: bool,
+    pub retry_safety: RetrySafety,
     /// Another node of this region says that it has forwarded the request. Implies `no_forward`.
-    pub(crate) is_from_node: bool,
+    pub is_from_node: bool,
     /// Another region has forwarded the request, so it must not leave this one.
-    pub(crate) is_from_region: bool,
+    pub is_from_region: bool,
     /// The shard that such a region has named. The request does not continue in its children.
-    pub(crate) only_shard: Option<ShardId>,
+    pub only_shard: Option<ShardId>,
 }
 
 /// Whether another node may execute a request if the first one does not respond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RetrySafety {
+pub enum RetrySafety {
     /// No: it could take effect twice.
     Unsafe,
     /// Yes: it only reads.
@@ -105,7 +103,7 @@ pub(crate) enum RetrySafety {
 }
 
 impl CallOptions {
-    pub(crate) fn time_left(&self) -> Duration {
+    pub fn time_left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 }
@@ -152,16 +150,16 @@ impl Gateway {
         &self.control
     }
 
-    pub(crate) fn catalog(&self) -> &CatalogWriter {
+    pub fn catalog(&self) -> &CatalogWriter {
         &self.control.catalog
     }
 
-    pub(crate) fn placement(&self) -> &Placement {
+    pub fn placement(&self) -> &Placement {
         &self.control.placement
     }
 
     /// The replica with which this node serves other nodes. Without one, the status makes the caller try another node.
-    pub(crate) fn replica(&self, id: ShardId) -> Result<Shard, Status> {
+    pub fn replica(&self, id: ShardId) -> Result<Shard, Status> {
         self.shards().serving(id).ok_or_else(|| self.not_leader(id))
     }
 
@@ -171,34 +169,34 @@ impl Gateway {
     }
 
     /// Whether a replica has stopped serving, because its shard has moved to other nodes.
-    pub(crate) fn has_moved(&self, shard: &Shard) -> bool {
+    pub fn has_moved(&self, shard: &Shard) -> bool {
         shard.check_open().is_err() || self.shards().serving(shard.id()).is_none()
     }
 
     /// [`Self::replica`] for the shard of a key.
-    pub(crate) fn replica_of_key(&self, key: &[u8]) -> Result<Shard, Status> {
+    pub fn replica_of_key(&self, key: &[u8]) -> Result<Shard, Status> {
         self.replica(self.topology().shard_of(key))
     }
 
     /// The shard that a request names.
-    pub(crate) fn shard_of_number(&self, number: u64) -> Result<ShardId, Status> {
+    pub fn shard_of_number(&self, number: u64) -> Result<ShardId, Status> {
         let missing = || Reason::ShardNotFound.status(format!("there is no shard {number}"), &[]);
         self.topology().shard_numbered(number).ok_or_else(missing)
     }
 
-    pub(crate) fn topology(&self) -> &Topology {
+    pub fn topology(&self) -> &Topology {
         self.shards().topology()
     }
 
-    pub(crate) fn channels(&self) -> &NodeChannels {
+    pub fn channels(&self) -> &NodeChannels {
         &self.channels
     }
 
-    pub(crate) fn directory_id(&self) -> &str {
+    pub fn directory_id(&self) -> &str {
         &self.directory_id
     }
 
-    pub(crate) fn limits(&self) -> &Limits {
+    pub fn limits(&self) -> &Limits {
         &self.limits
     }
 
@@ -206,20 +204,20 @@ impl Gateway {
         &self.memory
     }
 
-    pub(crate) fn key_samples(&self) -> &KeySamples {
+    pub fn key_samples(&self) -> &KeySamples {
         &self.key_samples
     }
 
-    pub(crate) fn token_key(&self) -> &TokenKey {
+    pub fn token_key(&self) -> &TokenKey {
         &self.token_key
     }
 
-    pub(crate) fn access(&self) -> &Access {
+    pub fn access(&self) -> &Access {
         &self.access
     }
 
     /// Reads the caller, the deadline and the forwarding flag of a request.
-    pub(crate) fn call_options<T>(&self, request: &Request<T>) -> CallOptions {
+    pub fn call_options<T>(&self, request: &Request<T>) -> CallOptions {
         let metadata = request.metadata();
         let timeout = metadata
             .get("grpc-timeout")
@@ -232,7 +230,7 @@ impl Gateway {
     }
 
     /// The options of a call with this timeout, or the default one.
-    pub(crate) fn call_options_with(
+    pub fn call_options_with(
         &self,
         caller: Caller,
         timeout: Option<Duration>,
@@ -250,13 +248,13 @@ impl Gateway {
     }
 
     /// The deadline of such a call. It leaves time for the response.
-    pub(crate) fn deadline_in(&self, timeout: Option<Duration>) -> Instant {
+    pub fn deadline_in(&self, timeout: Option<Duration>) -> Instant {
         let timeout = timeout.unwrap_or(self.limits.default_deadline).min(DEADLINE_MAX);
         Instant::now() + timeout - DEADLINE_MARGIN_MAX.min(timeout / 10)
     }
 
     /// The name of a namespace in responses: for a deleted one, `#` and its number.
-    pub(crate) fn namespace_name(&self, id: NamespaceId) -> String {
+    pub fn namespace_name(&self, id: NamespaceId) -> String {
         match self.shards().catalog().current().with_id(id) {
             Some(namespace) => namespace.name.clone(),
             None => match Namespace::system().into_iter().find(|system| system.id == id) {
@@ -267,7 +265,7 @@ impl Gateway {
     }
 
     /// Checks that `field`, the number of other regions to wait for, is not too large.
-    pub(crate) fn check_regions(&self, field: &str, count: u32) -> Result<(), Status> {
+    pub fn check_regions(&self, field: &str, count: u32) -> Result<(), Status> {
         if count == 0 {
             return Ok(());
         }
@@ -282,7 +280,7 @@ impl Gateway {
     }
 
     /// Brings this node's replica of the catalog up to date.
-    pub(crate) async fn refresh_catalog(&self, deadline: Instant) -> Result<(), Status> {
+    pub async fn refresh_catalog(&self, deadline: Instant) -> Result<(), Status> {
         let shard = self.shards().catalog_shard();
         let consistency = Consistency::Linearizable;
         self.prepare_read(shard, NamespaceId::CATALOG, &consistency, deadline).await?;
@@ -290,14 +288,14 @@ impl Gateway {
     }
 
     /// Brings this node's access policy up to date.
-    pub(crate) async fn refresh_access_policy(&self, deadline: Instant) -> Result<(), Status> {
+    pub async fn refresh_access_policy(&self, deadline: Instant) -> Result<(), Status> {
         let shard = self.shards().catalog_shard();
         let consistency = Consistency::Linearizable;
         self.prepare_read(shard, NamespaceId::ACCESS, &consistency, deadline).await?;
         self.shards().reload_access_policy().map_err(|error| self.status(error))
     }
 
-    pub(crate) fn status(&self, error: ShardError) -> Status {
+    pub fn status(&self, error: ShardError) -> Status {
         let topology = self.topology();
         let ShardError::Refused { shard, namespace, refusal } = error else {
             return shard_error_status(topology, error);
@@ -319,7 +317,7 @@ impl Gateway {
     }
 
     /// Makes a follower apply what a session has seen without delay, even if the shard is busy.
-    pub(crate) fn request_commit_index(
+    pub fn request_commit_index(
         self: &Arc<Self>,
         shard: &Shard,
         id: NamespaceId,
@@ -338,7 +336,7 @@ impl Gateway {
     }
 
     /// Waits until this node's replica can serve a read with this consistency.
-    pub(crate) async fn prepare_read(
+    pub async fn prepare_read(
         &self,
         shard: &Shard,
         namespace: NamespaceId,
@@ -386,7 +384,7 @@ impl Gateway {
                 Err(status) if self.learn_split(&status) => return Err(status),
                 // The leader has changed or does not respond.
                 Err(status) => {
-                    tracing::debug!(shard = %shard.id(), %leader, %status, "no read index yet");
+                    tombolo_log::debug!(shard = %shard.id(), %leader, %status, "no read index yet");
                     backoff.pause(shard, deadline).await;
                 }
             }
@@ -407,7 +405,7 @@ impl Gateway {
     }
 
     /// Identifies this node in calls to another node of the region.
-    pub(crate) fn identity_to(&self, node: NodeId) -> internal::Identity {
+    pub fn identity_to(&self, node: NodeId) -> internal::Identity {
         let topology = self.topology();
         internal::Identity {
             cluster_id: topology.cluster_id.clone(),
@@ -421,7 +419,7 @@ impl Gateway {
     }
 
     /// Checks that a call comes from a node of this region, and is meant for this one.
-    pub(crate) fn check_identity(
+    pub fn check_identity(
         &self,
         extensions: &Extensions,
         identity: Option<internal::Identity>,
@@ -459,7 +457,7 @@ impl Gateway {
     }
 
     /// Asks the leader for a read index, once.
-    pub(crate) async fn read_index_from(
+    pub async fn read_index_from(
         &self,
         leader: NodeId,
         shard: &Shard,
@@ -494,7 +492,7 @@ impl Gateway {
     }
 
     /// Runs `local` if this node leads the catalog's shard, and otherwise `remote` with the leader, once.
-    pub(crate) async fn tell_catalog_leader<T, R: Future<Output = Result<T, Status>>>(
+    pub async fn tell_catalog_leader<T, R: Future<Output = Result<T, Status>>>(
         &self,
         timeout: Duration,
         local: impl Future<Output = Result<(), Status>>,
@@ -537,7 +535,7 @@ impl Gateway {
     }
 
     /// Fails with `NOT_LEADER` or `NO_LEADER` unless this node leads the shard.
-    pub(crate) fn require_leader(&self, shard: &Shard) -> Result<(), Status> {
+    pub fn require_leader(&self, shard: &Shard) -> Result<(), Status> {
         if shard.is_leader() {
             return Ok(());
         }
@@ -545,13 +543,13 @@ impl Gateway {
     }
 
     /// `NOT_LEADER` with a hint, or `NO_LEADER`.
-    pub(crate) fn not_leader(&self, shard: ShardId) -> Status {
+    pub fn not_leader(&self, shard: ShardId) -> Status {
         self.status(ShardError::NotLeader { shard, leader: self.shards().leader_of(shard) })
     }
 
     /// The status if no leader responded in time. It has no hint, because this node forwards the
     /// request.
-    pub(crate) fn no_leader(&self, shard: &Shard) -> Status {
+    pub fn no_leader(&self, shard: &Shard) -> Status {
         self.status(ShardError::NotLeader { shard: shard.id(), leader: None })
     }
 }
@@ -561,7 +559,7 @@ fn leader_is_late() -> Status {
 }
 
 /// The metadata of a forwarded request.
-pub(crate) fn forwarded_metadata(call: &CallOptions, stage: &Entered) -> MetadataMap {
+pub fn forwarded_metadata(call: &CallOptions, stage: &Entered) -> MetadataMap {
     let mut request = Request::new(());
     request.set_timeout(call.time_left());
     let mut metadata = std::mem::take(request.metadata_mut());
@@ -571,7 +569,7 @@ pub(crate) fn forwarded_metadata(call: &CallOptions, stage: &Entered) -> Metadat
     metadata
 }
 
-pub(crate) fn with_metadata<T>(message: T, metadata: MetadataMap) -> Request<T> {
+pub fn with_metadata<T>(message: T, metadata: MetadataMap) -> Request<T> {
     Request::from_parts(metadata, Extensions::default(), message)
 }
 

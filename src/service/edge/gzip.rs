@@ -26,7 +26,7 @@ use tonic::{
 };
 use tower::Service;
 
-use crate::edge::{
+use crate::{
     methods::{DEFAULT_REQUEST_BYTES_MAX, IMPORT_BYTES_MAX, Method, Needs},
     reason::Reason,
 };
@@ -41,10 +41,10 @@ const INLINE_BYTES_MAX: usize = 1 << 10;
 
 /// Makes a gRPC server accept compressed requests. Add it before the layers that read requests.
 #[derive(Clone)]
-pub(crate) struct GzipService<S> {
+pub struct GzipService<S> {
     /// `limits.max_message_bytes`.
-    pub(crate) message_bytes_max: usize,
-    pub(crate) inner: S,
+    pub message_bytes_max: usize,
+    pub inner: S,
 }
 
 impl<S> Service<Request<Body>> for GzipService<S>

@@ -25,9 +25,9 @@ use tombolo_shard::{Role, Shard};
 use tonic::Status;
 use tonic_types::StatusExt as _;
 
-pub(super) use self::attempts::final_status;
-pub(crate) use self::{attempts::is_connect_error, many::Answers};
-use crate::edge::{
+pub(crate) use self::attempts::final_status;
+pub use self::{attempts::is_connect_error, many::Answers};
+use crate::{
     backoff::patience_after,
     gateway::{CallOptions, Gateway},
     reason::Reason,
@@ -38,7 +38,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Which hosts of a shard can answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Route {
+pub enum Route {
     /// Any; the nearest one is preferred.
     AnyHost,
     /// Any, but the others would have to ask the leader.
@@ -48,13 +48,13 @@ pub(crate) enum Route {
 
 impl Gateway {
     /// The replica with which this node serves clients, if it has one.
-    pub(crate) fn local(&self, id: ShardId) -> Option<Shard> {
+    pub fn local(&self, id: ShardId) -> Option<Shard> {
         let stays = |shard: &Shard| shard.is_leader() || self.shards().role(id) != Role::Departing;
         self.shards().serving(id).filter(|it| !self.ignores_replica(id) && stays(it))
     }
 
     /// [`Self::local`] for a request that another node may have forwarded.
-    pub(crate) fn local_for(&self, id: ShardId, call: &CallOptions) -> Option<Shard> {
+    pub fn local_for(&self, id: ShardId, call: &CallOptions) -> Option<Shard> {
         if call.is_from_node || call.is_from_region {
             return self.shards().serving(id);
         }
@@ -62,7 +62,7 @@ impl Gateway {
     }
 
     /// The nodes to call for a shard, best first. This node is one of them if it serves the shard.
-    pub(crate) fn hosts(&self, id: ShardId, route: Route) -> Vec<NodeId> {
+    pub fn hosts(&self, id: ShardId, route: Route) -> Vec<NodeId> {
         let (shards, this) = (self.shards(), self.topology().node);
         let roster = shards.roster();
         if !roster.is_placed() {
@@ -91,7 +91,7 @@ impl Gateway {
     }
 
     /// The status if no host of these shards has answered.
-    pub(crate) fn no_host(&self, shards: &[ShardId]) -> Status {
+    pub fn no_host(&self, shards: &[ShardId]) -> Status {
         unanswered(shards)
     }
 
@@ -109,7 +109,7 @@ impl Gateway {
 }
 
 /// Whether an error concerns only the node that was called. One without a reason comes from the connection.
-pub(crate) fn is_for_another_host(status: &Status) -> bool {
+pub fn is_for_another_host(status: &Status) -> bool {
     use Reason::{Draining, NoLeader, NotLeader, ReplicaFailed, ShardRebuilding};
     matches!(
         Reason::of(status),

@@ -27,17 +27,17 @@ use super::{
 };
 
 /// The periods that count, besides the current one.
-pub(crate) const RECENT_PERIODS: usize = 12;
+pub const RECENT_PERIODS: usize = 12;
 /// The bounds of one period.
 const SAMPLES_MAX: usize = 1024;
 const KEY_BYTES_MAX: usize = 128 << 10;
 
 /// One use of a key.
 #[derive(Clone, Debug)]
-pub(crate) struct KeySample {
-    pub(crate) namespace: NamespaceId,
-    pub(crate) key: Bytes,
-    pub(crate) is_write: bool,
+pub struct KeySample {
+    pub namespace: NamespaceId,
+    pub key: Bytes,
+    pub is_write: bool,
     /// How many halvings it survives.
     level: u32,
 }
@@ -77,7 +77,7 @@ impl Period {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct KeySamples {
+pub struct KeySamples {
     /// That of `current`, for requests to read without the lock.
     halvings: AtomicU32,
     current: Mutex<Period>,
@@ -87,7 +87,7 @@ pub(crate) struct KeySamples {
 
 impl KeySamples {
     /// Begins a period, and forgets the oldest one and the namespaces that are not to be kept.
-    pub(crate) fn advance(&self, keeps: impl Fn(NamespaceId) -> bool) {
+    pub fn advance(&self, keeps: impl Fn(NamespaceId) -> bool) {
         let mut earlier = self.earlier.lock();
         earlier.push_back(std::mem::take(&mut *self.current.lock()));
         self.halvings.store(0, Ordering::Relaxed);
@@ -103,7 +103,7 @@ impl KeySamples {
     }
 
     /// Calls `visit` with each sample, and the uses per second that it stands for.
-    pub(crate) fn each(&self, mut visit: impl FnMut(&KeySample, f64)) {
+    pub fn each(&self, mut visit: impl FnMut(&KeySample, f64)) {
         let earlier = self.earlier.lock();
         let current = self.current.lock().clone();
         let seconds = earlier.front().unwrap_or(&current).start.elapsed().as_secs_f64().max(1.0);
@@ -115,7 +115,7 @@ impl KeySamples {
 }
 
 /// A request that names keys.
-pub(crate) trait NamesKeys {
+pub trait NamesKeys {
     const VERB: Verb;
     fn namespace(&self) -> &str;
     fn keys(&self) -> impl IntoIterator<Item = &Bytes>;
@@ -150,7 +150,7 @@ names_keys! {
 
 impl Gateway {
     /// Offers the keys of a request to the sample.
-    pub(crate) fn sample_keys<M: NamesKeys>(&self, message: &M, call: &CallOptions) {
+    pub fn sample_keys<M: NamesKeys>(&self, message: &M, call: &CallOptions) {
         if call.is_from_node {
             return;
         }
@@ -186,7 +186,7 @@ impl Gateway {
     }
 
     /// Whether this node may have keys of a namespace in its sample.
-    pub(crate) fn may_sample(&self, id: NamespaceId) -> bool {
+    pub fn may_sample(&self, id: NamespaceId) -> bool {
         let (topology, catalog) = (self.topology(), self.shards().catalog().current());
         catalog.with_id(id).is_some_and(|it| catalog.shared_number(it).is_none())
             && topology.policies.of(id).is_none_or(|it| it.policy.version.holds(topology.region))
@@ -194,7 +194,7 @@ impl Gateway {
     }
 
     /// A namespace that may be sampled, if the caller has a grant there.
-    pub(crate) fn sampled_namespace(
+    pub fn sampled_namespace(
         &self,
         id: NamespaceId,
         verb: Verb,

@@ -15,18 +15,18 @@ use tombolo_metrics::{Collector, DescriptorEncoder, Exposition};
 use tombolo_trace::Stage;
 use tonic::{Response, Status};
 
-pub(crate) use self::{
+pub use self::{
     arrival::Arrival,
     read::{ReadMemory, record_bytes, sibling_bytes},
     stream::{Placeholder, reserved_stream, with_stream},
 };
-use crate::edge::reason::Reason;
+use crate::reason::Reason;
 
 /// A message, and the memory that it has until it is encoded.
-pub(crate) type Reserved<T> = (T, Reservation);
+pub type Reserved<T> = (T, Reservation);
 
 /// Admits a write, which needs the reservation while it runs.
-pub(crate) fn admit_write(pools: &Pools, message: &impl Message) -> Result<Reservation, Status> {
+pub fn admit_write(pools: &Pools, message: &impl Message) -> Result<Reservation, Status> {
     pools.requests.try_reserve(COPIES * message.encoded_len()).ok_or_else(requests_full)
 }
 
@@ -36,7 +36,7 @@ fn requests_full() -> Status {
 }
 
 /// Waits for room in the pool of replies.
-pub(crate) async fn reserve_until(
+pub async fn reserve_until(
     replies: &Pool,
     bytes: usize,
     deadline: Instant,
@@ -49,7 +49,7 @@ pub(crate) async fn reserve_until(
 }
 
 /// A response that passes its memory on to the port.
-pub(crate) fn reserved_response<T>(message: T, memory: Reservation) -> Response<T> {
+pub fn reserved_response<T>(message: T, memory: Reservation) -> Response<T> {
     let mut response = Response::new(message);
     if !memory.is_small() {
         response.extensions_mut().insert(Arc::new(memory));
@@ -59,7 +59,7 @@ pub(crate) fn reserved_response<T>(message: T, memory: Reservation) -> Response<
 
 /// Marks a response that does not count, and so is never ended for others.
 #[derive(Clone)]
-pub(crate) struct Uncounted;
+pub struct Uncounted;
 
 /// Exports the state of the pools.
 #[derive(Debug)]

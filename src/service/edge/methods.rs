@@ -10,8 +10,8 @@
 //! * An RPC of the protocol files without a row does not compile.
 //! * Forwarding a message without a target in its row does not compile.
 //!
-//! [`Gateway::forward`]: crate::edge::gateway::Gateway::forward
-//! [`Gateway::fan_out`]: crate::edge::gateway::Gateway::fan_out
+//! [`Gateway::forward`]: crate::gateway::Gateway::forward
+//! [`Gateway::fan_out`]: crate::gateway::Gateway::fan_out
 
 use std::{collections::BTreeSet, sync::LazyLock};
 
@@ -22,14 +22,14 @@ use prost_types::{
 use tombolo_core::access::Verb;
 use tombolo_proto::{internal::v1 as internal, v1 as pb};
 
-use crate::edge::gateway::RetrySafety;
+use crate::gateway::RetrySafety;
 
 /// The request limit of services that do not set one.
 pub(crate) const DEFAULT_REQUEST_BYTES_MAX: usize = 4 << 20;
 /// The request limit of `ImportShard`: a backup has each record in one message.
-pub(crate) const IMPORT_BYTES_MAX: usize = tombolo_core::limits::RECORD_BYTES_MAX;
+pub const IMPORT_BYTES_MAX: usize = tombolo_core::limits::RECORD_BYTES_MAX;
 
-pub(crate) const MULTIPLEX: &str = "/tombolo.v1.KvService/Multiplex";
+pub const MULTIPLEX: &str = "/tombolo.v1.KvService/Multiplex";
 
 /// The kind of an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub(crate) enum Class {
 
 /// Which calls of a method are in the audit log. Denied calls always are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Audit {
+pub enum Audit {
     /// All: operators change the cluster with them. They do not run if they cannot be recorded.
     Always,
     /// Those that read or write a namespace of `audit.data_namespaces`.
@@ -61,7 +61,7 @@ pub(crate) enum Audit {
 
 /// What a caller needs to use an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Needs {
+pub enum Needs {
     /// Not even to be known.
     Nothing,
     /// To be known. The handler shows only what the caller may see.
@@ -106,23 +106,23 @@ macro_rules! needs {
 
 /// A row of the table.
 #[derive(Debug)]
-pub(crate) struct Method {
-    pub(crate) path: &'static str,
+pub struct Method {
+    pub path: &'static str,
     /// The label in metrics.
-    pub(crate) name: &'static str,
+    pub name: &'static str,
     pub(crate) class: Class,
-    pub(crate) audit: Audit,
+    pub audit: Audit,
     needs: Needs,
 }
 
 impl Method {
     /// The method with this request path, such as `/tombolo.v1.KvService/Get`.
-    pub(crate) fn with_path(path: &str) -> Option<&'static Self> {
+    pub fn with_path(path: &str) -> Option<&'static Self> {
         METHODS.iter().find(|method| method.path == path)
     }
 
     /// What the caller of a request needs. Unknown methods are refused later.
-    pub(crate) fn needs(method: Option<&Self>) -> Needs {
+    pub fn needs(method: Option<&Self>) -> Needs {
         method.map_or(Needs::Caller, |method| method.needs)
     }
 }
@@ -168,7 +168,7 @@ fn paths_where(test: fn(&MethodDescriptorProto) -> bool) -> BTreeSet<String> {
 }
 
 /// A request that nodes forward to each other.
-pub(crate) trait ForwardedRequest: prost::Message + Clone + Default + 'static {
+pub trait ForwardedRequest: prost::Message + Clone + Default + 'static {
     type Reply: prost::Message + Default + 'static;
     /// [`Leader`], [`Host`] or [`EveryNode`].
     type Target;
@@ -179,13 +179,13 @@ pub(crate) trait ForwardedRequest: prost::Message + Clone + Default + 'static {
 }
 
 /// Target of requests that the leader of a shard executes.
-pub(crate) enum Leader {}
+pub enum Leader {}
 
 /// Target of requests that any host of a shard executes.
-pub(crate) enum Host {}
+pub enum Host {}
 
 /// Target of requests that every node of the region executes.
-pub(crate) enum EveryNode {}
+pub enum EveryNode {}
 
 macro_rules! methods {
     ($($service:literal {

@@ -5,7 +5,7 @@ use prost::Message;
 use tombolo_core::token::TokenKey;
 use tonic::Status;
 
-use crate::edge::{
+use crate::{
     convert::{decode_page_size, decode_text_token, encode_text_token, hash_parts},
     reply_limit::REPLY_BYTES_MAX,
 };
@@ -15,14 +15,14 @@ const FIELD_BYTES_MAX: usize = 6;
 
 /// The room that is left for the rows of a page.
 #[derive(Default)]
-pub(crate) struct PageRoom {
+pub struct PageRoom {
     /// Bytes.
-    pub(crate) used: usize,
+    pub used: usize,
 }
 
 impl PageRoom {
     /// Takes the room for the next row, and returns whether the row fits. The first one always does.
-    pub(crate) fn take(&mut self, row: &impl Message) -> bool {
+    pub fn take(&mut self, row: &impl Message) -> bool {
         let is_first = self.used == 0;
         self.used += row.encoded_len() + FIELD_BYTES_MAX;
         is_first || self.used <= REPLY_BYTES_MAX
@@ -30,7 +30,7 @@ impl PageRoom {
 }
 
 /// The requested part of a list that is returned whole unless the request has a page size or token.
-pub(crate) struct Paging<'a> {
+pub struct Paging<'a> {
     key: &'a TokenKey,
     request_hash: u32,
     /// `None` for the whole list.
@@ -41,7 +41,7 @@ pub(crate) struct Paging<'a> {
 
 impl<'a> Paging<'a> {
     /// `list` is the name of the list and its filter. Tokens are valid only for the same ones.
-    pub(crate) fn decode(
+    pub fn decode(
         key: &'a TokenKey,
         list: [&str; 2],
         page_size: i32,
@@ -58,13 +58,13 @@ impl<'a> Paging<'a> {
         })
     }
 
-    pub(crate) const fn is_requested(&self) -> bool {
+    pub const fn is_requested(&self) -> bool {
         self.size.is_some()
     }
 
     /// Returns the encoded rows of the page, and the token of the next one. Each row comes with its
     /// position; for pages, the positions must ascend.
-    pub(crate) fn page<P: AsRef<[u8]>, T, R: Message>(
+    pub fn page<P: AsRef<[u8]>, T, R: Message>(
         &self,
         rows: impl Iterator<Item = (P, T)>,
         encode: impl Fn(T) -> R,

@@ -47,7 +47,7 @@ impl Retry {
         }
     }
 
-    pub(crate) fn parse(value: &str) -> Self {
+    pub fn parse(value: &str) -> Self {
         let mut rules = [Self::Anywhere, Self::SameRequestId].into_iter();
         rules.find(|rule| rule.as_str() == value).unwrap_or(Self::Never)
     }
@@ -465,7 +465,7 @@ impl Reason {
 
     /// The outcome of the requested write, as in the metadata `write`; `None` if nothing was
     /// written.
-    pub(crate) const fn write_outcome(self) -> Option<&'static str> {
+    pub const fn write_outcome(self) -> Option<&'static str> {
         match (self, self.retry()) {
             (Self::AckRegionsPending, _) => Some("stands"),
             (Self::Internal, _) | (_, Retry::SameRequestId) => Some(MAY_STAND),

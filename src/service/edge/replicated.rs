@@ -20,7 +20,7 @@ use tombolo_shard::{Consistency, Coverage, Shard, ShardError, catalog::Topology}
 use tonic::{Status, metadata::MetadataMap};
 use tonic_types::StatusExt;
 
-use crate::edge::{
+use crate::{
     forward::send,
     gateway::{CallOptions, Gateway, RetrySafety, with_metadata},
     hosts::Route,
@@ -37,10 +37,10 @@ const BEHIND: &str = "behind";
 const UNKNOWN: &str = "?";
 
 /// Writes of one shard that other regions must apply.
-pub(crate) struct AwaitedWrites {
-    pub(crate) namespace: Arc<Namespace>,
-    pub(crate) shard: Shard,
-    pub(crate) needed: VersionVector,
+pub struct AwaitedWrites {
+    pub namespace: Arc<Namespace>,
+    pub shard: Shard,
+    pub needed: VersionVector,
 }
 
 impl Gateway {
@@ -48,7 +48,7 @@ impl Gateway {
     /// that have them: fewer than `count` if the deadline passed first.
     ///
     /// Cancellation safe: it only reads.
-    pub(crate) async fn await_shard(
+    pub async fn await_shard(
         &self,
         awaited: &AwaitedWrites,
         count: usize,
@@ -172,7 +172,7 @@ impl Gateway {
     ///
     /// # Errors
     /// [`Reason::ReplicationPending`] with the missing regions, if the deadline passed first.
-    pub(crate) async fn await_all(
+    pub async fn await_all(
         &self,
         namespace: &Arc<Namespace>,
         session: &SessionToken,
@@ -187,7 +187,7 @@ impl Gateway {
     }
 
     /// Like [`Self::await_all`], but returns fewer than `count` regions if the deadline passed first.
-    pub(crate) async fn await_session(
+    pub async fn await_session(
         &self,
         namespace: &Arc<Namespace>,
         session: &SessionToken,
@@ -239,10 +239,7 @@ impl Gateway {
 }
 
 /// The response of `AwaitReplication`.
-pub(crate) fn encode_coverage(
-    topology: &Topology,
-    coverage: &Coverage,
-) -> pb::AwaitReplicationResponse {
+pub fn encode_coverage(topology: &Topology, coverage: &Coverage) -> pb::AwaitReplicationResponse {
     let lacking = coverage.lagging.iter().map(|(&region, &events)| pb::LackingRegion {
         region: topology.region_name(region),
         events,
@@ -264,7 +261,7 @@ fn decode_coverage(topology: &Topology, response: pb::AwaitReplicationResponse) 
 
 /// The status if fewer than `count` other regions have the awaited writes. Its metadata names the
 /// regions that have them, and how much the others lack.
-pub(crate) fn pending_status(
+pub fn pending_status(
     topology: &Topology,
     reason: Reason,
     coverage: &Coverage,

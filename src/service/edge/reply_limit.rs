@@ -17,42 +17,42 @@ use tombolo_proto::v1::{
 };
 use tonic::Request;
 
-use crate::edge::forward::is_set;
+use crate::forward::is_set;
 
 /// Metadata of a request whose replies must stay below 4 MiB.
 const LIMIT_REPLIES: &str = "x-tombolo-limit-replies";
 /// Size to which a reply is reduced. The rest of 4 MiB is for tokens that are added later, and for
 /// the other replies in a message of `Multiplex`.
-pub(crate) const REPLY_BYTES_MAX: usize = (4 << 20) - (512 << 10);
+pub const REPLY_BYTES_MAX: usize = (4 << 20) - (512 << 10);
 
 /// Whether a caller has asked for replies below 4 MiB.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ReplyLimit {
+pub struct ReplyLimit {
     is_on: bool,
 }
 
 /// A reply that can be reduced to [`REPLY_BYTES_MAX`].
-pub(crate) trait Reduce: Message {
+pub trait Reduce: Message {
     /// Removes at least `excess` bytes, or as many as possible.
     fn reduce(&mut self, excess: usize);
 }
 
 impl ReplyLimit {
-    pub(crate) fn of<T>(request: &Request<T>) -> Self {
+    pub fn of<T>(request: &Request<T>) -> Self {
         Self { is_on: is_set(request.metadata(), LIMIT_REPLIES) }
     }
 
     /// Leaves the limit to the node whose stream this one passes on unchanged.
-    pub(crate) fn pass_on<T>(self, request: &mut Request<T>) {
+    pub fn pass_on<T>(self, request: &mut Request<T>) {
         request.metadata_mut().insert(LIMIT_REPLIES, u16::from(self.is_on).into());
     }
 
     /// The size that the caller accepts.
-    pub(crate) const fn bytes_max(self) -> usize {
+    pub const fn bytes_max(self) -> usize {
         if self.is_on { REPLY_BYTES_MAX } else { usize::MAX }
     }
 
-    pub(crate) fn apply<R: Reduce>(self, mut reply: R) -> R {
+    pub fn apply<R: Reduce>(self, mut reply: R) -> R {
         if self.is_on
             && let excess @ 1.. = reply.encoded_len().saturating_sub(REPLY_BYTES_MAX)
         {
@@ -62,7 +62,7 @@ impl ReplyLimit {
     }
 
     /// The responses for a part of an export: several for an item that is too large for one.
-    pub(crate) fn split_export(self, body: Body) -> Vec<pb::ExportShardResponse> {
+    pub fn split_export(self, body: Body) -> Vec<pb::ExportShardResponse> {
         let response = |body, continued| pb::ExportShardResponse { body: Some(body), continued };
         let (item, is_record) = match &body {
             // An export sends a large item alone.
@@ -86,7 +86,7 @@ impl ReplyLimit {
     }
 }
 
-pub(crate) fn omit_value(version: &mut pb::Version) {
+pub fn omit_value(version: &mut pb::Version) {
     version.value_omitted |= version.value.take().is_some();
 }
 

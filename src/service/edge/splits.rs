@@ -17,7 +17,7 @@ use tombolo_trace::Stage;
 use tonic::Status;
 use tonic_types::StatusExt as _;
 
-use crate::edge::{
+use crate::{
     gateway::{CallOptions, Gateway},
     hosts::final_status,
     reason::Reason,
@@ -33,7 +33,7 @@ const INTERRUPTED: &str = "split_shard";
 impl Gateway {
     /// Runs a request for a user's key with its shard, and with this node's replica if that serves it. Runs it
     /// again if the shard splits.
-    pub(crate) async fn on_shard_of<T, F>(
+    pub async fn on_shard_of<T, F>(
         &self,
         key: &[u8],
         call: &CallOptions,
@@ -65,13 +65,13 @@ impl Gateway {
     }
 
     /// Fails if the shard has split to which another region has sent the request.
-    pub(crate) fn check_named_shard(&self, call: &CallOptions) -> Result<(), Status> {
+    pub fn check_named_shard(&self, call: &CallOptions) -> Result<(), Status> {
         let named = call.only_shard.filter(|&it| self.has_split(it));
         named.map_or(Ok(()), |it| Err(self.split_status(it)))
     }
 
     /// Runs `attempt`, which chooses its shards itself, again whenever one of them has split.
-    pub(crate) async fn across_splits<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Status>
+    pub async fn across_splits<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
     {
@@ -86,7 +86,7 @@ impl Gateway {
     }
 
     /// This node's replica of the shard that now has a key, for the rest of a request that began in its parent.
-    pub(crate) async fn successor(&self, key: &[u8], deadline: Instant) -> Option<Shard> {
+    pub async fn successor(&self, key: &[u8], deadline: Instant) -> Option<Shard> {
         let mut replicas = self.shards().watch_replicas();
         loop {
             let id = self.topology().shard_of(key);
@@ -98,7 +98,7 @@ impl Gateway {
         }
     }
 
-    pub(crate) fn has_split(&self, id: ShardId) -> bool {
+    pub fn has_split(&self, id: ShardId) -> bool {
         self.topology().splits.has_split(id)
     }
 
@@ -109,13 +109,13 @@ impl Gateway {
     }
 
     /// Fails if a shard has passed its users' keys to its children.
-    pub(crate) fn check_user_data(&self, shard: &Shard) -> Result<(), Status> {
+    pub fn check_user_data(&self, shard: &Shard) -> Result<(), Status> {
         let has_split = shard.is_sealed() || self.has_split(shard.id());
         if has_split { Err(self.split_status(shard.id())) } else { Ok(()) }
     }
 
     /// The shards with the keys of a namespace.
-    pub(crate) fn shards_of(&self, namespace: NamespaceId) -> Vec<ShardId> {
+    pub fn shards_of(&self, namespace: NamespaceId) -> Vec<ShardId> {
         match namespace.is_system() {
             true => vec![self.topology().catalog_shard()],
             false => self.shards().data_ids().collect(),
@@ -123,7 +123,7 @@ impl Gateway {
     }
 
     /// Whether a status says that a shard of this region has split. This node then routes to its children.
-    pub(crate) fn learn_split(&self, status: &Status) -> bool {
+    pub fn learn_split(&self, status: &Status) -> bool {
         let is_split = Reason::of(status) == Some(Reason::ShardSplit);
         let Some(id) = self.local_shard_in(status).filter(|_| is_split) else { return false };
         self.topology().splits.learn(id);
@@ -131,7 +131,7 @@ impl Gateway {
     }
 
     /// Turns the refusal of a node that has routed a request for `asked` to a descendant into `SHARD_SPLIT`.
-    pub(super) fn noting_split(&self, asked: ShardId, refusal: Status) -> Status {
+    pub(crate) fn noting_split(&self, asked: ShardId, refusal: Status) -> Status {
         self.learn_split(&refusal);
         let is_below = |id| id != asked && self.topology().tree().is_within(id, asked);
         let is_redirect =
@@ -149,19 +149,19 @@ impl Gateway {
     }
 
     /// The status for a shard that is sealed in this region.
-    pub(crate) fn split_status(&self, shard: ShardId) -> Status {
+    pub fn split_status(&self, shard: ShardId) -> Status {
         self.status(ShardError::Split { shard })
     }
 
     /// The status of a call between regions, of which `region` has yet to split this shard.
-    pub(crate) fn split_pending(&self, region: RegionId, shard: ShardId) -> Status {
+    pub fn split_pending(&self, region: RegionId, shard: ShardId) -> Status {
         let text = must_split_first(self.topology(), region, shard);
         let region = self.topology().region_name(region);
         Reason::SplitPending.status(text, &[("region", region), ("shard", shard.to_string())])
     }
 
     /// Whether a shard is a child that the roster does not have yet, so that its group may not be running.
-    pub(super) fn is_unlisted_child(&self, id: ShardId) -> bool {
+    pub(crate) fn is_unlisted_child(&self, id: ShardId) -> bool {
         let parent = self.topology().tree().parent(id);
         parent.is_some_and(|it| self.has_split(it) && !self.shards().roster().has_replaced(it))
     }
@@ -188,18 +188,18 @@ impl Gateway {
 }
 
 /// The metadata of a refusal by a shard. That of a child tells other nodes of the region about the split.
-pub(super) fn naming_shard(topology: &Topology, id: ShardId) -> Vec<(&'static str, String)> {
+pub(crate) fn naming_shard(topology: &Topology, id: ShardId) -> Vec<(&'static str, String)> {
     let is_child = topology.tree().parent(id).is_some_and(|it| topology.splits.has_split(it));
     let region = is_child.then(|| ("region", topology.local_name()));
     [("shard", id.to_string())].into_iter().chain(region).collect()
 }
 
 /// The status of a write that may have had an effect before its shard split, and that is safe to repeat.
-pub(super) fn interrupted(shard: ShardId, text: String) -> Status {
+pub(crate) fn interrupted(shard: ShardId, text: String) -> Status {
     Reason::OutcomeUnknown.status(text, &[(INTERRUPTED, shard.to_string())])
 }
 
-pub(crate) fn shard_in(status: &Status, name: &str) -> Option<ShardId> {
+pub fn shard_in(status: &Status, name: &str) -> Option<ShardId> {
     metadata(status, name)?.parse().ok().map(ShardId)
 }
 

@@ -20,7 +20,7 @@ use tonic::Status;
 use tonic_types::StatusExt;
 
 pub(crate) use self::refusal::Refused;
-use crate::edge::{
+use crate::{
     convert::region_names,
     reason::Reason,
     splits::{interrupted, naming_shard},
@@ -29,26 +29,26 @@ use crate::edge::{
 /// Longest token in a status. The size of response headers is limited.
 const TOKEN_BYTES_MAX: usize = 4 << 10;
 
-pub(crate) fn invalid_namespace(name: &str) -> Status {
+pub fn invalid_namespace(name: &str) -> Status {
     let text =
         format!("invalid namespace `{name}`: expected a-z, then up to 63 of a-z, 0-9, - and _");
     Reason::NamespaceInvalid.status(text, &[])
 }
 
 /// The status if no region has this name.
-pub(crate) fn region_not_found(name: &str) -> Status {
+pub fn region_not_found(name: &str) -> Status {
     let text = format!("there is no region `{name}`");
     Reason::RegionNotFound.status(text, &[("region", name.to_owned())])
 }
 
 /// The status if no namespace has this name.
-pub(crate) fn namespace_not_found(name: &str) -> Status {
+pub fn namespace_not_found(name: &str) -> Status {
     let text = format!("there is no namespace `{name}`");
     Reason::NamespaceNotFound.status(text, &[("namespace", name.to_owned())])
 }
 
 /// The status for an error of a shard.
-pub(crate) fn shard_error_status(topology: &Topology, error: ShardError) -> Status {
+pub fn shard_error_status(topology: &Topology, error: ShardError) -> Status {
     let text = error.to_string();
     match error {
         ShardError::Split { shard } => {
@@ -141,7 +141,7 @@ pub(crate) fn shard_error_status(topology: &Topology, error: ShardError) -> Stat
             Reason::ShardRebuilding.status(text, &for_shard(shard))
         }
         ShardError::Storage(error) => {
-            tracing::error!(%error, "failed to read replica data");
+            tombolo_log::error!(%error, "failed to read replica data");
             Reason::StorageFailed.status(text, &[])
         }
     }
@@ -152,7 +152,7 @@ fn for_shard(shard: ShardId) -> [(&'static str, String); 1] {
 }
 
 /// The status for an invalid key.
-pub(crate) fn key_error_status(error: KeyError) -> Status {
+pub fn key_error_status(error: KeyError) -> Status {
     match error {
         KeyError::Empty => Reason::KeyEmpty.status(error.to_string(), &[]),
         KeyError::TooLong { .. } => {
@@ -163,12 +163,12 @@ pub(crate) fn key_error_status(error: KeyError) -> Status {
 }
 
 /// The status for an invalid token.
-pub(crate) fn token_error_status(reason: Reason, error: &DecodeError) -> Status {
+pub fn token_error_status(reason: Reason, error: &DecodeError) -> Status {
     reason.status(error.to_string(), &[])
 }
 
 /// Sets a token in a status's metadata. If it is empty or too long, the status has none afterwards.
-pub(crate) fn with_token(status: &Status, name: &str, token: &Bytes) -> Status {
+pub fn with_token(status: &Status, name: &str, token: &Bytes) -> Status {
     let mut details = status.get_error_details();
     let fits = (1..=TOKEN_BYTES_MAX).contains(&token.len());
     let Some(info) = details.error_info() else { return status.clone() };
@@ -181,7 +181,7 @@ pub(crate) fn with_token(status: &Status, name: &str, token: &Bytes) -> Status {
 }
 
 /// Quotes a key or name for an error message, and truncates it: messages are sent in headers.
-pub(crate) fn quoted(key: &[u8]) -> String {
+pub fn quoted(key: &[u8]) -> String {
     const QUOTED_BYTES_MAX: usize = 64;
     match key.get(..QUOTED_BYTES_MAX) {
         Some(start) if start.len() < key.len() => {
@@ -192,14 +192,14 @@ pub(crate) fn quoted(key: &[u8]) -> String {
 }
 
 /// The status of a request with too many `items`.
-pub(crate) fn batch_too_large(items: &str, count: usize) -> Status {
+pub fn batch_too_large(items: &str, count: usize) -> Status {
     Reason::BatchTooLarge.status(
         format!("the request has {count} {items}; the limit is {BATCH_OPERATIONS_MAX}"),
         &[("max", BATCH_OPERATIONS_MAX.to_string())],
     )
 }
 
-pub(crate) fn catalog_error_status(topology: &Topology, error: CatalogError) -> Status {
+pub fn catalog_error_status(topology: &Topology, error: CatalogError) -> Status {
     let text = error.to_string();
     let reason = match error {
         CatalogError::Shard(error) => return shard_error_status(topology, error),

@@ -12,7 +12,7 @@
 //! Not here: streams between nodes and regions, whose connections end with their certificates
 //! (`tombolo-net`).
 //!
-//! [`is_stream`]: crate::edge::methods::is_stream
+//! [`is_stream`]: crate::methods::is_stream
 
 use std::{
     pin::Pin,
@@ -30,7 +30,7 @@ use tonic::{
     codegen::http::{HeaderMap, Response},
 };
 
-use crate::edge::{
+use crate::{
     access::{AccessLayer, Caller},
     audit::Origin,
     methods::Needs,
@@ -78,16 +78,16 @@ impl Permission {
 /// What the handler of a resumable stream and the edge tell each other. The handler adds it to the
 /// extensions of its response.
 #[derive(Clone, Default)]
-pub(crate) struct Progress(Arc<Mutex<(Bytes, Option<Reason>)>>);
+pub struct Progress(Arc<Mutex<(Bytes, Option<Reason>)>>);
 
 impl Progress {
     /// Notes the token of a response that is about to be sent. A refusal then includes it.
-    pub(crate) fn set_resume_token(&self, token: Bytes) {
+    pub fn set_resume_token(&self, token: Bytes) {
         self.0.lock().0 = token;
     }
 
     /// The reason for which the edge has ended the stream, if it has.
-    pub(crate) fn refusal(&self) -> Option<Reason> {
+    pub fn refusal(&self) -> Option<Reason> {
         self.0.lock().1
     }
 }

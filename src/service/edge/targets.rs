@@ -20,7 +20,7 @@ use tombolo_core::{
 use tombolo_proto::{internal::v1 as internal, v1 as pb};
 use tonic::body::Body;
 
-use crate::edge::methods::{DEFAULT_REQUEST_BYTES_MAX, IMPORT_BYTES_MAX};
+use crate::methods::{DEFAULT_REQUEST_BYTES_MAX, IMPORT_BYTES_MAX};
 
 /// Before each gRPC message: a flag for compression, and the length.
 const PREFIX_BYTES: usize = 5;
@@ -213,7 +213,7 @@ mod tests {
     use tonic::Status;
 
     use super::*;
-    use crate::edge::methods::{Audit, Method};
+    use crate::methods::{Audit, Method};
 
     #[test]
     fn every_operator_command_has_a_rule_for_its_target() {

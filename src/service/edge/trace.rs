@@ -16,7 +16,7 @@ use tombolo_trace::{Entered, Outcome, Parent, Request, Scoped, Stage, TRACEPAREN
 use tonic::{Code, Response, Status, codegen::http, metadata::MetadataMap};
 use tower::{Layer, Service};
 
-use crate::edge::{
+use crate::{
     admission::outcome_of,
     forward::is_forwarded,
     methods::{Class, Method},
@@ -119,7 +119,7 @@ fn finish_response<R, E>(
 }
 
 /// How a call has ended, without the message of its status.
-pub(crate) fn outcome<T>(result: &Result<T, Status>) -> Outcome {
+pub fn outcome<T>(result: &Result<T, Status>) -> Outcome {
     use Code::{DataLoss, DeadlineExceeded, Internal, Unavailable, Unimplemented, Unknown};
     let status = result.as_ref().err();
     let (code, reason) = (status.map_or(Code::Ok, Status::code), status.and_then(Reason::of));
@@ -136,7 +136,7 @@ pub(crate) fn outcome<T>(result: &Result<T, Status>) -> Outcome {
 }
 
 /// Continues the trace in the request that `stage` sends to another node.
-pub(crate) fn pass_on(stage: &Entered, metadata: &mut MetadataMap) {
+pub fn pass_on(stage: &Entered, metadata: &mut MetadataMap) {
     let Parent { context, is_decided } = stage.as_parent();
     if let Some(value) = context.and_then(|context| context.to_string().parse().ok()) {
         metadata.insert(TRACEPARENT, value);
@@ -147,7 +147,7 @@ pub(crate) fn pass_on(stage: &Entered, metadata: &mut MetadataMap) {
 }
 
 /// Keeps the waits that another node reports in its response from making this request slow.
-pub(crate) fn count_remote_wait<T>(stage: Stage, response: &Result<Response<T>, Status>) {
+pub fn count_remote_wait<T>(stage: Stage, response: &Result<Response<T>, Status>) {
     let metadata = response.as_ref().map_or_else(Status::metadata, Response::metadata);
     if let Some(micros) = metadata.get(WAITED).and_then(|value| value.to_str().ok()?.parse().ok()) {
         tombolo_trace::add_remote_wait(stage, Duration::from_micros(micros));

@@ -22,8 +22,8 @@ use tonic::{Status, body::Body};
 
 use crate::{
     config::{Limits, WatchConfig},
-    edge::reason::Reason,
     metrics::Metrics,
+    reason::Reason,
 };
 
 /// Unused rate is saved up to this time, for bursts.
@@ -85,7 +85,7 @@ impl UserLimits {
 
 /// What one user uses of this node.
 #[derive(Debug)]
-pub(crate) struct Usage {
+pub struct Usage {
     user: String,
     in_flight: Slots,
     watches: Slots,
@@ -97,7 +97,7 @@ pub(crate) struct Usage {
 
 impl Usage {
     /// Admits a request, which needs the permit until its response begins.
-    pub(crate) fn admit(&self) -> Result<OwnedSemaphorePermit, Status> {
+    pub fn admit(&self) -> Result<OwnedSemaphorePermit, Status> {
         let now = Instant::now();
         let mut rates = [&self.operations, &self.bytes].into_iter().flatten();
         if let Some(rate) = rates.find(|rate| !rate.debt(now).is_zero()) {
@@ -109,15 +109,12 @@ impl Usage {
     }
 
     /// Admits a watch, which needs the permit until it ends.
-    pub(crate) fn admit_watch(&self) -> Result<OwnedSemaphorePermit, Status> {
+    pub fn admit_watch(&self) -> Result<OwnedSemaphorePermit, Status> {
         self.take(&self.watches)
     }
 
     /// Waits until the user may start another scan, which needs the permit until it ends.
-    pub(crate) async fn admit_scan(
-        &self,
-        deadline: Instant,
-    ) -> Result<OwnedSemaphorePermit, Status> {
+    pub async fn admit_scan(&self, deadline: Instant) -> Result<OwnedSemaphorePermit, Status> {
         match timeout_at(deadline, Arc::clone(&self.scans.free).acquire_owned()).await {
             Ok(Ok(permit)) => Ok(permit),
             Ok(Err(_)) | Err(_) => Err(self.refusal(SCANS, self.scans.max as u64)),
@@ -149,7 +146,7 @@ impl Usage {
     }
 
     /// How long a stream must wait before it sends more, if the user exceeds its rate of bytes.
-    pub(crate) fn pause(&self) -> Option<Duration> {
+    pub fn pause(&self) -> Option<Duration> {
         let debt = self.bytes.as_ref()?.debt(Instant::now());
         Some(debt).filter(|debt| !debt.is_zero())
     }

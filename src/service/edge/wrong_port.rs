@@ -1,7 +1,7 @@
 //! The response of internal ports to client requests: the purpose of the port, and the client
 //! address. Without it, a client that connects to the wrong port would only see "unimplemented".
 
-use crate::edge::reason::Reason;
+use crate::reason::Reason;
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, Response};
@@ -24,11 +24,11 @@ impl WrongPort {
     }
 
     /// The refusal as a gRPC response without a message.
-    pub(crate) fn response(&self) -> Response<Body> {
+    pub fn response(&self) -> Response<Body> {
         self.status().into_http()
     }
 
-    pub(crate) fn status(&self) -> Status {
+    pub fn status(&self) -> Status {
         let Self { name, client_address } = self;
         let message = format!("this is the {name} port; clients connect to {client_address}");
         Reason::WrongPort.status(message, &[("client_address", client_address.clone())])
@@ -36,7 +36,7 @@ impl WrongPort {
 }
 
 /// Whether a request on an HTTP port comes from a gRPC client.
-pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
+pub fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }

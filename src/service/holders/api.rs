@@ -5,6 +5,7 @@ mod execute;
 use std::sync::Arc;
 
 use tombolo_core::{Actor, NodeId};
+use tombolo_edge::{reason::Reason, wrong_port::WrongPort};
 use tombolo_proto::internal::v1::{
     self as internal,
     holder_service_server::{HolderService, HolderServiceServer},
@@ -14,10 +15,7 @@ use tonic::{Code, Request, Response, Status};
 use tonic_types::StatusExt as _;
 
 use super::{commits, describe, fencing, home, lease, rights};
-use crate::{
-    edge::{reason::Reason, wrong_port::WrongPort},
-    values::Values,
-};
+use crate::values::Values;
 
 /// Implements `HolderService`.
 pub struct HolderApi {

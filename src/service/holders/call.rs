@@ -5,14 +5,7 @@ use std::time::Duration;
 use futures::TryFutureExt as _;
 use tokio::time::Instant;
 use tombolo_core::{RegionId, ShardId};
-use tombolo_net::{Ping, ping};
-use tombolo_replication::{LeaderSearch, identify_call, leader_hint};
-use tombolo_shard::catalog::Region;
-use tombolo_trace::{Entered, Stage};
-use tonic::{Code, Request, Response, Status, transport::Channel};
-
-use super::RegionCalls;
-use crate::edge::{
+use tombolo_edge::{
     forward,
     gateway::RetrySafety,
     hosts::is_connect_error,
@@ -21,6 +14,13 @@ use crate::edge::{
     status::region_not_found,
     trace::{count_remote_wait, pass_on},
 };
+use tombolo_net::{Ping, ping};
+use tombolo_replication::{LeaderSearch, identify_call, leader_hint};
+use tombolo_shard::catalog::Region;
+use tombolo_trace::{Entered, Stage};
+use tonic::{Code, Request, Response, Status, transport::Channel};
+
+use super::RegionCalls;
 
 /// How long a node has to answer a ping, before the next one is tried.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);

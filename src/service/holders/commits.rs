@@ -20,17 +20,17 @@ use tombolo_core::{
     commit::Step,
     request::RequestKey,
 };
-use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
-use tombolo_shard::{AppliedPart, Confirmer, Consistency, Shard};
-use tonic::{Request, Status};
-
-use super::{RegionCalls, splits::same_shard};
-use crate::edge::{
+use tombolo_edge::{
     ask::{Question, ask_shard, decode, encode},
     gateway::{Gateway, RetrySafety, halfway_to},
     hosts::Route,
     reason::Reason,
 };
+use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
+use tombolo_shard::{AppliedPart, Confirmer, Consistency, Shard};
+use tonic::{Request, Status};
+
+use super::{RegionCalls, splits::same_shard};
 
 /// How long the cleanup waits for other shards.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,15 +6,15 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::Instant;
 use tombolo_core::{Actor, NamespaceId, RegionId};
+use tombolo_edge::{
+    ask::{Question, ask_leaves},
+    gateway::{Gateway, RetrySafety, halfway_to},
+};
 use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
 use tombolo_shard::{Consistency, Shard};
 use tonic::{Request, Status};
 
 use super::RegionCalls;
-use crate::edge::{
-    ask::{Question, ask_leaves},
-    gateway::{Gateway, RetrySafety, halfway_to},
-};
 
 /// How long a region has to answer.
 const TIMEOUT: Duration = Duration::from_secs(3);

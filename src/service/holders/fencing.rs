@@ -14,6 +14,10 @@ use tombolo_core::{
         fencing::{COUNTER_MAX, next_counter},
     },
 };
+use tombolo_edge::{
+    gateway::{Gateway, RetrySafety, halfway_to},
+    reason::Reason,
+};
 use tombolo_proto::internal::v1::{
     RaiseFencingCounterRequest, RaiseFencingCounterResponse,
     holder_service_client::HolderServiceClient,
@@ -24,10 +28,6 @@ use tonic::{Request, Status};
 use super::{
     RegionCalls,
     splits::{require_unsealed, same_shard},
-};
-use crate::edge::{
-    gateway::{Gateway, RetrySafety, halfway_to},
-    reason::Reason,
 };
 
 /// How long the home waits for the regions beyond the majority. After a change of holders or a recovery, only

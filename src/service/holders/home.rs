@@ -22,6 +22,7 @@ use tombolo_core::{
     NamespaceId, RegionId, VersionVector,
     policy::{Epoch, Recorded, Refusal, Stamp},
 };
+use tombolo_edge::{gateway::halfway_to, reason::Reason};
 use tombolo_proto::internal::v1 as internal;
 use tombolo_shard::Shard;
 use tonic::Status;
@@ -32,7 +33,6 @@ use super::{
     RegionCalls,
     splits::{require_unsealed, same_shard},
 };
-use crate::edge::{gateway::halfway_to, reason::Reason};
 
 /// How long a request waits for a move to end. Longer than a move with healthy links.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(3);

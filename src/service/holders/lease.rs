@@ -8,6 +8,10 @@ use futures::{StreamExt as _, future::join, stream::FuturesUnordered};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{Actor, NamespaceId, RegionId, policy::Epoch};
+use tombolo_edge::{
+    failure::failure_of,
+    gateway::{Gateway, RetrySafety},
+};
 use tombolo_proto::internal::v1::{
     self as internal, holder_service_client::HolderServiceClient,
     node_service_client::NodeServiceClient,
@@ -22,10 +26,6 @@ use tonic::{Request, Status, transport::Channel};
 use super::{
     RegionCalls,
     splits::{require_unsealed, same_shard},
-};
-use crate::{
-    edge::gateway::{Gateway, RetrySafety},
-    failure::failure_of,
 };
 
 /// The time between two inquiries to a region.

@@ -17,19 +17,17 @@ use tombolo_core::{
     ledger::{LedgerId, LedgerPosition, Mark},
     level,
 };
+use tombolo_edge::{
+    failure::failure_of,
+    gateway::{Gateway, RetrySafety},
+    reason::Reason,
+};
 use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
 use tombolo_shard::Shard;
 use tombolo_tasks::blocking;
 use tonic::{Request, Status};
 
 use super::{RegionCalls, splits::same_shard};
-use crate::{
-    edge::{
-        gateway::{Gateway, RetrySafety},
-        reason::Reason,
-    },
-    failure::failure_of,
-};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The entries that are read for one response.

@@ -26,6 +26,11 @@ use tombolo_core::{
     policy::{Account, Refusal},
     typed::{Action, Mutation},
 };
+use tombolo_edge::{
+    gateway::{RetrySafety, halfway_to},
+    reason::Reason,
+    status::key_error_status,
+};
 use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
 use tombolo_shard::{Shard, ShardError, WriteOutcome, WriteReply};
 use tonic::{Request, Status};
@@ -33,11 +38,6 @@ use tonic::{Request, Status};
 use self::waiting::Waiter;
 pub(super) use self::waiting::Waiting;
 use super::{RegionCalls, splits::same_shard};
-use crate::edge::{
-    gateway::{RetrySafety, halfway_to},
-    reason::Reason,
-    status::key_error_status,
-};
 
 /// How long a write waits for rights. Clients take a longer silence for a failure of the node. A gift
 /// that arrives later serves the repeated request.

@@ -15,6 +15,10 @@ use tombolo_core::{
     annex::{sealing_key, sealing_scope},
     catalog::NEXT_ID_KEY,
 };
+use tombolo_edge::{
+    gateway::{CallOptions, Gateway, RetrySafety, halfway_to},
+    reason::Reason,
+};
 use tombolo_proto::{
     internal::v1::{self as internal, holder_service_client::HolderServiceClient},
     v1 as pb,
@@ -23,10 +27,6 @@ use tombolo_shard::{Shard, end_of_prefix};
 use tonic::{Request, Status};
 
 use super::RegionCalls;
-use crate::edge::{
-    gateway::{CallOptions, Gateway, RetrySafety, halfway_to},
-    reason::Reason,
-};
 
 /// How long another holder has to answer.
 const TIMEOUT: Duration = Duration::from_secs(2);

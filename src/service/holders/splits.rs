@@ -4,10 +4,9 @@
 //! say nothing about its parent.
 
 use tombolo_core::ShardId;
+use tombolo_edge::{gateway::Gateway, reason::Reason};
 use tombolo_shard::Shard;
 use tonic::Status;
-
-use crate::edge::{gateway::Gateway, reason::Reason};
 
 /// This node's replica of the shard that another region has named.
 ///

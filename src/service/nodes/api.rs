@@ -14,17 +14,14 @@ use tombolo_core::{
     is_address,
     roster::{Addresses, Applicant, Roster, RosterNode, ZONE_BYTES_MAX, is_zone},
 };
+use tombolo_edge::{checks::Checks, gateway::Gateway, reason::Reason};
 use tombolo_net::{Caller, Principal, is_loopback, may_be_from};
 use tombolo_proto::internal::v1::{self as pb, node_service_server::NodeService};
 use tombolo_shard::{Consistency, FitNodes, catalog::Region};
 use tonic::{Extensions, Request, Response, Status};
 
 use super::Nodes;
-use crate::{
-    edge::{checks::Checks, gateway::Gateway, reason::Reason},
-    holders::home::confirm_if_asked,
-    nodes::roster::encode_addresses,
-};
+use crate::{holders::home::confirm_if_asked, nodes::roster::encode_addresses};
 
 /// Implements `NodeService`, on the Raft port.
 pub struct NodeApi {

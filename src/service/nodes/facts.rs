@@ -7,16 +7,16 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tombolo_control::{OtherNodes, ShardFacts};
 use tombolo_core::{NamespaceId, RegionId, ShardId, catalog::NEXT_ID_KEY};
-use tombolo_shard::Shard;
-use tonic::Status;
-
-use super::Nodes;
-use crate::edge::{
+use tombolo_edge::{
     ask::{Question, ask_shard, ask_shards},
     gateway::Gateway,
     hosts::Route,
     reason::Reason,
 };
+use tombolo_shard::Shard;
+use tonic::Status;
+
+use super::Nodes;
 
 /// Asks for [`ShardFacts`].
 #[derive(Clone, prost::Message)]

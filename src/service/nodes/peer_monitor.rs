@@ -27,6 +27,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{NamespaceId, NodeId, RegionId, clock_guard::ClockState, level};
+use tombolo_edge::{failure::failure_of, gateway::Gateway};
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
 use tombolo_shard::{
     Balancer, Clock, FitNodes,
@@ -35,7 +36,6 @@ use tombolo_shard::{
 use tonic::Status;
 
 use super::{Nodes, statuses};
-use crate::{edge::gateway::Gateway, failure::failure_of};
 
 const LOG_TARGET: &str = "tombolo_service::edge::peer_monitor";
 /// Time between two probes of a node.

@@ -16,15 +16,12 @@ use tokio_util::sync::CancellationToken;
 use tombolo_audit::{AuditLog, Head};
 use tombolo_control::AccessError;
 use tombolo_core::NodeId;
+use tombolo_edge::{convert::to_millis, failure::failure_of, reason::Reason};
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
 use tombolo_shard::catalog::{ProtectedNode, Region};
 use tonic::{Status, transport::Channel};
 
 use super::Nodes;
-use crate::{
-    edge::{convert::to_millis, reason::Reason},
-    failure::failure_of,
-};
 
 /// Time between two reports of a changed head.
 const INTERVAL: Duration = Duration::from_secs(60);

@@ -19,6 +19,7 @@ use tombolo_core::{
     members::Decision,
     roster::{Roster, list},
 };
+use tombolo_edge::{convert::timestamp, reason::Reason, status::catalog_error_status};
 use tombolo_proto::{
     internal::v1::{
         self as internal, node_service_client::NodeServiceClient, recover_request::Step,
@@ -31,7 +32,6 @@ use tonic::{Code, Status};
 
 use self::plan::{Choice, Plan, Reports, end_of, plan};
 use super::Nodes;
-use crate::edge::{convert::timestamp, reason::Reason, status::catalog_error_status};
 
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);

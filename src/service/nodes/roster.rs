@@ -13,12 +13,12 @@ use tombolo_core::{
     NodeId,
     roster::{Addresses, Roster, RosterError},
 };
+use tombolo_edge::reason::Reason;
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
 use tombolo_shard::catalog::Node;
 use tonic::Status;
 
 use super::{Nodes, statuses};
-use crate::edge::reason::Reason;
 
 /// A node responds if it does so within this time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -14,15 +14,14 @@ use tombolo_core::{
     Member, NamespaceId, ShardId,
     codec::{Reader, Writer},
 };
-use tombolo_shard::{Consistency, Shard, Shards, StartCheck};
-use tonic::{Status, metadata::MetadataMap};
-
-use crate::edge::{
+use tombolo_edge::{
     ask::{Question, ask_shards},
     gateway::Gateway,
     hosts::Route,
     reason::Reason,
 };
+use tombolo_shard::{Consistency, Shard, Shards, StartCheck};
+use tonic::{Status, metadata::MetadataMap};
 
 /// Metadata of `ReadIndex`: the leader must refuse until it has heard the other regions.
 const HEARD_PEERS: &str = "x-tombolo-heard-peers";

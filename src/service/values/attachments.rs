@@ -5,11 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{NamespaceId, policy::AttachmentId};
+use tombolo_edge::{gateway::halfway_to, reason::Reason};
 use tombolo_proto::internal::v1 as internal;
 use tonic::Status;
 
 use super::{Values, merge, schema};
-use crate::edge::{gateway::halfway_to, reason::Reason};
 
 /// How long a read waits for an attachment that the region lacks.
 const ARRIVAL_WAIT: Duration = Duration::from_secs(2);

@@ -25,6 +25,7 @@ use tombolo_core::{
     token::SessionToken,
     typed::MutationError,
 };
+use tombolo_edge::{ask::ask_leaves, gateway::CallOptions};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Coverage, WriteOutcome, WriteReply};
 use tonic::Status;
@@ -40,7 +41,6 @@ use super::{
     kv::{PreparedWrite, check_grants},
     seen::limit_deletions,
 };
-use crate::edge::{ask::ask_leaves, gateway::CallOptions};
 
 impl Values {
     /// Executes a write if this node leads the shard of its first key. It has a result for each operation, and its failed

@@ -6,12 +6,12 @@
 
 use bytes::Bytes;
 use tombolo_core::{Rule, access::Verb, key::check_key};
+use tombolo_edge::{gateway::CallOptions, reason::Reason, status::key_error_status};
 use tombolo_net::{Conditions, Tag, Tags};
 use tombolo_proto::v1::{self as pb, check::Condition, put_request, write};
 use tonic::Status;
 
 use super::{Scope, Values, kv::delete_response};
-use crate::edge::{gateway::CallOptions, reason::Reason, status::key_error_status};
 
 /// The commit with the only write of a request. The three requests have these fields in common.
 macro_rules! commit_of {

@@ -13,13 +13,13 @@ use tombolo_core::{
     document::{Document, DocumentError, Edit, Limit, OBJECT, Refusal},
     typed::{Action, Mutation},
 };
+use tombolo_edge::reason::Reason;
 use tombolo_proto::v1 as pb;
 use tonic::Status;
 
 pub(crate) use self::read::read_nodes;
 pub(super) use self::write::{ATTEMPTS_MAX, PatchLocks, admit_documents, write_documents};
 use super::Scope;
-use crate::edge::reason::Reason;
 
 impl Scope<'_> {
     /// Adds a put to a write, under any rule.

@@ -4,11 +4,11 @@
 
 use bytes::Bytes;
 use prost::Message as _;
+use tombolo_edge::{gateway::CallOptions, methods::ForwardedRequest, reason::Reason};
 use tombolo_proto::v1 as pb;
 use tonic::Status;
 
 use super::Values;
-use crate::edge::{gateway::CallOptions, methods::ForwardedRequest, reason::Reason};
 
 impl Values {
     /// Executes an encoded request to the namespace with this name, and encodes the response.

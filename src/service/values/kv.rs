@@ -20,6 +20,17 @@ use tombolo_core::{
     lock::LockWrite,
     token::{SessionToken, encode_context},
 };
+use tombolo_edge::{
+    access::{Allowed, KEYS},
+    convert::{
+        decode_expiration, decode_request_id, encode_dot, encode_revision, timestamp, write_dot,
+    },
+    gateway::CallOptions,
+    methods::{ForwardedRequest, Leader},
+    reason::Reason,
+    replicated::{AwaitedWrites, pending_status},
+    status::{batch_too_large, key_error_status, quoted, with_token},
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Coverage, Revision, Shard, WriteOutcome, catalog::Topology};
 use tonic::Status;
@@ -31,17 +42,6 @@ use super::{
     span::Span,
     typed::{MUTATIONS_MAX, encode_mutate_response, refusal_status},
     write::WriteKind,
-};
-use crate::edge::{
-    access::{Allowed, KEYS},
-    convert::{
-        decode_expiration, decode_request_id, encode_dot, encode_revision, timestamp, write_dot,
-    },
-    gateway::CallOptions,
-    methods::{ForwardedRequest, Leader},
-    reason::Reason,
-    replicated::{AwaitedWrites, pending_status},
-    status::{batch_too_large, key_error_status, quoted, with_token},
 };
 
 /// A validated write, with the shard that executes it and the session that it belongs to.

@@ -14,19 +14,19 @@ use tombolo_core::{
     ledger::{LedgerEntry, LedgerHead, LedgerId, LedgerPosition, Review, ReviewOutcome},
     level,
 };
-use tombolo_proto::v1 as pb;
-use tombolo_shard::{Consistency, Shard, ShardError};
-use tombolo_tasks::blocking;
-use tonic::Status;
-
-use super::Values;
-use crate::edge::{
+use tombolo_edge::{
     access::Allowed,
     ask::{Question, ask_all_shards, unreadable},
     convert::timestamp,
     gateway::{CallOptions, Gateway},
     reason::Reason,
 };
+use tombolo_proto::v1 as pb;
+use tombolo_shard::{Consistency, Shard, ShardError};
+use tombolo_tasks::blocking;
+use tonic::Status;
+
+use super::Values;
 
 const LOG_TARGET: &str = "tombolo_service::api::conflict";
 /// How long a response waits for the leaders of shards.

@@ -22,20 +22,18 @@ use tombolo_core::{
     policy::{Epoch, Refusal},
     token::SessionToken,
 };
+use tombolo_edge::{
+    convert::{encode_dot, encode_revision, timestamp},
+    gateway::{CallOptions, Gateway, halfway_to},
+    reason::Reason,
+    replicated::AwaitedWrites,
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Consistency, Revision, Shard, WriteOutcome};
 use tonic::Status;
 
 use super::{Scope, Values, write::WriteKind};
-use crate::{
-    edge::{
-        convert::{encode_dot, encode_revision, timestamp},
-        gateway::{CallOptions, Gateway, halfway_to},
-        reason::Reason,
-        replicated::AwaitedWrites,
-    },
-    holders::fencing::{next_global, next_regional},
-};
+use crate::holders::fencing::{next_global, next_regional};
 
 /// A validated commit of a lock.
 pub(super) struct LockCommit<'a> {

@@ -16,6 +16,7 @@ mod trial;
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{Dot, NamespaceId, Record, policy::AttachmentId};
+use tombolo_edge::reason::Reason;
 use tombolo_merge::{Input, MergeError, Output};
 use tombolo_proto::v1::{self as pb, MergeErrorReason};
 use tombolo_shard::Shard;
@@ -27,7 +28,6 @@ pub(crate) use self::{
     trial::{TryModule, validate},
 };
 use super::Values;
-use crate::edge::reason::Reason;
 
 /// The arguments of a function.
 #[derive(Clone, Debug)]

@@ -17,12 +17,12 @@ use tombolo_core::{
     retention::TtlViolation,
     typed::{Action, can_expire},
 };
+use tombolo_edge::{convert::decode_expiration, reason::Reason};
 use tombolo_proto::v1::{operation, put_request};
 use tombolo_shard::{Quota, QuotaObstacle, Shard};
 use tonic::Status;
 
 use super::Values;
-use crate::edge::{convert::decode_expiration, reason::Reason};
 
 /// Whether a write under this policy must pass [`Values::retain`].
 pub(super) fn needs_retention(policy: Option<&Recorded>, write: &Write) -> bool {

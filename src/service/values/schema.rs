@@ -21,6 +21,7 @@ use tombolo_core::{
     level,
     policy::{AttachmentId, Recorded},
 };
+use tombolo_edge::{reason::Reason, status::quoted};
 use tombolo_schema::{Error, InvalidSchema, Schema, Violation};
 use tombolo_shard::{Shard, catalog::Policies};
 use tombolo_text::printable;
@@ -29,7 +30,6 @@ use tonic::Status;
 pub(crate) use self::trial::TrySchema;
 pub(super) use self::trial::trial;
 use super::Values;
-use crate::edge::{reason::Reason, status::quoted};
 
 /// A node's compiled schemas, and the workers for long checks.
 pub(super) struct Schemas {

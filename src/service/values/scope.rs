@@ -14,17 +14,17 @@ use tombolo_core::{
     record::Sibling,
     token::{TokenKey, decode_context, decode_read_context, encode_context, encode_read_context},
 };
-use tombolo_proto::v1 as pb;
-use tombolo_shard::catalog::Topology;
-use tonic::Status;
-
-use super::typed::type_mismatch;
-use crate::edge::{
+use tombolo_edge::{
     convert::{decode_dot, encode_dot, encode_version, timestamp},
     gateway::Gateway,
     reason::Reason,
     status::{key_error_status, token_error_status},
 };
+use tombolo_proto::v1 as pb;
+use tombolo_shard::catalog::Topology;
+use tonic::Status;
+
+use super::typed::type_mismatch;
 
 /// The parameters for converting the messages of one request.
 #[derive(Clone, Copy)]

@@ -11,11 +11,11 @@ use tombolo_core::{
     execute::seen::spared,
     level,
 };
+use tombolo_edge::{reason::Reason, status::quoted};
 use tombolo_shard::{Shard, WriteOutcome, WriteReply};
 use tonic::Status;
 
 use super::{Values, write::WriteKind};
-use crate::edge::{reason::Reason, status::quoted};
 
 /// The deletions to limit. One whose client checks the context is a compare-and-set instead.
 pub(super) fn deletions_of_seen(write: &Write) -> impl Iterator<Item = &Operation> {

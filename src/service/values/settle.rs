@@ -16,6 +16,12 @@ use tombolo_core::{
     level,
     token::SessionToken,
 };
+use tombolo_edge::{
+    access::{Allowed, KEYS},
+    convert::{decode_dot, decode_request_id, encode_dot, encode_revision, timestamp},
+    gateway::{CallOptions, halfway_to},
+    reason::Reason,
+};
 use tombolo_proto::v1::{self as pb, resolve_conflict_request::Choice};
 use tombolo_shard::{Consistency, Shard, ShardError, WriteOutcome};
 use tonic::Status;
@@ -25,12 +31,6 @@ use super::{
     ledger::{Found, encode_review},
     typed::refusal_status,
     write::WriteKind,
-};
-use crate::edge::{
-    access::{Allowed, KEYS},
-    convert::{decode_dot, decode_request_id, encode_dot, encode_revision, timestamp},
-    gateway::{CallOptions, halfway_to},
-    reason::Reason,
 };
 
 /// The key that a settlement writes.

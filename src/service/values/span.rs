@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tombolo_core::{Rule, ShardId, command::Write, level};
+use tombolo_edge::{reason::Reason, status::quoted};
 use tombolo_shard::Shard;
 use tonic::Status;
 
 use super::Values;
-use crate::edge::{reason::Reason, status::quoted};
 
 /// Other regions may stay below the level for days, so a refusal must not take long.
 const LEVEL_TIMEOUT: Duration = Duration::from_secs(4);

@@ -11,13 +11,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_backoff::Backoff;
 use tombolo_core::{NamespaceId, Rule, access::Verb, key::check_key};
-use tombolo_proto::v1::{
-    self as pb, check::Condition, operation, put_request, read_consistency::Level, write,
-};
-use tonic::Status;
-
-use super::Values;
-use crate::edge::{
+use tombolo_edge::{
     access::Allowed,
     convert::{decode_expiration, timestamp_ms},
     gateway::CallOptions,
@@ -25,6 +19,12 @@ use crate::edge::{
     reason::Reason,
     status::key_error_status,
 };
+use tombolo_proto::v1::{
+    self as pb, check::Condition, operation, put_request, read_consistency::Level, write,
+};
+use tonic::Status;
+
+use super::Values;
 
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);

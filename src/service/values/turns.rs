@@ -18,18 +18,18 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 use tombolo_core::{ShardId, key::BATCH_OPERATIONS_MAX, key_hash::hash_of_key, level};
+use tombolo_edge::{
+    ask::{Question, ask_leaves},
+    gateway::CallOptions,
+    hosts::Route,
+    reason::Reason,
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::Shard;
 use tonic::Status;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Values, kv::PreparedWrite};
-use crate::edge::{
-    ask::{Question, ask_leaves},
-    gateway::CallOptions,
-    hosts::Route,
-    reason::Reason,
-};
 
 /// Less than the time after which clients give up an attempt.
 const WAIT_MAX: Duration = Duration::from_secs(1);

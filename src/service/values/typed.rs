@@ -17,18 +17,18 @@ use tombolo_core::{
         Action, Assembly, Deadlines, Mutation, MutationError, RejectedMutation, Value, permits,
     },
 };
-use tombolo_proto::v1 as pb;
-use tombolo_storage::{PinnedRecords, ScanRange, StorageError};
-use tonic::Status;
-
-use super::{Scope, retention::decode_deadline};
-use crate::edge::{
+use tombolo_edge::{
     convert::{
         decode_page_token, encode_dot, encode_without_value, hash_parts, key_after, timestamp,
     },
     reason::Reason,
     status::quoted,
 };
+use tombolo_proto::v1 as pb;
+use tombolo_storage::{PinnedRecords, ScanRange, StorageError};
+use tonic::Status;
+
+use super::{Scope, retention::decode_deadline};
 
 /// Most operations of one request. Each element of a set counts as one.
 pub(crate) const MUTATIONS_MAX: usize = 1024;

@@ -22,6 +22,7 @@ const MOVED: &[(&str, &str)] = &[
     ("tombolo_control::catalog::takeover", "tombolo_shard::policy::lease::failover"),
     ("tombolo_control::placement", "tombolo_shard::catalog::roster"),
     ("tombolo_control::split::decision", "tombolo_shard::split"),
+    ("tombolo_edge", "tombolo_service::edge"),
 ];
 
 /// The released target of a module. It has a fixed capacity, because constants cannot allocate.

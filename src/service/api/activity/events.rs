@@ -17,12 +17,12 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use tombolo_edge::{reason::Reason, status::quoted};
 use tombolo_proto::v1::{self as pb, ClusterEvent};
 use tonic::Status;
 
 pub(super) use self::{journal::Journal, observer::Observer};
 use super::{order_of, rows};
-use crate::edge::{reason::Reason, status::quoted};
 
 const KINDS: [&str; 10] = [
     "election", "node", "move", "split", "repair", "link", "region", "policy", "backup", "problem",

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 use tombolo_core::{NamespaceId, access::Verb};
+use tombolo_edge::{access::Caller, gateway::Gateway, reply_limit::REPLY_BYTES_MAX};
 use tombolo_proto::v1 as pb;
 
 use super::ROWS_MAX;
-use crate::edge::{access::Caller, gateway::Gateway, reply_limit::REPLY_BYTES_MAX};
 
 /// Ignores the request's limit, because a key can be hot in the region without being so on any node.
 pub(super) fn part(

@@ -7,6 +7,12 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use tombolo_edge::{
+    convert::to_u32,
+    gateway::Gateway,
+    key_samples::RECENT_PERIODS,
+    metrics::{Metrics, READS, RequestCounts, WRITES},
+};
 use tombolo_proto::v1 as pb;
 use tombolo_tasks::try_blocking;
 
@@ -14,11 +20,7 @@ use super::{
     order_of,
     resources::{Machine, Reading},
 };
-use crate::{
-    api::overview::{SAMPLE_SECONDS, SAMPLES_MAX},
-    edge::{convert::to_u32, gateway::Gateway, key_samples::RECENT_PERIODS},
-    metrics::{Metrics, READS, RequestCounts, WRITES},
-};
+use crate::api::overview::{SAMPLE_SECONDS, SAMPLES_MAX};
 
 /// The rates of a shorter time would be noise.
 const PERIOD_MIN: Duration = Duration::from_secs(1);

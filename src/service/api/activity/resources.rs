@@ -2,9 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use tombolo_edge::metrics::process::{cpu_seconds, io_bytes, status_bytes};
 use tombolo_proto::v1 as pb;
-
-use crate::metrics::process::{cpu_seconds, io_bytes, status_bytes};
 
 /// What the server knows of a node's resources.
 pub struct Machine {

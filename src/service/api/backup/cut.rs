@@ -10,6 +10,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::{Instant, sleep_until};
 use tombolo_core::{NamespaceId, ShardId, level};
+use tombolo_edge::{
+    ask::{Question, ask_all_shards},
+    gateway::Gateway,
+    hosts::Route,
+    reason::Reason,
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Consistency, Shard};
 use tonic::Status;
@@ -17,12 +23,6 @@ use tonic::Status;
 use super::{
     await_policies, catch_up,
     snapshots::{BackupSnapshots, Pin},
-};
-use crate::edge::{
-    ask::{Question, ask_all_shards},
-    gateway::Gateway,
-    hosts::Route,
-    reason::Reason,
 };
 
 /// How long each attempt holds back commits. It then lets them run for as long. The first one holds none, so a region

@@ -21,6 +21,7 @@ use tombolo_core::{
     policy::{NamespacePolicy, Stage},
     repair::RecordDiff,
 };
+use tombolo_edge::{gateway::Gateway, reason::Reason};
 use tombolo_proto::v1::{self as pb, export_shard_response::Body};
 use tombolo_shard::{
     Shard,
@@ -30,7 +31,6 @@ use tombolo_storage::{NamespaceSnapshot, StorageError};
 use tonic::Status;
 
 use super::{policy::describe, snapshots::NamespaceSnapshots};
-use crate::edge::{gateway::Gateway, reason::Reason};
 
 /// Size of a message, unless it has only one record. A log entry has room for it.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;

@@ -11,10 +11,9 @@ use tombolo_core::{
     command::{Merge, Stage},
     repair::RecordDiff,
 };
+use tombolo_edge::{gateway::Gateway, reason::Reason};
 use tombolo_shard::Shard;
 use tonic::Status;
-
-use crate::edge::{gateway::Gateway, reason::Reason};
 
 /// Room in a command for everything but the values.
 const OVERHEAD_BYTES: usize = 64 << 10;

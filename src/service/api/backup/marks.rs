@@ -7,11 +7,10 @@ use tombolo_core::{
     ledger::Mark,
     level,
 };
+use tombolo_edge::gateway::Gateway;
 use tombolo_proto::v1::{self as pb, export_shard_response::Body};
 use tombolo_shard::Shard;
 use tonic::Status;
-
-use crate::edge::gateway::Gateway;
 
 /// Less than 1 MiB.
 const MARKS_PER_MESSAGE: usize = 16_384;

@@ -11,6 +11,10 @@ use tombolo_core::{
     codec::{Codec as _, Reader, Writer},
     policy::{NamespacePolicy, Stage, Step, Version},
 };
+use tombolo_edge::{
+    gateway::{Gateway, halfway_to},
+    reason::Reason,
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{
     Shard,
@@ -19,10 +23,6 @@ use tombolo_shard::{
 use tonic::Status;
 
 use super::{invalid, not_empty};
-use crate::edge::{
-    gateway::{Gateway, halfway_to},
-    reason::Reason,
-};
 
 const ENCODING_VERSION: u8 = 1;
 /// A new region records shortly after its start that it is encrypted.

@@ -3,17 +3,17 @@
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::timeout_at;
 use tombolo_core::{NodeId, ShardId};
-use tombolo_proto::v1::{self as pb, backup_service_client::BackupServiceClient};
-use tombolo_trace::Stage;
-use tonic::{Status, metadata::MetadataMap};
-
-use super::ExportStream;
-use crate::edge::{
+use tombolo_edge::{
     gateway::{CallOptions, Gateway, RetrySafety, forwarded_metadata, halfway_to, with_metadata},
     hosts::Route,
     reason::Reason,
     reply_limit::ReplyLimit,
 };
+use tombolo_proto::v1::{self as pb, backup_service_client::BackupServiceClient};
+use tombolo_trace::Stage;
+use tonic::{Status, metadata::MetadataMap};
+
+use super::ExportStream;
 
 /// A request for an export.
 pub(super) struct Relay<'a> {

@@ -17,12 +17,12 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{NamespaceId, ShardId, policy::Recorded};
+use tombolo_edge::{gateway::Gateway, reason::Reason};
 use tombolo_shard::Shard;
 use tombolo_storage::{NamespaceSnapshot, ShardStore};
 use tonic::Status;
 
 use super::export::{SNAPSHOT_ATTEMPTS, changing};
-use crate::edge::{gateway::Gateway, reason::Reason};
 
 /// How long pins outlast a command that has died. `KeepPins` documents it.
 const LEASE: Duration = Duration::from_secs(60);

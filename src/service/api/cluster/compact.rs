@@ -7,19 +7,17 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::Instant;
 use tombolo_core::NamespaceId;
+use tombolo_edge::{
+    every_node::{Absence, call_nodes},
+    gateway::Gateway,
+    reason::Reason,
+};
 use tombolo_proto::v1::{self as pb, CompactStep};
 use tombolo_shard::{Consistency, ShardError};
 use tonic::{Request, Status};
 
 use super::chosen_nodes;
-use crate::{
-    edge::{
-        every_node::{Absence, call_nodes},
-        gateway::Gateway,
-        reason::Reason,
-    },
-    nodes::Nodes,
-};
+use crate::nodes::Nodes;
 
 /// How long a node waits for the latest removals before it compacts without them.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -2,18 +2,16 @@
 
 use std::fmt::Debug;
 
+use tombolo_edge::{
+    every_node::{Absence, call_nodes},
+    forward::{THIS_NODE_ONLY, is_set},
+    methods::{EveryNode, ForwardedRequest},
+};
 use tombolo_proto::v1 as pb;
 use tonic::{Request, Status};
 
 use super::chosen_nodes;
-use crate::{
-    edge::{
-        every_node::{Absence, call_nodes},
-        forward::{THIS_NODE_ONLY, is_set},
-        methods::{EveryNode, ForwardedRequest},
-    },
-    nodes::Nodes,
-};
+use crate::nodes::Nodes;
 
 /// The keys of an encrypted data directory. Callers may drop the futures. No text contains a key.
 #[tonic::async_trait]

@@ -2,11 +2,11 @@
 
 use tombolo_control::Control;
 use tombolo_core::{NodeId, ShardId};
+use tombolo_edge::gateway::Gateway;
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Damage, Role, Shard, Shards};
 
 use super::numbers;
-use crate::edge::gateway::Gateway;
 
 /// Describes this node's replica of a shard, or else what its leader has reported. A replica that is
 /// still being copied, or has moved away, does not know the members.

@@ -10,12 +10,13 @@ use tombolo_core::{
     allocator::NodeStatus,
     split::{ShardTree, SplitDecision},
 };
+use tombolo_edge::reason::Reason;
 use tombolo_health::show::list;
 use tombolo_proto::v1 as pb;
 use tombolo_shard::Shards;
 use tonic::Status;
 
-use crate::{api::policy_status::unfinished_changes, edge::reason::Reason, nodes::Nodes};
+use crate::{api::policy_status::unfinished_changes, nodes::Nodes};
 
 /// Runs on the leader of the catalog's shard.
 pub(super) async fn decide(

@@ -22,6 +22,15 @@ use tombolo_core::{
     record::Sibling,
     split::ShardMap,
 };
+use tombolo_edge::{
+    ask::{Question, ask_all_shards, ask_shard, unreadable},
+    convert::{
+        decode_page_size, decode_text_token, encode_text_token, encode_version,
+        encode_without_value, hash_parts,
+    },
+    gateway::{CallOptions, Gateway},
+    pages::PageRoom,
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{
     Shard, ShardError,
@@ -34,15 +43,6 @@ use self::cursor::{Cursor, Position};
 pub(crate) use self::gaps::LateGaps;
 use super::{ConflictApi, ENTRIES_READ_MAX, Unreachable};
 use crate::api::watch::encode_element;
-use crate::edge::{
-    ask::{Question, ask_all_shards, ask_shard, unreadable},
-    convert::{
-        decode_page_size, decode_text_token, encode_text_token, encode_version,
-        encode_without_value, hash_parts,
-    },
-    gateway::{CallOptions, Gateway},
-    pages::PageRoom,
-};
 use crate::values::ledger::prepare_list;
 
 /// The work for one page.

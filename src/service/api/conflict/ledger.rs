@@ -11,6 +11,16 @@ use tombolo_core::{
     element,
     ledger::{LedgerHead, LedgerPosition},
 };
+use tombolo_edge::{
+    ask::{Question, ask_all_shards, unreadable},
+    convert::{
+        decode_page_size, decode_region, decode_text_token, encode_text_token, hash_parts,
+        timestamp, timestamp_ms,
+    },
+    gateway::{CallOptions, Gateway},
+    pages::PageRoom,
+    reason::Reason,
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Shard, ShardError};
 use tombolo_tasks::blocking;
@@ -20,19 +30,7 @@ use super::{
     ConflictApi, ENTRIES_READ_MAX, Page, Unreachable, encode_conflict, removed::removed_time,
     review,
 };
-use crate::{
-    edge::{
-        ask::{Question, ask_all_shards, unreadable},
-        convert::{
-            decode_page_size, decode_region, decode_text_token, encode_text_token, hash_parts,
-            timestamp, timestamp_ms,
-        },
-        gateway::{CallOptions, Gateway},
-        pages::PageRoom,
-        reason::Reason,
-    },
-    values::ledger::prepare_list,
-};
+use crate::values::ledger::prepare_list;
 
 /// Reads the matching entries before a position.
 #[derive(Clone, prost::Message)]

@@ -5,24 +5,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{HybridTime, NamespaceId};
+use tombolo_edge::{
+    ask::{Question, ask_all_shards, ask_leaves, unreadable},
+    convert::{decode_page_size, decode_text_token, encode_text_token, hash_parts, timestamp},
+    gateway::{CallOptions, Gateway},
+    pages::PageRoom,
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Shard, ShardError};
 use tombolo_tasks::blocking;
 use tonic::Status;
 
 use super::{ConflictApi, ENTRIES_READ_MAX, Page, Unreachable};
-use crate::{
-    edge::{
-        ask::{Question, ask_all_shards, ask_leaves, unreadable},
-        convert::{decode_page_size, decode_text_token, encode_text_token, hash_parts, timestamp},
-        gateway::{CallOptions, Gateway},
-        pages::PageRoom,
-    },
-    values::{
-        Scope, Values,
-        ledger::{prepare_list, refresh_shard},
-        merge::ReadMerger,
-    },
+use crate::values::{
+    Scope, Values,
+    ledger::{prepare_list, refresh_shard},
+    merge::ReadMerger,
 };
 
 /// Reads the positions of open conflicts.
@@ -281,7 +279,7 @@ mod tests {
     use tombolo_core::token::TokenKey;
 
     use super::*;
-    use crate::edge::reason::Reason;
+    use tombolo_edge::reason::Reason;
 
     #[test]
     fn a_page_token_is_valid_only_for_its_request() {

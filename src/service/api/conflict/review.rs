@@ -1,14 +1,12 @@
 //! `ReviewConflict`, and the filter for reviewed entries.
 
 use tombolo_core::{access::Verb, element, ledger::ReviewOutcome};
+use tombolo_edge::{gateway::CallOptions, reason::Reason};
 use tombolo_proto::v1 as pb;
 use tonic::Status;
 
 use super::{ConflictApi, encode_conflict};
-use crate::{
-    edge::{gateway::CallOptions, reason::Reason},
-    values::ledger::Found,
-};
+use crate::values::ledger::Found;
 
 impl ConflictApi {
     pub(super) async fn review(

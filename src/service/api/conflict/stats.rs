@@ -5,20 +5,18 @@ use std::collections::BTreeMap;
 use futures::future::join_all;
 use tokio::time::Instant;
 use tombolo_core::{HybridTime, NamespaceId, RegionId, access::Verb, catalog::Namespace};
+use tombolo_edge::{
+    ask::{Question, ask_leaves},
+    convert::timestamp,
+    gateway::{CallOptions, Gateway},
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Shard, ShardError};
 use tombolo_tasks::blocking;
 use tonic::Status;
 
 use super::{ConflictApi, Unreachable, encode_cause, removed::removed_time};
-use crate::{
-    edge::{
-        ask::{Question, ask_leaves},
-        convert::timestamp,
-        gateway::{CallOptions, Gateway},
-    },
-    values::ledger::prepare_list,
-};
+use crate::values::ledger::prepare_list;
 
 /// Counts the entries of the ledger, in one namespace or in all those of users.
 #[derive(Clone, prost::Message)]

@@ -15,6 +15,15 @@ use tombolo_core::{
     key::{BATCH_OPERATIONS_MAX, check_key},
     token::SessionToken,
 };
+use tombolo_edge::{
+    access::Allowed,
+    ask::unreadable,
+    forward::send_counted,
+    gateway::{CallOptions, forwarded_metadata, with_metadata},
+    memory::{ReadMemory, Reserved},
+    reason::Reason,
+    status::{batch_too_large, key_error_status},
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Shard, catalog::Node};
 use tombolo_trace::Stage;
@@ -25,15 +34,6 @@ use super::{
     read::{TypedRead, route_of, with_size},
 };
 use crate::{
-    edge::{
-        access::Allowed,
-        ask::unreadable,
-        forward::send_counted,
-        gateway::{CallOptions, forwarded_metadata, with_metadata},
-        memory::{ReadMemory, Reserved},
-        reason::Reason,
-        status::{batch_too_large, key_error_status},
-    },
     holders::home::ReadKeys,
     values::{
         Scope,

@@ -8,6 +8,15 @@ use futures::{
     stream::BoxStream,
 };
 use prost::Message as _;
+use tombolo_edge::{
+    access::Caller,
+    advice::{Failed, advised},
+    audit::Origin,
+    memory::admit_write,
+    reason::Reason,
+    reply_limit::ReplyLimit,
+    trace::outcome,
+};
 use tombolo_memory::Reservation;
 use tombolo_net::ServeLimits;
 use tombolo_proto::v1::{
@@ -17,15 +26,6 @@ use tombolo_trace::{Parent, Tracer};
 use tonic::{Status, Streaming};
 
 use super::KvApi;
-use crate::edge::{
-    access::Caller,
-    advice::{Failed, advised},
-    audit::Origin,
-    memory::admit_write,
-    reason::Reason,
-    reply_limit::ReplyLimit,
-    trace::outcome,
-};
 
 const LIMITS: ServeLimits = ServeLimits { calls: 4096, frame_bytes: 256 << 10 };
 /// After the node has begun to stop, requests are still read for this time, to refuse them with a

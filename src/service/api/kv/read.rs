@@ -11,21 +11,21 @@ use tombolo_core::{
     key::check_key,
     token::{SessionToken, encode_page},
 };
+use tombolo_edge::{
+    access::Allowed,
+    convert::encode_revision,
+    gateway::CallOptions,
+    hosts::Route,
+    memory::{ReadMemory, Reserved, record_bytes},
+    reply_limit::omit_value,
+    status::key_error_status,
+};
 use tombolo_proto::v1::{self as pb, read_consistency::Level};
 use tombolo_shard::Shard;
 use tonic::Status;
 
 use super::KvApi;
 use crate::{
-    edge::{
-        access::Allowed,
-        convert::encode_revision,
-        gateway::CallOptions,
-        hosts::Route,
-        memory::{ReadMemory, Reserved, record_bytes},
-        reply_limit::omit_value,
-        status::key_error_status,
-    },
     holders::home::ReadKeys,
     values::{
         Scope,

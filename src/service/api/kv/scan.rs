@@ -29,6 +29,14 @@ use tombolo_core::{
     element::{self, Element},
     token::{SessionToken, TokenKey, encode_page},
 };
+use tombolo_edge::{
+    access::Allowed,
+    convert::{decode_page_token, hash_parts, key_after, key_range},
+    gateway::Gateway,
+    memory::{Reserved, record_bytes},
+    metrics::Metrics,
+    reason::Reason,
+};
 use tombolo_memory::Reservation;
 use tombolo_proto::v1 as pb;
 use tombolo_shard::end_of_prefix;
@@ -36,19 +44,9 @@ use tombolo_storage::{ScanPage, ScanRange};
 use tonic::Status;
 
 use self::{local::PageLimits, snapshots::ScanSnapshots};
-use crate::{
-    edge::{
-        access::Allowed,
-        convert::{decode_page_token, hash_parts, key_after, key_range},
-        gateway::Gateway,
-        memory::{Reserved, record_bytes},
-        reason::Reason,
-    },
-    metrics::Metrics,
-    values::{
-        Scope,
-        typed::{BoundedAssembly, ELEMENTS_DEFAULT},
-    },
+use crate::values::{
+    Scope,
+    typed::{BoundedAssembly, ELEMENTS_DEFAULT},
 };
 
 /// Most bytes that one scan buffers, over all shards.

@@ -10,6 +10,11 @@ use futures::future::join_all;
 use tokio::time::Instant;
 use tombolo_control::{HistoryCursor, HistoryEntry, PolicyOutcome};
 use tombolo_core::{NamespaceId, access::Verb, policy::AttachmentId};
+use tombolo_edge::{
+    access::KEYS,
+    gateway::{CallOptions, Gateway},
+    reason::Reason,
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::Consistency;
 use tonic::Status;
@@ -19,14 +24,7 @@ use super::{
     policy::invalid,
     trials::{self, Setting},
 };
-use crate::{
-    edge::{
-        access::KEYS,
-        gateway::{CallOptions, Gateway},
-        reason::Reason,
-    },
-    values::{Values, merge},
-};
+use crate::values::{Values, merge};
 
 /// `GetAttachment` searches this many of the newest versions.
 const VERSIONS_MAX: usize = 1000;

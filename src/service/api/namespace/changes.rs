@@ -11,16 +11,16 @@ use tombolo_core::{
     level,
     policy::{Author, Consent, NamespacePolicy, Wanted},
 };
-use tombolo_proto::v1 as pb;
-use tonic::Status;
-
-use super::{NamespaceApi, attachments::Files, check_name, plan, policy, wait_visible};
-use crate::edge::{
+use tombolo_edge::{
     access::Caller,
     audit::note_namespace,
     convert::{decode_region, decode_request_id},
     gateway::CallOptions,
 };
+use tombolo_proto::v1 as pb;
+use tonic::Status;
+
+use super::{NamespaceApi, attachments::Files, check_name, plan, policy, wait_visible};
 
 /// The reason an update fails.
 enum UpdateError {

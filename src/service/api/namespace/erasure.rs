@@ -1,15 +1,13 @@
 //! `GetNamespaceStatus` for a deleted namespace: each node's proof of erasure.
 
 use tombolo_core::catalog::Region;
+use tombolo_edge::{convert::timestamp, gateway::CallOptions, reason::Reason};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::catalog::{DeletedNamespace, Topology};
 use tonic::Status;
 
 use super::NamespaceApi;
-use crate::{
-    api::policy_status::{OUT_OF_REACH, awaited_node, node_erasures},
-    edge::{convert::timestamp, gateway::CallOptions, reason::Reason},
-};
+use crate::api::policy_status::{OUT_OF_REACH, awaited_node, node_erasures};
 
 impl NamespaceApi {
     /// The status of the last deleted namespace with a name, or with `#` and a number. `error` is that of

@@ -6,15 +6,15 @@ use tombolo_core::{
     NamespaceId,
     policy::{EpochKind, Wanted},
 };
+use tombolo_edge::{
+    convert::{decode_page_size, decode_text_token, encode_text_token, timestamp},
+    gateway::Gateway,
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::catalog::Topology;
 use tonic::Status;
 
 use super::{encode_hold, policy};
-use crate::edge::{
-    convert::{decode_page_size, decode_text_token, encode_text_token, timestamp},
-    gateway::Gateway,
-};
 
 /// With the largest policies, the response stays below 4 MiB.
 const PAGE_SIZE_MAX: usize = 100;

@@ -10,16 +10,14 @@ use tombolo_core::{
     policy::{OnIsolation, Retention, Settings, Wanted},
     split::{ShardMap, ShardTree, WriteRange, WriteSet},
 };
+use tombolo_edge::convert::region_names;
 use tombolo_proto::{
     internal::v1::{DescribeResponse, DescribedSize},
     v1 as pb,
 };
 use tombolo_shard::catalog::Topology;
 
-use crate::{
-    edge::convert::region_names,
-    holders::{RegionCalls, describe},
-};
+use crate::holders::{RegionCalls, describe};
 
 /// The answers of the regions that responded.
 type Described = BTreeMap<RegionId, DescribeResponse>;

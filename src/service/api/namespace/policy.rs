@@ -11,15 +11,15 @@ use tombolo_core::{
         Priority, Retention, Schedule, Settings, Wanted,
     },
 };
+use tombolo_edge::{
+    convert::{decode_duration, decode_region, region_names},
+    reason::Reason,
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::catalog::Topology;
 use tonic::Status;
 
 use super::{attachments, decode_hold, decode_rule, encode_hold};
-use crate::edge::{
-    convert::{decode_duration, decode_region, region_names},
-    reason::Reason,
-};
 
 pub(super) fn invalid(text: impl Into<String>) -> Status {
     Reason::PolicyInvalid.status(text, &[])

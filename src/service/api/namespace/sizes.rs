@@ -3,13 +3,11 @@
 use std::collections::BTreeMap;
 
 use tombolo_core::{ShardId, access::Verb, catalog::Namespace, split::ShardMap};
+use tombolo_edge::{gateway::Gateway, reason::Reason};
 use tombolo_proto::v1 as pb;
 use tonic::{Request, Status};
 
-use crate::{
-    api::region::PEER_TIMEOUT,
-    edge::{gateway::Gateway, reason::Reason},
-};
+use crate::api::region::PEER_TIMEOUT;
 
 /// With the most shards, the response stays below 4 MiB.
 const NAMES_MAX: usize = 64;

@@ -8,11 +8,11 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use tombolo_edge::convert::to_millis;
 use tombolo_health::{Code, is_warning, show::counted};
 use tombolo_proto::{internal::v1 as internal, v1 as pb};
 
 use super::{summary::Summary, timestamp};
-use crate::edge::convert::to_millis;
 
 /// Older reports are shown, but not used.
 pub(super) const REPORT_LIFETIME: Duration = Duration::from_secs(5);

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
 use tombolo_core::RegionId;
+use tombolo_edge::forward::RESPONSE_BYTES_MAX;
 use tombolo_proto::{
     internal::v1::{
         self as internal, region_summary_service_client::RegionSummaryServiceClient,
@@ -31,7 +32,6 @@ use super::{
     refresh::{Refresh, Run},
     summary::Summary,
 };
-use crate::edge::forward::RESPONSE_BYTES_MAX;
 
 /// Callers within this time share the result of a call.
 const MAX_AGE: Duration = Duration::from_millis(400);

@@ -9,6 +9,7 @@ use std::{
 
 use prost::Message as _;
 use tombolo_core::{MemberState, NamespaceId, policy::AttachmentId};
+use tombolo_edge::convert::to_millis;
 use tombolo_proto::{
     internal::v1::{self as internal, node_summary_service_server::NodeSummaryService},
     v1 as pb,
@@ -17,7 +18,6 @@ use tombolo_shard::{Shard, ShardError, catalog::Region};
 use tonic::{Request, Response, Status};
 
 use super::{Overview, OverviewApi, Purpose};
-use crate::edge::convert::to_millis;
 
 /// All nodes ask at the same time for a sample, and share one reading.
 const MAX_AGE: Duration = Duration::from_millis(100);

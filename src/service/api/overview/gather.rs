@@ -5,6 +5,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use prost::Message as _;
 use tokio::time::Instant;
 use tombolo_core::NodeId;
+use tombolo_edge::{
+    access::Caller, every_node::call_nodes, forward::RESPONSE_BYTES_MAX, reason::Reason,
+};
 use tombolo_health::forget_lost_leaders;
 use tombolo_proto::{
     internal::v1::{self as internal, node_summary_service_client::NodeSummaryServiceClient},
@@ -14,10 +17,7 @@ use tombolo_shard::catalog::Node;
 use tonic::{Code, Status};
 
 use super::{Overview, Purpose, figures::merge_namespaces, refresh::Run};
-use crate::{
-    api::region::link::merge_links,
-    edge::{access::Caller, every_node::call_nodes, forward::RESPONSE_BYTES_MAX, reason::Reason},
-};
+use crate::api::region::link::merge_links;
 
 /// Callers within this time share the figures.
 const MAX_AGE: Duration = Duration::from_millis(400);

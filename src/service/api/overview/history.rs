@@ -12,10 +12,10 @@ use std::{
 };
 
 use prost::Message as _;
+use tombolo_edge::convert::to_millis;
 use tombolo_proto::{internal::v1 as internal, v1 as pb};
 
 use super::{Overview, Parts, Purpose, gather::Gathered, summary::writes_at_risk, timestamp};
-use crate::edge::convert::to_millis;
 
 pub(crate) const SAMPLE_SECONDS: u32 = 5;
 const SAMPLE_MS: u64 = SAMPLE_SECONDS as u64 * 1000;

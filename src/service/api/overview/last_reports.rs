@@ -13,11 +13,11 @@ use std::{
 use prost::Message as _;
 use tokio::time::Instant;
 use tombolo_core::RegionId;
+use tombolo_edge::convert::to_millis;
 use tombolo_encryption::{SmallFile, SmallFiles};
 use tombolo_proto::internal::v1 as internal;
 
 use super::{Overview, RESPONSE_TIME, assemble::REPORT_LIFETIME, exchange::Contact};
-use crate::edge::convert::to_millis;
 
 const FILE: SmallFile = SmallFile::LastReports;
 /// The time between two fetches doubles from the first value to the second.

@@ -4,11 +4,11 @@ use std::{fmt::Write as _, time::SystemTime};
 
 use tombolo_control::{Control, ShardSplit, SplitPhase};
 use tombolo_core::ShardId;
+use tombolo_edge::convert::to_millis;
 use tombolo_proto::v1 as pb;
 
 use super::Overview;
 use crate::api::cluster::split::{nodes_without_room, room_for};
-use crate::edge::convert::to_millis;
 
 impl Overview {
     /// The progress of this region.

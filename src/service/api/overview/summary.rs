@@ -6,6 +6,7 @@ use std::{
 };
 
 use tombolo_core::NodeId;
+use tombolo_edge::convert::{to_millis, to_u32};
 use tombolo_health::{
     Code, Facts, PlacementFacts, escalate, lacks_leader, stalled_split, stuck_commits,
 };
@@ -13,7 +14,6 @@ use tombolo_proto::{internal::v1 as internal, v1 as pb};
 use tombolo_shard::catalog::Region;
 
 use super::{Overview, Parts, exchange::Contact, gather::Gathered, split, timestamp};
-use crate::edge::convert::{to_millis, to_u32};
 
 /// How long the links of a shard may take to reconnect when its leader changes.
 const RECONNECT_TIME: Duration = Duration::from_secs(2);

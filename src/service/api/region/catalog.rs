@@ -11,16 +11,16 @@ use tombolo_core::{
     level::CATALOG_MOVES,
     members::{Decision, DecisionError},
 };
+use tombolo_edge::{
+    gateway::CallOptions,
+    reason::Reason,
+    status::{catalog_error_status, region_not_found},
+};
 use tombolo_proto::v1 as pb;
 use tombolo_replication::LinkPhase;
 use tonic::Status;
 
 use super::RegionApi;
-use crate::edge::{
-    gateway::CallOptions,
-    reason::Reason,
-    status::{catalog_error_status, region_not_found},
-};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Longer than links take to connect.

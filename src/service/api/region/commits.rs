@@ -12,24 +12,22 @@ use tombolo_core::{
     HybridTime, NamespaceId, ShardId, access::Verb, command::RequestResult, element::user_key,
     level, policy::Stage,
 };
+use tombolo_edge::{
+    ask::{Question, ask_all_shards},
+    convert::{decode_region, decode_request_id, timestamp},
+    gateway::{CallOptions, Gateway, halfway_to},
+    hosts::Route,
+    reason::Reason,
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{AppliedPart, Shard, ShardError};
 use tombolo_tasks::blocking;
 use tonic::Status;
 
 use super::{RegionApi, repair::row_limit};
-use crate::{
-    edge::{
-        ask::{Question, ask_all_shards},
-        convert::{decode_region, decode_request_id, timestamp},
-        gateway::{CallOptions, Gateway, halfway_to},
-        hosts::Route,
-        reason::Reason,
-    },
-    holders::{
-        RegionCalls,
-        commits::{ConfirmParts, Survey, is_own_commit, read_latest},
-    },
+use crate::holders::{
+    RegionCalls,
+    commits::{ConfirmParts, Survey, is_own_commit, read_latest},
 };
 
 /// A list ends with the commit that exceeds this size.

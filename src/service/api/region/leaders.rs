@@ -8,18 +8,18 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::Instant;
 use tombolo_core::{NamespaceId, ShardId};
-use tombolo_proto::v1 as pb;
-use tombolo_shard::{Consistency, Shard};
-use tonic::{Request, Status};
-
-use super::{PEER_TIMEOUT, RegionApi};
-use crate::edge::{
+use tombolo_edge::{
     ask::{Question, ask_all_shards},
     forward::{THIS_NODE_ONLY, is_set},
     gateway::{Gateway, halfway_to},
     hosts::Route,
     methods::{EveryNode, ForwardedRequest},
 };
+use tombolo_proto::v1 as pb;
+use tombolo_shard::{Consistency, Shard};
+use tonic::{Request, Status};
+
+use super::{PEER_TIMEOUT, RegionApi};
 
 const ATTEMPTS: usize = 3;
 

@@ -9,13 +9,13 @@ use std::{
 
 use tokio::time::{Instant, timeout_at};
 use tombolo_core::{RegionId, command::LinkSetting};
+use tombolo_edge::methods::{ForwardedRequest, Leader};
 use tombolo_proto::v1 as pb;
 use tombolo_replication::{LinkKey, LinkPhase, LinkStatus, lag_of};
 use tombolo_shard::ShardError;
 use tonic::{Request, Response, Status};
 
 use super::{PEER_TIMEOUT, RegionApi};
-use crate::edge::methods::{ForwardedRequest, Leader};
 
 impl RegionApi {
     /// The links of all nodes of the region, or of this one if another node sent the request.

@@ -6,18 +6,18 @@
 
 use bytes::Bytes;
 use tombolo_core::{Content, MemberState, NamespaceId, Rule, element::user_key, members::Decision};
+use tombolo_edge::{
+    convert::{decode_dot, encode_dot},
+    gateway::CallOptions,
+    reason::Reason,
+    status::catalog_error_status,
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::ShardError;
 use tombolo_tasks::blocking;
 use tonic::Status;
 
 use super::{RegionApi, is_requested, repair::row_limit};
-use crate::edge::{
-    convert::{decode_dot, encode_dot},
-    gateway::CallOptions,
-    reason::Reason,
-    status::catalog_error_status,
-};
 
 /// A node lists no more reviews when they have this many bytes.
 const REVIEW_BYTES_MAX: usize = 512 << 10;

@@ -8,6 +8,11 @@ use tokio::time::Instant;
 use tombolo_core::{
     NamespaceId, RegionId, access::Verb, catalog::Namespace, integrity::IntegrityChange,
 };
+use tombolo_edge::{
+    convert::{encode_dot, to_u32},
+    gateway::CallOptions,
+    reason::Reason,
+};
 use tombolo_proto::v1 as pb;
 use tombolo_replication::{DifferenceCause, KeyDifference};
 use tombolo_shard::{AtRisk, Consistency, Shard, ShardError};
@@ -16,11 +21,6 @@ use tombolo_tasks::blocking;
 use tonic::Status;
 
 use super::RegionApi;
-use crate::edge::{
-    convert::{encode_dot, to_u32},
-    gateway::CallOptions,
-    reason::Reason,
-};
 
 /// The number of rows to return: 100 by default, and at most 10,000.
 pub(crate) fn row_limit(limit: u32) -> usize {

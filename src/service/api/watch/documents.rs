@@ -12,6 +12,7 @@ use tombolo_core::{
     document::{Nodes, is_root},
     element::{self, Element},
 };
+use tombolo_edge::reason::Reason;
 use tombolo_proto::v1::{self as pb, watch_event::Body};
 use tombolo_shard::{Event, FeedBatch, Previous};
 
@@ -19,10 +20,7 @@ use super::{
     EndReason, Watcher,
     encode::{encode_change, encode_reset},
 };
-use crate::{
-    edge::reason::Reason,
-    values::{Scope, documents::is_implied},
-};
+use crate::values::{Scope, documents::is_implied};
 
 /// The events of the next response.
 struct Pending {

@@ -9,13 +9,11 @@ use tombolo_core::{
     ledger::LedgerId,
     record::Sibling,
 };
+use tombolo_edge::convert::{encode_dot, encode_version, timestamp};
 use tombolo_proto::v1::{self as pb, watch_event::Body};
 use tombolo_shard::{Event, FeedBatch, Previous, catalog::Topology};
 
-use crate::{
-    edge::convert::{encode_dot, encode_version, timestamp},
-    values::Scope,
-};
+use crate::values::Scope;
 
 /// Encodes a batch of one shard.
 pub(super) struct Encoder<'a> {

@@ -20,15 +20,13 @@ use tokio::{
 };
 use tokio_stream::StreamMap;
 use tombolo_core::{NamespaceId, NodeId, ShardId};
+use tombolo_edge::{forward::RESPONSE_BYTES_MAX, hosts::Route};
 use tombolo_proto::internal::v1::{self as pb, head_service_client::HeadServiceClient};
 use tombolo_shard::{FeedHead, WatchHub};
 use tonic::Status;
 
 use super::Shared;
-use crate::{
-    api::wire::unpack,
-    edge::{forward::RESPONSE_BYTES_MAX, hosts::Route},
-};
+use crate::api::wire::unpack;
 
 /// How often hosts are chosen for the shards that have none.
 const PLAN_INTERVAL: Duration = Duration::from_millis(500);

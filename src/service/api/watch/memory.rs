@@ -1,10 +1,10 @@
 //! Reads a watcher's batches within the memory for replies.
 
 use tombolo_core::Rule;
+use tombolo_edge::memory::{Reserved, record_bytes, sibling_bytes};
 use tombolo_shard::{FeedBatch, Previous};
 
 use super::{EndReason, Watcher, source::Read};
-use crate::edge::memory::{Reserved, record_bytes, sibling_bytes};
 
 impl Watcher {
     /// Reads the next batch of a shard. One without room is dropped, and read again later.

@@ -6,15 +6,13 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{NamespaceId, Record, element, feed::Feed};
+use tombolo_edge::{ask::Question, gateway::Gateway, memory::record_bytes};
 use tombolo_shard::{Consistency, FeedHead, FeedRequest, Shard, ShardError};
 use tombolo_storage::ScanRange;
 use tombolo_tasks::blocking;
 use tonic::Status;
 
-use crate::{
-    api::wire::{pack, unpack},
-    edge::{ask::Question, gateway::Gateway, memory::record_bytes},
-};
+use crate::api::wire::{pack, unpack};
 
 /// The size of an answer for which a watcher need not have reserved memory. Enough for a usual batch.
 pub(super) const ANSWER_BYTES: usize = 256 << 10;

@@ -13,17 +13,16 @@ use tombolo_core::{
     split::RangeShards,
     token::ResumeToken,
 };
-use tombolo_proto::v1 as pb;
-use tombolo_shard::FeedRequest;
-use tonic::Status;
-
-use crate::edge::{
+use tombolo_edge::{
     access::Allowed,
     convert::{decode_duration, decode_region, key_range},
     gateway::Gateway,
     reason::Reason,
     status::token_error_status,
 };
+use tombolo_proto::v1 as pb;
+use tombolo_shard::FeedRequest;
+use tonic::Status;
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 const CHECKPOINT_INTERVAL_MIN: Duration = Duration::from_millis(100);

@@ -13,6 +13,11 @@ use tombolo_core::{
     feed::{Cursor, Feed, ShardCursor},
     split::RangeShards,
 };
+use tombolo_edge::{
+    ask::{Question, ask_shard, ask_shards},
+    gateway::Gateway,
+    hosts::is_for_another_host,
+};
 use tombolo_shard::{FeedBatch, FeedHead, Shard, WatchHub};
 use tombolo_tasks::blocking;
 use tonic::Status;
@@ -23,11 +28,6 @@ use super::{
 };
 use crate::{
     api::wire::{pack, unpack},
-    edge::{
-        ask::{Question, ask_shard, ask_shards},
-        gateway::Gateway,
-        hosts::is_for_another_host,
-    },
     values::documents::read_nodes,
 };
 

@@ -11,12 +11,12 @@ use tombolo_core::{
     level::CONTINUED_FEEDS,
     split::ShardMap,
 };
+use tombolo_edge::{gateway::Gateway, reason::Reason};
 use tombolo_proto::v1::{self as pb, watch_event::Body};
 use tombolo_shard::FeedBatch;
 use tonic::Status;
 
 use super::{EndReason, Watcher, encode::encode_reset};
-use crate::edge::{gateway::Gateway, reason::Reason};
 
 /// Fails if a token would wait forever, because the cluster was restored with fewer shards. In any other
 /// cluster, the region may just not have heard of the split.

@@ -10,11 +10,11 @@ use tombolo_core::{
 use tonic::Status;
 
 use super::{Access, Caller};
-use crate::edge::{reason::Reason, status::quoted};
+use crate::{reason::Reason, status::quoted};
 
 /// A namespace that a caller may use, at least for some keys. Handlers must check the keys.
 #[derive(Clone, Debug)]
-pub(crate) struct Allowed {
+pub struct Allowed {
     namespace: Arc<Namespace>,
     caller: Caller,
 }
@@ -29,23 +29,19 @@ impl Deref for Allowed {
 
 impl Allowed {
     /// `None` unless the caller has a grant in the namespace for one of the verbs.
-    pub(in crate::edge) fn new(
-        namespace: &Arc<Namespace>,
-        verbs: &[Verb],
-        caller: &Caller,
-    ) -> Option<Self> {
+    pub fn new(namespace: &Arc<Namespace>, verbs: &[Verb], caller: &Caller) -> Option<Self> {
         let is_allowed = caller.has_in(verbs, namespace.id);
         is_allowed.then(|| Self { namespace: Arc::clone(namespace), caller: caller.clone() })
     }
 
     /// How long a stream must wait before it sends more, if the caller exceeds its rate of bytes.
-    pub(crate) fn pause(&self) -> Option<Duration> {
+    pub fn pause(&self) -> Option<Duration> {
         self.caller.usage()?.pause()
     }
 
     /// Checks that the caller may read or write a key. It must be the user's key, not that of an
     /// element.
-    pub(crate) fn check_key(&self, verb: Verb, key: &[u8]) -> Result<(), Status> {
+    pub fn check_key(&self, verb: Verb, key: &[u8]) -> Result<(), Status> {
         if !self.allows(verb, key) {
             return Err(self.denied(verb, key));
         }
@@ -55,18 +51,13 @@ impl Allowed {
     }
 
     /// Whether the caller may read or write a key.
-    pub(crate) fn allows(&self, verb: Verb, key: &[u8]) -> bool {
+    pub fn allows(&self, verb: Verb, key: &[u8]) -> bool {
         let allows = |grants: &Arc<Grants>| grants.for_key(verb, self.namespace.id, key).is_some();
         self.caller.grants().is_none_or(allows)
     }
 
     /// Checks that the caller may read or write all keys from `start` up to but excluding `end`.
-    pub(crate) fn check_range(
-        &self,
-        verb: Verb,
-        start: &[u8],
-        end: Option<&[u8]>,
-    ) -> Result<(), Status> {
+    pub fn check_range(&self, verb: Verb, start: &[u8], end: Option<&[u8]>) -> Result<(), Status> {
         let forbidden =
             |grants: &Arc<Grants>| grants.first_forbidden(verb, self.namespace.id, start, end);
         if let Some(key) = self.caller.grants().and_then(forbidden) {
@@ -91,7 +82,7 @@ impl Allowed {
     }
 
     /// The same namespace, with what the caller may do there now.
-    pub(crate) fn renewed(&self, access: &Access) -> Result<Self, Status> {
+    pub fn renewed(&self, access: &Access) -> Result<Self, Status> {
         Ok(Self { caller: access.renew(&self.caller)?, namespace: Arc::clone(&self.namespace) })
     }
 }

@@ -17,13 +17,11 @@ use super::{
     allowed::Check,
     identity::{CALLER, Identity, unauthenticated},
 };
-use crate::edge::{
-    methods::Needs, reason::Reason, status::namespace_not_found, user_limits::Usage,
-};
+use crate::{methods::Needs, reason::Reason, status::namespace_not_found, user_limits::Usage};
 
 /// Who sent a request, and what it may do. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Caller(
+pub struct Caller(
     /// `None` if access control is off, and the caller is unknown.
     Option<Arc<Identified>>,
 );
@@ -76,39 +74,39 @@ impl Caller {
     }
 
     /// The caller of a request from another region, which must be authenticated.
-    pub(crate) fn other_region() -> Self {
+    pub fn other_region() -> Self {
         Self::new(Identity::Region, None, None)
     }
 
     /// Whether a node of another region has sent the request.
-    pub(crate) fn is_other_region(&self) -> bool {
+    pub fn is_other_region(&self) -> bool {
         self.0.as_ref().is_some_and(|identified| identified.identity == Identity::Region)
     }
 
     /// The name of the user, or of a token's owner.
-    pub(crate) fn user(&self) -> Option<&str> {
+    pub fn user(&self) -> Option<&str> {
         self.0.as_ref()?.identity.user()
     }
 
     /// What the user uses of this node; `None` if the request counts for no user here.
-    pub(crate) fn usage(&self) -> Option<&Arc<Usage>> {
+    pub fn usage(&self) -> Option<&Arc<Usage>> {
         self.0.as_ref()?.usage.as_ref()
     }
 
     /// Counts the operations of a batch. The first one has counted as the request.
-    pub(crate) fn count_batch(&self, operations: usize) {
+    pub fn count_batch(&self, operations: usize) {
         if let Some(usage) = self.usage() {
             usage.count_operations(operations.saturating_sub(1));
         }
     }
 
     /// Whether this is a user with a certificate. A token may do less than its owner.
-    pub(crate) fn is_user(&self, name: &str) -> bool {
+    pub fn is_user(&self, name: &str) -> bool {
         matches!(self.identity(), Some(Identity::User(user) | Identity::Admin(user)) if user == name)
     }
 
     /// Everything that the caller may do; `None` if it may do everything.
-    pub(crate) fn grants(&self) -> Option<&Arc<Grants>> {
+    pub fn grants(&self) -> Option<&Arc<Grants>> {
         self.0.as_ref()?.grants.as_ref()
     }
 
@@ -126,7 +124,7 @@ impl Caller {
     }
 
     /// Describes the caller in errors.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         match self.identity() {
             None | Some(Identity::Unknown) => "a caller without a certificate or token".to_owned(),
             Some(Identity::User(name) | Identity::Admin(name)) => format!("user `{name}`"),
@@ -144,12 +142,12 @@ impl Caller {
     }
 
     /// Names the caller in a write that is forwarded to its home.
-    pub(crate) fn for_other_region(&self) -> String {
+    pub fn for_other_region(&self) -> String {
         self.0.as_ref().map(|identified| identified.identity.to_string()).unwrap_or_default()
     }
 
     /// Checks that the caller may use the verb in the whole cluster.
-    pub(crate) fn check(&self, verb: Verb) -> Result<(), Status> {
+    pub fn check(&self, verb: Verb) -> Result<(), Status> {
         if self.grants().is_some_and(|grants| grants.for_cluster(verb).is_none()) {
             return Err(self.denied(verb.name()));
         }
@@ -158,7 +156,7 @@ impl Caller {
     }
 
     /// Checks that the caller may use a method, at least for some keys.
-    pub(crate) fn check_needs(&self, needs: Needs) -> Result<(), Status> {
+    pub fn check_needs(&self, needs: Needs) -> Result<(), Status> {
         let Some(identified) = &self.0 else { return Ok(()) };
         let verbs = match needs {
             Needs::Nothing => return Ok(()),
@@ -184,7 +182,7 @@ impl Caller {
     }
 
     /// Whether the caller has a grant in a namespace for one of the verbs.
-    pub(crate) fn has_in(&self, verbs: &[Verb], namespace: NamespaceId) -> bool {
+    pub fn has_in(&self, verbs: &[Verb], namespace: NamespaceId) -> bool {
         let has = |grants: &Arc<Grants>| verbs.iter().any(|verb| grants.has_in(*verb, namespace));
         self.grants().is_none_or(has)
     }
@@ -210,12 +208,7 @@ impl Caller {
 
     /// The refusal of a namespace that does not exist, or that the caller may not use. Which of both is
     /// the case is only told to callers who may know all namespaces.
-    pub(in crate::edge) fn refuse_namespace(
-        &self,
-        name: &str,
-        exists: bool,
-        verbs: &[Verb],
-    ) -> Status {
+    pub(crate) fn refuse_namespace(&self, name: &str, exists: bool, verbs: &[Verb]) -> Status {
         if self.knows_all_namespaces() && !exists {
             return namespace_not_found(name);
         }

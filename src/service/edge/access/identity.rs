@@ -10,7 +10,7 @@ use tonic::{
 };
 
 use super::Control;
-use crate::edge::{reason::Reason, status::shard_error_status};
+use crate::{reason::Reason, status::shard_error_status};
 
 /// Metadata of a forwarded request: its caller. Only nodes of this region are believed.
 pub(super) const CALLER: &str = "x-tombolo-caller";

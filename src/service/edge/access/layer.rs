@@ -15,7 +15,7 @@ use tonic::{
 use tower::{Layer, Service};
 
 use super::{Access, Caller};
-use crate::edge::{
+use crate::{
     audit::{Auditor, Origin},
     methods::{Method, Needs, is_stream},
     reason::Reason,
@@ -24,11 +24,11 @@ use crate::edge::{
 
 /// Adds [`Access`] to a gRPC server, before its audit log and admission control.
 #[derive(Clone)]
-pub(crate) struct AccessLayer {
-    pub(crate) access: Arc<Access>,
-    pub(crate) auditor: Arc<Auditor>,
+pub struct AccessLayer {
+    pub access: Arc<Access>,
+    pub auditor: Arc<Auditor>,
     /// Each call clones the layer, and cloning the tasks themselves would take a lock.
-    pub(crate) tasks: Arc<tombolo_tasks::Tasks>,
+    pub tasks: Arc<tombolo_tasks::Tasks>,
 }
 
 impl<S> Layer<S> for AccessLayer {
@@ -41,7 +41,7 @@ impl<S> Layer<S> for AccessLayer {
 
 /// A gRPC service behind [`Access`].
 #[derive(Clone)]
-pub(crate) struct AccessService<S> {
+pub struct AccessService<S> {
     layer: AccessLayer,
     inner: S,
 }

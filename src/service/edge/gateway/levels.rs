@@ -4,7 +4,7 @@ use tokio::time::Instant;
 use tombolo_core::level::of_region;
 use tonic::Status;
 
-use crate::edge::{gateway::Gateway, reason::Reason};
+use crate::{gateway::Gateway, reason::Reason};
 
 impl Gateway {
     /// Fails unless all regions have the release level with this code. `what` names the feature that

@@ -7,7 +7,7 @@ use tombolo_core::{NamespaceId, access::Verb, catalog::Namespace, key::is_namesp
 use tombolo_shard::catalog::Namespaces;
 use tonic::Status;
 
-use crate::edge::{
+use crate::{
     access::{Allowed, KEYS},
     audit::note_namespace,
     gateway::{CallOptions, Gateway},
@@ -18,7 +18,7 @@ use crate::edge::{
 impl Gateway {
     /// The namespace with this name, if the caller has a grant there for one of the verbs. Reads the
     /// latest catalog before it refuses. One that shares its number is only for administrators to read.
-    pub(crate) fn namespace(
+    pub fn namespace(
         &self,
         name: &str,
         verbs: &[Verb],
@@ -29,11 +29,7 @@ impl Gateway {
     }
 
     /// Like [`Self::namespace`], for a request that uses no data.
-    pub(crate) async fn definition(
-        &self,
-        name: &str,
-        call: &CallOptions,
-    ) -> Result<Allowed, Status> {
+    pub async fn definition(&self, name: &str, call: &CallOptions) -> Result<Allowed, Status> {
         self.find_namespace(name, KEYS, call, || true).await
     }
 
@@ -72,7 +68,7 @@ impl Gateway {
     }
 
     /// Like [`Self::namespace`], but also finds those of the system, for administrators.
-    pub(crate) async fn namespace_or_system(
+    pub async fn namespace_or_system(
         &self,
         name: &str,
         verbs: &[Verb],
@@ -86,7 +82,7 @@ impl Gateway {
     }
 
     /// The namespace with this name, if the caller may read or write all of its keys.
-    pub(crate) async fn whole_namespace(
+    pub async fn whole_namespace(
         &self,
         name: &str,
         verb: Verb,
@@ -98,7 +94,7 @@ impl Gateway {
     }
 
     /// The namespace that another node names by its number, after that node has checked the grants.
-    pub(crate) async fn namespace_of_number(
+    pub async fn namespace_of_number(
         &self,
         number: u32,
         deadline: Instant,
@@ -114,7 +110,7 @@ impl Gateway {
     }
 
     /// The same namespace, with what the caller may do there now. For requests that have waited.
-    pub(crate) fn renew(&self, namespace: &Allowed) -> Result<Allowed, Status> {
+    pub fn renew(&self, namespace: &Allowed) -> Result<Allowed, Status> {
         namespace.renewed(self.access())
     }
 }

@@ -18,7 +18,7 @@ use tombolo_core::{
 use tombolo_shard::{Consistency, Shard, ShardError};
 use tonic::Status;
 
-use crate::edge::{
+use crate::{
     ask::{Question, ask_leaves},
     gateway::{CallOptions, Gateway},
     reason::Reason,
@@ -29,7 +29,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Fails unless a shard holds a namespace.
 #[derive(Clone, prost::Message)]
-pub(crate) struct RequireHeld {
+pub struct RequireHeld {
     #[prost(uint32, tag = "1")]
     namespace: u32,
     /// Whether it is enough that the shard has not handed its data over yet.
@@ -60,7 +60,7 @@ impl Gateway {
     /// Fails unless this region holds a namespace in a shard. A regressed region holds none with a policy.
     ///
     /// Cancellation safe: it only reads.
-    pub(crate) async fn require_held(
+    pub async fn require_held(
         &self,
         shard: &Shard,
         namespace: NamespaceId,
@@ -88,7 +88,7 @@ impl Gateway {
     }
 
     /// Like [`Self::require_held`], for all shards of a range.
-    pub(crate) async fn require_all_held(
+    pub async fn require_all_held(
         &self,
         namespace: NamespaceId,
         shards: &RangeShards,
@@ -103,7 +103,7 @@ impl Gateway {
     }
 
     /// Like [`Self::require_all_held`], but also accepts a region that has not handed its data over yet.
-    pub(crate) async fn require_source(
+    pub async fn require_source(
         &self,
         namespace: NamespaceId,
         deadline: Instant,
@@ -135,7 +135,7 @@ impl Gateway {
 
     /// Like [`Self::require_held`], for the shards that this node serves, such as the catalog's. For
     /// requests whose other shards are checked by their hosts.
-    pub(crate) async fn require_held_here(
+    pub async fn require_held_here(
         &self,
         namespace: NamespaceId,
         call: &CallOptions,
@@ -156,7 +156,7 @@ impl Gateway {
 
     /// Passes on the result of checking grants for keys, on a node without their shard. A refusal quotes a
     /// key, which only a holder may do.
-    pub(crate) async fn require_granted(
+    pub async fn require_granted(
         &self,
         namespace: NamespaceId,
         granted: Result<(), Status>,
@@ -169,11 +169,7 @@ impl Gateway {
     }
 
     /// Fails if this replica has closed, split or stopped holding a namespace, so that a read may be incomplete.
-    pub(crate) fn check_still_held(
-        &self,
-        shard: &Shard,
-        namespace: NamespaceId,
-    ) -> Result<(), Status> {
+    pub fn check_still_held(&self, shard: &Shard, namespace: NamespaceId) -> Result<(), Status> {
         let held = shard.check_still_held(namespace);
         if !namespace.is_system() {
             self.check_user_data(shard)?;
@@ -182,12 +178,7 @@ impl Gateway {
     }
 
     /// Lets this replica apply the policy that its leader has, if the leader responds soon.
-    pub(crate) async fn catch_up_briefly(
-        &self,
-        shard: &Shard,
-        namespace: NamespaceId,
-        deadline: Instant,
-    ) {
+    pub async fn catch_up_briefly(&self, shard: &Shard, namespace: NamespaceId, deadline: Instant) {
         let until = halfway_to(deadline).min(Instant::now() + CATCH_UP_TIMEOUT);
         // The catalog's shard records policies even after it has split.
         let namespace = if shard.is_sealed() { NamespaceId::CATALOG } else { namespace };
@@ -196,13 +187,13 @@ impl Gateway {
     }
 
     /// The other holders of a namespace that are neither fenced nor removed.
-    pub(crate) fn other_holders(&self, shard: &Shard, namespace: NamespaceId) -> Vec<RegionId> {
+    pub fn other_holders(&self, shard: &Shard, namespace: NamespaceId) -> Vec<RegionId> {
         let peers = self.topology().peers().into_iter().map(|peer| peer.id);
         peers.filter(|&peer| shard.is_holder(namespace, peer)).collect()
     }
 
     /// Like [`Self::check_regions`], but counts only the holders of a namespace.
-    pub(crate) fn check_holders(
+    pub fn check_holders(
         &self,
         (shard, namespace): (&Shard, NamespaceId),
         field: &str,
@@ -222,7 +213,7 @@ impl Gateway {
     }
 
     /// Whether this node's catalog has a newer policy than a shard has recorded.
-    pub(crate) fn is_outdated(&self, recorded: &Recorded) -> bool {
+    pub fn is_outdated(&self, recorded: &Recorded) -> bool {
         let listed = self.topology().policies.of(recorded.version().namespace);
         listed.is_some_and(|it| it.is_authenticated && !recorded.stamp().covers(it.policy.stamp()))
     }
@@ -233,7 +224,7 @@ fn serves_at_once(shard: &Shard, namespace: NamespaceId) -> bool {
 }
 
 /// The end of a wait that leaves the request time for its work.
-pub(crate) fn halfway_to(deadline: Instant) -> Instant {
+pub fn halfway_to(deadline: Instant) -> Instant {
     let now = Instant::now();
     now + deadline.saturating_duration_since(now) / 2
 }

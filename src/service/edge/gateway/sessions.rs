@@ -13,7 +13,7 @@ use tombolo_core::{
 use tombolo_shard::Shard;
 use tonic::Status;
 
-use crate::edge::{
+use crate::{
     ask::{Question, ask_leaves, unreadable},
     gateway::{Gateway, halfway_to},
     reason::Reason,
@@ -25,7 +25,7 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Gateway {
     /// Decodes a session token.
-    pub(crate) fn session(&self, token: &Bytes) -> Result<SessionToken, Status> {
+    pub fn session(&self, token: &Bytes) -> Result<SessionToken, Status> {
         SessionToken::decode(self.token_key(), token).map_err(|error| match error {
             DecodeError::TooLarge { actual, limit, .. } => Reason::SessionTokenTooLarge.status(
                 format!("the session token has {actual} bytes or parts; the limit is {limit}"),
@@ -41,7 +41,7 @@ impl Gateway {
     /// order. So an unknown number below a known one belongs to a deleted namespace. Higher numbers
     /// are kept, because the namespace may not have arrived yet. While the catalog is being
     /// repaired, all are kept, because its records arrive in any order.
-    pub(crate) fn session_token(&self, mut session: SessionToken) -> Bytes {
+    pub fn session_token(&self, mut session: SessionToken) -> Bytes {
         let catalog = self.shards().catalog().current();
         let is_unknown = |id| NamespaceId::FIRST_ASSIGNED <= id && catalog.with_id(id).is_none();
         if session.iter().any(|(id, ..)| is_unknown(id)) {
@@ -55,7 +55,7 @@ impl Gateway {
     }
 
     /// Adds the writes that a request has seen to a session, and encodes its token.
-    pub(crate) fn token(
+    pub fn token(
         &self,
         mut session: SessionToken,
         namespace: &Namespace,
@@ -67,7 +67,7 @@ impl Gateway {
     }
 
     /// If a status reports lost writes, adds a session token without them.
-    pub(crate) async fn with_valid_token(
+    pub async fn with_valid_token(
         &self,
         status: Status,
         session: &SessionToken,
@@ -83,7 +83,7 @@ impl Gateway {
 
     /// The session without writes that were lost with their region. Only a holder of a namespace can
     /// tell which those are. It keeps all writes of a shard that does not answer, which weakens no guarantee.
-    pub(crate) async fn without_lost_writes(
+    pub async fn without_lost_writes(
         &self,
         session: &SessionToken,
         deadline: Instant,
@@ -107,7 +107,7 @@ impl Gateway {
 
 /// The parts of a session. The answer has what remains of those that have lost writes.
 #[derive(Clone, prost::Message)]
-pub(crate) struct SurvivingWrites {
+pub struct SurvivingWrites {
     #[prost(message, repeated, tag = "1")]
     parts: Vec<Seen>,
 }

@@ -6,7 +6,7 @@ use tombolo_core::ShardId;
 use tombolo_shard::catalog::Node;
 use tonic::{Status, metadata::MetadataMap};
 
-use crate::edge::{
+use crate::{
     gateway::{CallOptions, Gateway, RetrySafety, forwarded_metadata},
     reason::Reason,
     splits::{interrupted, shard_in},
@@ -91,7 +91,7 @@ impl<'a> Attempts<'a> {
 }
 
 /// The error of a forwarded request for its client.
-pub(in crate::edge) fn final_status(status: Status, maybe_applied: bool) -> Status {
+pub(crate) fn final_status(status: Status, maybe_applied: bool) -> Status {
     match Reason::of(&status) {
         None => {
             let text = format!("the leader's node did not respond: {}", status.message());
@@ -111,7 +111,7 @@ pub(in crate::edge) fn final_status(status: Status, maybe_applied: bool) -> Stat
     }
 }
 
-pub(crate) fn is_connect_error(status: &Status) -> bool {
+pub fn is_connect_error(status: &Status) -> bool {
     let mut causes = std::iter::successors(status.source(), |&error| error.source());
     causes.any(|error| error.is::<tonic::ConnectError>())
 }
@@ -122,7 +122,7 @@ mod tests {
     use tombolo_proto::internal::v1::{ReadIndexRequest, node_service_client::NodeServiceClient};
 
     use super::{Failure::*, *};
-    use crate::edge::forward::NodeChannels;
+    use crate::forward::NodeChannels;
 
     #[tokio::test]
     async fn a_request_is_not_executed_only_if_its_node_was_unreachable_or_has_refused_it() {

@@ -9,7 +9,7 @@ use tombolo_shard::catalog::Node;
 use tonic::Status;
 
 use super::{Route, Search, is_for_another_host, unanswered};
-use crate::edge::{backoff::pause_for_hosts, gateway::Gateway, reason::Reason};
+use crate::{backoff::pause_for_hosts, gateway::Gateway, reason::Reason};
 
 /// How long new rounds begin for a shard whose hosts all fail. It covers a roster that lags, and leaves a
 /// list the time to show the other shards. An election, or the start of a child, is awaited until the deadline.
@@ -21,21 +21,21 @@ type Outcomes<T> = Vec<(ShardId, Result<T, Status>)>;
 /// The outcome of each shard that was asked.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct Answers<T> {
-    pub(crate) answered: BTreeMap<ShardId, T>,
+pub struct Answers<T> {
+    pub answered: BTreeMap<ShardId, T>,
     /// With `NO_LEADER` if no host has answered, and otherwise with the shard's refusal.
-    pub(crate) failed: BTreeMap<ShardId, Status>,
+    pub failed: BTreeMap<ShardId, Status>,
 }
 
 impl<T> Answers<T> {
     /// Fails with the first refusal, or else names all shards without an answer.
-    pub(crate) fn all(self) -> Result<BTreeMap<ShardId, T>, Status> {
+    pub fn all(self) -> Result<BTreeMap<ShardId, T>, Status> {
         let (answered, missing) = self.available()?;
         if missing.is_empty() { Ok(answered) } else { Err(unanswered(&missing)) }
     }
 
     /// The answers, and the shards without one. Fails with the first refusal.
-    pub(crate) fn available(self) -> Result<(BTreeMap<ShardId, T>, Vec<ShardId>), Status> {
+    pub fn available(self) -> Result<(BTreeMap<ShardId, T>, Vec<ShardId>), Status> {
         let missing = |(id, status)| match Reason::of(&status) {
             Some(Reason::NoLeader) => Ok(id),
             Some(_) | None => Err(status),
@@ -60,7 +60,7 @@ impl<T> From<Outcomes<T>> for Answers<T> {
 impl Gateway {
     /// Runs `call` for each node that is the best host of some of the shards, which may be this one. If
     /// that fails for a shard in a way that another host may not, it is repeated there.
-    pub(crate) async fn call_hosts<T, F>(
+    pub async fn call_hosts<T, F>(
         &self,
         shards: Vec<ShardId>,
         route: Route,

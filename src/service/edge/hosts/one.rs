@@ -14,7 +14,7 @@ use super::{
     CHECK_INTERVAL, Route, Search,
     attempts::{Attempts, Choice},
 };
-use crate::edge::{
+use crate::{
     backoff::{ReplicaBackoff, pause_for_hosts},
     forward::send_counted,
     gateway::{CallOptions, Gateway, RetrySafety, forwarded_metadata, with_metadata},
@@ -25,7 +25,7 @@ use crate::edge::{
 
 impl Gateway {
     /// Sends a request to the leader of a shard that this node does not serve.
-    pub(crate) async fn forward_to_host<M: ForwardedRequest<Target = Leader>>(
+    pub async fn forward_to_host<M: ForwardedRequest<Target = Leader>>(
         &self,
         shard: ShardId,
         call: &CallOptions,
@@ -37,7 +37,7 @@ impl Gateway {
     }
 
     /// Sends a read to a host of a shard that this node does not serve.
-    pub(crate) async fn read_from_host<M: ForwardedRequest<Target = Host>>(
+    pub async fn read_from_host<M: ForwardedRequest<Target = Host>>(
         &self,
         (shard, route): (ShardId, Route),
         call: &CallOptions,
@@ -58,7 +58,7 @@ impl Gateway {
 
     /// Runs `local` if this node leads the shard, and otherwise `remote` with the address of the
     /// leader. Retries until the deadline during elections, and after the leader was replaced.
-    pub(crate) async fn on_leader<T, L, R>(
+    pub async fn on_leader<T, L, R>(
         &self,
         shard: &Shard,
         call: &CallOptions,
@@ -106,7 +106,7 @@ impl Gateway {
     }
 
     /// Runs `remote` with the client address of one host after the other, until one executes the request.
-    pub(crate) async fn on_host<T, R>(
+    pub async fn on_host<T, R>(
         &self,
         shard: ShardId,
         route: Route,

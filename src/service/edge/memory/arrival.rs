@@ -53,7 +53,7 @@ impl Incomplete {
 
 /// The body of a call. Fails if the pool has no room for what has arrived, or if its
 /// client is slow while the pool is full.
-pub(crate) struct Arrival {
+pub struct Arrival {
     body: Body,
     bytes: usize,
     /// Set for a shared stream, whose calls count for themselves once they have arrived.
@@ -66,12 +66,12 @@ pub(crate) struct Arrival {
 }
 
 impl Arrival {
-    pub(crate) fn new(requests: &Pool, body: Body) -> Self {
+    pub fn new(requests: &Pool, body: Body) -> Self {
         let memory = requests.charge(0);
         Self { body, bytes: 0, incomplete: None, memory, start: None, overdue: None }
     }
 
-    pub(crate) fn of_shared_stream(requests: &Pool, body: Body) -> Self {
+    pub fn of_shared_stream(requests: &Pool, body: Body) -> Self {
         Self { incomplete: Some(Incomplete::default()), ..Self::new(requests, body) }
     }
 
@@ -133,7 +133,7 @@ mod tests {
     use tokio::time::{Duration, timeout};
 
     use super::*;
-    use crate::edge::reason::Reason;
+    use crate::reason::Reason;
 
     const MIB: usize = 1 << 20;
 

@@ -15,7 +15,7 @@ use super::{Reserved, reserve_until};
 
 /// Counts the values of one attempt. The default counts nothing.
 #[derive(Clone, Default)]
-pub(crate) struct ReadMemory(Option<Arc<Mutex<Attempt>>>);
+pub struct ReadMemory(Option<Arc<Mutex<Attempt>>>);
 
 struct Attempt {
     memory: Reservation,
@@ -25,7 +25,7 @@ struct Attempt {
 
 impl ReadMemory {
     /// Repeats `read` until all its values have had room.
-    pub(crate) async fn run<T, F>(
+    pub async fn run<T, F>(
         replies: &Pool,
         deadline: Instant,
         read: impl Fn(Self) -> F,
@@ -57,14 +57,14 @@ impl ReadMemory {
 
     /// Counts a message of this size. Returns false if it has no room; [`Self::run`] then discards the
     /// result, also an error.
-    pub(crate) fn count(&self, bytes: usize) -> bool {
+    pub fn count(&self, bytes: usize) -> bool {
         let Ok(counted) = self.collect(iter::once(Ok::<_, Infallible>(((), bytes))));
         !counted.is_empty()
     }
 
     /// Collects values, each of which comes with its size. Returns none if they have no room; [`Self::run`]
     /// then discards the reply.
-    pub(crate) fn collect<T, E>(
+    pub fn collect<T, E>(
         &self,
         values: impl Iterator<Item = Result<(T, usize), E>>,
     ) -> Result<Vec<T>, E> {
@@ -87,10 +87,10 @@ impl ReadMemory {
 }
 
 /// Approximate memory of a record.
-pub(crate) fn record_bytes(record: &Record) -> usize {
+pub fn record_bytes(record: &Record) -> usize {
     record.siblings().iter().map(sibling_bytes).sum()
 }
 
-pub(crate) fn sibling_bytes(sibling: &Sibling) -> usize {
+pub fn sibling_bytes(sibling: &Sibling) -> usize {
     size_of::<Sibling>() + sibling.content.data().map_or(0, |data| data.len())
 }

@@ -14,17 +14,17 @@ use prost::Message;
 use tombolo_memory::Pools;
 use tonic::{Response, Status, body::Body, codegen::http};
 
-use crate::edge::{gzip::PREFIX_BYTES, streams::trailers_of};
+use crate::{gzip::PREFIX_BYTES, streams::trailers_of};
 
 /// What tonic gets instead of the messages.
-pub(crate) type Placeholder<T> = stream::Empty<Result<T, Status>>;
+pub type Placeholder<T> = stream::Empty<Result<T, Status>>;
 
 #[derive(Clone)]
 struct Encoded(Arc<Mutex<Body>>);
 
 /// A response with these messages, once it has passed [`with_stream`]. The pool can end it; see
 /// [`tombolo_memory::Reply::new`].
-pub(crate) fn reserved_stream<T: Message + 'static>(
+pub fn reserved_stream<T: Message + 'static>(
     pools: &Pools,
     messages: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> Response<Placeholder<T>> {
@@ -43,7 +43,7 @@ pub(crate) fn reserved_stream<T: Message + 'static>(
 }
 
 /// Replaces a [`Placeholder`] with its messages.
-pub(crate) fn with_stream(mut response: http::Response<Body>) -> http::Response<Body> {
+pub fn with_stream(mut response: http::Response<Body>) -> http::Response<Body> {
     if let Some(Encoded(body)) = response.extensions_mut().remove() {
         *response.body_mut() = std::mem::take(&mut *body.lock());
     }

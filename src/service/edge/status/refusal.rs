@@ -10,7 +10,7 @@ use tombolo_core::{
 use tombolo_shard::catalog::Topology;
 use tonic::Status;
 
-use crate::edge::reason::Reason;
+use crate::reason::Reason;
 
 /// A refusal, and what this node knows about its namespace.
 pub(crate) struct Refused<'a> {

@@ -4,19 +4,16 @@
 use std::sync::Arc;
 
 use tombolo_core::Actor;
+use tombolo_edge::{
+    audit::{Auditor, Origin},
+    gateway::CallOptions,
+    methods::Method,
+    reason::Reason,
+};
 use tombolo_proto::internal::v1::{self as internal, forward_write_response::Outcome};
 use tonic::{Request, Status};
 
-use crate::{
-    edge::{
-        audit::{Auditor, Origin},
-        gateway::CallOptions,
-        methods::Method,
-        reason::Reason,
-    },
-    holders::home::Accepted,
-    values::Values,
-};
+use crate::{holders::home::Accepted, values::Values};
 
 /// Implements `HolderService.ForwardWrite`.
 pub(crate) async fn serve_write(

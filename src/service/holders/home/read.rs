@@ -13,19 +13,17 @@ use tombolo_core::{
     Actor, NamespaceId, RegionId, VersionVector,
     policy::{Epoch, Homes, OnIsolation, Recorded, Refusal},
 };
+use tombolo_edge::{
+    backoff::ReplicaBackoff,
+    gateway::{Gateway, RetrySafety, halfway_to},
+    reason::Reason,
+};
 use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
 use tombolo_shard::{Consistency, Shard, ShardError, end_of_prefix};
 use tonic::{Request, Status, metadata::MetadataMap};
 
 use super::{Accepted, Attempts, decode_frontier, encode_call, is_temporary};
-use crate::{
-    edge::{
-        backoff::ReplicaBackoff,
-        gateway::{Gateway, RetrySafety, halfway_to},
-        reason::Reason,
-    },
-    holders::{RegionCalls, splits::require_unsealed},
-};
+use crate::holders::{RegionCalls, splits::require_unsealed};
 
 /// Metadata of `ReadIndex`: a namespace for which the leader must check that the region is not isolated.
 const CONFIRM: &str = "x-tombolo-confirm-namespace";

@@ -11,6 +11,14 @@ use tombolo_core::{
     NamespaceId, RegionId, VersionVector,
     policy::{Elsewhere, Recorded},
 };
+use tombolo_edge::{
+    convert::{decode_dot, encode_revision, write_dot},
+    forward::RESPONSE_BYTES_MAX,
+    gateway::{CallOptions, Gateway, halfway_to},
+    methods::{ForwardedRequest, Leader},
+    reason::Reason,
+    status::with_token,
+};
 use tombolo_proto::{
     internal::v1::{
         self as internal, forward_write_response::Outcome,
@@ -23,17 +31,7 @@ use tombolo_trace::Stage;
 use tonic::Status;
 
 use super::{Attempts, decode_frontier, encode_call, is_temporary};
-use crate::{
-    edge::{
-        convert::{decode_dot, encode_revision, write_dot},
-        forward::RESPONSE_BYTES_MAX,
-        gateway::{CallOptions, Gateway, halfway_to},
-        methods::{ForwardedRequest, Leader},
-        reason::Reason,
-        status::with_token,
-    },
-    holders::RegionCalls,
-};
+use crate::holders::RegionCalls;
 
 /// The response to a write that a region can forward.
 pub(crate) trait WriteResponse {

@@ -13,16 +13,16 @@ use tombolo_core::{
     HybridTime, ShardId,
     commit::{self, Attempt, Step},
 };
+use tombolo_edge::{
+    ask::{ask_leaves, decode},
+    failure::failure_of,
+};
 use tombolo_shard::Shard;
 use tombolo_tasks::blocking;
 use tonic::Status;
 
 use super::{leader::ListParts, sender::Sender};
-use crate::{
-    edge::ask::{ask_leaves, decode},
-    failure::failure_of,
-    values::Values,
-};
+use crate::values::Values;
 
 /// An older part is resolved, which aborts its attempt unless that is decided.
 const PART_AGE_MS_MAX: u64 = 2000;

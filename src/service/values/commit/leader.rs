@@ -11,15 +11,15 @@ use tombolo_core::{
     commit::{Step, StepOutcome, Vote},
     token::SessionToken,
 };
+use tombolo_edge::{
+    ask::{Question, decode, encode},
+    hosts::Route,
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Consistency, Shard, Turn};
 use tonic::Status;
 
 use crate::{
-    edge::{
-        ask::{Question, decode, encode},
-        hosts::Route,
-    },
     holders::{commits::read_latest, home::ReadKeys},
     values::Values,
 };

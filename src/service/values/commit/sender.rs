@@ -19,19 +19,17 @@ use tombolo_core::{
     split::ShardMap,
     token::SessionToken,
 };
+use tombolo_edge::{
+    ask::{ask_leaves, ask_shard, decode, encode, unreadable},
+    hosts::is_for_another_host,
+    reason::Reason,
+    splits::shard_in,
+};
 use tombolo_shard::{Revision, Shard};
 use tonic::Status;
 
 use super::leader::{CatchUp, TakeStep};
-use crate::{
-    edge::{
-        ask::{ask_leaves, ask_shard, decode, encode, unreadable},
-        hosts::is_for_another_host,
-        reason::Reason,
-        splits::shard_in,
-    },
-    values::Values,
-};
+use crate::values::Values;
 
 /// The bounds of the pauses between two attempts.
 const PAUSE_MIN: Duration = Duration::from_millis(2);

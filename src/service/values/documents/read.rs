@@ -7,18 +7,16 @@ use tombolo_core::{
     element::{self, Element},
     token::SessionToken,
 };
+use tombolo_edge::{
+    convert::{encode_data, encode_without_value, timestamp},
+    memory::{ReadMemory, record_bytes},
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Shard, ShardError};
 use tombolo_storage::{PinnedRecords, ScanRange, StorageError};
 use tonic::Status;
 
-use crate::{
-    edge::{
-        convert::{encode_data, encode_without_value, timestamp},
-        memory::{ReadMemory, record_bytes},
-    },
-    values::{Scope, Values, typed::ElementQuery},
-};
+use crate::values::{Scope, Values, typed::ElementQuery};
 
 /// The most that one read of the store returns.
 const PAGE_NODES: usize = 4096;

@@ -18,14 +18,12 @@ use tombolo_core::{
     level,
     typed::{Action, Mutation, MutationError},
 };
+use tombolo_edge::reason::Reason;
 use tombolo_shard::{Consistency, Shard, WriteOutcome, WriteReply};
 use tonic::Status;
 
 use super::{read_nodes, refusal_status};
-use crate::{
-    edge::reason::Reason,
-    values::{Values, schema::InForce},
-};
+use crate::values::{Values, schema::InForce};
 
 /// Maximum size of the documents and patches of one write, where each field has its whole path.
 const EDITS_BYTES_MAX: usize = 8 << 20;

@@ -5,15 +5,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{NamespaceId, Record};
+use tombolo_edge::{convert::encode_data, gateway::halfway_to};
 use tombolo_merge::Output;
 use tombolo_proto::v1::{self as pb, MergeErrorReason};
 use tombolo_shard::Shard;
 
 use super::{Patience, Purpose, failure};
-use crate::{
-    edge::{convert::encode_data, gateway::halfway_to},
-    values::Values,
-};
+use crate::values::Values;
 
 /// A request starts no more calls this long after its first one.
 const TIME_MAX: Duration = Duration::from_secs(1);

@@ -5,19 +5,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{NamespaceId, catalog::Namespace};
+use tombolo_edge::{
+    ask::{Question, ask_all_shards},
+    gateway::halfway_to,
+    reason::Reason,
+};
 use tombolo_proto::{internal::v1::TryAttachmentResponse, v1::MergeErrorReason};
 use tombolo_shard::Shard;
 use tonic::Status;
 
 use super::Patience;
-use crate::{
-    edge::{
-        ask::{Question, ask_all_shards},
-        gateway::halfway_to,
-        reason::Reason,
-    },
-    values::{Values, ledger::prepare_list},
-};
+use crate::values::{Values, ledger::prepare_list};
 
 /// A trial takes this many conflicts in all, the oldest of each shard.
 const CONFLICTS_MAX: usize = 1000;

@@ -5,19 +5,17 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{Rule, catalog::Namespace, document::Nodes, element::user_key};
+use tombolo_edge::{
+    ask::{Question, ask_shard},
+    gateway::halfway_to,
+};
 use tombolo_proto::internal::v1::TryAttachmentResponse;
 use tombolo_schema::Schema;
 use tombolo_shard::{Consistency, Shard, ShardError};
 use tombolo_storage::ScanRange;
 use tonic::Status;
 
-use crate::{
-    edge::{
-        ask::{Question, ask_shard},
-        gateway::halfway_to,
-    },
-    values::Values,
-};
+use crate::values::Values;
 
 const VALUES_MAX: u64 = 100_000;
 const DURATION_MAX: Duration = Duration::from_secs(2);

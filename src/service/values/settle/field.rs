@@ -7,10 +7,11 @@ use tombolo_core::{
     element::Element,
     typed::{Action, Mutation},
 };
+use tombolo_edge::reason::Reason;
 use tonic::Status;
 
 use super::Settlement;
-use crate::{edge::reason::Reason, values::documents};
+use crate::values::documents;
 
 /// Assigns `lost` to the field whose record has this key, unless the document, or the field of the map, has
 /// changed. The other fields stay as they are.

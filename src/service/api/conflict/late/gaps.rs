@@ -8,15 +8,15 @@ use tombolo_core::{
     codec::{Codec, Reader, Writer},
     split::WriteSet,
 };
+use tombolo_edge::{
+    ask::{Question, ask_leaves, unreadable},
+    gateway::Gateway,
+};
 use tombolo_shard::Shard;
 use tombolo_tasks::blocking;
 use tonic::Status;
 
 use super::Source;
-use crate::edge::{
-    ask::{Question, ask_leaves, unreadable},
-    gateway::Gateway,
-};
 
 /// Asks for the gaps of a shard, as an encoded [`WriteSet`].
 #[derive(Clone, prost::Message)]

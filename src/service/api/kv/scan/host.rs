@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{NamespaceId, ShardId};
+use tombolo_edge::{gateway::Gateway, memory::reserved_response, reason::Reason};
 use tombolo_proto::internal::v1::{
     self as pb,
     pin_service_server::{PinService, PinServiceServer},
@@ -25,10 +26,7 @@ use super::{
     PAGE_BYTES_MIN,
     local::{LocalPins, PageLimits, Records},
 };
-use crate::{
-    api::wire::pack,
-    edge::{gateway::Gateway, memory::reserved_response, reason::Reason},
-};
+use crate::api::wire::pack;
 
 /// Enough for the longest bounds in every shard.
 const REQUEST_BYTES_MAX: usize = 64 << 20;

@@ -9,11 +9,10 @@ use futures::{
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tombolo_core::{NamespaceId, ShardId, VersionVector};
+use tombolo_edge::gateway::Gateway;
 use tombolo_shard::{Shard, ShardError};
 use tombolo_storage::{ScanPage, ScanRange, StorageError, in_memory};
 use tonic::Status;
-
-use crate::edge::gateway::Gateway;
 
 /// Work of up to this many records is first tried on the caller's thread, because for a short scan, the switch to
 /// another thread costs more than the read.

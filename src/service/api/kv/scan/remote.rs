@@ -7,6 +7,7 @@ use futures::{
     future::{BoxFuture, Shared},
 };
 use tombolo_core::{NamespaceId, ShardId, VersionVector};
+use tombolo_edge::{gateway::Gateway, hosts::is_for_another_host, reason::Reason};
 use tombolo_net::{Ping, ping};
 use tombolo_proto::internal::v1::{self as pb, pin_service_client::PinServiceClient};
 use tombolo_shard::catalog::Node;
@@ -14,10 +15,7 @@ use tombolo_storage::{ScanPage, ScanRange};
 use tonic::{Status, transport::Channel};
 
 use super::local::PageLimits;
-use crate::{
-    api::wire::unpack,
-    edge::{gateway::Gateway, hosts::is_for_another_host, reason::Reason},
-};
+use crate::api::wire::unpack;
 
 /// A host whose pages are late is pinged. If it is silent, the client has time left to continue elsewhere.
 const PING_INTERVAL: Duration = Duration::from_millis(500);

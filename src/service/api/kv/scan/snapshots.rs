@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use futures::{FutureExt as _, future};
 use tokio::time::Instant;
 use tombolo_core::{ShardId, VersionVector, split::RangeShards};
+use tombolo_edge::{gateway::Gateway, hosts::Route};
 use tombolo_shard::catalog::Node;
 use tombolo_storage::{ScanPage, ScanRange};
 use tonic::Status;
@@ -13,7 +14,6 @@ use super::{
     local::{LocalPins, PageLimits, Records},
     remote::RemotePins,
 };
-use crate::edge::{gateway::Gateway, hosts::Route};
 
 /// The snapshots of one scan.
 pub(super) struct ScanSnapshots {

@@ -7,25 +7,21 @@ use tokio::time::{Instant, timeout_at};
 use tombolo_core::{
     NamespaceId, ShardId, access::Verb, catalog::Namespace, split::RangeShards, token::SessionToken,
 };
+use tombolo_edge::{
+    ask::{Question, ask_leaves},
+    config::SCANS_MAX,
+    convert::key_range,
+    gateway::CallOptions,
+    memory::reserve_until,
+    reason::Reason,
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::Shard;
 use tombolo_trace::Stage;
 use tonic::Status;
 
 use super::{BUFFER_BYTES_MAX, Scan, local::Records, snapshots::ScanSnapshots};
-use crate::{
-    api::kv::KvApi,
-    config::SCANS_MAX,
-    edge::{
-        ask::{Question, ask_leaves},
-        convert::key_range,
-        gateway::CallOptions,
-        memory::reserve_until,
-        reason::Reason,
-    },
-    holders::home::ReadKeys,
-    values::Values,
-};
+use crate::{api::kv::KvApi, holders::home::ReadKeys, values::Values};
 
 impl KvApi {
     pub(in crate::api::kv) async fn open_scan(

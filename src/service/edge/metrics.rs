@@ -1,9 +1,9 @@
 //! Metrics of requests, watches, the process and the binary.
 
 mod latencies;
-pub(crate) mod process;
+pub mod process;
 
-use crate::edge::{reason::Reason, user_limits::LIMITS};
+use crate::{reason::Reason, user_limits::LIMITS};
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,7 +16,7 @@ use tombolo_net::code_name;
 use tonic::Code;
 
 use self::latencies::Latencies;
-pub(crate) use self::latencies::RequestCounts;
+pub use self::latencies::RequestCounts;
 pub use self::process::count_dropped_log_line;
 
 /// Upper bounds of the request duration buckets, in seconds.
@@ -24,8 +24,8 @@ const DURATION_BUCKETS: [f64; 14] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
 /// The methods that read and write keys.
-pub(crate) const READS: &[&str] = &["Get", "BatchGet", "Scan"];
-pub(crate) const WRITES: &[&str] = &["Put", "Delete", "Mutate", "Commit", "Touch"];
+pub const READS: &[&str] = &["Get", "BatchGet", "Scan"];
+pub const WRITES: &[&str] = &["Put", "Delete", "Mutate", "Commit", "Touch"];
 
 type Labels<const N: usize> = [(&'static str, &'static str); N];
 
@@ -160,24 +160,24 @@ impl Metrics {
     }
 
     /// The number of successful reads of keys.
-    pub(crate) fn reads(&self) -> u64 {
+    pub fn reads(&self) -> u64 {
         let methods = self.methods.read();
         READS.iter().filter_map(|name| Some(methods.get(name)?.succeeded.get()?.get())).sum()
     }
 
     /// The number of requests that failed because of the cluster.
-    pub(crate) fn faults(&self) -> u64 {
+    pub fn faults(&self) -> u64 {
         self.methods.read().values().map(|method| method.faults.get()).sum()
     }
 
     /// The number of reads and writes of keys that were refused because of their content or their caller.
-    pub(crate) fn refusals(&self) -> u64 {
+    pub fn refusals(&self) -> u64 {
         let methods = self.methods.read();
         READS.iter().chain(WRITES).filter_map(|name| Some(methods.get(name)?.refusals.get())).sum()
     }
 
     /// The requests that clients have sent to this node since the last call that `resets`.
-    pub(crate) fn client_requests(&self, method: &str, resets: bool) -> Option<RequestCounts> {
+    pub fn client_requests(&self, method: &str, resets: bool) -> Option<RequestCounts> {
         Some(self.methods.read().get(method)?.of_clients.read(resets))
     }
 
@@ -185,26 +185,26 @@ impl Metrics {
         self.user_refusals.get_or_create(&[("limit", limit)]).inc();
     }
 
-    pub(crate) fn watch_started(&self) {
+    pub fn watch_started(&self) {
         self.watchers.inc();
     }
 
     /// `reason` is `None` if the client ended the watch.
-    pub(crate) fn watch_ended(&self, reason: Option<Reason>) {
+    pub fn watch_ended(&self, reason: Option<Reason>) {
         self.watchers.dec();
         let reason = reason.map_or("", Reason::as_str);
         self.watch_ends.get_or_create(&[("reason", reason)]).inc();
     }
 
-    pub(crate) fn scan_has_read(&self, records: usize) {
+    pub fn scan_has_read(&self, records: usize) {
         self.scanned_records.inc_by(records as u64);
     }
 
-    pub(crate) fn watch_events_sent(&self, events: usize) {
+    pub fn watch_events_sent(&self, events: usize) {
         self.watch_events.inc_by(events as u64);
     }
 
-    pub(crate) fn watch_reset_sent(&self) {
+    pub fn watch_reset_sent(&self) {
         self.watch_resets.inc();
     }
 }

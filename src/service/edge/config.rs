@@ -7,7 +7,7 @@ use tombolo_settings::{KIB, Kind, MIB, Reporter, TIB, duration, integer, setting
 
 const MESSAGE_BYTES_DEFAULT: usize = 4 << 20;
 /// Most concurrent scans of a node. Each pins old versions on a host of every shard.
-pub(crate) const SCANS_MAX: usize = 128;
+pub const SCANS_MAX: usize = 128;
 
 settings! {
     /// Section `[watch]`.

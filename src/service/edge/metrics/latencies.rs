@@ -23,12 +23,12 @@ pub(super) struct Latencies {
 
 /// The requests of some time.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RequestCounts {
+pub struct RequestCounts {
     /// By the upper bound of their time in microseconds.
-    pub(crate) buckets: BTreeMap<u32, u32>,
-    pub(crate) faults: u32,
+    pub buckets: BTreeMap<u32, u32>,
+    pub faults: u32,
     /// By their reason.
-    pub(crate) refusals: BTreeMap<&'static str, u32>,
+    pub refusals: BTreeMap<&'static str, u32>,
 }
 
 impl Latencies {

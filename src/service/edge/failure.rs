@@ -3,11 +3,11 @@
 use tombolo_tasks::Failure;
 use tonic::Status;
 
-use crate::edge::reason::Reason;
+use crate::reason::Reason;
 
 /// Other statuses are expected: they concern elections, or nodes and regions that are silent, old or
 /// not active, which have problems of their own.
-pub(crate) fn failure_of(status: Status) -> Failure {
+pub fn failure_of(status: Status) -> Failure {
     let is_fault = matches!(
         Reason::of(&status),
         Some(Reason::Internal | Reason::StorageFailed | Reason::NodeRefused)

@@ -47,7 +47,7 @@ pub(crate) fn write(out: &mut Exposition<'_>) -> fmt::Result {
     )
 }
 
-pub(crate) fn cpu_seconds() -> Option<f64> {
+pub fn cpu_seconds() -> Option<f64> {
     Some(stat_seconds(11)? + stat_seconds(12)?)
 }
 
@@ -70,13 +70,13 @@ fn value_in(file: &str, name: &str) -> Option<String> {
 }
 
 /// A field of `/proc/self/status`, converted from KiB.
-pub(crate) fn status_bytes(name: &str) -> Option<u64> {
+pub fn status_bytes(name: &str) -> Option<u64> {
     let value = value_in("/proc/self/status", name)?;
     value.strip_suffix(" kB")?.trim().parse::<u64>().ok().map(|kib| kib * 1024)
 }
 
 /// A field of `/proc/self/io`.
-pub(crate) fn io_bytes(name: &str) -> Option<f64> {
+pub fn io_bytes(name: &str) -> Option<f64> {
     value_in("/proc/self/io", name)?.parse().ok()
 }
 
