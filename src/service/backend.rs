@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 use tombolo_edge::gateway::Gateway;
+use tombolo_peers::{nodes::Nodes, regions::RegionCalls};
 use tombolo_replication::LinkChannels;
 
-use crate::{api::backup::BackupSnapshots, holders::RegionCalls, nodes::Nodes, values::Values};
+use crate::{api::backup::BackupSnapshots, values::Values};
 
 /// The shared parts of a node. Each service is made from the one that it needs.
 #[derive(Clone)]

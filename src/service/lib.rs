@@ -19,9 +19,8 @@
 
 mod api;
 mod backend;
-mod holders;
+mod holder_api;
 pub mod http;
-mod nodes;
 mod questions;
 mod router;
 mod values;
@@ -45,11 +44,7 @@ pub use api::{
     watch::WatchApi,
 };
 pub use backend::Backend;
-pub use holders::{RegionCalls, api::HolderApi, lease::keep_leases, marks::copy_marks};
-pub use nodes::{
-    Nodes, allocate::place_shards, api::NodeApi, peer_monitor::PeerMonitor,
-    protection::report_protection, splits::finish_splits, start_check::check_start,
-};
+pub use holder_api::HolderApi;
 pub use questions::QuestionApi;
 pub use router::{ClientRouter, ClientService, for_client_port, for_raft_port};
 pub use tombolo_edge::{
@@ -64,6 +59,14 @@ pub use tombolo_edge::{
     trace::TraceLayer,
     user_limits::UserLimits,
     wrong_port::WrongPort,
+};
+pub use tombolo_peers::{
+    node_api::NodeApi,
+    nodes::{
+        Nodes, allocate::place_shards, peer_monitor::PeerMonitor, protection::report_protection,
+        splits::finish_splits, start_check::check_start,
+    },
+    regions::{RegionCalls, lease::keep_leases, marks::copy_marks},
 };
 pub use values::{
     Values,

@@ -41,10 +41,10 @@ mod write;
 use std::sync::Arc;
 
 use tombolo_edge::gateway::Gateway;
+use tombolo_peers::regions::RegionCalls;
 
 use self::{documents::PatchLocks, schema::Schemas, turns::TransactionClaims};
 pub(crate) use self::{merge::TryModule, schema::TrySchema, scope::Scope};
-use crate::holders::RegionCalls;
 
 /// Writes values, and reads those that are more than a record.
 pub struct Values {

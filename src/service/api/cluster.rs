@@ -27,6 +27,7 @@ use tombolo_edge::{
     reason::Reason,
 };
 use tombolo_net::Security;
+use tombolo_peers::nodes::Nodes;
 use tombolo_proto::v1::{self as pb, cluster_service_server::ClusterService};
 use tombolo_shard::{Consistency, NodeClock, Shards, catalog::Node};
 use tonic::{Request, Response, Status};
@@ -35,7 +36,6 @@ use self::{
     compact::compact,
     encryption::{Encryption, KeyChange, change_keys, status_of},
 };
-use crate::nodes::Nodes;
 
 /// Implements `ClusterService`.
 pub struct ClusterApi {

@@ -421,7 +421,9 @@ impl NamespaceService for NamespaceApi {
         request: Request<pb::GetSealingKeysRequest>,
     ) -> Result<Response<pb::GetSealingKeysResponse>, Status> {
         let (call, regions) = (&self.gateway.call_options(&request), self.values.regions());
-        crate::holders::sealing::keys(regions, call, request.get_ref()).await.map(Response::new)
+        tombolo_peers::regions::sealing::keys(regions, call, request.get_ref())
+            .await
+            .map(Response::new)
     }
 
     async fn get_attachment(

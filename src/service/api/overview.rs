@@ -45,6 +45,7 @@ use tombolo_edge::{
     reason::Reason,
 };
 use tombolo_encryption::SmallFiles;
+use tombolo_peers::regions::RegionCalls;
 use tombolo_proto::{
     internal::v1 as internal,
     v1::{self as pb, overview_service_server::OverviewService},
@@ -60,10 +61,7 @@ use self::{
     history::Past,
     refresh::{Refresh, Tasks},
 };
-use crate::{
-    api::{cluster::ClusterApi, region::RegionApi},
-    holders::RegionCalls,
-};
+use crate::api::{cluster::ClusterApi, region::RegionApi};
 
 /// How long a request waits for other regions.
 const RESPONSE_TIME: Duration = Duration::from_millis(950);

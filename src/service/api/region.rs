@@ -32,13 +32,14 @@ use tombolo_edge::{
     reply_limit::ReplyLimit,
     status::{catalog_error_status, region_not_found},
 };
+use tombolo_peers::regions::RegionCalls;
 use tombolo_proto::v1::{self as pb, region_service_server::RegionService};
 use tombolo_replication::{Comparer, LinkStatuses};
 use tombolo_shard::{Shards, catalog::Region};
 use tonic::{Request, Response, Status};
 
 use self::{membership::encode_membership, repair::row_limit};
-use crate::{api::backup::encode_backups, holders::RegionCalls};
+use crate::api::backup::encode_backups;
 
 /// Implements `RegionService`.
 pub struct RegionApi {

@@ -3,12 +3,12 @@
 use tokio::time::Instant;
 use tombolo_core::{VersionVector, catalog::Namespace, token::SessionToken};
 use tombolo_edge::{convert::decode_duration, reason::Reason};
+use tombolo_peers::regions::home::ReadKeys;
 use tombolo_proto::v1::{self as pb, read_consistency::Level};
 use tombolo_shard::{Consistency, Revision, Shard};
 use tonic::Status;
 
 use super::Values;
-use crate::holders::home::ReadKeys;
 
 impl Values {
     /// Waits until the shard's replica is recent enough for the consistency level and the session. The

@@ -28,12 +28,12 @@ use tombolo_edge::{
     reason::Reason,
     replicated::AwaitedWrites,
 };
+use tombolo_peers::regions::fencing::{next_global, next_regional};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Consistency, Revision, Shard, WriteOutcome};
 use tonic::Status;
 
 use super::{Scope, Values, write::WriteKind};
-use crate::holders::fencing::{next_global, next_regional};
 
 /// A validated commit of a lock.
 pub(super) struct LockCommit<'a> {

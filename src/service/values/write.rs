@@ -11,7 +11,7 @@
 //! * A failed check refuses a write only after [`Values::may_refuse`].
 //!
 //! Not here: grants, sessions and responses (`kv`, `settle`); finding the leader (`edge`) and the home
-//! (`holders::home`); what a shard checks for every write ([`Shard::write`]).
+//! (`regions::home`); what a shard checks for every write ([`Shard::write`]).
 
 use std::sync::Arc;
 
@@ -22,6 +22,7 @@ use tombolo_core::{
     command::{Condition, Write},
     policy::{Recorded, Stage},
 };
+use tombolo_peers::regions::rights::write_with_rights;
 use tombolo_shard::{Consistency, Shard, WriteReply};
 use tonic::Status;
 
@@ -31,7 +32,6 @@ use super::{
     retention::needs_retention,
     schema::InForce,
 };
-use crate::holders::rights::write_with_rights;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteKind {

@@ -23,6 +23,10 @@ const MOVED: &[(&str, &str)] = &[
     ("tombolo_control::placement", "tombolo_shard::catalog::roster"),
     ("tombolo_control::split::decision", "tombolo_shard::split"),
     ("tombolo_edge", "tombolo_service::edge"),
+    ("tombolo_peers", "tombolo_service"),
+    ("tombolo_peers::nodes::keys", "tombolo_service::edge::gateway"),
+    ("tombolo_peers::nodes::peer_monitor", "tombolo_service::edge::peer_monitor"),
+    ("tombolo_peers::regions", "tombolo_service::holders"),
 ];
 
 /// The released target of a module. It has a fixed capacity, because constants cannot allocate.

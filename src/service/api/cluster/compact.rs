@@ -12,12 +12,12 @@ use tombolo_edge::{
     gateway::Gateway,
     reason::Reason,
 };
+use tombolo_peers::nodes::Nodes;
 use tombolo_proto::v1::{self as pb, CompactStep};
 use tombolo_shard::{Consistency, ShardError};
 use tonic::{Request, Status};
 
 use super::chosen_nodes;
-use crate::nodes::Nodes;
 
 /// How long a node waits for the latest removals before it compacts without them.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -7,11 +7,11 @@ use tombolo_edge::{
     forward::{THIS_NODE_ONLY, is_set},
     methods::{EveryNode, ForwardedRequest},
 };
+use tombolo_peers::nodes::Nodes;
 use tombolo_proto::v1 as pb;
 use tonic::{Request, Status};
 
 use super::chosen_nodes;
-use crate::nodes::Nodes;
 
 /// The keys of an encrypted data directory. Callers may drop the futures. No text contains a key.
 #[tonic::async_trait]

@@ -12,11 +12,12 @@ use tombolo_core::{
 };
 use tombolo_edge::reason::Reason;
 use tombolo_health::show::list;
+use tombolo_peers::nodes::Nodes;
 use tombolo_proto::v1 as pb;
 use tombolo_shard::Shards;
 use tonic::Status;
 
-use crate::{api::policy_status::unfinished_changes, nodes::Nodes};
+use crate::api::policy_status::unfinished_changes;
 
 /// Runs on the leader of the catalog's shard.
 pub(super) async fn decide(

@@ -24,6 +24,7 @@ use tombolo_edge::{
     reason::Reason,
     status::{batch_too_large, key_error_status},
 };
+use tombolo_peers::regions::home::ReadKeys;
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Shard, catalog::Node};
 use tombolo_trace::Stage;
@@ -33,13 +34,10 @@ use super::{
     KvApi,
     read::{TypedRead, route_of, with_size},
 };
-use crate::{
-    holders::home::ReadKeys,
-    values::{
-        Scope,
-        merge::ReadMerger,
-        typed::{ElementQuery, Page},
-    },
+use crate::values::{
+    Scope,
+    merge::ReadMerger,
+    typed::{ElementQuery, Page},
 };
 
 /// Largest response to a BatchGet, in bytes.

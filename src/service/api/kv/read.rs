@@ -20,18 +20,16 @@ use tombolo_edge::{
     reply_limit::omit_value,
     status::key_error_status,
 };
+use tombolo_peers::regions::home::ReadKeys;
 use tombolo_proto::v1::{self as pb, read_consistency::Level};
 use tombolo_shard::Shard;
 use tonic::Status;
 
 use super::KvApi;
-use crate::{
-    holders::home::ReadKeys,
-    values::{
-        Scope,
-        merge::ReadMerger,
-        typed::{ElementQuery, Page, check_overflow, hash_of, read, values_of},
-    },
+use crate::values::{
+    Scope,
+    merge::ReadMerger,
+    typed::{ElementQuery, Page, check_overflow, hash_of, read, values_of},
 };
 
 /// Typed values in the order of the request, and the frontier of the snapshot.

@@ -12,11 +12,11 @@ use tombolo_core::{
     policy::{PolicyError, Settings},
     roster::list,
 };
+use tombolo_peers::regions::describe;
 use tombolo_proto::v1 as pb;
 use tonic::Status;
 
 use super::NamespaceApi;
-use crate::holders::describe;
 
 impl NamespaceApi {
     /// Must precede forwarding, because an earlier release would ignore the requirement.

@@ -11,13 +11,12 @@ use tombolo_core::{
     split::{ShardMap, ShardTree, WriteRange, WriteSet},
 };
 use tombolo_edge::convert::region_names;
+use tombolo_peers::regions::{RegionCalls, describe};
 use tombolo_proto::{
     internal::v1::{DescribeResponse, DescribedSize},
     v1 as pb,
 };
 use tombolo_shard::catalog::Topology;
-
-use crate::holders::{RegionCalls, describe};
 
 /// The answers of the regions that responded.
 type Described = BTreeMap<RegionId, DescribeResponse>;

@@ -19,16 +19,16 @@ use tombolo_edge::{
     hosts::Route,
     reason::Reason,
 };
+use tombolo_peers::regions::{
+    RegionCalls,
+    commits::{ConfirmParts, Survey, is_own_commit, read_latest},
+};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{AppliedPart, Shard, ShardError};
 use tombolo_tasks::blocking;
 use tonic::Status;
 
 use super::{RegionApi, repair::row_limit};
-use crate::holders::{
-    RegionCalls,
-    commits::{ConfirmParts, Survey, is_own_commit, read_latest},
-};
 
 /// A list ends with the commit that exceeds this size.
 const LIST_BYTES_MAX: usize = 1 << 20;

@@ -15,14 +15,12 @@ use tombolo_edge::{
     ask::{Question, decode, encode},
     hosts::Route,
 };
+use tombolo_peers::regions::{commits::read_latest, home::ReadKeys};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Consistency, Shard, Turn};
 use tonic::Status;
 
-use crate::{
-    holders::{commits::read_latest, home::ReadKeys},
-    values::Values,
-};
+use crate::values::Values;
 
 #[derive(Clone, prost::Message)]
 pub(crate) struct TakeStep {

@@ -15,13 +15,14 @@ use tombolo_edge::{
     memory::reserve_until,
     reason::Reason,
 };
+use tombolo_peers::regions::home::ReadKeys;
 use tombolo_proto::v1 as pb;
 use tombolo_shard::Shard;
 use tombolo_trace::Stage;
 use tonic::Status;
 
 use super::{BUFFER_BYTES_MAX, Scan, local::Records, snapshots::ScanSnapshots};
-use crate::{api::kv::KvApi, holders::home::ReadKeys, values::Values};
+use crate::{api::kv::KvApi, values::Values};
 
 impl KvApi {
     pub(in crate::api::kv) async fn open_scan(

@@ -20,8 +20,10 @@ use tombolo_proto::internal::v1::{self as pb, node_service_server::NodeService};
 use tombolo_shard::{Consistency, FitNodes, catalog::Region};
 use tonic::{Extensions, Request, Response, Status};
 
-use super::Nodes;
-use crate::{holders::home::confirm_if_asked, nodes::roster::encode_addresses};
+use crate::{
+    nodes::{Nodes, roster::encode_addresses},
+    regions::home::confirm_if_asked,
+};
 
 /// Implements `NodeService`, on the Raft port.
 pub struct NodeApi {
@@ -190,7 +192,7 @@ impl NodeService for NodeApi {
             .prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline)
             .await
             .map_err(|error| self.gateway.status(error))?;
-        super::start_check::check_heard_if_asked(&metadata, shard)?;
+        crate::nodes::start_check::check_heard_if_asked(&metadata, shard)?;
         shard.group().announce(revision.index);
         Ok(Response::new(pb::ReadIndexResponse { term: revision.term, index: revision.index }))
     }
@@ -213,7 +215,7 @@ impl NodeService for NodeApi {
     ) -> Result<Response<pb::ReplaceHomeResponse>, Status> {
         let (_, extensions, mut message) = request.into_parts();
         self.gateway.check_identity(&extensions, message.identity.take())?;
-        crate::holders::lease::replace_home(&self.gateway, &message).await?;
+        crate::regions::lease::replace_home(&self.gateway, &message).await?;
         Ok(Response::new(pb::ReplaceHomeResponse {}))
     }
 
@@ -252,7 +254,7 @@ impl NodeService for NodeApi {
         if !has_regions {
             shards.report_sizes_again(caller);
         }
-        let status = Some(super::statuses::report(self.gateway.control(), caller));
+        let status = Some(crate::nodes::statuses::report(self.gateway.control(), caller));
         if !has_regions {
             // Not every caller would notice the loss of this response.
             shards.report_sizes_again(caller);

@@ -37,7 +37,6 @@ use tonic::Status;
 
 use super::{Nodes, statuses};
 
-const LOG_TARGET: &str = "tombolo_service::edge::peer_monitor";
 /// Time between two probes of a node.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The same while this node's clock is wrong or has not been compared yet, and while the region's
@@ -228,8 +227,8 @@ impl PeerMonitor {
         let is_isolated = is_alone && has_moved && roster.nodes.len() > 1;
         self.rounds_alone = if is_isolated { self.rounds_alone.saturating_add(1) } else { 0 };
         if self.rounds_alone == ROUNDS_ALONE {
-            tracing::warn!(
-                target: LOG_TARGET, "this node has a new address, and no other node responds at its old one: if they have \
+            tombolo_log::warn!(
+                "this node has a new address, and no other node responds at its old one: if they have \
                  moved, too, restart this one with --join and the present Raft address of another"
             );
         }
@@ -267,7 +266,7 @@ impl PeerMonitor {
             match tokio::time::timeout(PROBE_TIMEOUT, self.probe(node)).await {
                 Ok(Ok(result)) => return Some((node.id, result)),
                 Ok(Err(status)) => {
-                    tracing::debug!(target: LOG_TARGET, node = %node.id, %status, "a node did not respond to a probe");
+                    tombolo_log::debug!(node = %node.id, %status, "a node did not respond to a probe");
                 }
                 Err(_) => {}
             }
@@ -333,7 +332,7 @@ impl PeerMonitor {
         for Node { id, raft, .. } in &others {
             if results.contains_key(id) {
                 if self.silent.remove(id).is_some_and(|silence| silence.is_reported) {
-                    tracing::info!(target: LOG_TARGET, node = %id, "a node responds again");
+                    tombolo_log::info!(node = %id, "a node responds again");
                 }
                 continue;
             }
@@ -341,7 +340,7 @@ impl PeerMonitor {
             let silence = self.silent.entry(*id).or_insert(begin);
             if !silence.is_reported && SILENCE_MAX < silence.since.elapsed() {
                 silence.is_reported = true;
-                tracing::warn!(target: LOG_TARGET, node = %id, address = %raft, "a node does not respond");
+                tombolo_log::warn!(node = %id, address = %raft, "a node does not respond");
             }
         }
     }
@@ -353,8 +352,8 @@ impl PeerMonitor {
             if heartbeat_interval <= self.election_timeout_min / 3 {
                 self.rare_heartbeats.remove(&node);
             } else if self.rare_heartbeats.insert(node) {
-                tracing::warn!(
-                    target: LOG_TARGET, %node,
+                tombolo_log::warn!(
+                    %node,
                     ?heartbeat_interval,
                     election_timeout_min = ?self.election_timeout_min,
                     "this node's raft.election_timeout_min is less than three heartbeat intervals of \
@@ -395,7 +394,10 @@ impl PeerMonitor {
         let is_full = shards.headroom().is_low();
         let shards = shards.transfer_leadership(&successors, TRANSFER_TIMEOUT).await;
         if shards > 0 && !is_full {
-            tracing::warn!(target: LOG_TARGET, shards, "cannot transfer leadership to a node with an accurate clock");
+            tombolo_log::warn!(
+                shards,
+                "cannot transfer leadership to a node with an accurate clock"
+            );
         }
     }
 

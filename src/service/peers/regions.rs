@@ -1,6 +1,5 @@
-//! Calls between the regions that hold a namespace: `HolderService` on the link port, and its callers.
+//! Calls between the regions that hold a namespace: both sides of `HolderService`, on the link port.
 //!
-//! * `api`: the service. Nothing else here uses `values`, which calls the other modules.
 //! * `call`: finds a node of another region that answers.
 //! * `commits`: whether this region has all parts of commits over several shards.
 //! * `fencing`: the counters that number the holders of locks.
@@ -12,18 +11,17 @@
 //! * `sealing`: the encryption keys that are erased with a namespace.
 //! * `splits`: calls while only one of two regions has split a shard.
 //!
-//! Not here: changes and repairs (`tombolo-replication`).
+//! Not here: its gRPC handlers (`tombolo-service`), and changes and repairs (`tombolo-replication`).
 
-pub(crate) mod api;
 mod call;
-pub(crate) mod commits;
-pub(crate) mod describe;
-pub(crate) mod fencing;
-pub(crate) mod home;
-pub(crate) mod lease;
-pub(crate) mod marks;
-pub(crate) mod rights;
-pub(crate) mod sealing;
+pub mod commits;
+pub mod describe;
+pub mod fencing;
+pub mod home;
+pub mod lease;
+pub mod marks;
+pub mod rights;
+pub mod sealing;
 mod splits;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -49,16 +47,16 @@ pub struct RegionCalls {
 }
 
 impl RegionCalls {
-    pub(crate) fn new(nodes: Arc<Nodes>, links: LinkChannels) -> Self {
+    pub fn new(nodes: Arc<Nodes>, links: LinkChannels) -> Self {
         let gateway = Arc::clone(nodes.gateway());
         Self { gateway, nodes, links, answered: Mutex::default(), waiting: Waiting::default() }
     }
 
-    pub(crate) const fn gateway(&self) -> &Arc<Gateway> {
+    pub const fn gateway(&self) -> &Arc<Gateway> {
         &self.gateway
     }
 
-    pub(crate) const fn nodes(&self) -> &Arc<Nodes> {
+    pub const fn nodes(&self) -> &Arc<Nodes> {
         &self.nodes
     }
 }

@@ -11,7 +11,7 @@ use super::Nodes;
 
 impl Nodes {
     /// The id of this node's data directory; empty unless that is encrypted.
-    pub(super) fn encrypted_directory(&self) -> String {
+    pub(crate) fn encrypted_directory(&self) -> String {
         let is_encrypted = self.gateway.topology().encrypted.node;
         if is_encrypted { self.gateway.directory_id().to_owned() } else { String::new() }
     }

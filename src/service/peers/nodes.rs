@@ -1,20 +1,17 @@
 //! Calls among the nodes of a region, except those of Raft: probes, placement, addresses and cluster keys.
-//!
-//! The log targets are those under `edge`, which operators name in filters and queries.
 
-pub(crate) mod allocate;
-pub(crate) mod api;
+pub mod allocate;
 mod disks;
 mod encryption;
-pub(crate) mod facts;
+pub mod facts;
 mod keys;
-pub(crate) mod peer_monitor;
-pub(crate) mod protection;
+pub mod peer_monitor;
+pub mod protection;
 mod recovery;
-mod roster;
-pub(crate) mod splits;
-pub(crate) mod start_check;
-mod statuses;
+pub(crate) mod roster;
+pub mod splits;
+pub mod start_check;
+pub(crate) mod statuses;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -30,11 +27,11 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    pub(crate) fn new(gateway: Arc<Gateway>) -> Self {
+    pub fn new(gateway: Arc<Gateway>) -> Self {
         Self { gateway, other_keys: Mutex::default() }
     }
 
-    pub(crate) const fn gateway(&self) -> &Arc<Gateway> {
+    pub const fn gateway(&self) -> &Arc<Gateway> {
         &self.gateway
     }
 }

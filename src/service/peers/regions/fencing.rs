@@ -35,7 +35,7 @@ use super::{
 const LINGER: Duration = Duration::from_millis(500);
 
 /// Advances the counter of this region, and returns it.
-pub(crate) async fn next_regional(
+pub async fn next_regional(
     gateway: &Gateway,
     shard: &Shard,
     time: HybridTime,
@@ -46,7 +46,7 @@ pub(crate) async fn next_regional(
 }
 
 /// Advances the counters of all regions that answer. `None` unless those are a majority.
-pub(crate) async fn next_global(
+pub async fn next_global(
     regions: &RegionCalls,
     (shard, majority): (&Shard, &Majority),
     time: HybridTime,
@@ -97,7 +97,7 @@ async fn raise_others(
     }
 }
 
-pub(super) async fn serve(
+pub async fn serve(
     gateway: &Gateway,
     request: Request<RaiseFencingCounterRequest>,
 ) -> Result<RaiseFencingCounterResponse, Status> {

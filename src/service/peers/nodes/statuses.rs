@@ -16,7 +16,7 @@ use tombolo_storage::NamespaceSize;
 const SIZES_MAX: usize = 16_384;
 
 /// The status of this node, and of the shards that it leads. It has the sizes that are new to `caller`.
-pub(super) fn report(control: &Control, caller: NodeId) -> pb::NodeStatus {
+pub(crate) fn report(control: &Control, caller: NodeId) -> pb::NodeStatus {
     let NodeStatus { zone, disk_bytes, disk_free_bytes, reserve_bytes, replicas, .. } =
         control.placement.own_status();
     let limit = SIZES_MAX / control.shards.led().count().max(1);

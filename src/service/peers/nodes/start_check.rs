@@ -70,7 +70,7 @@ async fn check_region(gateway: &Gateway, region: &RegionCheck) {
         }
     };
     if timeout(TIMEOUT, compare).await.is_err() {
-        tracing::warn!("serving before all shards were compared with the other regions");
+        tombolo_log::warn!("serving before all shards were compared with the other regions");
     }
     // `follow_catalog` reports errors.
     let _ = (shards.reload_catalog(), shards.reload_access_policy());
@@ -134,7 +134,7 @@ async fn check_replica(gateway: &Gateway, region: &RegionCheck, shard: Shard) {
         }
     };
     if timeout(TIMEOUT, compare).await.is_err() {
-        tracing::info!(shard = %shard.id(), "the start check of a replica has timed out");
+        tombolo_log::info!(shard = %shard.id(), "the start check of a replica has timed out");
     }
     set(StartCheck::Done);
 }
@@ -159,7 +159,7 @@ async fn is_compared(gateway: &Gateway, shard: &Shard) -> bool {
 
 /// Asks a leader for this region's membership, once it has heard the other regions.
 #[derive(Clone, prost::Message)]
-pub(crate) struct ComparedMember {}
+pub struct ComparedMember {}
 
 impl Question for ComparedMember {
     const NAME: &'static str = "compared-member";
@@ -178,7 +178,7 @@ impl Question for ComparedMember {
 }
 
 /// The leader's part. Does nothing for other calls of `ReadIndex`.
-pub(super) fn check_heard_if_asked(metadata: &MetadataMap, shard: &Shard) -> Result<(), Status> {
+pub(crate) fn check_heard_if_asked(metadata: &MetadataMap, shard: &Shard) -> Result<(), Status> {
     if metadata.contains_key(HEARD_PEERS) && !shard.has_heard_peers() {
         return Err(not_heard(shard));
     }

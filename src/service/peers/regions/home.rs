@@ -27,8 +27,9 @@ use tombolo_proto::internal::v1 as internal;
 use tombolo_shard::Shard;
 use tonic::Status;
 
-pub(super) use self::read::serve_frontier;
-pub(crate) use self::read::{ReadKeys, confirm_if_asked};
+pub use self::read::ReadKeys;
+pub(crate) use self::read::confirm_if_asked;
+pub use self::read::serve_frontier;
 use super::{
     RegionCalls,
     splits::{require_unsealed, same_shard},
@@ -90,16 +91,16 @@ fn is_temporary(status: &Status) -> bool {
 }
 
 /// A call that the home has accepted.
-pub(super) struct Accepted {
-    pub(super) shard: Shard,
-    pub(super) namespace: NamespaceId,
+pub struct Accepted {
+    pub shard: Shard,
+    pub namespace: NamespaceId,
     /// The epoch that the caller has recorded.
     epoch: Epoch,
 }
 
 impl RegionCalls {
     /// Checks that this node leads the shard of a call, and that the caller is a holder.
-    pub(super) async fn accept_call(
+    pub async fn accept_call(
         &self,
         caller: RegionId,
         call: Option<internal::HomeCall>,
@@ -127,7 +128,7 @@ impl RegionCalls {
     }
 
     /// The recorded policy, if it lets this region send data to the caller.
-    pub(super) fn policy_for(
+    pub fn policy_for(
         &self,
         caller: RegionId,
         shard: &Shard,

@@ -31,10 +31,10 @@ use tombolo_trace::Stage;
 use tonic::Status;
 
 use super::{Attempts, decode_frontier, encode_call, is_temporary};
-use crate::holders::RegionCalls;
+use crate::regions::RegionCalls;
 
 /// The response to a write that a region can forward.
-pub(crate) trait WriteResponse {
+pub trait WriteResponse {
     /// The session token after the write, and its dots. `None` if nothing was written.
     fn written(&self) -> Option<(&Bytes, Vec<pb::Dot>)>;
 
@@ -70,7 +70,7 @@ type Target<'a> = (&'a Shard, NamespaceId, &'a [u8]);
 
 impl RegionCalls {
     /// Like `Gateway::forward`, but the leader sends the write on if another region is its home.
-    pub(crate) async fn write_at_home<M, L>(
+    pub async fn write_at_home<M, L>(
         &self,
         target: Target<'_>,
         call: &CallOptions,
@@ -86,7 +86,7 @@ impl RegionCalls {
     }
 
     /// The leader's share of [`Self::write_at_home`].
-    pub(crate) async fn write_here_or_at_home<M, L>(
+    pub async fn write_here_or_at_home<M, L>(
         &self,
         target: Target<'_>,
         call: &CallOptions,
@@ -202,11 +202,7 @@ impl RegionCalls {
     }
 
     /// Fails because a write has not come back from its home in time.
-    pub(crate) fn still_at_home(
-        &self,
-        home: RegionId,
-        reply: &impl WriteResponse,
-    ) -> Result<(), Status> {
+    pub fn still_at_home(&self, home: RegionId, reply: &impl WriteResponse) -> Result<(), Status> {
         // If nothing was written, the session token covers the values in the response.
         let Some((token, dots)) = reply.written() else { return Ok(()) };
         let dot = write_dot(dots.into_iter().filter_map(|it| decode_dot(it).ok()), home);

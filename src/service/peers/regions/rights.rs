@@ -50,7 +50,7 @@ const ASK_INTERVAL: Duration = Duration::from_millis(100);
 const WRITE_TIME_MIN: Duration = Duration::from_millis(100);
 
 /// Gives rights to the caller, if this node leads the key's shard.
-pub(super) async fn serve(
+pub async fn serve(
     regions: &RegionCalls,
     caller: Actor,
     request: Request<internal::RequestRightsRequest>,
@@ -110,7 +110,7 @@ pub(super) async fn serve(
 /// # Errors
 /// [`ShardError::LacksRights`] after [`WAIT_MAX`], or at once if the holders that respond do not have
 /// enough rights.
-pub(crate) async fn write_with_rights(
+pub async fn write_with_rights(
     regions: &RegionCalls,
     shard: &Shard,
     write: &Write,
@@ -286,7 +286,7 @@ impl Search<'_> {
             Err(status) if Reason::of(&status) == Some(Reason::SplitPending) => Some(false),
             Err(status) => {
                 let (shard, reason) = (shard.id(), Reason::of(&status));
-                tracing::debug!(%shard, %namespace, %region, ?reason, "a region gave no rights");
+                tombolo_log::debug!(%shard, %namespace, %region, ?reason, "a region gave no rights");
                 None
             }
         }

@@ -36,7 +36,7 @@ const URGENT_INTERVAL: Duration = Duration::from_millis(50);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn serve(
+pub async fn serve(
     gateway: &Gateway,
     caller: Actor,
     request: Request<internal::ConfirmRequest>,
@@ -120,7 +120,7 @@ async fn ask(regions: &RegionCalls, shard: &Shard, inquiry: Inquiry) -> RegionId
         .call_region((region, shard.id()), &message, RetrySafety::ReadOnly, deadline, send)
         .await;
     let reply = reply.unwrap_or_else(|status| {
-        tracing::debug!(shard = %shard.id(), %region, %status, "no confirmation");
+        tombolo_log::debug!(shard = %shard.id(), %region, %status, "no confirmation");
         internal::ConfirmResponse::default()
     });
     let decode = |it: &internal::Confirmation| Confirmation {

@@ -27,7 +27,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Nodes {
     /// The status for an error of a change to the nodes.
-    pub(crate) fn nodes_status(&self, error: NodesError) -> Status {
+    pub fn nodes_status(&self, error: NodesError) -> Status {
         let text = error.to_string();
         match error {
             NodesError::Shard(error) => self.gateway.status(error),
@@ -70,14 +70,14 @@ impl Nodes {
 
     /// The nodes of the region that respond now, including this one, and the newest release level that
     /// each supports.
-    pub(crate) async fn responding_nodes(&self) -> BTreeMap<NodeId, u32> {
+    pub async fn responding_nodes(&self) -> BTreeMap<NodeId, u32> {
         let others = self.refresh(|_| true).await.into_iter().map(|(node, it)| (node, it.level));
         others.chain([(self.gateway.topology().node, self.gateway.topology().level)]).collect()
     }
 
     /// Gets the present statuses of the chosen nodes, and of the shards that they lead. Returns the rest of
     /// each response.
-    pub(crate) async fn refresh(
+    pub async fn refresh(
         &self,
         is_chosen: impl Fn(NodeId) -> bool,
     ) -> BTreeMap<NodeId, internal::ProbeResponse> {
@@ -91,7 +91,7 @@ impl Nodes {
     /// Waits until this node, and every other one that responds, uses the roster that this one has
     /// applied. Nodes describe the region from their own replicas, so that they can do so without a
     /// majority. Without this wait, an operator could see the state before an acknowledged change.
-    pub(crate) async fn await_roster_everywhere(&self, deadline: Instant) {
+    pub async fn await_roster_everywhere(&self, deadline: Instant) {
         let version = self.gateway.shards().roster().version;
         // Leaves time to respond: the change has succeeded in any case.
         let timeout = APPLY_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
@@ -112,7 +112,7 @@ impl Nodes {
     }
 
     /// The response of another node, once it uses this version of the roster. Records its statuses.
-    pub(super) async fn probe(
+    pub async fn probe(
         &self,
         node: &Node,
         await_roster_version: u64,
@@ -130,7 +130,7 @@ impl Nodes {
 
     /// Reports the addresses with which this node has started to the leader of the catalog's shard,
     /// if the region's roster has others.
-    pub(crate) async fn announce(&self, deadline: Instant) -> Result<(), Status> {
+    pub async fn announce(&self, deadline: Instant) -> Result<(), Status> {
         let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
         let (id, directory) = (topology.node, self.gateway.directory_id());
         let announce = |roster: &Roster| roster.announce(id, directory, &topology.addresses);
@@ -172,7 +172,7 @@ impl Nodes {
     }
 
     /// The version of this node's roster, while it lacks the data that has later ones.
-    pub(super) fn needs_roster_after(&self) -> Option<u64> {
+    pub(crate) fn needs_roster_after(&self) -> Option<u64> {
         let shards = self.gateway.shards();
         shards.catalog_shard().check_not_rebuilding().is_err().then(|| shards.roster().version)
     }

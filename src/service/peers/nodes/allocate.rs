@@ -43,7 +43,7 @@ pub async fn place_shards(nodes: Arc<Nodes>) {
             }
             let before = std::mem::replace(&mut blocked, step(control, &pass).await);
             for (shard, reason) in blocked.iter().filter(|(id, it)| before.get(id) != Some(it)) {
-                tracing::info!(%shard, %reason, "a move is blocked");
+                tombolo_log::info!(%shard, %reason, "a move is blocked");
             }
         }
     }
@@ -83,15 +83,15 @@ fn log_moves(before: &Roster, after: &Roster) {
         let (hosts, has_begun) = (numbers(&now.present), now.since == after.version);
         match before.next(shard).filter(|_| has_begun || now.next.is_none()) {
             Some(next) if *next == now.present => {
-                tracing::info!(%shard, ?hosts, "a shard has moved")
+                tombolo_log::info!(%shard, ?hosts, "a shard has moved")
             }
             Some(next) => {
-                tracing::warn!(%shard, ?hosts, next = ?numbers(next), "a move was cancelled")
+                tombolo_log::warn!(%shard, ?hosts, next = ?numbers(next), "a move was cancelled")
             }
             None => {}
         }
         if has_begun {
-            tracing::info!(%shard, ?hosts, next = ?numbers(now.target()), "a shard begins to move");
+            tombolo_log::info!(%shard, ?hosts, next = ?numbers(now.target()), "a shard begins to move");
         }
     }
 }

@@ -19,7 +19,7 @@ use super::RegionCalls;
 /// How long a region has to answer.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(super) async fn serve(
+pub async fn serve(
     regions: &RegionCalls,
     request: Request<internal::DescribeRequest>,
 ) -> Result<internal::DescribeResponse, Status> {
@@ -36,7 +36,7 @@ pub(super) async fn serve(
 }
 
 /// The description of a region, which may be this one; `None` if it does not answer in time.
-pub(crate) async fn ask(
+pub async fn ask(
     regions: &RegionCalls,
     region: RegionId,
     namespace: NamespaceId,
@@ -51,7 +51,7 @@ pub(crate) async fn ask(
 }
 
 /// The nodes without encryption in a region, which may be this one; `None` if it does not answer in time.
-pub(crate) async fn ask_unencrypted(
+pub async fn ask_unencrypted(
     regions: &RegionCalls,
     region: RegionId,
     deadline: Instant,
@@ -115,7 +115,7 @@ async fn describe(
 
 /// Asks for a namespace's frontier in one shard, and for its size if that is counted.
 #[derive(Clone, prost::Message)]
-pub(crate) struct DescribeShard {
+pub struct DescribeShard {
     #[prost(uint32, tag = "1")]
     namespace: u32,
 }

@@ -52,7 +52,7 @@ impl RegionCalls {
     /// # Errors
     /// The region's own error, which has a reason; `REGION_UNREACHABLE` if the message had no effect; or
     /// `OUTCOME_UNKNOWN`. `SPLIT_PENDING` names the one of the two regions that must split first.
-    pub(crate) async fn call_region<M: Clone, R, F>(
+    pub async fn call_region<M: Clone, R, F>(
         &self,
         (region, shard): (RegionId, ShardId),
         message: &M,
@@ -70,7 +70,7 @@ impl RegionCalls {
 
     /// Sends a client's request to the catalog's home, which is another region. Has the errors of
     /// [`Self::call_region`].
-    pub(crate) async fn call_catalog_home<M: ForwardedRequest>(
+    pub async fn call_catalog_home<M: ForwardedRequest>(
         &self,
         message: &M,
         deadline: Instant,

@@ -66,7 +66,7 @@ async fn report(nodes: &Nodes, started_ms: u64, head: Option<Head>) -> Result<()
 
 impl Nodes {
     /// Whether this node has access control, and no node of another region has reported it yet.
-    pub(crate) fn lacks_access_control(&self, region: &Region) -> bool {
+    pub fn lacks_access_control(&self, region: &Region) -> bool {
         let is_there = |node: &ProtectedNode| {
             node.name.rsplit_once('-').is_some_and(|(name, _)| name == region.name)
         };

@@ -11,8 +11,7 @@ impl Nodes {
         if self.gateway.token_key().fits(fingerprints) {
             others.remove(&node);
         } else if others.insert(node) {
-            tracing::error!(
-                target: "tombolo_service::edge::gateway",
+            tombolo_log::error!(
                 %node,
                 "the node has another cluster key: it and this one reject each other's session \
                  tokens; configure the same key on all nodes"
@@ -21,7 +20,7 @@ impl Nodes {
     }
 
     /// Whether a node of the region has another cluster key than this one.
-    pub(crate) fn has_other_key(&self, node: NodeId) -> bool {
+    pub fn has_other_key(&self, node: NodeId) -> bool {
         self.other_keys.lock().contains(&node)
     }
 }

@@ -23,14 +23,14 @@ use tombolo_shard::{Consistency, Shard, ShardError, end_of_prefix};
 use tonic::{Request, Status, metadata::MetadataMap};
 
 use super::{Accepted, Attempts, decode_frontier, encode_call, is_temporary};
-use crate::holders::{RegionCalls, splits::require_unsealed};
+use crate::regions::{RegionCalls, splits::require_unsealed};
 
 /// Metadata of `ReadIndex`: a namespace for which the leader must check that the region is not isolated.
 const CONFIRM: &str = "x-tombolo-confirm-namespace";
 
 /// The keys of a read in one shard.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum ReadKeys<'a> {
+pub enum ReadKeys<'a> {
     Listed(&'a [Bytes]),
     /// From a key up to but excluding another.
     Range(&'a [u8], Option<&'a [u8]>),
@@ -53,7 +53,7 @@ impl ReadKeys<'_> {
 }
 
 /// Implements `HolderService.ReadFrontier`.
-pub(crate) async fn serve_frontier(
+pub async fn serve_frontier(
     regions: &RegionCalls,
     caller: Actor,
     request: Request<internal::ReadFrontierRequest>,
@@ -70,7 +70,7 @@ impl RegionCalls {
     /// Waits until this replica has every write that the homes of these keys have acknowledged.
     ///
     /// Cancellation safe: it only reads.
-    pub(crate) async fn catch_up_with_homes(
+    pub async fn catch_up_with_homes(
         &self,
         shard: &Shard,
         namespace: NamespaceId,

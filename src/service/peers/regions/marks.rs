@@ -160,7 +160,7 @@ async fn ask(
     regions.call_region((peer, shard.id()), message, RetrySafety::ReadOnly, deadline, send).await
 }
 
-pub(super) async fn serve(
+pub async fn serve(
     gateway: &Gateway,
     caller: Actor,
     request: internal::ListMarksRequest,

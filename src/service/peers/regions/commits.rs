@@ -44,23 +44,23 @@ type Source = (NamespaceId, Actor);
 
 /// What the other shards of a commit have answered.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Survey {
+pub struct Survey {
     /// A shard has confirmed the commit, so those without a result have dropped it.
     is_confirmed: bool,
     /// The shards that have their part, and have not confirmed it.
-    pub(crate) present: Vec<ShardId>,
-    pub(crate) missing: Vec<ShardId>,
+    pub present: Vec<ShardId>,
+    pub missing: Vec<ShardId>,
 }
 
 impl Survey {
-    pub(crate) const fn is_incomplete(&self) -> bool {
+    pub const fn is_incomplete(&self) -> bool {
         !self.is_confirmed && !self.missing.is_empty()
     }
 }
 
 impl RegionCalls {
     /// One survey for each part. Adds the shards that do not answer to `silent`, and does not ask those again.
-    pub(crate) async fn survey(
+    pub async fn survey(
         &self,
         parts: &[AppliedPart],
         silent: &mut BTreeSet<ShardId>,
@@ -172,7 +172,7 @@ impl Confirmer for RegionCalls {
 }
 
 /// Whether this region has executed all parts of a commit, and has lost no writes since.
-pub(crate) fn is_own_commit(shard: &Shard, part: &AppliedPart) -> bool {
+pub fn is_own_commit(shard: &Shard, part: &AppliedPart) -> bool {
     part.executor.is_some_and(|it| is_unbroken_origin(shard, it))
 }
 
@@ -189,7 +189,7 @@ fn prepared_in(shard: &Shard) -> BTreeSet<RequestId> {
 }
 
 /// Waits until the leader has applied all that its shard has committed.
-pub(crate) async fn read_latest(
+pub async fn read_latest(
     gateway: &Gateway,
     shard: &Shard,
     deadline: Instant,
@@ -199,7 +199,7 @@ pub(crate) async fn read_latest(
 }
 
 /// Implements `HolderService.ReadFinished`.
-pub(super) async fn serve(
+pub async fn serve(
     gateway: &Gateway,
     caller: Actor,
     request: Request<internal::ReadFinishedRequest>,
@@ -229,7 +229,7 @@ pub(super) async fn serve(
 /// Asks for each of an encoded list of requests and their [`Source`]s: has the shard its part, and if so, is it
 /// confirmed?
 #[derive(Clone, prost::Message)]
-pub(crate) struct FindParts {
+pub struct FindParts {
     #[prost(bytes = "bytes", tag = "1")]
     wanted: Bytes,
 }
@@ -276,13 +276,13 @@ impl Question for FindParts {
 
 /// Confirms the results of an encoded list of namespaces and requests, as far as the shard has them.
 #[derive(Clone, prost::Message)]
-pub(crate) struct ConfirmParts {
+pub struct ConfirmParts {
     #[prost(bytes = "bytes", tag = "1")]
     requests: Bytes,
 }
 
 impl ConfirmParts {
-    pub(crate) fn new(requests: &[(NamespaceId, RequestId)]) -> Self {
+    pub fn new(requests: &[(NamespaceId, RequestId)]) -> Self {
         Self { requests: encode(&requests.to_vec()) }
     }
 }

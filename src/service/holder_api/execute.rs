@@ -10,10 +10,11 @@ use tombolo_edge::{
     methods::Method,
     reason::Reason,
 };
+use tombolo_peers::regions::home::Accepted;
 use tombolo_proto::internal::v1::{self as internal, forward_write_response::Outcome};
 use tonic::{Request, Status};
 
-use crate::{holders::home::Accepted, values::Values};
+use crate::values::Values;
 
 /// Implements `HolderService.ForwardWrite`.
 pub(crate) async fn serve_write(

@@ -50,7 +50,7 @@ struct Recovery<'a> {
 
 impl Nodes {
     /// `ClusterService.RecoverShards`.
-    pub(crate) async fn recover_shards(
+    pub async fn recover_shards(
         &self,
         request: &pb::RecoverShardsRequest,
         deadline: Instant,
@@ -97,14 +97,14 @@ impl Nodes {
     }
 
     /// Takes the fence in a probe, or in its response.
-    pub(super) fn learn_fence(&self, fence: Option<internal::Fence>) {
+    pub(crate) fn learn_fence(&self, fence: Option<internal::Fence>) {
         if let Err(error) = self.gateway.topology().fence.join(&fence.unwrap_or_default()) {
-            tracing::warn!(%error, "cannot record the nodes that were declared lost");
+            tombolo_log::warn!(%error, "cannot record the nodes that were declared lost");
         }
     }
 
     /// `NodeService.Recover`: takes a step on this node, and describes its replicas.
-    pub(super) async fn recover_here(
+    pub(crate) async fn recover_here(
         &self,
         step: Option<Step>,
     ) -> Result<internal::RecoverResponse, Status> {

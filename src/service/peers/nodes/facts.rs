@@ -20,7 +20,7 @@ use super::Nodes;
 
 /// Asks for [`ShardFacts`].
 #[derive(Clone, prost::Message)]
-pub(crate) struct Facts {}
+pub struct Facts {}
 
 impl Question for Facts {
     const NAME: &'static str = "facts";
@@ -36,7 +36,7 @@ impl Question for Facts {
 
 /// Gives the catalog's leader the progress of the shards that the caller leads.
 #[derive(Clone, prost::Message)]
-pub(crate) struct ReportProgress {
+pub struct ReportProgress {
     #[prost(bytes = "bytes", tag = "1")]
     reports: Bytes,
 }
@@ -56,13 +56,13 @@ impl Question for ReportProgress {
 
 /// Asks for [`tombolo_shard::lease::Leases::answering_holders`].
 #[derive(Clone, prost::Message)]
-pub(crate) struct AnsweringHolders {
+pub struct AnsweringHolders {
     #[prost(uint32, tag = "1")]
     namespace: u32,
 }
 
 #[derive(Clone, prost::Message)]
-pub(crate) struct Regions {
+pub struct Regions {
     #[prost(uint32, repeated, tag = "1")]
     numbers: Vec<u32>,
 }
@@ -117,7 +117,7 @@ impl OtherNodes for Nodes {
             let (catalog, report) =
                 (self.gateway.topology().catalog_shard(), ReportProgress { reports });
             if let Err(status) = ask_shard(&*self.gateway, catalog, &report, deadline).await {
-                tracing::debug!(%status, "cannot report the progress of policies yet");
+                tombolo_log::debug!(%status, "cannot report the progress of policies yet");
             }
         })
     }

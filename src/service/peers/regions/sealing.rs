@@ -31,7 +31,7 @@ use super::RegionCalls;
 /// How long another holder has to answer.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(crate) async fn keys(
+pub async fn keys(
     regions: &RegionCalls,
     call: &CallOptions,
     message: &pb::GetSealingKeysRequest,
@@ -93,7 +93,7 @@ async fn ask(
     Some(pb::SealingKey { region: topology.region_name(region), secret: reply.secret })
 }
 
-pub(super) async fn serve(
+pub async fn serve(
     gateway: &Gateway,
     caller: Actor,
     request: Request<internal::GetSealingKeyRequest>,

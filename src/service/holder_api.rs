@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use tombolo_core::{Actor, NodeId};
 use tombolo_edge::{reason::Reason, wrong_port::WrongPort};
+use tombolo_peers::regions::{commits, describe, fencing, home, lease, marks, rights, sealing};
 use tombolo_proto::internal::v1::{
     self as internal,
     holder_service_server::{HolderService, HolderServiceServer},
@@ -14,7 +15,6 @@ use tombolo_replication::{admit_call, is_from_region, with_leader_hint};
 use tonic::{Code, Request, Response, Status};
 use tonic_types::StatusExt as _;
 
-use super::{commits, describe, fencing, home, lease, rights};
 use crate::values::Values;
 
 /// Implements `HolderService`.
@@ -132,7 +132,7 @@ impl HolderService for HolderApi {
         request: Request<internal::GetSealingKeyRequest>,
     ) -> Result<Response<internal::GetSealingKeyResponse>, Status> {
         let (caller, request) = self.admit(request)?;
-        self.respond(super::sealing::serve(self.values.gateway(), caller, request).await)
+        self.respond(sealing::serve(self.values.gateway(), caller, request).await)
     }
 
     async fn list_marks(
@@ -140,7 +140,7 @@ impl HolderService for HolderApi {
         request: Request<internal::ListMarksRequest>,
     ) -> Result<Response<internal::ListMarksResponse>, Status> {
         let (caller, request) = self.admit(request)?;
-        self.respond(super::marks::serve(self.values.gateway(), caller, request.into_inner()).await)
+        self.respond(marks::serve(self.values.gateway(), caller, request.into_inner()).await)
     }
 
     async fn read_finished(
