@@ -5,6 +5,7 @@ mod execute;
 use std::sync::Arc;
 
 use tombolo_core::{Actor, NodeId};
+use tombolo_data::values::Values;
 use tombolo_edge::{reason::Reason, wrong_port::WrongPort};
 use tombolo_peers::regions::{commits, describe, fencing, home, lease, marks, rights, sealing};
 use tombolo_proto::internal::v1::{
@@ -14,8 +15,6 @@ use tombolo_proto::internal::v1::{
 use tombolo_replication::{admit_call, is_from_region, with_leader_hint};
 use tonic::{Code, Request, Response, Status};
 use tonic_types::StatusExt as _;
-
-use crate::values::Values;
 
 /// Implements `HolderService`.
 pub struct HolderApi {

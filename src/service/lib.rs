@@ -23,17 +23,13 @@ mod holder_api;
 pub mod http;
 mod questions;
 mod router;
-mod values;
 
 pub use api::{
     access::AccessApi,
     activity::{ActivityApi, ActivitySources, DiskUse, Machine},
     backup::BackupApi,
     cluster::{ClusterApi, encryption::Encryption},
-    conflict::ConflictApi,
     debug::DebugApi,
-    history::HistoryApi,
-    kv::{KvApi, scan::host::PinApi},
     metrics::{
         encryption::EncryptionMetrics, placement::PlacementMetrics, split::SplitMetrics,
         tls::TlsMetrics,
@@ -41,12 +37,22 @@ pub use api::{
     namespace::NamespaceApi,
     overview::OverviewApi,
     region::RegionApi,
-    watch::WatchApi,
 };
 pub use backend::Backend;
 pub use holder_api::HolderApi;
 pub use questions::QuestionApi;
 pub use router::{ClientRouter, ClientService, for_client_port, for_raft_port};
+pub use tombolo_data::{
+    conflict::ConflictApi,
+    history::HistoryApi,
+    kv::{KvApi, scan::host::PinApi},
+    values::{
+        Values,
+        commit::clean_up_commits,
+        merge::{MergeMetrics, settle_with_functions},
+    },
+    watch::WatchApi,
+};
 pub use tombolo_edge::{
     access::Access,
     admission::Admission,
@@ -67,9 +73,4 @@ pub use tombolo_peers::{
         splits::finish_splits, start_check::check_start,
     },
     regions::{RegionCalls, lease::keep_leases, marks::copy_marks},
-};
-pub use values::{
-    Values,
-    commit::clean_up_commits,
-    merge::{MergeMetrics, settle_with_functions},
 };

@@ -9,6 +9,7 @@ use std::{
 };
 
 use futures::{TryFutureExt as _, future::Either};
+use tombolo_data::kv::KvApi;
 use tombolo_edge::{
     access::{Access, AccessLayer},
     admission::{Admission, AdmissionService},
@@ -24,8 +25,6 @@ use tombolo_proto::v1::kv_service_server::{KvServiceServer, SERVICE_NAME};
 use tombolo_trace::Tracer;
 use tonic::{body::Body, codegen::http, service::Routes};
 use tower::{Service, ServiceBuilder, service_fn, util::MapResponseLayer};
-
-use crate::api::kv::KvApi;
 
 type Request = http::Request<Body>;
 

@@ -26,6 +26,7 @@ use tombolo_core::{
     key::is_namespace_name,
     policy::{Settings, Wanted},
 };
+use tombolo_data::values::Values;
 use tombolo_edge::{
     access::{Caller, KEYS},
     audit::note_namespace,
@@ -51,10 +52,7 @@ use tonic::{
     service::{Interceptor, interceptor::InterceptedService},
 };
 
-use crate::{
-    api::{overview::OverviewApi, policy_status},
-    values::Values,
-};
+use crate::api::{overview::OverviewApi, policy_status};
 
 /// The request hash in page tokens. Constant, because the list has no parameters.
 const LIST_HASH: u32 = 1;

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use tombolo_core::Actor;
+use tombolo_data::values::Values;
 use tombolo_edge::{
     audit::{Auditor, Origin},
     gateway::CallOptions,
@@ -13,8 +14,6 @@ use tombolo_edge::{
 use tombolo_peers::regions::home::Accepted;
 use tombolo_proto::internal::v1::{self as internal, forward_write_response::Outcome};
 use tonic::{Request, Status};
-
-use crate::values::Values;
 
 /// Implements `HolderService.ForwardWrite`.
 pub(crate) async fn serve_write(

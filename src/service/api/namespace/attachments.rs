@@ -10,6 +10,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 use tombolo_control::{HistoryCursor, HistoryEntry, PolicyOutcome};
 use tombolo_core::{NamespaceId, access::Verb, policy::AttachmentId};
+use tombolo_data::values::{Values, merge};
 use tombolo_edge::{
     access::KEYS,
     gateway::{CallOptions, Gateway},
@@ -24,7 +25,6 @@ use super::{
     policy::invalid,
     trials::{self, Setting},
 };
-use crate::values::{Values, merge};
 
 /// `GetAttachment` searches this many of the newest versions.
 const VERSIONS_MAX: usize = 1000;

@@ -6,14 +6,13 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_control::PolicyOutcome;
 use tombolo_core::RegionId;
+use tombolo_data::values::Values;
 use tombolo_edge::gateway::{RetrySafety, halfway_to};
 use tombolo_proto::{
     internal::v1::{self as internal, holder_service_client::HolderServiceClient},
     v1 as pb,
 };
 use tonic::{Request, Status};
-
-use crate::values::Values;
 
 /// The setting that names an attachment.
 #[derive(Clone, Copy, PartialEq, Eq)]

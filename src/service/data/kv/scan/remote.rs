@@ -1,0 +1,122 @@
+//! Pinned snapshots on another node.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures::{
+    FutureExt as _,
+    future::{BoxFuture, Shared},
+};
+use tombolo_core::{NamespaceId, ShardId, VersionVector};
+use tombolo_edge::{gateway::Gateway, hosts::is_for_another_host, reason::Reason};
+use tombolo_net::{Ping, ping};
+use tombolo_proto::internal::v1::{self as pb, pin_service_client::PinServiceClient};
+use tombolo_shard::catalog::Node;
+use tombolo_storage::{ScanPage, ScanRange};
+use tonic::{Status, transport::Channel};
+
+use super::local::PageLimits;
+use crate::wire::unpack;
+
+/// A host whose pages are late is pinged. If it is silent, the client has time left to continue elsewhere.
+const PING_INTERVAL: Duration = Duration::from_millis(500);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The snapshots of some replicas of one host. Dropping it releases them.
+pub(super) struct RemotePins {
+    channel: Channel,
+    identity: Option<pb::Identity>,
+    id: u64,
+    pub(super) frontiers: BTreeMap<ShardId, VersionVector>,
+    /// Owns the stream that keeps the pins, and has its last status.
+    end: Shared<BoxFuture<'static, Status>>,
+}
+
+impl RemotePins {
+    /// See [`super::local::LocalPins::open`].
+    pub(super) async fn open(
+        gateway: &Gateway,
+        host: &Node,
+        namespace: NamespaceId,
+        indexes: Vec<(ShardId, u64)>,
+    ) -> Result<Self, Status> {
+        let channel = gateway.channels().for_questions(&host.raft)?;
+        let identity = Some(gateway.identity_to(host.id));
+        let request = pb::PinShardsRequest {
+            identity: identity.clone(),
+            namespace: namespace.0,
+            indexes: indexes.iter().map(|&(id, index)| (id.0.into(), index)).collect(),
+        };
+        let closed = || Status::unavailable("the host has closed the stream");
+        let mut client = PinServiceClient::new(channel.clone());
+        let mut stream = client.pin_shards(request).await?.into_inner();
+        let pinned = stream.message().await?.ok_or_else(closed)?;
+        let mut frontiers = BTreeMap::new();
+        for (id, _) in indexes {
+            if let Some(frontier) = pinned.frontiers.get(&id.0.into()) {
+                frontiers.insert(id, unpack(frontier)?);
+            }
+        }
+        let end = async move { stream.message().await.err().unwrap_or_else(closed) };
+        Ok(Self { channel, identity, id: pinned.pins, frontiers, end: end.boxed().shared() })
+    }
+
+    /// The first page of each range.
+    pub(super) async fn read(
+        &self,
+        gateway: &Gateway,
+        ranges: Vec<(ShardId, ScanRange)>,
+        limits: PageLimits,
+    ) -> Result<Vec<ScanPage>, Status> {
+        let range = |(id, ScanRange { start, end, reverse }): (ShardId, ScanRange)| {
+            pb::PinnedRange { shard: id.0.into(), start, end, reverse }
+        };
+        let request = pb::ReadPinnedRequest {
+            identity: self.identity.clone(),
+            pins: self.id,
+            ranges: ranges.into_iter().map(range).collect(),
+            keys_max: u32::try_from(limits.keys_max).unwrap_or(u32::MAX),
+            bytes_max: u32::try_from(limits.bytes_max).unwrap_or(u32::MAX),
+            omit_values: limits.omits_values,
+        };
+        // Each page may have a record of the largest size.
+        let mut client =
+            PinServiceClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
+        // Safe to drop: both branches only read.
+        let response = tokio::select! {
+            response = client.read_pinned(request) => response,
+            silence = self.silence() => Err(silence),
+        };
+        let page = |bytes: &[u8]| unpack(bytes).map(|(records, next)| ScanPage { records, next });
+        match response {
+            Ok(response) => response.get_ref().pages.iter().map(|bytes| page(bytes)).collect(),
+            // The stream says why the pins have ended.
+            Err(status) if Reason::of(&status) == Some(Reason::ReplicaFailed) => {
+                let end = tokio::time::timeout(PING_INTERVAL, self.end.clone()).await;
+                Err(self.for_client(gateway, end.unwrap_or(status)))
+            }
+            Err(status) => Err(self.for_client(gateway, status)),
+        }
+    }
+
+    /// Waits until the host has released the pins, or is gone.
+    pub(super) async fn ended(&self, gateway: &Gateway) -> Status {
+        self.for_client(gateway, self.end.clone().await)
+    }
+
+    async fn silence(&self) -> Status {
+        loop {
+            tokio::time::sleep(PING_INTERVAL).await;
+            if ping(self.channel.clone(), PING_TIMEOUT).await == Ping::Silent {
+                return Status::unavailable("the host does not respond");
+            }
+        }
+    }
+
+    /// A client would take the failure of a host for one of its own node.
+    fn for_client(&self, gateway: &Gateway, status: Status) -> Status {
+        if !is_for_another_host(&status) {
+            return status;
+        }
+        gateway.no_host(&self.frontiers.keys().copied().collect::<Vec<_>>())
+    }
+}
