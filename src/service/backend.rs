@@ -3,12 +3,11 @@
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
+use tombolo_admin::backup::BackupSnapshots;
 use tombolo_data::values::Values;
 use tombolo_edge::gateway::Gateway;
 use tombolo_peers::{nodes::Nodes, regions::RegionCalls};
 use tombolo_replication::LinkChannels;
-
-use crate::api::backup::BackupSnapshots;
 
 /// The shared parts of a node. Each service is made from the one that it needs.
 #[derive(Clone)]

@@ -99,7 +99,7 @@ impl LogFilter {
             if let Some(filter) = filter.upgrade()
                 && let Err(error) = filter.restore(Some(until))
             {
-                tracing::error!(error, "cannot restore the configured log filter");
+                tombolo_log::error!(error, "cannot restore the configured log filter");
             }
         });
         let expiry = expiry.abort_handle();
@@ -322,7 +322,7 @@ async fn put_log_filter(
         .map_err(|_| bad_request("the body is not UTF-8 text".into()))?
         .trim();
     state.log_filter.set_override(directives, period).map_err(bad_request)?;
-    tracing::warn!(directives, period_seconds = period.as_secs(), "log filter overridden");
+    tombolo_log::warn!(directives, period_seconds = period.as_secs(), "log filter overridden");
     Ok(state.log_filter.describe())
 }
 

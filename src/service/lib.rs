@@ -1,30 +1,28 @@
 //! The public API over gRPC, and health checks and metrics over HTTP.
 //!
-//! From the top, each module uses those below it:
-//! * `questions`: answers what other nodes ask about shards.
-//! * `api`: the handlers of the public services; `router` puts the layers of `edge` before them.
-//! * `values`: documents, typed values, schemas, retention, merge functions, and the path of a write.
-//! * `nodes`: the calls among the nodes of a region.
-//! * `holders`: the calls among regions. Only its service, `holders::api`, uses `values`.
-//! * `edge`: the method table, callers, admission, forwarding and errors.
+//! This crate assembles the services, and exports what the server needs of the crates in its folder:
+//! [`tombolo_admin`], [`tombolo_data`], [`tombolo_peers`] and [`tombolo_edge`]. Each uses only those after it.
 //!
 //! `core` and `shard` define the semantics of requests.
 //!
 //! Invariants:
-//! * No crate below this one uses types of the public protocol.
+//! * No crate below these uses types of the public protocol.
 //! * Every error carries a [`reason::Reason`].
 //! * No handler panics on input.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests join their tasks"))]
 
-mod api;
 mod backend;
 mod holder_api;
 pub mod http;
 mod questions;
 mod router;
 
-pub use api::{
+pub use backend::Backend;
+pub use holder_api::HolderApi;
+pub use questions::QuestionApi;
+pub use router::{ClientRouter, ClientService, for_client_port, for_raft_port};
+pub use tombolo_admin::{
     access::AccessApi,
     activity::{ActivityApi, ActivitySources, DiskUse, Machine},
     backup::BackupApi,
@@ -38,10 +36,6 @@ pub use api::{
     overview::OverviewApi,
     region::RegionApi,
 };
-pub use backend::Backend;
-pub use holder_api::HolderApi;
-pub use questions::QuestionApi;
-pub use router::{ClientRouter, ClientService, for_client_port, for_raft_port};
 pub use tombolo_data::{
     conflict::ConflictApi,
     history::HistoryApi,

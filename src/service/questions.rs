@@ -49,8 +49,8 @@ macro_rules! questions {
 }
 
 questions! {
-    crate::api::backup::IsUsed => gateway,
-    crate::api::backup::PinShard => snapshots,
+    tombolo_admin::backup::IsUsed => gateway,
+    tombolo_admin::backup::PinShard => snapshots,
     tombolo_data::conflict::CountLedger => gateway,
     tombolo_data::conflict::DescribeOpen => values,
     tombolo_data::conflict::IsStale => gateway,
@@ -58,8 +58,8 @@ questions! {
     tombolo_data::conflict::ListLate => gateway,
     tombolo_data::conflict::ListLedger => gateway,
     tombolo_data::conflict::ListOpen => gateway,
-    crate::api::region::commits::ListIncomplete => regions,
-    crate::api::region::leaders::LeaderTerm => gateway,
+    tombolo_admin::region::commits::ListIncomplete => regions,
+    tombolo_admin::region::leaders::LeaderTerm => gateway,
     tombolo_data::kv::scan::start::PrepareScan => values,
     tombolo_data::watch::questions::ReadDocuments => gateway,
     tombolo_data::watch::questions::ReadFeed => gateway,

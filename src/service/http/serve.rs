@@ -52,10 +52,7 @@ where
     }
     drop(listener);
     if tokio::time::timeout(drain_timeout, connections.wait()).await.is_err() {
-        tracing::warn!(
-            target: "tombolo_service::http",
-            "HTTP requests were still open when the server stopped"
-        );
+        tombolo_log::warn!("HTTP requests were still open when the server stopped");
     }
     drop(cut);
     connections.wait().await;

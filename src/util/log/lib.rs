@@ -15,6 +15,7 @@ const MOVED: &[(&str, &str)] = &[
     ("tombolo::node::ports", "tombolo::node"),
     ("tombolo::node::start", "tombolo::node"),
     ("tombolo::node::stop", "tombolo::node"),
+    ("tombolo_admin", "tombolo_service::api"),
     ("tombolo_cli", "tombolo"),
     ("tombolo_control", "tombolo_shard"),
     ("tombolo_control::catalog", "tombolo_shard::catalog::write"),
@@ -31,6 +32,7 @@ const MOVED: &[(&str, &str)] = &[
     ("tombolo_peers::nodes::keys", "tombolo_service::edge::gateway"),
     ("tombolo_peers::nodes::peer_monitor", "tombolo_service::edge::peer_monitor"),
     ("tombolo_peers::regions", "tombolo_service::holders"),
+    ("tombolo_service::http::serve", "tombolo_service::http"),
 ];
 
 /// The released target of a module. It has a fixed capacity, because constants cannot allocate.
