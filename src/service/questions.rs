@@ -128,7 +128,7 @@ impl QuestionService for QuestionApi {
         let gateway = self.backend.gateway();
         let deadline = gateway.call_options(&request).deadline;
         let (_, extensions, mut message) = request.into_parts();
-        gateway.check_identity(&extensions, message.identity.take())?;
+        gateway.routing.check_identity(&extensions, message.identity.take())?;
         let response = answer(&self.backend, message, deadline).await?;
         let memory = gateway.memory().replies.charge(response.encoded_len());
         Ok(reserved_response(response, memory))
@@ -142,7 +142,7 @@ async fn answer_numbered(
     let ((backend, extensions), mut request) = (&*shared, question.request.unwrap_or_default());
     let (gateway, count) = (backend.gateway(), request.shards.len().min(SHARD_IDS_MAX.into()));
     let deadline = gateway.deadline_in(Some(Duration::from_millis(question.timeout_ms.into())));
-    let response = match gateway.check_identity(extensions, request.identity.take()) {
+    let response = match gateway.routing.check_identity(extensions, request.identity.take()) {
         Ok(()) => answer(backend, request, deadline).await,
         Err(status) => Err(status),
     };

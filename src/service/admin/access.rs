@@ -85,7 +85,7 @@ impl AccessApi {
                 reply.await.map_err(|error| self.status(error))
             }
         };
-        self.gateway.on_catalog_leader(call, message, local).await.map(Response::new)
+        self.gateway.routing.on_catalog_leader(call, message, local).await.map(Response::new)
     }
 
     fn status(&self, error: AccessError) -> Status {

@@ -94,8 +94,8 @@ impl ActivityApi {
             return Ok(Response::new(part));
         }
         let timeout = NODE_TIMEOUT.min(self.gateway.call_options(request).time_left());
-        let others = self.gateway.call_other_nodes(request, timeout).await;
-        let missing = self.gateway.missing_nodes(&others);
+        let others = self.gateway.routing.call_other_nodes(request, timeout).await;
+        let missing = self.gateway.routing.missing_nodes(&others);
         Ok(Response::new(merge(part, others.into_values().flatten().collect(), missing)))
     }
 }

@@ -487,7 +487,7 @@ impl BackupService for BackupApi {
             pb::KeepPinsRequest { id, release: true } => self.snapshots.release(id),
             pb::KeepPinsRequest { id, release: false } => self.snapshots.renew(id),
         }
-        self.gateway.call_other_nodes(&request, KEEP_TIMEOUT).await;
+        self.gateway.routing.call_other_nodes(&request, KEEP_TIMEOUT).await;
         Ok(Response::new(pb::KeepPinsResponse {}))
     }
 
@@ -498,13 +498,13 @@ impl BackupService for BackupApi {
         let (call, limit) = (&self.gateway.call_options(&request), ReplyLimit::of(&request));
         let message = request.get_ref();
         self.check_caller(message.knows_splits)?;
-        let id = self.gateway.shard_of_number(message.shard.into())?;
+        let id = self.gateway.routing.shard_of_number(message.shard.into())?;
         let relay = Relay { gateway: &self.gateway, shard: id, message, limit, call };
         let mut response = Response::new(if let Some(pin) = self.kept_pin(id, message) {
             self.export(pin.shard.clone(), *message, limit, call).await?
         } else if let Some(messages) = relay.to_pin().await {
             messages
-        } else if let Some(shard) = self.gateway.local_for(id, call) {
+        } else if let Some(shard) = self.gateway.routing.local_for(id, call) {
             self.export(shard, *message, limit, call).await?
         } else {
             relay.to_any_host().await?
@@ -521,12 +521,17 @@ impl BackupService for BackupApi {
         let call = &self.gateway.call_options(&request);
         let message = request.get_ref();
         self.check_caller(message.knows_splits)?;
-        let id = self.gateway.shard_of_number(message.shard.into())?;
-        let Some(shard) = self.gateway.local_for(id, call) else {
-            return self.gateway.forward_to_host(id, call, message).await.map(Response::new);
+        let id = self.gateway.routing.shard_of_number(message.shard.into())?;
+        let Some(shard) = self.gateway.routing.local_for(id, call) else {
+            return self
+                .gateway
+                .routing
+                .forward_to_host(id, call, message)
+                .await
+                .map(Response::new);
         };
         let local = || self.import(&shard, message, call);
-        self.gateway.forward(&shard, call, message, local).await.map(Response::new)
+        self.gateway.routing.forward(&shard, call, message, local).await.map(Response::new)
     }
 
     async fn record_backup(
@@ -544,7 +549,7 @@ impl BackupService for BackupApi {
             let recorded = recorded.map(|()| pb::RecordBackupResponse {});
             recorded.map_err(|error| catalog_error_status(self.gateway.topology(), error))
         };
-        self.gateway.on_catalog_leader(call, message, local).await.map(Response::new)
+        self.gateway.routing.on_catalog_leader(call, message, local).await.map(Response::new)
     }
 }
 

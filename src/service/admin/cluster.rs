@@ -94,7 +94,11 @@ impl ClusterApi {
             self.nodes.await_roster_everywhere(call.deadline).await;
             Ok(M::Reply::default())
         };
-        self.gateway.on_catalog_leader(call, request.get_ref(), local).await.map(Response::new)
+        self.gateway
+            .routing
+            .on_catalog_leader(call, request.get_ref(), local)
+            .await
+            .map(Response::new)
     }
 
     /// Waits until the leader of the catalog's shard has a roster that it can change.
@@ -310,7 +314,8 @@ impl ClusterService for ClusterApi {
         request: Request<pb::ListNodesRequest>,
     ) -> Result<Response<pb::ListNodesResponse>, Status> {
         let request = with_caller_of(&request, pb::GetClusterRequest {});
-        let nodes = self.nodes(self.gateway.call_other_nodes(&request, PROBE_TIMEOUT).await);
+        let nodes =
+            self.nodes(self.gateway.routing.call_other_nodes(&request, PROBE_TIMEOUT).await);
         Ok(Response::new(pb::ListNodesResponse { nodes }))
     }
 
@@ -329,7 +334,7 @@ impl ClusterService for ClusterApi {
             return Ok(Response::new(local));
         }
         // Leaders of earlier releases do not report what their changes of voters wait for.
-        let (replies, _) = self.gateway.fan_out(&request, PROBE_TIMEOUT, local).await;
+        let (replies, _) = self.gateway.routing.fan_out(&request, PROBE_TIMEOUT, local).await;
         let mut replies = replies.into_iter();
         let mut local = replies.next().unwrap_or_default();
         for other in replies.flat_map(|reply| reply.shards).filter(|it| !it.waits_for.is_empty()) {
@@ -415,7 +420,7 @@ impl ClusterService for ClusterApi {
     ) -> Result<Response<pb::MoveReplicaResponse>, Status> {
         let &pb::MoveReplicaRequest { shard, from_node_id, to_node_id } = request.get_ref();
         let (shards, nodes) = (self.gateway.shards(), (NodeId(from_node_id), NodeId(to_node_id)));
-        let id = self.gateway.shard_of_number(shard.into())?;
+        let id = self.gateway.routing.shard_of_number(shard.into())?;
         if shards.catalog_shard().is_leader() {
             let hosts = shards.roster().hosts(id);
             self.nodes.refresh(|node| node.0 == to_node_id || hosts.contains(&node)).await;
@@ -430,7 +435,7 @@ impl ClusterService for ClusterApi {
         &self,
         request: Request<pb::CancelMoveRequest>,
     ) -> Result<Response<pb::CancelMoveResponse>, Status> {
-        let id = self.gateway.shard_of_number(request.get_ref().shard.into())?;
+        let id = self.gateway.routing.shard_of_number(request.get_ref().shard.into())?;
         let survey = || self.gateway.placement().survey_region();
         self.change_roster(&request, |roster| allocator::cancel_move(roster, &survey(), id)).await
     }
@@ -452,7 +457,7 @@ impl ClusterService for ClusterApi {
             self.await_complete_roster(call.deadline).await?;
             split::decide(&self.nodes, *message, call.deadline).await
         };
-        self.gateway.on_catalog_leader(call, message, local).await.map(Response::new)
+        self.gateway.routing.on_catalog_leader(call, message, local).await.map(Response::new)
     }
 
     async fn cancel_split(
@@ -461,7 +466,11 @@ impl ClusterService for ClusterApi {
     ) -> Result<Response<pb::CancelSplitResponse>, Status> {
         let call = &self.gateway.call_options(&request);
         let local = || split::cancel(&self.nodes, call.deadline);
-        self.gateway.on_catalog_leader(call, request.get_ref(), local).await.map(Response::new)
+        self.gateway
+            .routing
+            .on_catalog_leader(call, request.get_ref(), local)
+            .await
+            .map(Response::new)
     }
 
     async fn reload_master_key(

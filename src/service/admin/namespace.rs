@@ -112,7 +112,7 @@ impl NamespaceApi {
         L: Future<Output = Result<M::Reply, Status>>,
     {
         if self.gateway.topology().is_catalog_home() {
-            return self.gateway.on_catalog_leader(call, message, local).await;
+            return self.gateway.routing.on_catalog_leader(call, message, local).await;
         }
         self.values.regions().call_catalog_home(message, call.deadline).await
     }

@@ -91,7 +91,7 @@ impl RegionApi {
         let id = u16::try_from(number).ok().map(RegionId);
         let Some(id) = id.filter(|&id| topology.region(id).is_none()) else { return Ok(()) };
         let all = self.gateway.placement().all_facts(call.deadline).await;
-        let all = all.map_err(|error| self.gateway.no_host(&[error.0]))?;
+        let all = all.map_err(|error| self.gateway.routing.no_host(&[error.0]))?;
         if !all.values().any(|shard| shard.writers.contains_key(&id)) {
             return Ok(());
         }
@@ -112,7 +112,11 @@ impl RegionApi {
     ) -> Result<Response<M::Reply>, Status> {
         let call = &self.gateway.call_options(request);
         let local = || async { Ok(reply(self.decide_here(name, &decision, call).await?)) };
-        self.gateway.on_catalog_leader(call, request.get_ref(), local).await.map(Response::new)
+        self.gateway
+            .routing
+            .on_catalog_leader(call, request.get_ref(), local)
+            .await
+            .map(Response::new)
     }
 
     /// The namespaces that only a region holds, and those of which it is a home.
@@ -360,7 +364,11 @@ impl RegionService for RegionApi {
     ) -> Result<Response<pb::FenceRegionResponse>, Status> {
         let (call, name) = (&self.gateway.call_options(&request), &request.get_ref().name);
         let local = || self.fence_here(name, call);
-        self.gateway.on_catalog_leader(call, request.get_ref(), local).await.map(Response::new)
+        self.gateway
+            .routing
+            .on_catalog_leader(call, request.get_ref(), local)
+            .await
+            .map(Response::new)
     }
 
     async fn move_catalog(
@@ -369,7 +377,11 @@ impl RegionService for RegionApi {
     ) -> Result<Response<pb::MoveCatalogResponse>, Status> {
         let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
         let local = || self.move_catalog_here(message, call);
-        self.gateway.on_catalog_leader(call, request.get_ref(), local).await.map(Response::new)
+        self.gateway
+            .routing
+            .on_catalog_leader(call, request.get_ref(), local)
+            .await
+            .map(Response::new)
     }
 
     async fn remove_region(
@@ -392,7 +404,11 @@ impl RegionService for RegionApi {
             let region = self.decide_here(name, &Decision::Remove, call).await?;
             Ok(pb::RemoveRegionResponse { region })
         };
-        self.gateway.on_catalog_leader(call, request.get_ref(), local).await.map(Response::new)
+        self.gateway
+            .routing
+            .on_catalog_leader(call, request.get_ref(), local)
+            .await
+            .map(Response::new)
     }
 
     async fn label_region(
@@ -408,7 +424,11 @@ impl RegionService for RegionApi {
                 labels.await.map_err(|it| catalog_error_status(self.gateway.topology(), it))?;
             Ok(pb::LabelRegionResponse { labels: labels.into_iter().collect() })
         };
-        self.gateway.on_catalog_leader(call, request.get_ref(), local).await.map(Response::new)
+        self.gateway
+            .routing
+            .on_catalog_leader(call, request.get_ref(), local)
+            .await
+            .map(Response::new)
     }
 
     async fn recover_region(
@@ -431,7 +451,8 @@ impl RegionService for RegionApi {
         };
         let links = self.request_repairs(peer, namespace.as_deref().map(AsRef::as_ref));
         let local = pb::StartRepairResponse { links, ..Default::default() };
-        let (responses, unreachable) = self.gateway.fan_out(&request, PEER_TIMEOUT, local).await;
+        let (responses, unreachable) =
+            self.gateway.routing.fan_out(&request, PEER_TIMEOUT, local).await;
         let links = responses.iter().map(|response| response.links).sum();
         Ok(Response::new(pb::StartRepairResponse { links, unreachable }))
     }
@@ -444,7 +465,7 @@ impl RegionService for RegionApi {
         let shards = self.accept_local_loss(&request.get_ref().namespace, call).await?;
         let local = pb::AcceptLossResponse { shards, ..Default::default() };
         let (responses, unreachable) =
-            self.gateway.fan_out(&request, call.time_left(), local).await;
+            self.gateway.routing.fan_out(&request, call.time_left(), local).await;
         let mut shards: Vec<_> = responses.into_iter().flat_map(|it| it.shards).collect();
         shards.sort_unstable();
         Ok(Response::new(pb::AcceptLossResponse { shards, unreachable }))

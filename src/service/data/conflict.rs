@@ -134,7 +134,8 @@ impl ConflictApi {
             Found::Here(shard, entry) => (shard, entry),
             Found::Elsewhere(shard, _) => {
                 let target = (shard, Route::LeaderFirst);
-                let (reply, memory) = self.gateway.read_from_host(target, call, message).await?;
+                let (reply, memory) =
+                    self.gateway.routing.read_from_host(target, call, message).await?;
                 return Ok(reserved_response(limit.apply(reply), memory));
             }
         };
@@ -252,7 +253,10 @@ impl ConflictService for ConflictApi {
     ) -> Result<Response<pb::GetConflictResponse>, Status> {
         let call = &self.gateway.call_options(&request);
         let limit = ReplyLimit::of(&request);
-        self.gateway.across_splits(|| self.read_conflict(request.get_ref(), limit, call)).await
+        self.gateway
+            .routing
+            .across_splits(|| self.read_conflict(request.get_ref(), limit, call))
+            .await
     }
 
     async fn restore_conflict(
@@ -268,7 +272,11 @@ impl ConflictService for ConflictApi {
         request: Request<pb::ReviewConflictRequest>,
     ) -> Result<Response<pb::ReviewConflictResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        self.gateway.across_splits(|| self.review(request.get_ref(), call)).await.map(Response::new)
+        self.gateway
+            .routing
+            .across_splits(|| self.review(request.get_ref(), call))
+            .await
+            .map(Response::new)
     }
 
     async fn list_open_conflicts(
@@ -293,7 +301,7 @@ impl ConflictService for ConflictApi {
     ) -> Result<Response<pb::ListLateWritesResponse>, Status> {
         let call = &self.gateway.call_options(&request);
         let list = || self.late_writes(request.get_ref(), call);
-        self.gateway.across_splits(list).await.map(Response::new)
+        self.gateway.routing.across_splits(list).await.map(Response::new)
     }
 
     async fn get_conflict_stats(

@@ -62,7 +62,7 @@ impl HistoryService for HistoryApi {
     ) -> Result<Response<pb::GetHistoryResponse>, Status> {
         let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
         let attempt = |id, shard| self.history_in((id, shard), message, call);
-        self.gateway.on_shard_of(&message.key, call, attempt).await
+        self.gateway.routing.on_shard_of(&message.key, call, attempt).await
     }
 }
 
@@ -83,7 +83,7 @@ impl HistoryApi {
         let target = (shard, Route::LeaderFirst);
         let Some(shard) = replica else {
             gateway.require_granted(id, namespace.check_key(Verb::Read, &key), call).await?;
-            let (reply, memory) = gateway.read_from_host(target, call, message).await?;
+            let (reply, memory) = gateway.routing.read_from_host(target, call, message).await?;
             return Ok(reserved_response(reply, memory));
         };
         gateway.require_held(&shard, id, call.deadline).await?;
@@ -92,7 +92,7 @@ impl HistoryApi {
         let decode = |position: &Bytes| Position::from_bytes(position.clone()).ok();
         let position = decode_text_token(gateway.token_key(), hash, &page_token, decode)?;
         let unreachable = refresh_shard(gateway, &shard, id, call.deadline).await;
-        gateway.check_user_data(&shard)?;
+        gateway.routing.check_user_data(&shard)?;
         // The wait may have been long.
         gateway.renew(&namespace)?.check_key(Verb::Read, &key)?;
 

@@ -133,7 +133,7 @@ impl WatchService for WatchApi {
         let range = request::decode_range(&message)?;
         let shards = request::shards_of(&shared.gateway, &range);
         let leaves = shards.leaves(&shared.gateway.topology().splits.map());
-        for shard in leaves.into_iter().filter_map(|id| shared.gateway.local(id)) {
+        for shard in leaves.into_iter().filter_map(|id| shared.gateway.routing.local(id)) {
             shard.check_not_rebuilding().map_err(|error| shared.gateway.status(error))?;
         }
         shared.gateway.require_all_held(namespace.id, &shards, call.deadline).await?;
@@ -371,11 +371,11 @@ impl Watcher {
             return Err(ShardError::NotLeader { shard, leader: None }.into());
         }
         if let Some(silent) = self.shared.heads.silent(needs) {
-            return Err(self.shared.gateway.no_host(&silent).into());
+            return Err(self.shared.gateway.routing.no_host(&silent).into());
         }
         // The other shards refuse the next read.
         let needed = shards.data_ids().filter(|&id| needs(id));
-        for shard in needed.filter_map(|id| self.shared.gateway.local(id)) {
+        for shard in needed.filter_map(|id| self.shared.gateway.routing.local(id)) {
             let verdict = shard.feed(self.namespace.id).check();
             if shard.check_open().is_ok() && !self.shard_map().has_split(shard.id()) {
                 verdict?;

@@ -93,7 +93,7 @@ pub async fn ask_shards<Q: Question>(
             return Ok(answer_here(context, (shards, needs_leader), question, deadline).await);
         }
         let request = internal::AskShardsRequest {
-            identity: Some(gateway.identity_to(node.id)),
+            identity: Some(gateway.routing.identity_to(node.id)),
             name: Q::NAME.to_owned(),
             question: question.encode_to_vec().into(),
             shards: shards.iter().map(|id| id.0.into()).collect(),
@@ -102,7 +102,7 @@ pub async fn ask_shards<Q: Question>(
         let answers = send(gateway, &node, request, question.is_frequent(), deadline).await?;
         Ok(shards.into_iter().zip(answers.into_iter().map(decode_answer)).collect())
     };
-    Box::pin(gateway.call_hosts(shards, Q::ROUTE, deadline, call)).await
+    Box::pin(gateway.routing.call_hosts(shards, Q::ROUTE, deadline, call)).await
 }
 
 /// Asks the shards that have the keys of these ones, which may have split or split meanwhile.
@@ -117,7 +117,7 @@ pub async fn ask_leaves<Q: Question>(
     loop {
         let mut children = Vec::new();
         answers.failed.retain(|&id, status| {
-            let has_split = gateway.learn_split(status) && gateway.has_split(id);
+            let has_split = gateway.routing.learn_split(status) && gateway.routing.has_split(id);
             if has_split {
                 children.extend(gateway.topology().splits.map().leaves_of(id));
             }
@@ -155,12 +155,12 @@ pub async fn ask_shard<Q: Question>(
     // The search among the hosts would begin with this node.
     if Q::ROUTE == Route::Leader
         && gateway.shards().leader_of(shard) == Some(gateway.topology().node)
-        && gateway.local(shard).is_some()
+        && gateway.routing.local(shard).is_some()
     {
         let answer =
             answer_one(Borrow::<Q::Context>::borrow(context), (shard, true), question, deadline)
                 .await;
-        match answer.map_err(|status| gateway.noting_split(shard, status)) {
+        match answer.map_err(|status| gateway.routing.noting_split(shard, status)) {
             Err(status) if is_for_another_host(&status) => {}
             outcome => return outcome,
         }
@@ -182,7 +182,7 @@ pub async fn serve<Q: Question>(
     }
     let mut shards = Vec::new();
     for number in request.shards {
-        shards.push(gateway.shard_of_number(number.into())?);
+        shards.push(gateway.routing.shard_of_number(number.into())?);
     }
     let outcomes = answer_here(context, (shards, request.needs_leader), &question, deadline).await;
     let answers = outcomes.into_iter().map(|(_, outcome)| encode_answer(outcome)).collect();
@@ -204,7 +204,7 @@ pub fn unreadable() -> Status {
 }
 
 fn is_any_ignored(gateway: &Gateway, shards: &[ShardId]) -> bool {
-    shards.iter().any(|&id| gateway.ignores_replica(id))
+    shards.iter().any(|&id| gateway.routing.ignores_replica(id))
 }
 
 async fn answer_here<Q: Question>(
@@ -225,12 +225,13 @@ async fn answer_one<Q: Question>(
     deadline: Instant,
 ) -> Result<Q::Answer, Status> {
     let gateway: &Gateway = context.as_ref();
-    let shard = gateway.replica(id)?;
+    let shard = gateway.routing.replica(id)?;
     let outlasts_split = question.includes_catalog() && id == gateway.topology().catalog_shard();
-    let check_split = || if outlasts_split { Ok(()) } else { gateway.check_user_data(&shard) };
+    let check_split =
+        || if outlasts_split { Ok(()) } else { gateway.routing.check_user_data(&shard) };
     check_split()?;
     if needs_leader {
-        gateway.require_leader(&shard)?;
+        gateway.routing.require_leader(&shard)?;
     }
     let answer = question.answer(context, &shard, deadline).await;
     // Also after an error, which the missing data may have caused.
@@ -247,9 +248,14 @@ async fn send(
     deadline: Instant,
 ) -> Result<Vec<internal::ShardAnswer>, Status> {
     let _stage = tombolo_trace::enter(Stage::Forward);
-    let channel = || gateway.channels().for_questions(&node.raft);
+    let channel = || gateway.routing.channels().for_questions(&node.raft);
     if is_frequent && request.question.len() <= QUESTION_BYTES_MAX {
-        return gateway.channels().streams.send(&node.raft, channel, request, deadline).await;
+        return gateway
+            .routing
+            .channels()
+            .streams
+            .send(&node.raft, channel, request, deadline)
+            .await;
     }
     let mut request = Request::new(request);
     request.set_timeout(deadline.saturating_duration_since(Instant::now()));

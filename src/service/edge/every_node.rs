@@ -11,9 +11,9 @@ use tonic::{Code, Request, Status, metadata::MetadataValue};
 use crate::{
     access::Caller,
     forward::{THIS_NODE_ONLY, is_set, send},
-    gateway::Gateway,
     methods::{EveryNode, ForwardedRequest},
     reason::Reason,
+    routing::Routing,
 };
 
 /// The outcome of each node that was called.
@@ -43,7 +43,7 @@ pub async fn call_nodes<'a, T, F: Future<Output = Result<T, Status>>>(
     nodes.iter().map(|node| node.id).zip(outcomes).collect()
 }
 
-impl Gateway {
+impl Routing {
     /// [`Self::call_other_nodes`] for a caller that needs only the responses, beginning with the `local` one,
     /// and the names of the missing nodes.
     pub async fn fan_out<M: ForwardedRequest<Target = EveryNode>>(
@@ -67,7 +67,7 @@ impl Gateway {
         if is_set(request.metadata(), THIS_NODE_ONLY) {
             return Replies::new();
         }
-        let (caller, message) = (&self.access().caller(request.extensions()), request.get_ref());
+        let (caller, message) = (&self.access.caller(request.extensions()), request.get_ref());
         let others = self.topology().other_nodes();
         call_nodes(&others, timeout, |node| self.call_node(node, caller, message.clone())).await
     }
@@ -82,7 +82,7 @@ impl Gateway {
         let mut request = Request::new(message);
         request.metadata_mut().insert(THIS_NODE_ONLY, MetadataValue::from_static("1"));
         caller.forward_in(request.metadata_mut());
-        send(self.channels().get(&node.client)?, request).await
+        send(self.channels.get(&node.client)?, request).await
     }
 
     /// The names of the nodes without a reply, such as `us-2`.

@@ -24,11 +24,12 @@ use tower::ServiceExt as _;
 
 use crate::{
     ask_many::QuestionStreams,
-    gateway::{CallOptions, Gateway, RetrySafety, with_metadata},
+    gateway::{CallOptions, RetrySafety, with_metadata},
     gzip::PREFIX_BYTES,
     memory::ReadMemory,
     methods::{Audit, ForwardedRequest, Leader, Method},
     reason::Reason,
+    routing::Routing,
     trace::count_remote_wait,
 };
 
@@ -144,7 +145,7 @@ fn is_data(path: &str) -> bool {
     Method::with_path(path).is_some_and(|method| method.audit == Audit::Data)
 }
 
-impl Gateway {
+impl Routing {
     /// Runs `local` if this node leads the shard, and otherwise sends `message` to the leader. See
     /// [`Self::on_leader`].
     pub async fn forward<M, L>(
@@ -186,7 +187,7 @@ impl Gateway {
         message: &M,
         metadata: MetadataMap,
     ) -> Result<M::Reply, Status> {
-        let channel = self.channels().get(&address)?;
+        let channel = self.channels.get(&address)?;
         // The request has one attempt, which must not go to a leader that has stopped.
         if message.retry_safety() == RetrySafety::Unsafe
             && !is_data(M::PATH)

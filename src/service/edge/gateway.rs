@@ -4,7 +4,7 @@
 //! for a linearizable read, it gets a read index from the leader, waits until its own replica has applied
 //! that index, and reads there.
 //!
-//! Not here: forwarding requests (`hosts`), and who may use a namespace (`access`).
+//! Not here: forwarding requests (`routing`), and who may use a namespace (`access`).
 
 mod levels;
 mod namespaces;
@@ -12,21 +12,18 @@ mod read_index_batch;
 mod residency;
 mod sessions;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures::FutureExt as _;
 use tokio::time::Instant;
 use tombolo_control::{CatalogWriter, Control, Placement};
-use tombolo_core::{
-    NamespaceId, NodeId, ShardId, VersionVector, catalog::Namespace, policy::Next, token::TokenKey,
-};
+use tombolo_core::{NamespaceId, NodeId, ShardId, VersionVector, token::TokenKey};
 use tombolo_memory::{Pool, Pools};
-use tombolo_net::may_be_from;
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
 use tombolo_sabotage::Bug;
 use tombolo_shard::{Consistency, Revision, Shard, ShardError, Shards, catalog::Topology};
 use tombolo_trace::{Entered, Stage};
-use tonic::{Extensions, Request, Response, Status, metadata::MetadataMap, transport::Channel};
+use tonic::{Extensions, Request, Response, Status, metadata::MetadataMap};
 
 use self::read_index_batch::ReadIndexBatches;
 pub use self::{
@@ -40,39 +37,22 @@ use crate::{
     forward::{BY_NODE, NO_FORWARD, NodeChannels},
     key_samples::KeySamples,
     reason::Reason,
-    status::{Refused, shard_error_status},
+    routing::{Routing, leader_is_late},
+    status::{explain, namespace_name},
     trace::pass_on,
 };
 
 /// Shared by all handlers of a node.
 pub struct Gateway {
-    control: Control,
-    channels: NodeChannels,
+    pub routing: Routing,
     limits: Limits,
-    memory: Pools,
     /// Authenticates contexts and tokens, which clients store.
     token_key: TokenKey,
-    /// Identifies this node's data directory to other nodes.
-    directory_id: String,
-    access: Arc<Access>,
-    /// `placement.ignore_local_replicas`.
-    ignores_replicas: bool,
     key_samples: KeySamples,
     read_indexes: ReadIndexBatches<Result<internal::ReadIndexResponse, Status>>,
 }
 
-tombolo_tasks::thread_safe!(Gateway {
-    control,
-    channels,
-    limits,
-    memory,
-    token_key,
-    directory_id,
-    access,
-    ignores_replicas,
-    key_samples,
-    read_indexes
-});
+tombolo_tasks::thread_safe!(Gateway { routing, limits, token_key, key_samples, read_indexes });
 
 /// The caller and deadline of a request, and the rules for forwarding it.
 #[derive(Clone, Debug)]
@@ -127,73 +107,33 @@ impl Gateway {
             replies: Pool::new(limits.reply_memory_bytes),
             forwarded: Pool::new(limits.reply_memory_bytes.div_ceil(4)),
         };
-        let ignores_replicas = control.shards.topology().placement.ignore_local_replicas;
         Arc::new(Self {
-            control,
-            channels,
+            routing: Routing { control, channels, memory, access, directory_id },
             limits,
-            memory,
             token_key,
-            directory_id,
-            access,
-            ignores_replicas,
             key_samples: KeySamples::default(),
             read_indexes: ReadIndexBatches::new(),
         })
     }
 
     pub fn shards(&self) -> &Shards {
-        &self.control.shards
+        &self.routing.control.shards
     }
 
     pub const fn control(&self) -> &Control {
-        &self.control
+        &self.routing.control
     }
 
     pub fn catalog(&self) -> &CatalogWriter {
-        &self.control.catalog
+        &self.routing.control.catalog
     }
 
     pub fn placement(&self) -> &Placement {
-        &self.control.placement
-    }
-
-    /// The replica with which this node serves other nodes. Without one, the status makes the caller try another node.
-    pub fn replica(&self, id: ShardId) -> Result<Shard, Status> {
-        self.shards().serving(id).ok_or_else(|| self.not_leader(id))
-    }
-
-    /// Whether clients' requests reach a shard through the network even if this node hosts it.
-    pub(crate) fn ignores_replica(&self, id: ShardId) -> bool {
-        self.ignores_replicas && id != self.shards().catalog_shard().id()
-    }
-
-    /// Whether a replica has stopped serving, because its shard has moved to other nodes.
-    pub fn has_moved(&self, shard: &Shard) -> bool {
-        shard.check_open().is_err() || self.shards().serving(shard.id()).is_none()
-    }
-
-    /// [`Self::replica`] for the shard of a key.
-    pub fn replica_of_key(&self, key: &[u8]) -> Result<Shard, Status> {
-        self.replica(self.topology().shard_of(key))
-    }
-
-    /// The shard that a request names.
-    pub fn shard_of_number(&self, number: u64) -> Result<ShardId, Status> {
-        let missing = || Reason::ShardNotFound.status(format!("there is no shard {number}"), &[]);
-        self.topology().shard_numbered(number).ok_or_else(missing)
+        &self.routing.control.placement
     }
 
     pub fn topology(&self) -> &Topology {
         self.shards().topology()
-    }
-
-    pub fn channels(&self) -> &NodeChannels {
-        &self.channels
-    }
-
-    pub fn directory_id(&self) -> &str {
-        &self.directory_id
     }
 
     pub fn limits(&self) -> &Limits {
@@ -201,7 +141,7 @@ impl Gateway {
     }
 
     pub fn memory(&self) -> &Pools {
-        &self.memory
+        &self.routing.memory
     }
 
     pub fn key_samples(&self) -> &KeySamples {
@@ -213,7 +153,7 @@ impl Gateway {
     }
 
     pub fn access(&self) -> &Access {
-        &self.access
+        &self.routing.access
     }
 
     /// Reads the caller, the deadline and the forwarding flag of a request.
@@ -223,7 +163,7 @@ impl Gateway {
             .get("grpc-timeout")
             .and_then(|value| value.to_str().ok())
             .and_then(parse_timeout);
-        let caller = self.access.caller(request.extensions());
+        let caller = self.routing.access.caller(request.extensions());
         let flag = metadata.get(NO_FORWARD);
         let call = self.call_options_with(caller, timeout, flag.is_some_and(|it| it != "0"));
         CallOptions { is_from_node: flag.is_some_and(|it| it == BY_NODE), ..call }
@@ -253,15 +193,12 @@ impl Gateway {
         Instant::now() + timeout - DEADLINE_MARGIN_MAX.min(timeout / 10)
     }
 
-    /// The name of a namespace in responses: for a deleted one, `#` and its number.
     pub fn namespace_name(&self, id: NamespaceId) -> String {
-        match self.shards().catalog().current().with_id(id) {
-            Some(namespace) => namespace.name.clone(),
-            None => match Namespace::system().into_iter().find(|system| system.id == id) {
-                Some(system) => system.name,
-                None => format!("#{id}"),
-            },
-        }
+        namespace_name(self.shards(), id)
+    }
+
+    pub fn status(&self, error: ShardError) -> Status {
+        explain(self.shards(), error)
     }
 
     /// Checks that `field`, the number of other regions to wait for, is not too large.
@@ -293,27 +230,6 @@ impl Gateway {
         let consistency = Consistency::Linearizable;
         self.prepare_read(shard, NamespaceId::ACCESS, &consistency, deadline).await?;
         self.shards().reload_access_policy().map_err(|error| self.status(error))
-    }
-
-    pub fn status(&self, error: ShardError) -> Status {
-        let topology = self.topology();
-        let ShardError::Refused { shard, namespace, refusal } = error else {
-            return shard_error_status(topology, error);
-        };
-        let replica = self.shards().replica(shard).ok();
-        let recorded = replica.as_ref().and_then(|it| it.store().policy(namespace));
-        let name = self.namespace_name(namespace);
-        if recorded.as_ref().is_some_and(|it| it.is_deleted) {
-            let text = format!("namespace `{name}` was deleted");
-            return Reason::NamespaceNotFound.status(text, &[("namespace", name)]);
-        }
-        let next = replica.as_ref().and_then(|it| it.with_standing(namespace, |it, _| it.next()));
-        let awaited = match next {
-            Some(Next::Wait(regions) | Next::OpenAfterLeases(regions)) => regions,
-            Some(Next::Rest | Next::Take(_)) | None => BTreeSet::new(),
-        };
-        let recorded = recorded.as_deref();
-        Refused { topology, shard, namespace, name, recorded, awaited }.status(refusal)
     }
 
     /// Makes a follower apply what a session has seen without delay, even if the shard is busy.
@@ -355,14 +271,14 @@ impl Gateway {
             let has_ended =
                 shard.check_open().is_err() || self.topology().splits.is_retired(shard.id());
             if has_ended || Instant::now() >= deadline {
-                return Err(self.no_leader(shard));
+                return Err(self.routing.no_leader(shard));
             }
             let Some(leader) = leader else {
                 tokio::select! {
                     known = shard.wait_for_leader(deadline) => known.map_err(|it| self.status(it))?,
                     () = shard.closed() => {}
-                    () = self.wait_split(shard.id()), if !namespace.is_system() => {
-                        return Err(self.split_status(shard.id()));
+                    () = self.routing.wait_split(shard.id()), if !namespace.is_system() => {
+                        return Err(self.routing.split_status(shard.id()));
                     }
                 }
                 backoff.pause(shard, deadline).await;
@@ -377,11 +293,11 @@ impl Gateway {
                     let revision = self.wait_applied(shard, revision, deadline).await?;
                     shard.record_fresh(sent_at);
                     if !namespace.is_system() {
-                        self.check_user_data(shard)?;
+                        self.routing.check_user_data(shard)?;
                     }
                     return self.check_seeded(shard, namespace, revision);
                 }
-                Err(status) if self.learn_split(&status) => return Err(status),
+                Err(status) if self.routing.learn_split(&status) => return Err(status),
                 // The leader has changed or does not respond.
                 Err(status) => {
                     tombolo_log::debug!(shard = %shard.id(), %leader, %status, "no read index yet");
@@ -404,58 +320,6 @@ impl Gateway {
         Ok(revision)
     }
 
-    /// Identifies this node in calls to another node of the region.
-    pub fn identity_to(&self, node: NodeId) -> internal::Identity {
-        let topology = self.topology();
-        internal::Identity {
-            cluster_id: topology.cluster_id.clone(),
-            region: topology.local_name(),
-            from_node: topology.node.0,
-            to_node: node.0,
-            from_directory: self.directory_id.clone(),
-            shard_count: u32::from(topology.tree().founding()),
-            ..Default::default()
-        }
-    }
-
-    /// Checks that a call comes from a node of this region, and is meant for this one.
-    pub fn check_identity(
-        &self,
-        extensions: &Extensions,
-        identity: Option<internal::Identity>,
-    ) -> Result<(), Status> {
-        let topology = self.topology();
-        let mismatch = |text: String| Err(Reason::ClusterMismatch.status(text, &[]));
-        let Some(identity) = identity else {
-            return mismatch("the request has no identity".to_owned());
-        };
-        if identity.cluster_id != topology.cluster_id || identity.region != topology.local_name() {
-            return mismatch(format!(
-                "node {} of cluster `{}`, region `{}` called a node of cluster `{}`, region `{}`: \
-                 check `advertise`, or the addresses in [[nodes]]",
-                identity.from_node,
-                identity.cluster_id,
-                identity.region,
-                topology.cluster_id,
-                topology.local_name()
-            ));
-        }
-        if !may_be_from(extensions, &identity.region, Some(identity.from_node)) {
-            let (node, region) = (identity.from_node, identity.region);
-            return mismatch(format!(
-                "the caller's certificate is not that of node {node} of region `{region}`"
-            ));
-        }
-        if identity.to_node != topology.node.0 {
-            return mismatch(format!(
-                "node {} called node {} but this is node {}: check `advertise`, or the \
-                 addresses in [[nodes]]",
-                identity.from_node, identity.to_node, topology.node
-            ));
-        }
-        Ok(())
-    }
-
     /// Asks the leader for a read index, once.
     pub async fn read_index_from(
         &self,
@@ -469,8 +333,8 @@ impl Gateway {
             .node(leader)
             .ok_or_else(|| Reason::NodeNotFound.status(format!("node {leader} is unknown"), &[]))?;
         let _stage = tombolo_trace::enter(Stage::ReadIndex);
-        let mut client = NodeServiceClient::new(self.channels.get(&node.raft)?);
-        let identity = Some(self.identity_to(leader));
+        let mut client = NodeServiceClient::new(self.routing.channels.get(&node.raft)?);
+        let identity = Some(self.routing.identity_to(leader));
         let request = internal::ReadIndexRequest { identity, group: u64::from(shard.id().0) };
         let is_plain = metadata.is_empty();
         let request = with_metadata(request, metadata);
@@ -489,24 +353,6 @@ impl Gateway {
             }
         };
         Ok(Revision { shard: shard.id(), term: response.term, index: response.index })
-    }
-
-    /// Runs `local` if this node leads the catalog's shard, and otherwise `remote` with the leader, once.
-    pub async fn tell_catalog_leader<T, R: Future<Output = Result<T, Status>>>(
-        &self,
-        timeout: Duration,
-        local: impl Future<Output = Result<(), Status>>,
-        remote: impl FnOnce(NodeServiceClient<Channel>, Option<internal::Identity>) -> R,
-    ) -> Result<(), Status> {
-        let shard = self.shards().catalog_shard();
-        let leader = shard.leader().and_then(|leader| self.topology().node(leader));
-        let leader = leader.ok_or_else(|| self.no_leader(shard))?;
-        if leader.id == self.topology().node {
-            return local.await;
-        }
-        let client = NodeServiceClient::new(self.channels.get(&leader.raft)?);
-        let response = remote(client, Some(self.identity_to(leader.id)));
-        tokio::time::timeout(timeout, response).await.map_err(|_| leader_is_late())?.map(drop)
     }
 
     async fn wait_applied(
@@ -530,32 +376,9 @@ impl Gateway {
                     Err(self.status(ShardError::DeadlineExceeded { shard: shard.id() }))
                 }
             },
-            _ = shard.out_of_entries() => Err(self.no_leader(shard)),
+            _ = shard.out_of_entries() => Err(self.routing.no_leader(shard)),
         }
     }
-
-    /// Fails with `NOT_LEADER` or `NO_LEADER` unless this node leads the shard.
-    pub fn require_leader(&self, shard: &Shard) -> Result<(), Status> {
-        if shard.is_leader() {
-            return Ok(());
-        }
-        Err(self.not_leader(shard.id()))
-    }
-
-    /// `NOT_LEADER` with a hint, or `NO_LEADER`.
-    pub fn not_leader(&self, shard: ShardId) -> Status {
-        self.status(ShardError::NotLeader { shard, leader: self.shards().leader_of(shard) })
-    }
-
-    /// The status if no leader responded in time. It has no hint, because this node forwards the
-    /// request.
-    pub fn no_leader(&self, shard: &Shard) -> Status {
-        self.status(ShardError::NotLeader { shard: shard.id(), leader: None })
-    }
-}
-
-fn leader_is_late() -> Status {
-    Reason::Deadline.status("the leader did not respond in time", &[])
 }
 
 /// The metadata of a forwarded request.

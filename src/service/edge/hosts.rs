@@ -27,11 +27,7 @@ use tonic_types::StatusExt as _;
 
 pub(crate) use self::attempts::final_status;
 pub use self::{attempts::is_connect_error, many::Answers};
-use crate::{
-    backoff::patience_after,
-    gateway::{CallOptions, Gateway},
-    reason::Reason,
-};
+use crate::{backoff::patience_after, gateway::CallOptions, reason::Reason, routing::Routing};
 
 /// A call has this long before it can be given up for another host, and is then checked as often.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -46,7 +42,7 @@ pub enum Route {
     Leader,
 }
 
-impl Gateway {
+impl Routing {
     /// The replica with which this node serves clients, if it has one.
     pub fn local(&self, id: ShardId) -> Option<Shard> {
         let stays = |shard: &Shard| shard.is_leader() || self.shards().role(id) != Role::Departing;
@@ -68,7 +64,7 @@ impl Gateway {
         if !roster.is_placed() {
             return vec![this];
         }
-        let (placement, own) = (&self.control().placement, shards.serving(id).map(|_| this));
+        let (placement, own) = (&self.control.placement, shards.serving(id).map(|_| this));
         let leader = shards.leader_of(id);
         let responding = leader.filter(|&it| placement.responds(it));
         let first = match route {

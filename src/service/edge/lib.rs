@@ -25,6 +25,7 @@ pub mod pages;
 pub mod reason;
 pub mod replicated;
 pub mod reply_limit;
+pub mod routing;
 pub mod splits;
 pub mod status;
 pub mod streams;

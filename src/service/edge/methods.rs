@@ -3,15 +3,15 @@
 //! A row is `NAME CLASS AUDIT NEEDS`. The class determines admission and retries, and the name is the
 //! label in metrics. The third column says when a call is in the audit log, and the fourth what access
 //! control requires of the caller. If nodes forward the RPC to each other, the row also has the target
-//! and the message types. The target is the `Leader` of the shard ([`Gateway::forward`]), any `Host` of
-//! it, or `EveryNode` of the region ([`Gateway::fan_out`]).
+//! and the message types. The target is the `Leader` of the shard (`Routing::forward`), any `Host` of
+//! it, or `EveryNode` of the region (`Routing::fan_out`).
 //!
 //! Invariants:
 //! * An RPC of the protocol files without a row does not compile.
 //! * Forwarding a message without a target in its row does not compile.
 //!
-//! [`Gateway::forward`]: crate::gateway::Gateway::forward
-//! [`Gateway::fan_out`]: crate::gateway::Gateway::fan_out
+//! `Routing::forward`: crate::gateway::Gateway::forward
+//! `Routing::fan_out`: crate::gateway::Gateway::fan_out
 
 use std::{collections::BTreeSet, sync::LazyLock};
 

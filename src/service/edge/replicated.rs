@@ -64,11 +64,11 @@ impl Gateway {
         };
         let call = &CallOptions { retry_safety: RetrySafety::ReadOnly, ..call.clone() };
         let remote = |address, metadata| self.await_at(address, message, metadata);
-        let wait = self.on_leader(shard, call, local, remote);
+        let wait = self.routing.on_leader(shard, call, local, remote);
         let coverage = tokio::select! {
             biased;
-            () = self.wait_split(shard.id()), if !namespace.id.is_system() => {
-                Err(self.split_status(shard.id()))
+            () = self.routing.wait_split(shard.id()), if !namespace.id.is_system() => {
+                Err(self.routing.split_status(shard.id()))
             }
             // This node is stopping, or has dropped the replica. The client can wait at another node.
             () = shard.wait_stopped() => {
@@ -99,14 +99,14 @@ impl Gateway {
         count: usize,
         call: &CallOptions,
     ) -> Result<Coverage, Status> {
-        if let Some(shard) = self.local_for(id, call) {
+        if let Some(shard) = self.routing.local_for(id, call) {
             let awaited =
                 AwaitedWrites { namespace: Arc::clone(namespace), shard, needed: needed.clone() };
             let coverage = match awaited.shard.check_not_lost(namespace.id, needed) {
                 Ok(()) => self.await_shard(&awaited, count, call).await,
                 Err(error) => Err(self.status(error)),
             };
-            if coverage.is_ok() || !self.has_moved(&awaited.shard) {
+            if coverage.is_ok() || !self.routing.has_moved(&awaited.shard) {
                 return coverage;
             }
         }
@@ -120,7 +120,7 @@ impl Gateway {
             () = self.shards().catalog_shard().wait_stopped() => {
                 Err(self.status(ShardError::Stopped { shard: id }))
             }
-            coverage = self.on_host(id, Route::Leader, call, remote) => coverage,
+            coverage = self.routing.on_host(id, Route::Leader, call, remote) => coverage,
         }
     }
 
@@ -146,7 +146,9 @@ impl Gateway {
         message: &pb::AwaitReplicationRequest,
         metadata: MetadataMap,
     ) -> Result<Coverage, Status> {
-        match send(self.channels().get(&address)?, with_metadata(message.clone(), metadata)).await {
+        match send(self.routing.channels().get(&address)?, with_metadata(message.clone(), metadata))
+            .await
+        {
             Ok(response) => Ok(decode_coverage(self.topology(), response)),
             Err(status) => decode_status(self.topology(), status),
         }
@@ -194,7 +196,7 @@ impl Gateway {
         count: usize,
         call: &CallOptions,
     ) -> Result<Coverage, Status> {
-        self.across_splits(|| self.await_leaves(namespace, session, count, call)).await
+        self.routing.across_splits(|| self.await_leaves(namespace, session, count, call)).await
     }
 
     async fn await_leaves(
@@ -207,7 +209,7 @@ impl Gateway {
         let peers = self.other_holders(self.shards().catalog_shard(), namespace.id);
         let seen = |id| Some((id, session.seen(self.topology().tree(), namespace.id, id)?));
         let awaited =
-            &self.shards_of(namespace.id).into_iter().filter_map(seen).collect::<Vec<_>>();
+            &self.routing.shards_of(namespace.id).into_iter().filter_map(seen).collect::<Vec<_>>();
         let wait = |index: usize, count: usize| async move {
             let (id, needed) = &awaited[index];
             (index, count, self.await_seen(namespace, (*id, &**needed), count, call).await)

@@ -17,11 +17,7 @@ use tombolo_trace::Stage;
 use tonic::Status;
 use tonic_types::StatusExt as _;
 
-use crate::{
-    gateway::{CallOptions, Gateway},
-    hosts::final_status,
-    reason::Reason,
-};
+use crate::{gateway::CallOptions, hosts::final_status, reason::Reason, routing::Routing};
 
 /// How long a request waits for this node's replica of a child, before it tries other hosts.
 const START_TIMEOUT: Duration = Duration::from_millis(250);
@@ -30,7 +26,7 @@ const START_INTERVAL: Duration = Duration::from_millis(20);
 /// Metadata of `OUTCOME_UNKNOWN`: the write may be repeated in the children of this shard.
 const INTERRUPTED: &str = "split_shard";
 
-impl Gateway {
+impl Routing {
     /// Runs a request for a user's key with its shard, and with this node's replica if that serves it. Runs it
     /// again if the shard splits.
     pub async fn on_shard_of<T, F>(

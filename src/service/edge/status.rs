@@ -8,13 +8,14 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use tombolo_control::CatalogError;
 use tombolo_core::{
-    DecodeError, MemberState, ShardId,
+    DecodeError, MemberState, NamespaceId, ShardId,
+    catalog::Namespace,
     key::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, KeyError},
     members::DecisionError,
-    policy::PolicyError,
+    policy::{Next, PolicyError},
 };
 use tombolo_health::show::counted;
-use tombolo_shard::{ShardError, catalog::Topology};
+use tombolo_shard::{ShardError, Shards, catalog::Topology};
 use tombolo_storage::StorageError;
 use tonic::Status;
 use tonic_types::StatusExt;
@@ -238,6 +239,39 @@ pub fn catalog_error_status(topology: &Topology, error: CatalogError) -> Status 
         CatalogError::Internal(_) => Reason::Internal,
     };
     reason.status(text, &[])
+}
+
+/// The name of a namespace in responses: for a deleted one, `#` and its number.
+pub(crate) fn namespace_name(shards: &Shards, id: NamespaceId) -> String {
+    match shards.catalog().current().with_id(id) {
+        Some(namespace) => namespace.name.clone(),
+        None => match Namespace::system().into_iter().find(|system| system.id == id) {
+            Some(system) => system.name,
+            None => format!("#{id}"),
+        },
+    }
+}
+
+/// Like [`shard_error_status`], but explains the refusal of a policy with what this node knows.
+pub(crate) fn explain(shards: &Shards, error: ShardError) -> Status {
+    let topology = shards.topology();
+    let ShardError::Refused { shard, namespace, refusal } = error else {
+        return shard_error_status(topology, error);
+    };
+    let replica = shards.replica(shard).ok();
+    let recorded = replica.as_ref().and_then(|it| it.store().policy(namespace));
+    let name = namespace_name(shards, namespace);
+    if recorded.as_ref().is_some_and(|it| it.is_deleted) {
+        let text = format!("namespace `{name}` was deleted");
+        return Reason::NamespaceNotFound.status(text, &[("namespace", name)]);
+    }
+    let next = replica.as_ref().and_then(|it| it.with_standing(namespace, |it, _| it.next()));
+    let awaited = match next {
+        Some(Next::Wait(regions) | Next::OpenAfterLeases(regions)) => regions,
+        Some(Next::Rest | Next::Take(_)) | None => BTreeSet::new(),
+    };
+    let recorded = recorded.as_deref();
+    Refused { topology, shard, namespace, name, recorded, awaited }.status(refusal)
 }
 
 #[cfg(test)]

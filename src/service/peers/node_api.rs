@@ -184,8 +184,9 @@ impl NodeService for NodeApi {
         request: Request<pb::ReadIndexRequest>,
     ) -> Result<Response<pb::ReadIndexResponse>, Status> {
         let (metadata, extensions, message) = request.into_parts();
-        self.gateway.check_identity(&extensions, message.identity)?;
-        let shard = &self.gateway.replica(self.gateway.shard_of_number(message.group)?)?;
+        self.gateway.routing.check_identity(&extensions, message.identity)?;
+        let shard =
+            &self.gateway.routing.replica(self.gateway.routing.shard_of_number(message.group)?)?;
         let deadline = Instant::now() + READ_INDEX_TIMEOUT;
         confirm_if_asked(&self.gateway, &metadata, shard, deadline).await?;
         let revision = shard
@@ -203,7 +204,7 @@ impl NodeService for NodeApi {
     ) -> Result<Response<pb::ReportProtectionResponse>, Status> {
         let (_, extensions, message) = request.into_parts();
         let node = message.identity.as_ref().map_or(0, |identity| identity.from_node);
-        self.gateway.check_identity(&extensions, message.identity)?;
+        self.gateway.routing.check_identity(&extensions, message.identity)?;
         let head = Some(&*message.audit_head).filter(|head| !head.is_empty());
         self.nodes.record_protection(NodeId(node), message.started_ms, head).await?;
         Ok(Response::new(pb::ReportProtectionResponse {}))
@@ -214,7 +215,7 @@ impl NodeService for NodeApi {
         request: Request<pb::ReplaceHomeRequest>,
     ) -> Result<Response<pb::ReplaceHomeResponse>, Status> {
         let (_, extensions, mut message) = request.into_parts();
-        self.gateway.check_identity(&extensions, message.identity.take())?;
+        self.gateway.routing.check_identity(&extensions, message.identity.take())?;
         crate::regions::lease::replace_home(&self.gateway, &message).await?;
         Ok(Response::new(pb::ReplaceHomeResponse {}))
     }
@@ -224,7 +225,7 @@ impl NodeService for NodeApi {
         request: Request<pb::RecoverRequest>,
     ) -> Result<Response<pb::RecoverResponse>, Status> {
         let (_, extensions, message) = request.into_parts();
-        self.gateway.check_identity(&extensions, message.identity)?;
+        self.gateway.routing.check_identity(&extensions, message.identity)?;
         self.nodes.recover_here(message.step).await.map(Response::new)
     }
 
@@ -234,7 +235,7 @@ impl NodeService for NodeApi {
     ) -> Result<Response<pb::ProbeResponse>, Status> {
         let (_, extensions, message) = request.into_parts();
         let caller = NodeId(message.identity.as_ref().map_or(0, |it| it.from_node));
-        self.gateway.check_identity(&extensions, message.identity)?;
+        self.gateway.routing.check_identity(&extensions, message.identity)?;
         self.nodes.learn_fence(message.fence);
         self.nodes.learn_roster(message.roster);
         self.nodes.await_roster(message.await_roster_version).await;
@@ -299,7 +300,7 @@ impl NodeService for NodeApi {
         }
         if !shard.is_leader() {
             let leader = shard.leader().and_then(|leader| self.gateway.topology().node(leader));
-            let ask = leader.ok_or_else(|| self.gateway.no_leader(shard))?.raft;
+            let ask = leader.ok_or_else(|| self.gateway.routing.no_leader(shard))?.raft;
             return Ok(Response::new(pb::JoinResponse { ask, ..Default::default() }));
         }
         if shards.roster().version == 0 {

@@ -156,7 +156,7 @@ impl Export {
     pub(super) fn finish(self) -> Result<(), Status> {
         let id = self.shard.id();
         if !self.request.catalog_only && self.shard.is_sealed() {
-            return Err(self.gateway.split_status(id));
+            return Err(self.gateway.routing.split_status(id));
         }
         self.shard.check_not_rebuilding().map_err(|error| self.gateway.status(error))?;
         self.shard.check_open().map_err(|_| {

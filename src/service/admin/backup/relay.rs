@@ -39,13 +39,13 @@ impl Relay<'_> {
     pub(super) async fn to_any_host(&self) -> Result<ExportStream, Status> {
         let call = &CallOptions { retry_safety: RetrySafety::ReadOnly, ..self.call.clone() };
         let open = |address, metadata| self.open(address, metadata);
-        self.gateway.on_host(self.shard, Route::AnyHost, call, open).await
+        self.gateway.routing.on_host(self.shard, Route::AnyHost, call, open).await
     }
 
     async fn open(&self, address: String, metadata: MetadataMap) -> Result<ExportStream, Status> {
         let (shard, mut request) = (self.shard, with_metadata(*self.message, metadata));
         self.limit.pass_on(&mut request);
-        let client = BackupServiceClient::new(self.gateway.channels().exclusive(&address)?);
+        let client = BackupServiceClient::new(self.gateway.routing.channels().exclusive(&address)?);
         // A record with many concurrent values can have any size.
         let messages = client.max_decoding_message_size(usize::MAX).export_shard(request).await?;
         let with_reason = move |status: Status| {

@@ -44,7 +44,7 @@ pub(crate) async fn compact(
                 run_here(gateway, step).await
             } else if responding.contains_key(&node.id) {
                 let message = pb::CompactRequest { node_id: node.id.0, step: step.into() };
-                gateway.call_node(node, caller, message).await
+                gateway.routing.call_node(node, caller, message).await
             } else {
                 Err(Status::unavailable("it does not respond"))
             }

@@ -61,7 +61,7 @@ pub(super) async fn change_keys<M: ForwardedRequest<Target = EveryNode> + Copy>(
         if node.id == own {
             Ok(vec![change_here(change, own.0, keys).await])
         } else if responding.contains_key(&node.id) {
-            gateway.call_node(node, &call.caller, message).await.map(results)
+            gateway.routing.call_node(node, &call.caller, message).await.map(results)
         } else {
             Err(Status::unavailable("it does not respond"))
         }

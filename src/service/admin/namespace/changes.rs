@@ -165,7 +165,7 @@ impl NamespaceApi {
                 changed: !outcome.steps.is_empty(),
             })
         };
-        let reply = self.gateway.on_catalog_leader(call, &message, local).await?;
+        let reply = self.gateway.routing.on_catalog_leader(call, &message, local).await?;
         // The failover stands, even if this node does not see it in time.
         let _ = self.gateway.refresh_catalog(call.deadline).await;
         Ok(reply)

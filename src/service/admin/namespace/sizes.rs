@@ -30,7 +30,7 @@ pub(super) async fn list(
         }
     }
     let local = pb::ListNamespaceSizesResponse { sizes: sizes.clone() };
-    let (responses, _) = gateway.fan_out(request, PEER_TIMEOUT, local).await;
+    let (responses, _) = gateway.routing.fan_out(request, PEER_TIMEOUT, local).await;
     let reported: Vec<_> = responses.into_iter().flat_map(|response| response.sizes).collect();
     for size in &mut sizes {
         if size.not_held {

@@ -33,7 +33,7 @@ impl NodeSummaryService for OverviewApi {
         request: Request<internal::SummarizeNodeRequest>,
     ) -> Result<Response<internal::SummarizeNodeResponse>, Status> {
         let (overview, (_, extensions, message)) = (&self.0, request.into_parts());
-        overview.gateway.check_identity(&extensions, message.identity)?;
+        overview.gateway.routing.check_identity(&extensions, message.identity)?;
         let purpose = if message.is_for_sample { Purpose::Sample } else { Purpose::Reader };
         let figures = overview.own_figures(purpose).await;
         // All nodes call each other, and each reads only what the other says about itself.

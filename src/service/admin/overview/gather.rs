@@ -81,7 +81,8 @@ impl Overview {
         let (own, answers) = tokio::join!(self.own_figures(purpose), answers);
         let mut links = vec![links_in(own.as_ref())];
         let mut figures = BTreeMap::from_iter(own.map(|own| (topology.node, own)));
-        let (mut clusters, unreachable) = (BTreeMap::new(), self.gateway.missing_names(&answers));
+        let (mut clusters, unreachable) =
+            (BTreeMap::new(), self.gateway.routing.missing_names(&answers));
         for (node, answer) in answers {
             let cluster = answer.map(|answer| {
                 links.push(answer.links);
@@ -103,9 +104,10 @@ impl Overview {
 
     async fn ask_node(&self, node: &Node, purpose: Purpose) -> Result<Answer, Status> {
         let (include_history, sent_at) = (self.past.lock().has_gap(), Instant::now());
-        let identity = Some(self.gateway.identity_to(node.id));
-        let mut client = NodeSummaryServiceClient::new(self.gateway.channels().get(&node.raft)?)
-            .max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let identity = Some(self.gateway.routing.identity_to(node.id));
+        let mut client =
+            NodeSummaryServiceClient::new(self.gateway.routing.channels().get(&node.raft)?)
+                .max_decoding_message_size(RESPONSE_BYTES_MAX);
         let is_for_sample = purpose == Purpose::Sample;
         let request = internal::SummarizeNodeRequest { identity, include_history, is_for_sample };
         let response = match client.summarize_node(request).await {
@@ -129,8 +131,8 @@ impl Overview {
         // No client is behind a sample, so the node asks with the rights of the cluster itself.
         let (gateway, caller) = (&self.gateway, &Caller::other_region());
         let (cluster, links) = tokio::try_join!(
-            gateway.call_node(node, caller, pb::GetClusterRequest {}),
-            gateway.call_node(node, caller, pb::ListLinksRequest::default()),
+            gateway.routing.call_node(node, caller, pb::GetClusterRequest {}),
+            gateway.routing.call_node(node, caller, pb::ListLinksRequest::default()),
         )?;
         Ok(Answer { cluster, links: merge_namespaces(links), figures: None })
     }

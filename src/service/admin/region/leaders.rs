@@ -55,7 +55,7 @@ impl Question for LeaderTerm {
         let read = shard.prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline);
         let term = read.await.map_err(|error| gateway.status(error))?.term;
         // Responses go by this view, which lags behind the group's.
-        gateway.require_leader(shard)?;
+        gateway.routing.require_leader(shard)?;
         Ok(Confirmed { term, node: gateway.topology().node.0, is_sealed: shard.is_sealed() })
     }
 }
@@ -93,7 +93,7 @@ impl Rows for pb::DismissReviewsResponse {
 }
 
 impl RegionApi {
-    /// Like [`Gateway::fan_out`]. If all nodes respond, names the shards that the responses may lack.
+    /// Like `Routing::fan_out`. If all nodes respond, names the shards that the responses may lack.
     pub(super) async fn ask_leaders<M, L>(
         &self,
         request: &Request<M>,
@@ -110,14 +110,14 @@ impl RegionApi {
         let timeout = || timeout.min(deadline.saturating_duration_since(Instant::now()) / 10 * 9);
         if is_set(request.metadata(), THIS_NODE_ONLY) || !shards.roster().is_placed() {
             let local = local().await?;
-            return Ok(gateway.fan_out(request, timeout(), local).await);
+            return Ok(gateway.routing.fan_out(request, timeout(), local).await);
         }
         let (mut attempts, last_start) = (1, halfway_to(deadline));
         let mut before = self.terms(deadline).await;
         loop {
             let local = local().await?;
-            let others = gateway.call_other_nodes(request, timeout()).await;
-            let mut missing = gateway.missing_names(&others);
+            let others = gateway.routing.call_other_nodes(request, timeout()).await;
+            let mut missing = gateway.routing.missing_names(&others);
             let after = self.terms(deadline).await;
             let is_last = attempts == ATTEMPTS || last_start <= Instant::now();
             if before == after || !missing.is_empty() || is_last {

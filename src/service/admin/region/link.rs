@@ -24,7 +24,8 @@ impl RegionApi {
         request: &Request<pb::ListLinksRequest>,
     ) -> pb::ListLinksResponse {
         let local = self.local_links();
-        let (responses, unreachable) = self.gateway.fan_out(request, PEER_TIMEOUT, local).await;
+        let (responses, unreachable) =
+            self.gateway.routing.fan_out(request, PEER_TIMEOUT, local).await;
         merge_links(responses, unreachable)
     }
 
@@ -127,7 +128,7 @@ impl RegionApi {
             let result = shard.set_link(peer, setting, call.deadline).await;
             result.map(|()| M::Reply::default()).map_err(|error| self.gateway.status(error))
         };
-        self.gateway.forward(shard, call, request.get_ref(), local).await.map(Response::new)
+        self.gateway.routing.forward(shard, call, request.get_ref(), local).await.map(Response::new)
     }
 }
 

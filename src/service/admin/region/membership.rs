@@ -127,7 +127,7 @@ impl RegionApi {
                 result.map_err(|error| match error {
                     // Without a leader hint, because the reviews may be in several shards.
                     ShardError::NotLeader { .. } | ShardError::Split { .. } => {
-                        self.gateway.no_leader(&shard)
+                        self.gateway.routing.no_leader(&shard)
                     }
                     error => self.gateway.status(error),
                 })?;

@@ -21,7 +21,7 @@ impl ConflictApi {
             Found::Here(shard, entry) => (shard, entry),
             Found::Elsewhere(shard, key) => {
                 namespace.check_key(Verb::Write, &key)?;
-                return self.gateway.forward_to_host(shard, call, message).await;
+                return self.gateway.routing.forward_to_host(shard, call, message).await;
             }
         };
         namespace.check_key(Verb::Write, &element::user_key(namespace.rule, &entry.key))?;
@@ -37,7 +37,7 @@ impl ConflictApi {
             let conflict = Some(encode_conflict(shard.topology(), &namespace, position, head));
             Ok(pb::ReviewConflictResponse { conflict })
         };
-        self.gateway.forward(&shard, call, message, local).await
+        self.gateway.routing.forward(&shard, call, message, local).await
     }
 }
 

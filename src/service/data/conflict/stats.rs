@@ -138,7 +138,7 @@ impl ConflictApi {
         };
         let ask = |namespace: Option<u32>| async move {
             let shards =
-                self.gateway.shards_of(namespace.map_or(NamespaceId::DEFAULT, NamespaceId));
+                self.gateway.routing.shards_of(namespace.map_or(NamespaceId::DEFAULT, NamespaceId));
             ask_leaves(&self.gateway, shards, &CountLedger { namespace }, call.deadline).await
         };
         let (mut unreachable, mut tallies) = (Unreachable::default(), Tallies::default());

@@ -87,8 +87,9 @@ impl KvApi {
                 Err(status) if !call.is_from_node => status,
                 reply => return reply,
             };
-            let has_moved = batch.local.iter().any(|it| self.gateway.has_moved(&it.shard));
-            if !(has_moved || self.gateway.learn_split(&status)) || call.deadline <= Instant::now()
+            let has_moved = batch.local.iter().any(|it| self.gateway.routing.has_moved(&it.shard));
+            if !(has_moved || self.gateway.routing.learn_split(&status))
+                || call.deadline <= Instant::now()
             {
                 return Err(self.gateway.with_valid_token(status, &session, call.deadline).await);
             }
@@ -109,7 +110,7 @@ impl KvApi {
             remote.entry(map.shard_of(key)).or_default().push(index);
         }
         remote.retain(|&id, indexes| {
-            let Some(shard) = self.gateway.local_for(id, call) else { return true };
+            let Some(shard) = self.gateway.routing.local_for(id, call) else { return true };
             let keys = keys_at(message, indexes);
             local.push(ShardKeys { shard, keys, indexes: std::mem::take(indexes) });
             false
@@ -123,7 +124,7 @@ impl KvApi {
         call: &CallOptions,
     ) -> Result<Reserved<pb::BatchGetResponse>, Status> {
         if let Some(&id) = batch.remote.keys().next().filter(|_| call.is_from_node) {
-            return Err(self.gateway.not_leader(id));
+            return Err(self.gateway.routing.not_leader(id));
         }
         let ready = try_join_all(batch.local.iter().map(|ShardKeys { shard, keys, .. }| {
             let read = (batch.message.consistency, ReadKeys::Listed(keys));
@@ -153,7 +154,7 @@ impl KvApi {
                 pb::BatchGetRequest { keys: keys_at(message, &indexes), ..(*message).clone() };
             let stage = tombolo_trace::enter(Stage::Forward);
             let request = with_metadata(part, forwarded_metadata(call, &stage));
-            let channel = self.gateway.channels().get(&node.client)?;
+            let channel = self.gateway.routing.channels().get(&node.client)?;
             let response = send_counted(channel, request, memory.clone()).await?;
             if response.results.len() != indexes.len() {
                 return Err(unreadable());
@@ -162,7 +163,7 @@ impl KvApi {
             Ok(shards.into_iter().map(|id| (id, Ok(()))).collect())
         };
         let (shards, route) = (remote.keys().copied().collect(), route_of(message.consistency));
-        self.gateway.call_hosts(shards, route, call.deadline, ask).await.all()?;
+        self.gateway.routing.call_hosts(shards, route, call.deadline, ask).await.all()?;
         Ok(std::mem::take(&mut *parts.lock()))
     }
 

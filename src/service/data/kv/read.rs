@@ -45,7 +45,7 @@ impl KvApi {
         call: &'a CallOptions,
     ) -> impl Future<Output = Result<Reserved<pb::GetResponse>, Status>> + 'a {
         let attempt = move |id, shard| self.get_in((id, shard), message, call);
-        self.gateway.on_shard_of(&message.key, call, attempt)
+        self.gateway.routing.on_shard_of(&message.key, call, attempt)
     }
 
     async fn get_in(
@@ -64,7 +64,7 @@ impl KvApi {
                     Ok(reply) => return Ok(reply),
                     Err(status) => status,
                 };
-            if !self.gateway.has_moved(shard) {
+            if !self.gateway.routing.has_moved(shard) {
                 return Err(self.gateway.with_valid_token(status, &session, call.deadline).await);
             }
         }
@@ -72,7 +72,10 @@ impl KvApi {
         Box::pin(async {
             let granted = namespace.check_key(Verb::Read, &message.key);
             self.gateway.require_granted(namespace.id, granted, call).await?;
-            self.gateway.read_from_host((id, route_of(message.consistency)), call, message).await
+            self.gateway
+                .routing
+                .read_from_host((id, route_of(message.consistency)), call, message)
+                .await
         })
         .await
     }

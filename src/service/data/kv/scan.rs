@@ -157,7 +157,7 @@ impl Scan {
     /// The status of a scan that cannot go on. After a split it must not continue by itself: the client
     /// would get a part of a commit without notice.
     fn final_status(&self, failure: Status) -> Status {
-        if !self.gateway.learn_split(&failure) {
+        if !self.gateway.routing.learn_split(&failure) {
             return failure;
         }
         Reason::NoLeader
@@ -204,7 +204,7 @@ impl Scan {
             };
             let response = match response {
                 Ok(response) => response,
-                Err(failure) if !has_responded && self.gateway.learn_split(&failure) => {
+                Err(failure) if !has_responded && self.gateway.routing.learn_split(&failure) => {
                     self.restart().await?;
                     self.limit = limit;
                     continue;

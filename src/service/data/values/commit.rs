@@ -51,7 +51,7 @@ impl Values {
         deadline: Instant,
     ) -> Result<WriteReply, Status> {
         let PreparedWrite { namespace, shard, write, session, .. } = prepared;
-        self.gateway.require_leader(shard)?;
+        self.gateway.routing.require_leader(shard)?;
         let policy = shard.policy(write.namespace);
         // A part sees only the homes of its own keys.
         if policy.as_ref().is_some_and(|it| it.check_write(write.keys()).is_err()) {

@@ -235,7 +235,7 @@ impl Values {
             }
             Ok(response)
         };
-        self.gateway.forward(&prepared.shard, call, message, on_leader).await
+        self.gateway.routing.forward(&prepared.shard, call, message, on_leader).await
     }
 
     /// The beginning of every write. Runs `execute` with this node's replica of the shard, or else forwards
@@ -271,12 +271,12 @@ impl Values {
                 let granted = keys.check_grants(&namespace);
                 tombolo_trace::set_target(&namespace.name, Some(id.0));
                 self.gateway.require_granted(namespace.id, granted, call).await?;
-                return self.gateway.forward_to_host(id, call, message).await;
+                return self.gateway.routing.forward_to_host(id, call, message).await;
             };
             self.gateway.require_held(&shard, namespace.id, call.deadline).await?;
             execute(namespace, shard).await
         };
-        self.gateway.on_shard_of(key, call, attempt)
+        self.gateway.routing.on_shard_of(key, call, attempt)
     }
 
     fn prepare(
@@ -322,7 +322,7 @@ impl Values {
         if let Some(seen) = &session.seen(shard.topology().tree(), write.namespace, shard.id()) {
             // Only the leader waits, because it may already have applied these writes. Other nodes
             // must return here: they could become the leader before they propose the write.
-            self.gateway.require_leader(shard)?;
+            self.gateway.routing.require_leader(shard)?;
             let caught_up = shard.wait_applied(write.namespace, seen, call.deadline).await;
             if let Err(status) = caught_up.map_err(|error| self.gateway.status(error)) {
                 self.gateway.check_still_held(shard, write.namespace)?;
@@ -530,8 +530,8 @@ impl Values {
         };
         if span == shard.id() {
             match gateway.await_shard(awaited, count, call).await {
-                Err(_) if gateway.has_split(shard.id()) => {}
-                Err(_) if gateway.has_moved(shard) && !has_policy() => {}
+                Err(_) if gateway.routing.has_split(shard.id()) => {}
+                Err(_) if gateway.routing.has_moved(shard) && !has_policy() => {}
                 coverage => return Ok(judged(coverage?, shard)),
             }
         }
@@ -541,8 +541,8 @@ impl Values {
         if !has_policy() {
             return Ok(judged(coverage?, shard));
         }
-        let child = gateway.successor(key, call.deadline).await;
-        let child = child.ok_or_else(|| gateway.no_leader(shard))?;
+        let child = gateway.routing.successor(key, call.deadline).await;
+        let child = child.ok_or_else(|| gateway.routing.no_leader(shard))?;
         Ok(judged(coverage?, &child))
     }
 

@@ -107,7 +107,7 @@ impl Values {
             stale.extend(is_stale.then(|| shard_name(shard)));
         }
         if !missing.is_empty() {
-            return Err(self.gateway.no_host(&missing));
+            return Err(self.gateway.routing.no_host(&missing));
         }
         let text = if stale.is_empty() {
             format!("the ledger of this region has no conflict {id}")
@@ -125,9 +125,9 @@ impl Values {
         id: LedgerId,
         call: &CallOptions,
     ) -> Result<Option<Found>, Status> {
-        let local = |shard| self.gateway.local_for(shard, call);
+        let local = |shard| self.gateway.routing.local_for(shard, call);
         let shards: Vec<_> =
-            self.gateway.shards_of(namespace.id).into_iter().filter_map(local).collect();
+            self.gateway.routing.shards_of(namespace.id).into_iter().filter_map(local).collect();
         let (number, rule) = (namespace.id, namespace.rule);
         // The id does not contain the shard. Filters in memory rule out most of them.
         let search = move || {

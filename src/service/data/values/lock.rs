@@ -54,7 +54,7 @@ impl LockCommit<'_> {
         let (epoch, target) = (self.epoch(), (self.shard, self.namespace.id, &self.lock.key[..]));
         let (regions, call) = (&self.values.regions, self.call);
         let on_leader = || async {
-            self.gateway().require_leader(self.shard)?;
+            self.gateway().routing.require_leader(self.shard)?;
             let write = regions.write_at_home(target, call, message, || self.write_here(epoch));
             let mut response = Box::pin(write).await?;
             // The client would renew the lock itself, and take that dot for its fencing number.
@@ -68,7 +68,7 @@ impl LockCommit<'_> {
             }
             Box::pin(self.with_fencing_number(response)).await
         };
-        let response = self.gateway().forward(self.shard, call, message, on_leader).await?;
+        let response = self.gateway().routing.forward(self.shard, call, message, on_leader).await?;
         self.check_epoch(epoch)?;
         if self.is_refused_by_own_value(&response) {
             return Err(Reason::OutcomeUnknown.status("the lock was not confirmed in time", &[]));
@@ -88,7 +88,7 @@ impl LockCommit<'_> {
         let Self { values, namespace, shard, lock, call, .. } = *self;
         // A repetition follows another write of the key. The read fails at the deadline.
         loop {
-            self.gateway().require_leader(shard)?;
+            self.gateway().routing.require_leader(shard)?;
             let latest = Consistency::Linearizable;
             let read =
                 self.gateway().prepare_read(shard, namespace.id, &latest, call.deadline).await?;

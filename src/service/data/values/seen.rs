@@ -51,7 +51,7 @@ impl Values {
         write: &Write,
         deadline: Instant,
     ) -> Result<WriteReply, Status> {
-        self.gateway.require_leader(shard)?;
+        self.gateway.routing.require_leader(shard)?;
         let topology = self.gateway.topology();
         let has_level = level::SEEN_DELETIONS <= topology.levels.of(topology.region);
         let limited = limit_deletions(write, has_level);

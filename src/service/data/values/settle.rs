@@ -71,7 +71,7 @@ impl Values {
         message: &pb::RestoreConflictRequest,
         call: &CallOptions,
     ) -> Result<pb::RestoreConflictResponse, Status> {
-        self.gateway.across_splits(|| self.restore_once(message, call)).await
+        self.gateway.routing.across_splits(|| self.restore_once(message, call)).await
     }
 
     async fn restore_once(
@@ -85,12 +85,12 @@ impl Values {
             self.gateway.require_level(level::FIELD_RESTORES, what, call.deadline).await?;
         }
         let found = self.find_conflict(&namespace, &message.id, call).await?;
-        self.gateway.check_named_shard(call)?;
+        self.gateway.routing.check_named_shard(call)?;
         let (shard, entry) = match found {
             Found::Here(shard, entry) => (shard, entry),
             Found::Elsewhere(shard, key) => {
                 namespace.check_key(Verb::Write, &key)?;
-                return self.gateway.forward_to_host(shard, call, message).await;
+                return self.gateway.routing.forward_to_host(shard, call, message).await;
             }
         };
         let (scope, key) =
@@ -120,7 +120,7 @@ impl Values {
         call: &CallOptions,
     ) -> Result<pb::ResolveConflictResponse, Status> {
         let attempt = |id, shard| self.resolve_in((id, shard), message, call);
-        self.gateway.on_shard_of(&message.key, call, attempt).await
+        self.gateway.routing.on_shard_of(&message.key, call, attempt).await
     }
 
     async fn resolve_in(
@@ -149,7 +149,7 @@ impl Values {
             Reason::RequestInvalid.status(text, &[])
         })?;
         let Some(shard) = shard else {
-            return self.gateway.forward_to_host(id, call, message).await;
+            return self.gateway.routing.forward_to_host(id, call, message).await;
         };
         let settlement = Settlement { namespace, shard, key, context, request };
         let merged = self.merged_entry(&settlement, &message.conflict_id, call).await?;
@@ -182,8 +182,8 @@ impl Values {
             }
             // The shard has just moved or split.
             Ok(Found::Elsewhere(shard, key)) if key == settlement.key => {
-                self.gateway.check_user_data(&settlement.shard)?;
-                Err(self.gateway.not_leader(shard))
+                self.gateway.routing.check_user_data(&settlement.shard)?;
+                Err(self.gateway.routing.not_leader(shard))
             }
             Ok(_) => {
                 let text = format!("conflict {id} belongs to another key");
@@ -212,8 +212,8 @@ impl Values {
             let (entry, outcome) = ((namespace.id, entry), Some(outcome));
             let mut marked = self.mark_conflict(shard, entry, outcome, deadline).await;
             // The parent's leader is normally the first one of its children.
-            if marked.as_ref().is_err_and(|it| self.gateway.learn_split(it))
-                && let Some(child) = self.gateway.successor(key, deadline).await
+            if marked.as_ref().is_err_and(|it| self.gateway.routing.learn_split(it))
+                && let Some(child) = self.gateway.routing.successor(key, deadline).await
                 && child.wait_for_leader(deadline).await.is_ok()
             {
                 marked = self.mark_conflict(&child, entry, outcome, deadline).await;

@@ -59,7 +59,7 @@ impl Values {
         &CallOptions { deadline, is_from_region, .. }: &CallOptions,
         commit: impl Fn() -> F,
     ) -> Result<pb::CommitResponse, Status> {
-        self.gateway.require_leader(shard)?;
+        self.gateway.routing.require_leader(shard)?;
         let mut ticket = TurnTicket::decode(attempt.turn.clone()).map_err(|_| {
             Reason::RequestInvalid.status("`turn` is not from the response to a commit", &[])
         })?;

@@ -106,7 +106,7 @@ impl Values {
             policy.as_deref().map(|policy| self.retain_settlement(policy, write))
         } else if needs_retention(policy.as_deref(), write) {
             policy = Box::pin(self.held_policy(shard, policy, deadline)).await?;
-            self.gateway.require_leader(shard)?;
+            self.gateway.routing.require_leader(shard)?;
             Box::pin(self.retain(shard, namespace, policy.as_deref(), write, deadline)).await?
         } else {
             None
@@ -115,7 +115,7 @@ impl Values {
 
         let schema = self.schema_of(policy.as_deref());
         if let Some(schema) = schema.as_ref().filter(|_| !write.operations.is_empty()) {
-            self.gateway.require_leader(shard)?;
+            self.gateway.routing.require_leader(shard)?;
             Box::pin(self.check_puts(shard, schema, write, deadline)).await?;
         }
         Ok((retained, schema))

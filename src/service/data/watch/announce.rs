@@ -33,7 +33,7 @@ impl HeadService for WatchApi {
     ) -> Result<Response<Self::FollowHeadsStream>, Status> {
         let (_, extensions, message) = request.into_parts();
         let shared = &self.shared;
-        shared.gateway.check_identity(&extensions, message.identity)?;
+        shared.gateway.routing.check_identity(&extensions, message.identity)?;
         let changes = |namespace: NamespaceId| {
             let changes =
                 stream::unfold(shared.hub.subscribe(namespace), move |mut it| async move {

@@ -145,13 +145,13 @@ impl Follower {
         let map = gateway.topology().splits.map();
         self.sources.retain(|&id, _| !map.has_split(id));
         for id in map.leaves() {
-            if self.namespaces.is_empty() || gateway.local(id).is_some() {
+            if self.namespaces.is_empty() || gateway.routing.local(id).is_some() {
                 has_arrived |= self.sources.remove(&id).is_some();
                 continue;
             }
             let source = self.sources.entry(id).or_insert(Source::new(now));
             if source.needs_host(now)
-                && let Some(host) = source.choose(&gateway.hosts(id, Route::AnyHost), now)
+                && let Some(host) = source.choose(&gateway.routing.hosts(id, Route::AnyHost), now)
             {
                 self.streams.remove(&host);
             }
@@ -175,14 +175,14 @@ impl Follower {
         let gateway = Arc::clone(&self.shared.gateway);
         let shards = self.sources.iter().filter(|(_, source)| source.host == Some(host));
         let request = pb::FollowHeadsRequest {
-            identity: Some(gateway.identity_to(host)),
+            identity: Some(gateway.routing.identity_to(host)),
             shards: shards.map(|(id, _)| id.0.into()).collect(),
             namespaces: self.namespaces.clone(),
         };
         let gone = || Status::unavailable("the node has stopped or left");
         let opened = async move {
             let node = gateway.topology().node(host).ok_or_else(gone)?;
-            let client = HeadServiceClient::new(gateway.channels().get(&node.raft)?);
+            let client = HeadServiceClient::new(gateway.routing.channels().get(&node.raft)?);
             let mut client = client.max_decoding_message_size(RESPONSE_BYTES_MAX);
             Ok::<_, Status>(client.follow_heads(request).await?.into_inner())
         };

@@ -55,7 +55,7 @@ impl Question for StartFeed {
         deadline: Instant,
     ) -> Result<Bytes, Status> {
         if shard.is_leaderless() {
-            return Err(gateway.no_host(&[shard.id()]));
+            return Err(gateway.routing.no_host(&[shard.id()]));
         }
         Ok(pack(&self.head(gateway, shard, deadline).await?))
     }

@@ -110,7 +110,7 @@ async fn read_heads_of(
 ) -> Result<BTreeMap<ShardId, FeedHead>, Status> {
     let (mut heads, mut remote) = (BTreeMap::new(), Vec::new());
     for id in shards {
-        if let Some(shard) = gateway.local(id) {
+        if let Some(shard) = gateway.routing.local(id) {
             let head = question.head(gateway, &shard, deadline).await;
             if shard.check_open().is_ok() {
                 heads.insert(id, head?);
@@ -134,10 +134,10 @@ where
     let (gateway, deadline) = (&*shared.gateway, Instant::now() + WatchHub::LEADERLESS_MAX);
     loop {
         if let Some(silent) = shared.heads.silent(|id| id == shard) {
-            return Err(gateway.no_host(&silent));
+            return Err(gateway.routing.no_host(&silent));
         }
         match ask_shard(gateway, shard, &question, deadline).await {
-            Err(status) if gateway.has_split(shard) => return Err(status),
+            Err(status) if gateway.routing.has_split(shard) => return Err(status),
             Err(status) if is_for_another_host(&status) && Instant::now() < deadline => {}
             answer => return answer,
         }
@@ -155,7 +155,7 @@ impl Watcher {
     pub(super) fn is_idle(&self, index: usize) -> bool {
         let feed = &self.feeds[index];
         let cursor = feed.cursor();
-        let is_at_head = || match self.shared.gateway.local(feed.id) {
+        let is_at_head = || match self.shared.gateway.routing.local(feed.id) {
             Some(shard) => shard.store().is_at(self.namespace.id, &cursor.delivered),
             None => {
                 let heads = self.heads.read();
@@ -168,7 +168,11 @@ impl Watcher {
     /// This node's replica, if it may serve a feed.
     fn local(&self, index: usize) -> Option<Shard> {
         let feed = &self.feeds[index];
-        self.shared.gateway.local(feed.id).filter(|shard| feed.index <= shard.stream_index())
+        self.shared
+            .gateway
+            .routing
+            .local(feed.id)
+            .filter(|shard| feed.index <= shard.stream_index())
     }
 
     /// Reads the next batch of a shard, for which the watcher has `reserved` bytes.

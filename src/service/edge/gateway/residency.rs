@@ -80,7 +80,7 @@ impl Gateway {
             }
             // Its children may have taken further steps.
             if self.topology().splits.is_retired(shard.id()) {
-                return Err(self.split_status(shard.id()));
+                return Err(self.routing.split_status(shard.id()));
             }
             shard.check_held(namespace).map_err(|error| self.status(error))
         })
@@ -140,10 +140,11 @@ impl Gateway {
         namespace: NamespaceId,
         call: &CallOptions,
     ) -> Result<(), Status> {
-        let is_gone = |it: &Shard| self.has_moved(it) || self.topology().splits.is_retired(it.id());
+        let is_gone =
+            |it: &Shard| self.routing.has_moved(it) || self.topology().splits.is_retired(it.id());
         let is_in_doubt = |it: &Shard| {
             !serves_at_once(it, namespace)
-                && self.local_for(it.id(), call).is_some()
+                && self.routing.local_for(it.id(), call).is_some()
                 && !is_gone(it)
         };
         let shards: Vec<_> = self.shards().local_replicas().filter(is_in_doubt).collect();
@@ -172,7 +173,7 @@ impl Gateway {
     pub fn check_still_held(&self, shard: &Shard, namespace: NamespaceId) -> Result<(), Status> {
         let held = shard.check_still_held(namespace);
         if !namespace.is_system() {
-            self.check_user_data(shard)?;
+            self.routing.check_user_data(shard)?;
         }
         shard.check_open().and(held).map_err(|error| self.status(error))
     }

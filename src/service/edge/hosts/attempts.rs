@@ -7,8 +7,9 @@ use tombolo_shard::catalog::Node;
 use tonic::{Status, metadata::MetadataMap};
 
 use crate::{
-    gateway::{CallOptions, Gateway, RetrySafety, forwarded_metadata},
+    gateway::{CallOptions, RetrySafety, forwarded_metadata},
     reason::Reason,
+    routing::Routing,
     splits::{interrupted, shard_in},
 };
 
@@ -45,15 +46,15 @@ impl Failure {
 
 /// The attempts of one request at other nodes.
 pub(super) struct Attempts<'a> {
-    gateway: &'a Gateway,
+    routing: &'a Routing,
     call: &'a CallOptions,
     /// Whether a node that failed may have executed a write.
     maybe_applied: bool,
 }
 
 impl<'a> Attempts<'a> {
-    pub(super) const fn new(gateway: &'a Gateway, call: &'a CallOptions) -> Self {
-        Self { gateway, call, maybe_applied: false }
+    pub(super) const fn new(routing: &'a Routing, call: &'a CallOptions) -> Self {
+        Self { routing, call, maybe_applied: false }
     }
 
     /// Runs `remote` with the client address of a node, until it ends or `given_up` resolves. Continues with
@@ -73,7 +74,7 @@ impl<'a> Attempts<'a> {
             status = given_up, if may_retry => Err(status),
         };
         let Err(status) = result else { return ControlFlow::Break(result) };
-        let status = self.gateway.noting_split(shard, status);
+        let status = self.routing.noting_split(shard, status);
         match Failure::of(&status, choice) {
             Failure::NotExecuted => {}
             Failure::MaybeExecuted if may_retry => {

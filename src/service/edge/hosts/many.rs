@@ -9,7 +9,7 @@ use tombolo_shard::catalog::Node;
 use tonic::Status;
 
 use super::{Route, Search, is_for_another_host, unanswered};
-use crate::{backoff::pause_for_hosts, gateway::Gateway, reason::Reason};
+use crate::{backoff::pause_for_hosts, reason::Reason, routing::Routing};
 
 /// How long new rounds begin for a shard whose hosts all fail. It covers a roster that lags, and leaves a
 /// list the time to show the other shards. An election, or the start of a child, is awaited until the deadline.
@@ -57,7 +57,7 @@ impl<T> From<Outcomes<T>> for Answers<T> {
     }
 }
 
-impl Gateway {
+impl Routing {
     /// Runs `call` for each node that is the best host of some of the shards, which may be this one. If
     /// that fails for a shard in a way that another host may not, it is repeated there.
     pub async fn call_hosts<T, F>(

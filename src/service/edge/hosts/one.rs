@@ -17,13 +17,14 @@ use super::{
 use crate::{
     backoff::{ReplicaBackoff, pause_for_hosts},
     forward::send_counted,
-    gateway::{CallOptions, Gateway, RetrySafety, forwarded_metadata, with_metadata},
+    gateway::{CallOptions, RetrySafety, forwarded_metadata, with_metadata},
     memory::{ReadMemory, Reserved, reserve_until},
     methods::{ForwardedRequest, Host, Leader},
     reason::Reason,
+    routing::Routing,
 };
 
-impl Gateway {
+impl Routing {
     /// Sends a request to the leader of a shard that this node does not serve.
     pub async fn forward_to_host<M: ForwardedRequest<Target = Leader>>(
         &self,
@@ -47,13 +48,13 @@ impl Gateway {
         let read = |memory: ReadMemory| {
             self.on_host(shard, route, call, move |address: String, metadata| {
                 let (request, memory) = (with_metadata(message.clone(), metadata), memory.clone());
-                async move { send_counted(self.channels().get(&address)?, request, memory).await }
+                async move { send_counted(self.channels.get(&address)?, request, memory).await }
             })
         };
         let (reply, _arrived) =
-            ReadMemory::run(&self.memory().forwarded, call.deadline, read).await?;
+            ReadMemory::run(&self.memory.forwarded, call.deadline, read).await?;
         let bytes = tombolo_memory::COPIES * prost::Message::encoded_len(&reply);
-        Ok((reply, reserve_until(&self.memory().replies, bytes, call.deadline).await?))
+        Ok((reply, reserve_until(&self.memory.replies, bytes, call.deadline).await?))
     }
 
     /// Runs `local` if this node leads the shard, and otherwise `remote` with the address of the

@@ -13,7 +13,7 @@ impl Nodes {
     /// The id of this node's data directory; empty unless that is encrypted.
     pub(crate) fn encrypted_directory(&self) -> String {
         let is_encrypted = self.gateway.topology().encrypted.node;
-        if is_encrypted { self.gateway.directory_id().to_owned() } else { String::new() }
+        if is_encrypted { self.gateway.routing.directory_id().to_owned() } else { String::new() }
     }
 
     /// Records in the roster that all nodes are encrypted, if the others' responses to probes show it.

@@ -107,7 +107,7 @@ impl OtherNodes for Nodes {
                 (&*self.gateway, &AnsweringHolders { namespace: namespace.0 });
             let ask =
                 || ask_shard(gateway, gateway.topology().shard_of(NEXT_ID_KEY), question, deadline);
-            let regions = gateway.across_splits(ask).await.unwrap_or_default().numbers;
+            let regions = gateway.routing.across_splits(ask).await.unwrap_or_default().numbers;
             regions.into_iter().filter_map(|it| u16::try_from(it).ok().map(RegionId)).collect()
         })
     }

@@ -286,8 +286,8 @@ impl PeerMonitor {
     }
 
     async fn probe(&self, node: &Node) -> Result<internal::ProbeResponse, Status> {
-        let mut client = NodeServiceClient::new(self.gateway.channels().get(&node.raft)?);
-        let identity = Some(self.gateway.identity_to(node.id));
+        let mut client = NodeServiceClient::new(self.gateway.routing.channels().get(&node.raft)?);
+        let identity = Some(self.gateway.routing.identity_to(node.id));
         let control = self.gateway.control();
         let purges = &control.policies.purges;
         let request = internal::ProbeRequest {

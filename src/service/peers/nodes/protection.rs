@@ -61,7 +61,7 @@ async fn report(nodes: &Nodes, started_ms: u64, head: Option<Head>) -> Result<()
         let request = internal::ReportProtectionRequest { identity, started_ms, audit_head };
         client.report_protection(request).await
     };
-    gateway.tell_catalog_leader(TIMEOUT, local, remote).await
+    gateway.routing.tell_catalog_leader(TIMEOUT, local, remote).await
 }
 
 impl Nodes {

@@ -146,7 +146,7 @@ impl Nodes {
         match step {
             Step::Fence(fence) => topology.fence.join(&fence).map_err(failed),
             Step::Force(force) => {
-                let id = gateway.shard_of_number(force.shard.into())?;
+                let id = gateway.routing.shard_of_number(force.shard.into())?;
                 let shard = gateway.shards().replica(id).map_err(|_| {
                     Status::unavailable(format!("the replica of shard {id} is not open yet"))
                 })?;
@@ -370,8 +370,9 @@ impl Recovery<'_> {
         else {
             return self.nodes.recover_here(step).await;
         };
-        let request = internal::RecoverRequest { identity: Some(gateway.identity_to(id)), step };
-        let mut client = NodeServiceClient::new(gateway.channels().get(&node.raft)?);
+        let request =
+            internal::RecoverRequest { identity: Some(gateway.routing.identity_to(id)), step };
+        let mut client = NodeServiceClient::new(gateway.routing.channels().get(&node.raft)?);
         let problem = match tokio::time::timeout(CALL_TIMEOUT, client.recover(request)).await {
             Ok(Ok(response)) => return Ok(response.into_inner()),
             Ok(Err(status)) if status.code() == Code::Unimplemented => {

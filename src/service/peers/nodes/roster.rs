@@ -118,8 +118,9 @@ impl Nodes {
         await_roster_version: u64,
         timeout: Duration,
     ) -> Option<internal::ProbeResponse> {
-        let mut client = NodeServiceClient::new(self.gateway.channels().get(&node.raft).ok()?);
-        let identity = Some(self.gateway.identity_to(node.id));
+        let mut client =
+            NodeServiceClient::new(self.gateway.routing.channels().get(&node.raft).ok()?);
+        let identity = Some(self.gateway.routing.identity_to(node.id));
         let request =
             internal::ProbeRequest { identity, await_roster_version, ..Default::default() };
         let response = tokio::time::timeout(timeout, client.probe(request)).await;
@@ -132,7 +133,7 @@ impl Nodes {
     /// if the region's roster has others.
     pub async fn announce(&self, deadline: Instant) -> Result<(), Status> {
         let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
-        let (id, directory) = (topology.node, self.gateway.directory_id());
+        let (id, directory) = (topology.node, self.gateway.routing.directory_id());
         let announce = |roster: &Roster| roster.announce(id, directory, &topology.addresses);
         if announce(&shards.roster()).is_none() {
             return Ok(());
@@ -160,7 +161,7 @@ impl Nodes {
         let mut ask: VecDeque<String> = others.chain(topology.other_addresses.clone()).collect();
         for _ in 0..2 * ask.len() {
             let Some(address) = ask.pop_front() else { break };
-            let mut client = NodeServiceClient::new(self.gateway.channels().get(&address)?);
+            let mut client = NodeServiceClient::new(self.gateway.routing.channels().get(&address)?);
             let joined = tokio::time::timeout(RESPONSE_TIMEOUT, client.join(request.clone())).await;
             match joined {
                 Ok(Ok(answer)) if answer.get_ref().ask.is_empty() => return Ok(()),
@@ -168,7 +169,7 @@ impl Nodes {
                 Ok(Err(_)) | Err(_) => {}
             }
         }
-        Err(self.gateway.no_leader(shard))
+        Err(self.gateway.routing.no_leader(shard))
     }
 
     /// The version of this node's roster, while it lacks the data that has later ones.
@@ -184,7 +185,7 @@ impl Nodes {
         }
         let has_this_node = |roster: &Roster| {
             let own = roster.nodes.get(&self.gateway.topology().node);
-            own.is_some_and(|own| own.directory == self.gateway.directory_id())
+            own.is_some_and(|own| own.directory == self.gateway.routing.directory_id())
         };
         if let Some(roster) = Roster::from_bytes(encoded).ok().filter(has_this_node) {
             self.gateway.shards().learn_roster(roster);

@@ -143,7 +143,10 @@ impl RegionCalls {
                 // This node may only lag behind its region.
                 (Some(Reason::SplitPending), Some(_)) => unsplit = Some(status.clone()),
                 (Some(Reason::ShardSplit), Some((_, shard))) => {
-                    return Err(self.gateway.split_pending(self.gateway.topology().region, shard));
+                    return Err(self
+                        .gateway
+                        .routing
+                        .split_pending(self.gateway.topology().region, shard));
                 }
                 (Some(_), _) => return Err(status),
                 (None, Some(leader)) => {

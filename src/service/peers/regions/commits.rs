@@ -206,7 +206,7 @@ pub async fn serve(
 ) -> Result<internal::ReadFinishedResponse, Status> {
     let (deadline, message) = (gateway.call_options(&request).deadline, request.into_inner());
     let (shard, namespace) = (&same_shard(gateway, message.shard)?, NamespaceId(message.namespace));
-    gateway.require_leader(shard)?;
+    gateway.routing.require_leader(shard)?;
     shard.require_trusted(deadline).await.map_err(|error| gateway.status(error))?;
     read_latest(gateway, shard, deadline).await?;
     // In this order, so that a part which finishes meanwhile is in one of them.

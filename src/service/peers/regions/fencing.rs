@@ -117,7 +117,7 @@ async fn raise(
     if COUNTER_MAX < minimum {
         return Err(Reason::RequestInvalid.status("the fencing counter is out of range", &[]));
     }
-    gateway.require_leader(shard)?;
+    gateway.routing.require_leader(shard)?;
     if minimum == 0 {
         gateway
             .prepare_read(shard, NamespaceId::CATALOG, &Consistency::Linearizable, deadline)

@@ -115,7 +115,7 @@ impl RegionCalls {
         let mut attempts = Attempts::new(&shard, deadline);
         loop {
             require_unsealed(&self.gateway, &shard)?;
-            self.gateway.require_leader(&shard)?;
+            self.gateway.routing.require_leader(&shard)?;
             if shard.stamp(namespace).covers(stamp) {
                 break;
             }

@@ -43,7 +43,7 @@ pub async fn serve(
 ) -> Result<internal::ConfirmResponse, Status> {
     let request = request.into_inner();
     let shard = &same_shard(gateway, request.shard)?;
-    gateway.require_leader(shard)?;
+    gateway.routing.require_leader(shard)?;
     // A leader that was replaced could confirm an epoch that has ended.
     let (latest, deadline) = (Consistency::Linearizable, Instant::now() + CALL_TIMEOUT);
     let ready = shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await;
@@ -157,7 +157,10 @@ async fn report_silence(gateway: &Gateway, id: NamespaceId, epoch: Epoch) -> Res
     let remote = |mut client: NodeServiceClient<Channel>, identity| async move {
         client.replace_home(request(identity)).await
     };
-    gateway.tell_catalog_leader(COMMIT_TIMEOUT, replace_home(gateway, &request(None)), remote).await
+    gateway
+        .routing
+        .tell_catalog_leader(COMMIT_TIMEOUT, replace_home(gateway, &request(None)), remote)
+        .await
 }
 
 pub(crate) async fn replace_home(
@@ -165,7 +168,7 @@ pub(crate) async fn replace_home(
     request: &internal::ReplaceHomeRequest,
 ) -> Result<(), Status> {
     let (shards, deadline) = (gateway.shards(), Instant::now() + COMMIT_TIMEOUT);
-    gateway.require_leader(shards.catalog_shard())?;
+    gateway.routing.require_leader(shards.catalog_shard())?;
     let (namespace, epoch) = (NamespaceId(request.namespace), Epoch::from_bits(request.epoch));
     gateway
         .catalog()

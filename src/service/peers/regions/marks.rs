@@ -166,7 +166,7 @@ pub async fn serve(
     request: internal::ListMarksRequest,
 ) -> Result<internal::ListMarksResponse, Status> {
     let shard = &same_shard(gateway, request.shard)?;
-    gateway.require_leader(shard)?;
+    gateway.routing.require_leader(shard)?;
     let is_shared = |id| shard.holds(id) && shard.is_holder(id, caller.region);
     let Some(namespace) = request.namespace.map(NamespaceId) else {
         let mut sizes = shard.store().ledger_sizes();

@@ -69,9 +69,9 @@ pub async fn serve(
     check_key(&key).map_err(key_error_status)?;
     // The rights could not reach another shard until both regions have split.
     named.map(|number| same_shard(gateway, number)).transpose()?;
-    let (shard, failed) = (gateway.replica_of_key(&key)?, |error| gateway.status(error));
+    let (shard, failed) = (gateway.routing.replica_of_key(&key)?, |error| gateway.status(error));
     // First, because the caller takes any other error of a lagging node as final.
-    gateway.require_leader(&shard)?;
+    gateway.routing.require_leader(&shard)?;
     let (id, catalog) = (NamespaceId(namespace_id), gateway.shards().catalog().current());
     let Some(namespace) = catalog.with_id(id).filter(|it| it.rule == Rule::Bounded) else {
         let text = format!("no namespace with the rule `bounded` has the number {id}");

@@ -50,14 +50,15 @@ pub async fn keys(
     let request = &internal::GetSealingKeyRequest { namespace: id.0, scope };
     let attempt = |shard_id, shard: Option<Shard>| async move {
         let Some(shard) = &shard else {
-            return gateway.forward_to_host(shard_id, call, message).await;
+            return gateway.routing.forward_to_host(shard_id, call, message).await;
         };
         gateway.require_held(shard, id, call.deadline).await?;
         gateway
+            .routing
             .forward(shard, call, message, || gather(regions, shard, request, call.deadline))
             .await
     };
-    gateway.on_shard_of(NEXT_ID_KEY, call, attempt).await
+    gateway.routing.on_shard_of(NEXT_ID_KEY, call, attempt).await
 }
 
 /// The keys of this region, and of the other holders that answer. Only on the shard's leader.
@@ -100,8 +101,8 @@ pub async fn serve(
 ) -> Result<internal::GetSealingKeyResponse, Status> {
     // A secret does not change in a split, so the caller may have other shards.
     let (shard, id) =
-        (&gateway.replica_of_key(NEXT_ID_KEY)?, NamespaceId(request.get_ref().namespace));
-    gateway.require_leader(shard)?;
+        (&gateway.routing.replica_of_key(NEXT_ID_KEY)?, NamespaceId(request.get_ref().namespace));
+    gateway.routing.require_leader(shard)?;
     if gateway.shards().catalog().current().with_id(id).is_none()
         || !shard.is_holder(id, caller.region)
     {

@@ -19,13 +19,13 @@ pub(super) fn same_shard(gateway: &Gateway, number: u32) -> Result<Shard, Status
     let missing = || Reason::ShardNotFound.status(format!("there is no shard {number}"), &[]);
     let id = id.ok_or_else(missing)?;
     match map.leaves_of(id)[..] {
-        [leaf] if leaf == id => gateway.replica(id),
-        [ancestor] => Err(gateway.split_pending(topology.region, ancestor)),
-        _ => Err(gateway.split_status(id)),
+        [leaf] if leaf == id => gateway.routing.replica(id),
+        [ancestor] => Err(gateway.routing.split_pending(topology.region, ancestor)),
+        _ => Err(gateway.routing.split_status(id)),
     }
 }
 
 /// Fails if a replica has applied its seal. Call it after a read index, which may have brought the seal.
 pub(super) fn require_unsealed(gateway: &Gateway, shard: &Shard) -> Result<(), Status> {
-    if shard.is_sealed() { Err(gateway.split_status(shard.id())) } else { Ok(()) }
+    if shard.is_sealed() { Err(gateway.routing.split_status(shard.id())) } else { Ok(()) }
 }

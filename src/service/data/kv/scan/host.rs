@@ -79,7 +79,7 @@ impl PinService for PinApi {
         request: Request<pb::PinShardsRequest>,
     ) -> Result<Response<Self::PinShardsStream>, Status> {
         let (_, extensions, message) = request.into_parts();
-        self.gateway.check_identity(&extensions, message.identity)?;
+        self.gateway.routing.check_identity(&extensions, message.identity)?;
         if self.stop.is_cancelled() {
             return Err(Reason::Draining.status("this node is stopping", &[]));
         }
@@ -99,7 +99,7 @@ impl PinService for PinApi {
         request: Request<pb::ReadPinnedRequest>,
     ) -> Result<Response<pb::ReadPinnedResponse>, Status> {
         let (_, extensions, message) = request.into_parts();
-        self.gateway.check_identity(&extensions, message.identity)?;
+        self.gateway.routing.check_identity(&extensions, message.identity)?;
         let pins = self.open.lock().get(&message.pins).cloned();
         let pins = pins.ok_or_else(|| Reason::ReplicaFailed.status("the pins have ended", &[]))?;
         let mut memory = self.gateway.memory().replies.charge(0);

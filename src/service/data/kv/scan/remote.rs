@@ -39,8 +39,8 @@ impl RemotePins {
         namespace: NamespaceId,
         indexes: Vec<(ShardId, u64)>,
     ) -> Result<Self, Status> {
-        let channel = gateway.channels().for_questions(&host.raft)?;
-        let identity = Some(gateway.identity_to(host.id));
+        let channel = gateway.routing.channels().for_questions(&host.raft)?;
+        let identity = Some(gateway.routing.identity_to(host.id));
         let request = pb::PinShardsRequest {
             identity: identity.clone(),
             namespace: namespace.0,
@@ -117,6 +117,6 @@ impl RemotePins {
         if !is_for_another_host(&status) {
             return status;
         }
-        gateway.no_host(&self.frontiers.keys().copied().collect::<Vec<_>>())
+        gateway.routing.no_host(&self.frontiers.keys().copied().collect::<Vec<_>>())
     }
 }

@@ -37,7 +37,7 @@ impl ScanSnapshots {
         deadline: Instant,
     ) -> Result<Self, Status> {
         let attempt = || Self::open_leaves(gateway, records, &shards, &indexes, deadline);
-        gateway.across_splits(attempt).await
+        gateway.routing.across_splits(attempt).await
     }
 
     /// Pins the same shards, or their descendants, again.
@@ -58,7 +58,7 @@ impl ScanSnapshots {
             leaves.map(|id| (id, indexes.get(&id).copied().unwrap_or(0))).collect();
         let of = |ids: &[ShardId]| ids.iter().map(|id| (*id, indexes[id])).collect::<Vec<_>>();
         let own: Vec<_> =
-            indexes.keys().copied().filter(|&id| gateway.local(id).is_some()).collect();
+            indexes.keys().copied().filter(|&id| gateway.routing.local(id).is_some()).collect();
         let local = LocalPins::open(gateway, records, of(&own)).await?;
         let pinned = local.frontiers();
         let others: Vec<_> =
@@ -68,11 +68,12 @@ impl ScanSnapshots {
                 Arc::new(RemotePins::open(gateway, &host, records.namespace, of(&ids)).await?);
             let result = |id| match pins.frontiers.contains_key(&id) {
                 true => (id, Ok(Arc::clone(&pins))),
-                false => (id, Err(gateway.no_host(&[id]))),
+                false => (id, Err(gateway.routing.no_host(&[id]))),
             };
             Ok(ids.into_iter().map(result).collect::<Vec<_>>())
         };
-        let hosts = Box::pin(gateway.call_hosts(others, Route::AnyHost, deadline, pin)).await;
+        let hosts =
+            Box::pin(gateway.routing.call_hosts(others, Route::AnyHost, deadline, pin)).await;
         let mut remote: Vec<_> = hosts.all()?.into_values().collect();
         remote.sort_by_key(Arc::as_ptr);
         remote.dedup_by(|left, right| Arc::ptr_eq(left, right));

@@ -88,13 +88,13 @@ impl PrepareScan {
     ) -> Result<BTreeMap<ShardId, u64>, Status> {
         let (gateway, mut local, mut remote) = (values.gateway(), Vec::new(), Vec::new());
         for id in shards.leaves(&gateway.topology().splits.map()) {
-            let Some(shard) = gateway.local(id) else {
+            let Some(shard) = gateway.routing.local(id) else {
                 remote.push(id);
                 continue;
             };
             local.push(async move {
                 let index = self.in_replica(values, &shard, namespace, session, deadline).await;
-                if shard.check_open().is_err() || gateway.has_split(id) {
+                if shard.check_open().is_err() || gateway.routing.has_split(id) {
                     return Box::pin(ask_leaves(values, [id], self, deadline)).await.all();
                 }
                 index.map(|index| BTreeMap::from([(id, index)]))

@@ -139,11 +139,12 @@ impl<'a> Sender<'a> {
         let is_decide = matches!(call.step, Step::Decide { .. });
         self.notes.lock().is_deciding |= is_decide;
         loop {
-            let status = match self.values.gateway().across_splits(|| self.ask(&call).boxed()).await
-            {
-                Ok(outcome) => return Some(outcome),
-                Err(status) => status,
-            };
+            let status =
+                match self.values.gateway().routing.across_splits(|| self.ask(&call).boxed()).await
+                {
+                    Ok(outcome) => return Some(outcome),
+                    Err(status) => status,
+                };
             if call.step.part().is_some() && !is_passing(&status) {
                 self.notes.lock().refusal.get_or_insert(status);
                 return Some(StepOutcome { verdict: None, vote: Some(Vote::Declined) });

@@ -50,7 +50,7 @@ pub(crate) async fn trial(
             micros_max: micros(time_left.min(until.saturating_duration_since(Instant::now()))),
         };
         let part = match ask_shard(values, shard, &question, deadline).await {
-            Err(_) if values.gateway.has_split(shard) => {
+            Err(_) if values.gateway.routing.has_split(shard) => {
                 left.extend(values.gateway.topology().splits.map().leaves_of(shard));
                 continue;
             }

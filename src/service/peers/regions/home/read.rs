@@ -218,14 +218,14 @@ impl RegionCalls {
             if let Some(leader) = shard.leader() {
                 match self.gateway.read_index_from(leader, shard, metadata.clone(), deadline).await
                 {
-                    Err(status) if self.gateway.learn_split(&status) => return Err(status),
+                    Err(status) if self.gateway.routing.learn_split(&status) => return Err(status),
                     Err(status) if Reason::of(&status) != Some(Reason::RegionIsolated) => {}
                     result => return result.map(drop),
                 }
             }
             backoff.pause(shard, deadline).await;
         }
-        Err(self.gateway.no_leader(shard))
+        Err(self.gateway.routing.no_leader(shard))
     }
 }
 
@@ -239,7 +239,7 @@ pub(crate) async fn confirm_if_asked(
     let number = metadata.get(CONFIRM).and_then(|it| it.to_str().ok()?.parse().ok());
     let Some(namespace) = number.map(NamespaceId) else { return Ok(()) };
     let recorded = shard.store().policy(namespace).filter(|_| shard.is_leader());
-    let recorded = recorded.ok_or_else(|| gateway.no_leader(shard))?;
+    let recorded = recorded.ok_or_else(|| gateway.routing.no_leader(shard))?;
     let confirmed = Box::pin(shard.leases().check_confirmed(&recorded, halfway_to(deadline))).await;
     confirmed.map_err(|refusal| gateway.status(shard.refused(namespace, refusal)))
 }

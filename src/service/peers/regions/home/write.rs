@@ -82,7 +82,7 @@ impl RegionCalls {
         L: Future<Output = Result<M::Reply, Status>>,
     {
         let on_leader = || self.write_here_or_at_home(target, call, message, &local);
-        self.gateway.forward(target.0, call, message, on_leader).await
+        self.gateway.routing.forward(target.0, call, message, on_leader).await
     }
 
     /// The leader's share of [`Self::write_at_home`].
@@ -242,7 +242,11 @@ async fn apply(
     loop {
         match shard.prepare_read(namespace, &causal, deadline).await {
             Err(ShardError::Split { .. }) => {
-                shard = gateway.successor(key, deadline).await.filter(|it| it.id() != shard.id())?
+                shard = gateway
+                    .routing
+                    .successor(key, deadline)
+                    .await
+                    .filter(|it| it.id() != shard.id())?
             }
             result => return result.ok(),
         }
