@@ -5,6 +5,9 @@
 
 #![allow(clippy::all, missing_docs, reason = "generated code")]
 
+#[doc(hidden)]
+pub mod unary;
+
 /// The public API.
 pub mod v1 {
     include!("generated/tombolo.v1.rs");

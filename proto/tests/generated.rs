@@ -24,11 +24,15 @@ fn check(source: &str, files: &[&str], folder: &str, extras: fn(&FileDescriptorS
     for entry in fresh.path().read_dir().expect("a directory") {
         let generated = entry.expect("a file").path();
         let committed = Path::new(folder).join(generated.file_name().expect("a name"));
-        let expected = std::fs::read(&generated).expect("read");
+        let mut expected = std::fs::read(&generated).expect("read");
+        if source == "." && generated.extension().is_some_and(|extension| extension == "rs") {
+            let modules = str::from_utf8(&expected).expect("text").split_inclusive("pub mod ");
+            expected = String::from_iter(modules.map(with_shared_unary_calls)).into_bytes();
+        }
         let is_current = || std::fs::read(&committed).is_ok_and(|it| it == expected);
         // A new modification time would make cargo compile every crate again.
         if std::env::var_os("UPDATE").is_some() && !is_current() {
-            std::fs::copy(&generated, &committed).expect("write file");
+            std::fs::write(&committed, &expected).expect("write file");
         }
         assert!(
             is_current(),
@@ -36,6 +40,38 @@ fn check(source: &str, files: &[&str], folder: &str, extras: fn(&FileDescriptorS
             committed.display()
         );
     }
+}
+
+/// Makes the unary stubs of a generated module use `unary.rs`. The text begins with the name of the module.
+fn with_shared_unary_calls(module: &str) -> String {
+    const CODEC: &str = "tonic_prost::ProstCodec::default()";
+    const CALLS: [(&str, &str); 2] = [
+        ("grpc.unary(method, req)", "grpc.unary(crate::unary::Handler::new(method), req)"),
+        (
+            "self.inner.unary(req, path, codec).await",
+            "crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)",
+        ),
+    ];
+    if module.starts_with("kv_service_") || module.starts_with("raft_service_") {
+        return module.to_owned();
+    }
+    // Each stub names its codec, and then makes its call.
+    let mut stubs = module.split(CODEC);
+    let mut text = stubs.next().expect("a beginning").to_owned();
+    for stub in stubs {
+        text += &match CALLS.iter().find(|(typed, _)| stub.contains(typed)) {
+            Some((typed, shared)) => {
+                format!("crate::unary::BytesCodec{}", stub.replace(typed, shared))
+            }
+            None => format!("{CODEC}{stub}"),
+        };
+    }
+    assert_eq!(
+        text.matches(".unary(").count(),
+        text.matches("BytesCodec").count(),
+        "unknown stubs"
+    );
+    text
 }
 
 /// A Rust expression with the request paths of all RPCs.
