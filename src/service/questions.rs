@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::split::SHARD_IDS_MAX;
 use tombolo_edge::{
-    ask::{Question, encode_answer, serve},
+    ask::{Question, encode_refusal, serve},
     ask_many::FRAME_BYTES,
     memory::reserved_response,
     reason::Reason,
@@ -146,7 +146,7 @@ async fn answer_numbered(
         Ok(()) => answer(backend, request, deadline).await,
         Err(status) => Err(status),
     };
-    let for_each_shard = |status| vec![encode_answer(Err::<(), _>(status)); count];
+    let for_each_shard = |status| vec![encode_refusal(&status); count];
     NumberedAnswer {
         number: question.number,
         answers: response.map_or_else(for_each_shard, |it| it.answers),

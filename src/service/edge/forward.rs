@@ -3,8 +3,9 @@
 //! Not here: finding the leader, and retries (`hosts`); calls to all nodes (`every_node`); which requests are
 //! forwarded (`methods`).
 
-use std::time::Duration;
+use std::{any::Any, time::Duration};
 
+use bytes::Bytes;
 use futures::StreamExt as _;
 use http_body_util::{BodyStream, StreamBody};
 use tombolo_core::ShardId;
@@ -94,6 +95,17 @@ pub(crate) fn is_forwarded(headers: &HeaderMap) -> bool {
 /// Another request of the same caller.
 pub fn with_caller_of<T, M>(request: &Request<T>, message: M) -> Request<M> {
     Request::from_parts(MetadataMap::new(), request.extensions().clone(), message)
+}
+
+/// A message of any type. Code that takes it is compiled once, and not for each type.
+pub(crate) trait AnyMessage: Any + Send + Sync {
+    fn encoded(&self) -> Bytes;
+}
+
+impl<M: prost::Message + 'static> AnyMessage for M {
+    fn encoded(&self) -> Bytes {
+        self.encode_to_vec().into()
+    }
 }
 
 /// Sends a request to another node.
