@@ -2,15 +2,17 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use futures::future::join_all;
+use bytes::Bytes;
+use futures::future::{BoxFuture, join_all};
 use tombolo_core::NodeId;
-use tombolo_proto::v1 as pb;
+use tombolo_proto::{unary::decode, v1 as pb};
 use tombolo_shard::catalog::Node;
 use tonic::{Code, Request, Status, metadata::MetadataValue};
 
 use crate::{
     access::Caller,
-    forward::{THIS_NODE_ONLY, is_set, send},
+    forward::{AnyMessage as _, THIS_NODE_ONLY, is_set, send_encoded},
+    memory::ReadMemory,
     methods::{EveryNode, ForwardedRequest},
     reason::Reason,
     routing::Routing,
@@ -67,9 +69,30 @@ impl Routing {
         if is_set(request.metadata(), THIS_NODE_ONLY) {
             return Replies::new();
         }
-        let (caller, message) = (&self.access.caller(request.extensions()), request.get_ref());
-        let others = self.topology().other_nodes();
-        call_nodes(&others, timeout, |node| self.call_node(node, caller, message.clone())).await
+        let caller = self.access.caller(request.extensions());
+        let mut replies = Replies::new();
+        for (id, reply) in
+            self.call_others(M::PATH, request.get_ref().encoded(), caller, timeout).await
+        {
+            replies.insert(id, reply.and_then(|bytes| decode(bytes).map_err(Absence::Failed)));
+        }
+        replies
+    }
+
+    fn call_others(
+        &self,
+        path: &'static str,
+        message: Bytes,
+        caller: Caller,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Replies<Bytes>> {
+        Box::pin(async move {
+            let others = self.topology().other_nodes();
+            call_nodes(&others, timeout, |node| {
+                self.call_encoded(node, &caller, path, message.clone())
+            })
+            .await
+        })
     }
 
     /// Sends a request that concerns only one node to that node.
@@ -79,10 +102,20 @@ impl Routing {
         caller: &Caller,
         message: M,
     ) -> Result<M::Reply, Status> {
+        decode(self.call_encoded(node, caller, M::PATH, message.encoded()).await?)
+    }
+
+    async fn call_encoded(
+        &self,
+        node: &Node,
+        caller: &Caller,
+        path: &'static str,
+        message: Bytes,
+    ) -> Result<Bytes, Status> {
         let mut request = Request::new(message);
         request.metadata_mut().insert(THIS_NODE_ONLY, MetadataValue::from_static("1"));
         caller.forward_in(request.metadata_mut());
-        send(self.channels.get(&node.client)?, request).await
+        send_encoded(self.channels.get(&node.client)?, path, request, ReadMemory::default()).await
     }
 
     /// The names of the nodes without a reply, such as `us-2`.

@@ -6,10 +6,11 @@
 use std::{any::Any, time::Duration};
 
 use bytes::Bytes;
-use futures::StreamExt as _;
+use futures::{StreamExt as _, future::BoxFuture};
 use http_body_util::{BodyStream, StreamBody};
 use tombolo_core::ShardId;
 use tombolo_net::{ChannelConfig, ChannelSecurity, Channels, Ping, ping};
+use tombolo_proto::unary::{BytesCodec, decode, encode};
 use tombolo_shard::Shard;
 use tombolo_trace::Stage;
 use tonic::{
@@ -20,7 +21,6 @@ use tonic::{
     metadata::MetadataMap,
     transport::Channel,
 };
-use tonic_prost::ProstCodec;
 use tower::ServiceExt as _;
 
 use crate::{
@@ -97,6 +97,8 @@ pub fn with_caller_of<T, M>(request: &Request<T>, message: M) -> Request<M> {
     Request::from_parts(MetadataMap::new(), request.extensions().clone(), message)
 }
 
+pub(crate) type EncodedReply<'a> = BoxFuture<'a, Result<Bytes, Status>>;
+
 /// A message of any type. Code that takes it is compiled once, and not for each type.
 pub(crate) trait AnyMessage: Any + Send + Sync {
     fn encoded(&self) -> Bytes;
@@ -122,14 +124,24 @@ pub async fn send_counted<M: ForwardedRequest>(
     request: Request<M>,
     memory: ReadMemory,
 ) -> Result<M::Reply, Status> {
+    decode(send_encoded(channel, M::PATH, request.map(encode), memory).await?)
+}
+
+pub(crate) fn send_encoded(
+    channel: Channel,
+    path: &'static str,
+    request: Request<Bytes>,
+    memory: ReadMemory,
+) -> EncodedReply<'static> {
     let channel = channel.map_response(|it: Response<Body>| it.map(|body| counted(body, memory)));
     let mut client = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let ready = client.ready().await;
-    ready.map_err(|error| Status::unknown(format!("the connection is not ready: {error}")))?;
-    let (path, codec) = (PathAndQuery::from_static(M::PATH), ProstCodec::default());
-    let response = client.unary(request, path, codec).await;
-    count_remote_wait(Stage::Forward, &response);
-    Ok(response?.into_inner())
+    Box::pin(async move {
+        let ready = client.ready().await;
+        ready.map_err(|error| Status::unknown(format!("the connection is not ready: {error}")))?;
+        let response = client.unary(request, PathAndQuery::from_static(path), BytesCodec).await;
+        count_remote_wait(Stage::Forward, &response);
+        Ok(response?.into_inner())
+    })
 }
 
 /// Counts the length that precedes the message of a response.
@@ -172,9 +184,32 @@ impl Routing {
         L: Future<Output = Result<M::Reply, Status>>,
     {
         let call = &CallOptions { retry_safety: message.retry_safety(), ..call.clone() };
-        let remote =
-            |address, metadata| self.send_to_leader(shard.id(), address, message, metadata);
-        self.on_leader(shard, call, local, remote).await
+        let remote = self.leader_attempt(shard.id(), M::PATH, message, call);
+        self.on_leader(shard, call, local, remote, decode).await
+    }
+
+    /// Makes one attempt to have a request executed by the presumed leader of a shard, given its address.
+    pub(crate) fn leader_attempt<'a>(
+        &'a self,
+        shard: ShardId,
+        path: &'static str,
+        message: &'a dyn AnyMessage,
+        call: &'a CallOptions,
+    ) -> impl FnMut(String, MetadataMap) -> EncodedReply<'a> + Send {
+        move |address, metadata| {
+            Box::pin(async move {
+                let channel = self.channels.get(&address)?;
+                // The request has one attempt, which must not go to a leader that has stopped.
+                if call.retry_safety == RetrySafety::Unsafe
+                    && !is_data(path)
+                    && Box::pin(ping(channel.clone(), PING_TIMEOUT)).await != Ping::Answered
+                {
+                    return Err(self.no_host(&[shard]));
+                }
+                let request = with_metadata(message.encoded(), metadata);
+                send_encoded(channel, path, request, ReadMemory::default()).await
+            })
+        }
     }
 
     /// [`Self::forward`] for the catalog's shard.
@@ -189,25 +224,6 @@ impl Routing {
         L: Future<Output = Result<M::Reply, Status>>,
     {
         self.forward(self.shards().catalog_shard(), call, message, local).await
-    }
-
-    /// One attempt to have a request executed by the presumed leader of a shard.
-    pub(crate) async fn send_to_leader<M: ForwardedRequest<Target = Leader>>(
-        &self,
-        shard: ShardId,
-        address: String,
-        message: &M,
-        metadata: MetadataMap,
-    ) -> Result<M::Reply, Status> {
-        let channel = self.channels.get(&address)?;
-        // The request has one attempt, which must not go to a leader that has stopped.
-        if message.retry_safety() == RetrySafety::Unsafe
-            && !is_data(M::PATH)
-            && Box::pin(ping(channel.clone(), PING_TIMEOUT)).await != Ping::Answered
-        {
-            return Err(self.no_host(&[shard]));
-        }
-        send(channel, with_metadata(message.clone(), metadata)).await
     }
 }
 

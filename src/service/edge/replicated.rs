@@ -64,7 +64,7 @@ impl Gateway {
         };
         let call = &CallOptions { retry_safety: RetrySafety::ReadOnly, ..call.clone() };
         let remote = |address, metadata| self.await_at(address, message, metadata);
-        let wait = self.routing.on_leader(shard, call, local, remote);
+        let wait = self.routing.on_leader(shard, call, local, remote, Ok);
         let coverage = tokio::select! {
             biased;
             () = self.routing.wait_split(shard.id()), if !namespace.id.is_system() => {

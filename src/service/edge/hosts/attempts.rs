@@ -47,7 +47,7 @@ impl Failure {
 /// The attempts of one request at other nodes.
 pub(super) struct Attempts<'a> {
     routing: &'a Routing,
-    call: &'a CallOptions,
+    pub(super) call: &'a CallOptions,
     /// Whether a node that failed may have executed a write.
     maybe_applied: bool,
 }

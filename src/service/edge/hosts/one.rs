@@ -4,8 +4,10 @@
 
 use std::{future::pending, ops::ControlFlow};
 
+use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 use tombolo_core::{NodeId, ShardId};
+use tombolo_proto::unary::decode;
 use tombolo_shard::Shard;
 use tombolo_trace::Stage;
 use tonic::{Status, metadata::MetadataMap};
@@ -13,6 +15,7 @@ use tonic::{Status, metadata::MetadataMap};
 use super::{
     CHECK_INTERVAL, Route, Search,
     attempts::{Attempts, Choice},
+    final_status,
 };
 use crate::{
     backoff::{ReplicaBackoff, pause_for_hosts},
@@ -33,8 +36,9 @@ impl Routing {
         message: &M,
     ) -> Result<M::Reply, Status> {
         let call = &CallOptions { retry_safety: message.retry_safety(), ..call.clone() };
-        let remote = |address, metadata| self.send_to_leader(shard, address, message, metadata);
-        self.on_host(shard, Route::Leader, call, remote).await
+        let remote = self.leader_attempt(shard, M::PATH, message, call);
+        let reply = self.on_host(shard, Route::Leader, call, remote).await?;
+        decode(reply).map_err(|status| final_status(status, false))
     }
 
     /// Sends a read to a host of a shard that this node does not serve.
@@ -59,33 +63,55 @@ impl Routing {
 
     /// Runs `local` if this node leads the shard, and otherwise `remote` with the address of the
     /// leader. Retries until the deadline during elections, and after the leader was replaced.
-    pub async fn on_leader<T, L, R>(
+    pub(crate) async fn on_leader<T, A: Send, L, R>(
         &self,
         shard: &Shard,
         call: &CallOptions,
         mut local: impl FnMut() -> L,
-        mut remote: impl FnMut(String, MetadataMap) -> R,
+        mut remote: impl FnMut(String, MetadataMap) -> R + Send,
+        decode: fn(A) -> Result<T, Status>,
     ) -> Result<T, Status>
     where
         L: Future<Output = Result<T, Status>>,
-        R: Future<Output = Result<T, Status>>,
+        R: Future<Output = Result<A, Status>> + Send,
     {
         let (mut attempts, mut backoff) = (Attempts::new(self, call), ReplicaBackoff::default());
-        let result = loop {
+        loop {
             let status = match local().await {
                 Err(status) => status,
                 success => return success,
             };
-            let reason = Reason::of(&status);
+            let next = self.after_refusal(status, shard, &mut attempts, &mut backoff, &mut remote);
+            if let ControlFlow::Break(result) = next.await {
+                return attempts.finish(result.and_then(decode));
+            }
+        }
+    }
+
+    /// Calls the leader if this node has refused because it does not lead. Continues if it should try again itself.
+    ///
+    /// On the heap, so that the future of a request to the leader stays small.
+    fn after_refusal<'a, T: Send + 'a, R: Future<Output = Result<T, Status>> + Send + 'a>(
+        &'a self,
+        status: Status,
+        shard: &'a Shard,
+        attempts: &'a mut Attempts<'_>,
+        backoff: &'a mut ReplicaBackoff,
+        remote: &'a mut (impl FnMut(String, MetadataMap) -> R + Send),
+    ) -> BoxFuture<'a, ControlFlow<Result<T, Status>>> {
+        let (call, reason) = (attempts.call, Reason::of(&status));
+        Box::pin(async move {
             let is_not_leader = matches!(reason, Some(Reason::NotLeader | Reason::NoLeader));
             if !is_not_leader || (call.no_forward && reason == Some(Reason::NotLeader)) {
-                break Err(status);
+                return ControlFlow::Break(Err(status));
             }
             if Instant::now() >= call.deadline {
-                break Err(self.no_leader(shard));
+                return ControlFlow::Break(Err(self.no_leader(shard)));
             }
             if self.has_moved(shard) {
-                break Box::pin(self.on_host(shard.id(), Route::Leader, call, remote)).await;
+                return ControlFlow::Break(
+                    self.on_host(shard.id(), Route::Leader, call, remote).await,
+                );
             }
             let leader = shard.leader().filter(|&leader| leader != self.topology().node);
             let node = leader.and_then(|leader| self.topology().node(leader));
@@ -95,67 +121,70 @@ impl Routing {
                     shard.wait_replaced(id).await;
                     Status::unavailable(format!("node {id} no longer leads"))
                 };
-                // On the heap, so that the future of a request to the leader stays small.
-                let attempt = Box::pin(attempts.send(target, &mut remote, replaced));
-                if let ControlFlow::Break(result) = attempt.await {
-                    break result;
-                }
+                attempts.send(target, remote, replaced).await?;
             }
             backoff.pause(shard, call.deadline).await;
-        };
-        attempts.finish(result)
+            ControlFlow::Continue(())
+        })
     }
 
     /// Runs `remote` with the client address of one host after the other, until one executes the request.
-    pub async fn on_host<T, R>(
+    ///
+    /// On the heap, so that the futures of requests to local shards stay small.
+    pub fn on_host<'a, T: Send + 'a, R: Future<Output = Result<T, Status>> + Send + 'a>(
+        &'a self,
+        shard: ShardId,
+        route: Route,
+        call: &'a CallOptions,
+        remote: impl FnMut(String, MetadataMap) -> R + Send + 'a,
+    ) -> BoxFuture<'a, Result<T, Status>> {
+        Box::pin(async move {
+            let mut attempts = Attempts::new(self, call);
+            let result = self.try_hosts(shard, route, &mut attempts, remote).await;
+            attempts.finish(result)
+        })
+    }
+
+    async fn try_hosts<T, R: Future<Output = Result<T, Status>>>(
         &self,
         shard: ShardId,
         route: Route,
-        call: &CallOptions,
+        attempts: &mut Attempts<'_>,
         mut remote: impl FnMut(String, MetadataMap) -> R,
-    ) -> Result<T, Status>
-    where
-        R: Future<Output = Result<T, Status>>,
-    {
-        let mut attempts = Attempts::new(self, call);
-        // On the heap, so that the futures of requests to local shards stay small.
-        let result = Box::pin(async {
-            if call.no_forward {
-                // A replica that is only ignored still answers, through the network.
-                let is_ignored = self.ignores_replica(shard) && !call.is_from_node;
-                let own = self.topology().node(self.topology().node).filter(|_| is_ignored);
-                let own = own.ok_or_else(|| self.not_leader(shard))?;
-                let stage = tombolo_trace::enter(Stage::Forward);
-                return remote(own.client, forwarded_metadata(call, &stage)).await;
+    ) -> Result<T, Status> {
+        let call = attempts.call;
+        if call.no_forward {
+            // A replica that is only ignored still answers, through the network.
+            let is_ignored = self.ignores_replica(shard) && !call.is_from_node;
+            let own = self.topology().node(self.topology().node).filter(|_| is_ignored);
+            let own = own.ok_or_else(|| self.not_leader(shard))?;
+            let stage = tombolo_trace::enter(Stage::Forward);
+            return remote(own.client, forwarded_metadata(call, &stage)).await;
+        }
+        let mut search = Search::default();
+        while Instant::now() < call.deadline {
+            if self.topology().splits.is_retired(shard) {
+                return Err(self.split_status(shard));
             }
-            let mut search = Search::default();
-            while Instant::now() < call.deadline {
-                if self.topology().splits.is_retired(shard) {
-                    return Err(self.split_status(shard));
+            let next = search.next(self.hosts(shard, route));
+            let Some(node) = next.and_then(|id| self.topology().node(id)) else {
+                pause_for_hosts(search.waited(), call.deadline).await;
+                continue;
+            };
+            let (id, waited) = (node.id, search.waited());
+            let given_up = async move {
+                tokio::select! {
+                    biased;
+                    status = self.wait_silent(id, waited) => status,
+                    status = self.wait_replaced((shard, route), id) => status,
                 }
-                let next = search.next(self.hosts(shard, route));
-                let Some(node) = next.and_then(|id| self.topology().node(id)) else {
-                    pause_for_hosts(search.waited(), call.deadline).await;
-                    continue;
-                };
-                let (id, waited) = (node.id, search.waited());
-                let given_up = async move {
-                    tokio::select! {
-                        biased;
-                        status = self.wait_silent(id, waited) => status,
-                        status = self.wait_replaced((shard, route), id) => status,
-                    }
-                };
-                match attempts.send((shard, node, Choice::AmongHosts), &mut remote, given_up).await
-                {
-                    ControlFlow::Break(result) => return result,
-                    ControlFlow::Continue(failure) => search.follow(&failure),
-                }
+            };
+            match attempts.send((shard, node, Choice::AmongHosts), &mut remote, given_up).await {
+                ControlFlow::Break(result) => return result,
+                ControlFlow::Continue(failure) => search.follow(&failure),
             }
-            Err(self.no_host(&[shard]))
-        })
-        .await;
-        attempts.finish(result)
+        }
+        Err(self.no_host(&[shard]))
     }
 
     /// Resolves when another node than `called` has been elected, which `called` may not know.
