@@ -9,6 +9,7 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 use crate::admin::{Admin, call_any};
 use crate::client::Plan;
 use crate::error::Result;
+use crate::regions::Trip;
 use crate::retry::Safety;
 
 impl Admin {
@@ -91,12 +92,13 @@ impl Admin {
         request: v1::ImportShardRequest,
     ) -> Result<v1::ImportShardResponse> {
         let (plan, client) = (self.plan(Safety::Idempotent), &self.client);
-        let import = client.call_of_any_size(plan, request, |node, request| async move {
-            BackupServiceClient::new(node.channel)
-                .import_shard(request)
-                .await
-                .map_err(split_is_final)
-        });
+        let import =
+            client.call_of_any_size(Trip::default(), plan, request, |node, request| async move {
+                BackupServiceClient::new(node.channel)
+                    .import_shard(request)
+                    .await
+                    .map_err(split_is_final)
+            });
         import.await
     }
 

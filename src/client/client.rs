@@ -19,8 +19,9 @@ use crate::router::{REFRESH_INTERVAL, Route, Router, TOPOLOGY_AGE_MAX, Target};
 use crate::session::Session;
 use crate::trace::traceparent;
 use bytes::Bytes;
-use futures::TryFutureExt as _;
+use futures::future::BoxFuture;
 use prost::Message;
+use std::any::Any;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -198,8 +199,9 @@ impl Client {
     pub(crate) async fn call<Q, R, F, Fut>(&self, plan: Plan, body: Q, send: F) -> Result<R>
     where
         Q: Clone + Message,
-        F: Fn(NodeConnection, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
+        R: Send + 'static,
+        F: Fn(NodeConnection, Request<Q>) -> Fut + Sync,
+        Fut: Future<Output = Result<Response<R>, Status>> + Send,
     {
         self.call_on(Trip::default(), plan, body, send).await
     }
@@ -214,13 +216,12 @@ impl Client {
     ) -> Result<R>
     where
         Q: Clone + Message,
-        F: Fn(NodeConnection, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
+        R: Send + 'static,
+        F: Fn(NodeConnection, Request<Q>) -> Fut + Sync,
+        Fut: Future<Output = Result<Response<R>, Status>> + Send,
     {
-        let bytes = body.encoded_len();
-        self.check_size(bytes)?;
-        let send = |route: Route, until| send_unary(&send, &body, &route, until);
-        self.retry(trip, plan, (bytes, None), send, |_| false).await
+        self.check_size(body.encoded_len())?;
+        self.call_of_any_size(trip, plan, body, send).await
     }
 
     /// Like [`Self::call_on`], for requests that can share a stream.
@@ -249,21 +250,39 @@ impl Client {
         Ok(())
     }
 
-    /// Like [`Self::call`], for services that do not have the limit of other requests.
+    /// Like [`Self::call_on`], for services that do not have the limit of other requests.
     pub(crate) async fn call_of_any_size<Q, R, F, Fut>(
         &self,
+        trip: Trip,
         plan: Plan,
         body: Q,
         send: F,
     ) -> Result<R>
     where
         Q: Clone + Message,
-        F: Fn(NodeConnection, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
+        R: Send + 'static,
+        F: Fn(NodeConnection, Request<Q>) -> Fut + Sync,
+        Fut: Future<Output = Result<Response<R>, Status>> + Send,
     {
-        let bytes = body.encoded_len();
-        let send = |route: Route, until| send_unary(&send, &body, &route, until);
-        self.retry(Trip::default(), plan, (bytes, None), send, |_| false).await
+        let send = |route: Route, until| -> BoxFuture<'_, _> {
+            let request = unary_request(body.clone(), &route, until);
+            let response = send(NodeConnection::clone(&route.node), request);
+            Box::pin(async { Ok(AnyReply(Box::new(response.await?.into_inner()))) })
+        };
+        let reply = self.retry_untyped(trip, plan, body.encoded_len(), &send).await?;
+        Ok(*reply.0.downcast().expect("`send` has made the reply"))
+    }
+
+    /// The one copy of [`Self::retry`] that all methods share, except those of [`Self::call_kv`].
+    fn retry_untyped<'a>(
+        &'a self,
+        trip: Trip,
+        plan: Plan,
+        bytes: usize,
+        send: &'a (dyn Fn(Route, Instant) -> BoxFuture<'a, Result<AnyReply, Status>> + Sync),
+    ) -> BoxFuture<'a, Result<AnyReply>> {
+        let send = move |route, until| async move { send(route, until).await };
+        Box::pin(self.retry(trip, plan, (bytes, None), send, |_| false))
     }
 
     /// Makes the attempts of a call whose request has `bytes` bytes, and may need a release `level`.
@@ -392,21 +411,7 @@ impl Client {
     }
 }
 
-/// Sends one attempt as a call of its own.
-fn send_unary<Q, R, F, Fut>(
-    send: &F,
-    body: &Q,
-    route: &Route,
-    until: Instant,
-) -> impl Future<Output = Result<R, Status>> + use<Q, R, F, Fut>
-where
-    Q: Clone,
-    F: Fn(NodeConnection, Request<Q>) -> Fut,
-    Fut: Future<Output = Result<Response<R>, Status>>,
-{
-    let request = unary_request(body.clone(), route, until);
-    send(NodeConnection::clone(&route.node), request).map_ok(Response::into_inner)
-}
+struct AnyReply(Box<dyn Any + Send>);
 
 /// Builds the request of one attempt, with its metadata and timeout.
 pub(crate) fn unary_request<Q>(body: Q, route: &Route, until: Instant) -> Request<Q> {

@@ -379,15 +379,28 @@ pub(crate) fn table_with_optional<const N: usize>(
     rows: impl IntoIterator<Item = [String; N]>,
     optional: &[&str],
 ) -> std::io::Result<()> {
-    let rows: Vec<[String; N]> = rows.into_iter().collect();
+    let mut all = Vec::new();
+    for row in rows {
+        all.push(Vec::from(row));
+    }
+    print_table(out, &header, &all, optional)
+}
+
+/// Not generic, so that all tables share it.
+fn print_table(
+    out: &mut dyn Write,
+    header: &[&str],
+    rows: &[Vec<String>],
+    optional: &[&str],
+) -> std::io::Result<()> {
     let is_shown = |&column: &usize| {
         !optional.contains(&header[column]) || rows.iter().any(|row| !row[column].is_empty())
     };
-    let shown: Vec<usize> = (0..N).filter(is_shown).collect();
+    let shown: Vec<usize> = (0..header.len()).filter(is_shown).collect();
     let mut table = Table::new();
     table.load_style(presets::NOTHING).force_no_tty();
     table.set_header(shown.iter().map(|&column| header[column]));
-    for row in &rows {
+    for row in rows {
         table.add_row(shown.iter().map(|&column| printable(&row[column])));
     }
     for column in table.column_iter_mut() {
