@@ -45,6 +45,8 @@ pub struct KvApi {
     stop: CancellationToken,
 }
 
+tombolo_tasks::thread_safe!(KvApi { gateway, values, scans, admission, auditor, stop });
+
 impl KvApi {
     /// A service for the keys of `values`, which refuses requests above `message_bytes_max`.
     pub fn service(

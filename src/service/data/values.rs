@@ -58,6 +58,8 @@ pub struct Values {
     merges: merge::Pool,
 }
 
+tombolo_tasks::thread_safe!(Values { gateway, regions, schemas, patch_locks, turns, merges });
+
 impl AsRef<Gateway> for Values {
     fn as_ref(&self) -> &Gateway {
         &self.gateway

@@ -46,6 +46,8 @@ pub struct RegionCalls {
     waiting: Waiting,
 }
 
+tombolo_tasks::thread_safe!(RegionCalls { gateway, nodes, links, answered, waiting });
+
 impl RegionCalls {
     pub fn new(nodes: Arc<Nodes>, links: LinkChannels) -> Self {
         let gateway = Arc::clone(nodes.gateway());
