@@ -61,6 +61,7 @@ impl Status {
             async { Ok(Box::pin(admin.overview(v1::GetOverviewRequest::default())).await) },
             placement::read(&admin),
         )?;
+        // Servers up to release 0.5 keep naming a leader that has lost its majority.
         forget_lost_leaders(&mut shards, &nodes);
         let mut unreachable = regions.unreachable;
         unreachable.extend(links.unreachable);

@@ -16,6 +16,9 @@ use tombolo_shard::Role;
 
 use super::Placement;
 
+/// A replica that has heard from its group within this time knows better than the last probes.
+const CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
+
 /// The results of probing a node.
 #[derive(Debug, Default)]
 pub(super) struct Probed {
@@ -66,6 +69,27 @@ impl Placement {
     /// For how long a node has not answered probes.
     pub fn silence_of(&self, node: NodeId) -> Option<Duration> {
         Some(self.probed.read().get(&node)?.silent_since?.elapsed())
+    }
+
+    /// The leader of a shard as operators see it; `None` if none is known, or it has lost its majority.
+    /// Requests follow [`tombolo_shard::Shards::leader_of`] instead, because a doubtful leader is worth a try.
+    pub fn working_leader(&self, id: ShardId) -> Option<NodeId> {
+        self.shards.leader_of(id).filter(|_| !self.lacks_majority(id))
+    }
+
+    /// Whether at least half of a shard's voters are silent.
+    pub fn lacks_majority(&self, id: ShardId) -> bool {
+        let voters = match (self.shards.with_data(id), self.shards.status_of(id)) {
+            (Some(shard), _) if shard.group().not_ready_reason(CONTACT_AGE_MAX).is_none() => {
+                return false;
+            }
+            (_, Some(status)) => status.group.voters,
+            // The status of a lost leader expires, but a replica keeps naming that leader.
+            (Some(shard), None) => shard.group().metrics().voters.into_iter().map(NodeId).collect(),
+            (None, None) => self.shards.roster().hosts(id),
+        };
+        let silent = voters.iter().filter(|&&node| self.silence_of(node).is_some()).count();
+        silent > 0 && 2 * silent >= voters.len()
     }
 
     pub fn own_status(&self) -> NodeStatus {

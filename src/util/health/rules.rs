@@ -37,7 +37,7 @@ pub const fn lacks_leader(shard: &v1::Shard) -> bool {
     shard.leader_node_id == 0 && !shard.starting
 }
 
-/// Sets the leader of each shard without a quorum to 0.
+/// Sets the leader of each shard without a quorum to 0, which servers up to release 0.5 leave to the caller.
 pub fn forget_lost_leaders(shards: &mut [v1::Shard], nodes: &[v1::Node]) {
     for shard in shards.iter_mut().filter(|it| lacks_quorum(it, nodes)) {
         (shard.leader_node_id, shard.starting) = (0, false);

@@ -67,7 +67,7 @@ impl View<'_> {
     fn shard(&self, id: ShardId) -> pb::ShardPlacement {
         let mut row = pb::ShardPlacement {
             shard: id.0.into(),
-            leader_node_id: replicas::working_leader(self.control, id),
+            leader_node_id: self.control.placement.working_leader(id).map_or(0, |leader| leader.0),
             hosts: numbers(&self.roster.hosts(id)),
             next: self.roster.next(id).map(numbers).unwrap_or_default(),
             catalog: id == self.survey.catalog,

@@ -1,7 +1,7 @@
 //! The rows of `ClusterService.ListShards`, and the damage of this node's replicas.
 
 use tombolo_control::Control;
-use tombolo_core::{NodeId, ShardId};
+use tombolo_core::ShardId;
 use tombolo_edge::gateway::Gateway;
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Damage, Role, Shard, Shards};
@@ -26,7 +26,6 @@ pub(super) fn describe(control: &Control, id: ShardId) -> pb::Shard {
         };
         pb::Shard {
             shard: id.0.into(),
-            leader_node_id: working_leader(control, id),
             term: shards.leadership_of(id).0,
             voters,
             learners,
@@ -37,7 +36,10 @@ pub(super) fn describe(control: &Control, id: ShardId) -> pb::Shard {
     if let Some(status) = status {
         row.waits_for = status.waits_for;
     }
+    row.leader_node_id = control.placement.working_leader(id).map_or(0, |leader| leader.0);
     (row.sealed, row.starting) = split_state(shards, id);
+    // Without a majority, no first election is to be expected.
+    row.starting = row.starting && !control.placement.lacks_majority(id);
     row
 }
 
@@ -46,17 +48,6 @@ pub(super) fn split_state(shards: &Shards, id: ShardId) -> (bool, bool) {
     let splits = &shards.topology().splits;
     let is_sealed = splits.has_split(id);
     (is_sealed, !is_sealed && splits.is_starting(id))
-}
-
-/// The number of a shard's leader; 0 if there is none, or if it has lost its majority.
-pub(super) fn working_leader(Control { shards, placement, .. }: &Control, id: ShardId) -> u64 {
-    let is_silent = |node: &&NodeId| placement.silence_of(**node).is_some();
-    // The status of a lost leader expires, but a replica keeps naming that leader.
-    let own =
-        || Some(shards.with_data(id)?.group().metrics().voters.into_iter().map(NodeId).collect());
-    let voters = shards.status_of(id).map(|status| status.group.voters).or_else(own);
-    let has_majority = voters.is_none_or(|it| 2 * it.iter().filter(is_silent).count() < it.len());
-    shards.leader_of(id).filter(|_| has_majority).map_or(0, |leader| leader.0)
 }
 
 pub(super) fn damage(gateway: &Gateway) -> Vec<pb::Damage> {

@@ -8,7 +8,6 @@ use tombolo_core::NodeId;
 use tombolo_edge::{
     access::Caller, every_node::call_nodes, forward::RESPONSE_BYTES_MAX, reason::Reason,
 };
-use tombolo_health::forget_lost_leaders;
 use tombolo_proto::{
     internal::v1::{self as internal, node_summary_service_client::NodeSummaryServiceClient},
     v1 as pb,
@@ -91,8 +90,7 @@ impl Overview {
             });
             clusters.insert(node, cluster);
         }
-        let (nodes, mut replicas) = (self.cluster.nodes(clusters), self.cluster.replicas());
-        forget_lost_leaders(&mut replicas, &nodes);
+        let (nodes, replicas) = (self.cluster.nodes(clusters), self.cluster.replicas());
         let (placement, links) = (self.cluster.placement(), merge_links(links, unreachable));
         // Around a seal, one node may report the parent, and another its children.
         for node in figures.values_mut() {
