@@ -1,7 +1,7 @@
 //! Upgrades of a running region: from release level 1 to 4, and to the next version, which is this one
 //! with `rehearse_upgrade`. Only in a cluster with the id for tests can the latter be finished.
 //!
-//! Not here: the data of earlier releases (`tests/processes/releases.rs`).
+//! Not here: the data of earlier releases (`tests/releases`).
 
 use std::{collections::BTreeSet, time::Duration};
 

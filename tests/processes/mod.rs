@@ -6,7 +6,6 @@ pub(crate) mod everyday;
 mod nodes;
 mod object_storage;
 mod pipes;
-mod releases;
 mod retries;
 mod secrets;
 mod seeding;

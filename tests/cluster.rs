@@ -1,4 +1,5 @@
-//! The tests of the whole product. They are one program, so the server is linked only once.
+//! The second tier of the tests of the whole product: `scripts/test cluster`. They are one program, so the server is
+//! linked only once.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
@@ -15,7 +16,6 @@ mod it;
 mod placement;
 mod policies;
 mod processes;
-mod released;
 mod split;
 mod values;
 mod virtual_time;

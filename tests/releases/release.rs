@@ -48,7 +48,7 @@ pub(super) struct Listed {
 
 impl Listed {
     pub(super) fn all() -> impl Iterator<Item = Self> {
-        let rows = include_str!("../../releases.txt").lines().filter(|it| !it.starts_with('#'));
+        let rows = include_str!("../releases.txt").lines().filter(|it| !it.starts_with('#'));
         rows.map(|row| match row.split_whitespace().collect::<Vec<_>>()[..] {
             [name, _commit, format, level] => {
                 Self { name, format: format.parse().unwrap(), level: level.parse().unwrap() }

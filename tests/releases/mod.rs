@@ -1,4 +1,4 @@
-//! The data of every release, in `tests/releases`: this version must open it whole.
+//! The data of every release, in the archives of this folder: this version must open it whole.
 //!
 //! `scripts/release-data` adds an archive, and describes what is in it.
 
@@ -30,13 +30,16 @@ const FIRST: &str = "0.1";
 const SECOND: &str = "0.2";
 const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 
-/// Declares the tests of each release: those of all, and the listed ones.
+/// Declares the tests of each release: those of all, and the listed ones. The test of its whole cluster stands in the
+/// module in parentheses, which is `slow` for all releases but the newest.
 macro_rules! tests_of_releases {
-    ($($module:ident: $name:literal $(, $test:ident)*;)*) => {
+    ($($module:ident ($place:ident): $name:literal $(, $test:ident)*;)*) => {
         $(mod $module {
-            #[tokio::test]
-            async fn its_cluster_answers_as_before_and_works_with_this_version() {
-                super::answers_as_before_and_works($name).await;
+            mod $place {
+                #[tokio::test]
+                async fn its_cluster_answers_as_before_and_works_with_this_version() {
+                    crate::releases::answers_as_before_and_works($name).await;
+                }
             }
 
             #[test]
@@ -59,10 +62,10 @@ macro_rules! tests_of_releases {
 
 tests_of_releases! {
     // It had no backups.
-    release_0_1: "0.1";
-    release_0_2: "0.2", its_backup_can_be_restored;
-    release_0_3: "0.3", its_backup_can_be_restored, its_tokens_are_checked;
-    release_0_4: "0.4", its_backup_can_be_restored, its_tokens_are_checked,
+    release_0_1 (slow): "0.1";
+    release_0_2 (slow): "0.2", its_backup_can_be_restored;
+    release_0_3 (slow): "0.3", its_backup_can_be_restored, its_tokens_are_checked;
+    release_0_4 (newest): "0.4", its_backup_can_be_restored, its_tokens_are_checked,
         its_cluster_answers_during_a_split, its_backup_of_split_shards_can_be_restored;
 }
 
