@@ -26,57 +26,6 @@ fn unpack(path: &Path) -> BTreeMap<String, String> {
     (0..count).map(read).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bundle_has_all_regions_and_notes_the_nodes_that_it_lacks() {
-    let mut cluster = Cluster::start(&[("us", 3), ("eu", 1)], 1).await;
-    let admin = cluster.client("us").await.admin();
-    let knows_eu = async || !admin.get_region("eu").await.unwrap().client_addresses.is_empty();
-    wait_until("us knows the address of eu", knows_eu).await;
-    cluster.wait_for_placement("us").await;
-    let dir = tempfile::tempdir().unwrap();
-    let line = |name: &str| format!("debug zip {} -o json", dir.path().join(name).display());
-
-    let report = run(&cluster.nodes[0], &line("all.zip"), &[]).await.json();
-    assert!(report["nodes"] == 4 && report["missing"] == serde_json::json!([]), "{report}");
-    let files = unpack(&dir.path().join("all.zip"));
-    for (node, id) in [("us", 1), ("us", 2), ("us", 3), ("eu", 1)] {
-        let file = |name| &files[&format!("{node}/node-{id}/{name}")];
-        assert!(file("config.txt").contains(&format!("node_id: {id},")));
-        assert!(file("metrics.txt").contains("tombolo_rpc_requests_total"));
-        assert!(files.contains_key(&format!("{node}/node-{id}/log.txt")));
-        let status: serde_json::Value = files[&format!("{node}/status.json")].parse().unwrap();
-        let overview: serde_json::Value = files[&format!("{node}/overview.json")].parse().unwrap();
-        assert!(status["region"] == node && overview["region"] == node);
-    }
-    let placement: serde_json::Value = files["us/placement.json"].parse().unwrap();
-    assert_eq!(placement["shards"][0]["hosts"], serde_json::json!(["1", "2", "3"]));
-    assert_eq!(dir.path().join("all.zip").metadata().unwrap().permissions().mode() & 0o777, 0o600);
-    for (line, problem) in [
-        (line("all.zip"), "exists"),
-        (line("none/a.zip"), "cannot create"),
-        (line("a.zip") + " --region ap", "no region `ap`"),
-    ] {
-        run(&cluster.nodes[0], &line, &[]).await.fails(2, problem);
-    }
-
-    // No quorum: one node is down, and another lacks the service, like an earlier release.
-    for node in &mut cluster.nodes[1..] {
-        node.stop().await;
-    }
-    let port = TcpListener::bind(&cluster.nodes[2].config.listen.client).await.unwrap();
-    let earlier = Server::builder().add_service(tonic_health::server::health_reporter().1);
-    let earlier = tokio::spawn(earlier.serve_with_incoming(TcpIncoming::from(port)));
-    let report = run(&cluster.nodes[0], &line("part.zip --region us"), &[]).await.json();
-    earlier.abort();
-    assert_eq!(report["nodes"], 1, "{report}");
-    let files = unpack(&dir.path().join("part.zip"));
-    assert!(files.contains_key("us/node-1/metrics.txt") && files.contains_key("us/status.txt"));
-    let note = |node| files["notes.txt"].lines().find(|line| line.starts_with(node)).unwrap();
-    assert!(!note("node us-2").contains("release"), "{report}");
-    assert!(note("node us-3").ends_with("the server's release does not provide it"), "{report}");
-    cluster.stop().await;
-}
-
 /// An object store that refuses every request, and quotes its credentials.
 async fn refuse_requests(port: TcpListener, credentials: String) {
     while let Ok((mut stream, _)) = port.accept().await {
@@ -187,4 +136,66 @@ async fn with_tls_each_region_is_called_by_its_own_name() {
     let line = format!("debug zip {} -o json", dir.path().join("debug.zip").display());
     assert_eq!(certificates.command_of(&cluster, "us", "admin", &line).await.json()["nodes"], 2);
     cluster.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_bundle_has_all_regions_and_notes_the_nodes_that_it_lacks() {
+        let mut cluster = Cluster::start(&[("us", 3), ("eu", 1)], 1).await;
+        let admin = cluster.client("us").await.admin();
+        let knows_eu = async || !admin.get_region("eu").await.unwrap().client_addresses.is_empty();
+        wait_until("us knows the address of eu", knows_eu).await;
+        cluster.wait_for_placement("us").await;
+        let dir = tempfile::tempdir().unwrap();
+        let line = |name: &str| format!("debug zip {} -o json", dir.path().join(name).display());
+
+        let report = run(&cluster.nodes[0], &line("all.zip"), &[]).await.json();
+        assert!(report["nodes"] == 4 && report["missing"] == serde_json::json!([]), "{report}");
+        let files = unpack(&dir.path().join("all.zip"));
+        for (node, id) in [("us", 1), ("us", 2), ("us", 3), ("eu", 1)] {
+            let file = |name| &files[&format!("{node}/node-{id}/{name}")];
+            assert!(file("config.txt").contains(&format!("node_id: {id},")));
+            assert!(file("metrics.txt").contains("tombolo_rpc_requests_total"));
+            assert!(files.contains_key(&format!("{node}/node-{id}/log.txt")));
+            let status: serde_json::Value = files[&format!("{node}/status.json")].parse().unwrap();
+            let overview: serde_json::Value =
+                files[&format!("{node}/overview.json")].parse().unwrap();
+            assert!(status["region"] == node && overview["region"] == node);
+        }
+        let placement: serde_json::Value = files["us/placement.json"].parse().unwrap();
+        assert_eq!(placement["shards"][0]["hosts"], serde_json::json!(["1", "2", "3"]));
+        assert_eq!(
+            dir.path().join("all.zip").metadata().unwrap().permissions().mode() & 0o777,
+            0o600
+        );
+        for (line, problem) in [
+            (line("all.zip"), "exists"),
+            (line("none/a.zip"), "cannot create"),
+            (line("a.zip") + " --region ap", "no region `ap`"),
+        ] {
+            run(&cluster.nodes[0], &line, &[]).await.fails(2, problem);
+        }
+
+        // No quorum: one node is down, and another lacks the service, like an earlier release.
+        for node in &mut cluster.nodes[1..] {
+            node.stop().await;
+        }
+        let port = TcpListener::bind(&cluster.nodes[2].config.listen.client).await.unwrap();
+        let earlier = Server::builder().add_service(tonic_health::server::health_reporter().1);
+        let earlier = tokio::spawn(earlier.serve_with_incoming(TcpIncoming::from(port)));
+        let report = run(&cluster.nodes[0], &line("part.zip --region us"), &[]).await.json();
+        earlier.abort();
+        assert_eq!(report["nodes"], 1, "{report}");
+        let files = unpack(&dir.path().join("part.zip"));
+        assert!(files.contains_key("us/node-1/metrics.txt") && files.contains_key("us/status.txt"));
+        let note = |node| files["notes.txt"].lines().find(|line| line.starts_with(node)).unwrap();
+        assert!(!note("node us-2").contains("release"), "{report}");
+        assert!(
+            note("node us-3").ends_with("the server's release does not provide it"),
+            "{report}"
+        );
+        cluster.stop().await;
+    }
 }

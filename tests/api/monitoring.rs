@@ -38,83 +38,6 @@ fn is_zero(value: f64) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn metrics_show_what_waits_for_a_region_that_is_cut_off() {
-    const AT_RISK: &str = r#"tombolo_at_risk_writes{namespace="default"}"#;
-    const LOG_USED: &str = r#"tombolo_change_log_used_ratio{namespace="default"}"#;
-    const BLOCKED_BY_EU: &str = r#"tombolo_tombstones_blocked{peer_region="eu"}"#;
-    const BLOCKED_BY_AP: &str = r#"tombolo_tombstones_blocked{peer_region="ap"}"#;
-    const STREAMING: &str = r#"tombolo_links{peer_region="eu",phase="streaming"}"#;
-    let world = World::start_with(&[("us", 3), ("eu", 1), ("ap", 1)], |config| {
-        config.replication.change_log_bytes = 100_000;
-    })
-    .await;
-    let (cluster, us) = (&world.cluster, world.client("us"));
-    let keys = us.namespace("default");
-    wait_until("all links stream", async || {
-        let links = us.admin().list_links(Some("eu")).await.unwrap().links.len();
-        let links = u32::try_from(links).unwrap();
-        links >= 2 && is(links)(sum(cluster, "us", STREAMING).await)
-    })
-    .await;
-
-    world.cut_off("us");
-    wait_for(cluster, "us", STREAMING, is_zero).await;
-    wait_for(cluster, "us", r#"tombolo_links{peer_region="eu",phase="blocked"}"#, is_positive)
-        .await;
-    for number in 0..10 {
-        keys.put(format!("{{a}}{number}"), vec![0; 4000]).await.unwrap();
-    }
-    for number in 0..3 {
-        keys.delete(format!("{{a}}{number}")).await.unwrap();
-    }
-    wait_for(cluster, "us", AT_RISK, is(13)).await;
-    let listed = us.admin().list_at_risk(Some("default"), 1).await.unwrap().shards;
-    assert_eq!(listed.iter().map(|it| it.count).sum::<u64>(), 13);
-    let bytes = r#"tombolo_at_risk_bytes{namespace="default"}"#;
-    wait_for(cluster, "us", bytes, |bytes| (40_000.0..50_000.0).contains(&bytes)).await;
-    let age = r#"tombolo_at_risk_age_seconds{namespace="default"}"#;
-    wait_for(cluster, "us", age, |age| (0.5..3600.0).contains(&age)).await;
-    wait_for(cluster, "us", LOG_USED, |share| (0.4..0.5).contains(&share)).await;
-    wait_for(cluster, "us", BLOCKED_BY_EU, is(3)).await;
-    wait_for(cluster, "us", BLOCKED_BY_AP, is(3)).await;
-
-    // One other region takes the risk away, but us still keeps everything for the third.
-    world.client("eu").admin().pause_link("us").await.unwrap();
-    world.client("eu").admin().pause_link("ap").await.unwrap();
-    wait_until_paused(&world.client("eu")).await;
-    let paused = r#"tombolo_links{peer_region="us",phase="paused"}"#;
-    wait_for(cluster, "eu", paused, is_positive).await;
-    world.heal();
-    for series in [AT_RISK, bytes, age, BLOCKED_BY_AP] {
-        wait_for(cluster, "us", series, is_zero).await;
-    }
-    wait_for(cluster, "us", BLOCKED_BY_EU, is(3)).await;
-    wait_for(cluster, "us", LOG_USED, |share| (0.4..0.5).contains(&share)).await;
-    let visible =
-        |kind| format!("tombolo_replication_visibility_seconds_{kind}{{peer_region=\"us\"");
-    wait_for(cluster, "ap", &visible("count"), |count| count >= 13.0).await;
-    wait_for(cluster, "ap", &visible("sum"), |seconds| seconds >= 0.5).await;
-
-    world.client("eu").admin().resume_link("us").await.unwrap();
-    world.client("eu").admin().resume_link("ap").await.unwrap();
-    for series in [BLOCKED_BY_EU, LOG_USED] {
-        wait_for(cluster, "us", series, is_zero).await;
-    }
-
-    // No other region will ever have these writes.
-    world.create("local", proto::Rule::Lww, held_by(&["us"])).await;
-    for node in cluster.nodes.iter().filter(|node| node.config.region == "us") {
-        wait_until("a namespace with one holder has no writes at risk", async || {
-            let text = metrics(node).await;
-            text.contains(r#"tombolo_open_conflicts{namespace="local"}"#)
-                && !text.contains(r#"tombolo_at_risk_writes{namespace="local"}"#)
-        })
-        .await;
-    }
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_region_counts_a_conflict_once() {
     const EU_WINS: &str = r#"tombolo_conflicts_total{winner_region="eu",loser_region="us"}"#;
     const OPEN: &str = r#"tombolo_open_conflicts{namespace="carts"}"#;
@@ -261,4 +184,85 @@ async fn a_fenced_region_counts_the_writes_that_only_it_has() {
     }
     wait_for(&world.cluster, "eu", AT_RISK, is_zero).await;
     world.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn metrics_show_what_waits_for_a_region_that_is_cut_off() {
+        const AT_RISK: &str = r#"tombolo_at_risk_writes{namespace="default"}"#;
+        const LOG_USED: &str = r#"tombolo_change_log_used_ratio{namespace="default"}"#;
+        const BLOCKED_BY_EU: &str = r#"tombolo_tombstones_blocked{peer_region="eu"}"#;
+        const BLOCKED_BY_AP: &str = r#"tombolo_tombstones_blocked{peer_region="ap"}"#;
+        const STREAMING: &str = r#"tombolo_links{peer_region="eu",phase="streaming"}"#;
+        let world = World::start_with(&[("us", 3), ("eu", 1), ("ap", 1)], |config| {
+            config.replication.change_log_bytes = 100_000;
+        })
+        .await;
+        let (cluster, us) = (&world.cluster, world.client("us"));
+        let keys = us.namespace("default");
+        wait_until("all links stream", async || {
+            let links = us.admin().list_links(Some("eu")).await.unwrap().links.len();
+            let links = u32::try_from(links).unwrap();
+            links >= 2 && is(links)(sum(cluster, "us", STREAMING).await)
+        })
+        .await;
+
+        world.cut_off("us");
+        wait_for(cluster, "us", STREAMING, is_zero).await;
+        wait_for(cluster, "us", r#"tombolo_links{peer_region="eu",phase="blocked"}"#, is_positive)
+            .await;
+        for number in 0..10 {
+            keys.put(format!("{{a}}{number}"), vec![0; 4000]).await.unwrap();
+        }
+        for number in 0..3 {
+            keys.delete(format!("{{a}}{number}")).await.unwrap();
+        }
+        wait_for(cluster, "us", AT_RISK, is(13)).await;
+        let listed = us.admin().list_at_risk(Some("default"), 1).await.unwrap().shards;
+        assert_eq!(listed.iter().map(|it| it.count).sum::<u64>(), 13);
+        let bytes = r#"tombolo_at_risk_bytes{namespace="default"}"#;
+        wait_for(cluster, "us", bytes, |bytes| (40_000.0..50_000.0).contains(&bytes)).await;
+        let age = r#"tombolo_at_risk_age_seconds{namespace="default"}"#;
+        wait_for(cluster, "us", age, |age| (0.5..3600.0).contains(&age)).await;
+        wait_for(cluster, "us", LOG_USED, |share| (0.4..0.5).contains(&share)).await;
+        wait_for(cluster, "us", BLOCKED_BY_EU, is(3)).await;
+        wait_for(cluster, "us", BLOCKED_BY_AP, is(3)).await;
+
+        // One other region takes the risk away, but us still keeps everything for the third.
+        world.client("eu").admin().pause_link("us").await.unwrap();
+        world.client("eu").admin().pause_link("ap").await.unwrap();
+        wait_until_paused(&world.client("eu")).await;
+        let paused = r#"tombolo_links{peer_region="us",phase="paused"}"#;
+        wait_for(cluster, "eu", paused, is_positive).await;
+        world.heal();
+        for series in [AT_RISK, bytes, age, BLOCKED_BY_AP] {
+            wait_for(cluster, "us", series, is_zero).await;
+        }
+        wait_for(cluster, "us", BLOCKED_BY_EU, is(3)).await;
+        wait_for(cluster, "us", LOG_USED, |share| (0.4..0.5).contains(&share)).await;
+        let visible =
+            |kind| format!("tombolo_replication_visibility_seconds_{kind}{{peer_region=\"us\"");
+        wait_for(cluster, "ap", &visible("count"), |count| count >= 13.0).await;
+        wait_for(cluster, "ap", &visible("sum"), |seconds| seconds >= 0.5).await;
+
+        world.client("eu").admin().resume_link("us").await.unwrap();
+        world.client("eu").admin().resume_link("ap").await.unwrap();
+        for series in [BLOCKED_BY_EU, LOG_USED] {
+            wait_for(cluster, "us", series, is_zero).await;
+        }
+
+        // No other region will ever have these writes.
+        world.create("local", proto::Rule::Lww, held_by(&["us"])).await;
+        for node in cluster.nodes.iter().filter(|node| node.config.region == "us") {
+            wait_until("a namespace with one holder has no writes at risk", async || {
+                let text = metrics(node).await;
+                text.contains(r#"tombolo_open_conflicts{namespace="local"}"#)
+                    && !text.contains(r#"tombolo_at_risk_writes{namespace="local"}"#)
+            })
+            .await;
+        }
+        world.stop().await;
+    }
 }

@@ -192,22 +192,31 @@ impl Reader {
 }
 
 #[test]
-fn the_tutorial_and_the_python_page_work_after_the_quick_start() {
-    let readme = read("README.md");
-    let quick_start = readme.split("\n## ").find(|section| section.starts_with("Quick start\n"));
-    let mut reader = Reader { demo: None, home: Home::new() };
-    reader.follow(quick_start.unwrap());
-    reader.run_python(&readme);
-    reader.follow(&read("docs/start.md"));
-    reader.run_python(&read("docs/develop/python.md"));
-    reader.run_python(&read("docs/reference/python.md"));
-}
-
-#[test]
 fn the_tutorial_shows_the_example() {
     let (tutorial, example) = (read("docs/start.md"), read("src/client/examples/first.rs"));
     let shown = Page::parse(&tutorial).blocks.into_iter().find(|block| block.language == "rust");
     // Only this workspace forbids printing.
     let program: Vec<_> = example.lines().filter(|line| !line.starts_with("#[allow(")).collect();
     assert_eq!(shown.unwrap().lines, program);
+}
+
+mod slow {
+    use super::*;
+
+    mod real_time {
+        use super::*;
+
+        #[test]
+        fn the_tutorial_and_the_python_page_work_after_the_quick_start() {
+            let readme = read("README.md");
+            let quick_start =
+                readme.split("\n## ").find(|section| section.starts_with("Quick start\n"));
+            let mut reader = Reader { demo: None, home: Home::new() };
+            reader.follow(quick_start.unwrap());
+            reader.run_python(&readme);
+            reader.follow(&read("docs/start.md"));
+            reader.run_python(&read("docs/develop/python.md"));
+            reader.run_python(&read("docs/reference/python.md"));
+        }
+    }
 }

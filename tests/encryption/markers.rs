@@ -166,16 +166,6 @@ async fn join_crash_and_damage(is_encrypted: bool) {
     search.check(&first.data_dir, &["damaged-1/"]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_rule_a_split_moves_and_a_kept_copy_leave_no_marker() {
-    Box::pin(write_split_move_and_keep_a_copy(true)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_rule_a_split_moves_and_a_kept_copy_leave_markers_without_a_key() {
-    Box::pin(write_split_move_and_keep_a_copy(false)).await;
-}
-
 #[tokio::test]
 async fn a_join_a_crash_and_a_damaged_store_leave_no_marker() {
     Box::pin(join_crash_and_damage(true)).await;
@@ -184,4 +174,18 @@ async fn a_join_a_crash_and_a_damaged_store_leave_no_marker() {
 #[tokio::test]
 async fn a_join_a_crash_and_a_damaged_store_leave_markers_without_a_key() {
     Box::pin(join_crash_and_damage(false)).await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn every_rule_a_split_moves_and_a_kept_copy_leave_no_marker() {
+        Box::pin(write_split_move_and_keep_a_copy(true)).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn every_rule_a_split_moves_and_a_kept_copy_leave_markers_without_a_key() {
+        Box::pin(write_split_move_and_keep_a_copy(false)).await;
+    }
 }

@@ -178,29 +178,6 @@ async fn a_holder_with_a_plain_node_does_not_take_over_as_the_home() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_requirement_outlasts_a_split_and_ends_in_a_removed_holder() {
-    let mut world = World::start_with(&US_AND_EU, encrypted).await;
-    world.create("orders", pb::Rule::Lww, encrypted_in(&["us", "eu"])).await;
-    world.cluster.split(2 * SHARDS).await;
-    world.client("us").namespace("orders").put(marker(), "new").await.unwrap();
-    wait_for_keys(&world.client("eu"), "orders", 1).await;
-    assert!(refusal(&world.cluster, free_address()).await.contains("holds namespace `orders`"));
-
-    // us cannot hand over its data, so it keeps them.
-    world.wait_finished("orders").await;
-    world.cut_off("eu");
-    world.update("orders", encrypted_in(&["eu"])).await.unwrap();
-    wait_until("only the erasure is left", async || {
-        refusal(&world.cluster, free_address()).await.contains("erasing namespace `orders`")
-    })
-    .await;
-    world.heal();
-    world.wait_finished("orders").await;
-    world.cluster.join_configured("us", "", plain).await;
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_that_is_rebuilt_without_a_key_waits_for_another_policy() {
     let (mut world, secret) = (World::start_with(&US_AND_EU, encrypted).await, marker());
     let (us, eu) = (world.client("us"), world.client("eu"));
@@ -257,4 +234,31 @@ async fn a_backup_is_restored_only_with_encryption() {
     target.join_configured("us", "", after_a_refusal).await;
     assert!(target.roster("us").is_encrypted);
     target.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_requirement_outlasts_a_split_and_ends_in_a_removed_holder() {
+        let mut world = World::start_with(&US_AND_EU, encrypted).await;
+        world.create("orders", pb::Rule::Lww, encrypted_in(&["us", "eu"])).await;
+        world.cluster.split(2 * SHARDS).await;
+        world.client("us").namespace("orders").put(marker(), "new").await.unwrap();
+        wait_for_keys(&world.client("eu"), "orders", 1).await;
+        assert!(refusal(&world.cluster, free_address()).await.contains("holds namespace `orders`"));
+
+        // us cannot hand over its data, so it keeps them.
+        world.wait_finished("orders").await;
+        world.cut_off("eu");
+        world.update("orders", encrypted_in(&["eu"])).await.unwrap();
+        wait_until("only the erasure is left", async || {
+            refusal(&world.cluster, free_address()).await.contains("erasing namespace `orders`")
+        })
+        .await;
+        world.heal();
+        world.wait_finished("orders").await;
+        world.cluster.join_configured("us", "", plain).await;
+        world.stop().await;
+    }
 }

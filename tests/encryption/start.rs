@@ -232,20 +232,6 @@ async fn only_an_administrator_returns_a_secure_node_to_a_former_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_hides_the_messages_of_its_key_command_also_on_a_terminal() {
-    let home = TempDir::new().unwrap();
-    let dir = home.path().join("node");
-    let variables = [("TOMBOLO__STORAGE__KEY_COMMAND", "echo t0ken >&2; exit 3")];
-
-    for (command, shows_messages) in [("server", false), ("config check", true)] {
-        let line = format!("{command} --data-dir {} --listen {}", dir.display(), server_ports());
-        let (code, screen) = terminal_session(&variables, &line, "").await;
-        assert!(code == 2 && screen.contains("exit status: 3"), "{code}: {screen}");
-        assert_eq!(screen.contains("t0ken"), shows_messages, "{screen}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_renewal_reports_its_failure_and_continues_after_a_kill() {
     let home = TempDir::new().unwrap();
     let mut server = Server::start_encrypted(home.path().join("node"), None);
@@ -264,4 +250,23 @@ async fn a_renewal_reports_its_failure_and_continues_after_a_kill() {
 
     wait_until("it has ended", async || server.stored_keyring().data_keys().len() == 1).await;
     on(&server.data_dir, "config cluster-key").arg(key_argument(&server.data_dir)).run().succeeds();
+}
+
+mod real_time {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_server_hides_the_messages_of_its_key_command_also_on_a_terminal() {
+        let home = TempDir::new().unwrap();
+        let dir = home.path().join("node");
+        let variables = [("TOMBOLO__STORAGE__KEY_COMMAND", "echo t0ken >&2; exit 3")];
+
+        for (command, shows_messages) in [("server", false), ("config check", true)] {
+            let line =
+                format!("{command} --data-dir {} --listen {}", dir.display(), server_ports());
+            let (code, screen) = terminal_session(&variables, &line, "").await;
+            assert!(code == 2 && screen.contains("exit status: 3"), "{code}: {screen}");
+            assert_eq!(screen.contains("t0ken"), shows_messages, "{screen}");
+        }
+    }
 }

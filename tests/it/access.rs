@@ -681,96 +681,6 @@ async fn a_narrowed_token_learns_what_it_may_do_and_not_what_its_owner_may() {
     assert_eq!(refusal(check(Some(owner), "b").await), DENIED);
 }
 
-#[tokio::test]
-async fn access_control_is_turned_on_node_by_node() {
-    let certificates = Certificates::new();
-    let secure = async |nodes: &mut [TestNode]| {
-        for node in nodes {
-            certificates.secure(&mut node.config);
-            node.config.raft.balance = false;
-        }
-    };
-    let mut cluster = Cluster::start_prepared(&[("us", 2), ("eu", 1)], 2, secure).await;
-    let us = certificates.client_of(&cluster, "us", "stranger").await;
-    let (_, token) = create_user(&us, "app", vec![grant(Verb::Write, "default", "")]).await;
-    let [first, second, _] = &mut cluster.nodes[..] else { panic!("three nodes") };
-    first.stop().await;
-    first.config.access.admins = vec!["admin".to_owned()];
-    first.start().await;
-    let lead = async |node: &TestNode, other: &TestNode| {
-        wait_until("both nodes are ready", async || {
-            [node, other].iter().all(|node| node.running().is_ready())
-        })
-        .await;
-        assert_eq!(other.running().transfer_leadership(TIMEOUT).await, 0);
-    };
-
-    // The second node lets everyone in, and forwards requests to the first one with their callers.
-    lead(first, second).await;
-    let channel = |user: &str, node: &TestNode| {
-        certificates.channel_of(&Principal::User(user.to_owned()), &node.config.listen.client)
-    };
-    let put = async |user: &str, token: Option<&str>| {
-        let mut request = Request::new(put_request("key", "value"));
-        if let Some(token) = token {
-            let token = format!("Bearer {token}").parse().expect("ASCII");
-            request.metadata_mut().insert("authorization", token);
-        }
-        code_of(KvServiceClient::new(channel(user, second)).put(request).await)
-    };
-    assert_eq!(put("app", None).await, Code::Ok);
-    assert_eq!(put("stranger", Some(&token)).await, Code::Ok);
-    // After an election, the second node may lead again, and then decides by itself.
-    wait_until("the first node refuses a stranger", async || {
-        let code = Box::pin(put("stranger", None)).await;
-        if code != Code::Unauthenticated {
-            let groups = second.running().consensus().groups();
-            assert!(groups.iter().any(|it| it.metrics().is_leader), "{code:?}");
-            Box::pin(lead(first, second)).await;
-        }
-        code == Code::Unauthenticated
-    })
-    .await;
-
-    let admin = certificates.client_of(&cluster, "us", "admin").await.admin();
-    wait_until("the status shows who has no access control", async || {
-        let nodes = admin.list_nodes().await.unwrap_or_default();
-        nodes.iter().map(|node| node.access_control).eq([true, false].map(Some))
-    })
-    .await;
-
-    // Without access control, leaders now let only administrators change users, in all regions.
-    let eu = certificates.client_of(&cluster, "eu", "stranger").await.admin();
-    let eu_knows = async || !eu.list_audit_heads("us-1").await.unwrap().is_empty();
-    wait_until("eu knows that us has access control", eu_knows).await;
-    assert_eq!(refusal(eu.create_user("mallory", vec![]).await), DENIED);
-    let [first, second, _] = &cluster.nodes[..] else { panic!("three nodes") };
-    lead(second, first).await;
-    let create = async |user: &str, node: &TestNode| {
-        let request = proto::CreateUserRequest { name: format!("by-{user}"), roles: vec![] };
-        let result = AccessServiceClient::new(channel(user, node)).create_user(request).await;
-        result.map_or_else(|status| status.code(), |_| Code::Ok)
-    };
-    assert_eq!(create("stranger", second).await, Code::PermissionDenied);
-    assert_eq!(create("app", second).await, Code::PermissionDenied);
-    assert_eq!(create("admin", first).await, Code::Ok);
-
-    // A node with access control reports the region that has none, until it has.
-    let first = RegionServiceClient::new(channel("admin", first));
-    let eu_is_open = async || {
-        let request = proto::GetRegionRequest { name: "eu".to_owned() };
-        let response = first.clone().get_region(request).await.unwrap().into_inner();
-        response.region.expect("a region").lacks_access_control
-    };
-    assert!(eu_is_open().await);
-    let eu = cluster.node("eu");
-    eu.stop().await;
-    eu.config.access.admins = vec!["admin".to_owned()];
-    eu.start().await;
-    wait_until("us knows that eu has access control", async || !eu_is_open().await).await;
-    cluster.stop().await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_has_not_caught_up_does_not_call_a_token_invalid() {
     let mut cluster = Cluster::start(&[("us", 3)], 1).await;
@@ -791,4 +701,98 @@ async fn a_node_that_has_not_caught_up_does_not_call_a_token_invalid() {
     cluster.nodes[0].start().await;
     connect(&cluster, "us", &secret).await.namespace("default").put("k", "v").await.unwrap();
     cluster.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn access_control_is_turned_on_node_by_node() {
+        let certificates = Certificates::new();
+        let secure = async |nodes: &mut [TestNode]| {
+            for node in nodes {
+                certificates.secure(&mut node.config);
+                node.config.raft.balance = false;
+            }
+        };
+        let mut cluster = Cluster::start_prepared(&[("us", 2), ("eu", 1)], 2, secure).await;
+        let us = certificates.client_of(&cluster, "us", "stranger").await;
+        let (_, token) = create_user(&us, "app", vec![grant(Verb::Write, "default", "")]).await;
+        let [first, second, _] = &mut cluster.nodes[..] else { panic!("three nodes") };
+        first.stop().await;
+        first.config.access.admins = vec!["admin".to_owned()];
+        first.start().await;
+        let lead = async |node: &TestNode, other: &TestNode| {
+            wait_until("both nodes are ready", async || {
+                [node, other].iter().all(|node| node.running().is_ready())
+            })
+            .await;
+            assert_eq!(other.running().transfer_leadership(TIMEOUT).await, 0);
+        };
+
+        // The second node lets everyone in, and forwards requests to the first one with their callers.
+        lead(first, second).await;
+        let channel = |user: &str, node: &TestNode| {
+            certificates.channel_of(&Principal::User(user.to_owned()), &node.config.listen.client)
+        };
+        let put = async |user: &str, token: Option<&str>| {
+            let mut request = Request::new(put_request("key", "value"));
+            if let Some(token) = token {
+                let token = format!("Bearer {token}").parse().expect("ASCII");
+                request.metadata_mut().insert("authorization", token);
+            }
+            code_of(KvServiceClient::new(channel(user, second)).put(request).await)
+        };
+        assert_eq!(put("app", None).await, Code::Ok);
+        assert_eq!(put("stranger", Some(&token)).await, Code::Ok);
+        // After an election, the second node may lead again, and then decides by itself.
+        wait_until("the first node refuses a stranger", async || {
+            let code = Box::pin(put("stranger", None)).await;
+            if code != Code::Unauthenticated {
+                let groups = second.running().consensus().groups();
+                assert!(groups.iter().any(|it| it.metrics().is_leader), "{code:?}");
+                Box::pin(lead(first, second)).await;
+            }
+            code == Code::Unauthenticated
+        })
+        .await;
+
+        let admin = certificates.client_of(&cluster, "us", "admin").await.admin();
+        wait_until("the status shows who has no access control", async || {
+            let nodes = admin.list_nodes().await.unwrap_or_default();
+            nodes.iter().map(|node| node.access_control).eq([true, false].map(Some))
+        })
+        .await;
+
+        // Without access control, leaders now let only administrators change users, in all regions.
+        let eu = certificates.client_of(&cluster, "eu", "stranger").await.admin();
+        let eu_knows = async || !eu.list_audit_heads("us-1").await.unwrap().is_empty();
+        wait_until("eu knows that us has access control", eu_knows).await;
+        assert_eq!(refusal(eu.create_user("mallory", vec![]).await), DENIED);
+        let [first, second, _] = &cluster.nodes[..] else { panic!("three nodes") };
+        lead(second, first).await;
+        let create = async |user: &str, node: &TestNode| {
+            let request = proto::CreateUserRequest { name: format!("by-{user}"), roles: vec![] };
+            let result = AccessServiceClient::new(channel(user, node)).create_user(request).await;
+            result.map_or_else(|status| status.code(), |_| Code::Ok)
+        };
+        assert_eq!(create("stranger", second).await, Code::PermissionDenied);
+        assert_eq!(create("app", second).await, Code::PermissionDenied);
+        assert_eq!(create("admin", first).await, Code::Ok);
+
+        // A node with access control reports the region that has none, until it has.
+        let first = RegionServiceClient::new(channel("admin", first));
+        let eu_is_open = async || {
+            let request = proto::GetRegionRequest { name: "eu".to_owned() };
+            let response = first.clone().get_region(request).await.unwrap().into_inner();
+            response.region.expect("a region").lacks_access_control
+        };
+        assert!(eu_is_open().await);
+        let eu = cluster.node("eu");
+        eu.stop().await;
+        eu.config.access.admins = vec!["admin".to_owned()];
+        eu.start().await;
+        wait_until("us knows that eu has access control", async || !eu_is_open().await).await;
+        cluster.stop().await;
+    }
 }

@@ -350,67 +350,6 @@ async fn a_node_refuses_to_start_on_used_ports_or_with_the_data_of_another_node(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_starts_on_a_full_small_disk_and_accepts_writes_once_there_is_space() {
-    let Some(disk) = SmallDisk::mount(256 << 20) else { return };
-    let mut cluster = Cluster::start_prepared(&[("us", 1)], 1, async |nodes| {
-        let config = &mut nodes[0].config;
-        config.data_dir = disk.path.join("node");
-        (config.storage.ballast_bytes, config.storage.reserve_bytes) = (16 << 20, 24 << 20);
-    })
-    .await;
-    let mut kv = stub(&cluster).await;
-    kv.put(put("old", "v")).await.unwrap();
-    cluster.nodes[0].stop().await;
-    let filler = disk.fill();
-
-    let mut new_node = cluster.nodes[0].config.clone();
-    new_node.data_dir = disk.path.join("another");
-    let refused = Node::start(&new_node, Box::new(|_| Ok(()))).await.err().expect("a full disk");
-    assert!(format!("{refused:#}").contains("No space left"), "{refused:#}");
-
-    cluster.nodes[0].start().await;
-    cluster.wait_ready().await;
-    let mut kv = stub(&cluster).await;
-    let refused = kv.put(put("new", "v")).await.unwrap_err();
-    assert_eq!(reason(&refused), Reason::DiskFull);
-    let get =
-        pb::GetRequest { namespace: "default".into(), key: "old".into(), ..Default::default() };
-    assert_eq!(kv.get(get).await.unwrap().into_inner().versions.len(), 1);
-
-    std::fs::remove_file(filler).unwrap();
-    wait_until("writes succeed again", async || kv.put(put("new", "v")).await.is_ok()).await;
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_small_disk_of_the_audit_log_stops_neither_data_calls_nor_operators_without_tls() {
-    let Some(disk) = SmallDisk::mount(1 << 20) else { return };
-    let filler = disk.fill();
-    let cluster = Cluster::start_prepared(&[("us", 1)], 1, async |nodes: &mut [TestNode]| {
-        let config = &mut nodes[0].config;
-        config.audit.data_namespaces = vec!["default".to_owned()];
-        std::fs::create_dir(&config.data_dir).expect("created");
-        symlink(&disk.path, config.data_dir.join("audit")).expect("linked");
-    })
-    .await;
-    let client = cluster.client("us").await;
-    client.namespace("default").put("k", "v").await.expect("written");
-    client.admin().create_namespace("carts", Rule::Lww).await.expect("created");
-    assert!(metric(&cluster.nodes[0], "tombolo_audit_failures_total").await > 0.0);
-
-    std::fs::remove_file(filler).expect("removed");
-    client.admin().create_namespace("users", Rule::Lww).await.expect("created");
-    cluster.stop().await;
-    let mut lines = Vec::new();
-    tombolo_audit::read(&disk.path, |line| lines.push(line.event)).expect("a log");
-    let has = |method: &str, namespace: &str| {
-        lines.iter().any(|line| line.method == method && line.namespace == namespace)
-    };
-    assert!(has("EventsLost", "") && has("CreateNamespace", "users"), "{lines:?}");
-    assert!(!has("CreateNamespace", "carts"), "{lines:?}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_nearly_full_disk_refuses_new_data_but_not_reads_and_deletions() {
     let mut cluster = Cluster::start(&[("us", 1)], 2).await;
     let mut kv = stub(&cluster).await;
@@ -509,4 +448,71 @@ async fn connecting_to_another_port_fails_with_the_address_of_the_client_port() 
         assert!(error.to_string().contains(&message), "{port}: {error}");
     }
     cluster.stop().await;
+}
+
+mod real_time {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_node_starts_on_a_full_small_disk_and_accepts_writes_once_there_is_space() {
+        let Some(disk) = SmallDisk::mount(256 << 20) else { return };
+        let mut cluster = Cluster::start_prepared(&[("us", 1)], 1, async |nodes| {
+            let config = &mut nodes[0].config;
+            config.data_dir = disk.path.join("node");
+            (config.storage.ballast_bytes, config.storage.reserve_bytes) = (16 << 20, 24 << 20);
+        })
+        .await;
+        let mut kv = stub(&cluster).await;
+        kv.put(put("old", "v")).await.unwrap();
+        cluster.nodes[0].stop().await;
+        let filler = disk.fill();
+
+        let mut new_node = cluster.nodes[0].config.clone();
+        new_node.data_dir = disk.path.join("another");
+        let refused =
+            Node::start(&new_node, Box::new(|_| Ok(()))).await.err().expect("a full disk");
+        assert!(format!("{refused:#}").contains("No space left"), "{refused:#}");
+
+        cluster.nodes[0].start().await;
+        cluster.wait_ready().await;
+        let mut kv = stub(&cluster).await;
+        let refused = kv.put(put("new", "v")).await.unwrap_err();
+        assert_eq!(reason(&refused), Reason::DiskFull);
+        let get =
+            pb::GetRequest { namespace: "default".into(), key: "old".into(), ..Default::default() };
+        assert_eq!(kv.get(get).await.unwrap().into_inner().versions.len(), 1);
+
+        std::fs::remove_file(filler).unwrap();
+        wait_until("writes succeed again", async || kv.put(put("new", "v")).await.is_ok()).await;
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_full_small_disk_of_the_audit_log_stops_neither_data_calls_nor_operators_without_tls()
+    {
+        let Some(disk) = SmallDisk::mount(1 << 20) else { return };
+        let filler = disk.fill();
+        let cluster = Cluster::start_prepared(&[("us", 1)], 1, async |nodes: &mut [TestNode]| {
+            let config = &mut nodes[0].config;
+            config.audit.data_namespaces = vec!["default".to_owned()];
+            std::fs::create_dir(&config.data_dir).expect("created");
+            symlink(&disk.path, config.data_dir.join("audit")).expect("linked");
+        })
+        .await;
+        let client = cluster.client("us").await;
+        client.namespace("default").put("k", "v").await.expect("written");
+        client.admin().create_namespace("carts", Rule::Lww).await.expect("created");
+        assert!(metric(&cluster.nodes[0], "tombolo_audit_failures_total").await > 0.0);
+
+        std::fs::remove_file(filler).expect("removed");
+        client.admin().create_namespace("users", Rule::Lww).await.expect("created");
+        cluster.stop().await;
+        let mut lines = Vec::new();
+        tombolo_audit::read(&disk.path, |line| lines.push(line.event)).expect("a log");
+        let has = |method: &str, namespace: &str| {
+            lines.iter().any(|line| line.method == method && line.namespace == namespace)
+        };
+        assert!(has("EventsLost", "") && has("CreateNamespace", "users"), "{lines:?}");
+        assert!(!has("CreateNamespace", "carts"), "{lines:?}");
+    }
 }

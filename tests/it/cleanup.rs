@@ -172,35 +172,6 @@ async fn the_space_of_a_deleted_namespace_returns_in_every_region() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_small_disk_accepts_writes_again_after_its_keys_are_deleted() {
-    const RESERVE_BYTES: u64 = 64 << 20;
-    let Some(disk) = SmallDisk::mount(320 << 20) else { return };
-    let cluster = Cluster::start_configured(&[("us", 1)], 1, |config| {
-        without_buffers(config);
-        frequent_cleanup(config);
-        config.data_dir = disk.path.join("node");
-        config.storage.reserve_bytes = RESERVE_BYTES;
-    })
-    .await;
-    let keys = cluster.client("us").await.namespace("default");
-    // The log may still be filling a spare segment of 18 MiB, which takes from what the deletions free.
-    let names = fill(&keys, 44 * MIB).await;
-    let mut filler = File::create(disk.path.join("filler")).unwrap();
-    wait_until("writes are refused", async || {
-        while tombolo_storage::disk_free_bytes(&disk.path).unwrap() > RESERVE_BYTES - (4 << 20) {
-            filler.write_all(&vec![1; MIB]).unwrap();
-        }
-        keys.put("new", "v").await.is_err_and(|error| error.reason() == Some("DISK_FULL"))
-    })
-    .await;
-
-    delete_all(&keys, names).await;
-    wait_until("the space has returned", async || stored_mib(&cluster.nodes[0]).await < 2.0).await;
-    wait_until("writes are accepted", async || keys.put("new", "v").await.is_ok()).await;
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_with_a_full_disk_applies_the_deletions_of_another() {
     let (mut cluster, us, _) = Cluster::start_pair(1).await;
     us.namespace("default").put("k", "v").ack_regions(1).await.unwrap();
@@ -251,4 +222,39 @@ async fn compact_frees_the_space_of_every_node_and_names_those_that_do_not_respo
     let failed: Vec<bool> = nodes.iter().map(|node| node["error"].is_string()).collect();
     assert_eq!((code, failed), (Some(1), vec![false, false, true]));
     cluster.stop().await;
+}
+
+mod real_time {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_full_small_disk_accepts_writes_again_after_its_keys_are_deleted() {
+        const RESERVE_BYTES: u64 = 64 << 20;
+        let Some(disk) = SmallDisk::mount(320 << 20) else { return };
+        let cluster = Cluster::start_configured(&[("us", 1)], 1, |config| {
+            without_buffers(config);
+            frequent_cleanup(config);
+            config.data_dir = disk.path.join("node");
+            config.storage.reserve_bytes = RESERVE_BYTES;
+        })
+        .await;
+        let keys = cluster.client("us").await.namespace("default");
+        // The log may still be filling a spare segment of 18 MiB, which takes from what the deletions free.
+        let names = fill(&keys, 44 * MIB).await;
+        let mut filler = File::create(disk.path.join("filler")).unwrap();
+        wait_until("writes are refused", async || {
+            while tombolo_storage::disk_free_bytes(&disk.path).unwrap() > RESERVE_BYTES - (4 << 20)
+            {
+                filler.write_all(&vec![1; MIB]).unwrap();
+            }
+            keys.put("new", "v").await.is_err_and(|error| error.reason() == Some("DISK_FULL"))
+        })
+        .await;
+
+        delete_all(&keys, names).await;
+        wait_until("the space has returned", async || stored_mib(&cluster.nodes[0]).await < 2.0)
+            .await;
+        wait_until("writes are accepted", async || keys.put("new", "v").await.is_ok()).await;
+        cluster.stop().await;
+    }
 }

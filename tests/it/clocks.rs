@@ -132,11 +132,6 @@ async fn a_node_with_a_clock_ahead_loses_leadership_and_writes_keep_the_right_ti
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_a_clock_behind_loses_leadership_and_writes_keep_the_right_time() {
-    move_clock_of_leader(-HOURS_MS).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_majority_of_equal_clocks_writes_are_refused_and_reads_continue() {
     let cluster = Cluster::start(&[("us", 3)], 1).await;
     let client = cluster.client("us").await;
@@ -280,4 +275,13 @@ async fn the_report_on_the_clock_of_an_idle_region_moves_with_the_leadership() {
         wait_until("the report ends", async || !reports(index).await).await;
     }
     cluster.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_node_with_a_clock_behind_loses_leadership_and_writes_keep_the_right_time() {
+        move_clock_of_leader(-HOURS_MS).await;
+    }
 }

@@ -43,39 +43,6 @@ async fn holds(keys: &Keyspace, key: &str, value: &Bytes) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_largest_value_passes_the_command_line_and_backups() {
-    let cluster = Cluster::start_configured(&[("us", 1)], 1, allow_largest).await;
-    let (dir, value) = (TempDir::new().unwrap(), largest_value());
-    let path = |name: &str| dir.path().join(name).display().to_string();
-    let key = "k".repeat(KEY_BYTES_MAX);
-    std::fs::write(path("value"), &value).unwrap();
-    succeeds(&cluster, &["put", &key, &format!("@{}", path("value"))]).await;
-    assert!(run(&cluster, &["get", &key]).await.bytes == value);
-
-    succeeds(&cluster, &["backup", "create", &path("backups")]).await;
-    succeeds(&cluster, &["backup", "verify", &path("backups")]).await;
-
-    let write = format!(r#"{{"key":"committed","valueBase64":"{}"}}"#, STANDARD.encode(&value));
-    cluster.command("us", "commit -").input(format!(r#"{{"writes":[{write}]}}"#)).await.succeeds();
-    let keys = cluster.client("us").await.namespace("default");
-    assert!(holds(&keys, "committed", &value).await);
-    let refused = keys.put("k", vec![0; VALUE_BYTES_MAX + 1]).await.unwrap_err();
-    assert_eq!(refused.reason(), Some("VALUE_TOO_LARGE"));
-    cluster.stop().await;
-
-    let cluster = Cluster::start_configured(&[("us", 1)], 1, allow_largest).await;
-    succeeds(&cluster, &["backup", "restore", &path("backups")]).await;
-    let us = cluster.client("us").await;
-    us.admin().create_namespace("copy", Rule::Lww).await.unwrap();
-    let restore_as = ["backup", "restore", &path("backups"), "-n", "default", "--as", "copy"];
-    succeeds(&cluster, &restore_as).await;
-    for namespace in ["default", "copy"] {
-        assert!(holds(&us.namespace(namespace), &key, &value).await, "{namespace}");
-    }
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_largest_value_is_forwarded_multiplexed_logged_scanned_and_watched() {
     let mut cluster = Cluster::start_configured(&[("us", 3)], 1, allow_largest).await;
     let (us, value) = (cluster.client("us").await, largest_value());
@@ -160,55 +127,97 @@ async fn the_largest_value_is_replicated_and_repaired() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn concurrent_values_that_exceed_a_log_entry_are_seeded_dumped_loaded_and_deleted() {
-    // Each value nearly fills an entry, which is a quarter of a segment.
-    let entry_bytes: usize = sized(4 << 20, 16 << 20);
-    let value_bytes = entry_bytes - (128 << 10);
-    let regions = [("us", 1), ("eu", 1), ("ap", 1)];
-    let mut cluster = Cluster::start_prepared(&regions, 1, async |nodes: &mut [TestNode]| {
-        join_later(nodes, "ap");
-        for TestNode { config, .. } in nodes {
-            allow_largest(config);
-            config.raft_log.segment_bytes = 4 * entry_bytes as u64;
-            config.limits.max_message_bytes = entry_bytes - (64 << 10);
-            config.limits.max_value_bytes = value_bytes;
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_largest_value_passes_the_command_line_and_backups() {
+        let cluster = Cluster::start_configured(&[("us", 1)], 1, allow_largest).await;
+        let (dir, value) = (TempDir::new().unwrap(), largest_value());
+        let path = |name: &str| dir.path().join(name).display().to_string();
+        let key = "k".repeat(KEY_BYTES_MAX);
+        std::fs::write(path("value"), &value).unwrap();
+        succeeds(&cluster, &["put", &key, &format!("@{}", path("value"))]).await;
+        assert!(run(&cluster, &["get", &key]).await.bytes == value);
+
+        succeeds(&cluster, &["backup", "create", &path("backups")]).await;
+        succeeds(&cluster, &["backup", "verify", &path("backups")]).await;
+
+        let write = format!(r#"{{"key":"committed","valueBase64":"{}"}}"#, STANDARD.encode(&value));
+        cluster
+            .command("us", "commit -")
+            .input(format!(r#"{{"writes":[{write}]}}"#))
+            .await
+            .succeeds();
+        let keys = cluster.client("us").await.namespace("default");
+        assert!(holds(&keys, "committed", &value).await);
+        let refused = keys.put("k", vec![0; VALUE_BYTES_MAX + 1]).await.unwrap_err();
+        assert_eq!(refused.reason(), Some("VALUE_TOO_LARGE"));
+        cluster.stop().await;
+
+        let cluster = Cluster::start_configured(&[("us", 1)], 1, allow_largest).await;
+        succeeds(&cluster, &["backup", "restore", &path("backups")]).await;
+        let us = cluster.client("us").await;
+        us.admin().create_namespace("copy", Rule::Lww).await.unwrap();
+        let restore_as = ["backup", "restore", &path("backups"), "-n", "default", "--as", "copy"];
+        succeeds(&cluster, &restore_as).await;
+        for namespace in ["default", "copy"] {
+            assert!(holds(&us.namespace(namespace), &key, &value).await, "{namespace}");
         }
-    })
-    .await;
-    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
-    let (files, value) = (us.namespace("files"), largest_value().slice(..value_bytes));
-    us.admin().create_namespace("files", Rule::Siblings).await.unwrap();
-    wait_for_namespace(&eu, "files").await;
-    cluster.wait_for_newest_level().await;
-    with_links_paused(&us, &eu, async || {
-        for client in [&us, &eu] {
-            client.namespace("files").put("k", &value).await.unwrap();
-        }
-    })
-    .await;
-    for client in [&us, &eu] {
-        let get = client.namespace("files").get("k").keys_only();
-        wait_until("both values arrive", async || get.clone().await.unwrap().in_conflict()).await;
+        cluster.stop().await;
     }
 
-    cluster.start_region("ap").await;
-    let address = cluster.node("ap").config.listen.link.clone();
-    us.admin().add_region("ap", 3, vec![address]).await.unwrap();
-    wait_for_membership(&us, "ap", Membership::Active).await;
-    let has_both = async |keys: &Keyspace| {
-        let Ok(got) = keys.get("k").await else { return false };
-        got.versions.iter().map(|it| &it.value).eq([&value; 2])
-    };
-    let ap = cluster.client("ap").await.namespace("files");
-    wait_until("ap has both values", async || has_both(&ap).await).await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn concurrent_values_that_exceed_a_log_entry_are_seeded_dumped_loaded_and_deleted() {
+        // Each value nearly fills an entry, which is a quarter of a segment.
+        let entry_bytes: usize = sized(4 << 20, 16 << 20);
+        let value_bytes = entry_bytes - (128 << 10);
+        let regions = [("us", 1), ("eu", 1), ("ap", 1)];
+        let mut cluster = Cluster::start_prepared(&regions, 1, async |nodes: &mut [TestNode]| {
+            join_later(nodes, "ap");
+            for TestNode { config, .. } in nodes {
+                allow_largest(config);
+                config.raft_log.segment_bytes = 4 * entry_bytes as u64;
+                config.limits.max_message_bytes = entry_bytes - (64 << 10);
+                config.limits.max_value_bytes = value_bytes;
+            }
+        })
+        .await;
+        let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+        let (files, value) = (us.namespace("files"), largest_value().slice(..value_bytes));
+        us.admin().create_namespace("files", Rule::Siblings).await.unwrap();
+        wait_for_namespace(&eu, "files").await;
+        cluster.wait_for_newest_level().await;
+        with_links_paused(&us, &eu, async || {
+            for client in [&us, &eu] {
+                client.namespace("files").put("k", &value).await.unwrap();
+            }
+        })
+        .await;
+        for client in [&us, &eu] {
+            let get = client.namespace("files").get("k").keys_only();
+            wait_until("both values arrive", async || get.clone().await.unwrap().in_conflict())
+                .await;
+        }
 
-    let dir = TempDir::new().unwrap();
-    let dump = dir.path().join("dump.jsonl").display().to_string();
-    succeeds(&cluster, &["dump", &dump, "-n", "files", "--siblings"]).await;
-    files.delete("k").ack_regions(2).await.unwrap();
-    assert!(ap.get("k").await.unwrap().versions.is_empty());
-    succeeds(&cluster, &["load", &dump, "-n", "files"]).await;
-    assert!(has_both(&files).await);
-    cluster.stop().await;
+        cluster.start_region("ap").await;
+        let address = cluster.node("ap").config.listen.link.clone();
+        us.admin().add_region("ap", 3, vec![address]).await.unwrap();
+        wait_for_membership(&us, "ap", Membership::Active).await;
+        let has_both = async |keys: &Keyspace| {
+            let Ok(got) = keys.get("k").await else { return false };
+            got.versions.iter().map(|it| &it.value).eq([&value; 2])
+        };
+        let ap = cluster.client("ap").await.namespace("files");
+        wait_until("ap has both values", async || has_both(&ap).await).await;
+
+        let dir = TempDir::new().unwrap();
+        let dump = dir.path().join("dump.jsonl").display().to_string();
+        succeeds(&cluster, &["dump", &dump, "-n", "files", "--siblings"]).await;
+        files.delete("k").ack_regions(2).await.unwrap();
+        assert!(ap.get("k").await.unwrap().versions.is_empty());
+        succeeds(&cluster, &["load", &dump, "-n", "files"]).await;
+        assert!(has_both(&files).await);
+        cluster.stop().await;
+    }
 }

@@ -101,55 +101,6 @@ async fn outlast_stalled_client(node: &TestNode) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reads_that_had_to_wait_are_complete_under_every_kind_of_rule() {
-    let (cluster, client) = start().await;
-    let (node, text) = (&cluster.nodes[0], "v".repeat(40_000));
-    client.admin().create_namespace("documents", pb::Rule::Json).await.unwrap();
-    client.admin().create_namespace("sets", pb::Rule::Set).await.unwrap();
-    for key in keys() {
-        client.namespace("default").put(key.clone(), text.clone()).await.unwrap();
-        client
-            .namespace("documents")
-            .put(key.clone(), format!(r#"{{"a":"{text}"}}"#))
-            .await
-            .unwrap();
-        client
-            .namespace("sets")
-            .mutate(
-                key,
-                Operations::new().insert_all((0..10).map(|it| it.to_string().repeat(4000))),
-            )
-            .await
-            .unwrap();
-    }
-    let kv = KvServiceClient::new(channel(node).await);
-    let read = async |name: &str| {
-        let keys = keys().map(Bytes::from).collect();
-        let batch = pb::BatchGetRequest { namespace: name.into(), keys, ..Default::default() };
-        let (mut first, mut second) = (kv.clone(), kv.clone());
-        let one = second.get(pb::GetRequest { namespace: name.into(), ..get("k0") });
-        let (batch, one) = tokio::join!(first.batch_get(batch), one);
-        (batch.unwrap().into_inner().results, one.unwrap().into_inner().versions)
-    };
-    let (names, mut expected) = (["default", "documents", "sets"], Vec::new());
-    for name in names {
-        expected.push(read(name).await);
-    }
-    assert!(
-        expected
-            .iter()
-            .all(|(batch, one)| batch.iter().all(|it| it.versions.len() == 1) && one.len() == 1)
-    );
-
-    let stalled = stalled_scan(node).await;
-    let before = metric(node, "tombolo_memory_shortages_total").await;
-    assert!(join_all(names.map(&read)).await == expected);
-    assert!(before < metric(node, "tombolo_memory_shortages_total").await);
-    drop(stalled);
-    stop_when_all_is_released(cluster).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unread_scan_gives_way_and_ends_with_an_error() {
     let (cluster, client) = start().await;
     put_large_values(&client).await;
@@ -217,43 +168,6 @@ async fn a_stalled_http_upload_gives_way() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watchers_and_scans_that_share_little_memory_miss_nothing() {
-    let (cluster, client) = start().await;
-    let channel = channel(&cluster.nodes[0]).await;
-    let watch = async |_| {
-        let request = pb::WatchRequest { namespace: "default".into(), ..Default::default() };
-        WatchServiceClient::new(channel.clone()).watch(request).await.unwrap().into_inner()
-    };
-    let changed = async |mut events: Streaming<pb::WatchResponse>| {
-        let mut keys = Vec::new();
-        while keys.len() < KEYS {
-            for event in events.message().await.unwrap().unwrap().events {
-                if let Some(pb::watch_event::Body::Change(change)) = event.body {
-                    keys.push(change.key);
-                }
-            }
-        }
-        keys.sort();
-        keys
-    };
-    let mut expected = Vec::from_iter(keys());
-    expected.sort();
-    let watchers = join_all((0..4).map(watch)).await.into_iter().map(changed);
-    let (seen, ()) = tokio::join!(join_all(watchers), put_large_values(&client));
-    assert!(seen.iter().all(|keys| *keys == expected), "{seen:?}");
-
-    // Each fills the pool, and so gives its pages back after each response.
-    for reverse in [false, true] {
-        let scan = pb::ScanRequest { namespace: "default".into(), reverse, ..Default::default() };
-        let pages = KvServiceClient::new(channel.clone()).scan(scan).await.unwrap().into_inner();
-        let keys = pages.flat_map(|page| stream::iter(page.unwrap().results)).map(|it| it.key);
-        assert_eq!(keys.collect::<Vec<_>>().await, expected);
-        expected.reverse();
-    }
-    stop_when_all_is_released(cluster).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_export_that_pauses_is_not_ended() {
     let (cluster, client) = start().await;
     let node = &cluster.nodes[0];
@@ -289,4 +203,96 @@ async fn large_writes_without_room_are_refused_and_change_nothing() {
     let put = async |key| client.namespace("default").put(key, vec![0; MIB]).await.unwrap();
     join_all(keys().take(4).map(put)).await;
     stop_when_all_is_released(cluster).await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn reads_that_had_to_wait_are_complete_under_every_kind_of_rule() {
+        let (cluster, client) = start().await;
+        let (node, text) = (&cluster.nodes[0], "v".repeat(40_000));
+        client.admin().create_namespace("documents", pb::Rule::Json).await.unwrap();
+        client.admin().create_namespace("sets", pb::Rule::Set).await.unwrap();
+        for key in keys() {
+            client.namespace("default").put(key.clone(), text.clone()).await.unwrap();
+            client
+                .namespace("documents")
+                .put(key.clone(), format!(r#"{{"a":"{text}"}}"#))
+                .await
+                .unwrap();
+            client
+                .namespace("sets")
+                .mutate(
+                    key,
+                    Operations::new().insert_all((0..10).map(|it| it.to_string().repeat(4000))),
+                )
+                .await
+                .unwrap();
+        }
+        let kv = KvServiceClient::new(channel(node).await);
+        let read = async |name: &str| {
+            let keys = keys().map(Bytes::from).collect();
+            let batch = pb::BatchGetRequest { namespace: name.into(), keys, ..Default::default() };
+            let (mut first, mut second) = (kv.clone(), kv.clone());
+            let one = second.get(pb::GetRequest { namespace: name.into(), ..get("k0") });
+            let (batch, one) = tokio::join!(first.batch_get(batch), one);
+            (batch.unwrap().into_inner().results, one.unwrap().into_inner().versions)
+        };
+        let (names, mut expected) = (["default", "documents", "sets"], Vec::new());
+        for name in names {
+            expected.push(read(name).await);
+        }
+        assert!(
+            expected
+                .iter()
+                .all(|(batch, one)| batch.iter().all(|it| it.versions.len() == 1) && one.len() == 1)
+        );
+
+        let stalled = stalled_scan(node).await;
+        let before = metric(node, "tombolo_memory_shortages_total").await;
+        assert!(join_all(names.map(&read)).await == expected);
+        assert!(before < metric(node, "tombolo_memory_shortages_total").await);
+        drop(stalled);
+        stop_when_all_is_released(cluster).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn watchers_and_scans_that_share_little_memory_miss_nothing() {
+        let (cluster, client) = start().await;
+        let channel = channel(&cluster.nodes[0]).await;
+        let watch = async |_| {
+            let request = pb::WatchRequest { namespace: "default".into(), ..Default::default() };
+            WatchServiceClient::new(channel.clone()).watch(request).await.unwrap().into_inner()
+        };
+        let changed = async |mut events: Streaming<pb::WatchResponse>| {
+            let mut keys = Vec::new();
+            while keys.len() < KEYS {
+                for event in events.message().await.unwrap().unwrap().events {
+                    if let Some(pb::watch_event::Body::Change(change)) = event.body {
+                        keys.push(change.key);
+                    }
+                }
+            }
+            keys.sort();
+            keys
+        };
+        let mut expected = Vec::from_iter(keys());
+        expected.sort();
+        let watchers = join_all((0..4).map(watch)).await.into_iter().map(changed);
+        let (seen, ()) = tokio::join!(join_all(watchers), put_large_values(&client));
+        assert!(seen.iter().all(|keys| *keys == expected), "{seen:?}");
+
+        // Each fills the pool, and so gives its pages back after each response.
+        for reverse in [false, true] {
+            let scan =
+                pb::ScanRequest { namespace: "default".into(), reverse, ..Default::default() };
+            let pages =
+                KvServiceClient::new(channel.clone()).scan(scan).await.unwrap().into_inner();
+            let keys = pages.flat_map(|page| stream::iter(page.unwrap().results)).map(|it| it.key);
+            assert_eq!(keys.collect::<Vec<_>>().await, expected);
+            expected.reverse();
+        }
+        stop_when_all_is_released(cluster).await;
+    }
 }

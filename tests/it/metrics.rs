@@ -77,69 +77,6 @@ async fn assert_promtool_accepts(node: &TestNode) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn documentation_dashboards_and_alerts_match_the_metrics_that_nodes_serve() {
-    let certificates = Certificates::new();
-    let cluster = Cluster::start_prepared(&REGIONS, 1, async |nodes: &mut [TestNode]| {
-        for node in nodes {
-            certificates.secure(&mut node.config);
-            // The test's requests are not encrypted.
-            node.config.tls.mode = TlsMode::Accept;
-            node.config.replication.repair_interval = Duration::from_secs(1);
-        }
-    })
-    .await;
-    let us = cluster.client("us").await;
-    let mut watch = us.namespace("default").watch().stream();
-    watch.next().await.unwrap().unwrap();
-    drop(watch);
-    let backup = Report::Complete(CompleteBackup::default());
-    us.admin().record_backup(backup).await.unwrap();
-    let policy = proto::NamespacePolicy {
-        regions: Some(proto::Holders { all: true, ..Default::default() }),
-        quota: Some(proto::Quota { bytes: 0, keys: 10 }),
-        ..Default::default()
-    };
-    let (name, rule) = ("limited".into(), proto::Rule::Lww.into());
-    let namespace = proto::Namespace { name, rule, policy: Some(policy), ..Default::default() };
-    let create = proto::CreateNamespaceRequest { namespace: Some(namespace), ..Default::default() };
-    wait_until("the levels are known", async || {
-        us.admin().create_with(create.clone()).await.is_ok()
-    })
-    .await;
-    // These have no series at first.
-    let late = [
-        "tombolo_quota_used_ratio{",
-        "tombolo_watch_ends_total{",
-        "tombolo_clock_outside{",
-        "tombolo_link_up{",
-        "tombolo_last_comparison_timestamp_seconds{",
-        "\ntombolo_backup_age_seconds ",
-    ];
-    let mut nodes = Vec::new();
-    wait_until("every metric has a series", async || {
-        nodes = scrape(&cluster, "us").await;
-        let text = nodes.concat();
-        late.iter().all(|series| text.contains(series))
-    })
-    .await;
-
-    join_all(cluster.nodes.iter().map(assert_promtool_accepts)).await;
-    // During an election, this scrape alone would lack the series of the leader.
-    nodes.extend(scrape(&cluster, "us").await);
-    let served: BTreeSet<_> =
-        nodes.iter().flat_map(|text| text.split("# HELP ").skip(1).filter_map(row)).collect();
-
-    let page = include_str!("../../docs/reference/metrics.md");
-    let documented: BTreeSet<_> =
-        page.lines().filter(|line| line.starts_with("| `")).map(str::to_owned).collect();
-    let missing: Vec<_> = served.difference(&documented).collect();
-    let wrong: Vec<_> = documented.difference(&served).collect();
-    assert!(missing.is_empty() && wrong.is_empty(), "missing: {missing:#?}\nwrong: {wrong:#?}");
-    packaging::assert_queries_fit(&nodes.concat());
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_leader_reports_whether_a_link_is_up() {
     let cluster = Cluster::start(&REGIONS, 1).await;
     wait_until("the leader's link is up, and no other node has one", async || {
@@ -151,4 +88,72 @@ async fn only_the_leader_reports_whether_a_link_is_up() {
     })
     .await;
     cluster.stop().await;
+}
+
+mod real_time {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn documentation_dashboards_and_alerts_match_the_metrics_that_nodes_serve() {
+        let certificates = Certificates::new();
+        let cluster = Cluster::start_prepared(&REGIONS, 1, async |nodes: &mut [TestNode]| {
+            for node in nodes {
+                certificates.secure(&mut node.config);
+                // The test's requests are not encrypted.
+                node.config.tls.mode = TlsMode::Accept;
+                node.config.replication.repair_interval = Duration::from_secs(1);
+            }
+        })
+        .await;
+        let us = cluster.client("us").await;
+        let mut watch = us.namespace("default").watch().stream();
+        watch.next().await.unwrap().unwrap();
+        drop(watch);
+        let backup = Report::Complete(CompleteBackup::default());
+        us.admin().record_backup(backup).await.unwrap();
+        let policy = proto::NamespacePolicy {
+            regions: Some(proto::Holders { all: true, ..Default::default() }),
+            quota: Some(proto::Quota { bytes: 0, keys: 10 }),
+            ..Default::default()
+        };
+        let (name, rule) = ("limited".into(), proto::Rule::Lww.into());
+        let namespace = proto::Namespace { name, rule, policy: Some(policy), ..Default::default() };
+        let create =
+            proto::CreateNamespaceRequest { namespace: Some(namespace), ..Default::default() };
+        wait_until("the levels are known", async || {
+            us.admin().create_with(create.clone()).await.is_ok()
+        })
+        .await;
+        // These have no series at first.
+        let late = [
+            "tombolo_quota_used_ratio{",
+            "tombolo_watch_ends_total{",
+            "tombolo_clock_outside{",
+            "tombolo_link_up{",
+            "tombolo_last_comparison_timestamp_seconds{",
+            "\ntombolo_backup_age_seconds ",
+        ];
+        let mut nodes = Vec::new();
+        wait_until("every metric has a series", async || {
+            nodes = scrape(&cluster, "us").await;
+            let text = nodes.concat();
+            late.iter().all(|series| text.contains(series))
+        })
+        .await;
+
+        join_all(cluster.nodes.iter().map(assert_promtool_accepts)).await;
+        // During an election, this scrape alone would lack the series of the leader.
+        nodes.extend(scrape(&cluster, "us").await);
+        let served: BTreeSet<_> =
+            nodes.iter().flat_map(|text| text.split("# HELP ").skip(1).filter_map(row)).collect();
+
+        let page = include_str!("../../docs/reference/metrics.md");
+        let documented: BTreeSet<_> =
+            page.lines().filter(|line| line.starts_with("| `")).map(str::to_owned).collect();
+        let missing: Vec<_> = served.difference(&documented).collect();
+        let wrong: Vec<_> = documented.difference(&served).collect();
+        assert!(missing.is_empty() && wrong.is_empty(), "missing: {missing:#?}\nwrong: {wrong:#?}");
+        packaging::assert_queries_fit(&nodes.concat());
+        cluster.stop().await;
+    }
 }

@@ -124,38 +124,42 @@ async fn the_cost_of_a_repair_is_proportional_to_the_differences() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_cost_of_a_repair_after_a_long_partition_is_proportional_to_the_writes() {
-    let mut cluster = start().await;
-    let us = cluster.client("us").await;
-    let base = KEYS / 2;
-    put_all(&us, 0..base, "before").await;
-    let eu = cluster.client("eu").await;
-    wait_until_equal([&us, &eu]).await;
+mod slow {
+    use super::*;
 
-    // In turn, each region makes as many writes as there are keys, half of them to new keys.
-    cluster.nodes[1].stop().await;
-    let mut differing = put_all(&us, base / 2..base + base / 2, "only in us").await;
-    wait_until_trimmed(&us).await;
-    cluster.nodes[0].stop().await;
-    // Not from the start: the first keys would then need a repair, too.
-    frequent_cleanup(&mut cluster.nodes[1].config);
-    cluster.nodes[1].start().await;
-    wait_until("eu is ready", async || {
-        cluster.nodes[1].node.as_ref().is_some_and(tombolo::node::Node::is_ready)
-    })
-    .await;
-    let eu = cluster.client("eu").await;
-    let numbers = (0..base / 2).chain(2 * base..2 * base + base / 2);
-    differing += put_all(&eu, numbers, "only in eu").await;
-    wait_until_trimmed(&eu).await;
-    cluster.nodes[0].start().await;
-    cluster.wait_ready().await;
-    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
-    wait_until_equal([&us, &eu]).await;
-    let cost = exchanged_bytes(&cluster).await;
-    let bound = 1.5 * differing + FIXED_BYTES;
-    assert!(cost <= bound, "{cost} bytes exchanged for {differing}");
-    println!("{base} writes per region, {differing} bytes, repaired with {cost} bytes");
-    cluster.stop().await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_cost_of_a_repair_after_a_long_partition_is_proportional_to_the_writes() {
+        let mut cluster = start().await;
+        let us = cluster.client("us").await;
+        let base = KEYS / 2;
+        put_all(&us, 0..base, "before").await;
+        let eu = cluster.client("eu").await;
+        wait_until_equal([&us, &eu]).await;
+
+        // In turn, each region makes as many writes as there are keys, half of them to new keys.
+        cluster.nodes[1].stop().await;
+        let mut differing = put_all(&us, base / 2..base + base / 2, "only in us").await;
+        wait_until_trimmed(&us).await;
+        cluster.nodes[0].stop().await;
+        // Not from the start: the first keys would then need a repair, too.
+        frequent_cleanup(&mut cluster.nodes[1].config);
+        cluster.nodes[1].start().await;
+        wait_until("eu is ready", async || {
+            cluster.nodes[1].node.as_ref().is_some_and(tombolo::node::Node::is_ready)
+        })
+        .await;
+        let eu = cluster.client("eu").await;
+        let numbers = (0..base / 2).chain(2 * base..2 * base + base / 2);
+        differing += put_all(&eu, numbers, "only in eu").await;
+        wait_until_trimmed(&eu).await;
+        cluster.nodes[0].start().await;
+        cluster.wait_ready().await;
+        let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+        wait_until_equal([&us, &eu]).await;
+        let cost = exchanged_bytes(&cluster).await;
+        let bound = 1.5 * differing + FIXED_BYTES;
+        assert!(cost <= bound, "{cost} bytes exchanged for {differing}");
+        println!("{base} writes per region, {differing} bytes, repaired with {cost} bytes");
+        cluster.stop().await;
+    }
 }

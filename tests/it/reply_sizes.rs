@@ -240,160 +240,167 @@ async fn large_typed_values_and_their_changes_come_in_parts() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lists_of_long_keys_have_shorter_pages() {
-    const COUNT: usize = 1024;
-    let (cluster, us, eu) = Cluster::start_pair(1).await;
-    create_namespace(&us, &eu, "carts", pb::Rule::Siblings).await;
-    let keys: Vec<Bytes> = (0..COUNT).map(|number| format!("{number:04096}").into()).collect();
-    let channel = channel(&cluster.nodes[0]).await;
-    let mut regions = RegionServiceClient::new(channel.clone());
-    with_links_paused(&us, &eu, async || {
-        for (client, value) in [(&us, "us"), (&eu, "eu")] {
-            for (name, keys) in ["default", "carts"]
-                .into_iter()
-                .flat_map(|name| keys.chunks(128).map(move |it| (name, it)))
-            {
-                let commit = client.namespace(name).commit();
-                keys.iter()
-                    .fold(commit, |commit, key| commit.put(key.clone(), value))
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn lists_of_long_keys_have_shorter_pages() {
+        const COUNT: usize = 1024;
+        let (cluster, us, eu) = Cluster::start_pair(1).await;
+        create_namespace(&us, &eu, "carts", pb::Rule::Siblings).await;
+        let keys: Vec<Bytes> = (0..COUNT).map(|number| format!("{number:04096}").into()).collect();
+        let channel = channel(&cluster.nodes[0]).await;
+        let mut regions = RegionServiceClient::new(channel.clone());
+        with_links_paused(&us, &eu, async || {
+            for (client, value) in [(&us, "us"), (&eu, "eu")] {
+                for (name, keys) in ["default", "carts"]
+                    .into_iter()
+                    .flat_map(|name| keys.chunks(128).map(move |it| (name, it)))
+                {
+                    let commit = client.namespace(name).commit();
+                    keys.iter()
+                        .fold(commit, |commit, key| commit.put(key.clone(), value))
+                        .await
+                        .unwrap();
+                }
+            }
+        })
+        .await;
+
+        let mut conflicts = ConflictServiceClient::new(channel);
+        wait_until("the pages have each dropped value once", async || {
+            let mut request = pb::ListConflictsRequest {
+                namespace: "default".to_owned(),
+                page_size: 1000,
+                ..Default::default()
+            };
+            let first = conflicts.list_conflicts(request.clone()).await.unwrap().into_inner();
+            request.page_token = first.next_page_token;
+            let last = conflicts.list_conflicts(request).await.unwrap().into_inner();
+            let mut listed: Vec<_> =
+                first.conflicts.iter().chain(&last.conflicts).map(|it| it.key.clone()).collect();
+            listed.sort();
+            listed == keys && last.next_page_token.is_empty()
+        })
+        .await;
+        wait_until("the pages have each open conflict once", async || {
+            let mut request = pb::ListOpenConflictsRequest {
+                namespace: "carts".to_owned(),
+                page_size: 1000,
+                ..Default::default()
+            };
+            let first = conflicts.list_open_conflicts(request.clone()).await.unwrap().into_inner();
+            request.page_token = first.next_page_token;
+            let last = conflicts.list_open_conflicts(request).await.unwrap().into_inner();
+            let mut listed: Vec<_> =
+                first.conflicts.iter().chain(&last.conflicts).map(|it| it.key.clone()).collect();
+            listed.sort();
+            listed == keys && last.next_page_token.is_empty()
+        })
+        .await;
+
+        let request = pb::ListLinksRequest { namespace: "carts".to_owned(), ..Default::default() };
+        let links = regions.list_links(request).await.unwrap().into_inner().links;
+        assert_eq!(Vec::from_iter(links.iter().map(|link| link.namespace.as_str())), ["carts"]);
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn lists_of_unreplicated_keys_say_that_there_are_more() {
+        let (cluster, us, eu) = Cluster::start_pair(8).await;
+        let mut regions = RegionServiceClient::new(channel(&cluster.nodes[0]).await);
+        with_links_paused(&us, &eu, async || {
+            for tag in 0..64 {
+                let keys = (0..20).map(|number| format!("{{{tag}}}{number:04000}"));
+                keys.fold(us.namespace("default").commit(), |all, key| all.put(key, "v"))
                     .await
                     .unwrap();
             }
+            let request = pb::ListAtRiskRequest { namespace: String::new(), limit: 10_000 };
+            assert_too_large(regions.list_at_risk(request.clone()).await);
+            let shards = regions.list_at_risk(limited(request)).await.unwrap().into_inner().shards;
+            let shards = shards.iter().filter(|it| it.namespace == "default");
+            assert_eq!(shards.map(|it| it.count).sum::<u64>(), 1280);
+
+            let (peer_region, namespace) = ("eu".to_owned(), "default".to_owned());
+            let request = pb::ListDifferencesRequest { peer_region, namespace, limit: 10_000 };
+            let shards =
+                regions.list_differences(limited(request)).await.unwrap().into_inner().shards;
+            assert!(shards.iter().any(|it| it.more));
+            // The library accepts the whole list.
+            let shards = us.admin().list_differences("eu", "default", 10_000).await.unwrap().shards;
+            assert_eq!(shards.iter().map(|it| it.keys.len()).sum::<usize>(), 1280);
+        })
+        .await;
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn large_reviews_hide_no_others() {
+        let (mut cluster, us, eu) = Cluster::start_pair(1).await;
+        create_namespace(&us, &eu, "carts", pb::Rule::Lww).await;
+        cluster.node("us").stop().await;
+        eu.namespace("carts").put("large", vec![0; MIB]).await.unwrap();
+        for key in ["a", "b"] {
+            eu.namespace("default").put(key, "v").await.unwrap();
         }
-    })
-    .await;
+        cluster.node("eu").stop().await;
+        let us = cluster.start_region("us").await;
+        us.admin().fence_region("eu").await.unwrap();
+        let eu = cluster.start_region("eu").await;
+        wait_for_membership(&eu, "eu", pb::Membership::Fenced).await;
+        us.admin().add_region("eu", 0, vec![]).await.unwrap();
+        wait_for_membership(&eu, "eu", pb::Membership::Active).await;
 
-    let mut conflicts = ConflictServiceClient::new(channel);
-    wait_until("the pages have each dropped value once", async || {
-        let mut request = pb::ListConflictsRequest {
-            namespace: "default".to_owned(),
-            page_size: 1000,
-            ..Default::default()
-        };
-        let first = conflicts.list_conflicts(request.clone()).await.unwrap().into_inner();
-        request.page_token = first.next_page_token;
-        let last = conflicts.list_conflicts(request).await.unwrap().into_inner();
-        let mut listed: Vec<_> =
-            first.conflicts.iter().chain(&last.conflicts).map(|it| it.key.clone()).collect();
-        listed.sort();
-        listed == keys && last.next_page_token.is_empty()
-    })
-    .await;
-    wait_until("the pages have each open conflict once", async || {
-        let mut request = pb::ListOpenConflictsRequest {
-            namespace: "carts".to_owned(),
-            page_size: 1000,
-            ..Default::default()
-        };
-        let first = conflicts.list_open_conflicts(request.clone()).await.unwrap().into_inner();
-        request.page_token = first.next_page_token;
-        let last = conflicts.list_open_conflicts(request).await.unwrap().into_inner();
-        let mut listed: Vec<_> =
-            first.conflicts.iter().chain(&last.conflicts).map(|it| it.key.clone()).collect();
-        listed.sort();
-        listed == keys && last.next_page_token.is_empty()
-    })
-    .await;
-
-    let request = pb::ListLinksRequest { namespace: "carts".to_owned(), ..Default::default() };
-    let links = regions.list_links(request).await.unwrap().into_inner().links;
-    assert_eq!(Vec::from_iter(links.iter().map(|link| link.namespace.as_str())), ["carts"]);
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lists_of_unreplicated_keys_say_that_there_are_more() {
-    let (cluster, us, eu) = Cluster::start_pair(8).await;
-    let mut regions = RegionServiceClient::new(channel(&cluster.nodes[0]).await);
-    with_links_paused(&us, &eu, async || {
-        for tag in 0..64 {
-            let keys = (0..20).map(|number| format!("{{{tag}}}{number:04000}"));
-            keys.fold(us.namespace("default").commit(), |all, key| all.put(key, "v"))
-                .await
-                .unwrap();
+        for (namespace, limit, expected) in [
+            (None, 0, (1, true)),
+            (Some("default"), 1, (1, true)),
+            (Some("default"), 2, (2, false)),
+        ] {
+            let listed = eu.admin().list_reviews(namespace, limit).await.unwrap();
+            assert_eq!((listed.reviews.len(), listed.more), expected, "{namespace:?}, {limit}");
         }
-        let request = pb::ListAtRiskRequest { namespace: String::new(), limit: 10_000 };
-        assert_too_large(regions.list_at_risk(request.clone()).await);
-        let shards = regions.list_at_risk(limited(request)).await.unwrap().into_inner().shards;
-        let shards = shards.iter().filter(|it| it.namespace == "default");
-        assert_eq!(shards.map(|it| it.count).sum::<u64>(), 1280);
-
-        let (peer_region, namespace) = ("eu".to_owned(), "default".to_owned());
-        let request = pb::ListDifferencesRequest { peer_region, namespace, limit: 10_000 };
-        let shards = regions.list_differences(limited(request)).await.unwrap().into_inner().shards;
-        assert!(shards.iter().any(|it| it.more));
-        // The library accepts the whole list.
-        let shards = us.admin().list_differences("eu", "default", 10_000).await.unwrap().shards;
-        assert_eq!(shards.iter().map(|it| it.keys.len()).sum::<usize>(), 1280);
-    })
-    .await;
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_reviews_hide_no_others() {
-    let (mut cluster, us, eu) = Cluster::start_pair(1).await;
-    create_namespace(&us, &eu, "carts", pb::Rule::Lww).await;
-    cluster.node("us").stop().await;
-    eu.namespace("carts").put("large", vec![0; MIB]).await.unwrap();
-    for key in ["a", "b"] {
-        eu.namespace("default").put(key, "v").await.unwrap();
+        cluster.stop().await;
     }
-    cluster.node("eu").stop().await;
-    let us = cluster.start_region("us").await;
-    us.admin().fence_region("eu").await.unwrap();
-    let eu = cluster.start_region("eu").await;
-    wait_for_membership(&eu, "eu", pb::Membership::Fenced).await;
-    us.admin().add_region("eu", 0, vec![]).await.unwrap();
-    wait_for_membership(&eu, "eu", pb::Membership::Active).await;
 
-    for (namespace, limit, expected) in
-        [(None, 0, (1, true)), (Some("default"), 1, (1, true)), (Some("default"), 2, (2, false))]
-    {
-        let listed = eu.admin().list_reviews(namespace, limit).await.unwrap();
-        assert_eq!((listed.reviews.len(), listed.more), expected, "{namespace:?}, {limit}");
-    }
-    cluster.stop().await;
-}
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn users_roles_and_tokens_have_pages() {
+        let cluster = Cluster::start(&[("us", 1)], 1).await;
+        let admin = cluster.client("us").await.admin();
+        let names = ["a", "b", "c", "d", "e", "f"];
+        let long = |number| pb::Grant {
+            key_prefix: format!("{number:04096}").into(),
+            ..grant(pb::Verb::Read, "default", "")
+        };
+        let grants: Vec<_> = (0..200).map(long).collect();
+        let mut ids = Vec::new();
+        for name in names {
+            admin.create_role(name, grants.clone()).await.unwrap();
+            admin.create_user(name, Vec::new()).await.unwrap();
+            ids.push(admin.create_token(name, None, grants.clone()).await.unwrap().0.id);
+        }
+        let mut access = AccessServiceClient::new(channel(&cluster.nodes[0]).await);
+        assert_too_large(access.list_roles(pb::ListRolesRequest::default()).await);
+        assert_eq!(admin.list_roles().await.unwrap().len(), 6);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn users_roles_and_tokens_have_pages() {
-    let cluster = Cluster::start(&[("us", 1)], 1).await;
-    let admin = cluster.client("us").await.admin();
-    let names = ["a", "b", "c", "d", "e", "f"];
-    let long = |number| pb::Grant {
-        key_prefix: format!("{number:04096}").into(),
-        ..grant(pb::Verb::Read, "default", "")
-    };
-    let grants: Vec<_> = (0..200).map(long).collect();
-    let mut ids = Vec::new();
-    for name in names {
-        admin.create_role(name, grants.clone()).await.unwrap();
-        admin.create_user(name, Vec::new()).await.unwrap();
-        ids.push(admin.create_token(name, None, grants.clone()).await.unwrap().0.id);
+        // The field of each row on two pages.
+        macro_rules! listed {
+            ($method:ident, $request:ident, $page_size:expr, $rows:ident, $field:ident) => {{
+                let mut request = pb::$request { page_size: $page_size, ..Default::default() };
+                let mut fields = Vec::new();
+                for is_last in [false, true] {
+                    let page = access.$method(request.clone()).await.unwrap().into_inner();
+                    assert_eq!(page.next_page_token.is_empty(), is_last);
+                    fields.extend(page.$rows.into_iter().map(|row| row.$field));
+                    request.page_token = page.next_page_token;
+                }
+                fields
+            }};
+        }
+        assert_eq!(listed!(list_users, ListUsersRequest, 3, users, name), names);
+        assert_eq!(listed!(list_roles, ListRolesRequest, 1000, roles, name), names);
+        ids.sort();
+        assert_eq!(listed!(list_tokens, ListTokensRequest, 1000, tokens, id), ids);
+        cluster.stop().await;
     }
-    let mut access = AccessServiceClient::new(channel(&cluster.nodes[0]).await);
-    assert_too_large(access.list_roles(pb::ListRolesRequest::default()).await);
-    assert_eq!(admin.list_roles().await.unwrap().len(), 6);
-
-    // The field of each row on two pages.
-    macro_rules! listed {
-        ($method:ident, $request:ident, $page_size:expr, $rows:ident, $field:ident) => {{
-            let mut request = pb::$request { page_size: $page_size, ..Default::default() };
-            let mut fields = Vec::new();
-            for is_last in [false, true] {
-                let page = access.$method(request.clone()).await.unwrap().into_inner();
-                assert_eq!(page.next_page_token.is_empty(), is_last);
-                fields.extend(page.$rows.into_iter().map(|row| row.$field));
-                request.page_token = page.next_page_token;
-            }
-            fields
-        }};
-    }
-    assert_eq!(listed!(list_users, ListUsersRequest, 3, users, name), names);
-    assert_eq!(listed!(list_roles, ListRolesRequest, 1000, roles, name), names);
-    ids.sort();
-    assert_eq!(listed!(list_tokens, ListTokensRequest, 1000, tokens, id), ids);
-    cluster.stop().await;
 }

@@ -266,87 +266,6 @@ async fn sessions_with_tokens_keep_their_guarantees_in_every_region() {
     assert_eq!(run_with_faults(true, sized(ROUNDS, 60)).await, []);
 }
 
-/// Shows that a run is long enough to find violations.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sessions_without_tokens_violate_their_guarantees() {
-    let violations = run_with_faults(false, ROUNDS).await;
-    for guarantee in [Guarantee::ReadYourWrites, Guarantee::MonotonicReads] {
-        assert!(violations.contains(&guarantee), "{guarantee:?}: {violations:?}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_cluster_key_can_be_rotated_region_by_region() {
-    let (key, next) = ("the key of this cluster", "the next key of this cluster");
-    let cluster = Cluster::start_configured(&US_AND_EU, 1, |config| {
-        let (current, accepted) = if config.region == "us" { (next, key) } else { (key, next) };
-        config.cluster_key = Some(current.into());
-        config.accepted_cluster_key = Some(accepted.into());
-    })
-    .await;
-    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
-    let session = us.session();
-    let (in_us, in_eu) = (us.namespace("default"), eu.namespace("default"));
-    let written = in_us.put("k", "1").session(&session).await.unwrap();
-    let got = in_eu.get("k").session(&session).await.unwrap();
-    assert_eq!(got.value().unwrap().as_ref(), b"1");
-    in_eu.put("k", "2").context(&written.context).session(&session).await.unwrap();
-    assert_eq!(in_us.get("k").session(&session).await.unwrap().value().unwrap().as_ref(), b"2");
-
-    // The cluster's id and the contents of a token do not suffice to forge one.
-    let guessed_key = TokenKey::without_secret("test");
-    let seen = [(Actor { region: RegionId(1), incarnation: 1 }, 1)].into_iter().collect();
-    let mut token = SessionToken::default();
-    token.observe(NamespaceId::DEFAULT, ShardId(0), &seen);
-    let forged = Session::from_token(token.encode(&guessed_key));
-    let context = encode_context(&guessed_key, NamespaceId::DEFAULT, b"k", &seen);
-    let refused = |error: Error| match error {
-        Error::Invalid { detail } => detail.reason.unwrap_or_default(),
-        other => panic!("{other:?}"),
-    };
-    let error = in_us.get("k").session(&forged).await.unwrap_err();
-    assert_eq!(refused(error), "SESSION_TOKEN_INVALID");
-    let error = in_us.put("k", "3").context(context).await.unwrap_err();
-    assert_eq!(refused(error), "CONTEXT_INVALID");
-    cluster.stop().await;
-}
-
-/// Nodes without a key derive one, which cannot be configured.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_running_cluster_gets_a_key_without_interrupting_sessions_and_watches() {
-    let (mut cluster, us, eu) = Cluster::start_pair(1).await;
-    let session = us.session();
-    let written = us.namespace("default").put("k", "v").session(&session).await.unwrap();
-    let mut context = written.context;
-    let stream = us.namespace("default").watch().snapshot().stream();
-    let mut resume_token = resume_token_after(stream, "v").await;
-    for mode in [ClusterKeyMode::Accept, ClusterKeyMode::Prefer, ClusterKeyMode::Require] {
-        for region in ["us", "eu"] {
-            let node = cluster.node(region);
-            node.stop().await;
-            node.config.cluster_key = Some("the first key of this cluster".into());
-            node.config.cluster_key_mode = mode;
-            node.start().await;
-            cluster.wait_ready().await;
-            // Each region uses the tokens of the other one.
-            for (name, client) in [("us", &us), ("eu", &eu)] {
-                let (keys, value) =
-                    (client.namespace("default"), format!("{mode:?} {region} {name}"));
-                let put = keys.put("k", value.clone()).context(context).session(&session);
-                context = put.await.unwrap().context;
-                let stream = keys.watch().resume(resume_token).stream();
-                resume_token = resume_token_after(stream, &value).await;
-            }
-        }
-    }
-    let seen = [(Actor { region: RegionId(1), incarnation: 1 }, 1)].into_iter().collect();
-    let guessed_key = TokenKey::without_secret("test");
-    let forged = encode_context(&guessed_key, NamespaceId::DEFAULT, b"k", &seen);
-    let error = us.namespace("default").put("k", "w").context(forged).await.unwrap_err();
-    assert_eq!(error.reason(), Some("CONTEXT_INVALID"));
-    cluster.stop().await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_and_regions_with_another_cluster_key_are_reported() {
     let mut cluster = Cluster::start_configured(&[("us", 2), ("eu", 1)], 1, |config| {
@@ -520,4 +439,89 @@ fn the_checker_detects_each_violation() {
     let violated = minimum.record_read((1, 1), Some(&value(3, &[])));
     assert_eq!(violated, Some(Guarantee::CausalWrites));
     assert_eq!(minimum.encode((1, 3)), "0,7,1.1:7;1,6,1.1:6;");
+}
+
+mod slow {
+    use super::*;
+
+    /// Shows that a run is long enough to find violations.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn sessions_without_tokens_violate_their_guarantees() {
+        let violations = run_with_faults(false, ROUNDS).await;
+        for guarantee in [Guarantee::ReadYourWrites, Guarantee::MonotonicReads] {
+            assert!(violations.contains(&guarantee), "{guarantee:?}: {violations:?}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_cluster_key_can_be_rotated_region_by_region() {
+        let (key, next) = ("the key of this cluster", "the next key of this cluster");
+        let cluster = Cluster::start_configured(&US_AND_EU, 1, |config| {
+            let (current, accepted) = if config.region == "us" { (next, key) } else { (key, next) };
+            config.cluster_key = Some(current.into());
+            config.accepted_cluster_key = Some(accepted.into());
+        })
+        .await;
+        let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+        let session = us.session();
+        let (in_us, in_eu) = (us.namespace("default"), eu.namespace("default"));
+        let written = in_us.put("k", "1").session(&session).await.unwrap();
+        let got = in_eu.get("k").session(&session).await.unwrap();
+        assert_eq!(got.value().unwrap().as_ref(), b"1");
+        in_eu.put("k", "2").context(&written.context).session(&session).await.unwrap();
+        assert_eq!(in_us.get("k").session(&session).await.unwrap().value().unwrap().as_ref(), b"2");
+
+        // The cluster's id and the contents of a token do not suffice to forge one.
+        let guessed_key = TokenKey::without_secret("test");
+        let seen = [(Actor { region: RegionId(1), incarnation: 1 }, 1)].into_iter().collect();
+        let mut token = SessionToken::default();
+        token.observe(NamespaceId::DEFAULT, ShardId(0), &seen);
+        let forged = Session::from_token(token.encode(&guessed_key));
+        let context = encode_context(&guessed_key, NamespaceId::DEFAULT, b"k", &seen);
+        let refused = |error: Error| match error {
+            Error::Invalid { detail } => detail.reason.unwrap_or_default(),
+            other => panic!("{other:?}"),
+        };
+        let error = in_us.get("k").session(&forged).await.unwrap_err();
+        assert_eq!(refused(error), "SESSION_TOKEN_INVALID");
+        let error = in_us.put("k", "3").context(context).await.unwrap_err();
+        assert_eq!(refused(error), "CONTEXT_INVALID");
+        cluster.stop().await;
+    }
+
+    /// Nodes without a key derive one, which cannot be configured.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_running_cluster_gets_a_key_without_interrupting_sessions_and_watches() {
+        let (mut cluster, us, eu) = Cluster::start_pair(1).await;
+        let session = us.session();
+        let written = us.namespace("default").put("k", "v").session(&session).await.unwrap();
+        let mut context = written.context;
+        let stream = us.namespace("default").watch().snapshot().stream();
+        let mut resume_token = resume_token_after(stream, "v").await;
+        for mode in [ClusterKeyMode::Accept, ClusterKeyMode::Prefer, ClusterKeyMode::Require] {
+            for region in ["us", "eu"] {
+                let node = cluster.node(region);
+                node.stop().await;
+                node.config.cluster_key = Some("the first key of this cluster".into());
+                node.config.cluster_key_mode = mode;
+                node.start().await;
+                cluster.wait_ready().await;
+                // Each region uses the tokens of the other one.
+                for (name, client) in [("us", &us), ("eu", &eu)] {
+                    let (keys, value) =
+                        (client.namespace("default"), format!("{mode:?} {region} {name}"));
+                    let put = keys.put("k", value.clone()).context(context).session(&session);
+                    context = put.await.unwrap().context;
+                    let stream = keys.watch().resume(resume_token).stream();
+                    resume_token = resume_token_after(stream, &value).await;
+                }
+            }
+        }
+        let seen = [(Actor { region: RegionId(1), incarnation: 1 }, 1)].into_iter().collect();
+        let guessed_key = TokenKey::without_secret("test");
+        let forged = encode_context(&guessed_key, NamespaceId::DEFAULT, b"k", &seen);
+        let error = us.namespace("default").put("k", "w").context(forged).await.unwrap_err();
+        assert_eq!(error.reason(), Some("CONTEXT_INVALID"));
+        cluster.stop().await;
+    }
 }

@@ -146,49 +146,6 @@ async fn a_certificate_does_not_speak_for_another_node_or_region() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_root_is_replaced_under_load_without_a_lost_write() {
-    let certificates = Certificates::new();
-    let cluster = start(&certificates, &[("us", 3)]).await;
-    let app = Principal::User("app".to_owned());
-    let security = Security::of_client(certificates.issue(&certificates.root, &app)).unwrap();
-    let to_us = security.to_server(Some(&format!("us.{DOMAIN}")));
-    let client = connect_with(cluster.addresses("us"), &to_us, None).await.unwrap();
-    let mut writing = Writing::start(&client);
-    let (old, new) = (&certificates.root, Certificates::new());
-    // Whether a node serves a user who has a certificate from `root`, and the roots of `trusted`.
-    let serves = async |node: &TestNode, root: &Root, trusted: &Certificates| {
-        let files = trusted.issue(root, &Principal::User("other".to_owned()));
-        let mut kv = KvServiceClient::new(channel_with(files, &node.config.listen.client));
-        kv.put(put_request("key", "value")).await.is_ok()
-    };
-
-    certificates.trust(&[old, &new.root]);
-    // By itself, a client reads its files only twice a minute.
-    security.reload();
-    for node in &cluster.nodes {
-        let accepts = async || serves(node, &new.root, &certificates).await;
-        wait_until("the node accepts the new root", accepts).await;
-    }
-    for node in &cluster.nodes {
-        certificates.issue(&new.root, &principal(&node.config));
-        wait_until("it has its new certificate", async || serves(node, &new.root, &new).await)
-            .await;
-        writing.wait_for_more().await;
-    }
-    certificates.issue(&new.root, &app);
-    security.reload();
-    writing.wait_for_more().await;
-    certificates.trust(&[&new.root]);
-    for node in &cluster.nodes {
-        wait_until("the node refuses the old root", async || !serves(node, old, &new).await).await;
-        wait_until("it accepts the new root", async || serves(node, &new.root, &new).await).await;
-    }
-    writing.wait_for_more().await;
-    writing.finish().await;
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_of_a_region_and_a_user_end_with_the_trust_in_their_root() {
     let (certificates, other) = (Certificates::new(), Root::new(DOMAIN).unwrap());
     certificates.trust(&[&certificates.root, &other]);
@@ -223,21 +180,6 @@ async fn streams_of_a_region_and_a_user_end_with_the_trust_in_their_root() {
     tokio::time::timeout(TIMEOUT, end).await.expect("the watch ends");
     wait_until("us stops pulling from eu", async || !streams(&us).await).await;
     wait_until("us stops sending to eu", async || !streams(&eu).await).await;
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_running_cluster_is_encrypted_node_by_node() {
-    let certificates = Certificates::new();
-    let mut cluster = Cluster::start(&[("us", 3)], 2).await;
-    let writing = Writing::start(&cluster.client("us").await);
-    restart_all(&certificates, &mut cluster, TlsMode::Accept).await;
-    restart_all(&certificates, &mut cluster, TlsMode::Prefer).await;
-    // All clients must use TLS before the last step.
-    let count = writing.stop().await;
-    let client = certificates.client_of(&cluster, "us", "app").await;
-    restart_all(&certificates, &mut cluster, TlsMode::Require).await;
-    Writing::check(&client, count).await;
     cluster.stop().await;
 }
 
@@ -304,4 +246,68 @@ async fn the_audit_log_names_callers_and_operators_do_nothing_without_it() {
     tokio::join!(cluster.join_configured("us", "", |it| certificates.secure(it)), mend);
     client.admin().create_namespace("users", proto::Rule::Lww).await.unwrap();
     cluster.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_root_is_replaced_under_load_without_a_lost_write() {
+        let certificates = Certificates::new();
+        let cluster = start(&certificates, &[("us", 3)]).await;
+        let app = Principal::User("app".to_owned());
+        let security = Security::of_client(certificates.issue(&certificates.root, &app)).unwrap();
+        let to_us = security.to_server(Some(&format!("us.{DOMAIN}")));
+        let client = connect_with(cluster.addresses("us"), &to_us, None).await.unwrap();
+        let mut writing = Writing::start(&client);
+        let (old, new) = (&certificates.root, Certificates::new());
+        // Whether a node serves a user who has a certificate from `root`, and the roots of `trusted`.
+        let serves = async |node: &TestNode, root: &Root, trusted: &Certificates| {
+            let files = trusted.issue(root, &Principal::User("other".to_owned()));
+            let mut kv = KvServiceClient::new(channel_with(files, &node.config.listen.client));
+            kv.put(put_request("key", "value")).await.is_ok()
+        };
+
+        certificates.trust(&[old, &new.root]);
+        // By itself, a client reads its files only twice a minute.
+        security.reload();
+        for node in &cluster.nodes {
+            let accepts = async || serves(node, &new.root, &certificates).await;
+            wait_until("the node accepts the new root", accepts).await;
+        }
+        for node in &cluster.nodes {
+            certificates.issue(&new.root, &principal(&node.config));
+            wait_until("it has its new certificate", async || serves(node, &new.root, &new).await)
+                .await;
+            writing.wait_for_more().await;
+        }
+        certificates.issue(&new.root, &app);
+        security.reload();
+        writing.wait_for_more().await;
+        certificates.trust(&[&new.root]);
+        for node in &cluster.nodes {
+            wait_until("the node refuses the old root", async || !serves(node, old, &new).await)
+                .await;
+            wait_until("it accepts the new root", async || serves(node, &new.root, &new).await)
+                .await;
+        }
+        writing.wait_for_more().await;
+        writing.finish().await;
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_running_cluster_is_encrypted_node_by_node() {
+        let certificates = Certificates::new();
+        let mut cluster = Cluster::start(&[("us", 3)], 2).await;
+        let writing = Writing::start(&cluster.client("us").await);
+        restart_all(&certificates, &mut cluster, TlsMode::Accept).await;
+        restart_all(&certificates, &mut cluster, TlsMode::Prefer).await;
+        // All clients must use TLS before the last step.
+        let count = writing.stop().await;
+        let client = certificates.client_of(&cluster, "us", "app").await;
+        restart_all(&certificates, &mut cluster, TlsMode::Require).await;
+        Writing::check(&client, count).await;
+        cluster.stop().await;
+    }
 }

@@ -249,63 +249,6 @@ async fn the_torn_commits_of_a_lost_region_outlast_the_cleanup_until_they_are_re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_list_says_that_torn_commits_have_exceeded_their_budget() {
-    let mut cluster = Cluster::start_configured(&REGIONS, SHARDS, |config| {
-        one_replica(config);
-        config.replication.change_log_bytes = 1024;
-    })
-    .await;
-    let pair = Pair::of(&cluster).await;
-    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
-    set_clocks_back(&cluster);
-    cluster.nodes[pair.far_host].stop().await;
-    for number in 0..30 {
-        pair.commit(&cluster, &eu, &number.to_string()).await.unwrap();
-    }
-    pair.wait_for_near_part(&cluster, &us, "29").await;
-
-    restart(&mut cluster, 0..3).await;
-    let us = cluster.client("us").await;
-    us.admin().fence_region("eu").await.unwrap();
-    wait_for_results(&cluster, |count| count < 30).await;
-    restart(&mut cluster, 0..3).await;
-    let listed = list(&us).await;
-    assert!(listed.over_budget_time.is_some() && !listed.commits.is_empty(), "{listed:?}");
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_list_says_that_a_lost_region_had_dropped_results_while_this_one_lagged() {
-    let mut cluster = Cluster::start_configured(&REGIONS, SHARDS, |config| {
-        one_replica(config);
-        // Room for 32 results in each shard.
-        if config.region == "eu" {
-            config.replication.change_log_bytes = 1024;
-        }
-    })
-    .await;
-    let pair = Pair::of(&cluster).await;
-    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
-    for node in &mut cluster.nodes[..3] {
-        node.stop().await;
-    }
-    set_clocks_back(&cluster);
-    for number in 0..40 {
-        pair.commit(&cluster, &eu, &number.to_string()).await.unwrap();
-    }
-    restart(&mut cluster, [3]).await;
-    wait_for_results(&cluster, |count| count == 2 * 32).await;
-
-    restart(&mut cluster, (0..4).filter(|&it| it != pair.far_host)).await;
-    pair.wait_for_near_part(&cluster, &us, "39").await;
-    cluster.node("eu").stop().await;
-    cluster.nodes[pair.far_host].start().await;
-    let listed = list(&us).await;
-    assert!(listed.over_budget_time.is_some() && listed.commits.len() == 32, "{listed:?}");
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_result_waits_for_every_holder_and_a_part_that_changes_nothing_is_not_missed() {
     let (mut cluster, us, eu) = Cluster::start_pair(SHARDS).await;
     cluster.wait_for_newest_level().await;
@@ -472,4 +415,65 @@ async fn the_list_needs_grants_for_whole_namespaces_and_refuses_bad_input() {
         assert_eq!(refusal(writer.dismiss_incomplete_commits("default", ids).await), reason);
     }
     cluster.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_list_says_that_torn_commits_have_exceeded_their_budget() {
+        let mut cluster = Cluster::start_configured(&REGIONS, SHARDS, |config| {
+            one_replica(config);
+            config.replication.change_log_bytes = 1024;
+        })
+        .await;
+        let pair = Pair::of(&cluster).await;
+        let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+        set_clocks_back(&cluster);
+        cluster.nodes[pair.far_host].stop().await;
+        for number in 0..30 {
+            pair.commit(&cluster, &eu, &number.to_string()).await.unwrap();
+        }
+        pair.wait_for_near_part(&cluster, &us, "29").await;
+
+        restart(&mut cluster, 0..3).await;
+        let us = cluster.client("us").await;
+        us.admin().fence_region("eu").await.unwrap();
+        wait_for_results(&cluster, |count| count < 30).await;
+        restart(&mut cluster, 0..3).await;
+        let listed = list(&us).await;
+        assert!(listed.over_budget_time.is_some() && !listed.commits.is_empty(), "{listed:?}");
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_list_says_that_a_lost_region_had_dropped_results_while_this_one_lagged() {
+        let mut cluster = Cluster::start_configured(&REGIONS, SHARDS, |config| {
+            one_replica(config);
+            // Room for 32 results in each shard.
+            if config.region == "eu" {
+                config.replication.change_log_bytes = 1024;
+            }
+        })
+        .await;
+        let pair = Pair::of(&cluster).await;
+        let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+        for node in &mut cluster.nodes[..3] {
+            node.stop().await;
+        }
+        set_clocks_back(&cluster);
+        for number in 0..40 {
+            pair.commit(&cluster, &eu, &number.to_string()).await.unwrap();
+        }
+        restart(&mut cluster, [3]).await;
+        wait_for_results(&cluster, |count| count == 2 * 32).await;
+
+        restart(&mut cluster, (0..4).filter(|&it| it != pair.far_host)).await;
+        pair.wait_for_near_part(&cluster, &us, "39").await;
+        cluster.node("eu").stop().await;
+        cluster.nodes[pair.far_host].start().await;
+        let listed = list(&us).await;
+        assert!(listed.over_budget_time.is_some() && listed.commits.len() == 32, "{listed:?}");
+        cluster.stop().await;
+    }
 }

@@ -56,131 +56,6 @@ async fn stop(nodes: &mut [TestNode]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_grows_and_shrinks_to_three_other_nodes_under_load() {
-    let mut cluster = Cluster::start_in_zones(&ZONES, 5, |_| {}).await;
-    let client = cluster.client("us").await;
-    let (registers, writing) = (Registers::start(&cluster).await, Writing::start(&client));
-    for size in sized(vec![6], vec![6, 12]) {
-        for index in cluster.nodes.len()..size {
-            cluster.join("us", ZONES[index % 3]).await;
-        }
-        cluster.wait_for_placement("us").await;
-        assert_in_three_zones(&cluster);
-        assert_eq!(shares(&cluster), vec![12 / size; size]);
-    }
-    let removed = cluster.nodes.len() - 3;
-    for node in &cluster.nodes[..removed] {
-        client.admin().remove_node(node.id().0, None).await.unwrap();
-    }
-    for index in 0..removed {
-        wait_for_exit(&mut cluster, index).await;
-    }
-    cluster.wait_for_placement("us").await;
-    assert_in_three_zones(&cluster);
-    registers.finish().await;
-    writing.finish().await;
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_keeps_its_replicas_during_a_short_absence_and_loses_them_after_a_long_one() {
-    let mut cluster = Cluster::start_in_zones(&[""; 4], 3, |_| {}).await;
-    let (client, before) = (cluster.client("us").await, cluster.roster("us"));
-    let writing = Writing::start(&client);
-    assert!(1 < cluster.nodes[3].replicas().len());
-    cluster.nodes[3].stop().await;
-    join_all(cluster.nodes[..3].iter().map(async |node| {
-        let has_noticed = async || !node.placement().await.nodes[3].responds;
-        cluster.wait_in("us", "the absence is noticed", has_noticed).await;
-        node.wait_for_passes("allocator", 2).await;
-        assert!(!node.placement().await.stable);
-    }))
-    .await;
-    assert_eq!(cluster.roster("us"), before);
-
-    restart_impatient(&mut cluster.nodes[..3]).await;
-    cluster.wait_for_placement("us").await;
-    let placement = cluster.nodes[0].placement().await;
-    assert!(placement.nodes[3].down, "{placement:?}");
-    assert!(client.admin().list_shards().await.unwrap().iter().all(|it| it.voters == [1, 2, 3]));
-
-    cluster.pause_placement("us").await;
-    cluster.nodes[3].start().await;
-    cluster.wait_for_placement("us").await;
-    assert!(cluster.data_shards().into_iter().all(|shard| cluster.nodes[3].has_dropped(shard)));
-    cluster.resume_placement("us").await;
-    cluster.wait_for_placement("us").await;
-    assert_eq!(BTreeSet::from_iter(shares(&cluster)), [1, 2].into());
-    writing.finish().await;
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_continue_when_a_zone_with_half_of_the_nodes_is_lost_for_long() {
-    let half = sized(4, 6);
-    let zones = [vec!["a"; half], vec!["b"; half / 2], vec!["c"; half / 2]].concat();
-    let mut cluster = Cluster::start_in_zones(&zones, 3, |_| {}).await;
-    assert_in_three_zones(&cluster);
-    let mut writing = Writing::start(&cluster.client("us").await);
-    stop(&mut cluster.nodes[..half]).await;
-    writing.wait_for_more().await;
-
-    // Now they have no sample of the lost clocks, as five minutes after the loss.
-    restart_impatient(&mut cluster.nodes[half..]).await;
-    let registers = Registers::start(&cluster).await;
-    cluster.wait_for_placement("us").await;
-    assert_eq!(BTreeSet::from_iter(shares(&cluster)), [6 / half, 6_usize.div_ceil(half)].into());
-    assert_eq!(shares(&cluster).iter().sum::<usize>(), 6);
-    writing.wait_for_more().await;
-    registers.finish().await;
-    writing.finish().await;
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_removed_while_a_node_joins_stops_after_its_last_replica_has_moved() {
-    let no_balancing = |config: &mut Config| config.raft.balance = false;
-    let mut cluster = Cluster::start_in_zones(&ZONES, 4, no_balancing).await;
-    cluster.make_leader(0).await;
-    let (client, registers) = (cluster.client("us").await, Registers::start(&cluster).await);
-    cluster.pause_placement("us").await;
-    cluster.join("us", "a").await;
-    client.admin().remove_node(1, None).await.unwrap();
-    cluster
-        .wait_in("us", "the moves are blocked", async || {
-            let blocked = cluster.nodes[1].placement().await.blocked;
-            blocked.iter().map(|it| &it.reason).eq(["placement is paused"; 3])
-        })
-        .await;
-    assert!(client.admin().list_nodes().await.unwrap()[0].leaving);
-    assert_eq!(shares(&cluster), [3, 3, 3, 0]);
-
-    cluster.resume_placement("us").await;
-    wait_for_exit(&mut cluster, 0).await;
-    cluster.wait_for_placement("us").await;
-    assert_in_three_zones(&cluster);
-    registers.finish().await;
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_votes_stops_although_it_has_missed_its_removal() {
-    let mut cluster = Cluster::start_in_zones(&[""], 1, |_| {}).await;
-    let client = cluster.client("us").await;
-    cluster.join("us", "").await;
-    cluster.wait_for_placement("us").await;
-    let [first, second] = [0, 1].map(|index| &cluster.nodes[index]);
-    second.running().consensus().partition_from(&[first.id()]);
-    client.admin().remove_node(2, None).await.unwrap();
-    let is_dropped = async || first.placement().await.shards[0].learners.is_empty();
-    cluster.wait_in("us", "node 2 is no member", is_dropped).await;
-    assert!(!second.running().shards().roster().is_leaving(second.id()));
-    second.running().consensus().partition_from(&[]);
-    wait_for_exit(&mut cluster, 1).await;
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_number_of_replicas_changes_and_bad_requests_change_nothing() {
     let cluster = Cluster::start_in_zones(&["a", "b", "c", "a"], 2, |_| {}).await;
     let (client, before) = (cluster.client("us").await, cluster.roster("us"));
@@ -239,16 +114,151 @@ async fn refusal_to_join(mut address: String, zone: &str) -> String {
     .await
 }
 
-#[tokio::test]
-async fn only_the_first_start_says_how_far_the_region_can_grow_and_a_later_one_can_set_the_zone() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut server = Server::start(dir.path().join("a"), None);
-    let client = server.client().await;
-    let log = server.log();
-    assert!(log.contains("at most 6 nodes") && log.contains("ctl shards split"), "{log}");
-    server.kill().await;
-    server.start_again(&["--zone", "b"]);
-    let has_zone = async || client.admin().list_nodes().await.is_ok_and(|it| it[0].zone == "b");
-    tombolo_testing::wait_until("the roster has the zone", has_zone).await;
-    assert!(!server.log().contains("--shards"));
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_region_grows_and_shrinks_to_three_other_nodes_under_load() {
+        let mut cluster = Cluster::start_in_zones(&ZONES, 5, |_| {}).await;
+        let client = cluster.client("us").await;
+        let (registers, writing) = (Registers::start(&cluster).await, Writing::start(&client));
+        for size in sized(vec![6], vec![6, 12]) {
+            for index in cluster.nodes.len()..size {
+                cluster.join("us", ZONES[index % 3]).await;
+            }
+            cluster.wait_for_placement("us").await;
+            assert_in_three_zones(&cluster);
+            assert_eq!(shares(&cluster), vec![12 / size; size]);
+        }
+        let removed = cluster.nodes.len() - 3;
+        for node in &cluster.nodes[..removed] {
+            client.admin().remove_node(node.id().0, None).await.unwrap();
+        }
+        for index in 0..removed {
+            wait_for_exit(&mut cluster, index).await;
+        }
+        cluster.wait_for_placement("us").await;
+        assert_in_three_zones(&cluster);
+        registers.finish().await;
+        writing.finish().await;
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_node_keeps_its_replicas_during_a_short_absence_and_loses_them_after_a_long_one() {
+        let mut cluster = Cluster::start_in_zones(&[""; 4], 3, |_| {}).await;
+        let (client, before) = (cluster.client("us").await, cluster.roster("us"));
+        let writing = Writing::start(&client);
+        assert!(1 < cluster.nodes[3].replicas().len());
+        cluster.nodes[3].stop().await;
+        join_all(cluster.nodes[..3].iter().map(async |node| {
+            let has_noticed = async || !node.placement().await.nodes[3].responds;
+            cluster.wait_in("us", "the absence is noticed", has_noticed).await;
+            node.wait_for_passes("allocator", 2).await;
+            assert!(!node.placement().await.stable);
+        }))
+        .await;
+        assert_eq!(cluster.roster("us"), before);
+
+        restart_impatient(&mut cluster.nodes[..3]).await;
+        cluster.wait_for_placement("us").await;
+        let placement = cluster.nodes[0].placement().await;
+        assert!(placement.nodes[3].down, "{placement:?}");
+        assert!(
+            client.admin().list_shards().await.unwrap().iter().all(|it| it.voters == [1, 2, 3])
+        );
+
+        cluster.pause_placement("us").await;
+        cluster.nodes[3].start().await;
+        cluster.wait_for_placement("us").await;
+        assert!(cluster.data_shards().into_iter().all(|shard| cluster.nodes[3].has_dropped(shard)));
+        cluster.resume_placement("us").await;
+        cluster.wait_for_placement("us").await;
+        assert_eq!(BTreeSet::from_iter(shares(&cluster)), [1, 2].into());
+        writing.finish().await;
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn writes_continue_when_a_zone_with_half_of_the_nodes_is_lost_for_long() {
+        let half = sized(4, 6);
+        let zones = [vec!["a"; half], vec!["b"; half / 2], vec!["c"; half / 2]].concat();
+        let mut cluster = Cluster::start_in_zones(&zones, 3, |_| {}).await;
+        assert_in_three_zones(&cluster);
+        let mut writing = Writing::start(&cluster.client("us").await);
+        stop(&mut cluster.nodes[..half]).await;
+        writing.wait_for_more().await;
+
+        // Now they have no sample of the lost clocks, as five minutes after the loss.
+        restart_impatient(&mut cluster.nodes[half..]).await;
+        let registers = Registers::start(&cluster).await;
+        cluster.wait_for_placement("us").await;
+        assert_eq!(
+            BTreeSet::from_iter(shares(&cluster)),
+            [6 / half, 6_usize.div_ceil(half)].into()
+        );
+        assert_eq!(shares(&cluster).iter().sum::<usize>(), 6);
+        writing.wait_for_more().await;
+        registers.finish().await;
+        writing.finish().await;
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_leader_that_is_removed_while_a_node_joins_stops_after_its_last_replica_has_moved() {
+        let no_balancing = |config: &mut Config| config.raft.balance = false;
+        let mut cluster = Cluster::start_in_zones(&ZONES, 4, no_balancing).await;
+        cluster.make_leader(0).await;
+        let (client, registers) = (cluster.client("us").await, Registers::start(&cluster).await);
+        cluster.pause_placement("us").await;
+        cluster.join("us", "a").await;
+        client.admin().remove_node(1, None).await.unwrap();
+        cluster
+            .wait_in("us", "the moves are blocked", async || {
+                let blocked = cluster.nodes[1].placement().await.blocked;
+                blocked.iter().map(|it| &it.reason).eq(["placement is paused"; 3])
+            })
+            .await;
+        assert!(client.admin().list_nodes().await.unwrap()[0].leaving);
+        assert_eq!(shares(&cluster), [3, 3, 3, 0]);
+
+        cluster.resume_placement("us").await;
+        wait_for_exit(&mut cluster, 0).await;
+        cluster.wait_for_placement("us").await;
+        assert_in_three_zones(&cluster);
+        registers.finish().await;
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_node_without_votes_stops_although_it_has_missed_its_removal() {
+        let mut cluster = Cluster::start_in_zones(&[""], 1, |_| {}).await;
+        let client = cluster.client("us").await;
+        cluster.join("us", "").await;
+        cluster.wait_for_placement("us").await;
+        let [first, second] = [0, 1].map(|index| &cluster.nodes[index]);
+        second.running().consensus().partition_from(&[first.id()]);
+        client.admin().remove_node(2, None).await.unwrap();
+        let is_dropped = async || first.placement().await.shards[0].learners.is_empty();
+        cluster.wait_in("us", "node 2 is no member", is_dropped).await;
+        assert!(!second.running().shards().roster().is_leaving(second.id()));
+        second.running().consensus().partition_from(&[]);
+        wait_for_exit(&mut cluster, 1).await;
+        cluster.stop().await;
+    }
+
+    #[tokio::test]
+    async fn only_the_first_start_says_how_far_the_region_can_grow_and_a_later_one_can_set_the_zone()
+     {
+        let dir = tempfile::tempdir().unwrap();
+        let mut server = Server::start(dir.path().join("a"), None);
+        let client = server.client().await;
+        let log = server.log();
+        assert!(log.contains("at most 6 nodes") && log.contains("ctl shards split"), "{log}");
+        server.kill().await;
+        server.start_again(&["--zone", "b"]);
+        let has_zone = async || client.admin().list_nodes().await.is_ok_and(|it| it[0].zone == "b");
+        tombolo_testing::wait_until("the roster has the zone", has_zone).await;
+        assert!(!server.log().contains("--shards"));
+    }
 }

@@ -91,58 +91,69 @@ async fn a_backup_is_complete_although_its_shard_moves_during_the_export() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_is_restored_into_a_placed_region_whose_shards_can_then_move() {
-    let (old, files) = (start(3).await, TempDir::new().unwrap());
-    let (client, shards) = (old.client("us").await, old.data_shards());
-    old.move_replica(shards[0], 0, 1).await;
-    let policy = Some(held_by(&["us"]));
-    let namespace = pb::Namespace {
-        name: "carts".into(),
-        rule: Rule::Lww.into(),
-        policy,
-        ..Default::default()
-    };
-    let create = pb::CreateNamespaceRequest { namespace: Some(namespace), ..Default::default() };
-    NamespaceServiceClient::new(channel(&old.nodes[0]).await)
-        .create_namespace(create)
-        .await
-        .unwrap();
-    for number in 0..30 {
-        client.namespace("carts").put(format!("k{number}"), number.to_string()).await.unwrap();
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_backup_is_restored_into_a_placed_region_whose_shards_can_then_move() {
+        let (old, files) = (start(3).await, TempDir::new().unwrap());
+        let (client, shards) = (old.client("us").await, old.data_shards());
+        old.move_replica(shards[0], 0, 1).await;
+        let policy = Some(held_by(&["us"]));
+        let namespace = pb::Namespace {
+            name: "carts".into(),
+            rule: Rule::Lww.into(),
+            policy,
+            ..Default::default()
+        };
+        let create =
+            pb::CreateNamespaceRequest { namespace: Some(namespace), ..Default::default() };
+        NamespaceServiceClient::new(channel(&old.nodes[0]).await)
+            .create_namespace(create)
+            .await
+            .unwrap();
+        for number in 0..30 {
+            client.namespace("carts").put(format!("k{number}"), number.to_string()).await.unwrap();
+        }
+        let expected = values(&client, "carts").await;
+        old.command("us", "backup create").arg(files.path()).await.succeeds();
+        old.stop().await;
+
+        let new = start(3).await;
+        new.move_replica(shards[1], 0, 1).await;
+        new.command("us", "backup restore").arg(files.path()).await.succeeds();
+        new.wait_ready().await;
+        new.move_replica(shards[0], 0, 1).await;
+        let client = new.client("us").await;
+        assert_eq!(values(&client, "carts").await, expected);
+        for (key, _) in expected {
+            client.namespace("carts").put(key, "new").await.unwrap();
+        }
+        new.stop().await;
     }
-    let expected = values(&client, "carts").await;
-    old.command("us", "backup create").arg(files.path()).await.succeeds();
-    old.stop().await;
 
-    let new = start(3).await;
-    new.move_replica(shards[1], 0, 1).await;
-    new.command("us", "backup restore").arg(files.path()).await.succeeds();
-    new.wait_ready().await;
-    new.move_replica(shards[0], 0, 1).await;
-    let client = new.client("us").await;
-    assert_eq!(values(&client, "carts").await, expected);
-    for (key, _) in expected {
-        client.namespace("carts").put(key, "new").await.unwrap();
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn no_shard_begins_a_restore_if_one_on_another_node_has_data() {
+        let cluster = start(3).await;
+        let (client, shards) = (cluster.client("us").await, cluster.data_shards());
+        cluster.move_replica(shards[1], 0, 1).await;
+        client
+            .namespace("default")
+            .put(cluster.keys_in(shards[1], "k", 1).remove(0), "v")
+            .await
+            .unwrap();
+
+        let begin = pb::ImportShardRequest {
+            shard: shards[0].0.into(),
+            incarnation: 2,
+            ..Default::default()
+        };
+        let refusal = client.admin().import_part(begin).await.unwrap_err();
+        assert_eq!(refusal.reason(), Some("REGION_NOT_EMPTY"));
+        assert!(
+            refusal.to_string().contains(&format!("shard {} has data", shards[1])),
+            "{refusal}"
+        );
+        cluster.stop().await;
     }
-    new.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_shard_begins_a_restore_if_one_on_another_node_has_data() {
-    let cluster = start(3).await;
-    let (client, shards) = (cluster.client("us").await, cluster.data_shards());
-    cluster.move_replica(shards[1], 0, 1).await;
-    client
-        .namespace("default")
-        .put(cluster.keys_in(shards[1], "k", 1).remove(0), "v")
-        .await
-        .unwrap();
-
-    let begin =
-        pb::ImportShardRequest { shard: shards[0].0.into(), incarnation: 2, ..Default::default() };
-    let refusal = client.admin().import_part(begin).await.unwrap_err();
-    assert_eq!(refusal.reason(), Some("REGION_NOT_EMPTY"));
-    assert!(refusal.to_string().contains(&format!("shard {} has data", shards[1])), "{refusal}");
-    cluster.stop().await;
 }

@@ -80,42 +80,50 @@ async fn a_new_node_takes_all_replicas_and_the_vote_of_a_full_one_and_a_full_new
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_fills_its_small_disk_hands_over_and_returns_when_the_data_has_shrunk() {
-    const MIB: u64 = 1 << 20;
-    let Some(disk) = SmallDisk::mount(160 * MIB) else { return };
-    let prepare = async |nodes: &mut [TestNode]| {
-        nodes[0].config.data_dir = disk.path.join("data");
-        for TestNode { config, .. } in nodes {
-            tombolo_testing::frequent_cleanup(config);
-            (config.storage.ballast_bytes, config.storage.reserve_bytes) = (0, 32 * MIB);
-            (config.raft.balance, config.watch.history_bytes) = (false, 0);
-        }
-    };
-    let cluster = Cluster::start_prepared(&[(US, 3)], 2, prepare).await;
-    cluster.wait_for_placement(US).await;
-    let (us, names) =
-        (cluster.client(US).await, cluster.keys_in(cluster.data_shards()[0], "large", 24));
-    let value = || Vec::from_iter((0..MIB / 16).flat_map(|_| rand::random::<u64>().to_le_bytes()));
-    put_all(&us.namespace("default"), names.iter().map(|it| (it.clone(), value()))).await;
-    cluster.command(US, "ctl compact").await.succeeds();
-    cluster.make_leader(0).await;
-    let mut writing = Writing::start(&us);
-    let free = cluster.nodes[0].running().store().disk_free_bytes().unwrap();
-    std::fs::write(disk.path.join("filler"), vec![1; usize::try_from(free - 30 * MIB).unwrap()])
-        .unwrap();
-    wait_until("it gets no entries", async || is_withheld(&cluster.nodes[0])).await;
-    writing.wait_for_more().await;
-    writing.finish().await;
+mod real_time {
+    use super::*;
 
-    delete_all(&us.namespace("default"), names).await;
-    wait_until("the node has room again", async || {
-        for node in [2, 3] {
-            us.admin().compact(Some(node), tombolo_testing::TIMEOUT).await.unwrap();
-        }
-        !cluster.nodes[0].running().shards().headroom().is_low()
-    })
-    .await;
-    cluster.wait_ready().await;
-    cluster.stop().await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_leader_that_fills_its_small_disk_hands_over_and_returns_when_the_data_has_shrunk() {
+        const MIB: u64 = 1 << 20;
+        let Some(disk) = SmallDisk::mount(160 * MIB) else { return };
+        let prepare = async |nodes: &mut [TestNode]| {
+            nodes[0].config.data_dir = disk.path.join("data");
+            for TestNode { config, .. } in nodes {
+                tombolo_testing::frequent_cleanup(config);
+                (config.storage.ballast_bytes, config.storage.reserve_bytes) = (0, 32 * MIB);
+                (config.raft.balance, config.watch.history_bytes) = (false, 0);
+            }
+        };
+        let cluster = Cluster::start_prepared(&[(US, 3)], 2, prepare).await;
+        cluster.wait_for_placement(US).await;
+        let (us, names) =
+            (cluster.client(US).await, cluster.keys_in(cluster.data_shards()[0], "large", 24));
+        let value =
+            || Vec::from_iter((0..MIB / 16).flat_map(|_| rand::random::<u64>().to_le_bytes()));
+        put_all(&us.namespace("default"), names.iter().map(|it| (it.clone(), value()))).await;
+        cluster.command(US, "ctl compact").await.succeeds();
+        cluster.make_leader(0).await;
+        let mut writing = Writing::start(&us);
+        let free = cluster.nodes[0].running().store().disk_free_bytes().unwrap();
+        std::fs::write(
+            disk.path.join("filler"),
+            vec![1; usize::try_from(free - 30 * MIB).unwrap()],
+        )
+        .unwrap();
+        wait_until("it gets no entries", async || is_withheld(&cluster.nodes[0])).await;
+        writing.wait_for_more().await;
+        writing.finish().await;
+
+        delete_all(&us.namespace("default"), names).await;
+        wait_until("the node has room again", async || {
+            for node in [2, 3] {
+                us.admin().compact(Some(node), tombolo_testing::TIMEOUT).await.unwrap();
+            }
+            !cluster.nodes[0].running().shards().headroom().is_low()
+        })
+        .await;
+        cluster.wait_ready().await;
+        cluster.stop().await;
+    }
 }

@@ -180,16 +180,20 @@ async fn move_while_killing(victim: Victim) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_move_ends_if_its_receiver_is_killed_at_each_step() {
-    move_while_killing(Victim::Receiver).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_move_ends_if_the_shards_leader_is_killed_at_each_step() {
     move_while_killing(Victim::ShardLeader).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_move_ends_if_the_catalogs_leader_is_killed_at_each_step() {
-    move_while_killing(Victim::CatalogLeader).await;
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_move_ends_if_its_receiver_is_killed_at_each_step() {
+        move_while_killing(Victim::Receiver).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_move_ends_if_the_catalogs_leader_is_killed_at_each_step() {
+        move_while_killing(Victim::CatalogLeader).await;
+    }
 }

@@ -155,70 +155,6 @@ async fn a_node_that_stops_at_any_step_of_a_drop_finishes_it_and_never_serves_a_
     cluster.stop().await;
 }
 
-/// The signal arrives somewhere within a step, or soon after it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_is_killed_during_drops_gets_the_whole_shard_back() {
-    let cluster = Cluster::start_in_zones(&[""; 3], 2, |_| {}).await;
-    cluster.pause_placement(US).await;
-    let (shard, dir, ports) =
-        (cluster.data_shards()[0], tempfile::tempdir().unwrap(), server_ports());
-    let mut arguments = Server::arguments(ports, None);
-    arguments.push(format!("--join={}", cluster.nodes[0].config.listen.raft));
-    arguments.push("--set=placement.ignore_local_replicas=false".to_owned());
-    arguments.extend(SMALL_FILES.map(str::to_owned));
-    let mut server = Server::start_with(dir.path().join("new"), ports, &arguments);
-    let placement = async |line: &str| {
-        let outcome = cluster.command(US, &format!("ctl placement {line}")).await;
-        assert!(outcome.is_success(), "{outcome:?}\n{}", cluster.describe_placement(US));
-    };
-    let receive = async |server: &Server| {
-        server.client().await;
-        let has_nothing = async || {
-            for node in &cluster.nodes {
-                let nodes = node.placement().await.nodes;
-                if !nodes.iter().any(|it| it.node_id == 4 && it.responds && it.stale_replicas == 0)
-                {
-                    return false;
-                }
-            }
-            true
-        };
-        cluster.wait_in(US, "node 4 responds, and has nothing to drop", has_nothing).await;
-        placement(&format!("move {shard} --from 3 --to 4 --wait")).await;
-    };
-    let writing = Writing::start(&cluster.client(US).await);
-    for step in ["deleting its data", "deleting its log entries"] {
-        receive(&server).await;
-        // The restarted server has also logged the steps of the drop before.
-        let start = server.log().len();
-        placement(&format!("move {shard} --from 4 --to 3")).await;
-        in_time("the step begins", async {
-            while !server.log()[start..].contains(step) {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        })
-        .await;
-        server.restart().await;
-    }
-    let count = writing.stop().await;
-    receive(&server).await;
-
-    let mut kv = KvServiceClient::connect(format!("http://{ports}")).await.unwrap();
-    let has_all = async || {
-        for number in 0..count {
-            let mut get = tonic::Request::new(local_get(&format!("key-{number}")));
-            get.metadata_mut().insert("x-tombolo-no-forward", 1_u32.into());
-            if !kv.get(get).await.is_ok_and(|it| it.get_ref().versions.len() == 1) {
-                return false;
-            }
-        }
-        true
-    };
-    cluster.wait_in(US, "node 4 has all writes", has_all).await;
-    server.kill().await;
-    cluster.stop().await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_votes_again_after_the_leaders_first_answer_is_kept() {
     let cluster = start_with_spare(2, |_| {}).await;
@@ -311,79 +247,152 @@ async fn a_voter_whose_roster_and_data_were_not_flushed_keeps_its_replica() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_damaged_node_of_seven_restores_only_its_own_shards() {
-    // A founder keeps the end of the log of each shard that it drops, which looks like lost data.
-    let mut cluster = Cluster::start_in_zones(&[""; 7], 4, small_log).await;
-    let own = cluster.nodes[6].replicas();
-    assert!((2..4).contains(&own.len()), "{}", cluster.describe_placement(US));
-    for shard in cluster.data_shards() {
-        fill(&cluster, shard).await;
-    }
-    for &shard in &own {
-        fill_until_purged(&cluster, 6, shard).await;
-    }
-    cluster.nodes[6].stop().await;
-    let store = cluster.nodes[6].config.data_dir.join("data");
-    for file in fs::read_dir(store.join("db")).unwrap().map(|it| it.unwrap().path()) {
-        if file.extension().is_some_and(|it| it == "sst") {
-            let flipped = Vec::from_iter(fs::read(&file).unwrap().iter().map(|byte| !byte));
-            fs::write(file, flipped).unwrap();
+mod slow {
+    use super::*;
+
+    /// The signal arrives somewhere within a step, or soon after it.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_server_that_is_killed_during_drops_gets_the_whole_shard_back() {
+        let cluster = Cluster::start_in_zones(&[""; 3], 2, |_| {}).await;
+        cluster.pause_placement(US).await;
+        let (shard, dir, ports) =
+            (cluster.data_shards()[0], tempfile::tempdir().unwrap(), server_ports());
+        let mut arguments = Server::arguments(ports, None);
+        arguments.push(format!("--join={}", cluster.nodes[0].config.listen.raft));
+        arguments.push("--set=placement.ignore_local_replicas=false".to_owned());
+        arguments.extend(SMALL_FILES.map(str::to_owned));
+        let mut server = Server::start_with(dir.path().join("new"), ports, &arguments);
+        let placement = async |line: &str| {
+            let outcome = cluster.command(US, &format!("ctl placement {line}")).await;
+            assert!(outcome.is_success(), "{outcome:?}\n{}", cluster.describe_placement(US));
+        };
+        let receive = async |server: &Server| {
+            server.client().await;
+            let has_nothing = async || {
+                for node in &cluster.nodes {
+                    let nodes = node.placement().await.nodes;
+                    if !nodes
+                        .iter()
+                        .any(|it| it.node_id == 4 && it.responds && it.stale_replicas == 0)
+                    {
+                        return false;
+                    }
+                }
+                true
+            };
+            cluster.wait_in(US, "node 4 responds, and has nothing to drop", has_nothing).await;
+            placement(&format!("move {shard} --from 3 --to 4 --wait")).await;
+        };
+        let writing = Writing::start(&cluster.client(US).await);
+        for step in ["deleting its data", "deleting its log entries"] {
+            receive(&server).await;
+            // The restarted server has also logged the steps of the drop before.
+            let start = server.log().len();
+            placement(&format!("move {shard} --from 4 --to 3")).await;
+            in_time("the step begins", async {
+                while !server.log()[start..].contains(step) {
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                }
+            })
+            .await;
+            server.restart().await;
         }
+        let count = writing.stop().await;
+        receive(&server).await;
+
+        let mut kv = KvServiceClient::connect(format!("http://{ports}")).await.unwrap();
+        let has_all = async || {
+            for number in 0..count {
+                let mut get = tonic::Request::new(local_get(&format!("key-{number}")));
+                get.metadata_mut().insert("x-tombolo-no-forward", 1_u32.into());
+                if !kv.get(get).await.is_ok_and(|it| it.get_ref().versions.len() == 1) {
+                    return false;
+                }
+            }
+            true
+        };
+        cluster.wait_in(US, "node 4 has all writes", has_all).await;
+        server.kill().await;
+        cluster.stop().await;
     }
 
-    let suspend = |cluster: &Cluster, is_on| {
-        cluster.nodes[..6].iter().for_each(|it| it.running().consensus().suspend_snapshots(is_on));
-    };
-    suspend(&cluster, true);
-    cluster.nodes[6].start().await;
-    let (node, damaged) = (&cluster.nodes[6], store.join("damaged-1"));
-    let changes = node.running().shards().watch_replicas();
-    assert_eq!(node.replicas(), own);
-    assert!(damaged.exists() && !node.running().is_ready());
-    suspend(&cluster, false);
-    cluster
-        .wait_in(US, "all is restored", async || node.running().is_ready() && !damaged.exists())
-        .await;
-    for &shard in &own {
-        wait_for_copy(&cluster, 6, shard).await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn one_damaged_node_of_seven_restores_only_its_own_shards() {
+        // A founder keeps the end of the log of each shard that it drops, which looks like lost data.
+        let mut cluster = Cluster::start_in_zones(&[""; 7], 4, small_log).await;
+        let own = cluster.nodes[6].replicas();
+        assert!((2..4).contains(&own.len()), "{}", cluster.describe_placement(US));
+        for shard in cluster.data_shards() {
+            fill(&cluster, shard).await;
+        }
+        for &shard in &own {
+            fill_until_purged(&cluster, 6, shard).await;
+        }
+        cluster.nodes[6].stop().await;
+        let store = cluster.nodes[6].config.data_dir.join("data");
+        for file in fs::read_dir(store.join("db")).unwrap().map(|it| it.unwrap().path()) {
+            if file.extension().is_some_and(|it| it == "sst") {
+                let flipped = Vec::from_iter(fs::read(&file).unwrap().iter().map(|byte| !byte));
+                fs::write(file, flipped).unwrap();
+            }
+        }
+
+        let suspend = |cluster: &Cluster, is_on| {
+            cluster.nodes[..6]
+                .iter()
+                .for_each(|it| it.running().consensus().suspend_snapshots(is_on));
+        };
+        suspend(&cluster, true);
+        cluster.nodes[6].start().await;
+        let (node, damaged) = (&cluster.nodes[6], store.join("damaged-1"));
+        let changes = node.running().shards().watch_replicas();
+        assert_eq!(node.replicas(), own);
+        assert!(damaged.exists() && !node.running().is_ready());
+        suspend(&cluster, false);
+        cluster
+            .wait_in(US, "all is restored", async || node.running().is_ready() && !damaged.exists())
+            .await;
+        for &shard in &own {
+            wait_for_copy(&cluster, 6, shard).await;
+        }
+        for shard in cluster.data_shards() {
+            assert_served(&cluster, 6, shard).await;
+        }
+        assert_eq!(node.running().store().stored_shards(), own);
+        assert!(!changes.has_changed().unwrap(), "it has opened or closed a replica");
+        drop(changes);
+        cluster.stop().await;
     }
-    for shard in cluster.data_shards() {
-        assert_served(&cluster, 6, shard).await;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_nearly_full_disk_blocks_no_shard_and_receives_no_replica() {
+        let mut cluster = start_with_spare(5, no_balancing).await;
+        let (hosted, other) = (cluster.data_shards()[0], cluster.data_shards()[1]);
+        cluster.move_replica(hosted, 2, 3).await;
+        cluster.make_leader(0).await;
+        cluster.nodes[3].stop().await;
+        cluster.nodes[3].config.storage.reserve_bytes = u64::MAX;
+        cluster.nodes[3].start().await;
+        let is_withheld =
+            async || cluster.nodes[3].running().shards().catalog_shard().group().is_withheld();
+        cluster.wait_in(US, "the full node gets no entries", is_withheld).await;
+        fill(&cluster, hosted).await;
+        fill(&cluster, other).await;
+
+        let request =
+            pb::MoveReplicaRequest { shard: other.0.into(), from_node_id: 2, to_node_id: 4 };
+        let mut service = ClusterServiceClient::new(channel(&cluster.nodes[0]).await);
+        let refused = service.move_replica(request).await.unwrap_err();
+        assert!(refused.message().contains("room"), "{refused}");
+        cluster.move_replica(hosted, 3, 2).await;
+        fill(&cluster, hosted).await;
+
+        let last_move = || cluster.roster(US).last_move_to(cluster.nodes[3].id());
+        let before = last_move();
+        cluster.resume_placement(US).await;
+        cluster.nodes[0].wait_for_passes("allocator", 1).await;
+        assert_eq!(last_move(), before);
+        assert_eq!(cluster.nodes[3].replicas(), [cluster.catalog_shard()].into());
+        cluster.stop().await;
     }
-    assert_eq!(node.running().store().stored_shards(), own);
-    assert!(!changes.has_changed().unwrap(), "it has opened or closed a replica");
-    drop(changes);
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_nearly_full_disk_blocks_no_shard_and_receives_no_replica() {
-    let mut cluster = start_with_spare(5, no_balancing).await;
-    let (hosted, other) = (cluster.data_shards()[0], cluster.data_shards()[1]);
-    cluster.move_replica(hosted, 2, 3).await;
-    cluster.make_leader(0).await;
-    cluster.nodes[3].stop().await;
-    cluster.nodes[3].config.storage.reserve_bytes = u64::MAX;
-    cluster.nodes[3].start().await;
-    let is_withheld =
-        async || cluster.nodes[3].running().shards().catalog_shard().group().is_withheld();
-    cluster.wait_in(US, "the full node gets no entries", is_withheld).await;
-    fill(&cluster, hosted).await;
-    fill(&cluster, other).await;
-
-    let request = pb::MoveReplicaRequest { shard: other.0.into(), from_node_id: 2, to_node_id: 4 };
-    let mut service = ClusterServiceClient::new(channel(&cluster.nodes[0]).await);
-    let refused = service.move_replica(request).await.unwrap_err();
-    assert!(refused.message().contains("room"), "{refused}");
-    cluster.move_replica(hosted, 3, 2).await;
-    fill(&cluster, hosted).await;
-
-    let last_move = || cluster.roster(US).last_move_to(cluster.nodes[3].id());
-    let before = last_move();
-    cluster.resume_placement(US).await;
-    cluster.nodes[0].wait_for_passes("allocator", 1).await;
-    assert_eq!(last_move(), before);
-    assert_eq!(cluster.nodes[3].replicas(), [cluster.catalog_shard()].into());
-    cluster.stop().await;
 }

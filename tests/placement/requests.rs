@@ -156,107 +156,118 @@ async fn other_hosts_answer_for_a_stopped_one_and_shards_without_any_are_named()
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_nodes_that_forward_large_reads_to_each_other_share_their_small_pools() {
-    let (cluster, nodes) = start(1).await;
-    cluster.move_replica(cluster.data_shards()[0], 0, 1).await;
-    let keys: Vec<_> = (0..3).map(|id| key_in(&cluster, ShardId(id))).collect();
-    let value = |index: usize| vec![u8::try_from(index).unwrap(); 500 << 10];
-    for (index, key) in keys.iter().enumerate() {
-        nodes[0].clone().put(put_request(key.clone(), value(index))).await.unwrap();
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn two_nodes_that_forward_large_reads_to_each_other_share_their_small_pools() {
+        let (cluster, nodes) = start(1).await;
+        cluster.move_replica(cluster.data_shards()[0], 0, 1).await;
+        let keys: Vec<_> = (0..3).map(|id| key_in(&cluster, ShardId(id))).collect();
+        let value = |index: usize| vec![u8::try_from(index).unwrap(); 500 << 10];
+        for (index, key) in keys.iter().enumerate() {
+            nodes[0].clone().put(put_request(key.clone(), value(index))).await.unwrap();
+        }
+        join_all((0..24).map(async |number: usize| {
+            let (mut kv, index) = (nodes[number % 2].clone(), number % 3);
+            let all = kv.batch_get(batch(&keys)).await.unwrap().into_inner();
+            assert!(all.results.iter().map(|it| data(&it.versions).to_vec()).eq((0..3).map(value)));
+            assert!(
+                data(&kv.get(get(&keys[index])).await.unwrap().get_ref().versions) == value(index)
+            );
+        }))
+        .await;
+        for node in &cluster.nodes {
+            let is_free = async || metric(node, "tombolo_memory_used_bytes").await < 1.0;
+            wait_until("all memory is released", is_free).await;
+        }
+        cluster.stop().await;
     }
-    join_all((0..24).map(async |number: usize| {
-        let (mut kv, index) = (nodes[number % 2].clone(), number % 3);
-        let all = kv.batch_get(batch(&keys)).await.unwrap().into_inner();
-        assert!(all.results.iter().map(|it| data(&it.versions).to_vec()).eq((0..3).map(value)));
-        assert!(data(&kv.get(get(&keys[index])).await.unwrap().get_ref().versions) == value(index));
-    }))
-    .await;
-    for node in &cluster.nodes {
-        let is_free = async || metric(node, "tombolo_memory_used_bytes").await < 1.0;
-        wait_until("all memory is released", is_free).await;
-    }
-    cluster.stop().await;
-}
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_whose_replica_is_moving_away_leaves_reads_to_other_hosts() {
-    let mut cluster = Cluster::start_configured(&[("us", 2)], 2, |config| {
-        config.raft.balance = false;
-        config.placement.bytes_per_second = 1 << 10;
-    })
-    .await;
-    let (target, shard) = (cluster.join_without_replicas("us").await, cluster.data_shards()[0]);
-    cluster.make_leader_of(shard, 0).await;
-    let (mut kv, keys) =
-        (Kv::new(channel(&cluster.nodes[1]).await), cluster.keys_in(shard, "k", 8));
-    // The move takes hours.
-    for (seed, key) in (0..).zip(&keys) {
-        kv.put(put_request(key.clone(), random_bytes(seed, 1 << 20))).await.unwrap();
-    }
-    let forwarded = || metric(&cluster.nodes[0], "tombolo_rpc_requests_total{method=\"Get\"");
-    kv.get(get(&keys[0])).await.unwrap();
-    assert!(forwarded().await < 1.0);
-
-    cluster.begin_move(shard, 1, target).await;
-    let Control { shards, placement, .. } = cluster.nodes[1].running().control();
-    let knows =
-        async || shards.roster().next(shard).is_some() && placement.responds(cluster.nodes[0].id());
-    cluster.wait_in("us", "the follower knows of the move", knows).await;
-    kv.get(get(&keys[0])).await.unwrap();
-    assert!(1.0 <= forwarded().await);
-    assert!(shards.serving(shard).is_some());
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_keeps_waiting_for_another_region_after_its_shard_has_moved() {
-    let mut cluster =
-        Cluster::start_configured(&US_AND_EU, 2, |it| it.limits.default_deadline = TIMEOUT).await;
-    let (target, shard) = (cluster.join_without_replicas("us").await, cluster.data_shards()[0]);
-    let (us, eu, key) =
-        (cluster.client("us").await, cluster.client("eu").await, key_in(&cluster, shard));
-    eu.admin().pause_link("us").await.unwrap();
-    wait_until_paused(&eu).await;
-    let mut kv = Kv::new(channel(&cluster.nodes[0]).await);
-    let put = kv.put(pb::PutRequest { ack_regions: 1, ..put_request(key.clone(), "v") });
-    let meanwhile = async {
-        let keys = us.namespace("default");
-        let is_written = async || keys.get(key.clone()).await.unwrap().value().is_some();
-        wait_until("the write is committed", is_written).await;
-        cluster.move_replica(shard, 0, target).await;
-        eu.admin().resume_link("us").await.unwrap();
-    };
-    join(put, meanwhile).await.0.unwrap();
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_host_that_is_too_busy_for_probes_gets_more_time_for_further_attempts() {
-    let mut cluster =
-        Cluster::start_configured(&US_AND_EU, 2, |it| it.limits.default_deadline = 5 * TIMEOUT)
-            .await;
-    let (caller, shard) = (cluster.join_without_replicas("us").await, cluster.data_shards()[0]);
-    let (host, caller, eu) =
-        (&cluster.nodes[0], &cluster.nodes[caller], cluster.client("eu").await);
-    // The put waits in the host until the link resumes.
-    eu.admin().pause_link("us").await.unwrap();
-    wait_until_paused(&eu).await;
-    let request_id = Some(new_request_id());
-    let put =
-        pb::PutRequest { ack_regions: 1, request_id, ..put_request(key_in(&cluster, shard), "v") };
-    let (mut kv, begun) = (Kv::new(channel(caller).await), Instant::now());
-    let meanwhile = async {
-        wait_within(4 * TIMEOUT, "six attempts were given up", async || {
-            caller.running().control().placement.record_silence(host.id());
-            6.0 <= metric(host, "tombolo_rpc_requests_total{method=\"Put\",code=\"CANCELLED\"")
-                .await
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_follower_whose_replica_is_moving_away_leaves_reads_to_other_hosts() {
+        let mut cluster = Cluster::start_configured(&[("us", 2)], 2, |config| {
+            config.raft.balance = false;
+            config.placement.bytes_per_second = 1 << 10;
         })
         .await;
-        // At a fixed interval, they would take about 3 s.
-        assert!(Duration::from_secs(5) <= begun.elapsed(), "{:?}", begun.elapsed());
-        eu.admin().resume_link("us").await.unwrap();
-    };
-    join(kv.put(put), meanwhile).await.0.unwrap();
-    cluster.stop().await;
+        let (target, shard) = (cluster.join_without_replicas("us").await, cluster.data_shards()[0]);
+        cluster.make_leader_of(shard, 0).await;
+        let (mut kv, keys) =
+            (Kv::new(channel(&cluster.nodes[1]).await), cluster.keys_in(shard, "k", 8));
+        // The move takes hours.
+        for (seed, key) in (0..).zip(&keys) {
+            kv.put(put_request(key.clone(), random_bytes(seed, 1 << 20))).await.unwrap();
+        }
+        let forwarded = || metric(&cluster.nodes[0], "tombolo_rpc_requests_total{method=\"Get\"");
+        kv.get(get(&keys[0])).await.unwrap();
+        assert!(forwarded().await < 1.0);
+
+        cluster.begin_move(shard, 1, target).await;
+        let Control { shards, placement, .. } = cluster.nodes[1].running().control();
+        let knows = async || {
+            shards.roster().next(shard).is_some() && placement.responds(cluster.nodes[0].id())
+        };
+        cluster.wait_in("us", "the follower knows of the move", knows).await;
+        kv.get(get(&keys[0])).await.unwrap();
+        assert!(1.0 <= forwarded().await);
+        assert!(shards.serving(shard).is_some());
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_write_keeps_waiting_for_another_region_after_its_shard_has_moved() {
+        let mut cluster =
+            Cluster::start_configured(&US_AND_EU, 2, |it| it.limits.default_deadline = TIMEOUT)
+                .await;
+        let (target, shard) = (cluster.join_without_replicas("us").await, cluster.data_shards()[0]);
+        let (us, eu, key) =
+            (cluster.client("us").await, cluster.client("eu").await, key_in(&cluster, shard));
+        eu.admin().pause_link("us").await.unwrap();
+        wait_until_paused(&eu).await;
+        let mut kv = Kv::new(channel(&cluster.nodes[0]).await);
+        let put = kv.put(pb::PutRequest { ack_regions: 1, ..put_request(key.clone(), "v") });
+        let meanwhile = async {
+            let keys = us.namespace("default");
+            let is_written = async || keys.get(key.clone()).await.unwrap().value().is_some();
+            wait_until("the write is committed", is_written).await;
+            cluster.move_replica(shard, 0, target).await;
+            eu.admin().resume_link("us").await.unwrap();
+        };
+        join(put, meanwhile).await.0.unwrap();
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_host_that_is_too_busy_for_probes_gets_more_time_for_further_attempts() {
+        let mut cluster =
+            Cluster::start_configured(&US_AND_EU, 2, |it| it.limits.default_deadline = 5 * TIMEOUT)
+                .await;
+        let (caller, shard) = (cluster.join_without_replicas("us").await, cluster.data_shards()[0]);
+        let (host, caller, eu) =
+            (&cluster.nodes[0], &cluster.nodes[caller], cluster.client("eu").await);
+        // The put waits in the host until the link resumes.
+        eu.admin().pause_link("us").await.unwrap();
+        wait_until_paused(&eu).await;
+        let request_id = Some(new_request_id());
+        let put = pb::PutRequest {
+            ack_regions: 1,
+            request_id,
+            ..put_request(key_in(&cluster, shard), "v")
+        };
+        let (mut kv, begun) = (Kv::new(channel(caller).await), Instant::now());
+        let meanwhile = async {
+            wait_within(4 * TIMEOUT, "six attempts were given up", async || {
+                caller.running().control().placement.record_silence(host.id());
+                6.0 <= metric(host, "tombolo_rpc_requests_total{method=\"Put\",code=\"CANCELLED\"")
+                    .await
+            })
+            .await;
+            // At a fixed interval, they would take about 3 s.
+            assert!(Duration::from_secs(5) <= begun.elapsed(), "{:?}", begun.elapsed());
+            eu.admin().resume_link("us").await.unwrap();
+        };
+        join(kv.put(put), meanwhile).await.0.unwrap();
+        cluster.stop().await;
+    }
 }

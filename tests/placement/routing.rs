@@ -66,21 +66,25 @@ async fn no_node_forwards_a_request_of_the_client() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_gets_a_lock_whose_leader_has_dropped_the_shard_meanwhile() {
-    let mut cluster = Cluster::start_in_zones(&[""; 3], 2, |it| it.raft.balance = false).await;
-    let (spare, shard) = (cluster.join_without_replicas("us").await, cluster.data_shards()[0]);
-    cluster.make_leader_of(shard, 0).await;
-    let space = cluster.nodes[spare].client().await.namespace("default");
-    // The hash tag decides, whatever the lock adds to its name.
-    let name = format!("{{{}}}", cluster.keys_in(shard, "k", 1)[0]);
-    let first = space.lock(name.clone()).await.unwrap();
-    let waiter = tokio::spawn(space.lock(name).into_future());
+mod slow {
+    use super::*;
 
-    cluster.move_replica(shard, 0, spare).await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_waiter_gets_a_lock_whose_leader_has_dropped_the_shard_meanwhile() {
+        let mut cluster = Cluster::start_in_zones(&[""; 3], 2, |it| it.raft.balance = false).await;
+        let (spare, shard) = (cluster.join_without_replicas("us").await, cluster.data_shards()[0]);
+        cluster.make_leader_of(shard, 0).await;
+        let space = cluster.nodes[spare].client().await.namespace("default");
+        // The hash tag decides, whatever the lock adds to its name.
+        let name = format!("{{{}}}", cluster.keys_in(shard, "k", 1)[0]);
+        let first = space.lock(name.clone()).await.unwrap();
+        let waiter = tokio::spawn(space.lock(name).into_future());
 
-    assert!(!waiter.is_finished());
-    first.release().await.unwrap();
-    in_time("the waiter has the lock", waiter).await.unwrap().unwrap().release().await.unwrap();
-    cluster.stop().await;
+        cluster.move_replica(shard, 0, spare).await;
+
+        assert!(!waiter.is_finished());
+        first.release().await.unwrap();
+        in_time("the waiter has the lock", waiter).await.unwrap().unwrap().release().await.unwrap();
+        cluster.stop().await;
+    }
 }

@@ -105,107 +105,6 @@ impl Watcher {
     }
 }
 
-/// For each of the watchers, the shard is first local and then remote, or the other way around.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_of_documents_have_every_write_once_while_their_shard_moves() {
-    let (cluster, shard) = start(|_| {}).await;
-    let client = cluster.client("us").await;
-    client.admin().create_namespace("documents", pb::Rule::Json).await.unwrap();
-    let (space, mut keys) = (client.namespace("documents"), cluster.keys_in(shard, "k", 50));
-    keys.sort();
-    put_all(&space, &keys, &json!({"n": 0, "text": "t".repeat(40_000)}).to_string()).await;
-    // The first of all keys, so the watchers get its changes during their snapshots.
-    let counter = &cluster.keys_in(shard, "a", 1)[0];
-    space.put(counter.clone(), r#"{"n":0}"#).await.unwrap();
-    let mut watchers =
-        join_all([0, SPARE].map(|it| Watcher::open(&cluster.nodes[it], "documents"))).await;
-    for watcher in &mut watchers {
-        watcher.read_until("the snapshot has begun", |it| !it.copy.is_empty()).await;
-    }
-
-    let mut written = 0;
-    for (from, to, is_read_meanwhile) in [(0, SPARE, false), (SPARE, 0, true)] {
-        let has_moved = std::cell::Cell::new(false);
-        let moving = async {
-            cluster.move_replica(shard, from, to).await;
-            has_moved.set(true);
-        };
-        let writing = async {
-            let mut is_last = false;
-            while !is_last {
-                (is_last, written) = (has_moved.get(), written + 1);
-                space.patch(counter.clone(), json!({"n": written}).to_string()).await.unwrap();
-                for watcher in watchers.iter_mut().filter(|_| is_read_meanwhile || is_last) {
-                    let has_all = |it: &Watcher| it.is_live && written <= it.changes.len();
-                    watcher.read_until("the write arrives", has_all).await;
-                }
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        tokio::join!(Box::pin(moving), Box::pin(writing));
-    }
-
-    let stored = space.scan().collect().await.unwrap();
-    let stored: BTreeMap<_, _> =
-        stored.iter().map(|it| (it.key.clone(), it.versions[0].value.clone())).collect();
-    assert_eq!(stored.len(), keys.len() + 1);
-    let parsed = |change: &pb::Change| {
-        serde_json::from_slice::<Value>(&data_of(change.version.as_ref().unwrap())).unwrap()
-    };
-    for Watcher { copy, changes, .. } in watchers {
-        assert!(copy == stored, "{:?}", copy.keys());
-        let fields: Vec<_> = changes.iter().map(|it| parsed(&it.fields[0])).collect();
-        assert_eq!(fields, (1..=written).map(Value::from).collect::<Vec<_>>());
-        assert!(changes.iter().map(|it| parsed(it)["n"].as_u64().unwrap()).is_sorted());
-    }
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_advances_although_its_watcher_never_catches_up_with_the_changes() {
-    let (cluster, shard) = start(|config| config.watch.history_bytes = 1 << 30).await;
-    let space = cluster.client("us").await.namespace("default");
-    let (busy, value) = (cluster.keys_in(shard, "a", 1), "v".repeat(70_000));
-    put_all(&space, &busy, &value).await;
-    put_all(&space, &cluster.keys_in(shard, "k", 10), &value).await;
-    let mut watcher = Watcher::open(&cluster.nodes[SPARE], "default").await;
-    watcher.read_until("the snapshot has begun", |it| !it.copy.is_empty()).await;
-
-    // Each write is a batch. The watcher stays further behind than the buffers reach.
-    for written in 1..=300 {
-        put_all(&space, &busy, &value).await;
-        watcher.read_until("a change arrives", |it| written <= it.changes.len() + 12).await;
-        if watcher.is_live {
-            break;
-        }
-    }
-
-    assert_eq!((watcher.is_live, watcher.copy.len()), (true, 11));
-    drop(watcher);
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_outlasts_a_restart_of_each_host() {
-    let (mut cluster, shard) = start(|_| {}).await;
-    let (space, key) =
-        (cluster.client("us").await.namespace("default"), cluster.keys_in(shard, "k", 1));
-    put_all(&space, &key, "0").await;
-    let mut watcher = Watcher::open(&cluster.nodes[SPARE], "default").await;
-    watcher.read_until("the snapshot is complete", |it| it.is_live).await;
-
-    for host in 0..3 {
-        cluster.nodes[host].stop().await;
-        put_all(&space, &key, &(host + 1).to_string()).await;
-        watcher.read_until("the write arrives", |it| host < it.changes.len()).await;
-        let replaced = watcher.changes[host].previous[0].version.as_ref().unwrap();
-        assert_eq!(data_of(replaced), host.to_string());
-        cluster.nodes[host].start().await;
-        cluster.wait_ready().await;
-    }
-    cluster.stop().await;
-}
-
 fn scan_request() -> pb::ScanRequest {
     pb::ScanRequest { namespace: "default".into(), ..Default::default() }
 }
@@ -271,61 +170,6 @@ async fn a_scan_of_a_dropped_replica_fails_and_continues_without_a_gap() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_values_of_another_node_wait_for_memory_and_release_it() {
-    let (cluster, shard) = start(|config| config.limits.reply_memory_bytes = MIB).await;
-    let (space, node) = (cluster.client("us").await.namespace("default"), &cluster.nodes[SPARE]);
-    put_all(&space, &cluster.keys_in(shard, "k", 4), &"v".repeat(MIB)).await;
-
-    let watch = async |_| {
-        let mut watcher = Watcher::open(node, "default").await;
-        watcher.read_until("the snapshot is complete", |it| it.is_live).await;
-        watcher.copy.values().map(Bytes::len).sum::<usize>()
-    };
-    let (watched, scanned) =
-        tokio::join!(join_all((0..4).map(watch)), scan(node, Request::new(scan_request())));
-
-    assert_eq!((watched, scanned.unwrap().len()), (vec![4 * MIB; 4], 4));
-    assert!(0.0 < metric(node, "tombolo_memory_shortages_total").await);
-    for node in &cluster.nodes {
-        let used = || metric(node, "tombolo_memory_used_bytes");
-        wait_until("all memory is released", async || used().await < 1.0).await;
-    }
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_a_shard_stays_ready_and_names_it_when_its_majority_is_lost() {
-    let configure = |config: &mut Config| config.placement.replicas = Some(3);
-    let mut cluster = Cluster::start_in_zones(&[""; 5], 2, configure).await;
-    let shard = cluster.data_shards()[0];
-    let (hosts, space) =
-        (cluster.hosts("us", shard), cluster.client("us").await.namespace("default"));
-    let other = (0..5).find(|it| !hosts.contains(it)).unwrap();
-    put_all(&space, &cluster.keys_in(shard, "k", 1), "v").await;
-    cluster.make_leader_of(shard, hosts[2]).await;
-    let mut watcher = Watcher::open(&cluster.nodes[other], "default").await;
-
-    for &host in &hosts[..2] {
-        cluster.nodes[host].stop().await;
-    }
-
-    let (node, end) = (&cluster.nodes[other], first_error(&mut watcher.stream).await);
-    assert_eq!(reason(&end), "NO_LEADER", "{end:?}");
-    let names_shard = |status: &Status| status.message().contains(&format!("shard {shard}"));
-    assert!(names_shard(&end), "{end:?}");
-    let mut request = Request::new(scan_request());
-    request.set_timeout(Duration::from_secs(3));
-    let status = scan(node, request).await.unwrap_err();
-    assert!(names_shard(&status), "{status:?}");
-    let level = Some(pb::read_consistency::Level::Local(Default::default()));
-    let local =
-        pb::ScanRequest { consistency: Some(pb::ReadConsistency { level }), ..scan_request() };
-    assert_eq!(scan(node, Request::new(local)).await.unwrap().len(), 1);
-    assert!(node.running().is_ready(), "{}", cluster.describe_placement("us"));
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_within_a_tag_need_neither_other_shards_nor_the_catalog() {
     let (mut cluster, shard) = start(|_| {}).await;
     cluster.wait_for_newest_level().await;
@@ -360,4 +204,165 @@ async fn reads_within_a_tag_need_neither_other_shards_nor_the_catalog() {
     assert_eq!(space.delete_prefix(&prefix).await.unwrap().deleted, 2);
     assert!(matches!(next().await, WatchEvent::Change(it) if it.version.is_none()));
     cluster.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    /// For each of the watchers, the shard is first local and then remote, or the other way around.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn watches_of_documents_have_every_write_once_while_their_shard_moves() {
+        let (cluster, shard) = start(|_| {}).await;
+        let client = cluster.client("us").await;
+        client.admin().create_namespace("documents", pb::Rule::Json).await.unwrap();
+        let (space, mut keys) = (client.namespace("documents"), cluster.keys_in(shard, "k", 50));
+        keys.sort();
+        put_all(&space, &keys, &json!({"n": 0, "text": "t".repeat(40_000)}).to_string()).await;
+        // The first of all keys, so the watchers get its changes during their snapshots.
+        let counter = &cluster.keys_in(shard, "a", 1)[0];
+        space.put(counter.clone(), r#"{"n":0}"#).await.unwrap();
+        let mut watchers =
+            join_all([0, SPARE].map(|it| Watcher::open(&cluster.nodes[it], "documents"))).await;
+        for watcher in &mut watchers {
+            watcher.read_until("the snapshot has begun", |it| !it.copy.is_empty()).await;
+        }
+
+        let mut written = 0;
+        for (from, to, is_read_meanwhile) in [(0, SPARE, false), (SPARE, 0, true)] {
+            let has_moved = std::cell::Cell::new(false);
+            let moving = async {
+                cluster.move_replica(shard, from, to).await;
+                has_moved.set(true);
+            };
+            let writing = async {
+                let mut is_last = false;
+                while !is_last {
+                    (is_last, written) = (has_moved.get(), written + 1);
+                    space.patch(counter.clone(), json!({"n": written}).to_string()).await.unwrap();
+                    for watcher in watchers.iter_mut().filter(|_| is_read_meanwhile || is_last) {
+                        let has_all = |it: &Watcher| it.is_live && written <= it.changes.len();
+                        watcher.read_until("the write arrives", has_all).await;
+                    }
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                }
+            };
+            tokio::join!(Box::pin(moving), Box::pin(writing));
+        }
+
+        let stored = space.scan().collect().await.unwrap();
+        let stored: BTreeMap<_, _> =
+            stored.iter().map(|it| (it.key.clone(), it.versions[0].value.clone())).collect();
+        assert_eq!(stored.len(), keys.len() + 1);
+        let parsed = |change: &pb::Change| {
+            serde_json::from_slice::<Value>(&data_of(change.version.as_ref().unwrap())).unwrap()
+        };
+        for Watcher { copy, changes, .. } in watchers {
+            assert!(copy == stored, "{:?}", copy.keys());
+            let fields: Vec<_> = changes.iter().map(|it| parsed(&it.fields[0])).collect();
+            assert_eq!(fields, (1..=written).map(Value::from).collect::<Vec<_>>());
+            assert!(changes.iter().map(|it| parsed(it)["n"].as_u64().unwrap()).is_sorted());
+        }
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_snapshot_advances_although_its_watcher_never_catches_up_with_the_changes() {
+        let (cluster, shard) = start(|config| config.watch.history_bytes = 1 << 30).await;
+        let space = cluster.client("us").await.namespace("default");
+        let (busy, value) = (cluster.keys_in(shard, "a", 1), "v".repeat(70_000));
+        put_all(&space, &busy, &value).await;
+        put_all(&space, &cluster.keys_in(shard, "k", 10), &value).await;
+        let mut watcher = Watcher::open(&cluster.nodes[SPARE], "default").await;
+        watcher.read_until("the snapshot has begun", |it| !it.copy.is_empty()).await;
+
+        // Each write is a batch. The watcher stays further behind than the buffers reach.
+        for written in 1..=300 {
+            put_all(&space, &busy, &value).await;
+            watcher.read_until("a change arrives", |it| written <= it.changes.len() + 12).await;
+            if watcher.is_live {
+                break;
+            }
+        }
+
+        assert_eq!((watcher.is_live, watcher.copy.len()), (true, 11));
+        drop(watcher);
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_watch_outlasts_a_restart_of_each_host() {
+        let (mut cluster, shard) = start(|_| {}).await;
+        let (space, key) =
+            (cluster.client("us").await.namespace("default"), cluster.keys_in(shard, "k", 1));
+        put_all(&space, &key, "0").await;
+        let mut watcher = Watcher::open(&cluster.nodes[SPARE], "default").await;
+        watcher.read_until("the snapshot is complete", |it| it.is_live).await;
+
+        for host in 0..3 {
+            cluster.nodes[host].stop().await;
+            put_all(&space, &key, &(host + 1).to_string()).await;
+            watcher.read_until("the write arrives", |it| host < it.changes.len()).await;
+            let replaced = watcher.changes[host].previous[0].version.as_ref().unwrap();
+            assert_eq!(data_of(replaced), host.to_string());
+            cluster.nodes[host].start().await;
+            cluster.wait_ready().await;
+        }
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn large_values_of_another_node_wait_for_memory_and_release_it() {
+        let (cluster, shard) = start(|config| config.limits.reply_memory_bytes = MIB).await;
+        let (space, node) =
+            (cluster.client("us").await.namespace("default"), &cluster.nodes[SPARE]);
+        put_all(&space, &cluster.keys_in(shard, "k", 4), &"v".repeat(MIB)).await;
+
+        let watch = async |_| {
+            let mut watcher = Watcher::open(node, "default").await;
+            watcher.read_until("the snapshot is complete", |it| it.is_live).await;
+            watcher.copy.values().map(Bytes::len).sum::<usize>()
+        };
+        let (watched, scanned) =
+            tokio::join!(join_all((0..4).map(watch)), scan(node, Request::new(scan_request())));
+
+        assert_eq!((watched, scanned.unwrap().len()), (vec![4 * MIB; 4], 4));
+        assert!(0.0 < metric(node, "tombolo_memory_shortages_total").await);
+        for node in &cluster.nodes {
+            let used = || metric(node, "tombolo_memory_used_bytes");
+            wait_until("all memory is released", async || used().await < 1.0).await;
+        }
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_node_without_a_shard_stays_ready_and_names_it_when_its_majority_is_lost() {
+        let configure = |config: &mut Config| config.placement.replicas = Some(3);
+        let mut cluster = Cluster::start_in_zones(&[""; 5], 2, configure).await;
+        let shard = cluster.data_shards()[0];
+        let (hosts, space) =
+            (cluster.hosts("us", shard), cluster.client("us").await.namespace("default"));
+        let other = (0..5).find(|it| !hosts.contains(it)).unwrap();
+        put_all(&space, &cluster.keys_in(shard, "k", 1), "v").await;
+        cluster.make_leader_of(shard, hosts[2]).await;
+        let mut watcher = Watcher::open(&cluster.nodes[other], "default").await;
+
+        for &host in &hosts[..2] {
+            cluster.nodes[host].stop().await;
+        }
+
+        let (node, end) = (&cluster.nodes[other], first_error(&mut watcher.stream).await);
+        assert_eq!(reason(&end), "NO_LEADER", "{end:?}");
+        let names_shard = |status: &Status| status.message().contains(&format!("shard {shard}"));
+        assert!(names_shard(&end), "{end:?}");
+        let mut request = Request::new(scan_request());
+        request.set_timeout(Duration::from_secs(3));
+        let status = scan(node, request).await.unwrap_err();
+        assert!(names_shard(&status), "{status:?}");
+        let level = Some(pb::read_consistency::Level::Local(Default::default()));
+        let local =
+            pb::ScanRequest { consistency: Some(pb::ReadConsistency { level }), ..scan_request() };
+        assert_eq!(scan(node, Request::new(local)).await.unwrap().len(), 1);
+        assert!(node.running().is_ready(), "{}", cluster.describe_placement("us"));
+        cluster.stop().await;
+    }
 }

@@ -292,26 +292,6 @@ async fn a_deletion_has_a_proof_that_waits_for_every_region_and_outlasts_the_reu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_catalog_keeps_the_last_32_complete_proofs() {
-    let world = World::start_with(&[("us", 1)], |_| {}).await;
-    world.cluster.wait_for_newest_level().await;
-    let admin = world.client("us").admin();
-    for numbers in [0..33, 33..34] {
-        let names: Vec<_> = numbers.map(|number| format!("n{number}")).collect();
-        for name in &names {
-            admin.create_namespace(name, pb::Rule::Lww).await.unwrap();
-            admin.delete_namespace(name, None).await.unwrap();
-        }
-        for name in &names {
-            world.wait_finished(name).await;
-        }
-    }
-    assert_eq!(world.status("us", "n0").await.unwrap_err().code(), tonic::Code::NotFound);
-    assert!(world.status("us", "n1").await.unwrap().finished);
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_sums_in_results_of_requests_are_erased_and_those_of_other_namespaces_stay() {
     let mut world = World::start_with(&[("us", 3)], |_| {}).await;
     world.cluster.wait_for_newest_level().await;
@@ -333,4 +313,28 @@ async fn the_sums_in_results_of_requests_are_erased_and_those_of_other_namespace
     // With a stored result, this id would be refused.
     us.namespace("likes").add("k", 1).request_id(requests[0]).await.unwrap();
     world.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_catalog_keeps_the_last_32_complete_proofs() {
+        let world = World::start_with(&[("us", 1)], |_| {}).await;
+        world.cluster.wait_for_newest_level().await;
+        let admin = world.client("us").admin();
+        for numbers in [0..33, 33..34] {
+            let names: Vec<_> = numbers.map(|number| format!("n{number}")).collect();
+            for name in &names {
+                admin.create_namespace(name, pb::Rule::Lww).await.unwrap();
+                admin.delete_namespace(name, None).await.unwrap();
+            }
+            for name in &names {
+                world.wait_finished(name).await;
+            }
+        }
+        assert_eq!(world.status("us", "n0").await.unwrap_err().code(), tonic::Code::NotFound);
+        assert!(world.status("us", "n1").await.unwrap().finished);
+        world.stop().await;
+    }
 }

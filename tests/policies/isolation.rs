@@ -119,23 +119,6 @@ async fn a_cut_stops_both_of_two_holders_until_one_is_fenced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_leaders_confirm_and_are_confirmed() {
-    let mut world = World::start_with(&[("us", 1), ("eu", 3)], |_| {}).await;
-    world.create(NAME, pb::Rule::Lww, read_only(&["us", "eu"])).await;
-    wait_for(&world, "eu", Ok(())).await;
-    let shards = world.client("eu").admin().list_shards().await.unwrap();
-    let leader = usize::try_from(shards[0].leader_node_id).unwrap();
-    // The node of us is the first one.
-    world.cluster.nodes[leader].stop().await;
-    // The leases of the old leaders end.
-    tokio::time::sleep(ISOLATION_AFTER).await;
-    for region in ["us", "eu"] {
-        wait_for(&world, region, Ok(())).await;
-    }
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forced_home_writes_alone_until_the_former_one_has_returned() {
     let world = World::start_with(&US_AND_EU, |_| {}).await;
     world.create(NAME, pb::Rule::Lww, homed(&["us", "eu"], pb::FailoverMode::Manual)).await;
@@ -194,65 +177,90 @@ async fn the_home_stops_before_another_opens_with_all_acknowledged_writes() {
     world.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn automatic_failover_is_switched_on_and_off_and_allows_planned_moves() {
-    let world = World::start().await;
-    world.create(NAME, pb::Rule::Lww, with_home(held_by(&ALL), "us")).await;
-    world.apply(NAME, homed(&ALL, pb::FailoverMode::Auto)).await;
-    assert_eq!(put(&world, "us", "k0", 0).await, Ok(()), "it waits for its first lease");
-    world.apply(NAME, with_home(homed(&ALL, pb::FailoverMode::Auto), "ap")).await;
-    assert_eq!(put(&world, "ap", "k0", 0).await, Ok(()), "it waits for a lease in the new epoch");
+mod slow {
+    use super::*;
 
-    world.apply(NAME, with_home(homed(&ALL, pb::FailoverMode::Manual), "ap")).await;
-    world.cut_off("ap");
-    wait_for(&world, "ap", Err("REGION_ISOLATED")).await;
-    let level = Some(pb::read_consistency::Level::Global(pb::Global::default()));
-    let (namespace, consistency) = (NAME.to_owned(), Some(pb::ReadConsistency { level }));
-    let get = pb::GetRequest { namespace, key: "k0".into(), consistency, ..Default::default() };
-    let refused = KvServiceClient::new(world.channel("ap").await).get(get).await.unwrap_err();
-    assert_eq!(reason(&refused), "REGION_ISOLATED");
-    // The promises of the others to the home end.
-    tokio::time::sleep(ISOLATION_AFTER).await;
-    assert_eq!(home_in(&world, "us").await, "ap");
-    world.stop().await;
-}
-
-/// Cutting off another holder moves nothing, and neither does a cut between it and the home.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_home_that_a_majority_hears_stays() {
-    let world = World::start().await;
-    world.create(NAME, pb::Rule::Lww, homed(&ALL, pb::FailoverMode::Auto)).await;
-    wait_until_known(&world, &ALL).await;
-    let cuts: [&dyn Fn(); 2] = [&|| world.cut_off("eu"), &|| world.cut("us", "eu")];
-    for cut in cuts {
-        cut();
-        // Every lease and promise from before the cut ends.
-        tokio::time::sleep(ISOLATION_AFTER * 3).await;
-        wait_for(&world, "us", Ok(())).await;
-        world.heal();
-    }
-    wait_until("all have the write", async || put(&world, "us", "last", 2).await.is_ok()).await;
-    for region in ALL {
-        assert_eq!(home_in(&world, region).await, "us");
-    }
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_third_region_takes_over_if_the_new_home_is_lost_before_it_opens() {
-    let names = ["us", "eu", "ap", "sa", "af"];
-    let world = World::start_with(&names.map(|name| (name, 1)), |_| {}).await;
-    world.create(NAME, pb::Rule::Lww, homed(&names, pb::FailoverMode::Auto)).await;
-    wait_until_known(&world, &names).await;
-    world.cut_off("us");
-    wait_until("eu takes over", async || home_in(&world, "ap").await == "eu").await;
-    world.cut_off("eu");
-    wait_for(&world, "ap", Ok(())).await;
-    let refusals = ["us", "eu", "sa", "af"].map(async |region| {
-        for key in keys() {
-            assert!(put(&world, region, &key, 0).await.is_err(), "{region} is open, too");
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn new_leaders_confirm_and_are_confirmed() {
+        let mut world = World::start_with(&[("us", 1), ("eu", 3)], |_| {}).await;
+        world.create(NAME, pb::Rule::Lww, read_only(&["us", "eu"])).await;
+        wait_for(&world, "eu", Ok(())).await;
+        let shards = world.client("eu").admin().list_shards().await.unwrap();
+        let leader = usize::try_from(shards[0].leader_node_id).unwrap();
+        // The node of us is the first one.
+        world.cluster.nodes[leader].stop().await;
+        // The leases of the old leaders end.
+        tokio::time::sleep(ISOLATION_AFTER).await;
+        for region in ["us", "eu"] {
+            wait_for(&world, region, Ok(())).await;
         }
-    });
-    futures::future::join_all(refusals).await;
-    world.stop().await;
+        world.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn automatic_failover_is_switched_on_and_off_and_allows_planned_moves() {
+        let world = World::start().await;
+        world.create(NAME, pb::Rule::Lww, with_home(held_by(&ALL), "us")).await;
+        world.apply(NAME, homed(&ALL, pb::FailoverMode::Auto)).await;
+        assert_eq!(put(&world, "us", "k0", 0).await, Ok(()), "it waits for its first lease");
+        world.apply(NAME, with_home(homed(&ALL, pb::FailoverMode::Auto), "ap")).await;
+        assert_eq!(
+            put(&world, "ap", "k0", 0).await,
+            Ok(()),
+            "it waits for a lease in the new epoch"
+        );
+
+        world.apply(NAME, with_home(homed(&ALL, pb::FailoverMode::Manual), "ap")).await;
+        world.cut_off("ap");
+        wait_for(&world, "ap", Err("REGION_ISOLATED")).await;
+        let level = Some(pb::read_consistency::Level::Global(pb::Global::default()));
+        let (namespace, consistency) = (NAME.to_owned(), Some(pb::ReadConsistency { level }));
+        let get = pb::GetRequest { namespace, key: "k0".into(), consistency, ..Default::default() };
+        let refused = KvServiceClient::new(world.channel("ap").await).get(get).await.unwrap_err();
+        assert_eq!(reason(&refused), "REGION_ISOLATED");
+        // The promises of the others to the home end.
+        tokio::time::sleep(ISOLATION_AFTER).await;
+        assert_eq!(home_in(&world, "us").await, "ap");
+        world.stop().await;
+    }
+
+    /// Cutting off another holder moves nothing, and neither does a cut between it and the home.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_home_that_a_majority_hears_stays() {
+        let world = World::start().await;
+        world.create(NAME, pb::Rule::Lww, homed(&ALL, pb::FailoverMode::Auto)).await;
+        wait_until_known(&world, &ALL).await;
+        let cuts: [&dyn Fn(); 2] = [&|| world.cut_off("eu"), &|| world.cut("us", "eu")];
+        for cut in cuts {
+            cut();
+            // Every lease and promise from before the cut ends.
+            tokio::time::sleep(ISOLATION_AFTER * 3).await;
+            wait_for(&world, "us", Ok(())).await;
+            world.heal();
+        }
+        wait_until("all have the write", async || put(&world, "us", "last", 2).await.is_ok()).await;
+        for region in ALL {
+            assert_eq!(home_in(&world, region).await, "us");
+        }
+        world.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_third_region_takes_over_if_the_new_home_is_lost_before_it_opens() {
+        let names = ["us", "eu", "ap", "sa", "af"];
+        let world = World::start_with(&names.map(|name| (name, 1)), |_| {}).await;
+        world.create(NAME, pb::Rule::Lww, homed(&names, pb::FailoverMode::Auto)).await;
+        wait_until_known(&world, &names).await;
+        world.cut_off("us");
+        wait_until("eu takes over", async || home_in(&world, "ap").await == "eu").await;
+        world.cut_off("eu");
+        wait_for(&world, "ap", Ok(())).await;
+        let refusals = ["us", "eu", "sa", "af"].map(async |region| {
+            for key in keys() {
+                assert!(put(&world, region, &key, 0).await.is_err(), "{region} is open, too");
+            }
+        });
+        futures::future::join_all(refusals).await;
+        world.stop().await;
+    }
 }

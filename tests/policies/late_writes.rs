@@ -69,45 +69,6 @@ async fn listed(world: &World, region: &str) -> (Vec<String>, String) {
     (rows, notes)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deletions_and_overwritten_puts_stay_listed_on_new_nodes_and_holders_until_erasure() {
-    let mut world = after_failover(&[("us", 1), ("eu", 3), ("ap", 1)], |_| {}).await;
-    let (us, overwritten) = (world.client("us").namespace(NAME), marker());
-    us.delete("sold").await.unwrap();
-    us.put("a", overwritten.clone()).await.unwrap();
-    us.put("a", "2").await.unwrap();
-    us.put("b", "1").await.unwrap();
-    world.cluster.nodes[3].stop().await;
-    heal_and_collect(&world).await;
-    world.client("eu").namespace(NAME).put("b", "2").ack_regions(1).await.unwrap();
-    let all = ["a APPLIED", "a REPLACED", "b REPLACED", "sold APPLIED"];
-    let all = (all.map(String::from).to_vec(), String::new());
-    for region in ["us", "eu"] {
-        assert_eq!(listed(&world, region).await, all, "{region}");
-    }
-
-    world.apply(NAME, with_home(held_by(&["us", "eu", "ap"]), "eu")).await;
-    assert_eq!(listed(&world, "ap").await, all);
-    assert!(!world.files_with("ap", &overwritten).is_empty());
-    world.apply(NAME, with_home(held_by(&["eu"]), "eu")).await;
-    for region in ["us", "ap"] {
-        assert!(world.files_with(region, &overwritten).is_empty(), "{region}");
-    }
-
-    // An erasure purges the Raft logs, so the node that was down gets a snapshot, like a new one.
-    world.create("other", pb::Rule::Lww, held_by(&["eu"])).await;
-    world.client("us").admin().delete_namespace("other", None).await.unwrap();
-    let two = |it: &pb::RegionProgress| it.nodes.iter().filter(|it| it.erased).count() == 2;
-    world.wait_for_progress(("us", "eu"), "other", two).await;
-    world.cluster.nodes[3].start().await;
-    world.wait_finished("other").await;
-    let mut node = ConflictServiceClient::new(channel(&world.cluster.nodes[3]).await);
-    let request = pb::ListLateWritesRequest { namespace: NAME.into(), ..Default::default() };
-    let page = node.list_late_writes(request).await.unwrap().into_inner();
-    assert_eq!((page.writes.len(), page.missing), (4, 0));
-    world.stop().await;
-}
-
 /// The former home has trimmed its log before it knew of the failover, so nobody has the first put.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_writes_that_arrive_by_repair_are_listed_and_the_unknown_one_is_counted() {
@@ -235,4 +196,47 @@ async fn deletions_are_listed_and_expiries_are_not() {
         assert_eq!(listed, ["deleted", "deleted", "expired"], "{name}");
     }
     world.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn deletions_and_overwritten_puts_stay_listed_on_new_nodes_and_holders_until_erasure() {
+        let mut world = after_failover(&[("us", 1), ("eu", 3), ("ap", 1)], |_| {}).await;
+        let (us, overwritten) = (world.client("us").namespace(NAME), marker());
+        us.delete("sold").await.unwrap();
+        us.put("a", overwritten.clone()).await.unwrap();
+        us.put("a", "2").await.unwrap();
+        us.put("b", "1").await.unwrap();
+        world.cluster.nodes[3].stop().await;
+        heal_and_collect(&world).await;
+        world.client("eu").namespace(NAME).put("b", "2").ack_regions(1).await.unwrap();
+        let all = ["a APPLIED", "a REPLACED", "b REPLACED", "sold APPLIED"];
+        let all = (all.map(String::from).to_vec(), String::new());
+        for region in ["us", "eu"] {
+            assert_eq!(listed(&world, region).await, all, "{region}");
+        }
+
+        world.apply(NAME, with_home(held_by(&["us", "eu", "ap"]), "eu")).await;
+        assert_eq!(listed(&world, "ap").await, all);
+        assert!(!world.files_with("ap", &overwritten).is_empty());
+        world.apply(NAME, with_home(held_by(&["eu"]), "eu")).await;
+        for region in ["us", "ap"] {
+            assert!(world.files_with(region, &overwritten).is_empty(), "{region}");
+        }
+
+        // An erasure purges the Raft logs, so the node that was down gets a snapshot, like a new one.
+        world.create("other", pb::Rule::Lww, held_by(&["eu"])).await;
+        world.client("us").admin().delete_namespace("other", None).await.unwrap();
+        let two = |it: &pb::RegionProgress| it.nodes.iter().filter(|it| it.erased).count() == 2;
+        world.wait_for_progress(("us", "eu"), "other", two).await;
+        world.cluster.nodes[3].start().await;
+        world.wait_finished("other").await;
+        let mut node = ConflictServiceClient::new(channel(&world.cluster.nodes[3]).await);
+        let request = pb::ListLateWritesRequest { namespace: NAME.into(), ..Default::default() };
+        let page = node.list_late_writes(request).await.unwrap().into_inner();
+        assert_eq!((page.writes.len(), page.missing), (4, 0));
+        world.stop().await;
+    }
 }

@@ -114,48 +114,56 @@ async fn a_pass_looks_at_what_has_changed_and_at_a_few_others_in_turn() {
     world.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_namespaces_rarely_report_on_links_and_wake_when_they_are_used() {
-    let world = start(TENANTS).await;
-    let reported = async || -> BTreeSet<String> {
-        let text = metrics(&world.cluster.nodes[0]).await;
-        let is_report = |it: &&str| it.starts_with("tombolo_egress") && it.contains("\"reports\"");
-        text.lines().filter(is_report).map(str::to_owned).collect()
-    };
-    wait_until("all have reported", async || TENANTS < reported().await.len()).await;
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    let before = reported().await;
-    // Longer than the time after which every namespace would repeat its report.
-    tokio::time::sleep(Duration::from_secs(6)).await;
-    let repeated = reported().await.difference(&before).count();
-    assert!(repeated < TENANTS * 3 / 4, "{repeated} idle namespaces have reported");
+mod slow {
+    use super::*;
 
-    let (us, eu) = (world.client("us"), world.client("eu"));
-    us.namespace("t50")
-        .put("key", "value")
-        .ttl(Duration::from_secs(1))
-        .ack_regions(1)
-        .await
-        .unwrap();
-    let id = id_of(&world, "t50");
-    wait_until("the expired value is deleted in eu", async || {
-        shards(&world, 1).local_replicas().any(|it| it.frontier(id).iter().any(|(_, seq)| seq == 2))
-    })
-    .await;
-    wait_until_no_tombstones(&[&us, &eu]).await;
-    world.stop().await;
-}
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn idle_namespaces_rarely_report_on_links_and_wake_when_they_are_used() {
+        let world = start(TENANTS).await;
+        let reported = async || -> BTreeSet<String> {
+            let text = metrics(&world.cluster.nodes[0]).await;
+            let is_report =
+                |it: &&str| it.starts_with("tombolo_egress") && it.contains("\"reports\"");
+            text.lines().filter(is_report).map(str::to_owned).collect()
+        };
+        wait_until("all have reported", async || TENANTS < reported().await.len()).await;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let before = reported().await;
+        // Longer than the time after which every namespace would repeat its report.
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        let repeated = reported().await.difference(&before).count();
+        assert!(repeated < TENANTS * 3 / 4, "{repeated} idle namespaces have reported");
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_overview_lists_the_traffic_of_more_idle_namespaces_than_a_sample_has() {
-    const MANY: usize = 260;
-    let world = start(MANY).await;
-    let request = pb::GetOverviewRequest { include_traffic: true, ..Default::default() };
-    wait_until("each has a row", async || {
-        let overview = world.client("us").admin().overview(request).await.unwrap();
-        let rows = overview.regions.iter().flat_map(|it| &it.report).flat_map(|it| &it.traffic);
-        rows.filter(|it| it.peer_region == "eu" && it.namespace.starts_with('t')).count() == MANY
-    })
-    .await;
-    world.stop().await;
+        let (us, eu) = (world.client("us"), world.client("eu"));
+        us.namespace("t50")
+            .put("key", "value")
+            .ttl(Duration::from_secs(1))
+            .ack_regions(1)
+            .await
+            .unwrap();
+        let id = id_of(&world, "t50");
+        wait_until("the expired value is deleted in eu", async || {
+            shards(&world, 1)
+                .local_replicas()
+                .any(|it| it.frontier(id).iter().any(|(_, seq)| seq == 2))
+        })
+        .await;
+        wait_until_no_tombstones(&[&us, &eu]).await;
+        world.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_overview_lists_the_traffic_of_more_idle_namespaces_than_a_sample_has() {
+        const MANY: usize = 260;
+        let world = start(MANY).await;
+        let request = pb::GetOverviewRequest { include_traffic: true, ..Default::default() };
+        wait_until("each has a row", async || {
+            let overview = world.client("us").admin().overview(request).await.unwrap();
+            let rows = overview.regions.iter().flat_map(|it| &it.report).flat_map(|it| &it.traffic);
+            rows.filter(|it| it.peer_region == "eu" && it.namespace.starts_with('t')).count()
+                == MANY
+        })
+        .await;
+        world.stop().await;
+    }
 }

@@ -230,36 +230,6 @@ async fn every_node_restores_damaged_data() {
 }
 
 #[tokio::test]
-async fn nodes_restore_their_data_together_and_without_a_copy_of_the_roster() {
-    let mut region = Region::start().await;
-    region.flip_bit(FIRST, catalog_shard()).await;
-    region.remove_roster_file(FIRST);
-    region.restore(FIRST).await;
-
-    // The configuration of the first node lists no other, and the others have to tell it.
-    region.move_store_away(FIRST).await;
-    region.remove_roster_file(FIRST);
-    region.restore(FIRST).await;
-
-    // Every node is damaged in another shard.
-    for (role, offset) in ROLES.into_iter().zip(0..) {
-        region.flip_bit(role, ShardId((catalog_shard().0 + offset) % SHARDS)).await;
-        region.remove_roster_file(role);
-    }
-    region.nodes.iter_mut().for_each(|node| node.start_again(&[]));
-    region.write().await;
-    region.check().await;
-
-    // Only one node has any data.
-    for role in [FIRST, JOINED] {
-        region.move_store_away(role).await;
-    }
-    region.nodes[..2].iter_mut().for_each(|node| node.start_again(&[]));
-    region.write().await;
-    region.check().await;
-}
-
-#[tokio::test]
 async fn every_node_mends_a_damaged_log_and_can_be_replaced_if_that_is_impossible() {
     let mut region = Region::start().await;
     for role in ROLES {
@@ -298,31 +268,6 @@ async fn every_node_mends_a_damaged_log_and_can_be_replaced_if_that_is_impossibl
 }
 
 #[tokio::test]
-async fn every_node_with_an_old_disk_image_ends_and_can_be_replaced() {
-    let mut region = Region::start().await;
-    for role in ROLES {
-        let (dir, image) = (region.nodes[role].data_dir.clone(), region.data.path().join("image"));
-        region.nodes[role].kill().await;
-        copy_dir(&dir, &image);
-        region.restore(role).await;
-        // Now the leaders know that it has these.
-        region.write().await;
-        region.check().await;
-
-        let node = &mut region.nodes[role];
-        node.kill().await;
-        fs::remove_dir_all(&dir).expect("removed");
-        fs::rename(image, &dir).expect("moved");
-        for _ in 0..2 {
-            node.start_again(&[]);
-            let log = node.failure().await;
-            assert!(log.contains("must not vote again"), "{log}");
-        }
-        region.replace_disk(role).await;
-    }
-}
-
-#[tokio::test]
 async fn a_whole_region_returns_from_old_disk_images() {
     let mut region = Region::start().await;
     let links = region.nodes.iter().map(Server::link).collect();
@@ -353,4 +298,64 @@ async fn a_whole_region_returns_from_old_disk_images() {
     other.admin().recover_region("main").await.expect("decided");
     wait_for_membership(&other, "main", Membership::Active).await;
     region.check().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn nodes_restore_their_data_together_and_without_a_copy_of_the_roster() {
+        let mut region = Region::start().await;
+        region.flip_bit(FIRST, catalog_shard()).await;
+        region.remove_roster_file(FIRST);
+        region.restore(FIRST).await;
+
+        // The configuration of the first node lists no other, and the others have to tell it.
+        region.move_store_away(FIRST).await;
+        region.remove_roster_file(FIRST);
+        region.restore(FIRST).await;
+
+        // Every node is damaged in another shard.
+        for (role, offset) in ROLES.into_iter().zip(0..) {
+            region.flip_bit(role, ShardId((catalog_shard().0 + offset) % SHARDS)).await;
+            region.remove_roster_file(role);
+        }
+        region.nodes.iter_mut().for_each(|node| node.start_again(&[]));
+        region.write().await;
+        region.check().await;
+
+        // Only one node has any data.
+        for role in [FIRST, JOINED] {
+            region.move_store_away(role).await;
+        }
+        region.nodes[..2].iter_mut().for_each(|node| node.start_again(&[]));
+        region.write().await;
+        region.check().await;
+    }
+
+    #[tokio::test]
+    async fn every_node_with_an_old_disk_image_ends_and_can_be_replaced() {
+        let mut region = Region::start().await;
+        for role in ROLES {
+            let (dir, image) =
+                (region.nodes[role].data_dir.clone(), region.data.path().join("image"));
+            region.nodes[role].kill().await;
+            copy_dir(&dir, &image);
+            region.restore(role).await;
+            // Now the leaders know that it has these.
+            region.write().await;
+            region.check().await;
+
+            let node = &mut region.nodes[role];
+            node.kill().await;
+            fs::remove_dir_all(&dir).expect("removed");
+            fs::rename(image, &dir).expect("moved");
+            for _ in 0..2 {
+                node.start_again(&[]);
+                let log = node.failure().await;
+                assert!(log.contains("must not vote again"), "{log}");
+            }
+            region.replace_disk(role).await;
+        }
+    }
 }

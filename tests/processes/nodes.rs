@@ -312,69 +312,74 @@ async fn a_configured_first_node_that_lost_its_disk_does_not_create_its_region_a
     }
 }
 
-#[tokio::test]
-async fn a_region_whose_nodes_all_have_new_addresses_recovers() {
-    let data = TempDir::new().expect("a directory");
-    let first = Server::start(data.path().join("a"), None);
-    let client = first.client().await;
-    let [second, third] =
-        ["b", "c"].map(|name| Server::start(data.path().join(name), Some(&first)));
-    wait_for_voters(&client, &[1, 2, 3]).await;
-    let ap = first.add_region(data.path().join("ap"), vec![first.link()], &client).await;
-    let other = ap.client().await;
-    put(&client, "before").await;
+mod slow {
+    use super::*;
 
-    let mut old = [first, second, third];
-    for server in &mut old {
-        server.kill().await;
+    #[tokio::test]
+    async fn a_region_whose_nodes_all_have_new_addresses_recovers() {
+        let data = TempDir::new().expect("a directory");
+        let first = Server::start(data.path().join("a"), None);
+        let client = first.client().await;
+        let [second, third] =
+            ["b", "c"].map(|name| Server::start(data.path().join(name), Some(&first)));
+        wait_for_voters(&client, &[1, 2, 3]).await;
+        let ap = first.add_region(data.path().join("ap"), vec![first.link()], &client).await;
+        let other = ap.client().await;
+        put(&client, "before").await;
+
+        let mut old = [first, second, third];
+        for server in &mut old {
+            server.kill().await;
+        }
+        let [first, second, third] = old.map(|server| server.data_dir.clone());
+        let first = Server::start(first, None);
+        let _others = [second, third].map(|dir| Server::start(dir, Some(&first)));
+
+        let client = first.client().await;
+        put(&client, "after").await;
+        assert!(has(&client, "before").await);
+        wait_until("all nodes are up", async || {
+            let nodes = client.admin().list_nodes().await.unwrap_or_default();
+            nodes.len() == 3 && nodes.iter().all(|node| node.state() == NodeState::Up)
+        })
+        .await;
+        // The configuration of the other region has an old address.
+        wait_until("the other region follows", async || has(&other, "after").await).await;
     }
-    let [first, second, third] = old.map(|server| server.data_dir.clone());
-    let first = Server::start(first, None);
-    let _others = [second, third].map(|dir| Server::start(dir, Some(&first)));
 
-    let client = first.client().await;
-    put(&client, "after").await;
-    assert!(has(&client, "before").await);
-    wait_until("all nodes are up", async || {
-        let nodes = client.admin().list_nodes().await.unwrap_or_default();
-        nodes.len() == 3 && nodes.iter().all(|node| node.state() == NodeState::Up)
-    })
-    .await;
-    // The configuration of the other region has an old address.
-    wait_until("the other region follows", async || has(&other, "after").await).await;
-}
+    #[tokio::test]
+    async fn clients_and_links_continue_when_all_original_nodes_are_replaced() {
+        let data = TempDir::new().expect("a directory");
+        let mut first = Server::start(data.path().join("a"), None);
+        let client = first.client().await;
+        let ap = first.add_region(data.path().join("ap"), vec![first.link()], &client).await;
+        let other = ap.client().await;
+        let writing = Writing::start(&client);
+        // No redirect tells this client about the new nodes.
+        let watch = first.client().await.namespace("default").watch().prefix("after");
+        let mut events = watch.checkpoint_interval(Duration::from_millis(500)).stream();
+        events.next().await.expect("an item").expect("the watch has begun");
+        let watching = tokio::spawn(async move {
+            while !matches!(
+                events.next().await.expect("an item").expect("it continues").event,
+                WatchEvent::Change(_)
+            ) {}
+        });
+        let _others =
+            ["b", "c", "d"].map(|name| Server::start(data.path().join(name), Some(&first)));
+        wait_for_nodes(&client, 4).await;
+        wait_for_three_voters(&client).await;
+        client.admin().remove_node(1, None).await.expect("removed");
+        wait_for_voters(&client, &[2, 3, 4]).await;
+        let log = first.failure().await;
+        assert!(log.contains("node 1 was removed from its region"), "{log}");
 
-#[tokio::test]
-async fn clients_and_links_continue_when_all_original_nodes_are_replaced() {
-    let data = TempDir::new().expect("a directory");
-    let mut first = Server::start(data.path().join("a"), None);
-    let client = first.client().await;
-    let ap = first.add_region(data.path().join("ap"), vec![first.link()], &client).await;
-    let other = ap.client().await;
-    let writing = Writing::start(&client);
-    // No redirect tells this client about the new nodes.
-    let watch = first.client().await.namespace("default").watch().prefix("after");
-    let mut events = watch.checkpoint_interval(Duration::from_millis(500)).stream();
-    events.next().await.expect("an item").expect("the watch has begun");
-    let watching = tokio::spawn(async move {
-        while !matches!(
-            events.next().await.expect("an item").expect("it continues").event,
-            WatchEvent::Change(_)
-        ) {}
-    });
-    let _others = ["b", "c", "d"].map(|name| Server::start(data.path().join(name), Some(&first)));
-    wait_for_nodes(&client, 4).await;
-    wait_for_three_voters(&client).await;
-    client.admin().remove_node(1, None).await.expect("removed");
-    wait_for_voters(&client, &[2, 3, 4]).await;
-    let log = first.failure().await;
-    assert!(log.contains("node 1 was removed from its region"), "{log}");
-
-    put(&client, "after").await;
-    writing.finish().await;
-    wait_until("the other region follows", async || has(&other, "after").await).await;
-    let watched = tokio::time::timeout(TIMEOUT, watching).await;
-    watched.expect("the watch gets the write").expect("the watch does not fail");
-    put(&other, "back").await;
-    wait_until("its writes arrive", async || has(&client, "back").await).await;
+        put(&client, "after").await;
+        writing.finish().await;
+        wait_until("the other region follows", async || has(&other, "after").await).await;
+        let watched = tokio::time::timeout(TIMEOUT, watching).await;
+        watched.expect("the watch gets the write").expect("the watch does not fail");
+        put(&other, "back").await;
+        wait_until("its writes arrive", async || has(&client, "back").await).await;
+    }
 }

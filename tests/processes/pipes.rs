@@ -76,92 +76,96 @@ impl PipedServer {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_log_is_not_read_drops_lines_and_serves_and_stops() {
-    let (_unread, stderr) = pipe().unwrap();
-    let mut server = PipedServer::start(stderr).await;
-    // More than the pipe and the node buffer.
-    for _ in 0..300 {
-        server.log_a_long_line().await;
-    }
-    assert!(metric_at(&server.http, "tombolo_log_lines_dropped_total").await > 0.0);
-    server.client.namespace("default").put("k", "v").await.unwrap();
-    assert_eq!(exit_code_after(Signal::TERM, &mut server.process).await, Some(0));
-}
+mod real_time {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_cannot_start_exits_although_its_log_is_not_read() {
-    let dir = TempDir::new().unwrap();
-    let taken = std::net::TcpListener::bind(server_ports()).unwrap();
-    let address = taken.local_addr().unwrap().to_string();
-    for (arguments, code) in [(["--listen", &address], 1), (["--set", "unknown=1"], 2)] {
-        let (_unread, stderr) = full_pipe();
-        let mut server = silent(&["server", "--data-dir"]);
-        let mut server = server.arg(dir.path()).args(arguments).stderr(stderr).spawn().unwrap();
-        assert_eq!(exit_code(&mut server).await, Some(code), "{arguments:?}");
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_node_whose_log_is_not_read_drops_lines_and_serves_and_stops() {
+        let (_unread, stderr) = pipe().unwrap();
+        let mut server = PipedServer::start(stderr).await;
+        // More than the pipe and the node buffer.
+        for _ in 0..300 {
+            server.log_a_long_line().await;
+        }
+        assert!(metric_at(&server.http, "tombolo_log_lines_dropped_total").await > 0.0);
+        server.client.namespace("default").put("k", "v").await.unwrap();
+        assert_eq!(exit_code_after(Signal::TERM, &mut server.process).await, Some(0));
     }
-}
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_whose_output_is_not_read_reacts_to_signals() {
-    let server = PipedServer::start(Stdio::null()).await;
-    // More than a pipe buffers.
-    server.client.namespace("default").put("k", vec![b'v'; 500_000]).await.unwrap();
-    let position = server.dir.path().join("position");
-    let watch = ["watch", "--snapshot", "--position-file", position.to_str().unwrap()];
-    for (arguments, signal) in [
-        (&["scan"][..], Signal::INT),
-        (&["get", "k"], Signal::INT),
-        (&["dump"], Signal::INT),
-        (&watch, Signal::INT),
-        (&watch, Signal::TERM),
-    ] {
-        let ((mut reader, stdout), (_unread, stderr)) = (pipe().unwrap(), full_pipe());
-        let mut command = silent(arguments);
-        command.args(["-e", &server.endpoint]).stdout(stdout).stderr(stderr);
-        let mut process = command.spawn().unwrap();
-        drop(command);
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_node_that_cannot_start_exits_although_its_log_is_not_read() {
+        let dir = TempDir::new().unwrap();
+        let taken = std::net::TcpListener::bind(server_ports()).unwrap();
+        let address = taken.local_addr().unwrap().to_string();
+        for (arguments, code) in [(["--listen", &address], 1), (["--set", "unknown=1"], 2)] {
+            let (_unread, stderr) = full_pipe();
+            let mut server = silent(&["server", "--data-dir"]);
+            let mut server = server.arg(dir.path()).args(arguments).stderr(stderr).spawn().unwrap();
+            assert_eq!(exit_code(&mut server).await, Some(code), "{arguments:?}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_command_whose_output_is_not_read_reacts_to_signals() {
+        let server = PipedServer::start(Stdio::null()).await;
+        // More than a pipe buffers.
+        server.client.namespace("default").put("k", vec![b'v'; 500_000]).await.unwrap();
+        let position = server.dir.path().join("position");
+        let watch = ["watch", "--snapshot", "--position-file", position.to_str().unwrap()];
+        for (arguments, signal) in [
+            (&["scan"][..], Signal::INT),
+            (&["get", "k"], Signal::INT),
+            (&["dump"], Signal::INT),
+            (&watch, Signal::INT),
+            (&watch, Signal::TERM),
+        ] {
+            let ((mut reader, stdout), (_unread, stderr)) = (pipe().unwrap(), full_pipe());
+            let mut command = silent(arguments);
+            command.args(["-e", &server.endpoint]).stdout(stdout).stderr(stderr);
+            let mut process = command.spawn().unwrap();
+            drop(command);
+            reader.read_exact(&mut [0; 10_000]).unwrap();
+            assert_eq!(exit_code_after(signal, &mut process).await, INTERRUPTED, "{arguments:?}");
+        }
+        // The saved position does not cover the value, which was not written completely.
+        let resumed = tombolo("").args(watch).words("--limit 1 -o raw").at(&server.endpoint);
+        assert_eq!(resumed.await.succeeds(), "k\n");
+
+        let named = server.dir.path().join("pipe");
+        mknodat(CWD, &named, FileType::Fifo, Mode::RWXU, 0).unwrap();
+        let mut dump = silent(&["dump", "-e", &server.endpoint]).arg(&named).spawn().unwrap();
+        let mut reader = std::fs::File::open(&named).unwrap();
         reader.read_exact(&mut [0; 10_000]).unwrap();
-        assert_eq!(exit_code_after(signal, &mut process).await, INTERRUPTED, "{arguments:?}");
+        assert_eq!(exit_code_after(Signal::INT, &mut dump).await, INTERRUPTED);
     }
-    // The saved position does not cover the value, which was not written completely.
-    let resumed = tombolo("").args(watch).words("--limit 1 -o raw").at(&server.endpoint);
-    assert_eq!(resumed.await.succeeds(), "k\n");
 
-    let named = server.dir.path().join("pipe");
-    mknodat(CWD, &named, FileType::Fifo, Mode::RWXU, 0).unwrap();
-    let mut dump = silent(&["dump", "-e", &server.endpoint]).arg(&named).spawn().unwrap();
-    let mut reader = std::fs::File::open(&named).unwrap();
-    reader.read_exact(&mut [0; 10_000]).unwrap();
-    assert_eq!(exit_code_after(Signal::INT, &mut dump).await, INTERRUPTED);
-}
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_load_that_waits_for_its_input_reacts_to_a_signal() {
+        let server = PipedServer::start(Stdio::null()).await;
+        let (stdin, mut input) = pipe().unwrap();
+        let mut load = silent(&["load", "-", "--format", "tsv", "-e", &server.endpoint]);
+        let mut load = load.stdin(stdin).spawn().unwrap();
+        input.write_all(b"key\tvalue\n").unwrap();
+        let keys = server.client.namespace("default");
+        let is_loaded = async || keys.get("key").await.unwrap().value().is_some();
+        wait_until("the record is loaded", is_loaded).await;
+        assert_eq!(exit_code_after(Signal::INT, &mut load).await, INTERRUPTED);
+    }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_load_that_waits_for_its_input_reacts_to_a_signal() {
-    let server = PipedServer::start(Stdio::null()).await;
-    let (stdin, mut input) = pipe().unwrap();
-    let mut load = silent(&["load", "-", "--format", "tsv", "-e", &server.endpoint]);
-    let mut load = load.stdin(stdin).spawn().unwrap();
-    input.write_all(b"key\tvalue\n").unwrap();
-    let keys = server.client.namespace("default");
-    let is_loaded = async || keys.get("key").await.unwrap().value().is_some();
-    wait_until("the record is loaded", is_loaded).await;
-    assert_eq!(exit_code_after(Signal::INT, &mut load).await, INTERRUPTED);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_demo_whose_output_is_not_read_reacts_to_a_signal() {
-    let (dir, runtime_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let (_unread, stdout) = full_pipe();
-    let mut demo = silent(&["demo", "--regions", "us", "--nodes", "1", "--data-dir"]);
-    demo.arg(dir.path()).args(["--base-port", &demo_ports().to_string()]);
-    demo.env("XDG_RUNTIME_DIR", runtime_dir.path()).stdout(stdout);
-    let mut demo = demo.spawn().unwrap();
-    // The demo prints its first line before the node has got this far.
-    let has_started = async || {
-        let mut nodes = std::fs::read_dir(dir.path()).unwrap().flatten();
-        nodes.any(|node| node.path().join("data/audit").exists())
-    };
-    wait_until("the node has started", has_started).await;
-    assert_eq!(exit_code_after(Signal::TERM, &mut demo).await, INTERRUPTED);
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_demo_whose_output_is_not_read_reacts_to_a_signal() {
+        let (dir, runtime_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let (_unread, stdout) = full_pipe();
+        let mut demo = silent(&["demo", "--regions", "us", "--nodes", "1", "--data-dir"]);
+        demo.arg(dir.path()).args(["--base-port", &demo_ports().to_string()]);
+        demo.env("XDG_RUNTIME_DIR", runtime_dir.path()).stdout(stdout);
+        let mut demo = demo.spawn().unwrap();
+        // The demo prints its first line before the node has got this far.
+        let has_started = async || {
+            let mut nodes = std::fs::read_dir(dir.path()).unwrap().flatten();
+            nodes.any(|node| node.path().join("data/audit").exists())
+        };
+        wait_until("the node has started", has_started).await;
+        assert_eq!(exit_code_after(Signal::TERM, &mut demo).await, INTERRUPTED);
+    }
 }

@@ -54,76 +54,80 @@ async fn send_all(client: &Client, [local, remote]: [&Keyspace; 2], under_way: &
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn repeated_requests_count_once_while_leaders_are_killed() {
-    let data = tempfile::tempdir().expect("a directory");
-    let demo = start(&data, &REGIONS, 3, SHARDS).await;
-    let us = connect(endpoints(&demo, "us")).await;
-    let eu = connect(endpoints(&demo, "eu")).await;
-    us.admin().create_namespace("counters", proto::Rule::Counter).await.expect("created");
-    let [in_us, in_eu] = [us.namespace("counters"), eu.namespace("counters")];
-    wait_for_namespace(&eu, "counters").await;
+mod slow {
+    use super::*;
 
-    let kills = sized(2, 6);
-    for round in 0..kills {
-        let under_way = Notify::new();
-        let clients = (0..CLIENTS).map(|number| match number % 2 {
-            0 => send_all(&us, [&in_us, &in_eu], &under_way),
-            _ => send_all(&eu, [&in_eu, &in_us], &under_way),
-        });
-        let kill = async {
-            under_way.notified().await;
-            kill_leader(&demo, REGIONS[round % 2], [&us, &eu][round % 2]).await
-        };
-        let (_, killed) = join(join_all(clients), kill).await;
-        demo.restart(&killed).await.expect("the node starts again");
-    }
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn repeated_requests_count_once_while_leaders_are_killed() {
+        let data = tempfile::tempdir().expect("a directory");
+        let demo = start(&data, &REGIONS, 3, SHARDS).await;
+        let us = connect(endpoints(&demo, "us")).await;
+        let eu = connect(endpoints(&demo, "eu")).await;
+        us.admin().create_namespace("counters", proto::Rule::Counter).await.expect("created");
+        let [in_us, in_eu] = [us.namespace("counters"), eu.namespace("counters")];
+        wait_for_namespace(&eu, "counters").await;
 
-    let requests = i64::try_from(kills * CLIENTS * REQUESTS_PER_CLIENT).unwrap();
-    let expected = requests / i64::try_from(COUNTERS).unwrap();
-    for counters in [&in_us, &in_eu] {
-        for number in 0..COUNTERS {
-            let key = format!("k{number}");
-            let mut sum = 0;
-            wait_until(&format!("{key} is {expected}"), async || {
-                sum = counters.get(key.clone()).await.map_or(sum, |got| got.counter());
-                assert!(sum <= expected + requests, "{sum}");
-                sum == expected
-            })
-            .await;
+        let kills = sized(2, 6);
+        for round in 0..kills {
+            let under_way = Notify::new();
+            let clients = (0..CLIENTS).map(|number| match number % 2 {
+                0 => send_all(&us, [&in_us, &in_eu], &under_way),
+                _ => send_all(&eu, [&in_eu, &in_us], &under_way),
+            });
+            let kill = async {
+                under_way.notified().await;
+                kill_leader(&demo, REGIONS[round % 2], [&us, &eu][round % 2]).await
+            };
+            let (_, killed) = join(join_all(clients), kill).await;
+            demo.restart(&killed).await.expect("the node starts again");
         }
-    }
-    demo.stop().await;
-}
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bulk_writes_are_applied_once_while_a_leader_is_killed() {
-    let data = tempfile::tempdir().expect("a directory");
-    let demo = start(&data, &["us"], 3, SHARDS).await;
-    let client = connect(endpoints(&demo, "us")).await;
-    let keys = client.namespace("default");
-
-    let mut writer = keys.bulk_writer();
-    for number in 0..BULK_WRITES {
-        if number == BULK_WRITES / 2 {
-            // Batches are in flight.
-            kill_leader(&demo, "us", &client).await;
+        let requests = i64::try_from(kills * CLIENTS * REQUESTS_PER_CLIENT).unwrap();
+        let expected = requests / i64::try_from(COUNTERS).unwrap();
+        for counters in [&in_us, &in_eu] {
+            for number in 0..COUNTERS {
+                let key = format!("k{number}");
+                let mut sum = 0;
+                wait_until(&format!("{key} is {expected}"), async || {
+                    sum = counters.get(key.clone()).await.map_or(sum, |got| got.counter());
+                    assert!(sum <= expected + requests, "{sum}");
+                    sum == expected
+                })
+                .await;
+            }
         }
-        writer.put(format!("k{number}"), number.to_string()).await.expect("no write fails");
+        demo.stop().await;
     }
-    writer.flush().await.expect("no write fails");
-    assert_eq!(writer.acknowledged(), BULK_WRITES);
 
-    let entries = keys.scan().collect().await.expect("all keys");
-    assert_eq!(entries.len() as u64, BULK_WRITES);
-    // The writes of a shard are numbered without gaps. A repeated write would have a number, too.
-    let mut shards: BTreeMap<_, (u64, u64)> = BTreeMap::new();
-    for entry in &entries {
-        assert_eq!(entry.value().expect("a value"), &entry.key[1..]);
-        let (count, last) = shards.entry(shard_of_key(&entry.key, SHARDS)).or_default();
-        *count += 1;
-        *last = (*last).max(entry.versions[0].dot.seq);
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn bulk_writes_are_applied_once_while_a_leader_is_killed() {
+        let data = tempfile::tempdir().expect("a directory");
+        let demo = start(&data, &["us"], 3, SHARDS).await;
+        let client = connect(endpoints(&demo, "us")).await;
+        let keys = client.namespace("default");
+
+        let mut writer = keys.bulk_writer();
+        for number in 0..BULK_WRITES {
+            if number == BULK_WRITES / 2 {
+                // Batches are in flight.
+                kill_leader(&demo, "us", &client).await;
+            }
+            writer.put(format!("k{number}"), number.to_string()).await.expect("no write fails");
+        }
+        writer.flush().await.expect("no write fails");
+        assert_eq!(writer.acknowledged(), BULK_WRITES);
+
+        let entries = keys.scan().collect().await.expect("all keys");
+        assert_eq!(entries.len() as u64, BULK_WRITES);
+        // The writes of a shard are numbered without gaps. A repeated write would have a number, too.
+        let mut shards: BTreeMap<_, (u64, u64)> = BTreeMap::new();
+        for entry in &entries {
+            assert_eq!(entry.value().expect("a value"), &entry.key[1..]);
+            let (count, last) = shards.entry(shard_of_key(&entry.key, SHARDS)).or_default();
+            *count += 1;
+            *last = (*last).max(entry.versions[0].dot.seq);
+        }
+        assert!(shards.values().all(|(count, last)| count == last), "{shards:?}");
+        demo.stop().await;
     }
-    assert!(shards.values().all(|(count, last)| count == last), "{shards:?}");
-    demo.stop().await;
 }

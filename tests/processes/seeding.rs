@@ -64,49 +64,61 @@ async fn summary(client: &Client) -> Option<ShardSummary> {
     client.admin().summarize_namespace("default").await.ok()?.shards.pop()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_interrupted_seeding_resumes_and_sends_little_twice() {
-    let data = tempfile::tempdir().expect("a directory");
-    let demo = start(&data, &["us"], 3, 1).await;
-    let us = connect(endpoints(&demo, "us")).await;
-    fill(&us).await;
+mod slow {
+    use super::*;
 
-    let region = ExtraRegion::start(&demo, "eu", 2, 1).await.expect("the region starts");
-    let eu = connect(region.endpoints()).await;
-    // Slow enough to be interrupted.
-    eu.admin().limit_link("us", 4 << 20).await.expect("limited");
-    us.admin().add_region("eu", 2, region.links()).await.expect("added");
-    for (percent, interruption) in INTERRUPTIONS {
-        wait_for_percent(&region, percent).await;
-        // Holds the seeding, however long the interruption takes.
-        let reset = matches!(interruption, Interruption::Partition);
-        region.network().partition("us", "eu", Partition { reset, one_way: false }).unwrap();
-        assert!(!has_membership(&us, "eu", Membership::Active).await, "the seeding is complete");
-        us.namespace("default").put(format!("meanwhile-{percent}"), "v").await.expect("written");
-        let killed = match interruption {
-            Interruption::Partition => None,
-            Interruption::SourceKilled => Some((demo.fleet(), kill_leader(&demo, "us", &us).await)),
-            Interruption::ReceiverKilled => {
-                let node = region.nodes()[0].name.clone();
-                region.fleet().kill(&node).await.expect("killed");
-                Some((region.fleet(), node))
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_interrupted_seeding_resumes_and_sends_little_twice() {
+        let data = tempfile::tempdir().expect("a directory");
+        let demo = start(&data, &["us"], 3, 1).await;
+        let us = connect(endpoints(&demo, "us")).await;
+        fill(&us).await;
+
+        let region = ExtraRegion::start(&demo, "eu", 2, 1).await.expect("the region starts");
+        let eu = connect(region.endpoints()).await;
+        // Slow enough to be interrupted.
+        eu.admin().limit_link("us", 4 << 20).await.expect("limited");
+        us.admin().add_region("eu", 2, region.links()).await.expect("added");
+        for (percent, interruption) in INTERRUPTIONS {
+            wait_for_percent(&region, percent).await;
+            // Holds the seeding, however long the interruption takes.
+            let reset = matches!(interruption, Interruption::Partition);
+            region.network().partition("us", "eu", Partition { reset, one_way: false }).unwrap();
+            assert!(
+                !has_membership(&us, "eu", Membership::Active).await,
+                "the seeding is complete"
+            );
+            us.namespace("default")
+                .put(format!("meanwhile-{percent}"), "v")
+                .await
+                .expect("written");
+            let killed = match interruption {
+                Interruption::Partition => None,
+                Interruption::SourceKilled => {
+                    Some((demo.fleet(), kill_leader(&demo, "us", &us).await))
+                }
+                Interruption::ReceiverKilled => {
+                    let node = region.nodes()[0].name.clone();
+                    region.fleet().kill(&node).await.expect("killed");
+                    Some((region.fleet(), node))
+                }
+            };
+            if let Some((fleet, node)) = killed {
+                fleet.start(&node).await.expect("the node starts again");
             }
-        };
-        if let Some((fleet, node)) = killed {
-            fleet.start(&node).await.expect("the node starts again");
+            region.network().heal();
         }
-        region.network().heal();
+        wait_for_percent(&region, 100).await;
+        wait_for_membership(&us, "eu", Membership::Active).await;
+        wait_until("both regions have the same data", async || {
+            let both = summary(&us).await.zip(summary(&eu).await);
+            both.is_some_and(|(us, eu)| (us.root, us.frontier) == (eu.root, eu.frontier))
+        })
+        .await;
+        let extra_bytes = received_bytes(&region) - DATA_BYTES;
+        println!("{extra_bytes} bytes beyond the data");
+        assert!(extra_bytes <= EXTRA_BYTES_MAX);
+        region.stop().await;
+        demo.stop().await;
     }
-    wait_for_percent(&region, 100).await;
-    wait_for_membership(&us, "eu", Membership::Active).await;
-    wait_until("both regions have the same data", async || {
-        let both = summary(&us).await.zip(summary(&eu).await);
-        both.is_some_and(|(us, eu)| (us.root, us.frontier) == (eu.root, eu.frontier))
-    })
-    .await;
-    let extra_bytes = received_bytes(&region) - DATA_BYTES;
-    println!("{extra_bytes} bytes beyond the data");
-    assert!(extra_bytes <= EXTRA_BYTES_MAX);
-    region.stop().await;
-    demo.stop().await;
 }

@@ -54,11 +54,15 @@ async fn commands_work_through_the_other_nodes(secure: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_work_without_tls() {
-    commands_work_through_the_other_nodes(false).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_work_with_tls() {
     commands_work_through_the_other_nodes(true).await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn commands_work_without_tls() {
+        commands_work_through_the_other_nodes(false).await;
+    }
 }

@@ -96,42 +96,6 @@ async fn a_backup_from_the_middle_of_a_split_is_restored_with_equal_roots() {
     new.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_finer_backup_splits_no_cluster_that_is_in_use_but_its_namespaces_can_be_restored() {
-    let old = start(1).await;
-    fill(&old.client("us").await, "default").await;
-    let (place, _) = back_up(&old).await;
-    old.split(2).await;
-    old.command("us", "backup create --keep 1").arg(place.path()).await.succeeds();
-    let list = old.command("us", "backup list -o jsonl").arg(place.path()).await.json();
-    assert_eq!(list["shardIds"], json!([1, 2]));
-    let mut service = BackupServiceClient::new(channel(&old.nodes[0]).await);
-    let export = pb::ExportShardRequest { shard: 1, keeps_policies: true, ..Default::default() };
-    assert!(service.export_shard(export).await.unwrap_err().message().contains(TOO_OLD));
-    let import = pb::ImportShardRequest::default();
-    assert!(service.import_shard(import).await.unwrap_err().message().contains(TOO_OLD));
-    old.stop().await;
-
-    let used = start(1).await;
-    let us = used.client("us").await;
-    used.command("us", "backup restore -n default --as default").arg(place.path()).await.succeeds();
-    assert_eq!(values(&us, "default").await.len(), 24);
-    used.command("us", "backup restore").arg(place.path()).await.refuses("has data");
-    assert_eq!(us.cluster().await.unwrap().shard_count, 1);
-    used.stop().await;
-
-    let (pair, us, _) = Cluster::start_pair(1).await;
-    pair.command("us", "backup restore").arg(place.path()).await.fails(2, "knows only of 1");
-    assert_eq!(us.cluster().await.unwrap().shard_count, 1);
-    let (file, mut manifest) = (place.path().join(list["name"].as_str().unwrap()), list);
-    for ids in [json!([]), json!([1]), json!([0, 1, 2]), json!([1, 2, 70_000])] {
-        manifest["shardIds"] = ids;
-        std::fs::write(file.join("backup.json"), manifest.to_string()).unwrap();
-        pair.command("us", "backup verify").arg(place.path()).await.fails(1, "every key once");
-    }
-    pair.stop().await;
-}
-
 /// Recovers eu from a backup that `program` has made before a split, and then from one after it.
 async fn recover_in_split_cluster(program: &Path) -> (Cluster, TempDir) {
     let mut cluster = Cluster::start_configured(&US_AND_EU, 3, frequent_cleanup).await;
@@ -218,25 +182,6 @@ async fn a_backup_of_release_0_3_is_restored_after_a_split_and_its_commands_fail
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_of_the_first_format_gives_the_same_shards_before_and_after_a_split() {
-    let (place, mut found) = (TempDir::new().unwrap(), Vec::new());
-    let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/backups/1");
-    copy_dir(&stored, place.path());
-    for splits_first in [false, true] {
-        let cluster = start(3).await;
-        if splits_first {
-            cluster.split(6).await;
-        }
-        cluster.command("us", "backup restore").arg(place.path()).await.succeeds();
-        cluster.split(6).await;
-        found.push(roots(&cluster));
-        cluster.stop().await;
-    }
-    assert!(found[0].values().any(|&root| root != 0));
-    assert_eq!(found[0], found[1]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shard_splits_only_after_its_restore() {
     let cluster = start(1).await;
     let (admin, node) = (cluster.client("us").await.admin(), cluster.nodes[0].running());
@@ -282,30 +227,6 @@ async fn a_backup_has_the_children_of_a_shard_that_splits_during_the_export() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_interrupted_backup_keeps_a_stored_parent_and_continues_with_children() {
-    let old = start(2).await;
-    fill(&old.client("us").await, "default").await;
-    let (stored, (place, first)) = (old.data_shards()[0].0, back_up(&old).await);
-    // As if the command had ended in the last shard, which is the catalog's.
-    let (folder, last) = (place.path().join(first["name"].as_str().unwrap()), 1 - stored);
-    for file in ["backup.json".to_owned(), format!("shard-{last:04}/index")] {
-        std::fs::remove_file(folder.join(file)).unwrap();
-    }
-    old.split(4).await;
-
-    let manifest = old.command("us", "backup create -o json").arg(place.path()).await.json();
-    assert_eq!(manifest["name"], first["name"]);
-    assert_eq!(manifest["shardIds"], json!([stored, 2 + 2 * last, 3 + 2 * last]));
-    let expected = roots(&old);
-    old.stop().await;
-
-    let new = start(2).await;
-    new.command("us", "backup restore").arg(place.path()).await.succeeds();
-    assert_eq!(roots(&new), expected);
-    new.stop().await;
-}
-
 /// The id of each conflict in `documents`, and whether it is reviewed.
 async fn ledger(client: &Client) -> Vec<(String, bool)> {
     let list = client.conflicts("documents").list(&ConflictFilter::default(), 100).await.unwrap();
@@ -314,31 +235,118 @@ async fn ledger(client: &Client) -> Vec<(String, bool)> {
     rows
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restore_divides_conflicts_and_their_marks_among_the_children() {
-    let (old, us, eu) = Cluster::start_pair(1).await;
-    old.wait_for_newest_level().await;
-    us.admin().create_namespace("documents", Rule::Json).await.unwrap();
-    wait_for_namespace(&eu, "documents").await;
-    with_links_paused(&us, &eu, async || {
-        for number in 0..12 {
-            for (client, value) in [(&us, r#"{"a":1}"#), (&eu, r#"{"a":2}"#)] {
-                client.namespace("documents").put(format!("k{number}"), value).await.unwrap();
-            }
-        }
-    })
-    .await;
-    wait_until("us has all conflicts", async || ledger(&us).await.len() == 12).await;
-    for (id, _) in ledger(&us).await.into_iter().skip(2) {
-        us.conflicts("documents").review(id).await.unwrap();
-    }
-    let (expected, (place, _)) = (ledger(&us).await, back_up(&old).await);
-    old.stop().await;
+mod slow {
+    use super::*;
 
-    let new = start(1).await;
-    new.split(4).await;
-    new.command("us", "backup restore").arg(place.path()).await.succeeds();
-    new.wait_ready().await;
-    assert_eq!(ledger(&new.client("us").await).await, expected);
-    new.stop().await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_finer_backup_splits_no_cluster_that_is_in_use_but_its_namespaces_can_be_restored() {
+        let old = start(1).await;
+        fill(&old.client("us").await, "default").await;
+        let (place, _) = back_up(&old).await;
+        old.split(2).await;
+        old.command("us", "backup create --keep 1").arg(place.path()).await.succeeds();
+        let list = old.command("us", "backup list -o jsonl").arg(place.path()).await.json();
+        assert_eq!(list["shardIds"], json!([1, 2]));
+        let mut service = BackupServiceClient::new(channel(&old.nodes[0]).await);
+        let export =
+            pb::ExportShardRequest { shard: 1, keeps_policies: true, ..Default::default() };
+        assert!(service.export_shard(export).await.unwrap_err().message().contains(TOO_OLD));
+        let import = pb::ImportShardRequest::default();
+        assert!(service.import_shard(import).await.unwrap_err().message().contains(TOO_OLD));
+        old.stop().await;
+
+        let used = start(1).await;
+        let us = used.client("us").await;
+        used.command("us", "backup restore -n default --as default")
+            .arg(place.path())
+            .await
+            .succeeds();
+        assert_eq!(values(&us, "default").await.len(), 24);
+        used.command("us", "backup restore").arg(place.path()).await.refuses("has data");
+        assert_eq!(us.cluster().await.unwrap().shard_count, 1);
+        used.stop().await;
+
+        let (pair, us, _) = Cluster::start_pair(1).await;
+        pair.command("us", "backup restore").arg(place.path()).await.fails(2, "knows only of 1");
+        assert_eq!(us.cluster().await.unwrap().shard_count, 1);
+        let (file, mut manifest) = (place.path().join(list["name"].as_str().unwrap()), list);
+        for ids in [json!([]), json!([1]), json!([0, 1, 2]), json!([1, 2, 70_000])] {
+            manifest["shardIds"] = ids;
+            std::fs::write(file.join("backup.json"), manifest.to_string()).unwrap();
+            pair.command("us", "backup verify").arg(place.path()).await.fails(1, "every key once");
+        }
+        pair.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_backup_of_the_first_format_gives_the_same_shards_before_and_after_a_split() {
+        let (place, mut found) = (TempDir::new().unwrap(), Vec::new());
+        let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/backups/1");
+        copy_dir(&stored, place.path());
+        for splits_first in [false, true] {
+            let cluster = start(3).await;
+            if splits_first {
+                cluster.split(6).await;
+            }
+            cluster.command("us", "backup restore").arg(place.path()).await.succeeds();
+            cluster.split(6).await;
+            found.push(roots(&cluster));
+            cluster.stop().await;
+        }
+        assert!(found[0].values().any(|&root| root != 0));
+        assert_eq!(found[0], found[1]);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_interrupted_backup_keeps_a_stored_parent_and_continues_with_children() {
+        let old = start(2).await;
+        fill(&old.client("us").await, "default").await;
+        let (stored, (place, first)) = (old.data_shards()[0].0, back_up(&old).await);
+        // As if the command had ended in the last shard, which is the catalog's.
+        let (folder, last) = (place.path().join(first["name"].as_str().unwrap()), 1 - stored);
+        for file in ["backup.json".to_owned(), format!("shard-{last:04}/index")] {
+            std::fs::remove_file(folder.join(file)).unwrap();
+        }
+        old.split(4).await;
+
+        let manifest = old.command("us", "backup create -o json").arg(place.path()).await.json();
+        assert_eq!(manifest["name"], first["name"]);
+        assert_eq!(manifest["shardIds"], json!([stored, 2 + 2 * last, 3 + 2 * last]));
+        let expected = roots(&old);
+        old.stop().await;
+
+        let new = start(2).await;
+        new.command("us", "backup restore").arg(place.path()).await.succeeds();
+        assert_eq!(roots(&new), expected);
+        new.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_restore_divides_conflicts_and_their_marks_among_the_children() {
+        let (old, us, eu) = Cluster::start_pair(1).await;
+        old.wait_for_newest_level().await;
+        us.admin().create_namespace("documents", Rule::Json).await.unwrap();
+        wait_for_namespace(&eu, "documents").await;
+        with_links_paused(&us, &eu, async || {
+            for number in 0..12 {
+                for (client, value) in [(&us, r#"{"a":1}"#), (&eu, r#"{"a":2}"#)] {
+                    client.namespace("documents").put(format!("k{number}"), value).await.unwrap();
+                }
+            }
+        })
+        .await;
+        wait_until("us has all conflicts", async || ledger(&us).await.len() == 12).await;
+        for (id, _) in ledger(&us).await.into_iter().skip(2) {
+            us.conflicts("documents").review(id).await.unwrap();
+        }
+        let (expected, (place, _)) = (ledger(&us).await, back_up(&old).await);
+        old.stop().await;
+
+        let new = start(1).await;
+        new.split(4).await;
+        new.command("us", "backup restore").arg(place.path()).await.succeeds();
+        new.wait_ready().await;
+        assert_eq!(ledger(&new.client("us").await).await, expected);
+        new.stop().await;
+    }
 }

@@ -26,31 +26,6 @@ fn column(output: &Value, field: &str) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_command_explains_and_asks_before_it_splits() {
-    let cluster = Cluster::start(&[("us", 1)], 3).await;
-    for (count, problem) in [(0, "never merge"), (9, "one of 6, 12, 24"), (65_542, "at most 768")] {
-        ctl(&cluster, &format!("shards split {count} --yes")).await.fails(2, problem);
-    }
-    let plan = ctl(&cluster, "shards split 12 --dry-run --yes --wait").await.reports();
-    for part in
-        ["3 -> 6 -> 12", "cannot be undone", "us: about", "snapshot", "key and dot", "hash tag"]
-    {
-        assert!(plan.contains(part), "{plan}");
-    }
-    ctl(&cluster, "shards split 6").await.fails(2, "--yes");
-    let address = &cluster.addresses("us")[0];
-    assert_eq!(run_on_terminal(address, "ctl shards split 6", "y\n").await.0, 1);
-    assert_eq!(cluster.roster("us").split, None);
-
-    let (code, screen) = run_on_terminal(address, "ctl shards split 6 --wait", "6\n").await;
-    assert!(code == 0 && screen.contains("every region has 6 shards"), "{screen}");
-    let repeated = ctl(&cluster, "shards split 6 -o json").await.json();
-    assert!(repeated["previousCount"] == 6 && repeated["split"]["finished"] == true, "{repeated}");
-    ctl(&cluster, "shards split 3 --yes").await.fails(2, "never merge");
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_of_an_old_level_or_one_that_joins_is_named_until_it_is_fenced() {
     let prepare = async |nodes: &mut [TestNode]| at_level_1(&nodes[1].config);
     let cluster = Cluster::start_prepared(&US_AND_EU, 1, prepare).await;
@@ -76,53 +51,6 @@ async fn an_unfinished_policy_change_is_named() {
     let admin = world.client("us").admin();
     wait_until("the split can begin", async || admin.check_split(4).await.is_ok()).await;
     world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiting_names_the_region_that_holds_it_up_and_outlasts_restarts() {
-    let mut cluster = Cluster::start(&US_AND_EU, 1).await;
-    cluster.wait_for_newest_level().await;
-    cluster.suspend_splits_before("eu", Some(SplitStep::Prepare));
-    let mut waiting = cluster.command("us", "ctl shards split 2 --yes --wait -o table").spawn();
-    waiting.wait_for_output("us 1 of 2 shards, eu 1 of 2").await;
-    waiting.wait_for_output("us: region eu has not prepared shard 0").await;
-    ctl(&cluster, "shards list -o table").await.shows("region eu has not prepared shard 0");
-    wait_until_shown(&cluster, "status -o table", "splitting: us 1 of 2 shards").await;
-    ctl(&cluster, "placement status -o table").await.shows(": splitting");
-    wait_until("the split is idle", async || {
-        metric(&cluster.nodes[0], "tombolo_split_idle_seconds").await > 0.0
-    })
-    .await;
-    let described = cluster.client("us").await.admin().cluster().await.unwrap();
-    assert_eq!((described.shard_count, described.shard_ids), (2, vec![0, 0]));
-
-    for node in &mut cluster.nodes {
-        node.stop().await;
-        node.start().await;
-    }
-    waiting.end().await.shows("every region has 2 shards");
-    assert_eq!(cluster.shard_ids("eu").len(), 2);
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_that_seals_later_is_no_problem() {
-    let (cluster, us, eu) = Cluster::start_pair(2).await;
-    cluster.wait_for_newest_level().await;
-    cluster.suspend_splits_before("eu", Some(SplitStep::Seal));
-    us.admin().split_shards(4).await.unwrap();
-    for client in [&us, &eu] {
-        wait_until("the links are catching up, and nothing is wrong", async || {
-            let overview = client.admin().overview(Default::default()).await.unwrap();
-            let is_catching_up = |it: &pb::RegionLink| it.state() == pb::LinkState::CatchingUp;
-            let mut regions = overview.regions.iter().filter_map(|it| it.region.as_ref());
-            regions.all(|it| it.state() == pb::RegionState::Up)
-                && overview.problems.is_empty()
-                && overview.links.iter().all(is_catching_up)
-        })
-        .await;
-    }
-    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -178,4 +106,89 @@ async fn listings_have_the_new_ids_and_clients_get_positions() {
     assert!(moves.iter().all(|it| it.shard == Some(0)), "{moves:?}");
     assert_eq!(metric(&cluster.nodes[0], "tombolo_split_shards").await, 4.0);
     cluster.stop().await;
+}
+
+mod real_time {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_command_explains_and_asks_before_it_splits() {
+        let cluster = Cluster::start(&[("us", 1)], 3).await;
+        for (count, problem) in
+            [(0, "never merge"), (9, "one of 6, 12, 24"), (65_542, "at most 768")]
+        {
+            ctl(&cluster, &format!("shards split {count} --yes")).await.fails(2, problem);
+        }
+        let plan = ctl(&cluster, "shards split 12 --dry-run --yes --wait").await.reports();
+        for part in
+            ["3 -> 6 -> 12", "cannot be undone", "us: about", "snapshot", "key and dot", "hash tag"]
+        {
+            assert!(plan.contains(part), "{plan}");
+        }
+        ctl(&cluster, "shards split 6").await.fails(2, "--yes");
+        let address = &cluster.addresses("us")[0];
+        assert_eq!(run_on_terminal(address, "ctl shards split 6", "y\n").await.0, 1);
+        assert_eq!(cluster.roster("us").split, None);
+
+        let (code, screen) = run_on_terminal(address, "ctl shards split 6 --wait", "6\n").await;
+        assert!(code == 0 && screen.contains("every region has 6 shards"), "{screen}");
+        let repeated = ctl(&cluster, "shards split 6 -o json").await.json();
+        assert!(
+            repeated["previousCount"] == 6 && repeated["split"]["finished"] == true,
+            "{repeated}"
+        );
+        ctl(&cluster, "shards split 3 --yes").await.fails(2, "never merge");
+        cluster.stop().await;
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn waiting_names_the_region_that_holds_it_up_and_outlasts_restarts() {
+        let mut cluster = Cluster::start(&US_AND_EU, 1).await;
+        cluster.wait_for_newest_level().await;
+        cluster.suspend_splits_before("eu", Some(SplitStep::Prepare));
+        let mut waiting = cluster.command("us", "ctl shards split 2 --yes --wait -o table").spawn();
+        waiting.wait_for_output("us 1 of 2 shards, eu 1 of 2").await;
+        waiting.wait_for_output("us: region eu has not prepared shard 0").await;
+        ctl(&cluster, "shards list -o table").await.shows("region eu has not prepared shard 0");
+        wait_until_shown(&cluster, "status -o table", "splitting: us 1 of 2 shards").await;
+        ctl(&cluster, "placement status -o table").await.shows(": splitting");
+        wait_until("the split is idle", async || {
+            metric(&cluster.nodes[0], "tombolo_split_idle_seconds").await > 0.0
+        })
+        .await;
+        let described = cluster.client("us").await.admin().cluster().await.unwrap();
+        assert_eq!((described.shard_count, described.shard_ids), (2, vec![0, 0]));
+
+        for node in &mut cluster.nodes {
+            node.stop().await;
+            node.start().await;
+        }
+        waiting.end().await.shows("every region has 2 shards");
+        assert_eq!(cluster.shard_ids("eu").len(), 2);
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_region_that_seals_later_is_no_problem() {
+        let (cluster, us, eu) = Cluster::start_pair(2).await;
+        cluster.wait_for_newest_level().await;
+        cluster.suspend_splits_before("eu", Some(SplitStep::Seal));
+        us.admin().split_shards(4).await.unwrap();
+        for client in [&us, &eu] {
+            wait_until("the links are catching up, and nothing is wrong", async || {
+                let overview = client.admin().overview(Default::default()).await.unwrap();
+                let is_catching_up = |it: &pb::RegionLink| it.state() == pb::LinkState::CatchingUp;
+                let mut regions = overview.regions.iter().filter_map(|it| it.region.as_ref());
+                regions.all(|it| it.state() == pb::RegionState::Up)
+                    && overview.problems.is_empty()
+                    && overview.links.iter().all(is_catching_up)
+            })
+            .await;
+        }
+        cluster.stop().await;
+    }
 }

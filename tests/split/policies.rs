@@ -187,28 +187,6 @@ async fn a_home_that_has_split_alone_moves_only_when_its_successor_has_split_too
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_home_that_has_split_alone_gets_no_lease_and_is_replaced() {
-    let world = World::start().await;
-    world.create(NAME, pb::Rule::Lww, leased(pb::FailoverMode::Auto)).await;
-    write_all(&world, "us", "first").await;
-    split_alone(&world, "us").await;
-    let find = async || {
-        put(&world, "us", "refused").await.unwrap_err();
-        let regions = world.status("us", NAME).await.unwrap().regions;
-        regions.into_iter().find(|it| it.open && it.region != "us")
-    };
-    let home = repeat_until("another home has opened", find, Option::is_some).await;
-    write_all(&world, &home.unwrap().region, "second").await;
-    assert_refuses_all(&world, "us", "NOT_HOME").await;
-
-    finish_split(&world).await;
-    for region in ALL {
-        wait_for_keys(&world.client(region), NAME, 8).await;
-    }
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_that_has_split_alone_erases_only_after_its_children_have_handed_over() {
     let world = World::start_with(&US_AND_EU, |_| {}).await;
     world.create(NAME, pb::Rule::Lww, held_by_all()).await;
@@ -237,47 +215,6 @@ async fn a_holder_that_has_split_alone_erases_only_after_its_children_have_hande
     world.apply(NAME, held_by_all()).await;
     wait_for_keys(&world.client("eu"), NAME, 12).await;
     assert_ne!(sealing_key(&world, "eu").await, key, "the secret was erased");
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_children_of_a_forced_home_need_leases_from_holders_that_have_not_split() {
-    let world = World::start().await;
-    world.create(NAME, pb::Rule::Lww, leased(pb::FailoverMode::Manual)).await;
-    world.fail_over("eu", NAME).await;
-    let is_known = async || world.status("eu", NAME).await.is_ok_and(|it| it.finished);
-    wait_until("all have recorded the failover", is_known).await;
-    write_all(&world, "eu", "first").await;
-    split_alone(&world, "eu").await;
-    world.cut_off("eu");
-    assert_refuses_all(&world, "eu", "REGION_ISOLATED").await;
-
-    world.heal();
-    finish_split(&world).await;
-    write_all(&world, "eu", "second").await;
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_split_a_silent_home_is_replaced_and_an_operator_needs_a_majority() {
-    let world = World::start().await;
-    world.cluster.split(COUNT).await;
-    world.create(NAME, pb::Rule::Lww, leased(pb::FailoverMode::Auto)).await;
-    write_all(&world, "us", "first").await;
-    world.cut_off("us");
-    write_all(&world, "eu", "second").await;
-    assert_refuses_all(&world, "us", "REGION_ISOLATED").await;
-
-    world.cut_off("ap");
-    let request = pb::FailOverRequest { name: NAME.into(), ..Default::default() };
-    let order = async || {
-        world.namespaces("ap").await.fail_over(within(BRIEF, request.clone())).await.map(drop)
-    };
-    assert!(refusal("POLICY_BUSY", order).await.contains("needs a majority"));
-    world.heal();
-    wait_until("a majority answers ap", async || order().await.is_ok()).await;
-    write_all(&world, "ap", "third").await;
-    wait_for_keys(&world.client("ap"), NAME, 12).await;
     world.stop().await;
 }
 
@@ -351,23 +288,90 @@ async fn the_proof_of_a_deletion_waits_for_a_sealed_parent() {
     world.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_namespace_that_is_created_after_a_split_is_measured_and_deleted_with_a_proof() {
-    let world = World::start_with(&[("us", 1), ("eu", 3)], |_| {}).await;
-    world.cluster.split(COUNT).await;
-    world.create(NAME, pb::Rule::Lww, held_by(&["eu"])).await;
-    assert_refuses_all(&world, "us", "NOT_HOLDER").await;
-    let markers = write_markers(&world, "eu").await;
-    wait_until("the children are measured", async || {
-        let request = pb::ListNamespaceSizesRequest { names: vec![NAME.into()] };
-        let reply = world.namespaces("eu").await.list_namespace_sizes(request).await.unwrap();
-        let size = &reply.get_ref().sizes[0];
-        size.shards.len() == usize::from(COUNT) && size.total.is_some_and(|it| it.keys == 8)
-    })
-    .await;
+mod slow {
+    use super::*;
 
-    world.client("us").admin().delete_namespace(NAME, None).await.unwrap();
-    world.wait_finished(NAME).await;
-    assert_gone(&world, "eu", &markers);
-    world.stop().await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_home_that_has_split_alone_gets_no_lease_and_is_replaced() {
+        let world = World::start().await;
+        world.create(NAME, pb::Rule::Lww, leased(pb::FailoverMode::Auto)).await;
+        write_all(&world, "us", "first").await;
+        split_alone(&world, "us").await;
+        let find = async || {
+            put(&world, "us", "refused").await.unwrap_err();
+            let regions = world.status("us", NAME).await.unwrap().regions;
+            regions.into_iter().find(|it| it.open && it.region != "us")
+        };
+        let home = repeat_until("another home has opened", find, Option::is_some).await;
+        write_all(&world, &home.unwrap().region, "second").await;
+        assert_refuses_all(&world, "us", "NOT_HOME").await;
+
+        finish_split(&world).await;
+        for region in ALL {
+            wait_for_keys(&world.client(region), NAME, 8).await;
+        }
+        world.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_children_of_a_forced_home_need_leases_from_holders_that_have_not_split() {
+        let world = World::start().await;
+        world.create(NAME, pb::Rule::Lww, leased(pb::FailoverMode::Manual)).await;
+        world.fail_over("eu", NAME).await;
+        let is_known = async || world.status("eu", NAME).await.is_ok_and(|it| it.finished);
+        wait_until("all have recorded the failover", is_known).await;
+        write_all(&world, "eu", "first").await;
+        split_alone(&world, "eu").await;
+        world.cut_off("eu");
+        assert_refuses_all(&world, "eu", "REGION_ISOLATED").await;
+
+        world.heal();
+        finish_split(&world).await;
+        write_all(&world, "eu", "second").await;
+        world.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn after_a_split_a_silent_home_is_replaced_and_an_operator_needs_a_majority() {
+        let world = World::start().await;
+        world.cluster.split(COUNT).await;
+        world.create(NAME, pb::Rule::Lww, leased(pb::FailoverMode::Auto)).await;
+        write_all(&world, "us", "first").await;
+        world.cut_off("us");
+        write_all(&world, "eu", "second").await;
+        assert_refuses_all(&world, "us", "REGION_ISOLATED").await;
+
+        world.cut_off("ap");
+        let request = pb::FailOverRequest { name: NAME.into(), ..Default::default() };
+        let order = async || {
+            world.namespaces("ap").await.fail_over(within(BRIEF, request.clone())).await.map(drop)
+        };
+        assert!(refusal("POLICY_BUSY", order).await.contains("needs a majority"));
+        world.heal();
+        wait_until("a majority answers ap", async || order().await.is_ok()).await;
+        write_all(&world, "ap", "third").await;
+        wait_for_keys(&world.client("ap"), NAME, 12).await;
+        world.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_namespace_that_is_created_after_a_split_is_measured_and_deleted_with_a_proof() {
+        let world = World::start_with(&[("us", 1), ("eu", 3)], |_| {}).await;
+        world.cluster.split(COUNT).await;
+        world.create(NAME, pb::Rule::Lww, held_by(&["eu"])).await;
+        assert_refuses_all(&world, "us", "NOT_HOLDER").await;
+        let markers = write_markers(&world, "eu").await;
+        wait_until("the children are measured", async || {
+            let request = pb::ListNamespaceSizesRequest { names: vec![NAME.into()] };
+            let reply = world.namespaces("eu").await.list_namespace_sizes(request).await.unwrap();
+            let size = &reply.get_ref().sizes[0];
+            size.shards.len() == usize::from(COUNT) && size.total.is_some_and(|it| it.keys == 8)
+        })
+        .await;
+
+        world.client("us").admin().delete_namespace(NAME, None).await.unwrap();
+        world.wait_finished(NAME).await;
+        assert_gone(&world, "eu", &markers);
+        world.stop().await;
+    }
 }

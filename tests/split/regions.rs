@@ -219,25 +219,6 @@ async fn regions_split_while_their_links_are_paused_and_list_each_write_at_risk_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_third_region_relays_the_decision_the_preparation_and_the_changes_of_children() {
-    let regions = [("us", 1), ("eu", 1), ("ap", 1)];
-    let world =
-        World::start_with(&regions, |it| it.replication.relay_after = Duration::from_millis(100))
-            .await;
-    let (cluster, us, eu) = (&world.cluster, world.client("us"), world.client("eu"));
-    world.cut("us", "eu");
-    cluster.suspend_splits_before("ap", Some(SplitStep::Seal));
-    prepare_both(cluster).await;
-    for region in ["us", "eu"] {
-        finish_split(cluster, region).await;
-    }
-    put_keys(cluster, &us, "us-", 0).await;
-    finish_split(cluster, "ap").await;
-    wait_until_equal(&us, &eu, "default").await;
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn encrypted_regions_of_several_nodes_split_twice() {
     let certificates = Certificates::new();
     let cluster =
@@ -276,4 +257,28 @@ async fn verify_of_release_0_3_finds_regions_equal_only_when_both_have_split() {
     finish_split(&cluster, "eu").await;
     verify().await.succeeds();
     cluster.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_third_region_relays_the_decision_the_preparation_and_the_changes_of_children() {
+        let regions = [("us", 1), ("eu", 1), ("ap", 1)];
+        let world = World::start_with(&regions, |it| {
+            it.replication.relay_after = Duration::from_millis(100)
+        })
+        .await;
+        let (cluster, us, eu) = (&world.cluster, world.client("us"), world.client("eu"));
+        world.cut("us", "eu");
+        cluster.suspend_splits_before("ap", Some(SplitStep::Seal));
+        prepare_both(cluster).await;
+        for region in ["us", "eu"] {
+            finish_split(cluster, region).await;
+        }
+        put_keys(cluster, &us, "us-", 0).await;
+        finish_split(cluster, "ap").await;
+        wait_until_equal(&us, &eu, "default").await;
+        world.stop().await;
+    }
 }

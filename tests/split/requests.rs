@@ -70,16 +70,6 @@ async fn seal_both(world: &World) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_rpc_and_route_works_after_a_split() {
-    run_all_cases(Layout::Split).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_rpc_and_route_works_in_the_middle_of_a_split() {
-    run_all_cases(Layout::Splitting).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn callers_that_never_retry_see_no_error_and_each_addition_counts_once() {
     let mut cluster = Cluster::start_configured(&[("us", 3)], 2, fixed_leaders).await;
     cluster.client("us").await.admin().create_namespace("counts", pb::Rule::Counter).await.unwrap();
@@ -280,40 +270,54 @@ async fn the_stock_is_sold_exactly_a_conflict_is_merged_and_fencing_numbers_rise
     world.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quota_counts_each_key_once_while_a_parent_and_its_children_exist() {
-    let world = World::start_with(&[("us", 1)], fixed_leaders).await;
-    let quota = Some(pb::Quota { bytes: 0, keys: 12 });
-    world.create("small", pb::Rule::Lww, pb::NamespacePolicy { quota, ..held_by_all() }).await;
-    let keys = world.client("us").namespace("small");
-    for number in 0..10 {
-        keys.put(format!("k{number}"), "v").await.unwrap();
-    }
-    world.cluster.suspend_splits_before("us", Some(SplitStep::Replace));
-    world.cluster.begin_split(4).await;
-    world.cluster.wait_until_suspended("us").await;
-    keys.put("during", "v").await.unwrap();
-    world.cluster.suspend_splits_before("us", None);
-    world.cluster.wait_for_split("us", 4).await;
-    keys.put("after", "v").await.unwrap();
-    let excess = pb::PutRequest { namespace: "small".to_owned(), ..put_request("excess", "v") };
-    let refusal = Kv::new(world.channel("us").await).put(excess).await.unwrap_err();
-    assert_eq!(reason(&refusal), "QUOTA_EXCEEDED");
-    world.stop().await;
-}
+mod slow {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_that_know_fewer_shards_load_and_delete_many_keys() {
-    let cluster = Cluster::start(&[("us", 1)], 1).await;
-    // Idle clients do not refresh their topology.
-    let (loader, deleter) = (cluster.client("us").await, cluster.client("us").await);
-    cluster.split(4).await;
-    let mut writer = loader.namespace("default").bulk_writer();
-    for number in 0..100 {
-        writer.put(format!("k{number}"), "v").await.unwrap();
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn every_rpc_and_route_works_after_a_split() {
+        run_all_cases(Layout::Split).await;
     }
-    writer.flush().await.unwrap();
-    let outcome = deleter.namespace("default").delete_prefix("k").await.unwrap();
-    assert_eq!((outcome.deleted, values(&loader, "default").await.len()), (100, 0));
-    cluster.stop().await;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn every_rpc_and_route_works_in_the_middle_of_a_split() {
+        run_all_cases(Layout::Splitting).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_quota_counts_each_key_once_while_a_parent_and_its_children_exist() {
+        let world = World::start_with(&[("us", 1)], fixed_leaders).await;
+        let quota = Some(pb::Quota { bytes: 0, keys: 12 });
+        world.create("small", pb::Rule::Lww, pb::NamespacePolicy { quota, ..held_by_all() }).await;
+        let keys = world.client("us").namespace("small");
+        for number in 0..10 {
+            keys.put(format!("k{number}"), "v").await.unwrap();
+        }
+        world.cluster.suspend_splits_before("us", Some(SplitStep::Replace));
+        world.cluster.begin_split(4).await;
+        world.cluster.wait_until_suspended("us").await;
+        keys.put("during", "v").await.unwrap();
+        world.cluster.suspend_splits_before("us", None);
+        world.cluster.wait_for_split("us", 4).await;
+        keys.put("after", "v").await.unwrap();
+        let excess = pb::PutRequest { namespace: "small".to_owned(), ..put_request("excess", "v") };
+        let refusal = Kv::new(world.channel("us").await).put(excess).await.unwrap_err();
+        assert_eq!(reason(&refusal), "QUOTA_EXCEEDED");
+        world.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn clients_that_know_fewer_shards_load_and_delete_many_keys() {
+        let cluster = Cluster::start(&[("us", 1)], 1).await;
+        // Idle clients do not refresh their topology.
+        let (loader, deleter) = (cluster.client("us").await, cluster.client("us").await);
+        cluster.split(4).await;
+        let mut writer = loader.namespace("default").bulk_writer();
+        for number in 0..100 {
+            writer.put(format!("k{number}"), "v").await.unwrap();
+        }
+        writer.flush().await.unwrap();
+        let outcome = deleter.namespace("default").delete_prefix("k").await.unwrap();
+        assert_eq!((outcome.deleted, values(&loader, "default").await.len()), (100, 0));
+        cluster.stop().await;
+    }
 }

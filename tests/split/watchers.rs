@@ -213,50 +213,6 @@ async fn sinks_and_a_python_watcher_of_release_0_3_end_equal_to_the_data_after_t
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watcher_of_documents_on_a_node_without_replicas_continues_in_the_children() {
-    let mut cluster = Cluster::start(&[("us", 1)], 2).await;
-    let remote = cluster.join_without_replicas("us").await;
-    let us = cluster.client("us").await;
-    create(&[&us], "documents", Rule::Json).await;
-    let keys = us.namespace("documents");
-    for number in 0..12 {
-        keys.put(format!("k{number}"), format!(r#"{{"a":{number}}}"#)).await.unwrap();
-    }
-    let request = pb::WatchRequest {
-        namespace: "documents".into(),
-        linearizable: true,
-        ..Default::default()
-    };
-    let mut service = WatchServiceClient::new(channel(&cluster.nodes[remote]).await);
-    let mut stream = service.watch(request).await.unwrap().into_inner();
-    let mut next_events = async || {
-        let events = stream.message().await.unwrap().unwrap().events.into_iter();
-        events.map(|it| WatchEvent::try_from(it).unwrap()).collect::<Vec<_>>()
-    };
-
-    cluster.split(4).await;
-    let mut consumer = Consumer::default();
-    in_time("six shards have had a snapshot", async {
-        while consumer.steps.len() < 12 {
-            next_events().await.into_iter().for_each(|event| _ = consumer.apply(event));
-        }
-    })
-    .await;
-    assert_eq!(consumer.rows(), rows(&us, "documents").await);
-    for shard in cluster.shard_ids("us") {
-        keys.put(cluster.keys_in(shard, "new", 1).remove(0), "{}").await.unwrap();
-        let is_it = |event: &WatchEvent| matches!(event, WatchEvent::Change(it) if it.shard == u32::from(shard.0));
-        in_time("the change arrives", async { while !next_events().await.iter().any(is_it) {} })
-            .await;
-    }
-
-    let first = cluster.command("us", "watch -n documents --snapshot --limit 1 -o json").await;
-    assert_eq!(first.json()["reset"]["reason"], "RESET_REASON_SPLIT");
-    assert_eq!(cluster.command("us", "dump -n documents").await.succeeds().lines().count(), 16);
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_waits_for_a_region_to_split_whose_late_commit_arrives_once_in_each_child() {
     let (cluster, us, eu) = Cluster::start_pair(1).await;
     cluster.wait_for_newest_level().await;
@@ -299,66 +255,116 @@ async fn a_token_waits_for_a_region_to_split_whose_late_commit_arrives_once_in_e
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_children_delete_the_keys_that_an_interrupted_snapshot_has_delivered_ahead() {
-    let cluster = Cluster::start_configured(&[("us", 1)], 1, frequent_cleanup).await;
-    cluster.wait_for_placement("us").await;
-    let (us, endpoint) = (cluster.client("us").await, &cluster.addresses("us")[0]);
-    create(&[&us], "sinks", Rule::Lww).await;
-    let (keys, webhook) = (us.namespace("default"), Webhook::start().await);
-    ('a'..='l').fold(keys.commit(), |all, it| all.put(it.to_string(), "v")).await.unwrap();
-    // The receiver gets keys, but the sink never learns that.
-    webhook.inbox().unconfirmed_after = Some(1);
-    let sink = harness::Sink::of("default", endpoint, &webhook, "--instance a");
-    webhook.wait_for_text("a", "v").await;
-    sink.kill().await;
-    keys.delete("a").await.unwrap();
-    cluster.split(4).await;
-    wait_until_no_tombstones(&[&us]).await;
+mod slow {
+    use super::*;
 
-    webhook.inbox().unconfirmed_after = None;
-    let sink = harness::Sink::of("default", endpoint, &webhook, "--instance a");
-    sink.wait_for_log("the snapshot is delivered").await;
-    sink.terminate().await;
-    assert_eq!(String::from_iter(webhook.copy().into_keys()), "bcdefghijkl");
-    let deletion = webhook.changes("a").pop().unwrap();
-    let owner = cluster.nodes[0].running().shards().topology().shard_of(b"a");
-    assert_eq!(deletion["source"]["shard"], owner.0);
-    cluster.stop().await;
-}
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_watcher_of_documents_on_a_node_without_replicas_continues_in_the_children() {
+        let mut cluster = Cluster::start(&[("us", 1)], 2).await;
+        let remote = cluster.join_without_replicas("us").await;
+        let us = cluster.client("us").await;
+        create(&[&us], "documents", Rule::Json).await;
+        let keys = us.namespace("documents");
+        for number in 0..12 {
+            keys.put(format!("k{number}"), format!(r#"{{"a":{number}}}"#)).await.unwrap();
+        }
+        let request = pb::WatchRequest {
+            namespace: "documents".into(),
+            linearizable: true,
+            ..Default::default()
+        };
+        let mut service = WatchServiceClient::new(channel(&cluster.nodes[remote]).await);
+        let mut stream = service.watch(request).await.unwrap().into_inner();
+        let mut next_events = async || {
+            let events = stream.message().await.unwrap().unwrap().events.into_iter();
+            events.map(|it| WatchEvent::try_from(it).unwrap()).collect::<Vec<_>>()
+        };
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_snapshot_after_a_restore_with_fewer_shards_removes_the_keys_of_the_former_children()
-{
-    let (old, place) = (Cluster::start(&[("us", 1)], 1).await, TempDir::new().unwrap());
-    let us = old.client("us").await;
-    create(&[&us], "sinks", Rule::Lww).await;
-    us.namespace("default").put("kept", "v").await.unwrap();
-    old.command("us", "backup create").arg(place.path()).await.reports();
-    old.split(2).await;
-    us.namespace("default").put("lost", "v").await.unwrap();
-    let mut sink = Sink::start(&program(), &old, "copy", Webhook::start().await);
-    sink.wait_until_streaming(&old, &rows(&us, "default").await).await;
-    sink.process.end_with(Signal::TERM).await.succeeds();
-    let mut record: Value = serde_json::from_str(&rows(&us, "sinks").await["copy"]).unwrap();
-    old.stop().await;
+        cluster.split(4).await;
+        let mut consumer = Consumer::default();
+        in_time("six shards have had a snapshot", async {
+            while consumer.steps.len() < 12 {
+                next_events().await.into_iter().for_each(|event| _ = consumer.apply(event));
+            }
+        })
+        .await;
+        assert_eq!(consumer.rows(), rows(&us, "documents").await);
+        for shard in cluster.shard_ids("us") {
+            keys.put(cluster.keys_in(shard, "new", 1).remove(0), "{}").await.unwrap();
+            let is_it = |event: &WatchEvent| matches!(event, WatchEvent::Change(it) if it.shard == u32::from(shard.0));
+            in_time("the change arrives", async {
+                while !next_events().await.iter().any(is_it) {}
+            })
+            .await;
+        }
 
-    let new = Cluster::start(&[("us", 1)], 1).await;
-    new.command("us", "backup restore").arg(place.path()).await.reports();
-    new.wait_ready().await;
-    let us = new.client("us").await;
-    let sink = Sink::start(&program(), &new, "copy", sink.webhook);
-    sink.wait_until_streaming(&new, &[("kept".into(), "v".into())].into()).await;
-
-    // What is left of an encrypted position whose key is gone.
-    record["position"]["token"] = json!("");
-    record["position"]["first_generation"] = json!(1);
-    for id in ["0", "1", "2"] {
-        record["position"]["shards"][id]["in_snapshot"] = json!(true);
-        record["position"]["shards"][id]["generation"] = json!(1);
+        let first = cluster.command("us", "watch -n documents --snapshot --limit 1 -o json").await;
+        assert_eq!(first.json()["reset"]["reason"], "RESET_REASON_SPLIT");
+        assert_eq!(cluster.command("us", "dump -n documents").await.succeeds().lines().count(), 16);
+        cluster.stop().await;
     }
-    us.namespace("sinks").put("finer", record.to_string()).await.unwrap();
-    let finer = Sink::start(&program(), &new, "finer", Webhook::start().await);
-    finer.webhook.wait_for_count("snapshot_completed", 3).await;
-    new.stop().await;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_children_delete_the_keys_that_an_interrupted_snapshot_has_delivered_ahead() {
+        let cluster = Cluster::start_configured(&[("us", 1)], 1, frequent_cleanup).await;
+        cluster.wait_for_placement("us").await;
+        let (us, endpoint) = (cluster.client("us").await, &cluster.addresses("us")[0]);
+        create(&[&us], "sinks", Rule::Lww).await;
+        let (keys, webhook) = (us.namespace("default"), Webhook::start().await);
+        ('a'..='l').fold(keys.commit(), |all, it| all.put(it.to_string(), "v")).await.unwrap();
+        // The receiver gets keys, but the sink never learns that.
+        webhook.inbox().unconfirmed_after = Some(1);
+        let sink = harness::Sink::of("default", endpoint, &webhook, "--instance a");
+        webhook.wait_for_text("a", "v").await;
+        sink.kill().await;
+        keys.delete("a").await.unwrap();
+        cluster.split(4).await;
+        wait_until_no_tombstones(&[&us]).await;
+
+        webhook.inbox().unconfirmed_after = None;
+        let sink = harness::Sink::of("default", endpoint, &webhook, "--instance a");
+        sink.wait_for_log("the snapshot is delivered").await;
+        sink.terminate().await;
+        assert_eq!(String::from_iter(webhook.copy().into_keys()), "bcdefghijkl");
+        let deletion = webhook.changes("a").pop().unwrap();
+        let owner = cluster.nodes[0].running().shards().topology().shard_of(b"a");
+        assert_eq!(deletion["source"]["shard"], owner.0);
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_new_snapshot_after_a_restore_with_fewer_shards_removes_the_keys_of_the_former_children()
+     {
+        let (old, place) = (Cluster::start(&[("us", 1)], 1).await, TempDir::new().unwrap());
+        let us = old.client("us").await;
+        create(&[&us], "sinks", Rule::Lww).await;
+        us.namespace("default").put("kept", "v").await.unwrap();
+        old.command("us", "backup create").arg(place.path()).await.reports();
+        old.split(2).await;
+        us.namespace("default").put("lost", "v").await.unwrap();
+        let mut sink = Sink::start(&program(), &old, "copy", Webhook::start().await);
+        sink.wait_until_streaming(&old, &rows(&us, "default").await).await;
+        sink.process.end_with(Signal::TERM).await.succeeds();
+        let mut record: Value = serde_json::from_str(&rows(&us, "sinks").await["copy"]).unwrap();
+        old.stop().await;
+
+        let new = Cluster::start(&[("us", 1)], 1).await;
+        new.command("us", "backup restore").arg(place.path()).await.reports();
+        new.wait_ready().await;
+        let us = new.client("us").await;
+        let sink = Sink::start(&program(), &new, "copy", sink.webhook);
+        sink.wait_until_streaming(&new, &[("kept".into(), "v".into())].into()).await;
+
+        // What is left of an encrypted position whose key is gone.
+        record["position"]["token"] = json!("");
+        record["position"]["first_generation"] = json!(1);
+        for id in ["0", "1", "2"] {
+            record["position"]["shards"][id]["in_snapshot"] = json!(true);
+            record["position"]["shards"][id]["generation"] = json!(1);
+        }
+        us.namespace("sinks").put("finer", record.to_string()).await.unwrap();
+        let finer = Sink::start(&program(), &new, "finer", Webhook::start().await);
+        finer.webhook.wait_for_count("snapshot_completed", 3).await;
+        new.stop().await;
+    }
 }

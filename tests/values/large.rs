@@ -70,30 +70,6 @@ async fn a_set_of_any_size_is_deleted_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_merged_document_beyond_the_limits_is_loaded_and_deleted() {
-    let world = with_namespaces(World::start().await, pb::Rule::Json).await;
-    world.cut_off("us");
-    world.cut_off("eu");
-    for region in ["us", "eu", "ap"] {
-        let member = |number| format!(r#""{region}{number}":{{"v":"{}"}}"#, "x".repeat(500));
-        let members: Vec<_> = (0..800).map(member).collect();
-        let text = format!("{{{}}}", members.join(","));
-        world.client(region).namespace("original").put("k", text).await.unwrap();
-    }
-    world.heal();
-    let docs = world.client("us").namespace("original");
-    wait_until("the document is merged", async || {
-        1 << 20 < docs.get("k").await.unwrap().value().unwrap().len()
-    })
-    .await;
-    assert_copies(&world, "");
-    world.client("us").namespace("copy").put("k", "{}").await.unwrap();
-    docs.delete("k").ack_regions(2).await.unwrap();
-    wait_for_keys(&world.client("ap"), "original", 0).await;
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn more_siblings_than_one_region_keeps_are_loaded_and_deleted() {
     let world = World::start_with(&US_AND_EU, |_| {}).await;
     let world = with_namespaces(world, pb::Rule::Siblings).await;
@@ -162,4 +138,32 @@ async fn a_document_that_exceeds_a_request_is_loaded_and_restored_in_parts() {
     assert!(!run("load -").input(&record).await.is_success());
     assert!(us.namespace("default").get("k").await.unwrap().versions.is_empty());
     world.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_merged_document_beyond_the_limits_is_loaded_and_deleted() {
+        let world = with_namespaces(World::start().await, pb::Rule::Json).await;
+        world.cut_off("us");
+        world.cut_off("eu");
+        for region in ["us", "eu", "ap"] {
+            let member = |number| format!(r#""{region}{number}":{{"v":"{}"}}"#, "x".repeat(500));
+            let members: Vec<_> = (0..800).map(member).collect();
+            let text = format!("{{{}}}", members.join(","));
+            world.client(region).namespace("original").put("k", text).await.unwrap();
+        }
+        world.heal();
+        let docs = world.client("us").namespace("original");
+        wait_until("the document is merged", async || {
+            1 << 20 < docs.get("k").await.unwrap().value().unwrap().len()
+        })
+        .await;
+        assert_copies(&world, "");
+        world.client("us").namespace("copy").put("k", "{}").await.unwrap();
+        docs.delete("k").ack_regions(2).await.unwrap();
+        wait_for_keys(&world.client("ap"), "original", 0).await;
+        world.stop().await;
+    }
 }

@@ -301,24 +301,28 @@ async fn a_holder_settles_within_the_schema_and_keeps_the_deadlines() {
     world.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_of_a_slow_function_leave_room_for_other_requests() {
-    let world = World::start_with(&[("us", 1)], |config| config.limits.max_in_flight = 8).await;
-    let name = "slow";
-    world.create(name, pb::Rule::Siblings, merging(held_by_all(), FUNCTION)).await;
-    put_siblings(&world, "us", name, "loop", &["a", "b"]).await;
-    let keys = world.client("us").namespace(name);
-    // Only one may wait for the function.
-    wait_until("a reader is turned away", async || {
-        let reads = (0..2).map(|_| async { keys.get("loop").merged().await.unwrap() });
-        let reads = futures::future::join_all(reads).await;
-        assert!(reads.iter().all(|it| it.is_unresolved() && it.read.versions.len() == 2));
-        reads.iter().any(|it| is_busy(it.merged.as_ref()))
-    })
-    .await;
-    assert_eq!(
-        failure(merged(&world, "us", name, "loop").await).reason(),
-        MergeErrorReason::OutOfFuel
-    );
-    world.stop().await;
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn readers_of_a_slow_function_leave_room_for_other_requests() {
+        let world = World::start_with(&[("us", 1)], |config| config.limits.max_in_flight = 8).await;
+        let name = "slow";
+        world.create(name, pb::Rule::Siblings, merging(held_by_all(), FUNCTION)).await;
+        put_siblings(&world, "us", name, "loop", &["a", "b"]).await;
+        let keys = world.client("us").namespace(name);
+        // Only one may wait for the function.
+        wait_until("a reader is turned away", async || {
+            let reads = (0..2).map(|_| async { keys.get("loop").merged().await.unwrap() });
+            let reads = futures::future::join_all(reads).await;
+            assert!(reads.iter().all(|it| it.is_unresolved() && it.read.versions.len() == 2));
+            reads.iter().any(|it| is_busy(it.merged.as_ref()))
+        })
+        .await;
+        assert_eq!(
+            failure(merged(&world, "us", name, "loop").await).reason(),
+            MergeErrorReason::OutOfFuel
+        );
+        world.stop().await;
+    }
 }

@@ -16,9 +16,13 @@ fn generated_histories_are_valid_and_replay() {
     assert!(printed.contains(&format!("valid: {runs} runs")), "{printed}");
 }
 
-#[test]
-fn a_nemesis_with_tls_replays() {
-    let plan = "--workload register --nemesis new-root --regions 1 --secs 5";
-    let printed = harness(&format!("run --network virtual --twice --seed {} {plan}", seed()));
-    assert!(printed.contains("1 of 1 faults proven"), "{printed}");
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_nemesis_with_tls_replays() {
+        let plan = "--workload register --nemesis new-root --regions 1 --secs 5";
+        let printed = harness(&format!("run --network virtual --twice --seed {} {plan}", seed()));
+        assert!(printed.contains("1 of 1 faults proven"), "{printed}");
+    }
 }

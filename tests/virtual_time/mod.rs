@@ -136,7 +136,11 @@ fn growth_under_faults(seed: u64) -> (Trace, Vec<String>) {
     cluster.finish()
 }
 
-#[test]
-fn seven_nodes_replay_a_join_a_split_a_backup_and_seven_faults() {
-    check_replay(growth_under_faults);
+mod slow {
+    use super::*;
+
+    #[test]
+    fn seven_nodes_replay_a_join_a_split_a_backup_and_seven_faults() {
+        check_replay(growth_under_faults);
+    }
 }

@@ -134,14 +134,18 @@ fn a_large_region_with_an_older_directory_begins_with_all_shards_on_all_nodes() 
     }
 }
 
-#[test]
-fn a_region_of_48_nodes_is_founded_loses_a_zone_and_splits() {
-    eprintln!("| phase | nodes | time | packets of a node | its bytes | its CPU |");
-    let [small, large] = [12, 48].map(life_of_region);
-    let ([packets, bytes], [few_packets, few_bytes]) = (large["idle"], small["idle"]);
-    // A probe of each other node makes the bytes grow with the nodes, but no faster.
-    assert!(
-        packets < 2 * few_packets && bytes / 47 < few_bytes / 11,
-        "{large:?} against {small:?}"
-    );
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_region_of_48_nodes_is_founded_loses_a_zone_and_splits() {
+        eprintln!("| phase | nodes | time | packets of a node | its bytes | its CPU |");
+        let [small, large] = [12, 48].map(life_of_region);
+        let ([packets, bytes], [few_packets, few_bytes]) = (large["idle"], small["idle"]);
+        // A probe of each other node makes the bytes grow with the nodes, but no faster.
+        assert!(
+            packets < 2 * few_packets && bytes / 47 < few_bytes / 11,
+            "{large:?} against {small:?}"
+        );
+    }
 }

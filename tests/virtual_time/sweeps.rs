@@ -110,32 +110,6 @@ fn ask(cluster: &mut Cluster, line: &str) -> Value {
     printed.map_or(Value::Null, parse)
 }
 
-/// The first node creates the roster. At every other point, all nodes lose their power with it.
-#[test]
-fn the_founding_of_a_large_region() {
-    sweep(|point| {
-        let mut cluster = Cluster::spawn_nodes(seed(), Shape { nodes: 6, ..ZONED });
-        let (host, process) = (cluster.nodes[0].host, cluster.nodes[0].process);
-        cluster.world.disk_faults(host).operations_until_power_cut = Some(point);
-        while cluster.world.status(process).is_none() && cluster.world.now().as_secs() < 2 {
-            cluster.sleep(1);
-        }
-        let left = cluster.world.disk_faults(host).operations_until_power_cut.take();
-        if point % 2 == 1 {
-            cluster.cut_all_power();
-        }
-        cluster.restart_ended();
-        cluster.wait_until_healthy();
-        cluster.run(&format!("ctl placement status --wait -e {}", cluster.endpoints(0)));
-        assert!(fill(&mut cluster) == contents(&mut cluster, 0), "the data differs");
-        for log in cluster.nodes.iter().map(|it| cluster.output(&it.name)) {
-            assert!(!log.contains("dropped a replica"), "{log}");
-        }
-        cluster.finish();
-        point - left.unwrap_or(0)
-    });
-}
-
 #[test]
 fn a_split() {
     Sweep {
@@ -175,11 +149,6 @@ fn has_moved(cluster: &mut Cluster, _: bool) -> bool {
 const FOUR_NODES: Shape = Shape { nodes: 4, shards: 2, ..THREE_NODES };
 
 #[test]
-fn the_sender_of_a_move() {
-    Sweep { shape: FOUR_NODES, prepare: |it| begin_move(it, 0), has_ended: has_moved }.run();
-}
-
-#[test]
 fn the_receiver_of_a_move() {
     Sweep { shape: FOUR_NODES, prepare: |it| begin_move(it, 1), has_ended: has_moved }.run();
 }
@@ -214,4 +183,39 @@ fn a_renewal_of_keys() {
         },
     }
     .run();
+}
+
+mod slow {
+    use super::*;
+
+    /// The first node creates the roster. At every other point, all nodes lose their power with it.
+    #[test]
+    fn the_founding_of_a_large_region() {
+        sweep(|point| {
+            let mut cluster = Cluster::spawn_nodes(seed(), Shape { nodes: 6, ..ZONED });
+            let (host, process) = (cluster.nodes[0].host, cluster.nodes[0].process);
+            cluster.world.disk_faults(host).operations_until_power_cut = Some(point);
+            while cluster.world.status(process).is_none() && cluster.world.now().as_secs() < 2 {
+                cluster.sleep(1);
+            }
+            let left = cluster.world.disk_faults(host).operations_until_power_cut.take();
+            if point % 2 == 1 {
+                cluster.cut_all_power();
+            }
+            cluster.restart_ended();
+            cluster.wait_until_healthy();
+            cluster.run(&format!("ctl placement status --wait -e {}", cluster.endpoints(0)));
+            assert!(fill(&mut cluster) == contents(&mut cluster, 0), "the data differs");
+            for log in cluster.nodes.iter().map(|it| cluster.output(&it.name)) {
+                assert!(!log.contains("dropped a replica"), "{log}");
+            }
+            cluster.finish();
+            point - left.unwrap_or(0)
+        });
+    }
+
+    #[test]
+    fn the_sender_of_a_move() {
+        Sweep { shape: FOUR_NODES, prepare: |it| begin_move(it, 0), has_ended: has_moved }.run();
+    }
 }

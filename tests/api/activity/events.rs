@@ -56,48 +56,52 @@ async fn what_all_nodes_have_seen_is_listed_once() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn links_and_repairs_are_listed_also_after_a_restart() {
-    let (mut cluster, us, eu) = Cluster::start_pair(1).await;
-    eu.namespace("default").put("k", "v").ack_regions(1).await.unwrap();
-    us.admin().start_repair("eu", Some("default")).await.unwrap();
-    wait_for(&us, "repair", "shard 0 finished repairing namespace default from eu").await;
-    us.admin().pause_link("eu").await.unwrap();
-    wait_for(&us, "link", "the link from eu was paused").await;
-    us.admin().resume_link("eu").await.unwrap();
-    wait_for(&us, "link", "the link from eu was resumed").await;
+mod slow {
+    use super::*;
 
-    cluster.nodes[0].stop().await;
-    cluster.nodes[0].start().await;
-    assert_eq!(wait_for(&us, "node", "node 1 stopped").await, 1);
-    assert_eq!(wait_for(&us, "node", "node 1 started").await, 2);
-    let listed = cluster.command("us", "ctl events --kind repair -o json").await.json();
-    assert_eq!(listed["events"][0]["peerRegion"], "eu");
-    cluster.stop().await;
-}
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn links_and_repairs_are_listed_also_after_a_restart() {
+        let (mut cluster, us, eu) = Cluster::start_pair(1).await;
+        eu.namespace("default").put("k", "v").ack_regions(1).await.unwrap();
+        us.admin().start_repair("eu", Some("default")).await.unwrap();
+        wait_for(&us, "repair", "shard 0 finished repairing namespace default from eu").await;
+        us.admin().pause_link("eu").await.unwrap();
+        wait_for(&us, "link", "the link from eu was paused").await;
+        us.admin().resume_link("eu").await.unwrap();
+        wait_for(&us, "link", "the link from eu was resumed").await;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn seedings_failovers_and_backups_are_listed() {
-    let world = World::start_with(&US_AND_EU, |_| {}).await;
-    let eu = world.client("eu");
-    let listed = async || world.cluster.command("eu", "ctl events -o json").await.succeeds();
-    world.create("seats", Rule::Lww, with_home(held_by(&["us"]), "us")).await;
-    world.apply("seats", with_home(held_by(&["us", "eu"]), "us")).await;
-    wait_until("the seeding is listed", async || {
-        listed().await.contains("finished copying namespace seats from us")
-    })
-    .await;
+        cluster.nodes[0].stop().await;
+        cluster.nodes[0].start().await;
+        assert_eq!(wait_for(&us, "node", "node 1 stopped").await, 1);
+        assert_eq!(wait_for(&us, "node", "node 1 started").await, 2);
+        let listed = cluster.command("us", "ctl events --kind repair -o json").await.json();
+        assert_eq!(listed["events"][0]["peerRegion"], "eu");
+        cluster.stop().await;
+    }
 
-    let complete = CompleteBackup { name: "b1".into(), records: 7, ..Default::default() };
-    eu.admin().record_backup(Report::Complete(complete)).await.unwrap();
-    wait_for(&eu, "backup", "backup b1 was completed with 7 records").await;
-    let failed = FailedBackup { problem: "cannot read `secret`".into(), ..Default::default() };
-    eu.admin().record_backup(Report::Failed(failed)).await.unwrap();
-    wait_for(&eu, "backup", "a backup of region eu failed").await;
-    assert!(!listed().await.contains("secret"));
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn seedings_failovers_and_backups_are_listed() {
+        let world = World::start_with(&US_AND_EU, |_| {}).await;
+        let eu = world.client("eu");
+        let listed = async || world.cluster.command("eu", "ctl events -o json").await.succeeds();
+        world.create("seats", Rule::Lww, with_home(held_by(&["us"]), "us")).await;
+        world.apply("seats", with_home(held_by(&["us", "eu"]), "us")).await;
+        wait_until("the seeding is listed", async || {
+            listed().await.contains("finished copying namespace seats from us")
+        })
+        .await;
 
-    world.cut_off("us");
-    world.fail_over("eu", "seats").await;
-    wait_for(&eu, "policy", "namespace seats failed over from us to eu").await;
-    world.stop().await;
+        let complete = CompleteBackup { name: "b1".into(), records: 7, ..Default::default() };
+        eu.admin().record_backup(Report::Complete(complete)).await.unwrap();
+        wait_for(&eu, "backup", "backup b1 was completed with 7 records").await;
+        let failed = FailedBackup { problem: "cannot read `secret`".into(), ..Default::default() };
+        eu.admin().record_backup(Report::Failed(failed)).await.unwrap();
+        wait_for(&eu, "backup", "a backup of region eu failed").await;
+        assert!(!listed().await.contains("secret"));
+
+        world.cut_off("us");
+        world.fail_over("eu", "seats").await;
+        wait_for(&eu, "policy", "namespace seats failed over from us to eu").await;
+        world.stop().await;
+    }
 }

@@ -30,18 +30,22 @@ async fn the_last_report_is_kept_unasked_and_survives_a_restart() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_the_last_report_gets_it_from_another_node_or_region() {
-    for regions in [&[("us", 2), ("eu", 1)][..], &[("us", 1), ("ap", 1), ("eu", 1)]] {
-        let mut cluster = Cluster::start(regions, 1).await;
-        let second = connect(vec![cluster.nodes[1].config.listen.client.clone()]).await;
-        wait_for(&second, "eu has reported", |it| region(it, "eu").report.is_some()).await;
-        cluster.node("eu").stop().await;
-        let first = cluster.node("us");
-        first.stop().await;
-        std::fs::write(first.config.data_dir.join("last-reports"), "damaged").unwrap();
-        first.start().await;
-        assert_knows_eu(first).await;
-        cluster.stop().await;
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_node_without_the_last_report_gets_it_from_another_node_or_region() {
+        for regions in [&[("us", 2), ("eu", 1)][..], &[("us", 1), ("ap", 1), ("eu", 1)]] {
+            let mut cluster = Cluster::start(regions, 1).await;
+            let second = connect(vec![cluster.nodes[1].config.listen.client.clone()]).await;
+            wait_for(&second, "eu has reported", |it| region(it, "eu").report.is_some()).await;
+            cluster.node("eu").stop().await;
+            let first = cluster.node("us");
+            first.stop().await;
+            std::fs::write(first.config.data_dir.join("last-reports"), "damaged").unwrap();
+            first.start().await;
+            assert_knows_eu(first).await;
+            cluster.stop().await;
+        }
     }
 }

@@ -92,70 +92,6 @@ async fn cut_pairs_are_reported_and_a_third_region_passes_reports_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_isolated_region_shows_its_writes_at_risk_and_the_history_keeps_them() {
-    let world = World::start().await;
-    let (us, eu, secret) = (world.client("us"), world.client("eu"), marker());
-    us.admin().create_namespace("carts", pb::Rule::Siblings).await.unwrap();
-    wait_for_namespace(&eu, "carts").await;
-    wait_healthy(&eu).await;
-    wait_for(&us, "eu has a sample", |it| report(it, "eu").latest.is_some()).await;
-
-    world.network.isolate("eu", SILENT).unwrap();
-    for client in [&us, &eu] {
-        for number in 0..5 {
-            client.namespace("default").put(format!("{secret}{number}"), "v").await.unwrap();
-        }
-        client.namespace("carts").put(secret.clone(), secret.clone() + &marker()).await.unwrap();
-    }
-    // At first, the links have not timed out yet.
-    wait_for(&us, "eu is unreachable", |it| codes(it).contains(&("REGION_UNREACHABLE", "eu")))
-        .await;
-    let outside = wait_for(&us, "the report of eu is outdated", |it| {
-        assert!(!codes(it).contains(&("REGION_UNREACHABLE", "ap")), "{:?}", it.problems);
-        region(it, "eu").report_outdated && is_down(it, "us", "eu") && is_down(it, "ap", "eu")
-    })
-    .await;
-    assert!(outside.summary.starts_with("Region eu is unreachable"), "{}", outside.summary);
-    assert_eq!(outside.problems[0].runbook, "docs/operate/runbooks/link-down.md");
-    assert!(link(&outside, "us", "eu").lag_seconds > Some(0.0));
-    assert_eq!(link(&outside, "eu", "us").lag_seconds, None);
-
-    let mut inside = Overview::default();
-    wait_until("the counts are those of ListAtRisk", async || {
-        let listed = eu.admin().list_at_risk(None, 1).await.unwrap().shards;
-        inside = eu.admin().overview(everything()).await.unwrap();
-        let sampled = report(&inside, "eu").latest.unwrap().writes_at_risk;
-        [at_risk(&inside, "eu").writes, sampled]
-            == [listed.iter().map(|it| it.count).sum::<u64>(); 2]
-    })
-    .await;
-    let risk = at_risk(&inside, "eu");
-    let count = |name| risk.namespaces.iter().find(|it| it.namespace == name).unwrap().writes;
-    assert_eq!((count("default"), count("carts")), (5, 1));
-    assert!(risk.oldest_seconds > 0.0);
-
-    world.heal();
-    let healed = wait_for(&us, "the history has the conflicts", |it| {
-        let eu = report(it, "eu");
-        it.healthy
-            && (at_risk(it, "eu").writes, eu.ledger_entries, eu.open_conflicts) == (0, 5, 1)
-            && eu.history.iter().any(|sample| sample.conflicts_per_second > 0.0)
-    })
-    .await;
-    let pb::RegionReport { history, traffic, .. } = report(&healed, "eu");
-    assert!(history.iter().any(|it| it.writes_at_risk >= 6 && it.lag_seconds["us"] > 0.0));
-    assert!(history.iter().any(|it| it.writes_per_second > 0.0));
-    assert!(traffic.iter().any(|it| it.namespace == "carts" && it.change_bytes > 0), "{traffic:?}");
-    assert!(!format!("{inside:?}{healed:?}").contains(&secret));
-
-    let history_after_time = history[history.len() - 2].time;
-    let later =
-        us.admin().overview(pb::GetOverviewRequest { history_after_time, ..everything() }).await;
-    assert_eq!(report(&later.unwrap(), "eu").history[0].time, history.last().unwrap().time);
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn namespaces_with_one_holder_and_deleted_ones_do_not_count_as_at_risk() {
     let world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
     let us = world.client("us");
@@ -201,18 +137,95 @@ async fn a_single_region_is_the_only_holder_of_everything() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_regions_report_all_their_links() {
-    let names = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
-    let mut cluster = Cluster::start(&names.map(|name| (name, 1)), 1).await;
-    let client = cluster.client("a").await;
-    assert_eq!(wait_healthy(&client).await.links.len(), 90);
+mod slow {
+    use super::*;
 
-    cluster.node("e").stop().await;
-    wait_for(&client, "all see that e is gone", |it| {
-        let down = it.links.iter().filter(|link| link.state() == LinkState::Down);
-        codes(it) == [("REGION_UNREACHABLE", "e")] && down.count() == 18
-    })
-    .await;
-    cluster.stop().await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_isolated_region_shows_its_writes_at_risk_and_the_history_keeps_them() {
+        let world = World::start().await;
+        let (us, eu, secret) = (world.client("us"), world.client("eu"), marker());
+        us.admin().create_namespace("carts", pb::Rule::Siblings).await.unwrap();
+        wait_for_namespace(&eu, "carts").await;
+        wait_healthy(&eu).await;
+        wait_for(&us, "eu has a sample", |it| report(it, "eu").latest.is_some()).await;
+
+        world.network.isolate("eu", SILENT).unwrap();
+        for client in [&us, &eu] {
+            for number in 0..5 {
+                client.namespace("default").put(format!("{secret}{number}"), "v").await.unwrap();
+            }
+            client
+                .namespace("carts")
+                .put(secret.clone(), secret.clone() + &marker())
+                .await
+                .unwrap();
+        }
+        // At first, the links have not timed out yet.
+        wait_for(&us, "eu is unreachable", |it| codes(it).contains(&("REGION_UNREACHABLE", "eu")))
+            .await;
+        let outside = wait_for(&us, "the report of eu is outdated", |it| {
+            assert!(!codes(it).contains(&("REGION_UNREACHABLE", "ap")), "{:?}", it.problems);
+            region(it, "eu").report_outdated && is_down(it, "us", "eu") && is_down(it, "ap", "eu")
+        })
+        .await;
+        assert!(outside.summary.starts_with("Region eu is unreachable"), "{}", outside.summary);
+        assert_eq!(outside.problems[0].runbook, "docs/operate/runbooks/link-down.md");
+        assert!(link(&outside, "us", "eu").lag_seconds > Some(0.0));
+        assert_eq!(link(&outside, "eu", "us").lag_seconds, None);
+
+        let mut inside = Overview::default();
+        wait_until("the counts are those of ListAtRisk", async || {
+            let listed = eu.admin().list_at_risk(None, 1).await.unwrap().shards;
+            inside = eu.admin().overview(everything()).await.unwrap();
+            let sampled = report(&inside, "eu").latest.unwrap().writes_at_risk;
+            [at_risk(&inside, "eu").writes, sampled]
+                == [listed.iter().map(|it| it.count).sum::<u64>(); 2]
+        })
+        .await;
+        let risk = at_risk(&inside, "eu");
+        let count = |name| risk.namespaces.iter().find(|it| it.namespace == name).unwrap().writes;
+        assert_eq!((count("default"), count("carts")), (5, 1));
+        assert!(risk.oldest_seconds > 0.0);
+
+        world.heal();
+        let healed = wait_for(&us, "the history has the conflicts", |it| {
+            let eu = report(it, "eu");
+            it.healthy
+                && (at_risk(it, "eu").writes, eu.ledger_entries, eu.open_conflicts) == (0, 5, 1)
+                && eu.history.iter().any(|sample| sample.conflicts_per_second > 0.0)
+        })
+        .await;
+        let pb::RegionReport { history, traffic, .. } = report(&healed, "eu");
+        assert!(history.iter().any(|it| it.writes_at_risk >= 6 && it.lag_seconds["us"] > 0.0));
+        assert!(history.iter().any(|it| it.writes_per_second > 0.0));
+        assert!(
+            traffic.iter().any(|it| it.namespace == "carts" && it.change_bytes > 0),
+            "{traffic:?}"
+        );
+        assert!(!format!("{inside:?}{healed:?}").contains(&secret));
+
+        let history_after_time = history[history.len() - 2].time;
+        let later = us
+            .admin()
+            .overview(pb::GetOverviewRequest { history_after_time, ..everything() })
+            .await;
+        assert_eq!(report(&later.unwrap(), "eu").history[0].time, history.last().unwrap().time);
+        world.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn ten_regions_report_all_their_links() {
+        let names = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
+        let mut cluster = Cluster::start(&names.map(|name| (name, 1)), 1).await;
+        let client = cluster.client("a").await;
+        assert_eq!(wait_healthy(&client).await.links.len(), 90);
+
+        cluster.node("e").stop().await;
+        wait_for(&client, "all see that e is gone", |it| {
+            let down = it.links.iter().filter(|link| link.state() == LinkState::Down);
+            codes(it) == [("REGION_UNREACHABLE", "e")] && down.count() == 18
+        })
+        .await;
+        cluster.stop().await;
+    }
 }

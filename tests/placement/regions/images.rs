@@ -54,39 +54,43 @@ async fn a_node_without_the_shard_that_lost_writes_serves_nothing_until_the_reco
     world.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_regression_that_is_found_after_the_start_reaches_the_catalogs_leader() {
-    let (mut world, voters) = on_old_images().await;
-    world.cut_off("eu");
-    start_stopped(&mut world.cluster).await;
-    world.cluster.make_leader_of(catalog_shard(), voters[0]).await;
-    let (node, key) = (&world.cluster.nodes[voters[0]], key_in(catalog_shard(), "seat-"));
-    assert_eq!(put(node, "default", &key).await, "OK");
+mod slow {
+    use super::*;
 
-    world.heal();
-    wait_for_membership(&world.client("us"), "eu", pb::Membership::Regressed).await;
-    assert_eq!(put(node, "default", &key).await, REGRESSED);
-    world.stop().await;
-}
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_regression_that_is_found_after_the_start_reaches_the_catalogs_leader() {
+        let (mut world, voters) = on_old_images().await;
+        world.cut_off("eu");
+        start_stopped(&mut world.cluster).await;
+        world.cluster.make_leader_of(catalog_shard(), voters[0]).await;
+        let (node, key) = (&world.cluster.nodes[voters[0]], key_in(catalog_shard(), "seat-"));
+        assert_eq!(put(node, "default", &key).await, "OK");
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shard_that_gets_its_majority_long_after_the_catalog_is_compared_before_it_writes() {
-    let (mut world, voters) = on_old_images().await;
-    for &index in &voters[..2] {
-        world.cluster.nodes[index].start().await;
+        world.heal();
+        wait_for_membership(&world.client("us"), "eu", pb::Membership::Regressed).await;
+        assert_eq!(put(node, "default", &key).await, REGRESSED);
+        world.stop().await;
     }
-    let (host, key) = (voters[1], key_in(data_shard(), "seat-"));
-    wait_until("the host has stopped waiting for the shard", async || {
-        world.cluster.nodes[host].running().shards().catalog_shard().is_trusted()
-    })
-    .await;
 
-    // That host wins the election, and gets the put before its link opens.
-    world.network.set_latency("us", "eu", Duration::from_millis(200)).unwrap();
-    let late = &mut world.cluster.nodes[voters[2]];
-    late.config.raft.election_timeout_min = Duration::from_secs(3);
-    late.config.raft.election_timeout_max = Duration::from_secs(4);
-    late.start().await;
-    assert_eq!(put(&world.cluster.nodes[host], NAME, &key).await, REGRESSED);
-    world.stop().await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_shard_that_gets_its_majority_long_after_the_catalog_is_compared_before_it_writes() {
+        let (mut world, voters) = on_old_images().await;
+        for &index in &voters[..2] {
+            world.cluster.nodes[index].start().await;
+        }
+        let (host, key) = (voters[1], key_in(data_shard(), "seat-"));
+        wait_until("the host has stopped waiting for the shard", async || {
+            world.cluster.nodes[host].running().shards().catalog_shard().is_trusted()
+        })
+        .await;
+
+        // That host wins the election, and gets the put before its link opens.
+        world.network.set_latency("us", "eu", Duration::from_millis(200)).unwrap();
+        let late = &mut world.cluster.nodes[voters[2]];
+        late.config.raft.election_timeout_min = Duration::from_secs(3);
+        late.config.raft.election_timeout_max = Duration::from_secs(4);
+        late.start().await;
+        assert_eq!(put(&world.cluster.nodes[host], NAME, &key).await, REGRESSED);
+        world.stop().await;
+    }
 }

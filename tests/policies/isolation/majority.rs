@@ -72,45 +72,50 @@ async fn the_last_holder_takes_over_after_fencing_the_others() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_home_that_has_lost_another_shard_than_the_catalogs_is_replaced() {
-    let world = start(&[("us", 1), ("eu", 2), ("ap", 1)]).await;
-    let lost = usize::from(1 - shard_of_key(NEXT_ID_KEY, SHARDS).0);
-    let group = |node: usize| world.cluster.nodes[node].running().consensus().groups().remove(lost);
-    // In eu, the node that notices the silence does not lead the catalog's shard.
-    world.cluster.make_leader(1).await;
-    wait_until("the leaders differ", async || {
-        group(1).transfer_leadership_to(&[tombolo_core::NodeId(2)].into(), TIMEOUT).await;
-        group(2).metrics().is_leader
-    })
-    .await;
-    group(0).crash_core().await;
-    wait_for(&world, "eu", Ok(())).await;
-    world.stop().await;
-}
+mod slow {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_home_whose_leader_has_lost_its_followers_is_replaced() {
-    let world = start(&[("us", 2), ("eu", 1), ("ap", 1)]).await;
-    world.cluster.nodes[0].running().consensus().partition_from(&[tombolo_core::NodeId(2)]);
-    wait_for(&world, "eu", Ok(())).await;
-    world.stop().await;
-}
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_home_that_has_lost_another_shard_than_the_catalogs_is_replaced() {
+        let world = start(&[("us", 1), ("eu", 2), ("ap", 1)]).await;
+        let lost = usize::from(1 - shard_of_key(NEXT_ID_KEY, SHARDS).0);
+        let group =
+            |node: usize| world.cluster.nodes[node].running().consensus().groups().remove(lost);
+        // In eu, the node that notices the silence does not lead the catalog's shard.
+        world.cluster.make_leader(1).await;
+        wait_until("the leaders differ", async || {
+            group(1).transfer_leadership_to(&[tombolo_core::NodeId(2)].into(), TIMEOUT).await;
+            group(2).metrics().is_leader
+        })
+        .await;
+        group(0).crash_core().await;
+        wait_for(&world, "eu", Ok(())).await;
+        world.stop().await;
+    }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_command_replaces_a_lost_holder_and_keeps_automatic_failover() {
-    let world = start(&[("us", 1), ("eu", 1), ("ap", 1), ("sa", 1)]).await;
-    sell(&world).await;
-    world.cut_off("ap");
-    world.client("us").admin().fence_region("ap").await.unwrap();
-    let line = format!("ctl namespace update {NAME} --regions us,eu,sa --erase --wait");
-    let unnamed = world.cluster.command("us", &line).await;
-    unnamed.fails(2, "--failover auto");
-    assert!(world.cluster.command("us", &format!("{line} --failover auto")).await.is_success());
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_home_whose_leader_has_lost_its_followers_is_replaced() {
+        let world = start(&[("us", 2), ("eu", 1), ("ap", 1)]).await;
+        world.cluster.nodes[0].running().consensus().partition_from(&[tombolo_core::NodeId(2)]);
+        wait_for(&world, "eu", Ok(())).await;
+        world.stop().await;
+    }
 
-    wait_until_known(&world, &["eu", "sa"]).await;
-    world.cut_off("us");
-    wait_until("the home is replaced", async || home_in(&world, "sa").await != "us").await;
-    assert!(values(&world.client("sa"), NAME).await.iter().any(|(key, _)| key == b"seat"));
-    world.stop().await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn one_command_replaces_a_lost_holder_and_keeps_automatic_failover() {
+        let world = start(&[("us", 1), ("eu", 1), ("ap", 1), ("sa", 1)]).await;
+        sell(&world).await;
+        world.cut_off("ap");
+        world.client("us").admin().fence_region("ap").await.unwrap();
+        let line = format!("ctl namespace update {NAME} --regions us,eu,sa --erase --wait");
+        let unnamed = world.cluster.command("us", &line).await;
+        unnamed.fails(2, "--failover auto");
+        assert!(world.cluster.command("us", &format!("{line} --failover auto")).await.is_success());
+
+        wait_until_known(&world, &["eu", "sa"]).await;
+        world.cut_off("us");
+        wait_until("the home is replaced", async || home_in(&world, "sa").await != "us").await;
+        assert!(values(&world.client("sa"), NAME).await.iter().any(|(key, _)| key == b"seat"));
+        world.stop().await;
+    }
 }

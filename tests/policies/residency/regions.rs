@@ -209,49 +209,6 @@ async fn a_policy_can_be_changed_after_the_cluster_key_was_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_regions_that_are_recovered_at_once_copy_from_each_other() {
-    let names = ["us", "eu", "ap", "sa"];
-    let world = World::start_with(&names.map(|it| (it, 1)), |_| {}).await;
-    world.create(NAME, pb::Rule::Lww, held_by_all()).await;
-    for (decider, region) in [("us", "ap"), ("eu", "sa")] {
-        world.cut_off(decider);
-        world.cut_off(region);
-        put_marker(&world.client(region), "default", region).await;
-        put_marker(&world.client(region), NAME, region).await;
-        world.client(decider).admin().recover_region(region).await.unwrap();
-    }
-    world.heal();
-    world.cut("ap", "sa");
-    for region in ["ap", "sa"] {
-        wait_for_membership(&world.client(region), region, Membership::Recovering).await;
-    }
-
-    world.heal();
-    for region in ["ap", "sa"] {
-        wait_for_membership(&world.client(region), region, Membership::Active).await;
-        for viewer in names {
-            wait_for_marker(&world.client(viewer), "default", region).await;
-            wait_for_marker(&world.client(viewer), NAME, region).await;
-        }
-    }
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_recovery_ends_when_the_region_that_it_waits_for_is_fenced() {
-    let mut world = World::start().await;
-    let (us, eu) = (world.client("us"), world.client("eu"));
-    world.cut_off("ap");
-    us.admin().recover_region("eu").await.unwrap();
-    wait_for_membership(&eu, "eu", Membership::Recovering).await;
-    // It has copied all that us has.
-    world.cluster.node("eu").wait_for_passes("membership", 4).await;
-    us.admin().fence_region("ap").await.unwrap();
-    wait_for_membership(&us, "eu", Membership::Active).await;
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fenced_home_serves_a_namespace_again_whose_first_policy_was_given_up() {
     let world = World::start_with(&tombolo_testing::US_AND_EU, |_| {}).await;
     let (us, eu) = (world.client("us"), world.client("eu"));
@@ -270,33 +227,6 @@ async fn a_fenced_home_serves_a_namespace_again_whose_first_policy_was_given_up(
 
     wait_for_marker(&us, NAME, "shared").await;
     assert_eq!(reviewed(&us).await.len(), usize::from(SHARDS));
-    put_marker(&us, NAME, "later").await;
-    wait_for_marker(&eu, NAME, "later").await;
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_status_names_the_remedy_for_a_holder_whose_earlier_writes_are_lost() {
-    let mut world = World::start_with(&tombolo_testing::US_AND_EU, |_| {}).await;
-    let (us, eu) = (world.client("us"), world.client("eu"));
-    world.create(NAME, pb::Rule::Lww, held_by(&["us", "eu"])).await;
-    let image = world.cluster.node("eu").stop_and_back_up().await;
-    world.cluster.start_region("eu").await;
-    put_marker(&us, NAME, "lost").await;
-    world.apply(NAME, held_by(&["eu"])).await;
-    world.cluster.node("eu").stop_and_restore(&image).await;
-    world.cluster.start_region("eu").await;
-    us.admin().recover_region("eu").await.unwrap();
-    wait_for_membership(&us, "eu", Membership::Active).await;
-    world.wait_finished(NAME).await;
-
-    world.update(NAME, held_by(&["us", "eu"])).await.unwrap();
-    wait_until("the status names the remedy", async || {
-        world.cluster.command("us", "ctl status").await.text().contains("ctl region recover us")
-    })
-    .await;
-    eu.admin().recover_region("us").await.unwrap();
-    wait_for_membership(&eu, "us", Membership::Active).await;
     put_marker(&us, NAME, "later").await;
     wait_for_marker(&eu, NAME, "later").await;
     world.stop().await;
@@ -324,4 +254,78 @@ async fn two_regressed_regions_are_recovered_without_a_fence() {
         wait_for_marker(&world.client(region), "default", region).await;
     }
     world.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn two_regions_that_are_recovered_at_once_copy_from_each_other() {
+        let names = ["us", "eu", "ap", "sa"];
+        let world = World::start_with(&names.map(|it| (it, 1)), |_| {}).await;
+        world.create(NAME, pb::Rule::Lww, held_by_all()).await;
+        for (decider, region) in [("us", "ap"), ("eu", "sa")] {
+            world.cut_off(decider);
+            world.cut_off(region);
+            put_marker(&world.client(region), "default", region).await;
+            put_marker(&world.client(region), NAME, region).await;
+            world.client(decider).admin().recover_region(region).await.unwrap();
+        }
+        world.heal();
+        world.cut("ap", "sa");
+        for region in ["ap", "sa"] {
+            wait_for_membership(&world.client(region), region, Membership::Recovering).await;
+        }
+
+        world.heal();
+        for region in ["ap", "sa"] {
+            wait_for_membership(&world.client(region), region, Membership::Active).await;
+            for viewer in names {
+                wait_for_marker(&world.client(viewer), "default", region).await;
+                wait_for_marker(&world.client(viewer), NAME, region).await;
+            }
+        }
+        world.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_recovery_ends_when_the_region_that_it_waits_for_is_fenced() {
+        let mut world = World::start().await;
+        let (us, eu) = (world.client("us"), world.client("eu"));
+        world.cut_off("ap");
+        us.admin().recover_region("eu").await.unwrap();
+        wait_for_membership(&eu, "eu", Membership::Recovering).await;
+        // It has copied all that us has.
+        world.cluster.node("eu").wait_for_passes("membership", 4).await;
+        us.admin().fence_region("ap").await.unwrap();
+        wait_for_membership(&us, "eu", Membership::Active).await;
+        world.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_status_names_the_remedy_for_a_holder_whose_earlier_writes_are_lost() {
+        let mut world = World::start_with(&tombolo_testing::US_AND_EU, |_| {}).await;
+        let (us, eu) = (world.client("us"), world.client("eu"));
+        world.create(NAME, pb::Rule::Lww, held_by(&["us", "eu"])).await;
+        let image = world.cluster.node("eu").stop_and_back_up().await;
+        world.cluster.start_region("eu").await;
+        put_marker(&us, NAME, "lost").await;
+        world.apply(NAME, held_by(&["eu"])).await;
+        world.cluster.node("eu").stop_and_restore(&image).await;
+        world.cluster.start_region("eu").await;
+        us.admin().recover_region("eu").await.unwrap();
+        wait_for_membership(&us, "eu", Membership::Active).await;
+        world.wait_finished(NAME).await;
+
+        world.update(NAME, held_by(&["us", "eu"])).await.unwrap();
+        wait_until("the status names the remedy", async || {
+            world.cluster.command("us", "ctl status").await.text().contains("ctl region recover us")
+        })
+        .await;
+        eu.admin().recover_region("us").await.unwrap();
+        wait_for_membership(&eu, "us", Membership::Active).await;
+        put_marker(&us, NAME, "later").await;
+        wait_for_marker(&eu, NAME, "later").await;
+        world.stop().await;
+    }
 }

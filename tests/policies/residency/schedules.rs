@@ -106,28 +106,6 @@ async fn a_wait_for_regions_and_a_handover_ignore_the_interval() {
     finish(world).await;
 }
 
-/// At this rate, a value takes minutes. Another namespace is copied meanwhile, and a new rate applies at once.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn seeding_obeys_the_rate_and_delays_no_other_namespace() {
-    let mut world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
-    let (us, eu) = (world.client("us"), world.client("eu"));
-    for (name, rate) in [(NAME, 1024), ("other", 0)] {
-        world.create(name, pb::Rule::Lww, scheduled(&["us"], Duration::ZERO, rate)).await;
-        for number in 0..6 {
-            let value = random_bytes(number, 50_000);
-            us.namespace(name).put(format!("log{number}"), value).await.unwrap();
-        }
-        world.update(name, scheduled(&["us", "eu"], Duration::ZERO, rate)).await.unwrap();
-    }
-    world.wait_finished("other").await;
-    let series =
-        "tombolo_egress_bytes_total{peer_region=\"eu\",namespace=\"orders\",kind=\"repair\"";
-    assert!(metric(world.cluster.node("us"), series).await < 50_000.0);
-    world.apply(NAME, scheduled(&["us", "eu"], Duration::ZERO, 0)).await;
-    assert_eq!(count_marked(&eu, NAME, "log").await, 6);
-    finish(world).await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repair_obeys_the_rate() {
     let regions = [("us", 1), ("eu", 1)];
@@ -148,66 +126,93 @@ async fn a_repair_obeys_the_rate() {
     finish(world).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repair_at_a_rate_does_not_delay_that_of_another_namespace() {
-    let regions = [("us", 1), ("eu", 1)];
-    let world = World::start_with(&regions, |it| it.replication.change_log_bytes = 1024).await;
-    for (name, rate) in [(NAME, 1024), ("other", 0)] {
-        world.create(name, pb::Rule::Lww, scheduled(&["us", "eu"], Duration::ZERO, rate)).await;
-    }
-    let (us, eu) = (world.client("us"), world.client("eu"));
-    world.cut_off("eu");
-    for name in [NAME, "other"] {
-        for number in 0..3 {
-            let value = random_bytes(number, 200_000);
-            us.namespace(name).put(format!("log{{a}}{number}"), value).await.unwrap();
-        }
-    }
-    world.cluster.command("us", "ctl compact").await.succeeds();
-    world.heal();
-    wait_until("the other has arrived", async || count_marked(&eu, "other", "log").await == 3)
-        .await;
-    assert_eq!(count_marked(&eu, NAME, "log").await, 0);
-    finish(world).await;
-}
+mod slow {
+    use super::*;
 
-/// At this rate, each repair takes twenty minutes, and one runs at a time. The writer is their source, or
-/// a third region.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wait_for_regions_lifts_the_rate_of_the_repair_that_it_needs() {
-    let world = World::start_with(&ONE_NODE_EACH, |config| {
-        config.replication.change_log_bytes = 1024;
-        config.replication.relay_after = Duration::from_secs(3600);
-    })
-    .await;
-    let policy = |rate| scheduled(&["us", "eu", "ap"], Duration::ZERO, rate);
-    let (us, eu, names) = (world.client("us"), world.client("eu"), [NAME, "queued", "unneeded"]);
-    for name in names {
-        world.create(name, pb::Rule::Lww, policy(0)).await;
-    }
-    world.cut("us", "eu");
-    for name in names {
-        for number in 0..3 {
-            let value = random_bytes(number, 200_000);
-            us.namespace(name).put(format!("log{{a}}{number}"), value).await.unwrap();
+    /// At this rate, a value takes minutes. Another namespace is copied meanwhile, and a new rate applies at once.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn seeding_obeys_the_rate_and_delays_no_other_namespace() {
+        let mut world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
+        let (us, eu) = (world.client("us"), world.client("eu"));
+        for (name, rate) in [(NAME, 1024), ("other", 0)] {
+            world.create(name, pb::Rule::Lww, scheduled(&["us"], Duration::ZERO, rate)).await;
+            for number in 0..6 {
+                let value = random_bytes(number, 50_000);
+                us.namespace(name).put(format!("log{number}"), value).await.unwrap();
+            }
+            world.update(name, scheduled(&["us", "eu"], Duration::ZERO, rate)).await.unwrap();
         }
-        let ap = world.client("ap");
-        wait_until("ap has all", async || count_marked(&ap, name, "log").await == 3).await;
-        world.update(name, policy(1024)).await.unwrap();
+        world.wait_finished("other").await;
+        let series =
+            "tombolo_egress_bytes_total{peer_region=\"eu\",namespace=\"orders\",kind=\"repair\"";
+        assert!(metric(world.cluster.node("us"), series).await < 50_000.0);
+        world.apply(NAME, scheduled(&["us", "eu"], Duration::ZERO, 0)).await;
+        assert_eq!(count_marked(&eu, NAME, "log").await, 6);
+        finish(world).await;
     }
-    // ap is enough for this write, and a wait counts for at most two seconds after its end.
-    us.namespace("unneeded").put("log{a}3", "v").ack_regions(1).await.unwrap();
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    world.cluster.command("us", "ctl compact").await.succeeds();
-    world.heal();
-    for name in names {
-        world.wait_finished(name).await;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_repair_at_a_rate_does_not_delay_that_of_another_namespace() {
+        let regions = [("us", 1), ("eu", 1)];
+        let world = World::start_with(&regions, |it| it.replication.change_log_bytes = 1024).await;
+        for (name, rate) in [(NAME, 1024), ("other", 0)] {
+            world.create(name, pb::Rule::Lww, scheduled(&["us", "eu"], Duration::ZERO, rate)).await;
+        }
+        let (us, eu) = (world.client("us"), world.client("eu"));
+        world.cut_off("eu");
+        for name in [NAME, "other"] {
+            for number in 0..3 {
+                let value = random_bytes(number, 200_000);
+                us.namespace(name).put(format!("log{{a}}{number}"), value).await.unwrap();
+            }
+        }
+        world.cluster.command("us", "ctl compact").await.succeeds();
+        world.heal();
+        wait_until("the other has arrived", async || count_marked(&eu, "other", "log").await == 3)
+            .await;
+        assert_eq!(count_marked(&eu, NAME, "log").await, 0);
+        finish(world).await;
     }
-    for (region, name) in [("us", "queued"), ("ap", NAME)] {
-        let put = world.client(region).namespace(name).put("log{a}3", "v");
-        put.ack_regions(2).deadline(TIMEOUT).await.unwrap();
-        assert_eq!(count_marked(&eu, name, "log").await, 4);
+
+    /// At this rate, each repair takes twenty minutes, and one runs at a time. The writer is their source, or
+    /// a third region.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_wait_for_regions_lifts_the_rate_of_the_repair_that_it_needs() {
+        let world = World::start_with(&ONE_NODE_EACH, |config| {
+            config.replication.change_log_bytes = 1024;
+            config.replication.relay_after = Duration::from_secs(3600);
+        })
+        .await;
+        let policy = |rate| scheduled(&["us", "eu", "ap"], Duration::ZERO, rate);
+        let (us, eu, names) =
+            (world.client("us"), world.client("eu"), [NAME, "queued", "unneeded"]);
+        for name in names {
+            world.create(name, pb::Rule::Lww, policy(0)).await;
+        }
+        world.cut("us", "eu");
+        for name in names {
+            for number in 0..3 {
+                let value = random_bytes(number, 200_000);
+                us.namespace(name).put(format!("log{{a}}{number}"), value).await.unwrap();
+            }
+            let ap = world.client("ap");
+            wait_until("ap has all", async || count_marked(&ap, name, "log").await == 3).await;
+            world.update(name, policy(1024)).await.unwrap();
+        }
+        // ap is enough for this write, and a wait counts for at most two seconds after its end.
+        us.namespace("unneeded").put("log{a}3", "v").ack_regions(1).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        world.cluster.command("us", "ctl compact").await.succeeds();
+        world.heal();
+        for name in names {
+            world.wait_finished(name).await;
+        }
+        for (region, name) in [("us", "queued"), ("ap", NAME)] {
+            let put = world.client(region).namespace(name).put("log{a}3", "v");
+            put.ack_regions(2).deadline(TIMEOUT).await.unwrap();
+            assert_eq!(count_marked(&eu, name, "log").await, 4);
+        }
+        assert_eq!(count_marked(&eu, "unneeded", "log").await, 0);
+        finish(world).await;
     }
-    assert_eq!(count_marked(&eu, "unneeded", "log").await, 0);
-    finish(world).await;
 }

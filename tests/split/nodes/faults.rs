@@ -75,24 +75,6 @@ async fn three_nodes_end_equal_if_all_stop_at_each_step_and_one_stays_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_missed_two_doublings_catches_up_and_can_be_rebuilt() {
-    let (mut cluster, before) = filled(3, 1).await;
-    cluster.nodes[0].stop().await;
-    cluster.split(4).await;
-    cluster.nodes[0].start().await;
-    cluster.wait_for_split(US, 4).await;
-    assert_eq!(equal_roots(&cluster).await, before);
-
-    for index in [0, 1] {
-        cluster.nodes[index].restart_damaged().await;
-        cluster.wait_for_split(US, 4).await;
-        cluster.wait_ready().await;
-        assert_eq!(equal_roots(&cluster).await, before);
-    }
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_child_that_has_run_is_not_built_again() {
     let (mut cluster, before) = filled(3, 1).await;
     cluster.suspend_splits_before(US, Some(SplitStep::Replace));
@@ -107,25 +89,6 @@ async fn a_child_that_has_run_is_not_built_again() {
     assert_eq!(equal_roots(&cluster).await, after);
     cluster.suspend_splits_before(US, None);
     cluster.wait_for_split(US, 2).await;
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_of_a_child_fails_with_a_disk_from_before_the_split() {
-    let (mut cluster, _) = filled(3, 1).await;
-    let image = cluster.nodes[2].stop_and_back_up().await;
-    cluster.nodes[2].start().await;
-    cluster.split(2).await;
-    cluster.make_leader_of(ShardId(1), 2).await;
-    fill(&cluster).await;
-    // Without a leader, only the check at the start can find it.
-    cluster.nodes[1].stop().await;
-    cluster.nodes[2].stop_and_restore(&image).await;
-    let config = &cluster.nodes[2].config;
-    let node = tombolo::node::Node::start(config, Box::new(|_| Ok(()))).await.unwrap();
-    let failure = in_time("the node fails", node.failed()).await;
-    assert!(failure.contains("Raft log"), "{failure}");
-    node.stop(config).await;
     cluster.stop().await;
 }
 
@@ -156,4 +119,45 @@ async fn a_leader_is_not_prepared_while_its_catalog_lacks_a_namespace_of_the_sha
     shard.write(&entry, Instant::now() + TIMEOUT).await.unwrap();
     wait_until("it is prepared again", async || shard.is_prepared()).await;
     cluster.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_node_that_missed_two_doublings_catches_up_and_can_be_rebuilt() {
+        let (mut cluster, before) = filled(3, 1).await;
+        cluster.nodes[0].stop().await;
+        cluster.split(4).await;
+        cluster.nodes[0].start().await;
+        cluster.wait_for_split(US, 4).await;
+        assert_eq!(equal_roots(&cluster).await, before);
+
+        for index in [0, 1] {
+            cluster.nodes[index].restart_damaged().await;
+            cluster.wait_for_split(US, 4).await;
+            cluster.wait_ready().await;
+            assert_eq!(equal_roots(&cluster).await, before);
+        }
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_leader_of_a_child_fails_with_a_disk_from_before_the_split() {
+        let (mut cluster, _) = filled(3, 1).await;
+        let image = cluster.nodes[2].stop_and_back_up().await;
+        cluster.nodes[2].start().await;
+        cluster.split(2).await;
+        cluster.make_leader_of(ShardId(1), 2).await;
+        fill(&cluster).await;
+        // Without a leader, only the check at the start can find it.
+        cluster.nodes[1].stop().await;
+        cluster.nodes[2].stop_and_restore(&image).await;
+        let config = &cluster.nodes[2].config;
+        let node = tombolo::node::Node::start(config, Box::new(|_| Ok(()))).await.unwrap();
+        let failure = in_time("the node fails", node.failed()).await;
+        assert!(failure.contains("Raft log"), "{failure}");
+        node.stop(config).await;
+        cluster.stop().await;
+    }
 }

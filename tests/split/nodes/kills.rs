@@ -50,16 +50,6 @@ async fn a_split_ends_and_loses_nothing_if_all_nodes_are_killed_after_each_step(
     Box::pin(kill_after_each_step(false, None)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_split_of_encrypted_nodes_survives_these_kills_too() {
-    Box::pin(kill_after_each_step(true, None)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_killed_at_the_seal_and_returns_after_the_split_gets_all_keys() {
-    Box::pin(kill_after_each_step(false, Some("sealed a shard"))).await;
-}
-
 /// The node that logs the line `absence` stays down until the split is finished.
 async fn kill_after_each_step(is_encrypted: bool, absence: Option<&str>) {
     let dir = tempfile::tempdir().unwrap();
@@ -135,4 +125,18 @@ async fn assert_has_all_keys(keys: &Keyspace) {
     let found = found.iter().filter(|it| it.key.starts_with(b"bulk"));
     let expected = (0..BULK_KEYS).map(|number| bulk(number).1);
     assert!(found.map(|it| it.versions[0].value.to_vec()).eq(expected));
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_split_of_encrypted_nodes_survives_these_kills_too() {
+        Box::pin(kill_after_each_step(true, None)).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_node_that_is_killed_at_the_seal_and_returns_after_the_split_gets_all_keys() {
+        Box::pin(kill_after_each_step(false, Some("sealed a shard"))).await;
+    }
 }

@@ -14,33 +14,6 @@ async fn reviewed_keys(client: &Client) -> BTreeSet<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_region_joins_a_cluster_that_has_split_twice_and_replaced_its_key_since() {
-    let prepare = async |nodes: &mut [TestNode]| {
-        nodes[0].config.regions.truncate(1);
-        (nodes[1].config.join, nodes[1].starts_later) = (true, true);
-    };
-    let mut cluster = Cluster::start_prepared(&US_AND_EU, 1, prepare).await;
-    let us = cluster.client("us").await;
-    us.admin().create_namespace("stock", pb::Rule::Counter).await.unwrap();
-    for number in 0..16 {
-        us.namespace("stock").add(format!("item-{number}"), 1).await.unwrap();
-    }
-    cluster.split(4).await;
-    cluster.node("us").stop().await;
-    cluster.nodes.iter_mut().for_each(|it| with_cluster_key(&mut it.config));
-    let (us, eu) = (cluster.start_region("us").await, cluster.start_region("eu").await);
-
-    let link = cluster.node("eu").config.listen.link.clone();
-    us.admin().add_region("eu", 2, vec![link]).await.unwrap();
-    wait_for_membership(&us, "eu", Membership::Active).await;
-    assert_eq!(cluster.shard_ids("eu"), cluster.shard_ids("us"));
-    assert_eq!(values(&eu, "stock").await.len(), 16);
-    put_keys(&cluster, &eu, "eu-", 1).await;
-    verify(&cluster).words("-n stock").await.succeeds();
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_region_holds_up_a_split_until_it_is_fenced_and_splits_before_it_starts_over() {
     let world = World::start_with(&US_AND_EU, |_| {}).await;
     let (cluster, us, eu) = (&world.cluster, world.client("us"), world.client("eu"));
@@ -77,47 +50,6 @@ async fn a_lost_region_holds_up_a_split_until_it_is_fenced_and_splits_before_it_
     assert_eq!(values(&eu, "default").await.len(), 8);
     wait_for_keys(&eu, "seats", 4).await;
     world.wait_finished("seats").await;
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_at_level_2_is_fenced_for_a_split_and_returns_with_only_its_unreplicated_writes_for_review()
- {
-    let world = World::start_with(&US_AND_EU, |config| {
-        if config.region == "eu" {
-            at_level(config, 2);
-        }
-    })
-    .await;
-    let (cluster, us, eu) = (&world.cluster, world.client("us"), world.client("eu"));
-    put_keys(cluster, &eu, "kept-", 1).await;
-    let refusal = us.admin().split_shards(4).await.unwrap_err();
-    assert_eq!(refusal.reason(), Some("UPGRADE_NEEDED"), "{refusal}");
-    assert!(
-        refusal.to_string().split(|it: char| !it.is_alphabetic()).any(|it| it == "eu"),
-        "{refusal}"
-    );
-
-    world.cut_off("eu");
-    put_keys(cluster, &eu, "lost-", 0).await;
-    us.admin().fence_region("eu").await.unwrap();
-    us.admin().split_shards(4).await.unwrap();
-    cluster.wait_for_split("us", 4).await;
-    put_keys(cluster, &us, "us-", 0).await;
-
-    world.heal();
-    wait_until("the upgrade is finished", async || eu.admin().finish_upgrade().await.is_ok()).await;
-    wait_for_membership(&eu, "eu", Membership::Fenced).await;
-    us.admin().add_region("eu", 0, vec![]).await.unwrap();
-    wait_for_membership(&us, "eu", Membership::Active).await;
-    assert_eq!(cluster.shard_ids("eu"), CHILDREN);
-    assert_eq!(reviewed_keys(&eu).await, BTreeSet::from_iter(keys(cluster, "lost-")));
-    assert_eq!(values(&eu, "default").await.len(), 8);
-    verify(cluster).await.succeeds();
-
-    let reviews = eu.admin().list_reviews(Some("default"), 100).await.unwrap().reviews;
-    eu.admin().dismiss_reviews("default", reviews).await.unwrap();
-    assert_eq!(reviewed_keys(&eu).await, BTreeSet::new());
     world.stop().await;
 }
 
@@ -168,70 +100,6 @@ async fn a_region_that_has_lost_its_disks_splits_before_it_is_recovered() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_on_disk_images_from_before_two_doublings_refuses_writes_before_it_has_split() {
-    // One of the two is the catalog's shard, whose link stays open.
-    for parent in [ShardId(0), ShardId(1)] {
-        let (mut cluster, us, eu) = Cluster::start_pair(SHARDS).await;
-        let key = cluster.keys_in(parent, "lost-", 1).remove(0);
-        put_keys(&cluster, &eu, "kept-", 1).await;
-        let image = cluster.node("eu").stop_and_back_up().await;
-        let eu = cluster.start_region("eu").await;
-        cluster.split(8).await;
-        eu.namespace("default").put(key.clone(), "v").ack_regions(1).await.unwrap();
-        cluster.node("eu").stop_and_restore(&image).await;
-        cluster.node("eu").config.placement.split_delay = Duration::from_secs(600);
-        let eu = cluster.start_region("eu").await;
-
-        wait_for_membership(&us, "eu", Membership::Regressed).await;
-        let refusal = eu.namespace("default").put(key, "v").await.unwrap_err();
-        assert_eq!(refusal.reason(), Some("COUNTERS_WENT_BACK"), "{refusal}");
-        assert_eq!(cluster.shard_ids("eu").len(), 2);
-        cluster.stop().await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_disk_image_is_detected_by_children_that_start_after_its_first_contact() {
-    let (mut cluster, us, _) = Cluster::start_pair(1).await;
-    cluster.wait_for_newest_level().await;
-    let image = cluster.node("eu").stop_and_back_up().await;
-    let eu = cluster.start_region("eu").await;
-    eu.namespace("default").put("lost", "v").ack_regions(1).await.unwrap();
-    cluster.suspend_splits_before("eu", Some(SplitStep::Seal));
-    cluster.suspend_splits_before("us", Some(SplitStep::StartChildren));
-    cluster.begin_split(2).await;
-    cluster.wait_until_suspended("us").await;
-    cluster.node("eu").stop_and_restore(&image).await;
-    cluster.node("eu").config.placement.split_delay = Duration::from_secs(600);
-    let eu = cluster.start_region("eu").await;
-    wait_until_links_wait_for_eu(&eu, 1).await;
-    wait_for_membership(&eu, "eu", Membership::Active).await;
-
-    cluster.suspend_splits_before("us", None);
-    wait_for_membership(&us, "eu", Membership::Regressed).await;
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_disk_image_with_a_paused_link_accepts_no_write_while_its_peer_has_split() {
-    let (mut cluster, _, eu) = Cluster::start_pair(1).await;
-    eu.admin().pause_link("us").await.unwrap();
-    let image = cluster.node("eu").stop_and_back_up().await;
-    let eu = cluster.start_region("eu").await;
-    eu.admin().resume_link("us").await.unwrap();
-    eu.namespace("default").put("lost", "v").ack_regions(1).await.unwrap();
-    cluster.split(2).await;
-    cluster.node("eu").stop_and_restore(&image).await;
-    cluster.node("eu").config.placement.split_delay = Duration::from_secs(600);
-    let eu = cluster.start_region("eu").await;
-
-    wait_for_membership(&eu, "eu", Membership::Regressed).await;
-    let refusal = eu.namespace("default").put("new", "v").await.unwrap_err();
-    assert_eq!(refusal.reason(), Some("COUNTERS_WENT_BACK"), "{refusal}");
-    cluster.stop().await;
-}
-
 /// The recovery has to wait for the split. Until then, new writes would get the dots of lost ones.
 async fn start_old_image_after_its_recovery_is_decided(has_split: bool, is_paused: bool) {
     let (mut cluster, us, eu) = Cluster::start_pair(1).await;
@@ -276,36 +144,6 @@ async fn a_recovered_image_accepts_no_write_while_its_link_is_paused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_disk_image_is_detected_by_a_fenced_peer_that_has_split_and_answers_late() {
-    // ap decides, so that eu loses no write to the catalog.
-    let mut cluster = Cluster::start(&[("ap", 1), ("us", 1), ("eu", 1)], 1).await;
-    cluster.wait_for_newest_level().await;
-    let (ap, eu) = (cluster.client("ap").await, cluster.client("eu").await);
-    ap.admin().fence_region("us").await.unwrap();
-    wait_for_membership(&eu, "us", Membership::Fenced).await;
-    cluster.node("eu").wait_for_passes("membership", 1).await;
-    let image = cluster.node("eu").stop_and_back_up().await;
-    let eu = cluster.start_region("eu").await;
-    ap.admin().add_region("us", 0, vec![]).await.unwrap();
-    wait_for_membership(&eu, "us", Membership::Active).await;
-    eu.namespace("default").put("lost", "v").ack_regions(2).await.unwrap();
-    cluster.split(2).await;
-    for region in ["ap", "us"] {
-        cluster.node(region).stop().await;
-    }
-    cluster.node("eu").stop_and_restore(&image).await;
-    cluster.node("eu").config.placement.split_delay = Duration::from_secs(600);
-    let eu = cluster.start_region("eu").await;
-    let shards = cluster.node("eu").running().shards();
-    let us = shards.topology().others().into_iter().find(|it| it.name == "us").unwrap().id;
-    wait_until("eu has tried us once", async || shards.catalog_shard().has_contact(us)).await;
-
-    cluster.start_region("us").await;
-    wait_for_membership(&eu, "eu", Membership::Regressed).await;
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_that_restarts_while_only_its_peer_has_split_keeps_writing() {
     let (mut cluster, us, eu) = Cluster::start_pair(SHARDS).await;
     put_keys(&cluster, &eu, "kept-", 1).await;
@@ -335,40 +173,209 @@ async fn fenced_with_a_decision() -> World {
     world
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_decision_of_a_fenced_region_counts_only_after_its_return() {
-    let world = fenced_with_a_decision().await;
-    let (cluster, us, eu) = (&world.cluster, world.client("us"), world.client("eu"));
-    world.heal();
-    // The handshake that tells eu has carried its signed decision.
-    wait_for_membership(&eu, "eu", Membership::Fenced).await;
-    put_keys(cluster, &us, "later-", 0).await;
-    assert_eq!(cluster.nodes[0].running().shards().wanted_count(), 2);
+mod slow {
+    use super::*;
 
-    us.admin().add_region("eu", 0, vec![]).await.unwrap();
-    wait_for_membership(&us, "eu", Membership::Active).await;
-    for region in ["us", "eu"] {
-        cluster.wait_for_split(region, 4).await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_new_region_joins_a_cluster_that_has_split_twice_and_replaced_its_key_since() {
+        let prepare = async |nodes: &mut [TestNode]| {
+            nodes[0].config.regions.truncate(1);
+            (nodes[1].config.join, nodes[1].starts_later) = (true, true);
+        };
+        let mut cluster = Cluster::start_prepared(&US_AND_EU, 1, prepare).await;
+        let us = cluster.client("us").await;
+        us.admin().create_namespace("stock", pb::Rule::Counter).await.unwrap();
+        for number in 0..16 {
+            us.namespace("stock").add(format!("item-{number}"), 1).await.unwrap();
+        }
+        cluster.split(4).await;
+        cluster.node("us").stop().await;
+        cluster.nodes.iter_mut().for_each(|it| with_cluster_key(&mut it.config));
+        let (us, eu) = (cluster.start_region("us").await, cluster.start_region("eu").await);
+
+        let link = cluster.node("eu").config.listen.link.clone();
+        us.admin().add_region("eu", 2, vec![link]).await.unwrap();
+        wait_for_membership(&us, "eu", Membership::Active).await;
+        assert_eq!(cluster.shard_ids("eu"), cluster.shard_ids("us"));
+        assert_eq!(values(&eu, "stock").await.len(), 16);
+        put_keys(&cluster, &eu, "eu-", 1).await;
+        verify(&cluster).words("-n stock").await.succeeds();
+        cluster.stop().await;
     }
-    verify(cluster).await.succeeds();
-    world.stop().await;
-}
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_decision_that_is_signed_with_another_key_counts_only_when_the_keys_are_equal() {
-    let (mut cluster, us, _) = Cluster::start_pair(SHARDS).await;
-    cluster.node("eu").stop().await;
-    cluster.begin_split(4).await;
-    let key = cluster.node("eu").config.cluster_key.replace("the secret of another cluster".into());
-    let eu = cluster.start_region("eu").await;
-    // The handshakes of these links have carried the decision.
-    put_keys(&cluster, &us, "us-", 1).await;
-    put_keys(&cluster, &eu, "eu-", 1).await;
-    assert_eq!(cluster.node("eu").running().shards().wanted_count(), 2);
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_region_at_level_2_is_fenced_for_a_split_and_returns_with_only_its_unreplicated_writes_for_review()
+     {
+        let world = World::start_with(&US_AND_EU, |config| {
+            if config.region == "eu" {
+                at_level(config, 2);
+            }
+        })
+        .await;
+        let (cluster, us, eu) = (&world.cluster, world.client("us"), world.client("eu"));
+        put_keys(cluster, &eu, "kept-", 1).await;
+        let refusal = us.admin().split_shards(4).await.unwrap_err();
+        assert_eq!(refusal.reason(), Some("UPGRADE_NEEDED"), "{refusal}");
+        assert!(
+            refusal.to_string().split(|it: char| !it.is_alphabetic()).any(|it| it == "eu"),
+            "{refusal}"
+        );
 
-    cluster.node("eu").stop().await;
-    cluster.node("eu").config.cluster_key = key;
-    cluster.start_region("eu").await;
-    cluster.wait_for_split("eu", 4).await;
-    cluster.stop().await;
+        world.cut_off("eu");
+        put_keys(cluster, &eu, "lost-", 0).await;
+        us.admin().fence_region("eu").await.unwrap();
+        us.admin().split_shards(4).await.unwrap();
+        cluster.wait_for_split("us", 4).await;
+        put_keys(cluster, &us, "us-", 0).await;
+
+        world.heal();
+        wait_until("the upgrade is finished", async || eu.admin().finish_upgrade().await.is_ok())
+            .await;
+        wait_for_membership(&eu, "eu", Membership::Fenced).await;
+        us.admin().add_region("eu", 0, vec![]).await.unwrap();
+        wait_for_membership(&us, "eu", Membership::Active).await;
+        assert_eq!(cluster.shard_ids("eu"), CHILDREN);
+        assert_eq!(reviewed_keys(&eu).await, BTreeSet::from_iter(keys(cluster, "lost-")));
+        assert_eq!(values(&eu, "default").await.len(), 8);
+        verify(cluster).await.succeeds();
+
+        let reviews = eu.admin().list_reviews(Some("default"), 100).await.unwrap().reviews;
+        eu.admin().dismiss_reviews("default", reviews).await.unwrap();
+        assert_eq!(reviewed_keys(&eu).await, BTreeSet::new());
+        world.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_region_on_disk_images_from_before_two_doublings_refuses_writes_before_it_has_split()
+    {
+        // One of the two is the catalog's shard, whose link stays open.
+        for parent in [ShardId(0), ShardId(1)] {
+            let (mut cluster, us, eu) = Cluster::start_pair(SHARDS).await;
+            let key = cluster.keys_in(parent, "lost-", 1).remove(0);
+            put_keys(&cluster, &eu, "kept-", 1).await;
+            let image = cluster.node("eu").stop_and_back_up().await;
+            let eu = cluster.start_region("eu").await;
+            cluster.split(8).await;
+            eu.namespace("default").put(key.clone(), "v").ack_regions(1).await.unwrap();
+            cluster.node("eu").stop_and_restore(&image).await;
+            cluster.node("eu").config.placement.split_delay = Duration::from_secs(600);
+            let eu = cluster.start_region("eu").await;
+
+            wait_for_membership(&us, "eu", Membership::Regressed).await;
+            let refusal = eu.namespace("default").put(key, "v").await.unwrap_err();
+            assert_eq!(refusal.reason(), Some("COUNTERS_WENT_BACK"), "{refusal}");
+            assert_eq!(cluster.shard_ids("eu").len(), 2);
+            cluster.stop().await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_old_disk_image_is_detected_by_children_that_start_after_its_first_contact() {
+        let (mut cluster, us, _) = Cluster::start_pair(1).await;
+        cluster.wait_for_newest_level().await;
+        let image = cluster.node("eu").stop_and_back_up().await;
+        let eu = cluster.start_region("eu").await;
+        eu.namespace("default").put("lost", "v").ack_regions(1).await.unwrap();
+        cluster.suspend_splits_before("eu", Some(SplitStep::Seal));
+        cluster.suspend_splits_before("us", Some(SplitStep::StartChildren));
+        cluster.begin_split(2).await;
+        cluster.wait_until_suspended("us").await;
+        cluster.node("eu").stop_and_restore(&image).await;
+        cluster.node("eu").config.placement.split_delay = Duration::from_secs(600);
+        let eu = cluster.start_region("eu").await;
+        wait_until_links_wait_for_eu(&eu, 1).await;
+        wait_for_membership(&eu, "eu", Membership::Active).await;
+
+        cluster.suspend_splits_before("us", None);
+        wait_for_membership(&us, "eu", Membership::Regressed).await;
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_old_disk_image_with_a_paused_link_accepts_no_write_while_its_peer_has_split() {
+        let (mut cluster, _, eu) = Cluster::start_pair(1).await;
+        eu.admin().pause_link("us").await.unwrap();
+        let image = cluster.node("eu").stop_and_back_up().await;
+        let eu = cluster.start_region("eu").await;
+        eu.admin().resume_link("us").await.unwrap();
+        eu.namespace("default").put("lost", "v").ack_regions(1).await.unwrap();
+        cluster.split(2).await;
+        cluster.node("eu").stop_and_restore(&image).await;
+        cluster.node("eu").config.placement.split_delay = Duration::from_secs(600);
+        let eu = cluster.start_region("eu").await;
+
+        wait_for_membership(&eu, "eu", Membership::Regressed).await;
+        let refusal = eu.namespace("default").put("new", "v").await.unwrap_err();
+        assert_eq!(refusal.reason(), Some("COUNTERS_WENT_BACK"), "{refusal}");
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_old_disk_image_is_detected_by_a_fenced_peer_that_has_split_and_answers_late() {
+        // ap decides, so that eu loses no write to the catalog.
+        let mut cluster = Cluster::start(&[("ap", 1), ("us", 1), ("eu", 1)], 1).await;
+        cluster.wait_for_newest_level().await;
+        let (ap, eu) = (cluster.client("ap").await, cluster.client("eu").await);
+        ap.admin().fence_region("us").await.unwrap();
+        wait_for_membership(&eu, "us", Membership::Fenced).await;
+        cluster.node("eu").wait_for_passes("membership", 1).await;
+        let image = cluster.node("eu").stop_and_back_up().await;
+        let eu = cluster.start_region("eu").await;
+        ap.admin().add_region("us", 0, vec![]).await.unwrap();
+        wait_for_membership(&eu, "us", Membership::Active).await;
+        eu.namespace("default").put("lost", "v").ack_regions(2).await.unwrap();
+        cluster.split(2).await;
+        for region in ["ap", "us"] {
+            cluster.node(region).stop().await;
+        }
+        cluster.node("eu").stop_and_restore(&image).await;
+        cluster.node("eu").config.placement.split_delay = Duration::from_secs(600);
+        let eu = cluster.start_region("eu").await;
+        let shards = cluster.node("eu").running().shards();
+        let us = shards.topology().others().into_iter().find(|it| it.name == "us").unwrap().id;
+        wait_until("eu has tried us once", async || shards.catalog_shard().has_contact(us)).await;
+
+        cluster.start_region("us").await;
+        wait_for_membership(&eu, "eu", Membership::Regressed).await;
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_decision_of_a_fenced_region_counts_only_after_its_return() {
+        let world = fenced_with_a_decision().await;
+        let (cluster, us, eu) = (&world.cluster, world.client("us"), world.client("eu"));
+        world.heal();
+        // The handshake that tells eu has carried its signed decision.
+        wait_for_membership(&eu, "eu", Membership::Fenced).await;
+        put_keys(cluster, &us, "later-", 0).await;
+        assert_eq!(cluster.nodes[0].running().shards().wanted_count(), 2);
+
+        us.admin().add_region("eu", 0, vec![]).await.unwrap();
+        wait_for_membership(&us, "eu", Membership::Active).await;
+        for region in ["us", "eu"] {
+            cluster.wait_for_split(region, 4).await;
+        }
+        verify(cluster).await.succeeds();
+        world.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_decision_that_is_signed_with_another_key_counts_only_when_the_keys_are_equal() {
+        let (mut cluster, us, _) = Cluster::start_pair(SHARDS).await;
+        cluster.node("eu").stop().await;
+        cluster.begin_split(4).await;
+        let key =
+            cluster.node("eu").config.cluster_key.replace("the secret of another cluster".into());
+        let eu = cluster.start_region("eu").await;
+        // The handshakes of these links have carried the decision.
+        put_keys(&cluster, &us, "us-", 1).await;
+        put_keys(&cluster, &eu, "eu-", 1).await;
+        assert_eq!(cluster.node("eu").running().shards().wanted_count(), 2);
+
+        cluster.node("eu").stop().await;
+        cluster.node("eu").config.cluster_key = key;
+        cluster.start_region("eu").await;
+        cluster.wait_for_split("eu", 4).await;
+        cluster.stop().await;
+    }
 }

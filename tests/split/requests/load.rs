@@ -175,32 +175,38 @@ async fn split_under_load(
     assert_eq!(roots(&client, "still").await, before);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn registers_stay_linearizable_and_no_write_of_any_rule_is_lost() {
-    let cluster = start().await;
-    let clients = join_all(cluster.nodes.iter().map(|it| it.client())).await;
-    let callers = clients.iter().map(|it| Caller::Library(it.namespace("default"))).collect();
-    split_under_load(&cluster, callers, vec![None], &Cell::new(false)).await;
-    cluster.stop().await;
-}
+mod slow {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the released programs in TOMBOLO_0_2 and TOMBOLO_0_3, and the Python tests' environment"]
-async fn registers_stay_linearizable_and_no_write_of_released_clients_is_lost() {
-    let (cluster, source) = (start().await, tempfile::TempDir::new().unwrap());
-    let addresses = cluster.addresses("us");
-    let programs = ["TOMBOLO_0_2", "TOMBOLO_0_3"].map(|it| std::env::var_os(it).unwrap());
-    let released = async || {
-        let python = released_python("requests/load.py", source.path()).await;
-        let mut python = python.arg(&addresses[0]).into_command();
-        let python = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let pairs = programs.iter().zip(&addresses[1..]);
-        let programs = pairs.map(|(program, at)| Released::Program(program.clone(), at.clone()));
-        programs.chain([Released::Python(Box::new(python))])
-    };
-    let callers = released().await.map(Caller::Released).collect();
-    let (writers, is_done) = (released().await.map(Some).collect(), Cell::new(false));
-    let loads = programs.iter().enumerate().map(|it| keep_loading(&cluster, it, &is_done));
-    Box::pin(join(join_all(loads), split_under_load(&cluster, callers, writers, &is_done))).await;
-    cluster.stop().await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn registers_stay_linearizable_and_no_write_of_any_rule_is_lost() {
+        let cluster = start().await;
+        let clients = join_all(cluster.nodes.iter().map(|it| it.client())).await;
+        let callers = clients.iter().map(|it| Caller::Library(it.namespace("default"))).collect();
+        split_under_load(&cluster, callers, vec![None], &Cell::new(false)).await;
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs the released programs in TOMBOLO_0_2 and TOMBOLO_0_3, and the Python tests' environment"]
+    async fn registers_stay_linearizable_and_no_write_of_released_clients_is_lost() {
+        let (cluster, source) = (start().await, tempfile::TempDir::new().unwrap());
+        let addresses = cluster.addresses("us");
+        let programs = ["TOMBOLO_0_2", "TOMBOLO_0_3"].map(|it| std::env::var_os(it).unwrap());
+        let released = async || {
+            let python = released_python("requests/load.py", source.path()).await;
+            let mut python = python.arg(&addresses[0]).into_command();
+            let python = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+            let pairs = programs.iter().zip(&addresses[1..]);
+            let programs =
+                pairs.map(|(program, at)| Released::Program(program.clone(), at.clone()));
+            programs.chain([Released::Python(Box::new(python))])
+        };
+        let callers = released().await.map(Caller::Released).collect();
+        let (writers, is_done) = (released().await.map(Some).collect(), Cell::new(false));
+        let loads = programs.iter().enumerate().map(|it| keep_loading(&cluster, it, &is_done));
+        Box::pin(join(join_all(loads), split_under_load(&cluster, callers, writers, &is_done)))
+            .await;
+        cluster.stop().await;
+    }
 }
