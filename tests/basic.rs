@@ -5,5 +5,11 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+mod cli;
+mod config;
+mod docs;
+mod errors;
+mod promises;
 mod released;
 mod releases;
+mod stores;

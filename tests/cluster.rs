@@ -4,13 +4,10 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod api;
-mod cli;
 mod commits;
 mod compiler;
-mod config;
-mod docs;
 mod encryption;
-mod errors;
+mod guides;
 mod inputs;
 mod it;
 mod placement;

@@ -98,35 +98,6 @@ async fn a_refusal_in_either_shard_leaves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn results_keep_their_order_and_are_repeated_across_splits() {
-    let cluster = Cluster::start(&[("us", 1)], 1).await;
-    let client = cluster.client("us").await;
-    client.admin().create_namespace("counts", pb::Rule::Counter).await.unwrap();
-    let counts = client.namespace("counts");
-    let commit = async |id| {
-        let add = |commit: tombolo_client::Commit, it| {
-            commit.mutate(format!("k{it}"), Operations::new().add(it))
-        };
-        (1..=12).fold(counts.commit(), add).request_id(id).await.unwrap().results
-    };
-    let mut earlier = Vec::new();
-    for (round, count) in [(1, 2), (2, 4), (3, 8)] {
-        let id = new_request_id();
-        let results = commit(id).await;
-        assert!(
-            results.iter().map(|it| it.sum.unwrap()).eq((1..=12).map(|it| it * round)),
-            "{results:?}"
-        );
-        earlier.push((id, results));
-        cluster.split(count).await;
-        for (id, results) in &earlier {
-            assert_eq!(&commit(*id).await, results);
-        }
-    }
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_home_executes_it_and_the_sending_region_shows_all_parts() {
     let world = World::start_with(&[("us", 1), ("eu", 3)], |_| {}).await;
     let interval = Some(Duration::from_secs(600).try_into().unwrap());

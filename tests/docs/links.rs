@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::docs::{git_files, markdown::Page, read, root};
+use crate::docs::{Page, git_files, read, root};
 
 /// What is wrong with a link in the file `from`.
 fn problem(from: &Path, link: &str) -> Option<&'static str> {

@@ -1,13 +1,13 @@
-//! Keeps the manual true: its links lead somewhere, and the commands for a newcomer work.
+//! Keeps the manual true: its links lead somewhere, and its generated pages are current.
 
-mod commands;
-mod deployment;
 mod help;
 mod links;
 mod markdown;
 mod shape;
 
-use std::{path::Path, process::Command};
+use std::process::Command;
+
+use tombolo_testing::markdown::{Page, read, root};
 
 /// Recordings of releases, which name the pages of their time, and this test's own examples.
 const EXEMPT: [&str; 2] = [":!tests/released/*/*", ":!tests/docs"];
@@ -24,22 +24,11 @@ fn git_files(arguments: &[&str]) -> Vec<String> {
     files
 }
 
-fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-}
-
-/// The text of a file of the repository.
-fn read(file: impl AsRef<Path>) -> String {
-    let path = root().join(file);
-    let bytes = std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
 /// Checks that a generated page is current. With the variable `UPDATE`, writes it.
 pub(crate) fn assert_generated(page: &str, expected: &str) {
     if std::env::var_os("UPDATE").is_some() {
         std::fs::write(root().join(page), expected).unwrap();
     }
-    let command = "UPDATE=1 cargo test --test all the_reference_page";
+    let command = "UPDATE=1 cargo test --test basic the_reference_page";
     assert!(read(page) == expected, "{page} is stale; run: {command}");
 }

@@ -1,6 +1,6 @@
 //! Keeps guides short and the manual whole. What does not fit into a guide belongs on a reference page.
 
-use crate::docs::{git_files, markdown::Page, read};
+use crate::docs::{Page, git_files, read};
 
 /// Without code. Move whole facts to meet it; never compress them.
 const GUIDE_WORDS_MAX: usize = 800;

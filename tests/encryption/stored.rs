@@ -1,6 +1,6 @@
 //! Encrypted data directories of earlier formats, in `stores` with their keys: this version must open them.
 //!
-//! After a change of the format, `UPDATE=1 cargo test --test all encryption::stored::` adds a directory.
+//! After a change of the format, `UPDATE=1 cargo test --test cluster encryption::stored::` adds a directory.
 //! Never change the others.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path};

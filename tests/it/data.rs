@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use tombolo_client::{
-    Client, ClientConfig, ConflictFilter, Consistency, Error,
+    Client, ConflictFilter, Consistency,
     proto::{self, kv_service_client::KvServiceClient},
 };
 use tombolo_testing::{Cluster, TIMEOUT, TestNode, channel, delete_all, put_all, wait_until};
@@ -19,71 +19,6 @@ pub(crate) async fn first_leader(client: &Client) -> u64 {
     })
     .await;
     leader
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_node_reads_all_acknowledged_writes() {
-    let cluster = Cluster::start(&[("us", 3)], 4).await;
-    let writer = cluster.client("us").await.namespace("default");
-    for address in cluster.addresses("us") {
-        let endpoints = vec![address];
-        let config = ClientConfig { endpoints, ..ClientConfig::default() };
-        let reader = Client::connect(config).await.unwrap().namespace("default");
-        for number in 0..20 {
-            let (key, value) = (format!("key-{number}"), format!("{number}"));
-            writer.put(key.clone(), value.clone()).await.unwrap();
-            let got = reader.get(key).consistency(Consistency::Linearizable).await.unwrap();
-            assert_eq!(got.value().map(|data| data.to_vec()), Some(value.into_bytes()));
-        }
-    }
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repeated_request_is_applied_once() {
-    let cluster = Cluster::start(&[("us", 1)], 1).await;
-    let client = cluster.client("us").await;
-    let keys = client.namespace("default");
-    let id = client.next_request_id();
-
-    let first = keys.put("k", "1").request_id(id).await.unwrap();
-    keys.put("k", "2").await.unwrap();
-    let again = keys.put("k", "1").request_id(id).await.unwrap();
-
-    assert_eq!(again.dot, first.dot);
-    assert_eq!(keys.get("k").await.unwrap().value().unwrap().as_ref(), b"2");
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_commit_is_atomic_and_returns_the_versions_that_fail_its_checks() {
-    let cluster = Cluster::start(&[("us", 1)], 8).await;
-    let keys = cluster.client("us").await.namespace("default");
-    let first = keys.put("{cart}a", "1").await.unwrap();
-
-    let refused = keys
-        .commit()
-        .check_absent("{cart}a")
-        .put("{cart}a", "2")
-        .put("{cart}b", "2")
-        .await
-        .unwrap();
-    assert!(!refused.committed);
-    assert_eq!(refused.failed[0].versions[0].dot, first.dot);
-    assert!(keys.get("{cart}b").await.unwrap().value().is_none());
-
-    let committed = keys
-        .commit()
-        .check_dot("{cart}a", first.dot)
-        .check_absent("{cart}b")
-        .delete("{cart}a")
-        .put("{cart}b", "2")
-        .await
-        .unwrap();
-    assert!(committed.committed);
-    assert!(keys.get("{cart}a").await.unwrap().value().is_none());
-    assert_eq!(keys.get("{cart}b").await.unwrap().value().unwrap().as_ref(), b"2");
-    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -145,36 +80,6 @@ async fn scans_return_the_live_keys_of_all_shards_in_both_orders() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_expired_value_is_hidden_and_counts_as_absent() {
-    let cluster = Cluster::start(&[("us", 1)], 1).await;
-    let keys = cluster.client("us").await.namespace("default");
-    keys.put("k", "v").ttl(Duration::from_millis(300)).await.unwrap();
-    wait_until("the value expires", async || keys.get("k").await.unwrap().value().is_none()).await;
-    assert!(keys.scan().collect().await.unwrap().is_empty());
-    assert!(keys.commit().check_absent("k").put("k", "w").await.unwrap().committed);
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_continue_while_each_node_restarts_and_no_data_is_lost() {
-    let mut cluster = Cluster::start(&[("us", 3)], 2).await;
-    let client = cluster.client("us").await;
-    let keys = client.namespace("default");
-    for number in 0..50 {
-        keys.put(format!("k{number}"), number.to_string()).await.unwrap();
-    }
-    for index in 0..3 {
-        cluster.nodes[index].stop().await;
-        keys.put(format!("without-{index}"), "1").await.unwrap();
-        cluster.nodes[index].start().await;
-        cluster.wait_ready().await;
-    }
-    let all = keys.scan().collect().await.unwrap();
-    assert_eq!(all.len(), 53);
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_without_a_leader_serves_reads_within_their_staleness_bound() {
     let mut cluster = Cluster::start(&[("us", 3)], 1).await;
     let client = cluster.client("us").await;
@@ -206,27 +111,6 @@ async fn a_follower_without_a_leader_serves_reads_within_their_staleness_bound()
     assert_eq!(read(minutes).await.unwrap(), 1);
     let millisecond = Consistency::MaxStaleness(Duration::from_millis(1));
     assert!(read(millisecond).await.is_err());
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_fail_without_a_quorum() {
-    let mut cluster = Cluster::start(&[("us", 3)], 1).await;
-    let client = cluster.client("us").await;
-    let keys = client.namespace("default");
-    keys.put("k", "1").await.unwrap();
-    cluster.nodes[0].stop().await;
-    cluster.nodes[1].stop().await;
-
-    let refused = keys.put("k", "2").deadline(Duration::from_secs(2)).await.unwrap_err();
-    assert!(matches!(refused, Error::Unavailable { .. } | Error::Deadline { .. }), "{refused:?}");
-
-    cluster.nodes[0].start().await;
-    wait_until("writes succeed again", async || {
-        keys.put("k", "3").deadline(Duration::from_secs(5)).await.is_ok()
-    })
-    .await;
-    assert_eq!(keys.get("k").deadline(TIMEOUT).await.unwrap().value().unwrap().as_ref(), b"3");
     cluster.stop().await;
 }
 

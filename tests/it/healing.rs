@@ -10,14 +10,11 @@ use tombolo_client::{
 use tombolo_core::{NamespaceId, level};
 use tombolo_testing::{
     Certificates, Cluster, Pair, TestNode, US_AND_EU, Writing, forget_table, lose, metric, put_all,
-    tables, tombolo, values, wait_for_membership, wait_for_namespace, wait_until, wait_until_equal,
-    with_links_paused,
+    small_log, tables, tombolo, values, wait_for_membership, wait_for_namespace, wait_until,
+    wait_until_equal, wait_until_trimmed, with_links_paused,
 };
 
-use super::{
-    members::join_later,
-    repair::{small_log, wait_until_trimmed},
-};
+use super::members::join_later;
 use crate::api::activity::events;
 
 const THREE_AND_ONE: [(&str, usize); 2] = [("us", 3), ("eu", 1)];

@@ -16,14 +16,13 @@ use tombolo_client::{
 };
 use tombolo_core::{key::KEY_BYTES_MAX, limits::VALUE_BYTES_MAX};
 use tombolo_testing::{
-    Cluster, TestNode, US_AND_EU, channel, metric, put_request, random_bytes, sized,
-    wait_for_membership, wait_for_namespace, wait_until, with_links_paused,
+    Cluster, TestNode, US_AND_EU, channel, metric, put_request, random_bytes, sized, small_log,
+    wait_for_membership, wait_for_namespace, wait_until, wait_until_trimmed, with_links_paused,
 };
 
 use crate::it::{
     cleanup::{run, succeeds},
     members::join_later,
-    repair::{small_log, wait_until_trimmed},
 };
 
 /// Sets what an operator has to set.

@@ -1,15 +1,9 @@
-//! Leaders: their distribution over the nodes, failover, and readiness without a quorum.
+//! Leaders: their distribution over the nodes, and readiness without a quorum.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tombolo_client::{
-    Client,
-    proto::{self, kv_service_client::KvServiceClient},
-};
-use tombolo_core::NodeId;
-use tombolo_service::reason::Reason;
-use tombolo_testing::{Cluster, TIMEOUT, TestNode, channel, http_get, put_request, wait_until};
-use tonic::Status;
+use tombolo_client::Client;
+use tombolo_testing::{Cluster, TestNode, http_get, wait_until};
 
 /// The number of shards that each node leads; empty while a shard has no leader.
 async fn leaderships(client: &Client) -> BTreeMap<u64, usize> {
@@ -34,59 +28,6 @@ async fn leaders_spread_over_the_nodes_of_a_region() {
     wait_until("two nodes lead all shards", async || leaderships(&client).await.len() == 2).await;
     cluster.node("us").start().await;
     wait_until("the restarted node leads its share", is_even).await;
-    cluster.stop().await;
-}
-
-/// Writes through the given node.
-async fn put(node: &TestNode, number: u64, deadline: Duration) -> Result<(), Status> {
-    let request_id = Some(proto::RequestId { client: 7, number });
-    let message = proto::PutRequest { request_id, ..put_request("k", "v") };
-    let mut request = tonic::Request::new(message);
-    request.set_timeout(deadline);
-    KvServiceClient::new(channel(node).await).put(request).await.map(drop)
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_serves_reads_although_its_leader_needs_more_than_a_second_to_confirm_them() {
-    let cluster = Cluster::start(&[("us", 3)], 1).await;
-    put(&cluster.nodes[0], 1, TIMEOUT).await.expect("written");
-    let nodes = || cluster.nodes.iter().map(TestNode::running);
-    nodes().for_each(|it| it.consensus().delay_confirmations(Duration::from_millis(1100)));
-    let follower = nodes().position(|it| !it.shards().catalog_shard().is_leader()).expect("one");
-
-    let namespace = "default".to_owned();
-    let get = proto::GetRequest { namespace, key: "k".into(), ..Default::default() };
-    let read = KvServiceClient::new(channel(&cluster.nodes[follower]).await).get(get).await;
-
-    assert_eq!(read.expect("read").into_inner().versions.len(), 1);
-    nodes().for_each(|it| it.consensus().delay_confirmations(Duration::ZERO));
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_fail_over_from_an_isolated_leader() {
-    let cluster = Cluster::start(&[("us", 3)], 1).await;
-    put(&cluster.nodes[0], 1, TIMEOUT).await.expect("written");
-    let consensus = |node: &TestNode| node.running().consensus().clone();
-    let leads = |node: &&TestNode| consensus(node).groups()[0].metrics().is_leader;
-    let old_leader = cluster.nodes.iter().find(leads).expect("a leader");
-    let others = [1, 2, 3].into_iter().filter(|&id| id != old_leader.config.node_id);
-    consensus(old_leader).partition_from(&Vec::from_iter(others.map(NodeId)));
-    let is_other = |it: &&TestNode| it.config.node_id != old_leader.config.node_id;
-    let other = cluster.nodes.iter().find(is_other).expect("a node");
-
-    // First forwarded to the old leader, which cannot respond.
-    put(other, 2, TIMEOUT).await.expect("written by the new leader");
-
-    let mut number = 2;
-    let refuses = async || {
-        number += 1;
-        let refused = put(old_leader, number, Duration::from_secs(2)).await.expect_err("isolated");
-        Reason::of(&refused) == Some(Reason::NoLeader)
-    };
-    wait_until("the old leader refuses writes", refuses).await;
-    consensus(old_leader).partition_from(&[]);
-    put(old_leader, number + 1, TIMEOUT).await.expect("forwarded to the new leader");
     cluster.stop().await;
 }
 

@@ -1,8 +1,7 @@
 //! Locks of the client library.
 
-use std::{future::poll_fn, sync::Mutex, task::Poll, time::Duration};
+use std::{future::poll_fn, task::Poll, time::Duration};
 
-use futures::future::join_all;
 use tokio::time::timeout;
 use tombolo_client::{
     Client, Keyspace,
@@ -17,29 +16,6 @@ use crate::it::access::{DENIED, connect, protect, refusal};
 /// So long that no test loses a lock by accident.
 const LONG: Duration = Duration::from_secs(3600);
 const DAY_MS: i64 = 86_400_000;
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn holders_take_turns_with_growing_numbers_while_leaders_change() {
-    let cluster = Cluster::start(&[("us", 3)], 1).await;
-    let keys = cluster.client("us").await.namespace("default");
-    let (holder, numbers) = (tokio::sync::Mutex::new(()), Mutex::new(Vec::new()));
-
-    let take_turns = async |node: usize| {
-        for _ in 0..3 {
-            let lock = keys.lock("job").ttl(LONG).await.unwrap();
-            let alone = holder.try_lock().expect("no other holder");
-            numbers.lock().unwrap().push(lock.fencing_number());
-            cluster.nodes[node].running().transfer_leadership(TIMEOUT).await;
-            drop(alone);
-            lock.release().await.unwrap();
-        }
-    };
-    join_all((0..3).map(take_turns)).await;
-
-    let numbers = numbers.into_inner().unwrap();
-    assert!(numbers.len() == 9 && numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
-    cluster.stop().await;
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_is_renewed_until_it_is_dropped_removed_or_out_of_reach() {

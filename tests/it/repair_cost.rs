@@ -5,9 +5,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures::{StreamExt, stream};
 use tombolo_client::Client;
-use tombolo_testing::{Cluster, US_AND_EU, frequent_cleanup, metric, wait_until};
-
-use crate::it::repair::wait_until_trimmed;
+use tombolo_testing::{
+    Cluster, US_AND_EU, frequent_cleanup, metric, wait_until, wait_until_trimmed,
+};
 
 const KIB: f64 = 1024.0;
 /// The keys that exist in both regions. Their size is far above `FIXED_BYTES`.

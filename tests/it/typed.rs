@@ -9,8 +9,7 @@ use tombolo_client::{
 };
 use tombolo_service::reason::Reason;
 use tombolo_testing::{
-    Cluster, assert_reason, channel, wait_for_namespace, wait_until, wait_until_paused,
-    with_links_paused,
+    Cluster, assert_reason, channel, wait_for_namespace, wait_until, with_links_paused,
 };
 
 async fn create(client: &Client, name: &str, rule: proto::Rule) {
@@ -19,43 +18,6 @@ async fn create(client: &Client, name: &str, rule: proto::Rule) {
 
 async fn count(client: &Client, key: &str) -> i64 {
     client.namespace("hits").get(key).await.map_or(i64::MIN, |got| got.counter())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_counter_incremented_in_three_partitioned_regions_has_the_exact_sum() {
-    let cluster = Cluster::start(&[("us", 1), ("eu", 1), ("ap", 1)], 2).await;
-    let names = ["us", "eu", "ap"];
-    let mut clients = Vec::new();
-    for name in names {
-        clients.push((name, cluster.client(name).await));
-    }
-    let us = &clients[0].1;
-    create(us, "hits", proto::Rule::Counter).await;
-    for (_, client) in &clients {
-        wait_for_namespace(client, "hits").await;
-    }
-    for (name, client) in &clients {
-        for other in names.into_iter().filter(|other| other != name) {
-            client.admin().pause_link(other).await.expect("paused");
-        }
-        wait_until_paused(client).await;
-    }
-    for (_, client) in &clients {
-        for number in 1..=100 {
-            let counted = client.namespace("hits").add("page", 1).await.expect("counted");
-            assert_eq!(counted.sum, Some(number));
-        }
-    }
-    for (name, client) in &clients {
-        for other in names.into_iter().filter(|other| other != name) {
-            client.admin().resume_link(other).await.expect("resumed");
-        }
-    }
-    for (_, client) in &clients {
-        wait_until("the sum is exact", async || count(client, "page").await == 300).await;
-    }
-    assert_eq!(us.namespace("hits").add("page", -50).await.unwrap().sum, Some(250));
-    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -15,10 +15,9 @@ use tombolo_core::level::{FIRST, TEST_CLUSTER_ID};
 use tombolo_proto::internal::v1::{JoinRequest, node_service_client::NodeServiceClient};
 use tombolo_testing::{
     Cluster, TIMEOUT, TestNode, Writing, assert_reason, at_level_1, channel, copy_dir,
-    free_address, in_time, metric, sized, values, wait_for_keys, wait_until,
+    free_address, in_time, metric, sized, small_log, values, wait_for_keys, wait_until,
+    wait_until_trimmed,
 };
-
-use crate::it::repair::{small_log, wait_until_trimmed};
 
 const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
 

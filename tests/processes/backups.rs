@@ -11,10 +11,11 @@ use tempfile::TempDir;
 use tombolo_backup::{Backup, Target};
 use tombolo_client::{
     Client, ClientConfig, Operations,
-    proto::{ImportShardRequest, NodeState, Rule, export_shard_response::Body},
+    proto::{ImportShardRequest, NodeState, export_shard_response::Body},
 };
 use tombolo_testing::{
-    Cluster, Invocation, RULES, Server, TIMEOUT, Writing, connect, copy_dir, metric_at, put_all,
+    Cluster, Invocation, RULES, Server, TIMEOUT, Writing, connect, metric_at,
+    sample::{check, fill},
     server_ports, tombolo, wait_for_voters, wait_until, wait_until_no_tombstones,
 };
 
@@ -36,25 +37,6 @@ async fn region_with_backup() -> (TempDir, String, Server) {
     fill(&old.client().await).await;
     succeeds(&["create", &place], &old).await;
     (data, place, old)
-}
-
-/// A region with every kind of data: plain values, siblings, counters and deletions.
-pub(crate) async fn fill(client: &Client) {
-    let admin = client.admin();
-    admin.create_namespace("likes", Rule::Counter).await.expect("created");
-    admin.create_namespace("carts", Rule::Siblings).await.expect("created");
-    client.namespace("likes").add("post", 5).await.expect("written");
-    let carts = client.namespace("carts");
-    put_all(&carts, (0..100).map(|number| (format!("cart-{number}"), "apples"))).await;
-    carts.delete("cart-7").await.expect("deleted");
-}
-
-pub(crate) async fn check(client: &Client) {
-    let likes = client.namespace("likes").get("post").await.expect("read");
-    assert_eq!(likes.counter(), 5);
-    let carts = client.namespace("carts");
-    assert!(carts.get("cart-7").await.expect("read").versions.is_empty(), "it stays deleted");
-    assert_eq!(carts.get("cart-8").await.expect("read").versions.len(), 1);
 }
 
 /// The frontier and the Merkle tree of each shard of each namespace in the newest backup.
@@ -415,23 +397,6 @@ async fn a_region_that_lost_its_data_gets_it_from_a_backup_and_the_rest_from_the
     check(&grown).await;
     assert!(grown.namespace("carts").get("cart-9").await.expect("read").versions.is_empty());
     wait_until_equal(&first, &more[0]).await;
-}
-
-/// `tests/backups` has backups that earlier versions wrote, with the data that [`check`] expects.
-/// Never change them; add one when the format changes.
-#[tokio::test]
-async fn backups_of_earlier_versions_can_be_restored() {
-    let formats = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/backups");
-    for place in std::fs::read_dir(formats).expect("a directory") {
-        let data = TempDir::new().expect("a directory");
-        // A restore adds a file.
-        let copy = data.path().join("backups").display().to_string();
-        copy_dir(&place.expect("an entry").path(), Path::new(&copy));
-        let server = Server::start(data.path().join("new"), None);
-        let client = server.client().await;
-        succeeds(&["restore", &copy], &server).await;
-        check(&client).await;
-    }
 }
 
 #[tokio::test]

@@ -25,9 +25,11 @@ use tokio::{
     net::TcpListener,
     task::{JoinHandle, JoinSet},
 };
-use tombolo_testing::{Invocation, Server, Writing, free_ports, metric_at, tombolo, wait_until};
-
-use crate::processes::backups::{check, fill};
+use tombolo_testing::{
+    Invocation, Server, Writing, free_ports, metric_at,
+    sample::{check, fill},
+    tombolo, wait_until,
+};
 
 const BUCKET: &str = "bucket";
 const PLACE: &str = "s3://bucket/tombolo";

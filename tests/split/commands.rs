@@ -54,27 +54,6 @@ async fn an_unfinished_policy_change_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn figures_count_each_key_once_while_a_sealed_parent_is_still_there() {
-    let cluster = Cluster::start(&[("us", 1)], 1).await;
-    let us = cluster.client("us").await;
-    for index in 0..20 {
-        us.namespace("default").put(format!("key{index}"), "value").await.unwrap();
-    }
-    cluster.suspend_splits_before("us", Some(SplitStep::Replace));
-    us.admin().split_shards(2).await.unwrap();
-    cluster.wait_until_suspended("us").await;
-    wait_until("the children report their keys", async || {
-        let overview = us.admin().overview(Default::default()).await.unwrap();
-        let report = overview.regions[0].report.clone().unwrap();
-        (report.shard_count, report.shards_with_leader, report.missing_shards) == (2, 2, vec![])
-            && metric(&cluster.nodes[0], "tombolo_namespace_keys{namespace=\"default\"}").await
-                == 20.0
-    })
-    .await;
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn listings_have_the_new_ids_and_clients_get_positions() {
     let cluster = Cluster::start(&[("us", 1)], 1).await;
     let client = cluster.client("us").await;

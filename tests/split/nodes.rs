@@ -10,42 +10,10 @@ use tokio::time::Instant;
 use tombolo_control::Control;
 use tombolo_core::{NamespaceId, ShardId};
 use tombolo_shard::{Consistency, ShardError};
-use tombolo_testing::{Cluster, SplitStep, TIMEOUT, TestNode, Writing, random_bytes};
-
-const US: &str = "us";
-const KEYS: usize = 40;
-
-async fn fill(cluster: &Cluster) {
-    let keys = cluster.client(US).await.namespace("default");
-    for number in 0..KEYS {
-        keys.put(format!("first-{number}"), "value").await.unwrap();
-    }
-}
-
-fn root(node: &TestNode, shard: ShardId) -> Option<u64> {
-    let replica = node.running().shards().serving(shard)?;
-    let root = replica.store().namespace_snapshot(NamespaceId::DEFAULT).tree().root();
-    Some(root)
-}
-
-/// Waits until the hosts of each shard have equal data, and returns the XOR of the shards' roots.
-async fn equal_roots(cluster: &Cluster) -> u64 {
-    let mut all = 0;
-    for shard in cluster.shard_ids(US) {
-        let mut roots = Vec::new();
-        cluster
-            .wait_in(US, &format!("the replicas of shard {shard} are equal"), async || {
-                let hosts = cluster.hosts(US, shard).into_iter();
-                roots = hosts.map(|index| root(&cluster.nodes[index], shard)).collect();
-                roots.iter().all(|it| it.is_some() && *it == roots[0])
-            })
-            .await;
-        all ^= roots[0].unwrap();
-    }
-    let keys = cluster.client(US).await.namespace("default");
-    assert_eq!(keys.scan().prefix("first-").collect().await.unwrap().len(), KEYS);
-    all
-}
+use tombolo_testing::{
+    Cluster, SplitStep, TIMEOUT, TestNode, random_bytes,
+    roots::{US, equal_roots, fill},
+};
 
 async fn wait_for_reason(cluster: &Cluster, index: usize, reason: &str) {
     let progress = || cluster.nodes[index].running().control().splits.progress().shards;
@@ -54,35 +22,6 @@ async fn wait_for_reason(cluster: &Cluster, index: usize, reason: &str) {
             progress().values().any(|it| it.waits_for.as_deref() == Some(reason))
         })
         .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_shards_become_twelve_under_writes() {
-    let cluster = Cluster::start_in_zones(&[""; 3], 3, |_| {}).await;
-    fill(&cluster).await;
-    let before = equal_roots(&cluster).await;
-    let client = cluster.client(US).await;
-    let mut writing = Writing::start(&client);
-    cluster.begin_split(12).await;
-    cluster
-        .wait_in(US, "the roster has all shards", async || {
-            let is_ready = cluster.nodes.iter().all(|it| it.running().is_ready());
-            assert!(is_ready, "{}", cluster.describe_placement(US));
-            !cluster.roster(US).is_splitting()
-        })
-        .await;
-    cluster.wait_for_split(US, 12).await;
-    writing.wait_for_more().await;
-    writing.finish().await;
-
-    assert_eq!(cluster.shard_ids(US), (9..21).map(ShardId).collect::<Vec<_>>());
-    assert_ne!(equal_roots(&cluster).await, before);
-    client.namespace("default").delete_prefix("key-").await.unwrap();
-    assert_eq!(equal_roots(&cluster).await, before);
-    for node in cluster.nodes.iter().map(TestNode::running) {
-        assert!(node.shards().catalog_shard().store().has_deleted_user_data());
-    }
-    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

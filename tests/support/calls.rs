@@ -194,3 +194,19 @@ pub async fn wait_until_equal(left: &Client, right: &Client, namespace: &str) {
 pub fn assert_reason(error: &tombolo_client::Error, reason: &str) {
     assert_eq!(error.reason(), Some(reason), "{error:?}");
 }
+
+pub async fn wait_for_nodes(client: &Client, count: usize) {
+    wait_until(&format!("{count} nodes have joined"), async || {
+        client.admin().list_nodes().await.is_ok_and(|nodes| nodes.len() == count)
+    })
+    .await;
+}
+
+/// Waits until a node is ready, as another one sees it.
+pub async fn wait_until_ready(client: &Client, node: u64) {
+    wait_until(&format!("node {node} is ready"), async || {
+        let nodes = client.admin().list_nodes().await.unwrap_or_default();
+        nodes.iter().any(|it| it.node_id == node && it.state() == proto::NodeState::Up)
+    })
+    .await;
+}

@@ -2,11 +2,9 @@
 
 use tombolo_client::{Client, proto::Rule};
 use tombolo_testing::{
-    metric, wait_for_keys, wait_until,
+    metric, small_log, wait_for_keys, wait_until, wait_until_trimmed,
     world::{World, held_by_all},
 };
-
-use crate::it::repair::{small_log, wait_until_trimmed};
 
 async fn start() -> (World, Client, Client) {
     let world = World::start_with(&[("us", 1), ("eu", 1)], small_log).await;

@@ -2,31 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tombolo::config::Config;
 use tombolo_client::{Client, proto};
 use tombolo_testing::{
-    Cluster, US_AND_EU, metric, sized, values, wait_for_keys, wait_until, wait_until_equal,
-    wait_until_no_tombstones,
+    Cluster, US_AND_EU, metric, sized, small_log, values, wait_for_keys, wait_until,
+    wait_until_equal, wait_until_no_tombstones, wait_until_trimmed,
 };
-
-/// Far less than the tests write while a region is down.
-const LOG_BYTES: u64 = 1 << 10;
-
-pub(crate) fn small_log(config: &mut Config) {
-    tombolo_testing::frequent_cleanup(config);
-    config.replication.change_log_bytes = LOG_BYTES;
-    config.replication.repair_interval = Duration::from_secs(2);
-}
-
-/// Waits until a region with a [`small_log`] has dropped changes that other regions still need.
-pub(crate) async fn wait_until_trimmed(client: &Client) {
-    wait_until("the change log was trimmed", async || {
-        let links = client.admin().list_links(None).await.expect("links").links;
-        // A node that has just started has no links yet.
-        !links.is_empty() && links.iter().all(|link| link.unacknowledged_bytes <= LOG_BYTES)
-    })
-    .await;
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn regions_repair_themselves_after_both_trimmed_their_change_logs() {

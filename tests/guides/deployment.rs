@@ -4,10 +4,10 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use tombolo_testing::{
-    Home, Outcome, Process, SMALL_FILES, TIMEOUT, block_until, port_after, server_ports,
+    Home, Outcome, Process, SMALL_FILES, TIMEOUT, block_until,
+    markdown::{Page, read},
+    port_after, server_ports,
 };
-
-use crate::docs::{markdown::Page, read};
 
 const PORTS: [u16; 4] = [7101, 7102, 7103, 7104];
 

@@ -1,6 +1,6 @@
 //! Data directories of earlier formats, in `tests/stores`: this version must open them.
 //!
-//! After a change of the format, `UPDATE=1 cargo test --test all it::stores::` adds a directory. Never
+//! After a change of the format, `UPDATE=1 cargo test --test basic stores::` adds a directory. Never
 //! change the others.
 
 use std::{

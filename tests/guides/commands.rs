@@ -11,9 +11,11 @@
 use std::{path::Path, sync::LazyLock, time::Duration};
 
 use tombolo_demo::{layout::FIRST_PORT, ports::MAX_COUNT};
-use tombolo_testing::{Home, Invocation, Process, demo_ports, program};
-
-use crate::docs::{markdown::Page, read, root};
+use tombolo_testing::{
+    Home, Invocation, Process, demo_ports,
+    markdown::{Page, read, root},
+    program,
+};
 
 /// The data directory on the pages, which the test replaces with one of its own.
 const DATA_DIR: &str = "/tmp/tombolo";
@@ -63,7 +65,7 @@ mod example {
     mod tombolo_client {
         pub(super) use ::tombolo_client::{ClientConfig, Result};
 
-        use crate::docs::commands::{PATIENCE, with_own_ports};
+        use crate::guides::commands::{PATIENCE, with_own_ports};
 
         pub(super) struct Client(::tombolo_client::Client);
 
