@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tombolo_testing::{Cluster, Invocation, sum_of, values, wait_within};
+use tombolo_testing::{Cluster, Invocation, demo_ports, sum_of, values, wait_within};
 
 const METRICS: &str = "# TYPE tombolo_tombstones gauge\ntombolo_tombstones 1\n\
     tombolo_tombstones_blocked{peer_region=\"eu\"} 2\n\
@@ -10,6 +10,13 @@ const METRICS: &str = "# TYPE tombolo_tombstones gauge\ntombolo_tombstones 1\n\
 
 mod real_time {
     use super::*;
+
+    #[test]
+    fn one_process_can_run_more_tests_than_there_are_blocks_of_ports() {
+        for _ in 0..100 {
+            std::thread::spawn(demo_ports).join().expect("a block is free");
+        }
+    }
 
     #[test]
     fn a_metric_is_the_sum_of_the_series_with_its_whole_name() {

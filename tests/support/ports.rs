@@ -1,10 +1,20 @@
-//! Ports on 127.0.0.1 that stay this process's, even while their server is down.
+//! Ports on 127.0.0.1 that stay this test's, even while their server is down.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::{
+    cell::RefCell,
+    net::{Ipv4Addr, SocketAddr},
+};
 
-/// Returns the first of `count` adjacent ports.
+use tombolo_demo::ports::{MAX_COUNT, Owner};
+
+thread_local! {
+    /// `cargo test` runs all tests in one process, each on its own thread. Together they would use up the ports.
+    static OWNER: RefCell<Owner> = RefCell::default();
+}
+
+/// Returns the first of `count` adjacent ports. They are free again when the calling thread ends.
 pub fn free_ports(count: u16) -> SocketAddr {
-    let ports = tombolo_demo::ports::reserve(count).expect("free ports");
+    let ports = OWNER.with_borrow_mut(|owner| owner.reserve(count)).expect("free ports");
     (Ipv4Addr::LOCALHOST, ports.start).into()
 }
 
@@ -25,5 +35,5 @@ pub fn port_after(first: SocketAddr, offset: u16) -> String {
 
 /// A port for `tombolo demo --base-port`.
 pub fn demo_ports() -> u16 {
-    free_ports(tombolo_demo::ports::MAX_COUNT).port()
+    free_ports(MAX_COUNT).port()
 }

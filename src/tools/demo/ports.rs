@@ -28,7 +28,9 @@ pub fn reserve(count: u16) -> io::Result<Range<u16>> {
     OWNED.lock().unwrap_or_else(PoisonError::into_inner).reserve(count)
 }
 
-struct Owner {
+/// Holds its ports until it is dropped.
+#[derive(Default)]
+pub struct Owner {
     locks: Vec<TcpListener>,
     /// What is left of the last block.
     unused: Range<u16>,
@@ -39,7 +41,8 @@ impl Owner {
         Self { locks: Vec::new(), unused: 0..0 }
     }
 
-    fn reserve(&mut self, count: u16) -> io::Result<Range<u16>> {
+    /// As [`reserve`], for the life of this owner.
+    pub fn reserve(&mut self, count: u16) -> io::Result<Range<u16>> {
         if count > MAX_COUNT {
             let problem = format!("{count} adjacent ports are needed; the limit is {MAX_COUNT}");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, problem));
