@@ -3,20 +3,22 @@
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { readdirSync } from 'node:fs';
+import { basename } from 'node:path';
 import { fileURLToPath } from 'node:url';
 
 /** Groups that mostly wait for elections or for links to fail. All other files are one more group. */
 const WAITING = [
-  ['outage.test.mjs', 'data-limits.test.mjs', 'live.test.mjs'],
-  ['overview.test.mjs', 'policies.test.mjs', 'proxy.test.mjs'],
+  ['outage.test.mjs', 'slow/data-limits.test.mjs', 'slow/live.test.mjs'],
+  ['slow/overview.test.mjs', 'slow/policies.test.mjs', 'slow/proxy.test.mjs'],
 ];
 
-/** Without arguments, these run only at full size. Each page is still opened by frame.test.mjs. */
-const FULL_ONLY = ['data-limits', 'documents', 'live', 'overview', 'performance', 'policies', 'proxy', 'split'];
-const isWanted = (name) => process.env.TOMBOLO_FULL_SIZE || !FULL_ONLY.some((it) => name === `${it}.test.mjs`);
+/** Without arguments, `slow` runs only at full size. Each page is still opened by frame.test.mjs. */
+const FOLDERS = process.env.TOMBOLO_FULL_SIZE ? ['', 'slow/'] : [''];
 
 const cwd = fileURLToPath(new URL('.', import.meta.url));
-const files = process.argv.length > 2 ? process.argv.slice(2) : readdirSync(cwd).filter((it) => it.endsWith('.test.mjs') && isWanted(it));
+const testsIn = (folder) => readdirSync(cwd + folder).filter((name) => name.endsWith('.test.mjs')).map((name) => folder + name);
+const byName = (a, b) => basename(a).localeCompare(basename(b), 'en');
+const files = process.argv.length > 2 ? process.argv.slice(2) : FOLDERS.flatMap(testsIn).sort(byName);
 
 /** Returns whether the tests have passed, after printing their report in one piece. @param {string[]} names */
 async function run(names) {

@@ -28,6 +28,7 @@ from harness import (
     run_checks,
     server_tls,
     sink,
+    slow,
     start,
     status,
     wait_for_log,
@@ -94,6 +95,7 @@ def check_tls_sasl_and_lost_replies() -> None:
         assert keys_in(mechanism) == sorted(KEYS)
 
 
+@slow
 def check_the_brokers_certificate() -> None:
     front = Front(SINGLE_BROKER, server_tls())
     options = [*through(front, "trust"), *IDENTITY]
@@ -105,6 +107,7 @@ def check_the_brokers_certificate() -> None:
         assert keys_in("trust") == sorted(KEYS)
 
 
+@slow
 def check_throttling_with_and_without_idempotence() -> None:
     for idempotence in ("granted", "denied", "absent"):
         front = Front(SINGLE_BROKER)
@@ -116,6 +119,7 @@ def check_throttling_with_and_without_idempotence() -> None:
         assert ("idempotent" in LOG.read_text()) == (idempotence != "granted"), LOG.read_text()
 
 
+@slow
 def check_the_largest_values() -> None:
     run(TOMBOLO, "ctl", "namespace", "create", "large", "--rule", "siblings")
     front, noise = Front(SINGLE_BROKER), random.Random(1).randbytes
@@ -150,6 +154,7 @@ def check_the_largest_values() -> None:
         assert [it["after"] for it in events_in("raised")] == [whole[2]]
 
 
+@slow
 def check_dead_letters() -> None:
     front, good = Front(SINGLE_BROKER), [f"order-{number}" for number in range(8)]
     load({"order-bad": "poison", **dict.fromkeys(good, "v")})

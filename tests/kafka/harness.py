@@ -19,14 +19,6 @@ ROOT, AUTHORITY, CERTIFICATE = (WORK / f"{name}.crt" for name in ("root", "autho
 KEY, LOG = WORK / "receiver.key", WORK / "sink.log"
 IDENTITY = ["--receiver-cert", CERTIFICATE, "--receiver-key", KEY]
 TLS_OPTIONS = ["--receiver-ca", AUTHORITY, *IDENTITY]
-# These checks move large values, or wait for limits.
-FULL_ONLY = {
-    "check_the_brokers_certificate",
-    "check_throttling_with_and_without_idempotence",
-    "check_the_largest_values",
-    "check_dead_letters",
-    "check_webhook_that_refuses_a_size_without_reading",
-}
 
 
 def run(*command: str | Path, data: bytes = b"") -> str:
@@ -101,10 +93,14 @@ def server_tls() -> ssl.SSLContext:
     return context
 
 
+def slow(check: Callable[[], None]) -> Callable[[], None] | None:
+    """Marks a check that moves large values or waits for limits. It runs only at full size."""
+    return check if "TOMBOLO_FULL_SIZE" in os.environ else None
+
+
 def run_checks(names: dict[str, Any]) -> None:
     """Runs the functions `check_*`, or those whose name contains the last argument."""
-    left_out = set() if "TOMBOLO_FULL_SIZE" in os.environ else FULL_ONLY
     for name, check in names.items():
-        if name.startswith("check_") and sys.argv[5] in name and name not in left_out:
+        if name.startswith("check_") and sys.argv[5] in name and check is not None:
             check()
             print(f"kafka: {name} passed", flush=True)

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from standardwebhooks import Webhook
 
-from harness import LOG, TLS_OPTIONS, TOMBOLO, WORK, fails, run, run_checks, server_tls, sink, start, wait_until
+from harness import LOG, TLS_OPTIONS, TOMBOLO, WORK, fails, run, run_checks, server_tls, sink, slow, start, wait_until
 
 
 class Request(NamedTuple):
@@ -103,6 +103,7 @@ def check_webhook_in_the_standard_format() -> None:
         assert round(occurred.timestamp() * 1000) == payload["data"]["source"]["ts_ms"], payload
 
 
+@slow
 def check_webhook_that_refuses_a_size_without_reading() -> None:
     receiver = Receiver()
     run(TOMBOLO, "put", "huge", "-", data=b"\1" * (1 << 20))

@@ -12,8 +12,8 @@ from support import MODES, PATIENCE, command, eventually, new_client, start_demo
 # scripts/lib/test-python runs it in virtual time.
 collect_ignore = ["test_hosts.py"]
 if "TOMBOLO_FULL_SIZE" not in os.environ:
-    # These start web servers or clusters of their own, or wait for a slow link.
-    collect_ignore += ["test_deployed.py", "test_shop.py", "test_slow_link.py"]
+    # These tests start web servers or clusters of their own, or wait for a slow link.
+    collect_ignore += ["slow"]
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -2,8 +2,8 @@
 import assert from 'node:assert/strict';
 import { describe, test } from 'node:test';
 
-import { apart, button, group, keys, link, runShown } from './data-support.mjs';
-import { accessible, open, sharedDemo, shows } from './harness.mjs';
+import { apart, button, group, keys, link, runShown } from '../data-support.mjs';
+import { accessible, open, sharedDemo, shows } from '../harness.mjs';
 
 const ID = '"id":12345678901234567890';
 

@@ -3,8 +3,8 @@ import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { test } from 'node:test';
 
-import { group, keys, link, runShown } from './data-support.mjs';
-import { accessible, eventually, open, sharedDemo, shows, SOURCE, tabTo } from './harness.mjs';
+import { group, keys, link, runShown } from '../data-support.mjs';
+import { accessible, eventually, open, sharedDemo, shows, SOURCE, tabTo } from '../harness.mjs';
 
 const card = (page, name) => page.getByRole('region', { name, exact: true });
 const row = (page, name) => page.getByRole('row', { name }).first();

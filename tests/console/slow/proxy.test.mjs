@@ -10,10 +10,10 @@ import { join } from 'node:path';
 import { createInterface } from 'node:readline';
 import { after, before, describe, test } from 'node:test';
 
-import { button, group, link } from './data-support.mjs';
-import { PATIENCE, PROGRAM } from './demo.mjs';
-import { Demo, eventually, open, shows } from './harness.mjs';
-import { background, lockPorts, recipe, startNginx } from './nginx.mjs';
+import { button, group, link } from '../data-support.mjs';
+import { PATIENCE, PROGRAM } from '../demo.mjs';
+import { Demo, eventually, open, shows } from '../harness.mjs';
+import { background, lockPorts, recipe, startNginx } from '../nginx.mjs';
 
 describe('behind nginx', () => {
   /** A node without TLS and access control, and a demo with both. */

@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
-import { accessible, Demo, eventually, open, shows } from './harness.mjs';
+import { accessible, Demo, eventually, open, shows } from '../harness.mjs';
 
 test('a split shows what it waits for, and then its new shards', async (t) => {
   const demo = await Demo.start(['--regions', 'us,eu', '--nodes', '1', '--shards', '2', '--latency', '10ms']);

@@ -4,8 +4,8 @@ import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { test } from 'node:test';
 
-import { apart, button, group, keys, link } from './data-support.mjs';
-import { Demo, eventually, open, sharedDemo, shows } from './harness.mjs';
+import { apart, button, group, keys, link } from '../data-support.mjs';
+import { Demo, eventually, open, sharedDemo, shows } from '../harness.mjs';
 
 test('a region that is no holder names the holders, and a failover lists its late writes', async (t) => {
   const demo = await sharedDemo();

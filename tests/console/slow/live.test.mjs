@@ -2,8 +2,8 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
-import { button, keys } from './data-support.mjs';
-import { accessible, eventually, open, sharedDemo, shows } from './harness.mjs';
+import { button, keys } from '../data-support.mjs';
+import { accessible, eventually, open, sharedDemo, shows } from '../harness.mjs';
 
 test('the feed follows a prefix, misses nothing in a pause or an outage, and stays short', async (t) => {
   const demo = await sharedDemo();

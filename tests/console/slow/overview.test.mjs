@@ -2,8 +2,8 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
-import { keys } from './data-support.mjs';
-import { accessible, eventually, open, sharedDemo, shows, tabTo } from './harness.mjs';
+import { keys } from '../data-support.mjs';
+import { accessible, eventually, open, sharedDemo, shows, tabTo } from '../harness.mjs';
 
 const verdict = (page) => page.getByTestId('verdict');
 const card = (page, name) => page.getByRole('region', { name, exact: true });
