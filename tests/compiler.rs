@@ -70,35 +70,40 @@ impl Library {
 
 const SUM: i32 = (25 * 26 / 2) % 256;
 
-#[test]
-fn files_are_compiled_in_unity_builds_that_are_cached() {
-    let library = Library::new(|_| String::new());
+mod real_time {
+    use super::*;
 
-    assert_eq!(library.build_and_run(), SUM);
-    assert_eq!(library.cached(), (4, 0));
+    #[test]
+    fn files_are_compiled_in_unity_builds_that_are_cached() {
+        let library = Library::new(|_| String::new());
 
-    // Only the unity build of a changed file is compiled again.
-    std::fs::write(library.path().join("rocksdb/f1.cc"), "int f1() { return 2; }")
-        .expect("write file");
-    assert_eq!(library.build_and_run(), SUM + 1);
-    assert_eq!(library.cached(), (5, 0));
-}
+        assert_eq!(library.build_and_run(), SUM);
+        assert_eq!(library.cached(), (4, 0));
 
-#[test]
-fn files_with_conflicting_names_are_compiled_one_by_one() {
-    let library = Library::new(|file| format!("static int helper() {{ return {file}; }}"));
+        // Only the unity build of a changed file is compiled again.
+        std::fs::write(library.path().join("rocksdb/f1.cc"), "int f1() { return 2; }")
+            .expect("write file");
+        assert_eq!(library.build_and_run(), SUM + 1);
+        assert_eq!(library.cached(), (5, 0));
+    }
 
-    assert_eq!(library.build_and_run(), SUM);
-    assert_eq!(library.cached(), (4, 4));
-}
+    #[test]
+    fn files_with_conflicting_names_are_compiled_one_by_one() {
+        let library = Library::new(|file| format!("static int helper() {{ return {file}; }}"));
 
-#[test]
-fn an_error_in_a_file_is_reported() {
-    let library = Library::new(|file| if file == 3 { "no code".to_owned() } else { String::new() });
+        assert_eq!(library.build_and_run(), SUM);
+        assert_eq!(library.cached(), (4, 4));
+    }
 
-    let compiled = library.compile(&["-I", "rocksdb/", "-o", "f0.o", "-c", "rocksdb/f0.cc"]);
+    #[test]
+    fn an_error_in_a_file_is_reported() {
+        let library =
+            Library::new(|file| if file == 3 { "no code".to_owned() } else { String::new() });
 
-    assert!(!compiled.status.success());
-    let stderr = String::from_utf8_lossy(&compiled.stderr);
-    assert!(stderr.contains("rocksdb/f3.cc"), "{stderr}");
+        let compiled = library.compile(&["-I", "rocksdb/", "-o", "f0.o", "-c", "rocksdb/f0.cc"]);
+
+        assert!(!compiled.status.success());
+        let stderr = String::from_utf8_lossy(&compiled.stderr);
+        assert!(stderr.contains("rocksdb/f3.cc"), "{stderr}");
+    }
 }
