@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Sourced by scripts/test and scripts/check. Records their parts, and lists them in the last lines, followed by what
+# Sourced by scripts/test, scripts/check and .ci/run. Records their parts, and lists them in the last lines, with what
 # was skipped. The script fails if a part has failed, or if FAIL_ON_SKIP is set and something was skipped.
 
 # part NAME COMMAND...
@@ -10,6 +10,8 @@ part() {
     printf '%s %5d s  %s\n' "$result" "$((SECONDS - begin))" "$1" >>"$TOMBOLO_REPORT"
     [ "$result" = passed ]
 }
+# As `part`, but the script continues after a failure, and fails at its end.
+try() { part "$@" || true; }
 
 # skip WHAT REASON
 skip() { echo "SKIPPED $1: $2" >>"$TOMBOLO_REPORT"; }
