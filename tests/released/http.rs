@@ -33,13 +33,13 @@ pub(crate) fn list(root: &Path) -> Listing {
 
 /// Adds the paths of probes, metrics and files: those in calls of `route`, and in constants.
 fn add_other_paths(listing: &mut Listing, root: &Path) {
-    for (folder, marks) in
-        [("src/service", &[".route("][..]), ("src/http", &[".route(", ": &str ="])]
-    {
-        for file in source::files(&root.join(folder), "rs") {
+    for (folder, mark) in [("src", ".route("), ("src/http", ": &str =")] {
+        let files = source::files(&root.join(folder), "rs");
+        // The tools have ports of their own.
+        for file in files.into_iter().filter(|file| !file.starts_with(root.join("src/tools"))) {
             let text = source::read(&file);
             let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-            for rest in marks.iter().flat_map(|mark| code.split(mark).skip(1)) {
+            for rest in code.split(mark).skip(1) {
                 let literal =
                     rest.trim_start().strip_prefix("\"/").and_then(|it| it.split_once('"'));
                 if let Some((path, _)) = literal {
