@@ -112,7 +112,7 @@ pub fn render_markdown() -> String {
     let mut out = String::from(
         "# Configuration keys\n\n\
          <!-- Generated from src/server/config/keys.rs; \
-         update with: UPDATE=1 cargo test --test all config:: -->\n\n\
+         update with: UPDATE=1 cargo test --test basic config:: -->\n\n\
          `tombolo server --config FILE` reads TOML. Each layer overrides the ones before it:\n\n\
          1. defaults (the table below)\n\
          2. the file\n\

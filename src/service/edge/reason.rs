@@ -509,7 +509,7 @@ pub fn render_markdown() -> String {
     let mut out = String::from(
         "# Errors\n\n\
          <!-- Generated from src/service/edge/reason.rs; \
-         update with: UPDATE=1 cargo test --test all errors:: -->\n\n\
+         update with: UPDATE=1 cargo test --test basic errors:: -->\n\n\
          Every error is a `google.rpc.Status` with these details:\n\n\
          - `ErrorInfo`: one of the reasons below, the domain `tombolo`, and metadata\n\
          - `RetryInfo`, for some reasons: the delay before a retry\n\

@@ -1,4 +1,4 @@
-//! `ListHotKeys`, from the samples of `edge::key_samples`.
+//! `ListHotKeys`, from the samples of `tombolo_edge::key_samples`.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Namespaces of the rule `json`, whose documents clients see as plain values.
 //!
 //! Not here: how documents are stored and merged ([`tombolo_core::document`]), and their events in a
-//! watch (`api::watch`).
+//! watch (`watch`).
 
 mod read;
 mod write;

@@ -1,6 +1,6 @@
 //! Decodes a write that another region has forwarded to its home.
 //!
-//! Not here: whether that region and its client may send it (`holders::api`).
+//! Not here: whether that region and its client may send it (`tombolo-service`).
 
 use bytes::Bytes;
 use prost::Message as _;

@@ -1,7 +1,7 @@
 //! Finds entries of the ledger, and marks them as reviewed.
 //!
 //! A mark is a command in the log of the entry's shard. It is not a write: it has no dot, and needs no
-//! home. Other regions copy it (`holders::marks`).
+//! home. Other regions copy it (`tombolo_peers::regions::marks`).
 
 use std::time::Duration;
 

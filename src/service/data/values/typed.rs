@@ -2,7 +2,7 @@
 //! set or map is limited.
 //!
 //! Not here: the effect of operations, and the values that readers see ([`tombolo_core::typed`]);
-//! scans over keys (`api::kv`), which assemble values with the same functions.
+//! scans over keys (`crate::kv`), which assemble values with the same functions.
 
 use std::collections::BTreeSet;
 

@@ -4,7 +4,7 @@
 //! that sends a key to another region or quotes it. [`Gateway::check_still_held`] comes after each read,
 //! because an erased namespace or a dropped replica would otherwise look empty.
 //!
-//! Not here: the texts of the refusals (`status`), and who may write a key (`holders::home`).
+//! Not here: the texts of the refusals (`status`), and who may write a key (`tombolo_peers::regions::home`).
 
 use std::time::Duration;
 
