@@ -6,7 +6,7 @@ use std::{
 };
 
 use rustix::{
-    fs::{CWD, FileType, Mode, OFlags, fcntl_setfl, mknodat},
+    fs::{OFlags, fcntl_setfl},
     process::{Pid, Signal, kill_process},
 };
 use tempfile::TempDir;
@@ -132,7 +132,7 @@ mod real_time {
         assert_eq!(resumed.await.succeeds(), "k\n");
 
         let named = server.dir.path().join("pipe");
-        mknodat(CWD, &named, FileType::Fifo, Mode::RWXU, 0).unwrap();
+        assert!(Command::new("mkfifo").arg(&named).status().await.unwrap().success());
         let mut dump = silent(&["dump", "-e", &server.endpoint]).arg(&named).spawn().unwrap();
         let mut reader = std::fs::File::open(&named).unwrap();
         reader.read_exact(&mut [0; 10_000]).unwrap();
