@@ -6,6 +6,8 @@
 # other test's server.
 HOST=127.77.0.1
 FILES=(answers.jsonl stopped-at)
+# The catalog stores the absolute path of a backup. This path is the same on every machine.
+BACKUP=/proc/self/cwd/backup
 declare -A PID=()
 WORK=$(mktemp -d)
 cd "$WORK" || exit
@@ -48,6 +50,8 @@ retry() {
 holds() { "${@:2}" | jq -e "$1"; }
 # Whether the program has a command.
 knows() { "$PROGRAM" "$@" --help >/dev/null 2>&1; }
+# Runs a step if the release has level 4.
+if_level_4() { if knows ctl region incomplete-commits; then "$@"; fi; }
 # Records what a command prints, or the part that the jq filter PART selects from each document. Positions in the Raft
 # log and in a watch, and estimated sizes, may differ later.
 answer() {

@@ -3,6 +3,7 @@
 //! `scripts/release-data` adds an archive, and describes what is in it.
 
 mod level_3;
+mod level_4;
 mod policies;
 mod release;
 mod replay;
@@ -65,7 +66,9 @@ tests_of_releases! {
     release_0_1 (slow): "0.1";
     release_0_2 (slow): "0.2", its_backup_can_be_restored;
     release_0_3 (slow): "0.3", its_backup_can_be_restored, its_tokens_are_checked;
-    release_0_4 (newest): "0.4", its_backup_can_be_restored, its_tokens_are_checked,
+    release_0_4 (slow): "0.4", its_backup_can_be_restored, its_tokens_are_checked,
+        its_cluster_answers_during_a_split, its_backup_of_split_shards_can_be_restored;
+    release_0_5 (newest): "0.5", its_backup_can_be_restored, its_tokens_are_checked,
         its_cluster_answers_during_a_split, its_backup_of_split_shards_can_be_restored;
 }
 
@@ -228,6 +231,9 @@ async fn answers_as_before_and_works(name: &str) {
     }
     if release.listed.has_level_3() {
         level_3::is_in_force(&release).await;
+    }
+    if release.listed.has_level_4() {
+        level_4::commits_have_arrived_whole(&release).await;
     }
     finish_upgrade(&mut release).await;
     for region in REGIONS {

@@ -64,6 +64,10 @@ impl Listed {
     pub(super) fn has_level_3(self) -> bool {
         self.level >= 3
     }
+
+    pub(super) fn has_level_4(self) -> bool {
+        self.level >= 4
+    }
 }
 
 /// A command that changes nothing, and what the release printed.
