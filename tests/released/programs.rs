@@ -11,6 +11,10 @@ use crate::released::source;
 
 #[rustfmt::skip]
 #[allow(deprecated, unused, clippy::all, clippy::print_stdout, reason = "code of a release")]
+#[path = "0.5/examples.rs"]
+mod examples_of_0_5;
+#[rustfmt::skip]
+#[allow(deprecated, unused, clippy::all, clippy::print_stdout, reason = "code of a release")]
 #[path = "0.4/examples.rs"]
 mod examples_of_0_4;
 #[rustfmt::skip]

@@ -1,19 +1,17 @@
 /** The client, its guide and the example for Express, against one real node. */
 
 import assert from 'node:assert/strict';
-import { execFile } from 'node:child_process';
 import { EventEmitter, once } from 'node:events';
 import { readFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { join } from 'node:path';
 import { test } from 'node:test';
-import { promisify } from 'node:util';
 
 import { connect, type Fetch, Session } from 'tombolo';
 
 import { createApp } from '../example/app.js';
 import { RateLimitStore } from '../example/rate-limit-store.js';
-import { collect, eventually, listen, PATIENCE, ROOT, startNode, times } from './support.js';
+import { collect, eventually, expectShownOutput, listen, PATIENCE, ROOT, startNode, times } from './support.js';
 
 const node = await startNode(0);
 const db = connect({ endpoints: node.endpoint, timeout: PATIENCE });
@@ -221,10 +219,7 @@ for (const path of ['docs/develop/typescript.md', 'docs/reference/typescript.md'
   test(`the examples of ${path} print what it says`, async () => {
     const page = readFileSync(join(ROOT, path), 'utf8');
     const blocks = [...page.matchAll(/```ts\n(.*?)```/gs)].map((it) => it[1] ?? '').filter((it) => !it.includes('tls:'));
-    const program = blocks.join('').replace('localhost:7104', node.endpoint).replace('10_000', String(PATIENCE));
-    const { stdout } = await promisify(execFile)(process.execPath, ['--input-type=module', '-e', program]);
-    const shown = [...program.matchAll(/console\.log\(.*\); \/\/ (.*)/g)].map((it) => it[1]);
-    assert.deepEqual(stdout.trimEnd().split('\n'), shown);
+    await expectShownOutput(blocks.join(''), node);
   });
 }
 

@@ -1,7 +1,7 @@
 /** Servers for the tests: real nodes, and fakes that answer as a test says. */
 
 import assert from 'node:assert/strict';
-import { execFileSync, spawn } from 'node:child_process';
+import { execFile, execFileSync, spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { existsSync, mkdtempSync, readFileSync, rmSync } from 'node:fs';
 import { createServer, type ServerResponse } from 'node:http';
@@ -11,6 +11,7 @@ import { join } from 'node:path';
 import { text } from 'node:stream/consumers';
 import { after, type TestContext } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { promisify } from 'node:util';
 import { fileURLToPath } from 'node:url';
 
 /** Only a hang lets a test wait this long. */
@@ -71,6 +72,14 @@ export async function startNode(offset: number, ...options: string[]): Promise<D
       stdio: 'pipe',
     });
   return { endpoint: `127.0.0.1:${port + 3}`, directory: join(directory, 'data'), cluster, ctl };
+}
+
+/** Runs an example of the manual, whose comments show what it prints. */
+export async function expectShownOutput(example: string, node: Demo): Promise<void> {
+  const program = example.replace('localhost:7104', node.endpoint).replace('10_000', String(PATIENCE));
+  const { stdout } = await promisify(execFile)(process.execPath, ['--input-type=module', '-e', program]);
+  const shown = [...program.matchAll(/console\.log\(.*\); \/\/ (.*)/g)].map((it) => it[1]);
+  assert.deepEqual(stdout.trimEnd().split('\n'), shown);
 }
 
 /** Runs a server until the test ends, and returns its address. */
