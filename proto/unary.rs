@@ -1,10 +1,10 @@
-//! Lets unary calls pass through tonic as bytes.
+//! Lets unary calls pass through tonic without the types of their messages.
 //!
-//! tonic is generic in its messages, so each method would get a copy of it, in every crate that calls or serves
-//! the method. With bytes, they all share one. That costs a copy of each sent message, so `tests/generated.rs`
-//! leaves the services of keys and of Raft as they are.
+//! tonic is generic in them, so each method would get a copy of it, in every crate that calls or serves the
+//! method. Sharing one costs a few small allocations for each call, so `tests/generated.rs` leaves the services of
+//! keys and of Raft as they are.
 
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::{Buf as _, Bytes};
 use prost::Message;
 use tonic::{
     Request, Response, Status,
@@ -13,8 +13,13 @@ use tonic::{
     server::UnaryService,
 };
 
-pub fn encode<M: Message>(message: M) -> Bytes {
-    message.encode_to_vec().into()
+/// A message to send. It encodes itself into tonic's buffer, so its bytes are copied only once.
+pub struct Outgoing(Box<dyn Fn(&mut EncodeBuf<'_>) + Send + Sync>);
+
+impl Outgoing {
+    pub fn new(message: impl Message + 'static) -> Self {
+        Self(Box::new(move |buffer| message.encode(buffer).expect("the buffer grows")))
+    }
 }
 
 /// Fails with the same status as tonic's own codec.
@@ -36,23 +41,23 @@ pub(crate) fn decode_response<M: Message + Default>(
 /// Serves one method.
 pub(crate) struct Handler(Box<dyn FnMut(Request<Bytes>) -> Result<Reply, Status> + Send>);
 
-type Reply = BoxFuture<Response<Bytes>, Status>;
+type Reply = BoxFuture<Response<Outgoing>, Status>;
 
 impl Handler {
     pub(crate) fn new<M: Message + Default, S>(mut method: S) -> Self
     where
-        S: UnaryService<M, Response: Message, Future: Send + 'static> + Send + 'static,
+        S: UnaryService<M, Response: Message + 'static, Future: Send + 'static> + Send + 'static,
     {
         Self(Box::new(move |request| {
             let (metadata, extensions, bytes) = request.into_parts();
             let response = method.call(Request::from_parts(metadata, extensions, decode(bytes)?));
-            Ok(Box::pin(async { Ok(response.await?.map(encode)) }))
+            Ok(Box::pin(async { Ok(response.await?.map(Outgoing::new)) }))
         }))
     }
 }
 
 impl UnaryService<Bytes> for Handler {
-    type Response = Bytes;
+    type Response = Outgoing;
     type Future = Reply;
 
     fn call(&mut self, request: Request<Bytes>) -> Reply {
@@ -60,11 +65,11 @@ impl UnaryService<Bytes> for Handler {
     }
 }
 
-/// Passes encoded messages unchanged.
-pub struct BytesCodec;
+/// Leaves received messages encoded.
+pub struct UntypedCodec;
 
-impl Codec for BytesCodec {
-    type Encode = Bytes;
+impl Codec for UntypedCodec {
+    type Encode = Outgoing;
     type Decode = Bytes;
     type Encoder = Self;
     type Decoder = Self;
@@ -78,17 +83,17 @@ impl Codec for BytesCodec {
     }
 }
 
-impl Encoder for BytesCodec {
-    type Item = Bytes;
+impl Encoder for UntypedCodec {
+    type Item = Outgoing;
     type Error = Status;
 
-    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put_slice(&message);
+    fn encode(&mut self, message: Outgoing, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        message.0(buffer);
         Ok(())
     }
 }
 
-impl Decoder for BytesCodec {
+impl Decoder for UntypedCodec {
     type Item = Bytes;
     type Error = Status;
 

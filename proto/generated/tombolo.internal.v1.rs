@@ -2151,7 +2151,7 @@ pub mod question_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.QuestionService/AskShards",
             );
@@ -2160,7 +2160,7 @@ pub mod question_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.internal.v1.QuestionService", "AskShards"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// The same for many small questions, whose answers come in any order. From release 0.5 on.
         pub async fn ask_many(
@@ -2331,7 +2331,7 @@ pub mod question_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AskShardsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2645,14 +2645,14 @@ pub mod pin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.PinService/ReadPinned",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.internal.v1.PinService", "ReadPinned"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
     }
 }
@@ -2842,7 +2842,7 @@ pub mod pin_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadPinnedSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3707,14 +3707,14 @@ pub mod node_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.NodeService/ReadIndex",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.internal.v1.NodeService", "ReadIndex"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Returns the node's time, which the caller compares with the middle of the round trip, its free disk space,
         /// and whether it is fit to lead shards.
@@ -3730,14 +3730,14 @@ pub mod node_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.NodeService/Probe",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.internal.v1.NodeService", "Probe"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Adds the caller to the region, or records the addresses with which it has started. A caller that was removed
         /// needs an empty data directory.
@@ -3753,14 +3753,14 @@ pub mod node_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.NodeService/Join",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.internal.v1.NodeService", "Join"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Stores in the database that the caller has access control, and the head of its audit log. Only on the leader of the
         /// catalog's shard.
@@ -3779,7 +3779,7 @@ pub mod node_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.NodeService/ReportProtection",
             );
@@ -3791,7 +3791,7 @@ pub mod node_service_client {
                         "ReportProtection",
                     ),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Begins an automatic failover, because a majority of the holders no longer hears the home in a shard that the caller
         /// leads. Only on the leader of the catalog's shard.
@@ -3810,7 +3810,7 @@ pub mod node_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.NodeService/ReplaceHome",
             );
@@ -3819,7 +3819,7 @@ pub mod node_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.internal.v1.NodeService", "ReplaceHome"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Takes a step of a forced recovery, and describes the node's replicas. Needs no leader.
         pub async fn recover(
@@ -3837,14 +3837,14 @@ pub mod node_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.NodeService/Recover",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.internal.v1.NodeService", "Recover"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
     }
 }
@@ -4013,7 +4013,7 @@ pub mod node_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadIndexSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4056,7 +4056,7 @@ pub mod node_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ProbeSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4099,7 +4099,7 @@ pub mod node_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = JoinSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4144,7 +4144,7 @@ pub mod node_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReportProtectionSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4189,7 +4189,7 @@ pub mod node_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReplaceHomeSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4234,7 +4234,7 @@ pub mod node_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RecoverSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5601,7 +5601,7 @@ pub mod holder_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.HolderService/ForwardWrite",
             );
@@ -5610,7 +5610,7 @@ pub mod holder_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.internal.v1.HolderService", "ForwardWrite"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Returns a frontier that covers every write which the home acknowledged before the call.
         pub async fn read_frontier(
@@ -5628,7 +5628,7 @@ pub mod holder_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.HolderService/ReadFrontier",
             );
@@ -5637,7 +5637,7 @@ pub mod holder_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.internal.v1.HolderService", "ReadFrontier"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Confirms that the caller is in the same epoch as this region.
         pub async fn confirm(
@@ -5655,14 +5655,14 @@ pub mod holder_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.HolderService/Confirm",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.internal.v1.HolderService", "Confirm"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Raises the counter from which a shard numbers the holders of locks, and returns it.
         pub async fn raise_fencing_counter(
@@ -5680,7 +5680,7 @@ pub mod holder_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.HolderService/RaiseFencingCounter",
             );
@@ -5692,7 +5692,7 @@ pub mod holder_service_client {
                         "RaiseFencingCounter",
                     ),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Asks for rights of a bounded counter. They arrive by replication.
         pub async fn request_rights(
@@ -5710,7 +5710,7 @@ pub mod holder_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.HolderService/RequestRights",
             );
@@ -5719,7 +5719,7 @@ pub mod holder_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.internal.v1.HolderService", "RequestRights"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Returns this region's part of tombolo.v1.GetSealingKeysResponse. Only for holders.
         pub async fn get_sealing_key(
@@ -5737,7 +5737,7 @@ pub mod holder_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.HolderService/GetSealingKey",
             );
@@ -5746,7 +5746,7 @@ pub mod holder_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.internal.v1.HolderService", "GetSealingKey"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Returns the marks of the entries in a shard's ledger. Only for holders.
         pub async fn list_marks(
@@ -5764,7 +5764,7 @@ pub mod holder_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.HolderService/ListMarks",
             );
@@ -5773,7 +5773,7 @@ pub mod holder_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.internal.v1.HolderService", "ListMarks"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Tells how far a shard has finished its parts of commits over several shards. Linearizable, and only for holders.
         pub async fn read_finished(
@@ -5791,7 +5791,7 @@ pub mod holder_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.HolderService/ReadFinished",
             );
@@ -5800,7 +5800,7 @@ pub mod holder_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.internal.v1.HolderService", "ReadFinished"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Returns the size of a namespace in this region.
         pub async fn describe(
@@ -5818,7 +5818,7 @@ pub mod holder_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.HolderService/Describe",
             );
@@ -5827,7 +5827,7 @@ pub mod holder_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.internal.v1.HolderService", "Describe"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Tries a schema or a module on the data of this region. Only for the catalog's home.
         pub async fn try_attachment(
@@ -5845,7 +5845,7 @@ pub mod holder_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.HolderService/TryAttachment",
             );
@@ -5854,7 +5854,7 @@ pub mod holder_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.internal.v1.HolderService", "TryAttachment"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
     }
 }
@@ -6057,7 +6057,7 @@ pub mod holder_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ForwardWriteSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6102,7 +6102,7 @@ pub mod holder_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadFrontierSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6147,7 +6147,7 @@ pub mod holder_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ConfirmSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6193,7 +6193,7 @@ pub mod holder_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RaiseFencingCounterSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6238,7 +6238,7 @@ pub mod holder_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RequestRightsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6283,7 +6283,7 @@ pub mod holder_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetSealingKeySvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6328,7 +6328,7 @@ pub mod holder_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListMarksSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6373,7 +6373,7 @@ pub mod holder_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadFinishedSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6418,7 +6418,7 @@ pub mod holder_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DescribeSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6463,7 +6463,7 @@ pub mod holder_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TryAttachmentSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6843,7 +6843,7 @@ pub mod node_summary_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.NodeSummaryService/SummarizeNode",
             );
@@ -6855,7 +6855,7 @@ pub mod node_summary_service_client {
                         "SummarizeNode",
                     ),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
     }
 }
@@ -6988,7 +6988,7 @@ pub mod node_summary_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SummarizeNodeSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -7151,7 +7151,7 @@ pub mod region_summary_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.internal.v1.RegionSummaryService/SummarizeRegion",
             );
@@ -7163,7 +7163,7 @@ pub mod region_summary_service_client {
                         "SummarizeRegion",
                     ),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
     }
 }
@@ -7301,7 +7301,7 @@ pub mod region_summary_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SummarizeRegionSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,

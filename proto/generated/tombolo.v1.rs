@@ -3560,14 +3560,14 @@ pub mod cluster_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ClusterService/GetCluster",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "GetCluster"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Lists the nodes of this region with their health, as observed by the contacted node.
         pub async fn list_nodes(
@@ -3585,14 +3585,14 @@ pub mod cluster_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ClusterService/ListNodes",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "ListNodes"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Lists all shards: the contacted node's replica, or else what the shard's leader has reported.
         pub async fn list_shards(
@@ -3610,14 +3610,14 @@ pub mod cluster_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ClusterService/ListShards",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "ListShards"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Forbids a node to lead shards, or allows it again. A drained node keeps its data, and its readiness check fails,
         /// so that load balancers avoid it.
@@ -3636,14 +3636,14 @@ pub mod cluster_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ClusterService/DrainNode",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "DrainNode"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Removes a node from the region for good. Its replicas move to other nodes in the background, and a running node
         /// stays listed until then; GetPlacement shows the progress. Fails if a shard could lose its majority.
@@ -3662,14 +3662,14 @@ pub mod cluster_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ClusterService/RemoveNode",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "RemoveNode"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Keeps a node that is leaving. Fails if it has left. Safe to repeat.
         pub async fn cancel_removal(
@@ -3687,14 +3687,14 @@ pub mod cluster_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ClusterService/CancelRemoval",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "CancelRemoval"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Allows the region to use everything that its new version can do. Fails if a node does not respond, or runs an older
         /// version. Afterwards, no node can return to that.
@@ -3713,14 +3713,14 @@ pub mod cluster_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ClusterService/FinishUpgrade",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "FinishUpgrade"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Frees the disk space of deleted and expired data now: collects the region's garbage, then rewrites all data of its
         /// nodes. Returns at the end, so it needs a long deadline. Safe to repeat.
@@ -3739,14 +3739,14 @@ pub mod cluster_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ClusterService/Compact",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "Compact"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Returns which nodes host each shard, and the moves that are running or blocked.
         pub async fn get_placement(
@@ -3764,14 +3764,14 @@ pub mod cluster_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ClusterService/GetPlacement",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "GetPlacement"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Sets the number of replicas, or pauses or resumes automatic moves. Needs release level 3.
         pub async fn update_placement(
@@ -3789,14 +3789,14 @@ pub mod cluster_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ClusterService/UpdatePlacement",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "UpdatePlacement"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Begins to move one replica, also while placement is paused. Unless it is paused, balancing may move the replica
         /// again. Fails if the move is impossible, or would concentrate the shard in a zone, but not if it is running already.
@@ -3815,14 +3815,14 @@ pub mod cluster_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ClusterService/MoveReplica",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "MoveReplica"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Ends the running move of a shard. Fails once a new host votes. Unless placement is paused, a move that is needed
         /// begins again. Safe to repeat.
@@ -3841,14 +3841,14 @@ pub mod cluster_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ClusterService/CancelMove",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "CancelMove"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Lets the shards that have lost their majority for good continue with one surviving replica each. Writes that only
         /// the lost nodes had are lost, unless another region has them, and these nodes can never return. Needs no quorum, but
@@ -3869,14 +3869,14 @@ pub mod cluster_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ClusterService/RecoverShards",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "RecoverShards"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Begins to split the shards of all regions, which never merge again; GetSplit shows the progress. Fails unless all
         /// regions that are not fenced have release level 3, are active, and have finished their policy changes, or if a node
@@ -3899,14 +3899,14 @@ pub mod cluster_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ClusterService/SplitShards",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "SplitShards"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Gives up the doublings of a running split in which no shard is about to be sealed. Fails if that leaves nothing to
         /// give up, or if the split began below release level 4. A region that has not heard of this may still begin a
@@ -3926,14 +3926,14 @@ pub mod cluster_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ClusterService/CancelSplit",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "CancelSplit"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Lets encrypted nodes read their key file or run their key command now, and change to its first key. A node refuses
         /// if they include no master key that it has had since its start. Needs no quorum. Safe to repeat.
@@ -3952,14 +3952,14 @@ pub mod cluster_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ClusterService/ReloadMasterKey",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "ReloadMasterKey"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Gives encrypted nodes a new data key, after they have changed to their first master key.
         /// They rewrite their files in the background, also after a restart, and then
@@ -3979,14 +3979,14 @@ pub mod cluster_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ClusterService/RenewDataKeys",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "RenewDataKeys"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
     }
 }
@@ -4263,7 +4263,7 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetClusterSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4308,7 +4308,7 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListNodesSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4353,7 +4353,7 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListShardsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4398,7 +4398,7 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DrainNodeSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4443,7 +4443,7 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemoveNodeSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4488,7 +4488,7 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CancelRemovalSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4533,7 +4533,7 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FinishUpgradeSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4578,7 +4578,7 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CompactSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4623,7 +4623,7 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetPlacementSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4669,7 +4669,7 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UpdatePlacementSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4714,7 +4714,7 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = MoveReplicaSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4759,7 +4759,7 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CancelMoveSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4804,7 +4804,7 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RecoverShardsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4849,7 +4849,7 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SplitShardsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4894,7 +4894,7 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CancelSplitSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4940,7 +4940,7 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReloadMasterKeySvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4986,7 +4986,7 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RenewDataKeysSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5413,14 +5413,14 @@ pub mod backup_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.BackupService/PinRegion",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.BackupService", "PinRegion"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Keeps the snapshots of `PinRegion` for another minute, or releases them. Without it, they end after a minute.
         pub async fn keep_pins(
@@ -5438,14 +5438,14 @@ pub mod backup_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.BackupService/KeepPins",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.BackupService", "KeepPins"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Streams the data of a shard: for each namespace its state at one moment, then its records.
         pub async fn export_shard(
@@ -5489,14 +5489,14 @@ pub mod backup_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.BackupService/ImportShard",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.BackupService", "ImportShard"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Records the outcome of a backup or of its verification, so that operators see the age of the last one.
         /// `ListRegions` returns it.
@@ -5515,14 +5515,14 @@ pub mod backup_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.BackupService/RecordBackup",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.BackupService", "RecordBackup"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
     }
 }
@@ -5696,7 +5696,7 @@ pub mod backup_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PinRegionSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5741,7 +5741,7 @@ pub mod backup_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = KeepPinsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5832,7 +5832,7 @@ pub mod backup_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ImportShardSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -5877,7 +5877,7 @@ pub mod backup_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RecordBackupSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -6855,14 +6855,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/ListRegions",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "ListRegions"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         pub async fn get_region(
             &mut self,
@@ -6879,14 +6879,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/GetRegion",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "GetRegion"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Lists the links over which this region pulls changes, one for each peer region, namespace and shard.
         pub async fn list_links(
@@ -6904,14 +6904,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/ListLinks",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "ListLinks"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Counts the tombstones, which are kept until every holder has applied the deletion, by namespace and shard.
         /// Lists the regions that delay their removal.
@@ -6930,14 +6930,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/ListTombstones",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "ListTombstones"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Returns the Merkle root and the frontier of each shard of a namespace. If both are equal in two regions,
         /// the shard has the same data there. Linearizable.
@@ -6956,7 +6956,7 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/SummarizeNamespace",
             );
@@ -6965,7 +6965,7 @@ pub mod region_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.v1.RegionService", "SummarizeNamespace"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Stops pulling changes from a region until the link is resumed, also after restarts. Does not affect the
         /// opposite direction.
@@ -6984,14 +6984,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/PauseLink",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "PauseLink"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         pub async fn resume_link(
             &mut self,
@@ -7008,14 +7008,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/ResumeLink",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "ResumeLink"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Limits the rate at which each node of this region pulls changes from another region.
         pub async fn limit_link(
@@ -7033,14 +7033,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/LimitLink",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "LimitLink"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Starts a repair, which copies all data that this region lacks from the peer region. ListLinks returns the
         /// progress.
@@ -7059,14 +7059,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/StartRepair",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "StartRepair"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Gives up the records of a namespace that this region has lost, so that their keys count as absent. It still takes
         /// them from another region that turns out to have them.
@@ -7085,14 +7085,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/AcceptLoss",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "AcceptLoss"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Lists the keys that differ from those of another region. Transfers only digests.
         pub async fn list_differences(
@@ -7110,14 +7110,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/ListDifferences",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "ListDifferences"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Adds a new region, or a fenced one, which starts without data and in a new incarnation. It accepts writes
         /// after it has copied the data of the others. Only one region can join at a time.
@@ -7136,14 +7136,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/AddRegion",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "AddRegion"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Excludes a region until it is added again. The others lose writes that only this region has; it sets them
         /// aside for review when it returns.
@@ -7162,14 +7162,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/FenceRegion",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "FenceRegion"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Excludes a region permanently. Its name and number are never used again.
         pub async fn remove_region(
@@ -7187,14 +7187,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/RemoveRegion",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "RemoveRegion"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Sets and removes the labels of a region, which policies can require. Only in the catalog's home region.
         pub async fn label_region(
@@ -7212,14 +7212,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/LabelRegion",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "LabelRegion"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Makes the contacted region the catalog's home, whatever `catalog.home` says. Returns when it has all changes of
         /// the former home. Needs release level 3. Safe to repeat.
@@ -7238,14 +7238,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/MoveCatalog",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "MoveCatalog"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Recovers a region that lost replicated writes. It keeps its data, starts a new incarnation, copies what it
         /// lacks from the others, and then accepts writes.
@@ -7264,14 +7264,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/RecoverRegion",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "RecoverRegion"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Lists writes that this region set aside when it started over, because other regions may not have them.
         pub async fn list_reviews(
@@ -7289,14 +7289,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/ListReviews",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "ListReviews"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Deletes writes that were set aside for review.
         pub async fn dismiss_reviews(
@@ -7314,14 +7314,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/DismissReviews",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "DismissReviews"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Lists the writes that no other region has acknowledged.
         pub async fn list_at_risk(
@@ -7339,14 +7339,14 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/ListAtRisk",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "ListAtRisk"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Lists the commits over several shards of which this region has only some parts, as after the loss of the region
         /// that executed them. The list may include commits that are whole, or whose other parts are on their way.
@@ -7365,7 +7365,7 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/ListIncompleteCommits",
             );
@@ -7374,7 +7374,7 @@ pub mod region_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.v1.RegionService", "ListIncompleteCommits"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Takes commits off that list in this region. Changes no keys.
         pub async fn dismiss_incomplete_commits(
@@ -7392,7 +7392,7 @@ pub mod region_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.RegionService/DismissIncompleteCommits",
             );
@@ -7404,7 +7404,7 @@ pub mod region_service_client {
                         "DismissIncompleteCommits",
                     ),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
     }
 }
@@ -7712,7 +7712,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListRegionsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -7757,7 +7757,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetRegionSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -7802,7 +7802,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListLinksSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -7847,7 +7847,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListTombstonesSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -7893,7 +7893,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SummarizeNamespaceSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -7938,7 +7938,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PauseLinkSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -7983,7 +7983,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ResumeLinkSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8028,7 +8028,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LimitLinkSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8073,7 +8073,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = StartRepairSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8118,7 +8118,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AcceptLossSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8164,7 +8164,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListDifferencesSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8209,7 +8209,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AddRegionSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8254,7 +8254,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FenceRegionSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8299,7 +8299,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemoveRegionSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8344,7 +8344,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LabelRegionSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8389,7 +8389,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = MoveCatalogSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8434,7 +8434,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RecoverRegionSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8479,7 +8479,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListReviewsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8524,7 +8524,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DismissReviewsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8569,7 +8569,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListAtRiskSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8618,7 +8618,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListIncompleteCommitsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -8669,7 +8669,7 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DismissIncompleteCommitsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -9331,14 +9331,14 @@ pub mod overview_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.OverviewService/GetOverview",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.OverviewService", "GetOverview"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Returns how far each region has split its shards, and what it waits for. It has the same sources as GetOverview.
         pub async fn get_split(
@@ -9356,14 +9356,14 @@ pub mod overview_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.OverviewService/GetSplit",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.OverviewService", "GetSplit"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
     }
 }
@@ -9507,7 +9507,7 @@ pub mod overview_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetOverviewSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -9552,7 +9552,7 @@ pub mod overview_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetSplitSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -10563,7 +10563,7 @@ pub mod namespace_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.NamespaceService/CreateNamespace",
             );
@@ -10572,7 +10572,7 @@ pub mod namespace_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.v1.NamespaceService", "CreateNamespace"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         pub async fn get_namespace(
             &mut self,
@@ -10589,14 +10589,14 @@ pub mod namespace_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.NamespaceService/GetNamespace",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.NamespaceService", "GetNamespace"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         pub async fn list_namespaces(
             &mut self,
@@ -10613,7 +10613,7 @@ pub mod namespace_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.NamespaceService/ListNamespaces",
             );
@@ -10622,7 +10622,7 @@ pub mod namespace_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.v1.NamespaceService", "ListNamespaces"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Returns the number of keys and bytes that namespaces have in this region. Reads no data.
         pub async fn list_namespace_sizes(
@@ -10640,7 +10640,7 @@ pub mod namespace_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.NamespaceService/ListNamespaceSizes",
             );
@@ -10649,7 +10649,7 @@ pub mod namespace_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.v1.NamespaceService", "ListNamespaceSizes"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Deletes a namespace and its keys in every region. The name can be used again for a new namespace.
         pub async fn delete_namespace(
@@ -10667,7 +10667,7 @@ pub mod namespace_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.NamespaceService/DeleteNamespace",
             );
@@ -10676,7 +10676,7 @@ pub mod namespace_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.v1.NamespaceService", "DeleteNamespace"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Writes a new version of a namespace's policy. The regions then carry it out; see GetNamespaceStatus.
         pub async fn update_namespace(
@@ -10694,7 +10694,7 @@ pub mod namespace_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.NamespaceService/UpdateNamespace",
             );
@@ -10703,7 +10703,7 @@ pub mod namespace_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.v1.NamespaceService", "UpdateNamespace"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Returns how far each region has carried out the policy, as far as this region has heard.
         pub async fn get_namespace_status(
@@ -10721,7 +10721,7 @@ pub mod namespace_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.NamespaceService/GetNamespaceStatus",
             );
@@ -10730,7 +10730,7 @@ pub mod namespace_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.v1.NamespaceService", "GetNamespaceStatus"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Makes the contacted region the home of another's keys at once, without contacting any other region. Writes
         /// that the former home has not replicated become late writes.
@@ -10752,14 +10752,14 @@ pub mod namespace_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.NamespaceService/FailOver",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.NamespaceService", "FailOver"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Lists the versions and failovers of a namespace's policy, newest first.
         pub async fn list_policy_versions(
@@ -10777,7 +10777,7 @@ pub mod namespace_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.NamespaceService/ListPolicyVersions",
             );
@@ -10786,7 +10786,7 @@ pub mod namespace_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.v1.NamespaceService", "ListPolicyVersions"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Returns the schema or the module that a version of a namespace's policy names. Those of earlier versions need
         /// the grant `observe`, and may have been removed to make room for newer ones.
@@ -10805,14 +10805,14 @@ pub mod namespace_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.NamespaceService/GetAttachment",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.NamespaceService", "GetAttachment"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Returns encryption keys that each holder erases with the namespace. They are for programs that store its keys or
         /// values in another namespace, as sinks do. Needs the grant to read the prefix.
@@ -10831,7 +10831,7 @@ pub mod namespace_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.NamespaceService/GetSealingKeys",
             );
@@ -10840,7 +10840,7 @@ pub mod namespace_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.v1.NamespaceService", "GetSealingKeys"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Gives the rights of a region's lost incarnations in a namespace of bounded counters to a holder. What the
         /// region subtracted without replicating it can then be subtracted again.
@@ -10859,14 +10859,14 @@ pub mod namespace_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.NamespaceService/ReclaimRights",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.NamespaceService", "ReclaimRights"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
     }
 }
@@ -11093,7 +11093,7 @@ pub mod namespace_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CreateNamespaceSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11139,7 +11139,7 @@ pub mod namespace_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetNamespaceSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11185,7 +11185,7 @@ pub mod namespace_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListNamespacesSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11234,7 +11234,7 @@ pub mod namespace_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListNamespaceSizesSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11280,7 +11280,7 @@ pub mod namespace_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DeleteNamespaceSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11326,7 +11326,7 @@ pub mod namespace_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UpdateNamespaceSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11375,7 +11375,7 @@ pub mod namespace_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetNamespaceStatusSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11420,7 +11420,7 @@ pub mod namespace_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FailOverSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11469,7 +11469,7 @@ pub mod namespace_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListPolicyVersionsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11515,7 +11515,7 @@ pub mod namespace_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetAttachmentSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11561,7 +11561,7 @@ pub mod namespace_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetSealingKeysSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -11607,7 +11607,7 @@ pub mod namespace_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReclaimRightsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -12247,14 +12247,14 @@ pub mod conflict_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ConflictService/ListConflicts",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ConflictService", "ListConflicts"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Returns one entry of the ledger with its value, and the current versions of the key.
         pub async fn get_conflict(
@@ -12272,14 +12272,14 @@ pub mod conflict_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ConflictService/GetConflict",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ConflictService", "GetConflict"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Writes a dropped value again. It replaces exactly the versions that GetConflict returned. Fails with
         /// CONFLICT_MOVED if the key has changed since. Then marks the entry as reviewed.
@@ -12298,7 +12298,7 @@ pub mod conflict_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ConflictService/RestoreConflict",
             );
@@ -12307,7 +12307,7 @@ pub mod conflict_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.v1.ConflictService", "RestoreConflict"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Marks an entry of the ledger as reviewed, or removes the mark. The key and the dropped value stay as they
         /// are. Needs release level 2. From level 3 on, the other holders copy the mark.
@@ -12326,14 +12326,14 @@ pub mod conflict_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ConflictService/ReviewConflict",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ConflictService", "ReviewConflict"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Lists the keys with several values, oldest conflict first.
         pub async fn list_open_conflicts(
@@ -12351,7 +12351,7 @@ pub mod conflict_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ConflictService/ListOpenConflicts",
             );
@@ -12360,7 +12360,7 @@ pub mod conflict_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.v1.ConflictService", "ListOpenConflicts"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Replaces the values of a key by one of them or a new one, or deletes the key. Fails with CONFLICT_MOVED if
         /// the key has changed since its context was read. With `conflict_id`, it merges a dropped value by hand.
@@ -12379,7 +12379,7 @@ pub mod conflict_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ConflictService/ResolveConflict",
             );
@@ -12388,7 +12388,7 @@ pub mod conflict_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.v1.ConflictService", "ResolveConflict"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Counts the entries of the region's ledger by namespace, winning region, losing region and cause.
         pub async fn get_conflict_stats(
@@ -12406,7 +12406,7 @@ pub mod conflict_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ConflictService/GetConflictStats",
             );
@@ -12415,7 +12415,7 @@ pub mod conflict_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.v1.ConflictService", "GetConflictStats"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Lists the writes that a former home made, or replicated, only after a failover had replaced it.
         pub async fn list_late_writes(
@@ -12433,14 +12433,14 @@ pub mod conflict_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ConflictService/ListLateWrites",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ConflictService", "ListLateWrites"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
     }
 }
@@ -12635,7 +12635,7 @@ pub mod conflict_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListConflictsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -12680,7 +12680,7 @@ pub mod conflict_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetConflictSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -12726,7 +12726,7 @@ pub mod conflict_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RestoreConflictSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -12772,7 +12772,7 @@ pub mod conflict_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReviewConflictSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -12818,7 +12818,7 @@ pub mod conflict_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListOpenConflictsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -12864,7 +12864,7 @@ pub mod conflict_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ResolveConflictSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -12910,7 +12910,7 @@ pub mod conflict_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetConflictStatsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -12956,7 +12956,7 @@ pub mod conflict_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListLateWritesSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -13427,14 +13427,14 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.AccessService/CreateUser",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.AccessService", "CreateUser"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         pub async fn update_user(
             &mut self,
@@ -13451,14 +13451,14 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.AccessService/UpdateUser",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.AccessService", "UpdateUser"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         pub async fn list_users(
             &mut self,
@@ -13475,14 +13475,14 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.AccessService/ListUsers",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.AccessService", "ListUsers"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         pub async fn create_role(
             &mut self,
@@ -13499,14 +13499,14 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.AccessService/CreateRole",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.AccessService", "CreateRole"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         pub async fn update_role(
             &mut self,
@@ -13523,14 +13523,14 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.AccessService/UpdateRole",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.AccessService", "UpdateRole"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         pub async fn list_roles(
             &mut self,
@@ -13547,14 +13547,14 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.AccessService/ListRoles",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.AccessService", "ListRoles"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         pub async fn create_token(
             &mut self,
@@ -13571,14 +13571,14 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.AccessService/CreateToken",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.AccessService", "CreateToken"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Creates a token with the owner and grants of another one, which expires after some time.
         pub async fn rotate_token(
@@ -13596,14 +13596,14 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.AccessService/RotateToken",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.AccessService", "RotateToken"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         pub async fn revoke_token(
             &mut self,
@@ -13620,14 +13620,14 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.AccessService/RevokeToken",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.AccessService", "RevokeToken"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         pub async fn list_tokens(
             &mut self,
@@ -13644,14 +13644,14 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.AccessService/ListTokens",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.AccessService", "ListTokens"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Returns whether a user or token may do something, and which grant allows it. Callers who are not administrators can
         /// only ask about themselves.
@@ -13670,14 +13670,14 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.AccessService/CheckAccess",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.AccessService", "CheckAccess"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Lists the heads of a node's audit log. Nodes with access control store them every minute, and they are replicated to
         /// all regions. If the log does not have them any more, it was changed.
@@ -13696,14 +13696,14 @@ pub mod access_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.AccessService/ListAuditHeads",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.AccessService", "ListAuditHeads"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
     }
 }
@@ -13920,7 +13920,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CreateUserSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -13965,7 +13965,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UpdateUserSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -14010,7 +14010,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListUsersSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -14055,7 +14055,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CreateRoleSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -14100,7 +14100,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = UpdateRoleSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -14145,7 +14145,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListRolesSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -14190,7 +14190,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CreateTokenSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -14235,7 +14235,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RotateTokenSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -14280,7 +14280,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RevokeTokenSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -14325,7 +14325,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListTokensSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -14370,7 +14370,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CheckAccessSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -14416,7 +14416,7 @@ pub mod access_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListAuditHeadsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -14765,14 +14765,14 @@ pub mod history_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.HistoryService/GetHistory",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.HistoryService", "GetHistory"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
     }
 }
@@ -14907,7 +14907,7 @@ pub mod history_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetHistorySvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -15096,14 +15096,14 @@ pub mod debug_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.DebugService/GetDebugInfo",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.DebugService", "GetDebugInfo"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
     }
 }
@@ -15237,7 +15237,7 @@ pub mod debug_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetDebugInfoSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -15786,14 +15786,14 @@ pub mod activity_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ActivityService/GetLoad",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ActivityService", "GetLoad"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Lists the keys that were requested most in the last minute, among those that the caller may read.
         pub async fn list_hot_keys(
@@ -15811,14 +15811,14 @@ pub mod activity_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ActivityService/ListHotKeys",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ActivityService", "ListHotKeys"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Lists the latest requests that took longer than `log.slow_request`, without their keys. Needs the grant `observe`.
         pub async fn list_slow_requests(
@@ -15836,7 +15836,7 @@ pub mod activity_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ActivityService/ListSlowRequests",
             );
@@ -15845,7 +15845,7 @@ pub mod activity_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.v1.ActivityService", "ListSlowRequests"),
                 );
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Lists the latest elections, moves, repairs, policy changes and other events. Needs the grant `observe`.
         pub async fn list_events(
@@ -15863,14 +15863,14 @@ pub mod activity_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ActivityService/ListEvents",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ActivityService", "ListEvents"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Lists the background tasks of each node, with their last pass and last error. Needs the grant `observe`.
         pub async fn list_tasks(
@@ -15888,14 +15888,14 @@ pub mod activity_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::unary::BytesCodec;
+            let codec = crate::unary::UntypedCodec;
             let path = http::uri::PathAndQuery::from_static(
                 "/tombolo.v1.ActivityService/ListTasks",
             );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("tombolo.v1.ActivityService", "ListTasks"));
-            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
     }
 }
@@ -16059,7 +16059,7 @@ pub mod activity_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetLoadSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -16104,7 +16104,7 @@ pub mod activity_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListHotKeysSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -16150,7 +16150,7 @@ pub mod activity_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListSlowRequestsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -16195,7 +16195,7 @@ pub mod activity_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListEventsSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -16240,7 +16240,7 @@ pub mod activity_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListTasksSvc(inner);
-                        let codec = crate::unary::BytesCodec;
+                        let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,

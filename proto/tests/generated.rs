@@ -49,7 +49,7 @@ fn with_shared_unary_calls(module: &str) -> String {
         ("grpc.unary(method, req)", "grpc.unary(crate::unary::Handler::new(method), req)"),
         (
             "self.inner.unary(req, path, codec).await",
-            "crate::unary::decode_response(self.inner.unary(req.map(crate::unary::encode), path, codec).await?)",
+            "crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)",
         ),
     ];
     if module.starts_with("kv_service_") || module.starts_with("raft_service_") {
@@ -61,14 +61,14 @@ fn with_shared_unary_calls(module: &str) -> String {
     for stub in stubs {
         text += &match CALLS.iter().find(|(typed, _)| stub.contains(typed)) {
             Some((typed, shared)) => {
-                format!("crate::unary::BytesCodec{}", stub.replace(typed, shared))
+                format!("crate::unary::UntypedCodec{}", stub.replace(typed, shared))
             }
             None => format!("{CODEC}{stub}"),
         };
     }
     assert_eq!(
         text.matches(".unary(").count(),
-        text.matches("BytesCodec").count(),
+        text.matches("UntypedCodec").count(),
         "unknown stubs"
     );
     text

@@ -5,13 +5,16 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use tombolo_core::NodeId;
-use tombolo_proto::{unary::decode, v1 as pb};
+use tombolo_proto::{
+    unary::{Outgoing, decode},
+    v1 as pb,
+};
 use tombolo_shard::catalog::Node;
 use tonic::{Code, Request, Status, metadata::MetadataValue};
 
 use crate::{
     access::Caller,
-    forward::{AnyMessage as _, THIS_NODE_ONLY, is_set, send_encoded},
+    forward::{Repeatable, THIS_NODE_ONLY, is_set, send_untyped},
     memory::ReadMemory,
     methods::{EveryNode, ForwardedRequest},
     reason::Reason,
@@ -71,25 +74,23 @@ impl Routing {
         }
         let caller = self.access.caller(request.extensions());
         let mut replies = Replies::new();
-        for (id, reply) in
-            self.call_others(M::PATH, request.get_ref().encoded(), caller, timeout).await
-        {
+        for (id, reply) in self.call_others(M::PATH, request.get_ref(), caller, timeout).await {
             replies.insert(id, reply.and_then(|bytes| decode(bytes).map_err(Absence::Failed)));
         }
         replies
     }
 
-    fn call_others(
-        &self,
+    fn call_others<'a>(
+        &'a self,
         path: &'static str,
-        message: Bytes,
+        message: &'a dyn Repeatable,
         caller: Caller,
         timeout: Duration,
-    ) -> BoxFuture<'_, Replies<Bytes>> {
+    ) -> BoxFuture<'a, Replies<Bytes>> {
         Box::pin(async move {
             let others = self.topology().other_nodes();
             call_nodes(&others, timeout, |node| {
-                self.call_encoded(node, &caller, path, message.clone())
+                self.call_untyped(node, &caller, path, message.to_outgoing())
             })
             .await
         })
@@ -102,20 +103,20 @@ impl Routing {
         caller: &Caller,
         message: M,
     ) -> Result<M::Reply, Status> {
-        decode(self.call_encoded(node, caller, M::PATH, message.encoded()).await?)
+        decode(self.call_untyped(node, caller, M::PATH, Outgoing::new(message)).await?)
     }
 
-    async fn call_encoded(
+    async fn call_untyped(
         &self,
         node: &Node,
         caller: &Caller,
         path: &'static str,
-        message: Bytes,
+        message: Outgoing,
     ) -> Result<Bytes, Status> {
         let mut request = Request::new(message);
         request.metadata_mut().insert(THIS_NODE_ONLY, MetadataValue::from_static("1"));
         caller.forward_in(request.metadata_mut());
-        send_encoded(self.channels.get(&node.client)?, path, request, ReadMemory::default()).await
+        send_untyped(self.channels.get(&node.client)?, path, request, ReadMemory::default()).await
     }
 
     /// The names of the nodes without a reply, such as `us-2`.

@@ -3,14 +3,14 @@
 //! Not here: finding the leader, and retries (`hosts`); calls to all nodes (`every_node`); which requests are
 //! forwarded (`methods`).
 
-use std::{any::Any, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture};
 use http_body_util::{BodyStream, StreamBody};
 use tombolo_core::ShardId;
 use tombolo_net::{ChannelConfig, ChannelSecurity, Channels, Ping, ping};
-use tombolo_proto::unary::{BytesCodec, decode, encode};
+use tombolo_proto::unary::{Outgoing, UntypedCodec, decode};
 use tombolo_shard::Shard;
 use tombolo_trace::Stage;
 use tonic::{
@@ -99,14 +99,14 @@ pub fn with_caller_of<T, M>(request: &Request<T>, message: M) -> Request<M> {
 
 pub(crate) type EncodedReply<'a> = BoxFuture<'a, Result<Bytes, Status>>;
 
-/// A message of any type. Code that takes it is compiled once, and not for each type.
-pub(crate) trait AnyMessage: Any + Send + Sync {
-    fn encoded(&self) -> Bytes;
+/// A request of any type. Code that takes it is compiled once, and not for each type.
+pub(crate) trait Repeatable: Sync {
+    fn to_outgoing(&self) -> Outgoing;
 }
 
-impl<M: prost::Message + 'static> AnyMessage for M {
-    fn encoded(&self) -> Bytes {
-        self.encode_to_vec().into()
+impl<M: ForwardedRequest> Repeatable for M {
+    fn to_outgoing(&self) -> Outgoing {
+        Outgoing::new(self.clone())
     }
 }
 
@@ -124,13 +124,13 @@ pub async fn send_counted<M: ForwardedRequest>(
     request: Request<M>,
     memory: ReadMemory,
 ) -> Result<M::Reply, Status> {
-    decode(send_encoded(channel, M::PATH, request.map(encode), memory).await?)
+    decode(send_untyped(channel, M::PATH, request.map(Outgoing::new), memory).await?)
 }
 
-pub(crate) fn send_encoded(
+pub(crate) fn send_untyped(
     channel: Channel,
     path: &'static str,
-    request: Request<Bytes>,
+    request: Request<Outgoing>,
     memory: ReadMemory,
 ) -> EncodedReply<'static> {
     let channel = channel.map_response(|it: Response<Body>| it.map(|body| counted(body, memory)));
@@ -138,7 +138,7 @@ pub(crate) fn send_encoded(
     Box::pin(async move {
         let ready = client.ready().await;
         ready.map_err(|error| Status::unknown(format!("the connection is not ready: {error}")))?;
-        let response = client.unary(request, PathAndQuery::from_static(path), BytesCodec).await;
+        let response = client.unary(request, PathAndQuery::from_static(path), UntypedCodec).await;
         count_remote_wait(Stage::Forward, &response);
         Ok(response?.into_inner())
     })
@@ -193,7 +193,7 @@ impl Routing {
         &'a self,
         shard: ShardId,
         path: &'static str,
-        message: &'a dyn AnyMessage,
+        message: &'a dyn Repeatable,
         call: &'a CallOptions,
     ) -> impl FnMut(String, MetadataMap) -> EncodedReply<'a> + Send {
         move |address, metadata| {
@@ -206,8 +206,8 @@ impl Routing {
                 {
                     return Err(self.no_host(&[shard]));
                 }
-                let request = with_metadata(message.encoded(), metadata);
-                send_encoded(channel, path, request, ReadMemory::default()).await
+                let request = with_metadata(message.to_outgoing(), metadata);
+                send_untyped(channel, path, request, ReadMemory::default()).await
             })
         }
     }

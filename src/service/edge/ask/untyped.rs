@@ -20,10 +20,20 @@ use tonic::{Code, Request, Status};
 use super::{Answers, Question, encode_refusal, unreadable};
 use crate::{
     ask_many::QUESTION_BYTES_MAX,
-    forward::{AnyMessage, RESPONSE_BYTES_MAX},
+    forward::RESPONSE_BYTES_MAX,
     hosts::{Route, is_for_another_host},
     routing::Routing,
 };
+
+trait AnyMessage: Any + Send + Sync {
+    fn encoded(&self) -> Bytes;
+}
+
+impl<M: Message + 'static> AnyMessage for M {
+    fn encoded(&self) -> Bytes {
+        self.encode_to_vec().into()
+    }
+}
 
 pub(super) struct Answer(Box<dyn AnyMessage>);
 
