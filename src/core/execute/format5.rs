@@ -10,7 +10,7 @@
 //! * Request tags counted values and deletions together ([`crate::request`]).
 //!
 //! Invariant: upgrading a store and then executing an entry has the same result as executing it with
-//! that version and then upgrading. `tests/processes/releases.rs` checks this with real logs.
+//! that version and then upgrading. `tests/releases` checks this with real logs.
 
 use std::collections::BTreeMap;
 
