@@ -9,7 +9,8 @@ use tombolo_client::{
 use tombolo_core::NodeId;
 use tombolo_service::reason::Reason;
 use tombolo_testing::{
-    Cluster, TIMEOUT, TestNode, channel, wait_for_namespace, wait_until, wait_until_paused,
+    Cluster, TIMEOUT, TestNode, channel, put_request, wait_for_namespace, wait_until,
+    wait_until_paused,
 };
 use tonic::Status;
 
@@ -77,6 +78,9 @@ async fn writes_fail_without_a_quorum() {
 
     let refused = keys.put("k", "2").deadline(Duration::from_secs(2)).await.unwrap_err();
     assert!(matches!(refused, Error::Unavailable { .. } | Error::Deadline { .. }), "{refused:?}");
+    let names_no_leader =
+        async || client.admin().list_shards().await.unwrap()[0].leader_node_id == 0;
+    wait_until("the last node names no leader", names_no_leader).await;
 
     cluster.nodes[0].start().await;
     wait_until("writes succeed again", async || {

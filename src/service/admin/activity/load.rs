@@ -155,7 +155,7 @@ impl Recorder {
         let map = shards.topology().splits.map();
         let mut rows = Vec::from_iter(map.leaves().into_iter().map(|id| pb::ShardLoad {
             shard: id.0.into(),
-            leader_node_id: shards.leader_of(id).map_or(0, |it| it.0),
+            leader_node_id: self.gateway.placement().working_leader(id).map_or(0, |node| node.0),
             ..Default::default()
         }));
         self.gateway.key_samples().each(|sample, rate| {

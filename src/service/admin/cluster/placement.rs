@@ -73,7 +73,7 @@ impl View<'_> {
             catalog: id == self.survey.catalog,
             ..Default::default()
         };
-        (row.sealed, row.starting) = replicas::split_state(&self.control.shards, id);
+        (row.sealed, row.starting) = replicas::split_state(self.control, id);
         if let Some(Some(group)) = self.survey.shards.get(&id) {
             (row.voters, row.learners) = (numbers(&group.voters), numbers(&group.learners));
             row.bytes = group.bytes;

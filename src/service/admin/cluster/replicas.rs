@@ -4,7 +4,7 @@ use tombolo_control::Control;
 use tombolo_core::ShardId;
 use tombolo_edge::gateway::Gateway;
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{Damage, Role, Shard, Shards};
+use tombolo_shard::{Damage, Role, Shard};
 
 use super::numbers;
 
@@ -37,17 +37,19 @@ pub(super) fn describe(control: &Control, id: ShardId) -> pb::Shard {
         row.waits_for = status.waits_for;
     }
     row.leader_node_id = control.placement.working_leader(id).map_or(0, |leader| leader.0);
-    (row.sealed, row.starting) = split_state(shards, id);
-    // Without a majority, no first election is to be expected.
-    row.starting = row.starting && !control.placement.lacks_majority(id);
+    (row.sealed, row.starting) = split_state(control, id);
     row
 }
 
 /// Whether a shard is sealed, and whether a split has just created it.
-pub(super) fn split_state(shards: &Shards, id: ShardId) -> (bool, bool) {
+pub(super) fn split_state(
+    Control { shards, placement, .. }: &Control,
+    id: ShardId,
+) -> (bool, bool) {
     let splits = &shards.topology().splits;
     let is_sealed = splits.has_split(id);
-    (is_sealed, !is_sealed && splits.is_starting(id))
+    // Without a majority, no first election is to be expected.
+    (is_sealed, !is_sealed && splits.is_starting(id) && !placement.lacks_majority(id))
 }
 
 pub(super) fn damage(gateway: &Gateway) -> Vec<pb::Damage> {
