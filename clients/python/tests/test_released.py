@@ -1,5 +1,6 @@
 """Programs that were written for a release keep working. `scripts/record-interfaces` records each release."""
 
+import re
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -44,7 +45,7 @@ def test_the_examples_of_a_release_run(release: str, secure: Demo, connect: Call
         addresses = {
             **dict.fromkeys(["localhost:7101", "localhost:7105", "10.0.0.1:7101", "10.0.0.2:7101"], demo.nodes["us-1"]),
             **dict.fromkeys(["localhost:7113", "10.1.0.1:7101"], demo.nodes["eu-1"]),
-            "10.9.0.1:7101": secure.nodes["us-1"],
+            **dict.fromkeys(re.findall(r'"([\w.:]+)", tls=', program), secure.nodes["us-1"]),
         }
         check_program(program, addresses, secure.directory, path=ROOT / "clients" / "python" / "src")
         assert carts.get("ada") == b"lemons, lemons"
