@@ -290,8 +290,8 @@ mod slow {
 
         dump().await.fails(2, &format!("(on node 2); dump what it has with --shards {kept}, and"));
         let named = dump().words(&format!("--shards {moved}")).await;
-        named.shows(&key);
-        assert!(named.reports().contains(&format!("shard {moved} may lack writes")), "{named:?}");
+        named.fails(1, &format!("shard {moved} may lack writes"));
+        assert!(named.out.contains(&key), "{named:?}");
         cluster.stop().await;
     }
 }
