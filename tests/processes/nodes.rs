@@ -280,7 +280,8 @@ mod slow {
         wait_for_three_voters(&client).await;
         client.admin().remove_node(1, None).await.expect("removed");
         wait_for_voters(&client, &[2, 3, 4]).await;
-        let log = first.failure().await;
+        assert!(first.process.end().await.is_success(), "{}", first.log());
+        let log = first.log();
         assert!(log.contains("node 1 was removed from its region"), "{log}");
 
         put(&client, "after").await;
