@@ -113,18 +113,17 @@ fn waited_for_processor() -> Option<Duration> {
     statistics.split(' ').nth(1)?.parse().ok().map(Duration::from_nanos)
 }
 
+#[cfg(target_os = "linux")]
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    #[cfg(target_os = "linux")]
     fn the_system_reports_how_long_a_thread_has_waited() {
         assert!(waited_for_processor().is_some());
     }
 
     #[test]
-    #[cfg(target_os = "linux")]
     fn only_maintenance_threads_get_their_priority() {
         let niceness = || rustix::process::getpriority_process(None).unwrap();
         let (before, mut started) = (niceness(), None);
@@ -134,7 +133,6 @@ mod tests {
     }
 
     #[tokio::test]
-    #[cfg(target_os = "linux")]
     async fn only_the_new_thread_gets_the_lowest_priority() {
         let niceness = || rustix::process::getpriority_process(None).unwrap();
         let before = niceness();
