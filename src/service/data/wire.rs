@@ -1,13 +1,10 @@
 //! Records and feeds in the messages between the nodes of a region.
 
 use bytes::Bytes;
-use tombolo_core::codec::{Codec, Reader, Writer};
+use tombolo_core::codec::{Codec, Reader};
+pub(crate) use tombolo_edge::ask::encode as pack;
 use tombolo_edge::reason::Reason;
 use tonic::Status;
-
-pub(crate) fn pack(value: &impl Codec) -> Bytes {
-    Writer::exact(|writer| value.encode(writer))
-}
 
 /// Copies the bytes, so that the value does not keep the rest of its message in memory.
 pub(crate) fn unpack<T: Codec>(bytes: &[u8]) -> Result<T, Status> {

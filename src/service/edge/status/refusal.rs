@@ -10,7 +10,7 @@ use tombolo_core::{
 use tombolo_shard::catalog::Topology;
 use tonic::Status;
 
-use crate::reason::Reason;
+use crate::{convert::region_names, reason::Reason};
 
 /// A refusal, and what this node knows about its namespace.
 pub(crate) struct Refused<'a> {
@@ -117,8 +117,7 @@ impl Refused<'_> {
     }
 
     fn names(&self, regions: &BTreeSet<RegionId>, separator: &str) -> String {
-        let names = regions.iter().map(|&region| self.topology.region_name(region));
-        names.collect::<Vec<_>>().join(separator)
+        region_names(self.topology, regions).join(separator)
     }
 
     /// The client addresses that regions have published, as in `eu=h:p,h:p;ap=h:p`.
