@@ -59,8 +59,11 @@ impl Processor {
         let others = (0..CpuSet::count()).filter(|&it| self.allowed.is_set(it) == Ok(true));
         let numbers = Vec::from_iter(sched_getcpu().into_iter().chain(others));
         let mut seats = (0..self.row).flat_map(|row| numbers.iter().map(move |&it| (row, it)));
+        // Each priority has its own seats, because a world hardly notices those of a lower priority.
+        let nice = rustix::process::getpriority_process(None).unwrap_or(0);
         seats.find_map(|(row, number)| {
-            let name = SocketAddr::from_abstract_name(format!("tombolo-scheduler/{number}/{row}"));
+            let name = format!("tombolo-scheduler/{nice}/{number}/{row}");
+            let name = SocketAddr::from_abstract_name(name);
             self.seat = Some(UnixDatagram::bind_addr(&name.ok()?).ok()?);
             self.row = row;
             Some(number)
