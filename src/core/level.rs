@@ -17,6 +17,8 @@
 //! | 6 | level 3, and a rehearsal of level 4 |
 //! | 7 | level 4 ([`FOURTH`]) |
 //! | 8 | level 4, and a rehearsal of level 5 |
+//! | 9 | level 5 ([`FIFTH`]) |
+//! | 10 | level 5, and a rehearsal of level 6 |
 //!
 //! Invariants:
 //! * Every log entry states the level at which it was written ([`Batch::level`]), so that all
@@ -46,6 +48,9 @@ pub const THIRD: u32 = code(3);
 
 /// The code of level 4. It needs all regions, too.
 pub const FOURTH: u32 = code(4);
+
+/// The code of level 5. It needs all regions, too.
+pub const FIFTH: u32 = code(5);
 
 // The features, each with the code that it needs. These need it in the region's own roster:
 
@@ -108,7 +113,7 @@ pub const CONTINUED_FEEDS: u32 = FOURTH;
 pub const COMMITS: u32 = FOURTH;
 
 /// The code of the newest level that this version supports.
-pub const NEWEST: u32 = FOURTH;
+pub const NEWEST: u32 = FIFTH;
 
 /// The code of the newest level at which a region sends to others, and to backups, what it sends at
 /// the first. Up to here, regions are upgraded independently of each other.
