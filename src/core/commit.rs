@@ -13,6 +13,7 @@
 //! Not here: the effect of each step, and of other commands on locked keys ([`mod@crate::execute`]).
 
 mod coordinator;
+mod leftover;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +22,10 @@ use std::{
 
 use bytes::Bytes;
 
-pub use self::coordinator::{Call, Reply, Shards, coordinate, resolve};
+pub use self::{
+    coordinator::{Call, Reply, Shards, coordinate, resolve},
+    leftover::LostWrites,
+};
 use crate::{
     codec::{Codec, DecodeError, Reader, Writer, fields, variants},
     command::{Answer, Rejection, Write, WriteResult},
@@ -29,6 +33,7 @@ use crate::{
     hlc::HybridTime,
     id::{Actor, NamespaceId, RequestId},
     key_hash::hash_of_key,
+    members::{Member, MemberState},
     request::RequestKey,
     split::ShardMap,
 };
@@ -197,6 +202,13 @@ pub struct Prepared {
     pub decider: u64,
     /// The value of [`Marks::steps`] after its `Prepare`.
     pub number: u64,
+}
+
+impl Prepared {
+    /// Whether its region, which is now `own`, has regressed or begun a new incarnation since the `Prepare`.
+    pub fn is_left_over(&self, own: Member) -> bool {
+        own.state == MemberState::Regressed || self.part.write.actor.incarnation != own.incarnation
+    }
 }
 
 /// The prepared parts of a shard.

@@ -88,7 +88,8 @@ impl Puller {
                     &members,
                     &[self.peer.id],
                 );
-                if !is_complete && self.shard.policy(id).is_none() {
+                let is_locked = self.shard.store().parts().any_in(id).is_some();
+                if !is_complete && !is_locked && self.shard.policy(id).is_none() {
                     lacks_policy |=
                         contact.policies.get(&id).is_some_and(|it| it.stamp != Stamp::ZERO)
                             || !self.seed_namespace(address, source, namespace).await?;
@@ -203,7 +204,8 @@ impl Puller {
                 self.namespaces().into_keys().filter(|&id| self.shard.policy(id).is_none());
             self.seed_sources.is_complete(namespaces, own, &members, others)
         };
-        if !is_complete(&[self.peer.id]) {
+        // Parts of commits are left over until the handshakes of this loop have decided on them.
+        if !is_complete(&[self.peer.id]) || self.shard.store().has_parts() {
             return Ok(());
         }
         // The catalog, which lists the regions, has just been copied.

@@ -152,6 +152,7 @@ impl Shard {
                 return Ok((StepOutcome::LOCKED, self.applied_revision()));
             }
             self.admit_step(&step, deadline).await?;
+            self.prevent_second_finish(&mut step)?;
             let mut now = self.clock().now();
             if let Step::Prepare { attempt, part, .. } | Step::Decide { attempt, part, .. } = &step
             {

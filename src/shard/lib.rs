@@ -31,6 +31,7 @@ mod hub;
 mod in_place;
 pub mod late;
 mod ledger;
+mod leftover;
 mod lifetime;
 mod locks;
 mod merge;

@@ -31,7 +31,7 @@ use tokio::{sync::watch, time::Instant};
 use tombolo_consensus::Group;
 use tombolo_core::{
     Actor, Member, MemberState, Members, NamespaceId, NodeId, RegionId, ShardId, VersionVector,
-    stability,
+    commit::LostWrites, stability,
 };
 use tombolo_storage::ShardStore;
 use tombolo_trace::Stage;
@@ -83,6 +83,7 @@ pub(crate) struct Inner {
     pub(crate) leases: LeaseState,
     pub(crate) lock_terms: LockTerms,
     pub(crate) queue: Queue,
+    pub(crate) lost_writes: Mutex<LostWrites>,
     /// See [`Shard::send_at_once`].
     pub(crate) urgent: watch::Sender<Urgent>,
     pub(crate) waits: Waits,
@@ -125,6 +126,7 @@ impl Shard {
             leases: LeaseState::default(),
             lock_terms: LockTerms::default(),
             queue: Queue::default(),
+            lost_writes: Mutex::default(),
             urgent: watch::Sender::default(),
             waits: Waits::default(),
             traces,

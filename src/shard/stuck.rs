@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-use tombolo_core::ShardId;
+use tombolo_core::{MemberState, ShardId, commit::Prepared};
 use tombolo_metrics::Exposition;
 
 use crate::{shard::Shard, shards::Shards};
@@ -15,7 +15,11 @@ impl Shard {
     pub fn stuck_commits(&self) -> BTreeMap<ShardId, Duration> {
         let (map, now_ms) = (self.topology().splits.map(), self.clock().now().physical_ms());
         let mut oldest = BTreeMap::<ShardId, Duration>::new();
-        for (_, prepared) in self.store().parts().iter() {
+        // Parts that are left over wait for the recovery of the region, which the status reports.
+        let (parts, own) = (self.store().parts(), self.own_member());
+        let is_waiting =
+            |prepared: &&Prepared| own.state == MemberState::Active || !prepared.is_left_over(own);
+        for prepared in parts.iter().map(|(_, prepared)| prepared).filter(is_waiting) {
             let age = now_ms.saturating_sub(prepared.part.checked_at.physical_ms());
             let known = oldest.entry(map.shard_of_hash(prepared.decider)).or_default();
             *known = Duration::from_millis(age).max(*known);

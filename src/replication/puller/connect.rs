@@ -34,6 +34,11 @@ impl Puller {
         let key_fits = self.shard.topology().key.fits(&fingerprints.unwrap_or_default());
         self.statuses.record_key(&self.peer, self.shard.id(), key_fits);
         self.reconcile_membership(&contact).await?;
+        if self.shard.store().has_parts() && !contact.omits_users {
+            let mut whole = contact.handshake_on(|_| true);
+            whole.histories.extend(handshake.histories.clone());
+            self.shard.look_for_lost_writes(&whole, refusal.is_empty());
+        }
         if has_regressed {
             self.list_as_regressed(handshake.peer.incarnation).await?;
         }

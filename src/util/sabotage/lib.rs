@@ -84,6 +84,8 @@ bugs! {
     DroppedVote: MOVE,
     /// A learner becomes a voter when it has the log, even without the data.
     VoterWithoutData: MOVE,
+    /// A recovered region executes its prepared parts, although it may have done so in the past that it has lost.
+    FinishOldParts: "test recoveries::images::commits",
 }
 
 impl Bug {
