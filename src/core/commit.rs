@@ -7,7 +7,8 @@
 //! Invariants:
 //! * The first verdict of an attempt stays. Once it is forgotten, the attempt counts as aborted.
 //! * Nothing changes a locked key, so a part that was prepared can be executed.
-//! * A shard does not split while it has a prepared part. Its children inherit verdicts and [`Marks`].
+//! * A shard splits only with parts that are [left over](Prepared::is_left_over). Both children inherit these parts, the
+//!   verdicts and the [`Marks`].
 //! * An attempt with a prepared part never waits for another region, and waits only for locks with higher hashes.
 //!
 //! Not here: the effect of each step, and of other commands on locked keys ([`mod@crate::execute`]).

@@ -53,7 +53,12 @@ pub fn execute<S: ShardState>(state: &mut S, command: &Command) -> Result<Outcom
     if state.sealed().is_some_and(|it| it.rejects(command, || state.roster())) {
         return Ok(Outcome::Sealed);
     }
-    if state.parts().is_empty() { run(state, command) } else { locks::execute(state, command) }
+    // The parts of a sealed shard are its children's.
+    if state.parts().is_empty() || state.sealed().is_some() {
+        run(state, command)
+    } else {
+        locks::execute(state, command)
+    }
 }
 
 /// Executes a command that no prepared part obstructs.

@@ -111,6 +111,8 @@ pub const SPLIT_CANCELLATIONS: u32 = FOURTH;
 pub const CONTINUED_FEEDS: u32 = FOURTH;
 /// A commit may have keys of several shards ([`crate::commit`]).
 pub const COMMITS: u32 = FOURTH;
+/// Prepared parts outlast what precedes a recovery: a split, a first policy, and a start without the other data.
+pub const LEFTOVER_PARTS: u32 = FIFTH;
 
 /// The code of the newest level that this version supports.
 pub const NEWEST: u32 = FIFTH;

@@ -97,10 +97,11 @@ where
     Reply::Unknown
 }
 
-/// Finishes a part whose coordinator may be lost.
-pub async fn resolve(shards: &impl Shards, attempt: Attempt, prepared: &Prepared) {
+/// Finishes a part whose coordinator may be lost, in the shard with `hash`. That is not the part's own hash if the shard
+/// has inherited the part.
+pub async fn resolve(shards: &impl Shards, hash: u64, attempt: Attempt, prepared: &Prepared) {
     if let Some(verdict) = ask_verdict(shards, attempt, prepared.decider).await {
-        shards.send(vec![finish(prepared.part.hash, attempt, &verdict)]).await;
+        shards.send(vec![finish(hash, attempt, &verdict)]).await;
     }
 }
 

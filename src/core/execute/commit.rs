@@ -156,6 +156,11 @@ fn finish<S: ShardState>(
         return Ok(None);
     };
     let is_named = matches!(verdict, Verdict::Committed(prepared) if prepared.get(&part.hash) == Some(&number));
+    // A part that was inherited from the parent also has the keys of the other child.
+    if let Some(position) = state.position() {
+        part.write.operations.retain(|operation| position.contains(&operation.key));
+        part.write.mutations.retain(|mutation| position.contains(&mutation.key));
+    }
     if !is_named || part.write.written_keys().next().is_none() {
         return Ok(None);
     }

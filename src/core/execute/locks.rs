@@ -6,6 +6,8 @@ use super::{ShardState, run};
 use crate::{
     command::{Command, Expire, Ingest, Outcome, ResultsChange, StopReason},
     commit::{Attempt, Parts, Prepared},
+    level::LEFTOVER_PARTS,
+    policy::{Stage, Stamp},
 };
 
 /// Executes a command in a shard with parts, without its keys that are locked.
@@ -25,7 +27,13 @@ pub(super) fn execute<S: ShardState>(
     let outcome = run(state, &allowed)?;
     if starts_over || matches!(command, Command::EraseDeleted(_)) {
         let is_void = |Prepared { part, .. }: &Prepared| {
-            starts_over || state.policy(part.write.namespace).is_some_and(|it| it.is_deleted)
+            match state.policy(part.write.namespace) {
+                // It keeps its data, which may be the only copy.
+                Some(policy) => {
+                    policy.is_deleted || (starts_over && state.level() < LEFTOVER_PARTS)
+                }
+                None => starts_over,
+            }
         };
         let void = Vec::from_iter(
             state.parts().iter().filter(|(_, it)| is_void(it)).map(|(attempt, _)| attempt),
@@ -89,11 +97,31 @@ pub fn obstacle_of(parts: &Parts, command: &Command) -> Option<Attempt> {
     }
 }
 
-/// Whether a command records a policy that the shard has already.
+/// Whether a command passes its [obstacle](obstacle_of). Parts that wait for a recovery must not hold that up.
 fn is_harmless<S: ShardState>(state: &S, command: &Command) -> bool {
-    let Command::RecordPolicy(it) = command else { return false };
-    let present = state.policy(it.policy.version.namespace);
-    present.is_some_and(|present| present.stamp().covers(it.policy.stamp()))
+    let has_level = state.level() >= LEFTOVER_PARTS;
+    match command {
+        Command::RecordPolicy(new) => match state.policy(new.policy.version.namespace) {
+            // The end of a suspension can erase the namespace.
+            Some(present) => {
+                present.stamp().covers(new.policy.stamp())
+                    && !(has_level && present.stage == Stage::Suspended)
+            }
+            // Version 0 states what holds without a policy.
+            None => {
+                has_level
+                    && new.policy.stamp() == Stamp::ZERO
+                    && new.policy.version.holds(new.local.region)
+            }
+        },
+        Command::Seal(_) | Command::RecordMembers(_) => {
+            has_level
+                && state.parts().iter().all(|(_, prepared)| {
+                    prepared.is_left_over(state.member(prepared.part.write.actor.region))
+                })
+        }
+        _ => false,
+    }
 }
 
 /// Stops before the first change of a locked key.

@@ -33,6 +33,12 @@ impl Position {
     pub fn contains(self, user_key: &[u8]) -> bool {
         shard_of_key(user_key, self.count).0 == self.index
     }
+
+    /// One of its hashes.
+    pub fn middle(self) -> u64 {
+        let width = u64::MAX / u64::from(self.count);
+        width * u64::from(self.index) + width / 2
+    }
 }
 
 /// Whether the record with this key belongs to a shard. A founding shard has no position, because its log

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::MemoryState;
 use crate::{
     annex::{AnnexEntry, AnnexKey},
+    commit::Parts,
     execute::{Erasure, ShardState},
     id::{NamespaceId, ShardId},
     roster::Roster,
@@ -63,6 +64,7 @@ impl MemoryState {
 
     /// What the catalog's shard does when its children have replaced it.
     pub fn drop_user_data(&mut self) {
+        self.parts = Parts::default();
         for namespace in self.mentioned_namespaces().into_iter().filter(|it| !it.is_system()) {
             self.erase(namespace, Erasure::WithReviews);
         }

@@ -42,6 +42,9 @@ impl Run<'_> {
         for namespace in namespaces.into_iter().filter(|it| !it.is_system()) {
             self.try_erase(namespace, Erasure::WithReviews)?;
         }
+        for (attempt, _) in Arc::clone(&self.commits.parts).iter() {
+            self.commits.remove_part(attempt);
+        }
         self.batch.delete_range(self.keys.kind_range(Kind::Verdict));
         // The purge that the mark causes also frees the space.
         self.tally.removed.remove(&Area::Shard);

@@ -83,8 +83,8 @@ impl Router {
                     Meta::from_rest(&key[PREFIX_BYTES..]).ok_or_else(malformed)?,
                 ));
             }
-            Kind::Dedup | Kind::DedupBlock | Kind::Verdict => return Ok(Route::Both),
-            Kind::Tree | Kind::Staged | Kind::StagedLeaf | Kind::Part => return Ok(Route::Nowhere),
+            Kind::Dedup | Kind::DedupBlock | Kind::Part | Kind::Verdict => return Ok(Route::Both),
+            Kind::Tree | Kind::Staged | Kind::StagedLeaf => return Ok(Route::Nowhere),
             _ if is_of_system(key) => {
                 let mut keys = Keys::new(self.parent);
                 return both_if(key == keys.annex(NamespaceId::CATALOG, AnnexKey::FencingCounter));
@@ -206,7 +206,7 @@ pub(super) fn is_trim(range: &Range<Vec<u8>>) -> bool {
 pub(super) fn is_erasure(range: &Range<Vec<u8>>) -> bool {
     !matches!(
         Kind::of(&range.start),
-        Some(Kind::Change | Kind::Tree | Kind::Staged | Kind::StagedLeaf | Kind::Part)
+        Some(Kind::Change | Kind::Tree | Kind::Staged | Kind::StagedLeaf)
     )
 }
 

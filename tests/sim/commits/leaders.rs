@@ -107,7 +107,9 @@ impl Sim {
                 Some((shard.part(attempt).cloned(), is_needed, world.hash_in(region, id)))
             });
             match found {
-                Some((Some(prepared), ..)) => commit::resolve(&sender, attempt, &prepared).await,
+                Some((Some(prepared), ..)) => {
+                    commit::resolve(&sender, prepared.part.hash, attempt, &prepared).await
+                }
                 Some((None, Some(true), _)) => {}
                 Some((None, Some(false), hash)) => {
                     let step = Step::Forget(vec![attempt]);

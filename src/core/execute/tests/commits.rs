@@ -326,15 +326,34 @@ fn a_part_that_has_waited_sees_that_a_value_has_expired_and_bounded_counters_are
 fn a_part_outlasts_a_forced_recovery_and_finishes_in_the_new_incarnation() {
     let mut us = shard();
     let finish = prepare(&mut us, &write_of(Rule::Lww, 1, "locked"));
-    let record = |us: &mut MemoryState, incarnation, state| {
-        let members = [(RegionId(1), Member { incarnation, state })].into_iter().collect();
-        assert_eq!(beside(us, Command::RecordMembers(members)), Some(Outcome::Done));
-    };
-    record(&mut us, 1, MemberState::Regressed);
+    record_own(&mut us, 1, MemberState::Regressed);
     assert_eq!(beside(&mut us, Command::Step(Box::new(finish.clone()))), None);
-    record(&mut us, 2, MemberState::Recovering);
+    record_own(&mut us, 2, MemberState::Recovering);
     let Some(Vote::Done(results)) = vote(&mut us, finish) else { panic!() };
     assert_eq!(results[0].dot.actor, Actor { incarnation: 2, ..actor(1) });
+}
+
+fn record_own(state: &mut MemoryState, incarnation: u32, own: MemberState) {
+    let members = [(RegionId(1), Member { incarnation, state: own })].into_iter().collect();
+    assert_eq!(beside(state, Command::RecordMembers(members)), Some(Outcome::Done));
+}
+
+#[test]
+fn a_regressed_shard_splits_with_its_part_and_each_child_finishes_its_own_keys() {
+    let (mut us, tree, keys) = (shard(), ShardTree::new(1), ["a", "b", "c", "d", "e", "f"]);
+    let finish = prepare(&mut us, &write(1, 10, keys.map(|key| put(key, "v")).into()));
+    let seal = Seal { tree, shard: crate::ShardId(0), rules: [(NS, Rule::Lww)].into() };
+    let seal = Command::from(seal);
+    record_own(&mut us, 1, MemberState::Regressed);
+    assert_eq!(beside(&mut MemoryState { level: level::FOURTH, ..us.clone() }, seal.clone()), None);
+    beside(&mut us, seal).unwrap();
+    for id in tree.ids_at(2) {
+        let mut child = us.child(id);
+        record_own(&mut child, 2, MemberState::Recovering);
+        vote(&mut child, finish.clone());
+        let own = keys.iter().filter(|key| tree.contains(id, key.as_bytes()));
+        assert!(child.records.keys().map(|(_, key)| &key[..]).eq(own.map(|key| key.as_bytes())));
+    }
 }
 
 #[test]

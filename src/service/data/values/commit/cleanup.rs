@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     HybridTime, ShardId,
-    commit::{self, Attempt, Step},
+    commit::{self, Attempt, Step, Verdict},
 };
 use tombolo_edge::{
     ask::{ask_leaves, decode},
@@ -45,13 +45,16 @@ async fn resolve_parts(values: &Values) {
     while worker.next_pass().await.is_some() {
         // A part that stays is a problem of its own in the status.
         let sender = Sender::new(values, None, Instant::now() + TIMEOUT);
-        let all = Vec::from_iter(shards.led().map(|it| it.store().parts()));
+        let all = Vec::from_iter(shards.led().filter_map(|shard| {
+            let position = shard.topology().tree().position(shard.id())?;
+            (!shard.is_sealed()).then(|| (position.middle(), shard.store().parts()))
+        }));
         let mut resolving = Vec::new();
-        for parts in &all {
+        for (hash, parts) in &all {
             for (attempt, prepared) in parts.iter() {
                 let now_ms = shards.clock().now().physical_ms();
                 if PART_AGE_MS_MAX <= now_ms.abs_diff(attempt.time.physical_ms()) {
-                    resolving.push(commit::resolve(&sender, attempt, prepared));
+                    resolving.push(commit::resolve(&sender, *hash, attempt, prepared));
                 }
             }
         }
@@ -86,7 +89,16 @@ async fn forget_in(
     silent: &mut BTreeSet<ShardId>,
 ) -> Result<HybridTime, Status> {
     let (gateway, now_ms) = (values.gateway(), shard.clock().now().physical_ms());
-    let shard_of = |hash| gateway.topology().splits.map().shard_of_hash(hash);
+    let recovered =
+        gateway.shards().recovered_by(shard).await.map_err(|error| gateway.status(error))?;
+    let awaited_by = |(attempt, verdict): &(Attempt, Verdict)| {
+        let map = gateway.topology().splits.map();
+        // Both children of a shard inherit a part that is left over.
+        if Some(attempt.time) <= recovered && *verdict != Verdict::Aborted {
+            return map.leaves();
+        }
+        verdict.awaited().map(|hash| map.shard_of_hash(hash)).collect()
+    };
     let (mut from, mut next_start) =
         (Attempt { time: start, number: 0 }, shard.store().commit_marks().floor);
     while !shard.is_sealed() {
@@ -96,8 +108,7 @@ async fn forget_in(
         verdicts.retain(|(it, _)| it.time.physical_ms() + VERDICT_AGE_MS_MAX <= now_ms);
 
         // Only after the verdicts were read: their parts were prepared before.
-        let awaited =
-            BTreeSet::from_iter(verdicts.iter().flat_map(|it| it.1.awaited()).map(shard_of));
+        let awaited = BTreeSet::from_iter(verdicts.iter().flat_map(awaited_by));
         let answers =
             ask_leaves(values, &awaited - &*silent, &ListParts {}, Instant::now() + TIMEOUT).await;
         silent.extend(answers.failed.into_keys());
@@ -106,10 +117,9 @@ async fn forget_in(
             open.insert(id, decode(&attempts)?);
         }
         let mut finished = Vec::new();
-        for (attempt, verdict) in &verdicts {
-            let has_finished =
-                |hash| open.get(&shard_of(hash)).is_some_and(|it| !it.contains(attempt));
-            match verdict.awaited().all(has_finished) {
+        for entry @ (attempt, _) in &verdicts {
+            let has_finished = |id| open.get(&id).is_some_and(|it| !it.contains(attempt));
+            match awaited_by(entry).into_iter().all(has_finished) {
                 true => finished.push(*attempt),
                 false => next_start = next_start.min(attempt.time),
             }
