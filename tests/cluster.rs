@@ -13,6 +13,7 @@ mod it;
 mod placement;
 mod policies;
 mod processes;
+mod recoveries;
 mod split;
 mod values;
 mod virtual_time;

@@ -21,8 +21,8 @@ use tombolo_testing::{
 
 use super::{count_parts, separate, text, two_keys};
 
-/// An attempt in `us` that puts one value under two keys. The second has the decider.
-struct Manual<'a> {
+/// An attempt in `us` that puts one value under keys in two shards. The second shard has the decider.
+pub struct Manual<'a> {
     cluster: &'a Cluster,
     attempt: Attempt,
     parts: Vec<Part>,
@@ -34,13 +34,13 @@ impl<'a> Manual<'a> {
         Self::new(cluster, namespace, keys, value)
     }
 
-    fn new(cluster: &'a Cluster, namespace: &str, keys: &[String; 2], value: &str) -> Self {
+    pub fn new(cluster: &'a Cluster, namespace: &str, keys: &[String], value: &str) -> Self {
         let shards = cluster.nodes.iter().find_map(|it| it.node.as_ref()).unwrap().shards();
         let content = Content::value(value.to_owned());
         let put =
             |key: String| Operation { key: key.into(), content: content.clone(), context: None };
         let write = Write {
-            operations: keys.clone().map(put).into(),
+            operations: keys.iter().cloned().map(put).collect(),
             ..Write::new(shards.catalog().current().named(namespace).unwrap())
         };
         let pb::RequestId { client, number } = new_request_id();
@@ -65,7 +65,7 @@ impl<'a> Manual<'a> {
     }
 
     /// Returns the verdict that commits.
-    async fn prepare(&self) -> Verdict {
+    pub async fn prepare(&self) -> Verdict {
         let (attempt, part, decider) =
             (self.attempt, Box::new(self.parts[0].clone()), self.parts[1].hash);
         let vote = self.take(0, Step::Prepare { attempt, part, decider }).await.vote;
@@ -80,7 +80,7 @@ impl<'a> Manual<'a> {
     }
 
     /// Leaves the first part unfinished.
-    async fn commit_half(&self) {
+    pub async fn commit_half(&self) {
         let verdict = self.prepare().await;
         assert_eq!(self.decide(&verdict).await, verdict);
     }

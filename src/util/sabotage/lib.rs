@@ -24,8 +24,8 @@ macro_rules! bugs {
             $($(#[doc = $effect])+ $bug,)+
         }
 
-        /// Each bug, its effect, and the test that must find it: arguments of `jepsen run`, or
-        /// `test NAME`.
+        /// Each bug, its effect, and the test that must find it: arguments of `jepsen run`,
+        /// `generate ARGUMENTS`, or `test NAME`.
         pub const BUGS: &[(Bug, &str, &str)] =
             &[$((Bug::$bug, concat!($($effect),+), $finder),)+];
     };
@@ -85,7 +85,7 @@ bugs! {
     /// A learner becomes a voter when it has the log, even without the data.
     VoterWithoutData: MOVE,
     /// A recovered region executes its prepared parts, although it may have done so in the past that it has lost.
-    FinishOldParts: "test recoveries::images::commits",
+    FinishOldParts: "generate --recoveries --with old-images --max-nodes 2 --light",
 }
 
 impl Bug {

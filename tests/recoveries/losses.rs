@@ -1,0 +1,152 @@
+//! The rows of the table. The first node is that of `eu`, and all others are in `us`.
+
+use std::path::PathBuf;
+
+use futures::future::join_all;
+use tokio::time::Instant;
+use tombolo_client::proto::Membership;
+use tombolo_core::{Member, MemberState};
+use tombolo_testing::{TIMEOUT, TestNode, wait_for_membership, wait_until};
+
+use super::{Cell, SHARED};
+use crate::commits::count_parts;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Loss {
+    Images,
+    /// The images start during a partition, and so finish their parts.
+    WrittenImages,
+    Backup,
+    /// Two of three nodes are lost, and the survivor lags.
+    Majority,
+    Healing,
+    Fence,
+    Failover,
+}
+
+impl Cell {
+    pub(super) async fn lose_and_recover(&mut self) {
+        if matches!(self.loss, Loss::Fence | Loss::Failover) {
+            self.world.cut_off("us");
+        }
+        self.begin_work().await;
+        match self.loss {
+            Loss::Images => {
+                self.go_on_and_back().await;
+                self.start_us().await;
+                self.recover_with_parts().await;
+            }
+            Loss::WrittenImages => {
+                self.go_on_and_back().await;
+                self.world.cut_off("us");
+                self.start_us().await;
+                self.world.cluster.wait_ready().await;
+                self.assert_all("plain", &self.commit_keys("decided"), "v").await;
+                self.world.heal();
+                wait_for_membership(&self.world.client("eu"), "us", Membership::Regressed).await;
+                self.operate("eu", "ctl region recover us --wait").await;
+            }
+            Loss::Backup => self.restore_backup().await,
+            Loss::Majority => {
+                self.go_on_and_back().await;
+                for node in self.us().iter_mut().filter(|node| ![2, 3].contains(&node.id().0)) {
+                    node.start().await;
+                }
+                self.operate("us", "ctl shards recover --lost 2,3 --yes").await;
+                self.recover_with_parts().await;
+            }
+            Loss::Healing => {
+                // What a leader records when it finds that a damaged replica has led. `it::healing` has that part.
+                let shard = self.us()[0].running().shards().catalog_shard().clone();
+                let regressed = Member { state: MemberState::Regressed, ..shard.own_member() };
+                let deadline = Instant::now() + TIMEOUT;
+                shard.set_member(shard.actor().region, regressed, deadline).await.unwrap();
+                drop(shard);
+                self.resume_work();
+                self.recover_with_parts().await;
+            }
+            Loss::Fence => {
+                self.stop_us().await;
+                let eu = self.world.client("eu");
+                eu.admin().fence_region("us").await.unwrap();
+                self.resume_work();
+                eu.admin().add_region("us", 0, vec![]).await.unwrap();
+                self.world.cluster.nodes[0].wait_for_passes("membership", 1).await;
+                self.world.heal();
+                self.start_us().await;
+                wait_for_membership(&eu, "us", Membership::Active).await;
+            }
+            Loss::Failover => {
+                self.stop_us().await;
+                self.world.fail_over("eu", "homed").await;
+                self.world.heal();
+                self.start_us().await;
+                self.world.wait_finished("homed").await;
+            }
+        }
+    }
+
+    fn us(&mut self) -> &mut [TestNode] {
+        &mut self.world.cluster.nodes[1..]
+    }
+
+    async fn start_us(&mut self) {
+        join_all(self.us().iter_mut().map(TestNode::start)).await;
+    }
+
+    /// Returns an image of each node.
+    async fn stop_us(&mut self) -> Vec<PathBuf> {
+        join_all(self.us().iter_mut().map(TestNode::stop_and_back_up)).await
+    }
+
+    async fn operate(&self, region: &str, line: &str) {
+        self.world.cluster.command(region, &format!("{line} --timeout 90s")).await.succeeds();
+    }
+
+    async fn recover_with_parts(&self) {
+        wait_for_membership(&self.world.client("eu"), "us", Membership::Regressed).await;
+        assert!(count_parts(&self.world.cluster) > 0, "the loss came too late");
+        self.operate("eu", "ctl region recover us --wait").await;
+    }
+
+    /// The past that is lost: the work ends, and the keys of the commits are deleted without a trace.
+    async fn go_on(&self) {
+        self.world.cluster.wait_ready().await;
+        self.finish_work().await;
+        let (us, eu) = (self.world.cluster.client("us").await, self.world.client("eu"));
+        for name in SHARED {
+            self.assert_all(name, &self.commit_keys("decided"), "v").await;
+            for key in self.commit_keys("decided") {
+                us.namespace(name).delete(key).ack_regions(1).await.unwrap();
+            }
+            wait_until("eu has dropped the tombstones", async || {
+                let listed = eu.admin().list_tombstones(Some(name)).await.unwrap();
+                listed.tombstones.iter().all(|shard| shard.count == 0)
+            })
+            .await;
+        }
+    }
+
+    /// Leaves the nodes stopped, with their present data.
+    async fn go_on_and_back(&mut self) {
+        let images = self.stop_us().await;
+        self.start_us().await;
+        self.go_on().await;
+        let nodes = self.us().iter_mut().zip(&images);
+        join_all(nodes.map(|(node, image)| node.stop_and_restore(image))).await;
+    }
+
+    async fn restore_backup(&mut self) {
+        let place = tempfile::tempdir().unwrap();
+        self.operate("us", &format!("backup create {}", place.path().display())).await;
+        self.go_on().await;
+        self.stop_us().await;
+        self.world.cluster.nodes.truncate(2);
+        let node = &mut self.us()[0];
+        std::fs::remove_dir_all(&node.config.data_dir).unwrap();
+        node.config.join = true;
+        node.start().await;
+        self.operate("us", &format!("backup restore {}", place.path().display())).await;
+        self.operate("eu", "ctl region recover us --wait").await;
+    }
+}

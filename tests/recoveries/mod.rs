@@ -1,0 +1,140 @@
+//! The table in `docs/internals/recoveries.md`: each way in which `us` loses its past, with each half-finished work.
+
+mod losses;
+mod work;
+
+use std::time::Duration;
+
+use tombolo_client::proto::Rule;
+use tombolo_testing::{
+    wait_for_namespace, wait_until, wait_until_equal,
+    world::{World, held_by, held_by_all, with_home},
+};
+
+use self::{losses::Loss, work::Work};
+use crate::commits::{count_parts, steps::Manual, text};
+
+/// Both regions hold these. `homed` has its home in `us`.
+const SHARED: [&str; 2] = ["plain", "homed"];
+/// Only `us` holds these at first. [`Work::Policies`] gives the second to `eu`, too.
+const LOCAL: [&str; 2] = ["local", "growing"];
+
+struct Cell {
+    world: World,
+    loss: Loss,
+    work: Work,
+}
+
+impl Cell {
+    async fn start(loss: Loss, work: Work) -> Self {
+        let nodes = if loss == Loss::Majority { 3 } else { 1 };
+        let world = World::start_with(&[("eu", 1), ("us", nodes)], |config| {
+            (config.drain.timeout, config.raft.balance) = (Duration::ZERO, false);
+            config.placement.replicas = Some(if loss == Loss::Majority { 3 } else { 1 });
+        })
+        .await;
+        for name in ["plain", "doomed"] {
+            world.client("eu").admin().create_namespace(name, Rule::Lww).await.unwrap();
+            wait_for_namespace(&world.client("us"), name).await;
+        }
+        world.create("homed", Rule::Lww, with_home(held_by_all(), "us")).await;
+        for name in LOCAL {
+            world.create(name, Rule::Lww, held_by(&["us"])).await;
+        }
+        let cell = Self { world, loss, work };
+        cell.write_everywhere("before").await;
+        cell
+    }
+
+    /// A key in each of the shards that a split creates.
+    fn keys(&self, prefix: &str) -> [String; 4] {
+        let key = |id| self.world.cluster.keys_in(tombolo_core::ShardId(id), prefix, 1).remove(0);
+        [2, 3, 4, 5].map(key)
+    }
+
+    /// The keys of a commit with two parts. A split that is still to come divides the first part.
+    fn commit_keys(&self, prefix: &str) -> Vec<String> {
+        self.keys(prefix)[usize::from(self.work == Work::SealedSplit)..3].to_vec()
+    }
+
+    async fn write_everywhere(&self, prefix: &str) {
+        let us = self.world.cluster.client("us").await;
+        for name in [SHARED, LOCAL].concat() {
+            for key in self.keys(prefix) {
+                let others = u32::from(SHARED.contains(&name));
+                us.namespace(name).put(key, "v").ack_regions(others).await.unwrap();
+            }
+        }
+    }
+
+    async fn begin_commits(&self) {
+        let cluster = &self.world.cluster;
+        for name in [&SHARED[..], &LOCAL, &["doomed"]].concat() {
+            Manual::new(cluster, name, &self.commit_keys("undecided"), "v").prepare().await;
+            Manual::new(cluster, name, &self.commit_keys("decided"), "v").commit_half().await;
+        }
+    }
+
+    async fn assert_all(&self, name: &str, keys: &[String], expected: &str) {
+        let namespace = self.world.cluster.client("us").await.namespace(name);
+        for key in keys {
+            assert_eq!(text(&namespace, key).await, expected, "{key} in {name}");
+        }
+    }
+}
+
+async fn check(loss: Loss, work: Work) {
+    let mut cell = Cell::start(loss, work).await;
+    cell.prepare_work().await;
+    Box::pin(cell.lose_and_recover()).await;
+    cell.finish_work().await;
+    cell.write_everywhere("after").await;
+    let cluster = &cell.world.cluster;
+    wait_until("no part is left", async || count_parts(cluster) == 0).await;
+
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+    for name in SHARED {
+        wait_until_equal(&us, &eu, name).await;
+        // Otherwise, the keys were deleted later, or the fence has given the commit up.
+        let is_kept = matches!(loss, Loss::Healing | Loss::Failover);
+        cell.assert_all(name, &cell.commit_keys("decided"), if is_kept { "v" } else { "" }).await;
+    }
+    for name in LOCAL {
+        cell.assert_all(name, &cell.commit_keys("decided"), "v").await;
+    }
+    for name in [SHARED, LOCAL].concat() {
+        cell.assert_all(name, &cell.keys("before"), "v").await;
+        cell.assert_all(name, &cell.commit_keys("undecided"), "").await;
+    }
+    cell.world.stop().await;
+}
+
+macro_rules! cells {
+    ($loss:ident: $($name:ident),*) => {$(
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn $name() {
+            use crate::recoveries::{Loss, Work, check};
+            Box::pin(check(Loss::$loss, Work::named(stringify!($name)))).await;
+        }
+    )*};
+}
+
+/// The columns after the semicolon are slow tests.
+macro_rules! row {
+    ($module:ident, $loss:ident: $($always:ident),*; $($slow:ident),*) => {
+        mod $module {
+            cells!($loss: $($always),*);
+            mod slow {
+                cells!($loss: $($slow),*);
+            }
+        }
+    };
+}
+
+row!(images, Images: prepared_split, policies; commits, sealed_split, replica_move);
+row!(written_images, WrittenImages: ; commits, prepared_split, sealed_split, replica_move, policies);
+row!(backup, Backup: ; commits, prepared_split, sealed_split, replica_move, policies);
+row!(majority, Majority: commits; prepared_split, sealed_split, replica_move, policies);
+row!(healing, Healing: commits; prepared_split, sealed_split, replica_move, policies);
+row!(fence, Fence: commits; prepared_split, sealed_split, replica_move, policies);
+row!(failover, Failover: ; commits, prepared_split, sealed_split, replica_move, policies);

@@ -1,0 +1,107 @@
+//! The columns of the table. Commits are half finished in all of them.
+
+use tombolo_core::ShardId;
+use tombolo_testing::{
+    SplitStep, try_values, wait_until,
+    world::{held_by, held_by_all},
+};
+
+use super::Cell;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Work {
+    Commits,
+    PreparedSplit,
+    /// The children run, and have not replaced their parents.
+    SealedSplit,
+    Move,
+    /// A namespace gets a holder, one gets its first policy, and one is deleted.
+    Policies,
+}
+
+impl Work {
+    pub fn named(name: &str) -> Self {
+        match name {
+            "commits" => Self::Commits,
+            "prepared_split" => Self::PreparedSplit,
+            "sealed_split" => Self::SealedSplit,
+            "replica_move" => Self::Move,
+            "policies" => Self::Policies,
+            _ => panic!("the table has no column {name}"),
+        }
+    }
+}
+
+impl Cell {
+    pub(super) async fn prepare_work(&mut self) {
+        let cluster = &mut self.world.cluster;
+        match self.work {
+            Work::Commits | Work::Policies => {}
+            Work::PreparedSplit => {
+                for region in ["us", "eu"] {
+                    cluster.suspend_splits_before(region, Some(SplitStep::Seal));
+                }
+                cluster.begin_split(4).await;
+                cluster.wait_until_suspended("us").await;
+            }
+            Work::SealedSplit => {
+                cluster.suspend_splits_before("us", Some(SplitStep::Replace));
+                cluster.begin_split(4).await;
+                cluster.wait_for_split("eu", 4).await;
+                self.write_everywhere("split").await;
+            }
+            Work::Move => {
+                cluster.wait_for_placement("us").await;
+                cluster.join_without_replicas("us").await;
+            }
+        }
+    }
+
+    /// The loss must follow at once, because leaders finish parts after two seconds.
+    pub(super) async fn begin_work(&self) {
+        self.begin_commits().await;
+        let (world, cluster) = (&self.world, &self.world.cluster);
+        match self.work {
+            Work::Commits | Work::PreparedSplit | Work::SealedSplit => {}
+            Work::Move => cluster.begin_move(ShardId(0), 1, cluster.nodes.len() - 1).await,
+            Work::Policies => {
+                world.update("growing", held_by(&["us", "eu"])).await.unwrap();
+                let mut first = held_by_all();
+                first.quota.get_or_insert_default().keys = 1000;
+                world.update("plain", first).await.unwrap();
+                world.client("eu").admin().delete_namespace("doomed", None).await.unwrap();
+            }
+        }
+    }
+
+    pub(super) fn resume_work(&self) {
+        for region in ["us", "eu"] {
+            self.world.cluster.suspend_splits_before(region, None);
+        }
+    }
+
+    pub(super) async fn finish_work(&self) {
+        let (world, cluster) = (&self.world, &self.world.cluster);
+        self.resume_work();
+        match self.work {
+            Work::Commits => {}
+            Work::PreparedSplit | Work::SealedSplit => {
+                for region in ["us", "eu"] {
+                    cluster.wait_for_split(region, 4).await;
+                }
+            }
+            Work::Move => cluster.wait_for_placement("us").await,
+            Work::Policies => {
+                for name in ["growing", "plain"] {
+                    world.wait_finished(name).await;
+                }
+                let us = cluster.client("us").await;
+                wait_until("the namespace is deleted", async || {
+                    let found = try_values(&us, "doomed").await;
+                    found.is_err_and(|error| error.reason() == Some("NAMESPACE_NOT_FOUND"))
+                })
+                .await;
+            }
+        }
+    }
+}
