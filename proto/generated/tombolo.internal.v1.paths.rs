@@ -7,6 +7,7 @@
     "/tombolo.internal.v1.HolderService/GetSealingKey",
     "/tombolo.internal.v1.HolderService/ListMarks",
     "/tombolo.internal.v1.HolderService/RaiseFencingCounter",
+    "/tombolo.internal.v1.HolderService/ReadCut",
     "/tombolo.internal.v1.HolderService/ReadFinished",
     "/tombolo.internal.v1.HolderService/ReadFrontier",
     "/tombolo.internal.v1.HolderService/RequestRights",

@@ -5479,6 +5479,23 @@ pub struct ReadFinishedResponse {
     #[prost(bytes = "bytes", tag = "2")]
     pub prepared: ::prost::bytes::Bytes,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadCutRequest {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// The incarnation that the caller expects. Another one refuses.
+    #[prost(uint32, tag = "2")]
+    pub incarnation: u32,
+    /// How long the shard holds back new commits over several shards.
+    #[prost(uint64, tag = "3")]
+    pub hold_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadCutResponse {
+    /// An encoded `OriginCut`. Absent if a commit was under way.
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    pub cut: ::core::option::Option<::prost::bytes::Bytes>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetSealingKeyRequest {
     #[prost(uint32, tag = "1")]
@@ -5802,6 +5819,31 @@ pub mod holder_service_client {
                 );
             crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
+        /// Tells how far a shard has written at a moment without prepared parts, for a backup of the caller. Linearizable.
+        pub async fn read_cut(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadCutRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadCutResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.internal.v1.HolderService/ReadCut",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.internal.v1.HolderService", "ReadCut"));
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
+        }
         /// Returns the size of a namespace in this region.
         pub async fn describe(
             &mut self,
@@ -5932,6 +5974,11 @@ pub mod holder_service_server {
             tonic::Response<super::ReadFinishedResponse>,
             tonic::Status,
         >;
+        /// Tells how far a shard has written at a moment without prepared parts, for a backup of the caller. Linearizable.
+        async fn read_cut(
+            &self,
+            request: tonic::Request<super::ReadCutRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReadCutResponse>, tonic::Status>;
         /// Returns the size of a namespace in this region.
         async fn describe(
             &self,
@@ -6373,6 +6420,51 @@ pub mod holder_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadFinishedSvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Handler::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.internal.v1.HolderService/ReadCut" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadCutSvc<T: HolderService>(pub Arc<T>);
+                    impl<
+                        T: HolderService,
+                    > tonic::server::UnaryService<super::ReadCutRequest>
+                    for ReadCutSvc<T> {
+                        type Response = super::ReadCutResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadCutRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as HolderService>::read_cut(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadCutSvc(inner);
                         let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

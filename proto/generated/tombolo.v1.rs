@@ -5048,6 +5048,9 @@ pub struct PinRegionResponse {
     /// One for each shard with users' keys. None below release level 4, which has no commits over several shards.
     #[prost(message, repeated, tag = "1")]
     pub pins: ::prost::alloc::vec::Vec<ShardPin>,
+    /// The regions of whose commits the pins may have only parts, because the other parts have not arrived.
+    #[prost(string, repeated, tag = "2")]
+    pub partial_commits_of: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A snapshot of the users' namespaces in one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5063,6 +5066,10 @@ pub struct ShardPin {
     /// Changes whenever the shard takes part in a commit over several shards. Children inherit it.
     #[prost(uint64, tag = "4")]
     pub commit_steps: u64,
+    /// Two states of the shard with the same digest have the same parts of other regions' commits. Absent if there are
+    /// no other regions, or if it is unknown.
+    #[prost(fixed64, optional, tag = "5")]
+    pub received_digest: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeepPinsRequest {
@@ -5093,10 +5100,13 @@ pub struct ExportShardRequest {
     #[prost(bool, tag = "5")]
     pub from_survivors: bool,
     /// The pin of this shard or of an ancestor; an empty one if `PinRegion` has returned none. If the snapshot is gone, the
-    /// shard is read as it is now, unless its `commit_steps` have changed: then the call fails with PIN_LOST. Without a
-    /// pin, the exports of several shards may have only parts of a commit.
+    /// shard is read as it is now, unless its `commit_steps` or `received_digest` have changed: then the call fails with
+    /// PIN_LOST. Without a pin, the exports of several shards may have only parts of a commit.
     #[prost(message, optional, tag = "6")]
     pub pin: ::core::option::Option<ShardPin>,
+    /// Asks for `empty_namespace_ids`.
+    #[prost(bool, tag = "7")]
+    pub lists_empty: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExportShardResponse {
@@ -5104,6 +5114,9 @@ pub struct ExportShardResponse {
     /// set for requests with the metadata `x-tombolo-limit-replies: 1`.
     #[prost(bool, tag = "3")]
     pub continued: bool,
+    /// The namespaces that existed, and had no data in this shard. Only in a last response without a body.
+    #[prost(uint32, repeated, tag = "4")]
+    pub empty_namespace_ids: ::prost::alloc::vec::Vec<u32>,
     #[prost(oneof = "export_shard_response::Body", tags = "1, 2")]
     pub body: ::core::option::Option<export_shard_response::Body>,
 }
@@ -5396,8 +5409,8 @@ pub mod backup_service_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Takes a snapshot of every shard, so that together they have all or nothing of each commit that this region has
-        /// executed. It may delay commits over several shards for a moment.
+        /// Takes a snapshot of every shard, so that together they have all or nothing of each commit. It may delay commits
+        /// over several shards for a moment, also in other regions, and waits for the parts that are on their way.
         pub async fn pin_region(
             &mut self,
             request: impl tonic::IntoRequest<super::PinRegionRequest>,
@@ -5539,8 +5552,8 @@ pub mod backup_service_server {
     /// Generated trait containing gRPC methods that should be implemented for use with BackupServiceServer.
     #[async_trait]
     pub trait BackupService: std::marker::Send + std::marker::Sync + 'static {
-        /// Takes a snapshot of every shard, so that together they have all or nothing of each commit that this region has
-        /// executed. It may delay commits over several shards for a moment.
+        /// Takes a snapshot of every shard, so that together they have all or nothing of each commit. It may delay commits
+        /// over several shards for a moment, also in other regions, and waits for the parts that are on their way.
         async fn pin_region(
             &self,
             request: tonic::Request<super::PinRegionRequest>,

@@ -18,12 +18,20 @@ impl Admin {
     /// # Errors
     /// As any read.
     pub async fn pin_region(&self) -> Result<Vec<v1::ShardPin>> {
+        Ok(self.pin_cut().await?.pins)
+    }
+
+    /// As [`pin_region`](Self::pin_region), with the regions of whose commits the pins may have only parts.
+    ///
+    /// # Errors
+    /// As any read.
+    pub async fn pin_cut(&self) -> Result<v1::PinRegionResponse> {
         // A second attempt beside a slow one would delay commits for longer.
         let plan = Plan { may_wait: true, ..self.plan(Safety::Idempotent) };
         let pin = self.client.call(plan, v1::PinRegionRequest {}, |node, request| async move {
             BackupServiceClient::new(node.channel).pin_region(request).await
         });
-        Ok(pin.await?.pins)
+        pin.await
     }
 
     /// Keeps the pins with this id for another minute, or releases them.

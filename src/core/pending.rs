@@ -14,7 +14,29 @@
 
 use std::collections::BTreeMap;
 
-use crate::{change::Change, id::Actor, vector::VersionVector};
+use crate::{
+    change::Change,
+    codec::fields,
+    id::{Actor, NamespaceId},
+    vector::VersionVector,
+};
+
+/// How far a region had written in one shard, at a moment without prepared parts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OriginCut {
+    /// The shard's [`crate::commit::Marks::steps`].
+    pub steps: u64,
+    /// The sequence number of the region's last write in each namespace.
+    pub writes: BTreeMap<NamespaceId, u64>,
+}
+
+fields!(OriginCut { steps, writes });
+
+impl OriginCut {
+    pub fn last_write(&self, namespace: NamespaceId) -> u64 {
+        self.writes.get(&namespace).copied().unwrap_or(0)
+    }
+}
 
 /// The waiting changes of one namespace, by actor and sequence number.
 ///
@@ -37,6 +59,16 @@ impl Pending {
     /// Takes the changes that can be applied on top of `frontier`, in causal order: at least one,
     /// if there is any, and up to `bytes_max`.
     pub fn take_ready(&mut self, frontier: &VersionVector, bytes_max: usize) -> Vec<Change> {
+        self.take_ready_unless(frontier, bytes_max, |_| false)
+    }
+
+    /// Like [`take_ready`](Self::take_ready), but leaves each change that `is_held`, and all that depend on it.
+    pub fn take_ready_unless(
+        &mut self,
+        frontier: &VersionVector,
+        bytes_max: usize,
+        is_held: impl Fn(&Change) -> bool,
+    ) -> Vec<Change> {
         let mut reached = frontier.clone();
         let mut ready = Vec::new();
         let mut bytes = 0;
@@ -52,7 +84,7 @@ impl Pending {
                         continue;
                     }
                     let is_next = change.first_seq == reached.get(change.actor) + 1;
-                    if !is_next || !reached.covers_all(&change.depends_on) {
+                    if !is_next || !reached.covers_all(&change.depends_on) || is_held(change) {
                         break;
                     }
                     if !ready.is_empty() && bytes + size > bytes_max {
@@ -128,6 +160,19 @@ mod tests {
 
     fn seqs(changes: &[Change]) -> Vec<u64> {
         changes.iter().map(|change| change.first_seq).collect()
+    }
+
+    #[test]
+    fn a_held_change_delays_only_those_that_depend_on_it() {
+        let (mut pending, held) = (Pending::default(), change(1, 2, &[(1, 1)]));
+        for change in [change(1, 1, &[]), held.clone(), change(2, 1, &[]), change(2, 2, &[(1, 2)])]
+        {
+            pending.push(change, 10);
+        }
+        let ready = pending.take_ready_unless(&VersionVector::new(), 100, |change| *change == held);
+        assert_eq!(seqs(&ready), [1, 1]);
+        let frontier = [(actor(1), 1), (actor(2), 1)].into_iter().collect();
+        assert_eq!(seqs(&pending.take_ready(&frontier, 100)), [2, 2]);
     }
 
     #[test]

@@ -26,7 +26,7 @@ impl Backend {
         gateway.placement().connect(Arc::<Nodes>::downgrade(&nodes));
         let regions = Arc::new(RegionCalls::new(Arc::clone(&nodes), links));
         let values = Arc::new(Values::new(Arc::clone(&regions)));
-        let snapshots = Arc::new(BackupSnapshots::new(Arc::clone(&gateway), stop));
+        let snapshots = Arc::new(BackupSnapshots::new(Arc::clone(&regions), stop));
         Self { gateway, nodes, regions, values, snapshots }
     }
 

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use tombolo_core::{Actor, NodeId};
 use tombolo_data::values::Values;
 use tombolo_edge::{reason::Reason, wrong_port::WrongPort};
-use tombolo_peers::regions::{commits, describe, fencing, home, lease, marks, rights, sealing};
+use tombolo_peers::regions::{
+    commits, cut, describe, fencing, home, lease, marks, rights, sealing,
+};
 use tombolo_proto::internal::v1::{
     self as internal,
     holder_service_server::{HolderService, HolderServiceServer},
@@ -148,6 +150,14 @@ impl HolderService for HolderApi {
     ) -> Result<Response<internal::ReadFinishedResponse>, Status> {
         let (caller, request) = self.admit(request)?;
         self.respond(commits::serve(self.values.gateway(), caller, request).await)
+    }
+
+    async fn read_cut(
+        &self,
+        request: Request<internal::ReadCutRequest>,
+    ) -> Result<Response<internal::ReadCutResponse>, Status> {
+        let (caller, request) = self.admit(request)?;
+        self.respond(cut::serve(self.values.gateway(), caller, request).await)
     }
 
     async fn describe(

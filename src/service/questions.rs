@@ -49,6 +49,10 @@ macro_rules! questions {
 }
 
 questions! {
+    tombolo_admin::backup::AskOrigins => snapshots,
+    tombolo_admin::backup::AwaitOrigins => snapshots,
+    tombolo_admin::backup::CheckPin => snapshots,
+    tombolo_admin::backup::FindLaterParts => snapshots,
     tombolo_admin::backup::IsUsed => gateway,
     tombolo_admin::backup::PinShard => snapshots,
     tombolo_data::conflict::CountLedger => gateway,

@@ -11,6 +11,7 @@
 //! for the checks of links, the log also records the acknowledgements every few seconds
 //! ([`Shard::confirmed`]).
 
+mod cuts;
 mod splits;
 
 use std::{
@@ -86,6 +87,7 @@ pub struct PeerFrontiers {
     /// For each region, a reference that its open streams share.
     links: Mutex<BTreeMap<RegionId, Arc<()>>>,
     pub splits: PeerSplits,
+    pub cuts: cuts::PeerCuts,
 }
 
 impl Shard {

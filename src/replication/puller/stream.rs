@@ -116,6 +116,7 @@ impl<'a> Stream<'a> {
         let mut recorded = shard.store().watch_policies();
         let mut listed = shard.topology().policies.subscribe();
         let mut awaited = self.puller.paths.watch_awaited();
+        let mut cuts = shard.peers().cuts.watch();
         let mut ticks = tokio::time::interval(FRONTIER_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_message_at = Instant::now();
@@ -174,6 +175,9 @@ impl<'a> Stream<'a> {
                     }
                 }
                 changed = applied.changed(), if has_blocked_changes => {
+                    changed.map_err(|_| PullError::Stopped)?;
+                }
+                changed = cuts.changed(), if has_blocked_changes => {
                     changed.map_err(|_| PullError::Stopped)?;
                 }
                 changed = catalog.changed() => {
@@ -378,7 +382,8 @@ impl<'a> Stream<'a> {
                 continue;
             }
             let frontier = shard.frontier(id);
-            let ready = subscription.pending.take_ready(&frontier, bytes_max);
+            let is_held = |change: &Change| shard.peers().cuts.holds_back(id, change);
+            let ready = subscription.pending.take_ready_unless(&frontier, bytes_max, is_held);
             if !ready.is_empty() {
                 self.last_ingested = id;
                 subscription.last_progress_at = Instant::now();

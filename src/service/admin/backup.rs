@@ -26,8 +26,11 @@ mod cut;
 mod export;
 mod large_records;
 mod marks;
+mod origins;
 mod policy;
+mod received;
 mod relay;
+mod rounds;
 mod snapshots;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -70,7 +73,12 @@ use tombolo_shard::{Consistency, Shard, ShardError};
 use tombolo_tasks::{Pace, spawn_low_priority};
 use tonic::{Request, Response, Status};
 
-pub use self::{cut::PinShard, snapshots::BackupSnapshots};
+pub use self::{
+    cut::PinShard,
+    origins::{AskOrigins, AwaitOrigins},
+    received::{CheckPin, FindLaterParts},
+    snapshots::BackupSnapshots,
+};
 use self::{
     export::Export,
     large_records::{check_no_large_records, divide, import_large_records},
@@ -129,15 +137,24 @@ impl BackupApi {
         &self,
         shard: &Shard,
         request: &pb::ExportShardRequest,
+        deadline: Instant,
     ) -> Result<Arc<Pin>, Status> {
         let id = shard.id();
         if let Some(kept) = self.kept_pin(id, request) {
             return Ok(kept);
         }
-        let pin = Pin::take(shard.clone()).await?;
-        if request.pin.is_some_and(|it| pin.steps != Some(it.commit_steps)) {
+        let pin =
+            Pin::take(&self.gateway, shard, (!request.from_survivors).then_some(deadline)).await?;
+        let is_equal = match request.pin {
+            Some(lost) if pin.steps != Some(lost.commit_steps) => false,
+            Some(pb::ShardPin { received_digest: Some(digest), .. }) => {
+                received::has_digest(&self.snapshots, &pin, digest, deadline).await
+            }
+            Some(_) | None => true,
+        };
+        if !is_equal {
             let text = format!(
-                "shard {id} has no snapshot for this backup, and has since taken part in a commit over \
+                "shard {id} has no snapshot for this backup, and may since have taken part in a commit over \
                  several shards"
             );
             return Err(Reason::PinLost.status(text, &[("shard", id.to_string())]));
@@ -173,9 +190,9 @@ impl BackupApi {
         }
         let export = Export { gateway: Arc::clone(&self.gateway), shard, request };
         export.check_caller(export.shard.topology().policies.current().is_in_use)?;
-        let pin = self.pin_for(&export.shard, &request).await?;
+        let pin = self.pin_for(&export.shard, &request, call.deadline).await?;
         let ((sender, messages), runtime) = (mpsc::channel(MESSAGES_BUFFERED), Handle::current());
-        let errors = sender.clone();
+        let (errors, catalog) = (sender.clone(), Arc::clone(&pin.catalog));
         let send_all = move |snapshots: &NamespaceSnapshots<'_>| {
             // A slow caller must not keep the files of a dropped replica.
             let deliver = |message| {
@@ -189,10 +206,13 @@ impl BackupApi {
                 })
             };
             let mut pace = Pace::default();
-            let result = export.run(snapshots, |body| {
+            let result = export.run(snapshots, &catalog, |body| {
                 pace.pause();
                 limit.split_export(body).into_iter().all(&deliver)
             });
+            if let Some(message) = export.empty_namespaces(snapshots, &catalog) {
+                deliver(message);
+            }
             export.finish().and(result)
         };
         let read = move || {

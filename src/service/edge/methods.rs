@@ -414,6 +414,7 @@ methods! {
         ReadFrontier Internal Never peer,
         Confirm Internal Never peer,
         RaiseFencingCounter Internal Never peer,
+        ReadCut Internal Never peer,
         ReadFinished Internal Never peer,
         RequestRights Internal Never peer,
         GetSealingKey Internal Never peer,

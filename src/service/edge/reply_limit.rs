@@ -63,7 +63,11 @@ impl ReplyLimit {
 
     /// The responses for a part of an export: several for an item that is too large for one.
     pub fn split_export(self, body: Body) -> Vec<pb::ExportShardResponse> {
-        let response = |body, continued| pb::ExportShardResponse { body: Some(body), continued };
+        let response = |body, continued| pb::ExportShardResponse {
+            body: Some(body),
+            continued,
+            ..Default::default()
+        };
         let (item, is_record) = match &body {
             // An export sends a large item alone.
             Body::Items(items) => match (&items.records[..], &items.ledger[..]) {

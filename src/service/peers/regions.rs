@@ -2,6 +2,7 @@
 //!
 //! * `call`: finds a node of another region that answers.
 //! * `commits`: whether this region has all parts of commits over several shards.
+//! * `cut`: the writes of another region that a backup needs for whole commits.
 //! * `fencing`: the counters that number the holders of locks.
 //! * `home`: forwarded writes, and the frontiers for global reads.
 //! * `lease`: the confirmations under `read_only`, and automatic failover.
@@ -15,6 +16,7 @@
 
 mod call;
 pub mod commits;
+pub mod cut;
 pub mod describe;
 pub mod fencing;
 pub mod home;

@@ -5,6 +5,7 @@
 //!   is missing.
 //! * The policy in a cut is at least as new as the records, and as the catalog in the same export.
 //! * Users' namespaces come from a pin, which may be much older than the catalog. One that it lacks was empty.
+//! * A namespace that was deleted after the pin is still exported, because other shards may have been.
 //! * Only its schema and module may be older than the records: that catalog has them.
 //! * After its split, the catalog's shard still has a cut for each policy, without records: a restore
 //!   needs the policies that match the catalog.
@@ -59,6 +60,7 @@ impl Export {
     pub(super) fn run(
         &self,
         pinned: &NamespaceSnapshots<'_>,
+        pinned_catalog: &Namespaces,
         mut send: impl FnMut(Body) -> bool,
     ) -> Result<(), Status> {
         let (shard, system) = (&self.shard, Namespace::system());
@@ -73,10 +75,11 @@ impl Export {
             let listed = policies.namespaces.get(&id).map(|it| &it.policy);
             let known = if listed.is_some() { &namespaces } else { &earlier };
             let is_system = system.iter().find(|system| system.id == id);
-            let Some(namespace) = is_system.or_else(|| known.with_id(id).map(|it| &**it)) else {
-                // It was deleted.
-                continue;
-            };
+            let existing = is_system.or_else(|| known.with_id(id).map(Arc::as_ref));
+            let is_whole = pinned.get(&id).is_some_and(|pinned| pinned.is_held);
+            let deleted = pinned_catalog.with_id(id).filter(|_| is_whole).map(Arc::as_ref);
+            let Some(namespace) = existing.or(deleted) else { continue };
+            let listed = listed.filter(|_| existing.is_some());
             let present = catalog.take_if(|_| id == NamespaceId::CATALOG);
             let present =
                 present.or_else(|| is_system.map(|_| shard.store().namespace_snapshot(id)));
@@ -102,7 +105,7 @@ impl Export {
             };
             // Version 0 only says that a shard was frozen.
             let mut policy = policy.filter(|it| !is_held || it.version.number > 0);
-            if let Some(policy) = &mut policy {
+            if let Some(policy) = policy.as_mut().filter(|_| existing.is_some()) {
                 use_listed_attachments(policy, listed);
             }
             let uses_policies = policies.is_in_use || policy.is_some();
@@ -128,6 +131,20 @@ impl Export {
             }
         }
         Ok(())
+    }
+
+    /// The last message, by which the caller tells a namespace without data from one that was deleted before the pin.
+    pub(super) fn empty_namespaces(
+        &self,
+        pinned: &NamespaceSnapshots<'_>,
+        pinned_catalog: &Namespaces,
+    ) -> Option<pb::ExportShardResponse> {
+        let ids = pinned_catalog.iter().map(|namespace| namespace.id);
+        let empty_namespace_ids =
+            ids.filter(|id| !pinned.contains_key(id)).map(|id| id.0).collect();
+        self.request
+            .lists_empty
+            .then(|| pb::ExportShardResponse { empty_namespace_ids, ..Default::default() })
     }
 
     /// Sends a cut and its records. Returns false if the caller has gone.

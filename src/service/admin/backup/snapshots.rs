@@ -13,12 +13,13 @@ use futures::{FutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, oneshot, watch},
-    time::timeout,
+    time::{Instant, timeout},
 };
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{NamespaceId, ShardId, policy::Recorded};
+use tombolo_core::{Actor, Dot, NamespaceId, ShardId, VersionVector, policy::Recorded};
 use tombolo_edge::{gateway::Gateway, reason::Reason};
-use tombolo_shard::Shard;
+use tombolo_peers::regions::RegionCalls;
+use tombolo_shard::{Shard, catalog::Namespaces};
 use tombolo_storage::{NamespaceSnapshot, ShardStore};
 use tonic::Status;
 
@@ -29,7 +30,7 @@ const LEASE: Duration = Duration::from_secs(60);
 
 /// The pins of this node.
 pub struct BackupSnapshots {
-    gateway: Arc<Gateway>,
+    pub(super) regions: Arc<RegionCalls>,
     /// By the id of their backup. A task owns each pin, and drops it with the sender.
     kept: Mutex<BTreeMap<(u64, ShardId), Kept>>,
     stop: CancellationToken,
@@ -42,13 +43,13 @@ struct Kept {
 
 impl AsRef<Gateway> for BackupSnapshots {
     fn as_ref(&self) -> &Gateway {
-        &self.gateway
+        self.regions.gateway()
     }
 }
 
 impl BackupSnapshots {
-    pub fn new(gateway: Arc<Gateway>, stop: CancellationToken) -> Self {
-        Self { gateway, kept: Mutex::default(), stop }
+    pub fn new(regions: Arc<RegionCalls>, stop: CancellationToken) -> Self {
+        Self { regions, kept: Mutex::default(), stop }
     }
 
     /// Keeps a pin instead of the backup's earlier one of that shard.
@@ -58,7 +59,7 @@ impl BackupSnapshots {
         kept.retain(|_, it| !it.renewals.is_closed());
         kept.insert((id, pin.shard.id()), Kept { pin: Arc::downgrade(&pin), renewals });
         let stop = self.stop.clone();
-        self.gateway.shards().tasks().spawn_for_request("backup pin", async move {
+        self.regions.gateway().shards().tasks().spawn_for_request("backup pin", async move {
             let lease = async { while let Ok(Ok(())) = timeout(LEASE, renewed.changed()).await {} };
             // Cancellation safe: all branches only wait.
             tokio::select! {
@@ -103,6 +104,10 @@ pub(super) struct Pin {
     pub(super) shard: Shard,
     /// [`tombolo_core::commit::Marks::steps`] in all snapshots; `None` if a commit was under way.
     pub(super) steps: Option<u64>,
+    /// The namespaces that existed just after the snapshots, so that no cleanup had removed their data.
+    pub(super) catalog: Arc<Namespaces>,
+    /// Of the snapshots that have all data of their namespace.
+    pub(super) frontiers: BTreeMap<NamespaceId, VersionVector>,
     /// False if a repair was being merged. No export can use such a pin, so it counts as lost.
     is_exact: bool,
     reads: mpsc::UnboundedSender<Read>,
@@ -110,8 +115,18 @@ pub(super) struct Pin {
 }
 
 impl Pin {
-    pub(super) async fn take(shard: Shard) -> Result<Self, Status> {
-        tombolo_tasks::blocking(move || Self::take_now(shard)).await
+    /// With a deadline, it asks a majority for the latest catalog.
+    pub(super) async fn take(
+        gateway: &Gateway,
+        shard: &Shard,
+        deadline: Option<Instant>,
+    ) -> Result<Self, Status> {
+        let shard = shard.clone();
+        let pin = tombolo_tasks::blocking(move || Self::take_now(shard)).await?;
+        if let Some(deadline) = deadline {
+            gateway.refresh_catalog(deadline).await?;
+        }
+        Ok(Self { catalog: gateway.shards().catalog().current(), ..pin })
     }
 
     fn take_now(shard: Shard) -> Result<Self, Status> {
@@ -120,25 +135,41 @@ impl Pin {
         let had_no_parts = shard.store().parts().is_empty();
         let was_exact = shard.store().folding().is_empty();
         let (reads, mut received) = mpsc::unbounded_channel::<Read>();
-        let source = shard.clone();
+        let (source, (taken, mut frontiers)) = (shard.clone(), oneshot::channel());
         let mut owner: BoxFuture<'static, ()> = Box::pin(async move {
             let Some(snapshots) = snapshots(&source) else { return };
+            let _ = taken.send(held_frontiers(&snapshots));
             while let Some(read) = received.recv().await {
                 read(&snapshots);
             }
         });
-        if owner.as_mut().now_or_never().is_some() {
-            return Err(changing());
-        }
+        owner.as_mut().now_or_never();
+        let frontiers = frontiers.try_recv().map_err(|_| changing())?;
         let is_quiet = had_no_parts && shard.store().commit_marks().steps == before;
         let is_exact = was_exact && shard.store().folding().is_empty();
         Ok(Self {
             shard,
             steps: is_quiet.then_some(before),
+            catalog: Arc::default(),
+            frontiers,
             is_exact,
             reads,
             owner: Mutex::new(owner),
         })
+    }
+
+    pub(super) fn last_write(&self, namespace: NamespaceId, actor: Actor) -> u64 {
+        self.frontiers.get(&namespace).map_or(0, |frontier| frontier.get(actor))
+    }
+
+    /// The last write of each actor but the region's present incarnation, in each namespace.
+    pub(super) fn received(&self) -> impl Iterator<Item = (NamespaceId, Dot)> {
+        let own = self.shard.actor();
+        let existing = self.frontiers.iter().filter(|(id, _)| self.catalog.with_id(**id).is_some());
+        let writes = existing.flat_map(|(&id, frontier)| {
+            frontier.iter().map(move |(actor, seq)| (id, Dot { actor, seq }))
+        });
+        writes.filter(move |(_, dot)| dot.actor != own)
     }
 
     /// Runs `read` on this thread, after any other read.
@@ -153,6 +184,11 @@ impl Pin {
         let failed = || Reason::Internal.status("an earlier export of this pin has failed", &[]);
         result.try_recv().map_err(|_| failed())?
     }
+}
+
+fn held_frontiers(snapshots: &NamespaceSnapshots<'_>) -> BTreeMap<NamespaceId, VersionVector> {
+    let held = snapshots.iter().filter(|(_, pinned)| pinned.is_held);
+    held.map(|(&id, pinned)| (id, pinned.snapshot.frontier().clone())).collect()
 }
 
 /// `None` if a policy keeps changing.

@@ -9,11 +9,11 @@ use bytes::Bytes;
 use prost::Message as _;
 use tokio::time::Instant;
 use tombolo_core::{
-    HybridTime, NamespaceId, ShardId, access::Verb, command::RequestResult, element::user_key,
-    level, policy::Stage,
+    Actor, HybridTime, NamespaceId, ShardId, access::Verb, command::RequestResult,
+    element::user_key, level, policy::Stage,
 };
 use tombolo_edge::{
-    ask::{Question, ask_all_shards},
+    ask::{Question, ask_all_shards, decode, encode},
     convert::{decode_region, decode_request_id, timestamp},
     gateway::{CallOptions, Gateway, halfway_to},
     hosts::Route,
@@ -52,7 +52,7 @@ impl RegionApi {
         if !self.has_commits() || (namespace.is_none() && !name.is_empty()) {
             return Ok(all);
         }
-        let question = ListIncomplete { namespace, origin, limit: *limit };
+        let question = ListIncomplete { namespace, origin, limit: *limit, actors: None };
         let answers = ask_all_shards(&*self.calls, &question, call.deadline).await;
         let mut silent = BTreeSet::from_iter(answers.failed.into_keys().map(|it| u32::from(it.0)));
         let (mut forgotten, mut recovered) = (None, None);
@@ -101,6 +101,20 @@ impl RegionApi {
     }
 }
 
+/// The names of the regions in which these actors have executed incomplete commits; `None` if a shard is silent.
+pub(crate) async fn origins_of_incomplete(
+    regions: &RegionCalls,
+    actors: &BTreeSet<Actor>,
+    deadline: Instant,
+) -> Option<BTreeSet<String>> {
+    let question =
+        ListIncomplete { limit: u32::MAX, actors: Some(encode(actors)), ..Default::default() };
+    let answers = ask_all_shards(regions, &question, deadline).await.all().ok()?;
+    let is_known = answers.values().all(|answer| answer.silent.is_empty());
+    let commits = answers.into_values().flat_map(|answer| answer.commits);
+    is_known.then(|| commits.map(|commit| commit.origin_region).collect())
+}
+
 /// Joins the rows that several shards have of one commit, and keeps the newest. Returns whether it has removed any.
 fn merge(commits: &mut Vec<pb::IncompleteCommit>, limit: usize) -> bool {
     let id_of = |it: &pb::IncompleteCommit| it.request_id.map(|it| (it.client, it.number));
@@ -135,6 +149,9 @@ pub struct ListIncomplete {
     origin: Option<u32>,
     #[prost(uint32, tag = "3")]
     limit: u32,
+    /// An encoded set of the only actors whose commits are wanted. Nodes of 0.5 ignore it.
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    actors: Option<Bytes>,
 }
 
 #[derive(Clone, prost::Message)]
@@ -230,11 +247,13 @@ impl ListIncomplete {
         namespaces: BTreeSet<NamespaceId>,
     ) -> impl Fn(&RequestResult) -> bool + Send + use<> {
         let origin = self.origin;
+        let actors: Option<BTreeSet<Actor>> = self.actors.as_ref().and_then(|set| decode(set).ok());
         move |result| {
             result.spread().is_some_and(|it| !it.is_confirmed)
                 && result.trail.as_ref().is_some_and(|it| namespaces.contains(&it.namespace))
                 && result.executions().next().is_some_and(|first| {
                     origin.is_none_or(|it| it == u32::from(first.actor.region.0))
+                        && actors.as_ref().is_none_or(|actors| actors.contains(&first.actor))
                 })
         }
     }
