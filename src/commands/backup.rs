@@ -1,5 +1,6 @@
 //! `backup`: creates, lists, verifies, restores and deletes backups.
 
+mod create;
 mod cut;
 mod export;
 mod notes;
@@ -7,34 +8,35 @@ mod policies;
 mod restore;
 mod restore_as;
 pub(crate) mod status;
+mod verdict;
+mod verify;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use clap::Subcommand;
 use indicatif::DecimalBytes;
 use tombolo_backup::{
-    Backup, BackupError, Identities, Recipients, ShardIndex, StoreError, Summary, Target, Verifier,
-    complete_backups, delete_backup, delete_old, shard_map,
+    Backup, BackupError, Identities, Listing, Recipients, ShardIndex, StoreError, Summary, Target,
+    choose, complete_backups, delete_backup, shard_map,
 };
 use tombolo_client::{
     Client,
     proto::{self as v1, record_backup_request::Report},
 };
 use tombolo_core::{ShardId, split::ShardMap};
-use tombolo_health::show::counted;
 use tombolo_text::printable;
 
-use self::cut::store_at_one_cut;
-use self::export::store_shards;
+use self::create::Create;
 use self::notes::open_target;
 use self::restore::restore_region;
-use self::restore_as::restore_namespace;
+use self::restore_as::{RestoreAs, restore_namespace};
 use crate::connection::{Connection, DEFAULT_NAMESPACE};
+use crate::ctl::confirm::confirm_restore;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::output::{Format, json, json_list, table};
+use crate::output::{Format, json, json_list, table_with_optional};
 
 /// Long enough for a leader change, and to merge the last records of a namespace.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -42,15 +44,14 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const SETTINGS_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The reason of a call to a shard that its children have replaced.
 const SHARD_SPLIT: &str = "SHARD_SPLIT";
-const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Creates, verifies and restores backups
 #[derive(Clone, Debug, Subcommand)]
 pub enum BackupCommand {
     /// Writes all data of the region to a directory or an object storage
     ///
-    /// Clients can continue to write. The backup has all or nothing of each commit that
-    /// this region has executed. If the command is interrupted, repeat it. The command names the
+    /// Clients can continue to write. The backup has all or nothing of each commit, or the command warns.
+    /// If the command is interrupted, repeat it. The command names the
     /// namespaces that the region does not hold, and the regions to back up for them.
     #[command(after_long_help = "\
 Examples:
@@ -95,7 +96,7 @@ Example:
         /// A directory, or a URL such as s3://bucket/folder
         #[arg(value_name = "PLACE")]
         place: String,
-        /// The backup [default: the newest]
+        /// The backup [default: the newest, preferably of the region's own cluster]
         #[arg(value_name = "NAME")]
         name: Option<String>,
         /// The private key of an encrypted backup, in a file of age-keygen
@@ -113,15 +114,18 @@ Examples:
         /// A directory, or a URL such as s3://bucket/folder
         #[arg(value_name = "PLACE")]
         place: String,
-        /// The backup [default: the newest]
+        /// The backup [default: the newest, preferably of the region's own cluster]
         #[arg(value_name = "NAME")]
         name: Option<String>,
-        /// Restore only the namespace of -n, as ordinary writes to this one, which must exist
+        /// Restore only the namespace of -n, as ordinary writes to this one; if it does not exist, it is created with the rule and policy in the backup
         #[arg(long = "as", value_name = "NEW_NAME", requires = "namespace")]
         target: Option<String>,
         /// Also restore namespaces whose policy names other regions: in a new cluster, this region becomes their only holder and home; with --as, the new namespace may have other holders
         #[arg(long)]
         rehome: bool,
+        /// Do not ask on a terminal, for example before values are replaced
+        #[arg(long)]
+        yes: bool,
         /// The private key of an encrypted backup, in a file of age-keygen
         #[arg(long, value_name = "FILE")]
         identity: Option<PathBuf>,
@@ -171,6 +175,7 @@ impl From<BackupError> for Failure {
         let text = printable(&error.to_string()).into_owned();
         match error {
             BackupError::Place(_)
+            | BackupError::Ambiguous { .. }
             | BackupError::Settings(_)
             | BackupError::Store { source: StoreError::NotADirectory, .. }
             | BackupError::Recipient(_)
@@ -193,7 +198,7 @@ impl From<BackupError> for Failure {
 }
 
 pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit, Failure> {
-    let (connection, mut is_incomplete) = (command.connection(), false);
+    let connection = command.connection();
     match command {
         BackupCommand::Create {
             place, keep, encrypt_to, recipients_file, from_survivors, ..
@@ -215,58 +220,75 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
                 target => target?,
             };
             let (client, _) = connection.connect(io, Some(TIMEOUT)).await?;
-            let created = match create(&client, &target, &recipients, *from_survivors, io).await {
-                Ok(created) => created,
-                Err(failure) => {
-                    status::report(&client, status::failed(place, &failure), io).await?;
-                    return Err(failure);
-                }
-            };
-            let (name, summary) = &created;
-            policies::note_missing(summary, io)?;
-            policies::note_plain(summary, io)?;
-            // The region cannot record it, and it must not silence the alert for old backups.
-            if !from_survivors {
-                status::report(&client, status::complete(place, name, summary), io).await?;
-            }
-            is_incomplete = policies::is_incomplete(summary);
-            if keep.is_some() && is_incomplete {
-                writeln!(io.err, "older backups were kept, because this one lacks a namespace")?;
-            } else if let Some(keep) = keep {
-                prune(&target, &created, *keep, io).await?;
-            }
+            let create = Create { place, recipients, from_survivors: *from_survivors, keep: *keep };
+            let (created, exit) = Box::pin(create.run(&client, target, io)).await?;
             match connection.format(io) {
                 Format::Json => json(&mut io.out, Format::Json, &row(&created))?,
                 format => print(&[created], format, io)?,
             }
+            return Ok(exit);
         }
         BackupCommand::List { place, .. } => {
-            let target = open_target(place, io)?;
-            print(&complete_backups(&target).await?, connection.format(io), io)?;
+            let Listing { complete, mut unreadable } =
+                complete_backups(&open_target(place, io)?).await?;
+            print(&complete, connection.format(io), io)?;
+            let last = unreadable.pop();
+            for (_, error) in unreadable {
+                writeln!(io.err, "error: {}", Failure::from(error))?;
+            }
+            last.map_or(Ok(()), |(_, error)| Err(error))?;
         }
         BackupCommand::Verify { place, name, identity, .. } => {
-            let target = open_target(place, io)?;
-            let (backup, summary) = open(&target, name.as_deref(), identity.as_deref()).await?;
-            verify(&backup, &summary, io).await?;
-            is_incomplete = policies::is_incomplete(&summary);
-            report_verified(connection, &summary, status::verified(place, backup.name()), io)
-                .await?;
+            return Box::pin(verify::verify(
+                place,
+                name.as_deref(),
+                identity.as_deref(),
+                connection,
+                io,
+            ))
+            .await;
         }
-        BackupCommand::Restore { place, name, target: new_name, rehome, identity, .. } => {
+        BackupCommand::Restore { place, name, target: new_name, rehome, yes, identity, .. } => {
             if new_name.is_none() && connection.namespace.is_some() {
                 let text = "to restore only one namespace, name the new one with --as";
                 return Err(Failure::Usage(text.to_owned()));
             }
             let namespace = connection.namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE);
             let target = open_target(place, io)?;
-            let (backup, summary) = open(&target, name.as_deref(), identity.as_deref()).await?;
-            let (client, _) = connection.connect(io, Some(TIMEOUT)).await?;
-            let (name, region) = (printable(backup.name()), printable(&summary.region));
-            writeln!(io.err, "restoring {name} of region {region}")?;
+            let region = connect(connection, Some(TIMEOUT), io).await;
+            let (name, rival) = match name {
+                Some(name) => (name.clone(), None),
+                None => {
+                    let choice =
+                        choose(&target, region.as_ref().ok().map(|(_, cluster)| cluster)).await?;
+                    choice.ambiguity.filter(|_| region.is_ok()).map_or(Ok(()), Err)?;
+                    (choice.name, choice.rival)
+                }
+            };
+            let (backup, summary) = open(&target, &name, identity.as_deref()).await?;
+            let (client, cluster) = region?;
+            writeln!(
+                io.err,
+                "restoring {} of {}",
+                printable(backup.name()),
+                printable(&summary.source())
+            )?;
+            if let Some(rival) = rival {
+                let warning = format!(
+                    "another cluster or a copy has written {rival} to the same place; if you want that backup, name it"
+                );
+                confirm_restore(&warning, *yes, io)?;
+            }
             match new_name {
                 Some(new) => {
-                    policies::check_copy(&client, &summary, (namespace, new), *rehome).await?;
-                    restore_namespace(&client, &backup, &summary, namespace, new, io).await?
+                    let options = RestoreAs {
+                        name: namespace,
+                        new,
+                        region: &cluster.region,
+                        rehome: *rehome,
+                        yes: *yes,
+                    };
+                    restore_namespace(&client, &backup, &summary, &options, io).await?;
                 }
                 None => return restore_region(&client, &backup, &summary, *rehome, io).await,
             }
@@ -279,7 +301,7 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
             delete_backup(&open_target(place, io)?, name).await?;
         }
     }
-    Ok(if is_incomplete { Exit::Other } else { Exit::Ok })
+    Ok(Exit::Ok)
 }
 
 /// Reports invalid settings to the region, if it responds soon: they can break a schedule that has worked.
@@ -295,105 +317,24 @@ async fn report_settings(connection: &Connection, report: Report, io: &mut Io) {
 /// Opens a complete backup, and the file with its private key.
 async fn open<'a>(
     target: &'a Target,
-    name: Option<&str>,
+    name: &str,
     identity: Option<&Path>,
 ) -> Result<(Backup<'a>, Summary), Failure> {
     let identities = identity.map(Identities::read).transpose()?;
-    let (mut backup, summary) = Backup::open(target, name).await?;
+    let (mut backup, summary) = Backup::open(target, Some(name)).await?;
     backup.unlock(&summary, identities)?;
     Ok((backup, summary))
 }
 
-async fn create(
-    client: &Client,
-    target: &Target,
-    recipients: &Recipients,
-    from_survivors: bool,
-    io: &mut Io,
-) -> Result<(String, Summary), Failure> {
-    let cluster = client.cluster().await?;
-    let map = map_of_region(&cluster);
-    let (v1::GetClusterResponse { cluster_id, region, .. }, shards) =
-        (cluster, map.tree().founding().into());
-    let mut backup = Backup::begin(target, &cluster_id, &region, shards, recipients).await?;
-    match from_survivors {
-        true => store_shards(client, &mut backup, map, None, io).await?,
-        false => store_at_one_cut(client, (target, &mut backup), &map, io).await?,
-    }
-    let summary = backup.finish(VERSION).await?;
-    Ok((backup.name().to_owned(), summary))
-}
-
-/// Deletes all but the newest `keep` backups.
-async fn prune(
-    target: &Target,
-    created: &(String, Summary),
-    keep: u32,
-    io: &mut Io,
-) -> Result<(), Failure> {
-    let keep = usize::try_from(keep).unwrap_or(usize::MAX);
-    let deleted = delete_old(target, created, keep, SystemTime::now()).await;
-    if deleted.is_err() {
-        writeln!(io.err, "{} is complete, but deleting older backups failed", created.0)?;
-    }
-    for old in deleted? {
-        writeln!(io.err, "deleted {}", printable(&old))?;
-    }
-    Ok(())
-}
-
-async fn verify(backup: &Backup<'_>, summary: &Summary, io: &mut Io) -> Result<(), Failure> {
-    let name = printable(backup.name());
-    let mut records = std::collections::BTreeMap::<String, u64>::new();
-    for shard in summary.shard_map().groups() {
-        let failed = |problem: String| {
-            Failure::Other(format!("{name}, shard {shard}: {}", printable(&problem)))
-        };
-        let index = shard_of(backup, shard).await?;
-        let mut verifier = Verifier::default();
-        for number in 0..index.parts.len() {
-            for message in backup.part(&index, number).await? {
-                verifier.add(message?).map_err(failed)?;
-            }
-        }
-        for (namespace, count) in verifier.finish().map_err(failed)? {
-            *records.entry(namespace).or_default() += count;
-        }
-    }
-    for (namespace, count) in records {
-        writeln!(io.out, "{}: {}", printable(&namespace), counted(count, "record"))?;
-    }
-    policies::note_missing(summary, io)?;
-    let source = if summary.from_survivors { "the surviving replicas" } else { "the region" };
-    writeln!(io.err, "{name} can be restored, and equals {source} at that time")?;
-    Ok(())
-}
-
-/// Reports a verified backup to the region, if it responds. Backups can be verified without one.
-async fn report_verified(
+/// Connects to the region, and asks whose it is.
+async fn connect(
     connection: &Connection,
-    summary: &Summary,
-    report: Report,
-    io: &mut Io,
-) -> Result<(), Failure> {
-    let region = async {
-        let (client, _) = connection.connect(io, None).await?;
-        let cluster_id = client.cluster().await?.cluster_id;
-        Ok::<_, Failure>((client, cluster_id))
-    };
-    match region.await {
-        Ok((client, cluster_id)) if cluster_id == summary.cluster_id => {
-            status::report(&client, report, io).await?;
-        }
-        Ok((_, other)) => {
-            let other = printable(&other);
-            writeln!(io.err, "not recorded in the region, which belongs to cluster {other}")?;
-        }
-        Err(failure) => {
-            writeln!(io.err, "not recorded in the region: {}", printable(&failure.to_string()))?;
-        }
-    }
-    Ok(())
+    timeout: Option<Duration>,
+    io: &Io,
+) -> Result<(Client, v1::GetClusterResponse), Failure> {
+    let (client, _) = connection.connect(io, timeout).await?;
+    let cluster = client.cluster().await?;
+    Ok((client, cluster))
 }
 
 async fn shard_of(backup: &Backup<'_>, shard: ShardId) -> Result<ShardIndex, Failure> {
@@ -420,14 +361,44 @@ fn print(backups: &[(String, Summary)], format: Format, io: &mut Io) -> Result<(
         }
         Format::Table | Format::Raw => {
             let row = |(name, summary): &(String, Summary)| {
-                let Summary { region, complete_time, records, bytes, .. } = summary.clone();
-                let size = DecimalBytes(bytes).to_string();
-                let region =
-                    if summary.from_survivors { region + " (from survivors)" } else { region };
-                [name.clone(), region, complete_time, records.to_string(), size]
+                let Summary {
+                    mut region, complete_time, records, bytes, cluster_id, instance, ..
+                } = summary.clone();
+                if summary.from_survivors {
+                    region += " (from survivors)";
+                }
+                let node = instance
+                    .and_then(|instance| instance.nodes.into_iter().next())
+                    .unwrap_or_default();
+                let (size, partial) =
+                    (DecimalBytes(bytes).to_string(), summary.partial_commits_of.join(","));
+                [
+                    name.clone(),
+                    region,
+                    complete_time,
+                    records.to_string(),
+                    size,
+                    cluster_id,
+                    node,
+                    partial,
+                ]
             };
-            let header = ["NAME", "REGION", "COMPLETE", "RECORDS", "SIZE"];
-            table(&mut io.out, header, backups.iter().map(row))?;
+            let header = [
+                "NAME",
+                "REGION",
+                "COMPLETE",
+                "RECORDS",
+                "SIZE",
+                "CLUSTER",
+                "NODE",
+                "PARTIAL COMMITS OF",
+            ];
+            table_with_optional(
+                &mut io.out,
+                header,
+                backups.iter().map(row),
+                &["NODE", "PARTIAL COMMITS OF"],
+            )?;
         }
     }
     Ok(())
@@ -435,7 +406,8 @@ fn print(backups: &[(String, Summary)], format: Format, io: &mut Io) -> Result<(
 
 /// A backup in JSON.
 fn row((name, summary): &(String, Summary)) -> serde_json::Value {
-    let mut row = serde_json::to_value(summary).unwrap_or_default();
+    let mut row =
+        serde_json::to_value(Summary { history: None, ..summary.clone() }).unwrap_or_default();
     row["name"] = name.clone().into();
     row
 }

@@ -5,7 +5,7 @@
 pub(crate) mod access;
 mod activity;
 mod compact;
-mod confirm;
+pub(crate) mod confirm;
 pub(crate) mod conflict;
 mod encryption;
 mod lineage;

@@ -1,11 +1,16 @@
 //! Backups tear no commit over several shards: transfers among accounts restore their total, which is 0.
 
+mod deletions;
+mod regions;
+
 use std::{future::poll_fn, path::Path, task::Poll, time::Duration};
 
 use futures::future::try_join_all;
 use tempfile::TempDir;
 use tokio::{sync::watch, task::JoinHandle, time::Instant};
-use tombolo_backup::{Backup, PartWriter, Recipients, ShardIndex, Target, shard_map, shard_order};
+use tombolo_backup::{
+    Backup, Begin, PartWriter, Recipients, ShardIndex, Target, shard_map, shard_order,
+};
 use tombolo_client::{
     Client, Commit, Keyspace, Operations,
     proto::{self as pb, Rule},
@@ -129,7 +134,8 @@ async fn export_all(client: &Client, pins: &[pb::ShardPin], between: impl AsyncF
     let (place, id) = (TempDir::new().unwrap(), client.cluster().await.unwrap().cluster_id);
     let (target, plain) =
         (Target::open(place.path().to_str().unwrap()).unwrap(), Recipients::default());
-    let backup = Backup::begin(&target, &id, "us", SHARDS.into(), &plain).await.unwrap();
+    let backup =
+        Backup::begin(&target, Begin::new(&id, "us", SHARDS.into(), &plain)).await.unwrap();
     for shard in shard_order(&shard_map(SHARDS.into(), &[])) {
         let mut messages = client.admin().export(request(shard, pins)).await.unwrap();
         let (mut index, mut part) =

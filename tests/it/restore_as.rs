@@ -166,7 +166,7 @@ async fn a_record_larger_than_a_log_entry_is_restored() {
     succeeds(&cluster, &["backup", "create", &place]).await;
     let restore_as = ["backup", "restore", &place, "-n", "files", "--as", "copy"];
     us.admin().create_namespace("copy", Rule::Lww).await.unwrap();
-    run(&cluster, &restore_as).await.fails(1, INEXACT);
+    assert!(succeeds(&cluster, &restore_as).await.contains("keeps only the newest"));
     assert_eq!(sizes(&us, "copy").await, [LARGE_BYTES]);
     cluster.stop().await;
 
@@ -189,7 +189,7 @@ async fn a_record_larger_than_a_log_entry_is_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_with_concurrent_values_is_named() {
+async fn all_concurrent_values_are_restored_if_the_rule_keeps_them() {
     let data = TempDir::new().unwrap();
     let place = data.path().display().to_string();
     let (cluster, us, eu) = Cluster::start_pair(1).await;
@@ -203,7 +203,41 @@ async fn a_key_with_concurrent_values_is_named() {
     wait_until("us has both", async || values(&us, "carts").await[0].1.len() == 2).await;
     succeeds(&cluster, &["backup", "create", &place]).await;
     let restore = ["backup", "restore", &place, "-n", "carts", "--as", "default"];
-    let printed = run(&cluster, &restore).await.fails(1, INEXACT);
+    let printed = succeeds(&cluster, &restore).await;
     assert!(printed.contains("key \"both\": of its 2 concurrent values"), "{printed}");
+    assert!(!printed.contains("is not empty"), "{printed}");
+    for is_repeated in [false, true] {
+        let printed =
+            succeeds(&cluster, &["backup", "restore", &place, "-n", "carts", "--as", "copy"]).await;
+        assert_eq!(printed.contains("warning: namespace `copy` is not empty"), is_repeated);
+        let mut restored = values(&us, "copy").await.remove(0).1;
+        restored.sort();
+        assert_eq!(restored, [b"eu", b"us"]);
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_namespace_gets_the_policy_after_its_values_and_an_existing_one_is_compared() {
+    let (cluster, data) = (Cluster::start(&[("us", 1)], 1).await, TempDir::new().unwrap());
+    let us = cluster.client("us").await;
+    let run = async |line: &str| cluster.command("us", line).dir(data.path()).await.reports();
+    std::fs::write(data.path().join("schema.json"), r#"{"required": ["total"]}"#).unwrap();
+    for (name, placement) in [("orders", ""), ("taxes", "--regions us --home us")] {
+        run(&format!("ctl namespace create {name} --rule json {placement}")).await;
+        us.namespace(name).put("older", r#"{"a":1}"#).await.unwrap();
+        run(&format!("ctl namespace update {name} --schema schema.json --default-ttl 1h --wait"))
+            .await;
+        let before = us.admin().get_namespace(name).await.unwrap();
+        run(&format!("backup create {name}")).await;
+        us.admin().delete_namespace(name, None).await.unwrap();
+
+        run(&format!("backup restore {name} -n {name} --as {name}")).await;
+        let after = us.admin().get_namespace(name).await.unwrap();
+        assert_eq!((after.rule, after.policy), (before.rule, before.policy));
+        assert_eq!(us.namespace(name).get("older").await.unwrap().versions[0].expire_time, None);
+    }
+    let printed = run("backup restore orders -n orders --as default").await;
+    assert!(printed.contains("in the backup: rule json, schema, default TTL;"), "{printed}");
     cluster.stop().await;
 }

@@ -2,7 +2,7 @@
 
 use tempfile::TempDir;
 use tombolo_backup::{
-    Backup, PartWriter, Recipients, ShardIndex, Summary, Target, shard_map, shard_order,
+    Backup, Begin, PartWriter, Recipients, ShardIndex, Summary, Target, shard_map, shard_order,
 };
 use tombolo_client::Client;
 use tombolo_core::ShardId;
@@ -403,7 +403,8 @@ async fn a_backup_during_a_change_of_the_schema_has_the_earlier_one() {
     let (place, id) = (Place(TempDir::new().unwrap()), us.cluster().await.unwrap().cluster_id);
     let target = Target::open(&place.0.path().display().to_string()).unwrap();
     let recipients = Recipients::new(Vec::new()).unwrap();
-    let backup = Backup::begin(&target, &id, "us", SHARDS.into(), &recipients).await.unwrap();
+    let backup =
+        Backup::begin(&target, Begin::new(&id, "us", SHARDS.into(), &recipients)).await.unwrap();
     let (mut index, mut part) = (ShardIndex { shard, ..Default::default() }, PartWriter::default());
     while let Some(message) = next {
         index.count(&message).unwrap();

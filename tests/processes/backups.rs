@@ -134,7 +134,14 @@ async fn a_backup_restores_a_region_and_its_deletions() {
     succeeds(&["verify", &place], &new).await;
 
     // One namespace, next to the present one.
-    succeeds(&["restore", &place, "-n", "carts", "--as", "default"], &old).await;
+    let target = Target::open(&place).expect("a directory");
+    let (newest, _) = Backup::open(&target, None).await.expect("a backup");
+    assert!(
+        succeeds(&["verify", &place], &old)
+            .await
+            .contains(&format!("passing over {}", newest.name()))
+    );
+    succeeds(&["restore", &place, newest.name(), "-n", "carts", "--as", "default"], &old).await;
     let copied = client.namespace("default").get("cart-8").await.expect("read");
     assert_eq!(copied.versions.first().expect("a value").value, "pears");
 
@@ -142,7 +149,7 @@ async fn a_backup_restores_a_region_and_its_deletions() {
     backup(&["restore", &place], &old).await.refuses("REGION_NOT_EMPTY");
     damage(Path::new(&place));
     for command in ["verify", "restore"] {
-        let damaged = backup(&[command, &place], &old).await.error();
+        let damaged = backup(&[command, &place], &new).await.error();
         assert!(
             damaged.contains("shard-0000/00001-") && damaged.contains("its checksum differs"),
             "{damaged}"

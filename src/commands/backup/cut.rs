@@ -4,7 +4,7 @@ use std::{io::Write, time::Duration};
 
 use tokio::time::{sleep, timeout};
 use tombolo_backup::{Backup, Cut, Target, delete_backup};
-use tombolo_client::{Client, Code};
+use tombolo_client::{Client, Code, proto::PinRegionResponse};
 use tombolo_core::split::ShardMap;
 use tombolo_text::printable;
 
@@ -32,7 +32,7 @@ pub(super) async fn store_at_one_cut(
             let name = printable(backup.name()).into_owned();
             writeln!(
                 io.err,
-                "{name} lacks later commits over several shards; beginning a new backup"
+                "{name} may lack later commits over several shards; beginning a new backup"
             )?;
             // A backup has the writes up to the time in its name, so the pins must be later.
             let next = backup.begin_again().await?;
@@ -72,12 +72,12 @@ pub(super) async fn store_at_one_cut(
 }
 
 async fn pin(client: &Client, map: &ShardMap) -> Result<Cut, Failure> {
-    let pins = match client.admin().pin_region().await {
+    let PinRegionResponse { pins, partial_commits_of } = match client.admin().pin_cut().await {
         // Its release has no commits over several shards.
-        Err(error) if error.code() == Code::Unimplemented => Vec::new(),
+        Err(error) if error.code() == Code::Unimplemented => PinRegionResponse::default(),
         pins => pins?,
     };
-    Ok(Cut { tree: map.tree(), pins })
+    Ok(Cut { tree: map.tree(), pins, partial_commits_of })
 }
 
 /// If this fails, the pins end by themselves, and the exports say whether that matters.

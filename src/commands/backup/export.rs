@@ -30,7 +30,13 @@ pub(super) async fn store_shards(
     while let Some(id) = pending.pop() {
         let shard = id.0.into();
         let pin = cut.map(|it| it.pin_of(shard));
-        let request = v1::ExportShardRequest { shard, from_survivors, pin, ..Default::default() };
+        let request = v1::ExportShardRequest {
+            shard,
+            from_survivors,
+            pin,
+            lists_empty: true,
+            ..Default::default()
+        };
         if backup.shard(shard).await?.is_some_and(|it| !it.catalog_only) {
             number += map.leaves_of(id).len();
         } else if !map.has_split(id)
@@ -65,14 +71,15 @@ async fn store_shard(
     io: &mut Io,
 ) -> Result<Option<u64>, Failure> {
     let v1::ExportShardRequest { shard, catalog_only, from_survivors, pin, .. } = request;
-    let commit_steps = pin.map_or(0, |it| it.commit_steps);
+    let pin = pin.unwrap_or_default();
     let mut attempt = 1;
     loop {
         let mut index = ShardIndex {
             shard,
             catalog_only,
             from_survivors,
-            commit_steps,
+            commit_steps: pin.commit_steps,
+            received_digest: pin.received_digest(),
             ..ShardIndex::default()
         };
         let messages = match client.admin().export(request).await {
@@ -104,7 +111,7 @@ async fn store_parts(
     while let Some(message) = messages.message().await.transpose() {
         let Ok(message) = message else { return Ok(message.err()) };
         index.count(&message).map_err(Failure::Other)?;
-        if part.add(&message) {
+        if message.body.is_some() && part.add(&message) {
             backup.add_part(index, &mut part).await?;
         }
     }

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use tombolo_backup::{Summary, is_missing, shard_order};
+use tombolo_backup::{Contents, StoredNamespace, Summary, is_missing, shard_order};
 use tombolo_client::{Client, proto as v1};
 use tombolo_core::Rule;
 use tombolo_text::printable;
@@ -19,21 +19,6 @@ use crate::io::Io;
 /// A new region records its release level shortly after its start.
 const LEVEL_ATTEMPTS: u32 = 40;
 const LEVEL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// Names the namespaces that a backup lacks.
-pub(super) fn note_missing(summary: &Summary, io: &mut Io) -> Result<(), Failure> {
-    for text in summary.policies.keys().filter_map(|name| missing_text(summary, name)) {
-        writeln!(io.err, "warning: {text}")?;
-    }
-    if summary.from_survivors {
-        writeln!(
-            io.err,
-            "warning: this backup was read without a majority, and may lack acknowledged writes, and \
-             parts of commits over several shards"
-        )?;
-    }
-    Ok(())
-}
 
 /// Warns if namespaces that require encryption are stored without it.
 pub(super) fn note_plain(summary: &Summary, io: &mut Io) -> Result<(), Failure> {
@@ -72,15 +57,15 @@ pub(super) fn missing_text(summary: &Summary, name: &str) -> Option<String> {
     Some(printable(&format!("the backup lacks namespace `{name}`, {cause}; {advice}")).into_owned())
 }
 
-/// Checks that a namespace of a backup may be written to the namespace `new`, through this region.
-pub(super) async fn check_copy(
-    client: &Client,
-    summary: &Summary,
-    (name, new): (&str, &str),
+/// Checks that a namespace of a backup may be written to the namespace `target`, through this region.
+pub(super) fn check_copy(
+    source: &StoredNamespace,
+    target: &v1::Namespace,
+    region: &str,
     rehome: bool,
 ) -> Result<(), Failure> {
-    let policy = client.admin().get_namespace(new).await?.policy;
-    if summary.policies.get(name).is_some_and(|it| it.require_encryption && !it.missing)
+    let (name, new, policy) = (&source.name, &target.name, target.policy.clone());
+    if source.policy.as_ref().is_some_and(|policy| policy.require_encryption)
         && !policy.as_ref().is_some_and(v1::NamespacePolicy::require_encryption)
     {
         return Err(usage(&format!(
@@ -90,23 +75,18 @@ pub(super) async fn check_copy(
     }
     // `None` stands for all regions.
     let holders = policy.and_then(|it| it.regions).filter(|it| !it.all).map(|it| it.names);
-    if let Some(holders) = &holders {
-        let region = client.cluster().await?.region;
-        if !holders.contains(&region) {
-            return Err(usage(&format!(
-                "region {region} does not hold namespace `{new}`: run this in a holder ({})",
-                list(holders)
-            )));
-        }
+    if let Some(holders) =
+        holders.as_ref().filter(|holders| holders.iter().all(|holder| holder != region))
+    {
+        return Err(usage(&format!(
+            "region {region} does not hold namespace `{new}`: run this in a holder ({})",
+            list(holders)
+        )));
     }
-    let source = summary.policies.get(name).filter(|it| !it.all_regions && !rehome);
+    let source = source.policy.as_ref().filter(|policy| !policy.all_regions && !rehome);
     let Some(allowed) = source.map(|it| &it.holders) else { return Ok(()) };
     if holders.as_ref().is_some_and(|holders| holders.iter().all(|it| allowed.contains(it))) {
         return Ok(());
-    }
-    let missing = missing_text(summary, name).filter(|_| !allowed.contains(&summary.region));
-    if let Some(text) = missing {
-        return Err(Failure::Absent(text));
     }
     Err(usage(&format!(
         "namespace `{name}` was held only by {}, but `{new}` is held by {}: restore to a namespace \
@@ -170,7 +150,12 @@ impl Policies {
     }
 
     /// Decides on each namespace by the policy in the shard that was read last.
-    pub(super) fn plan(self, summary: &Summary, to: Destination<'_>) -> Result<Plan, Failure> {
+    pub(super) fn plan(
+        mut self,
+        summary: &Summary,
+        contents: &Contents,
+        to: Destination<'_>,
+    ) -> Result<Plan, Failure> {
         if to.rehome && to.has_peers {
             return Err(usage(
                 "--rehome is for a new cluster; in this one, change holders and homes with `tombolo \
@@ -178,6 +163,8 @@ impl Policies {
             ));
         }
         let (mut plan, mut refusals) = (Plan::default(), Vec::new());
+        plan.left_out.extend(contents.deleted().map(|namespace| namespace.id));
+        self.0.retain(|id, _| !plan.left_out.contains(id));
         let map = summary.shard_map();
         for mut cuts in self.0.into_values() {
             let missing = cuts.values().any(is_missing);

@@ -5,7 +5,7 @@ mod region;
 
 use std::{collections::BTreeSet, io::Write};
 
-use tombolo_backup::{Backup, ShardIndex, Summary, is_missing, shard_order};
+use tombolo_backup::{Backup, Contents, Summary, is_missing, shard_order};
 use tombolo_client::{
     Client,
     proto::{self as v1, export_shard_response::Body},
@@ -21,7 +21,7 @@ use self::{
 use super::{
     import_request, map_of_region,
     policies::{Destination, Policies, wait_for_level},
-    shard_of,
+    shard_of, verdict,
 };
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
@@ -40,17 +40,29 @@ pub(super) async fn restore_region(
     let local = regions.into_iter().find(|region| region.local).unwrap_or_default();
     let region = RegionId(u16::try_from(local.number).unwrap_or(u16::MAX));
     let (mut indexes, mut used, stored) = (Vec::new(), BTreeSet::new(), summary.shard_map());
-    let mut policies = Policies::default();
+    let (mut policies, mut contents) = (Policies::default(), Contents::default());
     for shard in stored.groups() {
         // Nothing is restored if a part is damaged.
         writeln!(io.err, "checking shard {shard} of the backup")?;
         let index = shard_of(backup, shard).await?;
-        used.extend(incarnations(backup, &index, region, &mut policies).await?);
+        let visit = |message: v1::ExportShardResponse| {
+            if let Some(Body::Cut(cut)) = message.body {
+                policies.add(index.shard, &cut);
+                used.extend(incarnations(cut, region)?);
+            }
+            Ok(())
+        };
+        contents.read_shard(backup, &index, visit).await?;
         indexes.push((shard, index));
     }
     wait_for_level(client, summary).await?;
-    let plan = policies.plan(summary, Destination { region: &local.name, has_peers, rehome })?;
-    super::policies::note_missing(summary, io)?;
+    let plan = policies.plan(
+        summary,
+        &contents,
+        Destination { region: &local.name, has_peers, rehome },
+    )?;
+    verdict::note_missing(summary, io)?;
+    verdict::note_deleted(&contents, io)?;
     let mut map = split_like(client, &stored, has_peers, io).await?;
     let before = send_to_all(client, &mut map, import_request).await?;
     let incarnation = if has_peers {
@@ -149,28 +161,12 @@ fn check_cluster(
     Ok(())
 }
 
-/// Reads all parts of a shard, and returns the incarnations of `region` that have written. Adds the
-/// policies in the shard to `policies`.
-async fn incarnations(
-    backup: &Backup<'_>,
-    index: &ShardIndex,
-    region: RegionId,
-    policies: &mut Policies,
-) -> Result<BTreeSet<u32>, Failure> {
-    let name = printable(backup.name());
-    let damaged = |error| Failure::Other(format!("{name} is damaged: {error}"));
-    let mut found = BTreeSet::new();
-    for number in 0..index.parts.len() {
-        for message in backup.part(index, number).await? {
-            let Some(Body::Cut(cut)) = message?.body else { continue };
-            policies.add(index.shard, &cut);
-            if is_missing(&cut) {
-                continue;
-            }
-            let frontier = VersionVector::from_bytes(cut.frontier).map_err(damaged)?;
-            let own = frontier.iter().filter(|(actor, _)| actor.region == region);
-            found.extend(own.map(|(actor, _)| actor.incarnation));
-        }
+/// The incarnations of `region` that have written to a namespace.
+fn incarnations(cut: v1::NamespaceCut, region: RegionId) -> Result<Vec<u32>, String> {
+    if is_missing(&cut) {
+        return Ok(Vec::new());
     }
-    Ok(found)
+    let frontier = VersionVector::from_bytes(cut.frontier).map_err(|error| error.to_string())?;
+    let own = frontier.iter().filter(|(actor, _)| actor.region == region);
+    Ok(own.map(|(actor, _)| actor.incarnation).collect())
 }

@@ -3,17 +3,20 @@
 //! A key that the region rejects is reported, and the restore continues. It stops only at errors
 //! that would affect other keys, too.
 
+mod target;
+
 use std::collections::BTreeSet;
 use std::io::Write;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use tombolo_backup::{Backup, Restored, ShardIndex, Summary, Values};
+use tombolo_backup::{Backup, Contents, Restored, ShardIndex, Summary, Values, shard_order};
 use tombolo_client::{BulkWriter, Client, FailedWrite, Keyspace, Operations, proto as v1};
 use tombolo_core::Rule;
 use tombolo_health::show::counted;
 
-use super::{policies::missing_text, shard_of};
+use self::target::TargetNamespace;
+use super::{policies::missing_text, shard_of, verdict};
 use crate::exit::Failure;
 use crate::io::Io;
 
@@ -33,21 +36,47 @@ const KEY_REASONS: [&str; 10] = [
     "COUNTER_OVERFLOW",
 ];
 
+/// The options of the command.
+#[derive(Clone, Copy)]
+pub(super) struct RestoreAs<'a> {
+    /// The namespace in the backup.
+    pub(super) name: &'a str,
+    pub(super) new: &'a str,
+    /// The region to which the command is connected.
+    pub(super) region: &'a str,
+    pub(super) rehome: bool,
+    pub(super) yes: bool,
+}
+
 /// Writes the values of a namespace to another one.
 pub(super) async fn restore_namespace(
     client: &Client,
     backup: &Backup<'_>,
     summary: &Summary,
-    name: &str,
-    new: &str,
+    options: &RestoreAs<'_>,
     io: &mut Io,
 ) -> Result<(), Failure> {
-    let client = client.reconnect(|config| {
+    let (RestoreAs { name, new, .. }, mut contents) = (*options, Contents::default());
+    writeln!(io.err, "checking the backup")?;
+    for shard in shard_order(&summary.shard_map()) {
+        contents.read_shard(backup, &backup.complete_shard(shard).await?, |_| Ok(())).await?;
+    }
+    let missing = missing_text(summary, name);
+    let Some(source) = contents.named(name) else {
+        let absent = || format!("the backup has no data of namespace `{name}`");
+        return Err(Failure::Absent(missing.unwrap_or_else(absent)));
+    };
+    let missing = missing
+        .or_else(|| contents.is_partial(source).then(|| verdict::deleted_text(&contents, source)));
+    verdict::note_missing_writes(summary, io)?;
+    let definition = contents.definition(source).map_err(Failure::Other)?;
+    let target =
+        Box::pin(TargetNamespace::prepare(client, options, source, definition, io)).await?;
+    let patient = client.reconnect(|config| {
         // The region decides which values are too large.
         (config.max_message_bytes, config.attempt_timeout) = (usize::MAX, ATTEMPT_TIMEOUT);
     });
-    let mut writer = NamespaceWriter::new(&client.await?, new, io).await?;
-    let (mut is_known, mut conflicts) = (false, 0);
+    let mut writer = NamespaceWriter::new(&patient.await?.namespace(new), target.rule, io);
     let shards = summary.shard_map().leaves();
     for (number, &shard) in (1..).zip(&shards) {
         writeln!(
@@ -55,31 +84,16 @@ pub(super) async fn restore_namespace(
             "reading shard {shard} ({number} of {})",
             counted(shards.len(), "shard")
         )?;
-        let (index, mut values) = (shard_of(backup, shard).await?, Values::new(name));
+        let (index, mut values) = (shard_of(backup, shard).await?, Values::new(source.id));
         if matches!(writer.rule, Rule::Map | Rule::Bounded) {
             writer.write_shard(backup, &index, &mut values, Values::survey).await?;
         }
         writer.write_shard(backup, &index, &mut values, Values::read).await?;
-        is_known |= values.rule.is_some();
-        conflicts += values.conflicts;
     }
     let inexact = writer.inexact;
     let (restored, failed) = writer.finish().await?;
-    let missing = missing_text(summary, name);
-    if !is_known {
-        if let Some(text) = missing {
-            return Err(Failure::Absent(text));
-        }
-        return Err(Failure::Absent(format!("the backup has no data of namespace `{name}`")));
-    }
     writeln!(io.err, "restored {} of `{name}` in `{new}`", counted(restored, "key"))?;
-    if conflicts > 0 {
-        writeln!(
-            io.err,
-            "{} had several values; the newest was restored",
-            counted(conflicts, "key")
-        )?;
-    }
+    Box::pin(target.finish(client, io)).await?;
     if let Some(text) = missing {
         return Err(Failure::Other(format!("only some shards were restored: {text}")));
     }
@@ -100,7 +114,6 @@ pub(super) async fn restore_namespace(
 
 /// Writes what is restored to a namespace.
 struct NamespaceWriter<'a> {
-    keys: Keyspace,
     rule: Rule,
     io: &'a mut Io,
     values: BulkWriter,
@@ -114,21 +127,9 @@ struct NamespaceWriter<'a> {
 }
 
 impl<'a> NamespaceWriter<'a> {
-    async fn new(client: &Client, namespace: &str, io: &'a mut Io) -> Result<Self, Failure> {
-        let rule = client.admin().get_namespace(namespace).await?.rule;
-        let rule = u8::try_from(rule).ok().and_then(Rule::from_byte);
-        let unknown = || Failure::Other(format!("the rule of `{namespace}` is unknown"));
-        let keys = client.namespace(namespace);
-        Ok(Self {
-            values: keys.bulk_writer().skip_expired().oversized(),
-            keys,
-            rule: rule.ok_or_else(unknown)?,
-            io,
-            key: None,
-            sent: 0,
-            failed: BTreeSet::new(),
-            inexact: false,
-        })
+    fn new(keys: &Keyspace, rule: Rule, io: &'a mut Io) -> Self {
+        let values = keys.bulk_writer().skip_expired().oversized();
+        Self { values, rule, io, key: None, sent: 0, failed: BTreeSet::new(), inexact: false }
     }
 
     /// Writes what `read` makes of the messages of a shard.
@@ -142,38 +143,19 @@ impl<'a> NamespaceWriter<'a> {
         for number in 0..index.parts.len() {
             for message in backup.part(index, number).await? {
                 let found = read(values, message?).map_err(Failure::Usage)?;
-                values.rule.map_or(Ok(()), |rule| self.check_rule(rule))?;
                 self.write_all(found).await?;
             }
         }
         self.write_all(values.finish().map_err(Failure::Usage)?).await
     }
 
-    /// Otherwise, every key would be rejected.
-    fn check_rule(&self, rule: Rule) -> Result<(), Failure> {
-        let is_plain = |rule: Rule| rule == Rule::Json || !rule.is_typed();
-        if rule == self.rule || (is_plain(rule) && is_plain(self.rule)) {
-            return Ok(());
-        }
-        Err(Failure::Usage(format!(
-            "namespace `{}` has the rule {}: restore to one that was created with --rule {}",
-            self.keys.name(),
-            self.rule.name(),
-            rule.name()
-        )))
-    }
-
     async fn write_all(&mut self, found: Vec<Restored>) -> Result<(), Failure> {
         for restored in found {
             match restored {
                 Restored::Value { key, value, expires_at } => {
-                    self.sent += 1;
-                    let written = match expires_at {
-                        Some(time) => self.values.put_until(key, value, time).await,
-                        None => self.values.put(key, value).await,
-                    };
-                    written.or_else(|failed| self.handle_failure(failed))?;
+                    self.put(key, value, expires_at).await?
                 }
+                Restored::Siblings { key, values } => self.put_siblings(key, values).await?,
                 Restored::Element { key, operation } => self.add_operation(key, operation).await?,
                 Restored::Difference { key, text } => {
                     self.inexact = true;
@@ -184,23 +166,42 @@ impl<'a> NamespaceWriter<'a> {
         Ok(())
     }
 
-    async fn add_operation(&mut self, key: Bytes, operation: v1::Operation) -> Result<(), Failure> {
-        if self.key.is_none() {
-            self.check_empty().await?;
-        }
-        self.sent += u64::from(self.key.replace(key.clone()).as_ref() != Some(&key));
-        let written = self.values.mutate(key, Operations::new().operation(operation)).await;
+    async fn put(
+        &mut self,
+        key: Bytes,
+        value: Bytes,
+        expires_at: Option<SystemTime>,
+    ) -> Result<(), Failure> {
+        self.sent += 1;
+        let written = match expires_at {
+            Some(time) => self.values.put_until(key, value, time).await,
+            None => self.values.put(key, value).await,
+        };
         written.or_else(|failed| self.handle_failure(failed))
     }
 
-    /// Typed values are added to those that exist, so that a second attempt would count twice.
-    async fn check_empty(&mut self) -> Result<(), Failure> {
-        if self.keys.scan().limit(1).collect().await?.is_empty() {
-            return Ok(());
+    async fn put_siblings(
+        &mut self,
+        key: Bytes,
+        mut values: Vec<(Bytes, Option<SystemTime>)>,
+    ) -> Result<(), Failure> {
+        let (place, count, rule) = (place_of(&key), values.len(), self.rule.name());
+        if let Some((newest, expires_at)) = values.pop_if(|_| self.rule != Rule::Siblings) {
+            writeln!(
+                self.io.err,
+                "warning: {place}: of its {count} concurrent values, the rule {rule} keeps only the newest"
+            )?;
+            return self.put(key, newest, expires_at).await;
         }
-        let text = "the new namespace has data, to which typed values would be added: restore to an \
-                    empty one; after an interrupted restore, delete the namespace and create it again";
-        Err(Failure::Usage(text.to_owned()))
+        self.sent += 1;
+        let written = self.values.put_siblings(key, values).await;
+        written.or_else(|failed| self.handle_failure(failed))
+    }
+
+    async fn add_operation(&mut self, key: Bytes, operation: v1::Operation) -> Result<(), Failure> {
+        self.sent += u64::from(self.key.replace(key.clone()).as_ref() != Some(&key));
+        let written = self.values.mutate(key, Operations::new().operation(operation)).await;
+        written.or_else(|failed| self.handle_failure(failed))
     }
 
     /// Fails unless the error concerns only this key.

@@ -55,6 +55,19 @@ pub(super) fn confirm(
     expect_answer(answer, done, io)
 }
 
+/// Warns of a restore that earlier releases have run without a question. Only a user at a terminal must confirm it.
+pub(crate) fn confirm_restore(
+    warning: &str,
+    is_confirmed: bool,
+    io: &mut Io,
+) -> Result<(), Failure> {
+    writeln!(io.err, "warning: {}", tombolo_text::printable(warning))?;
+    if is_confirmed || !is_interactive(io) {
+        return Ok(());
+    }
+    confirm("Type yes to continue", "yes", "restored", io)
+}
+
 pub(super) fn is_interactive(io: &Io) -> bool {
     io.out_is_tty && io.err_is_tty && std::io::stdin().is_terminal()
 }

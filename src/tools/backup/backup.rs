@@ -1,6 +1,6 @@
 //! One backup in a [`Target`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -13,7 +13,8 @@ use crate::layout::{listed_ids, map_of_indexes, shard_map, shard_order};
 use crate::part::PART_BYTES_MAX;
 use crate::target::is_inside;
 use crate::{
-    BackupError, Cut, Identities, PartReader, PartWriter, Recipients, Residency, ShardIndex, Target,
+    BackupError, Cut, History, Identities, Instance, PartReader, PartWriter, Recipients, Residency,
+    ShardIndex, Target,
 };
 
 /// The format of backups that are not encrypted. Earlier versions can read them.
@@ -52,6 +53,25 @@ pub struct Begin {
     pub shards: u32,
     #[serde(default, skip_serializing_if = "Recipients::is_empty")]
     pub recipients: Recipients,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance: Option<Instance>,
+}
+
+impl Begin {
+    pub fn new(cluster_id: &str, region: &str, shards: u32, recipients: &Recipients) -> Self {
+        let format = if recipients.is_empty() { FORMAT } else { ENCRYPTED_FORMAT };
+        let (cluster_id, region) = (cluster_id.to_owned(), region.to_owned());
+        Self { format, cluster_id, region, shards, recipients: recipients.clone(), instance: None }
+    }
+
+    /// Whether a command that would begin like this can add to the backup that began like `stored`.
+    fn fits(&self, stored: Self) -> bool {
+        self.instance
+            .as_ref()
+            .zip(stored.instance.as_ref())
+            .is_none_or(|(own, other)| own.is_same(other))
+            && *self == Self { instance: self.instance.clone(), ..stored }
+    }
 }
 
 /// A complete backup.
@@ -83,6 +103,13 @@ pub struct Summary {
     /// Whether a shard was read without a majority, so that it may lack acknowledged writes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub from_survivors: bool,
+    /// The regions of whose commits it may have only parts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub partial_commits_of: Vec<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance: Option<Instance>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<History>,
 }
 
 impl Summary {
@@ -132,27 +159,13 @@ impl<'a> Backup<'a> {
     ///
     /// # Errors
     /// If the target cannot be used.
-    pub async fn begin(
-        target: &'a Target,
-        cluster_id: &str,
-        region: &str,
-        shards: u32,
-        recipients: &Recipients,
-    ) -> Result<Self, BackupError> {
-        let format = if recipients.is_empty() { FORMAT } else { ENCRYPTED_FORMAT };
-        let (cluster_id, region) = (cluster_id.to_owned(), region.to_owned());
-        let recipients = recipients.clone();
-        let begin = Begin { format, cluster_id, region, shards, recipients: recipients.clone() };
+    pub async fn begin(target: &'a Target, begin: Begin) -> Result<Self, BackupError> {
         if let Some(name) = target.folders().await?.pop() {
             let latest = Self::new(target, name);
-            let age = begun_at(&latest.name).and_then(|begun| begun.elapsed().ok());
-            let is_recent = age.is_some_and(|age| age < CONTINUED_MAX);
-            if is_recent
-                && !latest.has(SUMMARY).await?
-                && latest.read(BEGIN).await? == Some(begin.clone())
-                && latest.can_continue().await?
-            {
-                return Ok(Self { recipients, ..latest });
+            let age =
+                begun_at(&latest.name).and_then(|begun| target.now().duration_since(begun).ok());
+            if age.is_some_and(|age| age < CONTINUED_MAX) && latest.can_continue(&begin).await? {
+                return Ok(Self { recipients: begin.recipients, ..latest });
             }
         }
         Self::begin_new(target, begin).await
@@ -169,7 +182,7 @@ impl<'a> Backup<'a> {
 
     async fn begin_new(target: &'a Target, begin: Begin) -> Result<Self, BackupError> {
         for _ in 0..ATTEMPTS {
-            let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+            let time = humantime::format_rfc3339_seconds(target.now()).to_string();
             let backup = Self::new(target, time.replace(':', "-"));
             if backup.claim_name(&begin).await? {
                 return Ok(Self { recipients: begin.recipients, ..backup });
@@ -194,18 +207,25 @@ impl<'a> Backup<'a> {
         self.cut.as_ref().is_none_or(|cut| indexes.iter().all(|it| cut.includes(it)))
     }
 
-    /// Whether the shards that have an index are undamaged.
+    /// Whether the backup is incomplete, began like `begin`, and is undamaged.
     ///
-    /// A damaged one is not written again: the place may forbid replacing its index, and the catalog
+    /// A damaged shard is not written again: the place may forbid replacing its index, and the catalog
     /// must be read after it (see [`shard_order`]).
-    async fn can_continue(&self) -> Result<bool, BackupError> {
-        let checked = async { self.check_parts(&self.indexes().await?).await };
+    async fn can_continue(&self, begin: &Begin) -> Result<bool, BackupError> {
+        let checked = async {
+            if self.has(SUMMARY).await?
+                || !self.read(BEGIN).await?.is_some_and(|stored| begin.fits(stored))
+            {
+                return Ok(false);
+            }
+            self.check_parts(&self.indexes().await?).await.map(|()| true)
+        };
         match checked.await {
             Err(error @ BackupError::Damaged { .. }) => {
                 self.target.note(&format!("warning: {error}; beginning a new backup"));
                 Ok(false)
             }
-            result => result.map(|()| true),
+            result => result,
         }
     }
 
@@ -268,11 +288,7 @@ impl<'a> Backup<'a> {
         };
         for name in names.into_iter().rev() {
             let backup = Self::new(target, name);
-            if let Some(summary) = backup.read::<Summary>(SUMMARY).await? {
-                if summary.format > SPLIT_FORMAT {
-                    return Err(BackupError::Version(backup.name));
-                }
-                summary.check_shards().map_err(|problem| backup.damaged(SUMMARY, &problem))?;
+            if let Some(summary) = backup.summary().await? {
                 return Ok((backup, summary));
             }
         }
@@ -281,6 +297,34 @@ impl<'a> Backup<'a> {
             Some(name) => BackupError::NotFound { place, name: name.to_owned() },
             None => BackupError::Empty(place),
         })
+    }
+
+    /// `None` if the backup is incomplete.
+    pub(crate) async fn summary(&self) -> Result<Option<Summary>, BackupError> {
+        let Some(summary) = self.read::<Summary>(SUMMARY).await? else { return Ok(None) };
+        if summary.format > SPLIT_FORMAT {
+            return Err(BackupError::Version(self.name.clone()));
+        }
+        summary.check_shards().map_err(|problem| self.damaged(SUMMARY, &problem))?;
+        Ok(Some(summary))
+    }
+
+    /// The namespaces in the backup of which some shard knew nothing: they were created or deleted meanwhile.
+    ///
+    /// # Errors
+    /// If an index cannot be read.
+    pub async fn changed_namespaces(
+        &self,
+        summary: &Summary,
+    ) -> Result<BTreeSet<u32>, BackupError> {
+        let (mut changed, mut known) = (BTreeSet::new(), Vec::new());
+        for shard in summary.shard_map().leaves() {
+            let index = self.complete_shard(shard.0.into()).await?;
+            changed.extend(&index.namespaces);
+            known.push(&index.namespaces | &index.empty_namespaces);
+        }
+        changed.retain(|id| !known.iter().all(|of_shard| of_shard.contains(id)));
+        Ok(changed)
     }
 
     /// Provides the private keys with which parts are decrypted. Backups without encryption ignore them.
@@ -306,7 +350,7 @@ impl<'a> Backup<'a> {
         format!("{}/{name}", self.name)
     }
 
-    fn damaged(&self, name: &str, problem: &str) -> BackupError {
+    pub(crate) fn damaged(&self, name: &str, problem: &str) -> BackupError {
         BackupError::Damaged { object: self.object(name), problem: problem.to_owned() }
     }
 
@@ -468,8 +512,8 @@ impl<'a> Backup<'a> {
         }
         self.check_parts(&indexes).await?;
         self.target.sync(&self.name).await?;
-        let Begin { format, cluster_id, region, shards, recipients } = begin;
-        let complete_time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+        let Begin { format, cluster_id, region, shards, recipients, instance } = begin;
+        let complete_time = humantime::format_rfc3339_seconds(self.target.now()).to_string();
         let version = version.to_owned();
         let shard_ids = listed_ids(&map);
         let format = if level.is_some() { POLICIES_FORMAT } else { format };
@@ -487,6 +531,13 @@ impl<'a> Backup<'a> {
             level,
             policies,
             from_survivors: indexes.iter().any(|it| it.from_survivors),
+            partial_commits_of: self
+                .cut
+                .iter()
+                .flat_map(|cut| cut.partial_commits_of.clone())
+                .collect(),
+            instance,
+            history: indexes.pop().and_then(|catalog| catalog.history),
         };
         if self.target.create(&self.object(SUMMARY), json(&summary)).await? {
             return Ok(summary);
@@ -555,12 +606,12 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let target = Target::open(directory.path().to_str().unwrap()).unwrap();
         let none = Recipients::default();
-        let first = Backup::begin(&target, "c", "us", 2, &none).await.unwrap();
+        let first = Backup::begin(&target, Begin::new("c", "us", 2, &none)).await.unwrap();
         let index = ShardIndex { records: 5, ..ShardIndex::default() };
         first.finish_shard(&index).await.unwrap();
         assert!(Backup::open(&target, None).await.is_err(), "it is incomplete");
 
-        let again = Backup::begin(&target, "c", "us", 2, &none).await.unwrap();
+        let again = Backup::begin(&target, Begin::new("c", "us", 2, &none)).await.unwrap();
         assert_eq!(again.name(), first.name());
         assert_eq!(again.shard(0).await.unwrap(), Some(index));
         assert_eq!(again.shard(1).await.unwrap(), None);
@@ -570,7 +621,7 @@ mod tests {
         assert_eq!(again.finish("1").await.unwrap().records, 12);
         assert_eq!(again.finish("2").await.unwrap().version, "1", "it was complete");
 
-        let other = Backup::begin(&target, "c", "eu", 2, &none).await.unwrap();
+        let other = Backup::begin(&target, Begin::new("c", "eu", 2, &none)).await.unwrap();
         assert_ne!(other.name(), first.name());
         delete_backup(&target, other.name()).await.unwrap();
 
@@ -586,7 +637,7 @@ mod tests {
     async fn a_backup_with_a_lost_or_shortened_part_is_neither_completed_nor_continued() {
         for (rest, problem) in [(None, "it is missing"), (Some("x"), "it has 1 bytes instead of")] {
             let (target, none) = (Target::in_memory(), Recipients::default());
-            let backup = Backup::begin(&target, "c", "us", 1, &none).await.unwrap();
+            let backup = Backup::begin(&target, Begin::new("c", "us", 1, &none)).await.unwrap();
             let (mut index, mut part) = (ShardIndex::default(), PartWriter::default());
             part.add(&tombolo_proto::v1::ExportShardResponse::default());
             backup.add_part(&mut index, &mut part).await.unwrap();
@@ -599,7 +650,7 @@ mod tests {
             let error = backup.finish("1").await.unwrap_err().to_string();
             assert!(error.starts_with(&format!("{object}: {problem}")), "{error}");
             assert!(Backup::open(&target, None).await.is_err(), "it is incomplete");
-            let again = Backup::begin(&target, "c", "us", 1, &none).await.unwrap();
+            let again = Backup::begin(&target, Begin::new("c", "us", 1, &none)).await.unwrap();
             assert_ne!(again.name(), backup.name());
         }
     }
@@ -609,7 +660,7 @@ mod tests {
         let target = Target::in_memory();
         let none = Recipients::default();
         let finish = async |indexes: [ShardIndex; 2]| {
-            let backup = Backup::begin(&target, "c", "us", 2, &none).await.unwrap();
+            let backup = Backup::begin(&target, Begin::new("c", "us", 2, &none)).await.unwrap();
             for (shard, index) in shard_order(&shard_map(2, &[])).zip(indexes) {
                 backup.finish_shard(&ShardIndex { shard, ..index }).await.unwrap();
             }
@@ -651,7 +702,7 @@ mod tests {
     #[tokio::test]
     async fn regions_that_begin_at_once_get_their_own_folders_without_atomic_creation() {
         let (target, none) = (Target::in_memory(), Recipients::default());
-        let begin = |region| Backup::begin(&target, "c", region, 1, &none);
+        let begin = |region| Backup::begin(&target, Begin::new("c", region, 1, &none));
         let (eu, us) = futures::try_join!(begin("eu"), begin("us")).unwrap();
         for (backup, region) in [(eu, "eu"), (us, "us")] {
             assert_eq!(backup.read::<Begin>(BEGIN).await.unwrap().unwrap().region, region);

@@ -11,6 +11,8 @@ use crate::{ShardIndex, layout::shard_id};
 pub struct Cut {
     pub tree: ShardTree,
     pub pins: Vec<ShardPin>,
+    /// The regions whose commits the pins may tear nevertheless.
+    pub partial_commits_of: Vec<String>,
 }
 
 impl Cut {
@@ -21,7 +23,12 @@ impl Cut {
 
     /// Whether a stored shard has the same commits over several shards, whenever it was read.
     pub(crate) fn includes(&self, index: &ShardIndex) -> bool {
-        let is_equal = |pin: &ShardPin| pin.commit_steps == index.commit_steps;
+        let is_equal = |pin: &ShardPin| {
+            (pin.commit_steps, pin.received_digest()) == (index.commit_steps, index.received_digest)
+        };
+        if index.from_survivors {
+            return false;
+        }
         index.catalog_only
             || (is_equal(&self.pin_of(index.shard))
                 && self.pins_with_keys_of(index.shard).all(is_equal))
@@ -35,11 +42,15 @@ impl Cut {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Backup, BackupError, Recipients, Target};
+    use crate::{Backup, BackupError, Begin, Recipients, Target};
 
     fn cut(steps: &[(u32, u64)]) -> Cut {
         let pin = |&(shard, commit_steps)| ShardPin { shard, commit_steps, ..Default::default() };
-        Cut { tree: ShardTree::new(1), pins: steps.iter().map(pin).collect() }
+        Cut {
+            tree: ShardTree::new(1),
+            pins: steps.iter().map(pin).collect(),
+            partial_commits_of: Vec::new(),
+        }
     }
 
     fn index(shard: u32, commit_steps: u64) -> ShardIndex {
@@ -56,13 +67,15 @@ mod tests {
             assert!(!later.includes(&index(shard, steps)), "{shard}");
         }
         assert!(later.includes(&ShardIndex { catalog_only: true, ..index(0, 0) }));
+        assert!(!later.includes(&ShardIndex { received_digest: 1, ..index(2, 7) }));
+        assert!(!cut(&[]).includes(&ShardIndex { from_survivors: true, ..index(0, 0) }));
         assert!(cut(&[]).includes(&index(0, 0)) && !cut(&[]).includes(&index(0, 1)));
     }
 
     #[tokio::test]
     async fn a_backup_is_not_completed_if_another_command_has_added_a_shard_of_another_cut() {
         let (target, none) = (Target::in_memory(), Recipients::default());
-        let mut backup = Backup::begin(&target, "c", "us", 1, &none).await.unwrap();
+        let mut backup = Backup::begin(&target, Begin::new("c", "us", 1, &none)).await.unwrap();
         assert!(backup.continue_at(cut(&[(1, 4), (2, 4)])).await.unwrap());
         for stored in [index(1, 4), index(2, 5), ShardIndex { catalog_only: true, ..index(0, 0) }] {
             backup.finish_shard(&stored).await.unwrap();

@@ -1,12 +1,14 @@
 //! The parts of a shard.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use tombolo_core::VersionVector;
+use tombolo_core::{NamespaceId, VersionVector};
 use tombolo_proto::v1::{
     BackupPolicy, ExportShardResponse, NamespaceCut, export_shard_response::Body,
 };
+
+use crate::History;
 
 /// A shard of a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +24,8 @@ pub struct ShardIndex {
     /// Those of its pin ([`crate::Cut`]).
     #[serde(default, skip_serializing_if = "is_zero")]
     pub commit_steps: u64,
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub received_digest: u64,
     pub parts: Vec<PartEntry>,
     /// Records, deletions included.
     pub records: u64,
@@ -34,6 +38,15 @@ pub struct ShardIndex {
     /// The namespaces with a policy, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub policies: BTreeMap<String, Residency>,
+    /// The ids of the users' namespaces whose data is in the parts. Backups of 0.5 and earlier list none.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub namespaces: BTreeSet<u32>,
+    /// The ids of the other namespaces that existed when the shard was pinned.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub empty_namespaces: BTreeSet<u32>,
+    /// Only in the catalog's shard.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<History>,
 }
 
 const fn is_zero(number: &u64) -> bool {
@@ -71,6 +84,11 @@ impl ShardIndex {
                         return Ok(());
                     }
                 }
+                match NamespaceId(cut.namespace_id) {
+                    NamespaceId::CATALOG => self.history = Some(History::of(cut)),
+                    id if id.is_system() => {}
+                    id => _ = self.namespaces.insert(id.0),
+                }
                 let frontier = VersionVector::from_bytes(cut.frontier.clone());
                 for (actor, _) in frontier.map_err(|error| error.to_string())?.iter() {
                     let last = self.incarnations.entry(actor.region.0).or_default();
@@ -78,7 +96,7 @@ impl ShardIndex {
                 }
             }
             Some(Body::Items(items)) => self.records += items.records.len() as u64,
-            None => {}
+            None => self.empty_namespaces.extend(&message.empty_namespace_ids),
         }
         Ok(())
     }

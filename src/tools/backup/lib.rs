@@ -25,12 +25,16 @@
 
 mod backup;
 mod bucket;
+mod choice;
+mod contents;
 mod cut;
+mod definition;
 mod directory;
 mod encryption;
 mod fields;
 mod index;
 mod layout;
+mod lineage;
 #[cfg(test)]
 mod memory;
 mod part;
@@ -44,12 +48,15 @@ mod verify;
 use std::path::PathBuf;
 
 pub use backup::{Backup, Begin, Summary, begun_at};
+pub use choice::{Choice, choose};
+pub use contents::{Contents, StoredNamespace};
 pub use cut::Cut;
 pub use encryption::{Identities, Recipients};
 pub use index::{PartEntry, Residency, ShardIndex, is_missing};
 pub use layout::{divide_items, shard_map, shard_order};
+pub use lineage::{History, Instance};
 pub use part::{PartReader, PartWriter};
-pub use retention::{complete_backups, delete_backup, delete_old};
+pub use retention::{Listing, complete_backups, delete_backup, delete_old};
 pub use store::{Notes, StoreError};
 pub use target::Target;
 pub use values::{Restored, Values};
@@ -74,6 +81,11 @@ pub enum BackupError {
     Mixed(String),
     #[error("there is no backup `{name}` in {place}")]
     NotFound { place: String, name: String },
+    #[error(
+        "several clusters write backups to {place}: the newest is {newest}, and another cluster or a copy has written \
+         {other}; name the backup that you want"
+    )]
+    Ambiguous { place: String, newest: String, other: String },
     #[error("there is no complete backup in {0}")]
     Empty(String),
     #[error(

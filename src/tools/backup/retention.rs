@@ -1,7 +1,7 @@
 //! Which backups a place has, and which of them are no longer needed.
 //!
 //! Every backup is complete in itself, so none needs an earlier one. The place may have backups of other
-//! regions, and folders of other programs.
+//! regions, of other clusters and of copies, and folders of other programs.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,16 +11,27 @@ use crate::{Backup, BackupError, Begin, StoreError, Summary, Target};
 /// An incomplete backup to which nothing was added for this long is never completed.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
 
-/// The names of the complete backups, the newest last.
+/// The backups in a place that were completed, with their names, the newest last.
+#[derive(Debug, Default)]
+pub struct Listing {
+    pub complete: Vec<(String, Summary)>,
+    /// The backups whose summary cannot be read.
+    pub unreadable: Vec<(String, BackupError)>,
+}
+
+/// Reads the summaries of all backups.
 ///
 /// # Errors
 /// If the place cannot be read.
-pub async fn complete_backups(target: &Target) -> Result<Vec<(String, Summary)>, BackupError> {
-    let mut found = Vec::new();
+pub async fn complete_backups(target: &Target) -> Result<Listing, BackupError> {
+    let mut found = Listing::default();
     for name in target.folders().await? {
-        let backup = Backup::new(target, name);
-        if let Some(summary) = backup.read::<Summary>(SUMMARY).await? {
-            found.push((backup.name().to_owned(), summary));
+        match Backup::new(target, name.clone()).summary().await {
+            Ok(summary) => found.complete.extend(summary.map(|summary| (name, summary))),
+            Err(error @ BackupError::Store { source: StoreError::Unavailable(_), .. }) => {
+                return Err(error);
+            }
+            Err(error) => found.unreadable.push((name, error)),
         }
     }
     Ok(found)
@@ -28,7 +39,7 @@ pub async fn complete_backups(target: &Target) -> Result<Vec<(String, Summary)>,
 
 /// Deletes all but the newest `keep` backups of a region after it has made `latest`, and what its
 /// interrupted ones have left. Returns their names. A backup that a lock or a policy protects is noted,
-/// and left to a later call.
+/// and left to a later call. Backups that cannot be read, or are not of the region's past, are noted and kept.
 ///
 /// # Errors
 /// If an object cannot be read or deleted.
@@ -38,25 +49,41 @@ pub async fn delete_old(
     keep: usize,
     now: SystemTime,
 ) -> Result<Vec<String>, BackupError> {
-    let is_own = |cluster_id: &str, name: &str| {
-        (cluster_id, name) == (region.cluster_id.as_str(), region.region.as_str())
-    };
-    let mut old: Vec<String> = complete_backups(target)
-        .await?
-        .into_iter()
+    let Listing { complete, unreadable } = complete_backups(target).await?;
+    let (mut old, mut foreign, mut incomplete) = (Vec::new(), Vec::new(), target.folders().await?);
+    for (name, error) in unreadable {
+        target.note(&format!(
+            "warning: {name} cannot be read, and is neither counted nor deleted: {error}"
+        ));
+        incomplete.retain(|other| *other != name);
+    }
+    for (name, summary) in complete {
+        incomplete.retain(|other| *other != name);
         // The clock that gave the latest one its name may have been behind.
-        .filter(|(name, it)| name != latest && is_own(&it.cluster_id, &it.region))
-        .map(|(name, _)| name)
-        .collect();
+        if name != *latest && summary.has_names(&region.cluster_id, &region.region) {
+            let list = if region.continues(&summary) { &mut old } else { &mut foreign };
+            list.push(name);
+        }
+    }
+    if !foreign.is_empty() {
+        target.note(&format!(
+            "warning: these backups are of a copy of the region, or from before its restore or recovery, so only \
+             `tombolo backup delete` deletes them: {}",
+            foreign.join(", ")
+        ));
+    }
     old.truncate((old.len() + 1).saturating_sub(keep));
-    for name in target.folders().await? {
-        let backup = Backup::new(target, name.clone());
-        let begin = backup.read::<Begin>(BEGIN).await?;
-        if begin.is_some_and(|it| is_own(&it.cluster_id, &it.region))
-            && !backup.has(SUMMARY).await?
-            && is_abandoned(target, &name, now).await?
-        {
-            old.push(name);
+    for name in incomplete {
+        match Backup::new(target, name.clone()).read::<Begin>(BEGIN).await {
+            Ok(Some(begin)) if region.has_names(&begin.cluster_id, &begin.region) => {
+                if is_abandoned(target, &name, now).await? {
+                    old.push(name);
+                }
+            }
+            Ok(_) => {}
+            Err(error) => {
+                target.note(&format!("warning: {name} is incomplete, and cannot be read: {error}"))
+            }
         }
     }
     let mut deleted = Vec::new();
@@ -149,13 +176,7 @@ mod tests {
 
     async fn create(target: &Target, name: &str, region: &str, shards: u32) {
         let backup = Backup::new(target, name.to_owned());
-        let begin = Begin {
-            format: 1,
-            cluster_id: "test".to_owned(),
-            region: region.to_owned(),
-            shards: SHARDS,
-            recipients: Recipients::default(),
-        };
+        let begin = Begin::new("test", region, SHARDS, &Recipients::default());
         let begin = serde_json::to_vec(&begin).unwrap();
         target.create(&format!("{name}/{BEGIN}"), begin).await.unwrap();
         for shard in 0..shards {
@@ -224,7 +245,7 @@ mod tests {
                     }
                 }
             }
-            let found = complete_backups(&target).await.unwrap();
+            let found = complete_backups(&target).await.unwrap().complete;
             let found: Vec<String> = found.into_iter().map(|(name, _)| name).collect();
             let mut names: Vec<_> = expected.values().flat_map(|it| it.complete.clone()).collect();
             names.sort_unstable();

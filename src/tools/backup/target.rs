@@ -1,5 +1,7 @@
 //! The directory or object storage that holds backups.
 
+use std::time::{Instant, SystemTime};
+
 use bytes::Bytes;
 
 use crate::{
@@ -19,6 +21,8 @@ pub struct Target {
     /// As the user has named it. It has no credentials.
     place: String,
     notes: Notes,
+    /// A reading of the region's clock, and when it arrived.
+    clock: Option<(SystemTime, Instant)>,
 }
 
 impl Target {
@@ -40,14 +44,23 @@ impl Target {
             Place::Directory(path) => Box::new(Directory::new(path, notes.clone())),
             Place::Bucket(url) => Box::new(Bucket::open(&url, std::env::vars_os(), notes.clone())?),
         };
-        Ok(Self { store, place: place.to_owned(), notes })
+        Ok(Self { store, place: place.to_owned(), notes, clock: None })
     }
 
     /// A place in memory, for tests.
     #[cfg(test)]
     pub(crate) fn in_memory() -> Self {
         let store = Box::new(crate::memory::Memory::default());
-        Self { store, place: "memory".to_owned(), notes: Notes::default() }
+        Self { store, place: "memory".to_owned(), notes: Notes::default(), clock: None }
+    }
+
+    /// Dates new backups by the region's clock, which shows `now`. The clock of this machine may be wrong.
+    pub fn set_time(&mut self, now: SystemTime) {
+        self.clock = Some((now, Instant::now()));
+    }
+
+    pub(crate) fn now(&self) -> SystemTime {
+        self.clock.map_or_else(SystemTime::now, |(time, read)| time + read.elapsed())
     }
 
     pub(crate) fn place(&self) -> &str {

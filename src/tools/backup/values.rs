@@ -31,6 +31,11 @@ pub enum Restored {
         value: Bytes,
         expires_at: Option<SystemTime>,
     },
+    /// Concurrent values with their expiry times, the newest last.
+    Siblings {
+        key: Bytes,
+        values: Vec<(Bytes, Option<SystemTime>)>,
+    },
     /// One element of a typed value, or all shares of a counter.
     Element {
         key: Bytes,
@@ -48,7 +53,7 @@ pub enum Restored {
 /// For a namespace of maps or bounded counters, all messages go to [`survey`](Self::survey) first.
 #[derive(Debug, Default)]
 pub struct Values {
-    name: String,
+    namespace: u32,
     /// The rule and frontier of the namespace, while its records follow.
     cut: Option<(Rule, VersionVector)>,
     fields: Fields,
@@ -57,15 +62,13 @@ pub struct Values {
     counter: Option<(Element, i128, Option<HybridTime>)>,
     /// The key of the last document, and its records so far. More may follow.
     document: Option<(Bytes, Nodes)>,
-    /// Keys with several values, of which only the newest is returned.
-    pub conflicts: u64,
     /// The rule of the namespace; `None` until its data begins.
-    pub rule: Option<Rule>,
+    rule: Option<Rule>,
 }
 
 impl Values {
-    pub fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), ..Self::default() }
+    pub fn new(namespace: u32) -> Self {
+        Self { namespace, ..Self::default() }
     }
 
     /// Looks for fields with several types, and for duplicated restocks. Returns only differences.
@@ -87,7 +90,7 @@ impl Values {
         Ok(mixed.into_iter().map(describe).collect())
     }
 
-    /// The writes that restore the values of a message. Of concurrent values, the newest counts.
+    /// The writes that restore the values of a message.
     ///
     /// # Errors
     /// If the message is damaged.
@@ -101,13 +104,7 @@ impl Values {
             } else if self.rule.is_some_and(Rule::is_typed) {
                 self.add_element(&key, &record, &mut found)?;
             } else {
-                let count = record.live_at(now).count();
-                if count > 1 {
-                    self.conflicts += 1;
-                    let text = format!("of its {count} concurrent values, the newest is restored");
-                    found.push(Restored::Difference { key: key.clone(), text });
-                }
-                found.extend(newest_value(key, &record, now));
+                found.extend(plain_values(key, &record, now));
             }
         }
         Ok(found)
@@ -127,7 +124,7 @@ impl Values {
     /// The records of the namespace in a message.
     fn records(&mut self, message: ExportShardResponse) -> Result<Vec<(Bytes, Record)>, String> {
         match message.body {
-            Some(Body::Cut(cut)) if cut.name == self.name && !is_missing(&cut) => {
+            Some(Body::Cut(cut)) if cut.namespace_id == self.namespace && !is_missing(&cut) => {
                 let rule = rule_of(&cut)?;
                 let frontier = VersionVector::from_bytes(cut.frontier);
                 self.cut = Some((rule, frontier.map_err(|error| error.to_string())?));
@@ -211,13 +208,18 @@ fn document((key, nodes): (Bytes, Nodes)) -> Option<Restored> {
     (!value.is_empty()).then_some(Restored::Value { key, value, expires_at })
 }
 
-fn newest_value(key: Bytes, record: &Record, now: HybridTime) -> Option<Restored> {
-    let (sibling, value) = record.live_at(now).max_by_key(|(it, _)| it.order())?;
-    let expire = match sibling.content {
-        Content::Value { expire, .. } => expire,
-        _ => None,
-    };
-    Some(Restored::Value { key, value: value.clone(), expires_at: expire.map(system_time) })
+fn plain_values(key: Bytes, record: &Record, now: HybridTime) -> Option<Restored> {
+    let mut live = Vec::from_iter(record.live_at(now));
+    live.sort_by_key(|(sibling, _)| sibling.order());
+    let mut values =
+        Vec::from_iter(live.into_iter().map(|(sibling, value)| match sibling.content {
+            Content::Value { expire, .. } => (value.clone(), expire.map(system_time)),
+            _ => (value.clone(), None),
+        }));
+    if values.len() > 1 {
+        return Some(Restored::Siblings { key, values });
+    }
+    values.pop().map(|(value, expires_at)| Restored::Value { key, value, expires_at })
 }
 
 fn system_time(time: HybridTime) -> SystemTime {

@@ -74,7 +74,7 @@ impl Verifier {
                 "the restored data of namespace `{name}` differs from the region's"
             ));
         }
-        self.records.insert(name, records);
+        *self.records.entry(name).or_default() += records;
         Ok(())
     }
 }

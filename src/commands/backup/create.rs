@@ -1,0 +1,132 @@
+//! `backup create`: makes a backup, reports it to the region, and deletes old ones.
+
+use std::{io::Write, time::SystemTime};
+
+use tombolo_backup::{Backup, Begin, Instance, Recipients, Summary, Target, delete_old};
+use tombolo_client::Client;
+use tombolo_text::printable;
+
+use super::{
+    cut::store_at_one_cut, export::store_shards, map_of_region, policies, status, verdict,
+};
+use crate::exit::{Exit, Failure};
+use crate::io::Io;
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// The options of the command.
+pub(super) struct Create<'a> {
+    pub(super) place: &'a str,
+    pub(super) recipients: Recipients,
+    pub(super) from_survivors: bool,
+    pub(super) keep: Option<u32>,
+}
+
+impl Create<'_> {
+    /// Returns the backup, and an exit code that says whether it has all namespaces of the region.
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        mut target: Target,
+        io: &mut Io,
+    ) -> Result<((String, Summary), Exit), Failure> {
+        let (created, is_whole) = match self.store(client, &mut target, io).await {
+            Ok(stored) => stored,
+            Err(failure) => {
+                status::report(client, status::failed(self.place, &failure), io).await?;
+                return Err(failure);
+            }
+        };
+        let (name, summary) = &created;
+        verdict::note_missing(summary, io)?;
+        policies::note_plain(summary, io)?;
+        // The region cannot record it, and it must not silence the alert for old backups.
+        if !self.from_survivors {
+            let report = match is_whole {
+                true => status::complete(self.place, name, summary),
+                false => status::failed(
+                    self.place,
+                    &Failure::Other(format!("{name} lacks data of a namespace")),
+                ),
+            };
+            status::report(client, report, io).await?;
+        }
+        match self.keep {
+            Some(keep) if is_whole => prune(&target, &created, keep, io).await?,
+            Some(_) => {
+                writeln!(io.err, "older backups were kept, because this one lacks a namespace")?
+            }
+            None => {}
+        }
+        Ok((created, if is_whole { Exit::Ok } else { Exit::Other }))
+    }
+
+    /// Also returns whether the backup has all namespaces of the region.
+    async fn store(
+        &self,
+        client: &Client,
+        target: &mut Target,
+        io: &mut Io,
+    ) -> Result<((String, Summary), bool), Failure> {
+        let cluster = client.cluster().await?;
+        if let Some(now) = cluster.time.and_then(|time| time.try_into().ok()) {
+            target.set_time(now);
+        }
+        let (map, instance) = (map_of_region(&cluster), Instance::of(&cluster));
+        let begin = Begin::new(
+            &cluster.cluster_id,
+            &cluster.region,
+            map.tree().founding().into(),
+            &self.recipients,
+        );
+        let mut backup = Backup::begin(target, Begin { instance, ..begin }).await?;
+        match self.from_survivors {
+            true => store_shards(client, &mut backup, map, None, io).await?,
+            false => store_at_one_cut(client, (target, &mut backup), &map, io).await?,
+        }
+        let summary = backup.finish(VERSION).await?;
+        let is_partial =
+            !self.from_survivors && has_part_of_deleted(client, &backup, &summary).await?;
+        if is_partial {
+            writeln!(
+                io.err,
+                "warning: the backup may have only some keys of a namespace that was deleted meanwhile; \
+                 `tombolo backup verify` names it"
+            )?;
+        }
+        let is_whole = !is_partial && !policies::is_incomplete(&summary);
+        Ok(((backup.name().to_owned(), summary), is_whole))
+    }
+}
+
+async fn has_part_of_deleted(
+    client: &Client,
+    backup: &Backup<'_>,
+    summary: &Summary,
+) -> Result<bool, Failure> {
+    let mut changed = backup.changed_namespaces(summary).await?;
+    if !changed.is_empty() {
+        for namespace in client.admin().list_namespaces().await? {
+            changed.remove(&namespace.id);
+        }
+    }
+    Ok(!changed.is_empty())
+}
+
+/// Deletes all but the newest `keep` backups.
+async fn prune(
+    target: &Target,
+    created: &(String, Summary),
+    keep: u32,
+    io: &mut Io,
+) -> Result<(), Failure> {
+    let keep = usize::try_from(keep).unwrap_or(usize::MAX);
+    let deleted = delete_old(target, created, keep, SystemTime::now()).await;
+    if deleted.is_err() {
+        writeln!(io.err, "{} is complete, but deleting older backups failed", created.0)?;
+    }
+    for old in deleted? {
+        writeln!(io.err, "deleted {}", printable(&old))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,56 @@
+//! Says what a backup lacks. Creating, verifying and restoring use the same words.
+
+use std::io::Write;
+
+use tombolo_backup::{Contents, StoredNamespace, Summary};
+use tombolo_text::printable;
+
+use super::policies::missing_text;
+use crate::exit::Failure;
+use crate::io::Io;
+
+/// Names the namespaces that the region did not have, and the writes that the backup may lack.
+pub(super) fn note_missing(summary: &Summary, io: &mut Io) -> Result<(), Failure> {
+    for text in summary.policies.keys().filter_map(|name| missing_text(summary, name)) {
+        writeln!(io.err, "warning: {text}")?;
+    }
+    note_missing_writes(summary, io)
+}
+
+pub(super) fn note_missing_writes(summary: &Summary, io: &mut Io) -> Result<(), Failure> {
+    if summary.from_survivors {
+        writeln!(
+            io.err,
+            "warning: this backup was read without a majority, and may lack acknowledged writes, and \
+             parts of commits over several shards"
+        )?;
+    }
+    for origin in &summary.partial_commits_of {
+        let (origin, region) = (printable(origin), printable(&summary.region));
+        writeln!(
+            io.err,
+            "warning: this backup may have only parts of commits that region {origin} executed over several \
+             shards: region {region} could not confirm that all parts had arrived"
+        )?;
+    }
+    Ok(())
+}
+
+/// Names the namespaces that were deleted while the backup was made.
+pub(super) fn note_deleted(contents: &Contents, io: &mut Io) -> Result<(), Failure> {
+    for namespace in contents.deleted() {
+        writeln!(io.err, "warning: {}", deleted_text(contents, namespace))?;
+    }
+    Ok(())
+}
+
+pub(super) fn deleted_text(contents: &Contents, namespace: &StoredNamespace) -> String {
+    let result = match contents.is_partial(namespace) {
+        true => "the backup may have only some of its keys, so restore it from an earlier backup",
+        false => "the backup has all its keys, but only a restore with --as brings them back",
+    };
+    format!(
+        "namespace `{}` was deleted while the backup was made: {result}",
+        printable(&namespace.name)
+    )
+}

@@ -1,0 +1,87 @@
+//! `backup verify`: restores a backup in memory, and reports a success to the region.
+
+use std::{collections::BTreeMap, io::Write, path::Path};
+
+use tombolo_backup::{Backup, Contents, Summary, Verifier, choose};
+use tombolo_health::show::counted;
+use tombolo_text::printable;
+
+use super::{connect, notes::open_target, open, policies, shard_of, status, verdict};
+use crate::connection::Connection;
+use crate::exit::{Exit, Failure};
+use crate::io::Io;
+
+/// Needs no region. If one responds, it decides whose backup is the newest.
+pub(super) async fn verify(
+    place: &str,
+    name: Option<&str>,
+    identity: Option<&Path>,
+    connection: &Connection,
+    io: &mut Io,
+) -> Result<Exit, Failure> {
+    let (target, region) = (open_target(place, io)?, connect(connection, None, io).await);
+    let name = match name {
+        Some(name) => name.to_owned(),
+        None => choose(&target, region.as_ref().ok().map(|(_, cluster)| cluster)).await?.name,
+    };
+    let (backup, summary) = open(&target, &name, identity).await?;
+    let name = printable(backup.name());
+    writeln!(io.err, "verifying {name} of {}", printable(&summary.source()))?;
+    let contents = check(&backup, &summary, io).await?;
+    verdict::note_missing(&summary, io)?;
+    verdict::note_deleted(&contents, io)?;
+    if policies::is_incomplete(&summary)
+        || contents.deleted().any(|deleted| contents.is_partial(deleted))
+    {
+        writeln!(io.err, "{name} is undamaged, but lacks data of the region")?;
+        return Ok(Exit::Other);
+    }
+    let source = if summary.from_survivors { "the surviving replicas" } else { "the region" };
+    writeln!(io.err, "{name} can be restored, and equals {source} at that time")?;
+    match region {
+        Ok((_, cluster)) if cluster.cluster_id != summary.cluster_id => {
+            let other = printable(&cluster.cluster_id);
+            writeln!(io.err, "not recorded in the region, which belongs to cluster {other}")?;
+        }
+        Ok((_, cluster)) if summary.is_of_namesake(&cluster) => {
+            writeln!(
+                io.err,
+                "not recorded in the region: the backup is of another region with the same name"
+            )?;
+        }
+        Ok((client, _)) => {
+            status::report(&client, status::verified(place, backup.name()), io).await?
+        }
+        Err(failure) => {
+            writeln!(io.err, "not recorded in the region: {}", printable(&failure.to_string()))?;
+        }
+    }
+    Ok(Exit::Ok)
+}
+
+/// Compares all records with their checksums, and prints their numbers.
+async fn check(backup: &Backup<'_>, summary: &Summary, io: &mut Io) -> Result<Contents, Failure> {
+    let (name, mut records) = (printable(backup.name()), BTreeMap::<String, u64>::new());
+    let (mut contents, mut bytes) = (Contents::default(), 0_u64);
+    for shard in summary.shard_map().groups() {
+        let failed = |problem: String| {
+            Failure::Other(format!("{name}, shard {shard}: {}", printable(&problem)))
+        };
+        let (index, mut verifier) = (shard_of(backup, shard).await?, Verifier::default());
+        contents.read_shard(backup, &index, |message| verifier.add(message)).await?;
+        for (namespace, count) in verifier.finish().map_err(failed)? {
+            *records.entry(namespace).or_default() += count;
+        }
+        bytes = index.parts.iter().fold(bytes, |sum, part| sum.saturating_add(part.bytes));
+    }
+    if bytes != summary.bytes {
+        return Err(Failure::Other(format!(
+            "{name} is damaged: its shards have {bytes} bytes instead of {}",
+            summary.bytes
+        )));
+    }
+    for (namespace, count) in records {
+        writeln!(io.out, "{}: {}", printable(&namespace), counted(count, "record"))?;
+    }
+    Ok(contents)
+}
