@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! * Records with the same key are written in the order of the file.
-//! * Memory is bounded by the client's `BulkWriter`, and [`READ_AHEAD`].
+//! * Memory is bounded by the client's `BulkWriter`, and [`READ_AHEAD`]. Only `--replace` remembers every key.
 //! * After a malformed record or Ctrl-C, the load finishes all records that it has passed to the
 //!   writer before it saves the count.
 //! * Nothing is written before the options, the format and the resume file are checked.
@@ -83,6 +83,9 @@ pub struct Load {
     /// File for the progress [default: FILE.tombolo-load]; implies --resume
     #[arg(long, value_name = "FILE")]
     pub resume_file: Option<PathBuf>,
+    /// Delete each set or map that the file names before loading it, so that it has only the file's elements
+    #[arg(long)]
+    pub replace: bool,
     /// Maximum number of records per second
     #[arg(long, value_name = "N")]
     pub rate: Option<f64>,
@@ -112,12 +115,21 @@ pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
         writeln!(io.err, "warning: {text}")?;
     }
 
+    let rule = if args.replace { decode_rule(keys.rule().await?) } else { rule_of(&keys).await };
+    let has_elements = matches!(rule, Some(Rule::Set | Rule::Map));
+    if has_elements && !args.replace && skipped.records == 0 && has_keys(&keys).await {
+        let text = "the namespace is not empty, and its sets or maps keep the elements that the file lacks; \
+                    --replace removes them";
+        writeln!(io.err, "warning: {text}")?;
+    }
+
     let (sender, messages) = mpsc::channel(READ_AHEAD);
     let reader = Reader {
         file: args.file.clone(),
         name: name.clone(),
         options: args.input.clone(),
-        rule: rule_of(&keys).await,
+        rule,
+        replaces: args.replace && has_elements,
         loaded: skipped.clone(),
         sender,
     };
@@ -130,6 +142,7 @@ pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
         in_flight_max: args.concurrency.map_or(usize::MAX, NonZeroUsize::get),
         unacknowledged: VecDeque::new(),
         acknowledged: 0,
+        records: 0,
         digest: None,
         skipped,
         failed: None,
@@ -171,8 +184,16 @@ pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
 /// The rule of a namespace, if the region tells it. A load of plain values does not depend on the
 /// catalog's shard, and its writes report a missing namespace or right.
 async fn rule_of(keys: &Keyspace) -> Option<Rule> {
-    let rule = i32::from(keys.rule().await.ok()?);
-    Rule::from_byte(u8::try_from(rule).ok()?)
+    decode_rule(keys.rule().await.ok()?)
+}
+
+fn decode_rule(rule: tombolo_client::proto::Rule) -> Option<Rule> {
+    Rule::from_byte(u8::try_from(i32::from(rule)).ok()?)
+}
+
+/// False if the user may not read.
+async fn has_keys(keys: &Keyspace) -> bool {
+    keys.scan().keys_only().limit(1).collect().await.is_ok_and(|first| !first.is_empty())
 }
 
 struct Input {
@@ -303,10 +324,12 @@ struct Loader {
     messages: mpsc::Receiver<Message>,
     pace: Pace,
     in_flight_max: usize,
-    /// The records from the first unacknowledged one on. Bounded by the writer.
+    /// The writes from the first unacknowledged one on. Bounded by the writer.
     unacknowledged: VecDeque<Position>,
-    /// The number of records before them, in this run.
+    /// The number of writes before them, in this run.
     acknowledged: u64,
+    /// The number of records among those writes.
+    records: u64,
     /// The digest up to the last of those.
     digest: Option<Digest>,
     /// The leading records that an earlier run has loaded.
@@ -410,7 +433,7 @@ impl Loader {
     fn loaded(&self) -> SavedProgress {
         let SavedProgress { records, namespace, digest } = self.skipped.clone();
         let digest = self.digest.map(Digest::text).or(digest);
-        SavedProgress { records: records + self.acknowledged, namespace, digest }
+        SavedProgress { records: records + self.records, namespace, digest }
     }
 
     /// Updates the progress and the resume file.
@@ -419,11 +442,13 @@ impl Loader {
             && let Some(Position { offset, bytes, digest, .. }) = self.unacknowledged.pop_front()
         {
             self.acknowledged += 1;
-            self.digest = Some(digest);
-            self.progress.add(bytes as u64, offset, io)?;
+            if digest.is_some() {
+                (self.records, self.digest) = (self.records + 1, digest);
+                self.progress.add(bytes as u64, offset, io)?;
+            }
         }
         if let Some(path) = &self.save_to
-            && self.acknowledged > 0
+            && self.records > 0
             && self.saved_at.elapsed() >= SAVE_INTERVAL
         {
             self.saved_at = Instant::now();

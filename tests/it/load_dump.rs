@@ -210,3 +210,21 @@ async fn a_value_above_the_default_limit_loads_with_every_byte_escaped() {
     assert!(got.value() == Some(&vec![1; BYTES].into()), "the value differs");
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_load_replaces_each_set_once_or_warns_that_members_remain() {
+    let (cluster, dir) = (Cluster::start(&[("us", 1)], 1).await, TempDir::new().unwrap());
+    cluster.client("us").await.admin().create_namespace("roles", Rule::Set).await.unwrap();
+    let load = async |options: &str, text: &str| {
+        std::fs::write(dir.path().join("file"), text).unwrap();
+        cluster.command("us", &format!("load -n roles file {options}")).dir(dir.path()).await
+    };
+    assert!(!load("", "ada\tbad\neve\tgood\n").await.reports().contains("warning"));
+    assert!(load("", "bob\tbad\n").await.reports().contains("--replace removes them"));
+    let first = "ada\tgood\nbob\tgood\n";
+    load("--replace", &format!("{first}broken\n")).await.refuses("the first 2 records are loaded");
+    load("--replace --resume", &format!("{first}ada\tgood too\n")).await.succeeds();
+    let dumped = cluster.command("us", "dump -n roles").await.succeeds();
+    assert!(dumped.matches("good").count() == 4 && !dumped.contains("bad"), "{dumped}");
+    cluster.stop().await;
+}

@@ -11,12 +11,13 @@ use super::{json, key, table, tsv};
 use crate::exit::Failure;
 use crate::lines::{FileType, LineFormat, Record};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::mpsc;
+use tombolo_client::Operations;
 use tombolo_core::Rule;
 use tombolo_text::printable;
 
@@ -41,8 +42,8 @@ pub(super) struct Position {
     pub(super) offset: u64,
     /// The size of key and value.
     pub(super) bytes: usize,
-    /// Of all records up to this one.
-    pub(super) digest: Digest,
+    /// Of all records up to this one. `None` for the deletion that precedes the first record of a key.
+    pub(super) digest: Option<Digest>,
 }
 
 pub(super) struct Reader {
@@ -51,6 +52,8 @@ pub(super) struct Reader {
     pub(super) name: String,
     pub(super) options: InputOptions,
     pub(super) rule: Option<Rule>,
+    /// Whether each key is deleted before its first record.
+    pub(super) replaces: bool,
     /// The leading records to skip.
     pub(super) loaded: SavedProgress,
     pub(super) sender: mpsc::Sender<Message>,
@@ -75,6 +78,7 @@ impl Reader {
                     offset,
                     warnings: BTreeMap::new(),
                     records: 0,
+                    replaced: BTreeSet::new(),
                     digest: Digest::default(),
                 };
                 let result = self.read(&mut source, &mut sink);
@@ -170,6 +174,8 @@ struct Sender<'a> {
     /// The number and digest of the records so far, skipped ones included.
     records: u64,
     digest: Digest,
+    /// The keys of those records, if keys are replaced.
+    replaced: BTreeSet<Vec<u8>>,
 }
 
 /// The lines to which a warning applies.
@@ -205,6 +211,7 @@ impl Sink for Sender<'_> {
         let loaded = &self.reader.loaded;
         self.records += 1;
         self.digest.add(&record);
+        let is_first = self.reader.replaces && self.replaced.insert(record.key.to_vec());
         if self.records <= loaded.records {
             let differs = |digest: &String| *digest != self.digest.text();
             let has_changed = self.records == loaded.records && loaded.digest.iter().any(differs);
@@ -212,8 +219,16 @@ impl Sink for Sender<'_> {
         }
         let (key, bytes) = (record.key.clone(), record.key.len() + record.value.len());
         let offset = self.offset.load(Ordering::Relaxed);
-        let position = Position { key, line, offset, bytes, digest: self.digest };
-        self.send(Message::Write(position, Change::of(record, self.reader.rule)?))
+        let change = Change::of(record, self.reader.rule)?;
+        if is_first {
+            // In a write of its own, which can delete any number of elements.
+            let position = Position { key: key.clone(), line, offset, bytes: 0, digest: None };
+            self.send(Message::Write(position, Change::Mutate(Operations::new().delete())))?;
+        }
+        self.send(Message::Write(
+            Position { key, line, offset, bytes, digest: Some(self.digest) },
+            change,
+        ))
     }
 
     fn warn(&mut self, line: u64, text: &'static str) -> Result<(), Stop> {
