@@ -2893,6 +2893,9 @@ pub struct NodeEncryption {
     /// could not restart.
     #[prost(string, tag = "6")]
     pub key_problem: ::prost::alloc::string::String,
+    /// Of the last RenewDataKeysRequest; 0 if the node has restarted or changed its master key since.
+    #[prost(uint64, tag = "7")]
+    pub renewal_id: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DataKey {
@@ -3289,6 +3292,9 @@ pub struct RenewDataKeysRequest {
     /// 0 for all nodes of the region.
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
+    /// A random number. A node that has this `renewal_id` already creates no further key. With 0, every node does.
+    #[prost(uint64, tag = "2")]
+    pub renewal_id: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RenewDataKeysResponse {
@@ -3963,7 +3969,7 @@ pub mod cluster_service_client {
         }
         /// Gives encrypted nodes a new data key, after they have changed to their first master key.
         /// They rewrite their files in the background, also after a restart, and then
-        /// destroy the older keys. ListNodes shows the progress. Repeating it begins the renewal again.
+        /// destroy the older keys. ListNodes shows the progress. Safe to repeat with the same `renewal_id`.
         pub async fn renew_data_keys(
             &mut self,
             request: impl tonic::IntoRequest<super::RenewDataKeysRequest>,
@@ -4147,7 +4153,7 @@ pub mod cluster_service_server {
         >;
         /// Gives encrypted nodes a new data key, after they have changed to their first master key.
         /// They rewrite their files in the background, also after a restart, and then
-        /// destroy the older keys. ListNodes shows the progress. Repeating it begins the renewal again.
+        /// destroy the older keys. ListNodes shows the progress. Safe to repeat with the same `renewal_id`.
         async fn renew_data_keys(
             &self,
             request: tonic::Request<super::RenewDataKeysRequest>,

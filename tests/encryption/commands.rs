@@ -57,6 +57,27 @@ fn a_key_is_added_to_every_kind_of_key_file_and_to_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeated_renewal_starts_over_only_where_the_master_key_has_changed() {
+    let mut cluster = Cluster::start_configured(&[("us", 3)], 1, encrypted).await;
+    // Without free space, this node cannot finish.
+    cluster.nodes[2].stop().await;
+    cluster.nodes[2].config.storage.reserve_bytes = u64::MAX;
+    cluster.nodes[2].start().await;
+    let newest_after = async |line: &str| {
+        cluster.command("us", line).await;
+        let nodes = cluster.command("us", "ctl encryption status").await.rows();
+        Vec::from_iter(nodes.iter().filter_map(|node| data_keys(node).pop()))
+    };
+    let renew = "ctl encryption renew --wait --timeout 5s";
+    assert_eq!(newest_after("ctl encryption renew --node 3").await, [1, 1, 2]);
+    assert_eq!(newest_after(renew).await, [2, 2, 2]);
+    assert_eq!(newest_after(renew).await, [2, 2, 2]);
+    tombolo("key add").arg(cluster.nodes[1].key_file().0).await.succeeds();
+    assert_eq!(newest_after(renew).await, [2, 3, 2]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_command_reaches_all_nodes_and_names_those_that_it_cannot_change() {
     let mut cluster = Cluster::start_prepared(&[("us", 3)], 1, async |nodes: &mut [TestNode]| {
         nodes[1..].iter_mut().for_each(|node| encrypted(&mut node.config));

@@ -56,7 +56,7 @@ Examples:
   tombolo ctl encryption renew --wait
   tombolo ctl encryption renew --node 2")]
     Renew {
-        /// Wait until the older keys are destroyed, for a day or --timeout
+        /// Wait until the older keys are destroyed, for a day or --timeout; continues a running renewal
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
@@ -92,9 +92,10 @@ pub(crate) async fn encryption(command: &EncryptionCommand, io: &mut Io) -> Resu
             (changed(admin.replace_master_key(*node).await)?, false)
         }
         EncryptionCommand::Reload { .. } => (changed(admin.reload_master_key(*node).await)?, false),
-        EncryptionCommand::Renew { wait, .. } => {
-            (changed(admin.renew_data_keys(*node).await)?, wait)
+        EncryptionCommand::Renew { wait: true, .. } => {
+            (changed(admin.begin_or_continue_renewal(*node).await)?, true)
         }
+        EncryptionCommand::Renew { .. } => (changed(admin.renew_data_keys(*node).await)?, false),
     };
     let timeout = connection.timeout.unwrap_or(DEFAULT_TIMEOUT);
     let is_in_time = !wait || await_renewals(&admin, &mut nodes, timeout, io).await?;

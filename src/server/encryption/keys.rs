@@ -42,6 +42,8 @@ pub(super) struct Status {
     key_problem: String,
     /// The master keys that this process has replaced.
     former_keys: Vec<MasterKeyId>,
+    /// The renewal that has created the newest data key, under the present master key; otherwise 0.
+    renewal_id: u64,
 }
 
 /// Why the source is read.
@@ -131,7 +133,11 @@ impl NodeKeys {
             KeyError::Wrong { .. } => format!("{error}; keep the old key below the new one, or if it is lost, run `tombolo ctl encryption reload --replace`"),
             _ => error.to_string(),
         })?;
-        self.status.lock().former_keys.extend(has_changed.then_some(present));
+        if has_changed {
+            let mut status = self.status.lock();
+            status.former_keys.push(present);
+            status.renewal_id = 0;
+        }
         Ok(has_changed)
     }
 
@@ -174,6 +180,7 @@ impl Encryption for NodeKeys {
             renewal_waits_for: waits_for.to_owned(),
             renewal_problem: status.renewal_problem.clone(),
             key_problem: status.key_problem.clone(),
+            renewal_id: status.renewal_id,
         }
     }
 
@@ -185,14 +192,19 @@ impl Encryption for NodeKeys {
         self.reload(Reload::Replacing).await
     }
 
-    async fn renew_data_keys(&self) -> Result<(), String> {
+    async fn renew_data_keys(&self, renewal_id: u64) -> Result<(), String> {
         // Otherwise, a master key that has leaked would protect the new data key.
         let reloaded = self.reload(Reload::Routine).await;
         reloaded.map_err(|error| format!("cannot read the master key first: {error}"))?;
-        let keys = self.clone();
+        let (keys, reloading) = (self.clone(), Arc::clone(&self.reloading).lock_owned().await);
+        if renewal_id != 0 && renewal_id == self.status.lock().renewal_id {
+            return Ok(());
+        }
         blocking(move || {
+            let _reloading = reloading;
             let _lock = keys.hold_lock()?;
             let id = keys.keyring.add_data_key().map_err(|error| error.to_string())?;
+            keys.status.lock().renewal_id = renewal_id;
             tracing::info!(id, "rewriting all files with a new data key");
             keys.key_added.notify_one();
             Ok(())

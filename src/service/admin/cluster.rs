@@ -491,7 +491,8 @@ impl ClusterService for ClusterApi {
         &self,
         request: Request<pb::RenewDataKeysRequest>,
     ) -> Result<Response<pb::RenewDataKeysResponse>, Status> {
-        let change = (KeyChange::RenewDataKeys, request.get_ref().node_id);
+        let pb::RenewDataKeysRequest { node_id, renewal_id } = *request.get_ref();
+        let change = (KeyChange::RenewDataKeys { renewal_id }, node_id);
         let keys = self.encryption.as_deref();
         let nodes = change_keys(&self.nodes, keys, &request, change, |it| it.nodes).await?;
         Ok(Response::new(pb::RenewDataKeysResponse { nodes }))

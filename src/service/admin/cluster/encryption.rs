@@ -26,7 +26,8 @@ pub trait Encryption: Debug + Send + Sync {
     async fn replace_master_key(&self) -> Result<(), String>;
 
     /// Reloads the master key, creates a data key, and begins to rewrite the files of the older ones.
-    async fn renew_data_keys(&self) -> Result<(), String>;
+    /// Creates none if the newest key is from the same renewal, other than 0, and the same master key.
+    async fn renew_data_keys(&self, renewal_id: u64) -> Result<(), String>;
 }
 
 pub(crate) fn status_of(keys: Option<&dyn Encryption>) -> pb::NodeEncryption {
@@ -37,7 +38,7 @@ pub(crate) fn status_of(keys: Option<&dyn Encryption>) -> pb::NodeEncryption {
 pub(super) enum KeyChange {
     ReloadMasterKey,
     ReplaceMasterKey,
-    RenewDataKeys,
+    RenewDataKeys { renewal_id: u64 },
 }
 
 /// Changes the keys of one node, or of all if `node_id` is 0. `results` unpacks another node's reply.
@@ -77,7 +78,9 @@ async fn change_here(
     let changed = match (keys, change) {
         (Some(keys), KeyChange::ReloadMasterKey) => keys.reload_master_key().await,
         (Some(keys), KeyChange::ReplaceMasterKey) => keys.replace_master_key().await,
-        (Some(keys), KeyChange::RenewDataKeys) => keys.renew_data_keys().await,
+        (Some(keys), KeyChange::RenewDataKeys { renewal_id }) => {
+            keys.renew_data_keys(renewal_id).await
+        }
         (None, _) => Ok(()),
     };
     let error = changed.err().unwrap_or_default();
