@@ -3517,6 +3517,9 @@ pub struct Fence {
     /// No lock of this region is taken before this time, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "2")]
     pub locks_resume_ms: u64,
+    /// The highest incarnation in which this region may have written, even if no replica remembers that.
+    #[prost(uint32, tag = "3")]
+    pub incarnation: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecoverRequest {
@@ -3568,6 +3571,9 @@ pub struct RecoverResponse {
     pub incarnation: u32,
     #[prost(bool, tag = "4")]
     pub is_regressed: bool,
+    /// The `incarnation` of the node's fence.
+    #[prost(uint32, tag = "5")]
+    pub fenced_incarnation: u32,
 }
 /// A node's log of a shard, and its replica if that is open.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3597,6 +3603,9 @@ pub struct Survivor {
     /// 0 if the end of its log has no write of a client.
     #[prost(uint64, tag = "11")]
     pub last_write_ms: u64,
+    /// Whether it has only a part of a backup.
+    #[prost(bool, tag = "12")]
+    pub is_restoring: bool,
 }
 /// Generated client implementations.
 pub mod node_service_client {
@@ -5227,6 +5236,9 @@ pub struct DescribeRequest {
     /// Asks only for `unencrypted`.
     #[prost(bool, tag = "3")]
     pub asks_encryption: bool,
+    /// Asks only for `membership`, which a region tells in any state.
+    #[prost(bool, tag = "4")]
+    pub asks_membership: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DescribeResponse {
@@ -5244,6 +5256,23 @@ pub struct DescribeResponse {
     /// Only with `asks_encryption`.
     #[prost(message, optional, tag = "5")]
     pub unencrypted: ::core::option::Option<UnencryptedNodes>,
+    /// Only with `asks_membership`.
+    #[prost(message, optional, tag = "6")]
+    pub membership: ::core::option::Option<DescribedMembership>,
+}
+/// What the leaders of a region's shards have recorded about their own region.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DescribedMembership {
+    /// An encoded map from shards to members.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub members: ::prost::bytes::Bytes,
+    /// The shards of which no leader has answered.
+    #[prost(uint32, repeated, tag = "2")]
+    pub leaderless: ::prost::alloc::vec::Vec<u32>,
+    /// Whether the answering node has run since the region was last recovered or added. The region has then not
+    /// started from a disk image.
+    #[prost(bool, tag = "3")]
+    pub has_run_since_recovery: bool,
 }
 /// Empty if all nodes of the region encrypt their files.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -6474,6 +6474,13 @@ pub struct MoveCatalogResponse {
 pub struct RecoverRegionRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
+    /// Makes the call safe to repeat: nothing changes if the region answers that it was recovered or added, and has
+    /// neither restarted nor lost data since. The response then shows it as active.
+    #[prost(bool, tag = "2")]
+    pub unless_recovered: bool,
+    /// Begins another recovery even if one is running. Overrides `unless_recovered`.
+    #[prost(bool, tag = "3")]
+    pub force: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecoverRegionResponse {
@@ -7267,7 +7274,7 @@ pub mod region_service_client {
             crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
         /// Recovers a region that lost replicated writes. It keeps its data, starts a new incarnation, copies what it
-        /// lacks from the others, and then accepts writes.
+        /// lacks from the others, and then accepts writes. A running recovery continues, unless the region has lost data again.
         pub async fn recover_region(
             &mut self,
             request: impl tonic::IntoRequest<super::RecoverRegionRequest>,
@@ -7574,7 +7581,7 @@ pub mod region_service_server {
             tonic::Status,
         >;
         /// Recovers a region that lost replicated writes. It keeps its data, starts a new incarnation, copies what it
-        /// lacks from the others, and then accepts writes.
+        /// lacks from the others, and then accepts writes. A running recovery continues, unless the region has lost data again.
         async fn recover_region(
             &self,
             request: tonic::Request<super::RecoverRegionRequest>,

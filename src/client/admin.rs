@@ -308,7 +308,14 @@ impl Admin {
     /// [`Error::Precondition`] while another region joins; otherwise as any write. Not idempotent:
     /// check the region's state before repeating it.
     pub async fn recover_region(&self, name: impl Into<String>) -> Result<Option<v1::Region>> {
-        let request = v1::RecoverRegionRequest { name: name.into() };
+        self.recover(v1::RecoverRegionRequest { name: name.into(), ..Default::default() }).await
+    }
+
+    /// Like [`recover_region`](Self::recover_region), with the options of the request.
+    ///
+    /// # Errors
+    /// The same. With `unless_recovered`, it is safe to repeat while the region can be reached.
+    pub async fn recover(&self, request: v1::RecoverRegionRequest) -> Result<Option<v1::Region>> {
         let reply =
             call_any!(self, Safety::NotIdempotent, RegionServiceClient, recover_region, request)?;
         Ok(reply.region)

@@ -5,6 +5,8 @@
 //! directories, every node stores them, and one that finds its own among them *retires*: it stops, and does not start
 //! again. A node also retires when it learns that it was removed, or that it stands in for a node of another region.
 //!
+//! The fence also has the region's highest incarnation, because a survivor's replicas may lag behind it.
+//!
 //! Invariant: a fence only grows.
 
 use std::path::{Path, PathBuf};
@@ -95,10 +97,22 @@ impl Fence {
         Ok(())
     }
 
+    /// Records that this region may have written in an incarnation. Blocks on the disk if that is news.
+    ///
+    /// # Errors
+    /// If it cannot be stored.
+    pub fn record_incarnation(&self, incarnation: u32) -> io::Result<()> {
+        if incarnation == 1 {
+            return Ok(());
+        }
+        self.join(&pb::Fence { incarnation, ..Default::default() })
+    }
+
     /// `None` if `other` has nothing new.
     fn joined(&self, other: &pb::Fence) -> Option<pb::Fence> {
         let mut joined = self.current();
         joined.locks_resume_ms = joined.locks_resume_ms.max(other.locks_resume_ms);
+        joined.incarnation = joined.incarnation.max(other.incarnation);
         for mark in &other.lost_directories {
             if joined.lost_directories.len() < LOST_MAX && !joined.lost_directories.contains(mark) {
                 joined.lost_directories.push(*mark);

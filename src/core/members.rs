@@ -9,6 +9,7 @@
 //! * [`check_served`], [`Handshake`]: the checks when a region opens a link.
 //! * [`Handshake::abandoned_write`]: whether a region that is recovered may keep its data.
 //! * [`Member::beside`]: a regression of one shard is one of its whole region.
+//! * [`Member::corrected`]: what a decision must know of a region that has lost data again.
 //! * [`CopySources`]: when a joining region has copied enough data to accept writes.
 //!
 //! Invariants:
@@ -26,6 +27,7 @@ mod copy_sources;
 mod decision;
 mod history;
 mod link;
+mod recovery;
 mod trust;
 
 use std::collections::BTreeMap;
@@ -36,9 +38,10 @@ use crate::{
 };
 
 pub use copy_sources::{CopySources, joins_beside};
-pub use decision::{Cluster, Decision, DecisionError};
+pub use decision::{Cluster, Decision, DecisionError, following};
 pub use history::RESTORED_INCARNATION_MIN;
 pub use link::{Handshake, Histories, Mismatch, NextStep, NotServed, check_served};
+pub use recovery::random_incarnation;
 
 /// The state of a member. Within an incarnation, states only advance in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -57,7 +57,7 @@ pub use repair::{
     cause::DifferenceCause,
     comparer::{CompareError, Comparer, Differences, KeyDifference},
 };
-pub use server::{LinkServer, admit_call};
+pub use server::{LinkServer, admit_call, caller_of};
 pub use split::must_split_first;
 pub use stall::Stall;
 pub use status::{

@@ -13,6 +13,7 @@ mod compare;
 mod connect;
 mod contact;
 mod descendants;
+mod recovery;
 mod repairs;
 mod splitting;
 mod stream;

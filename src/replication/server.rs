@@ -167,10 +167,17 @@ fn check_caller(
 /// returns the caller.
 ///
 /// # Errors
+/// If the caller's configuration does not match.
+pub fn caller_of<T>(shards: &Shards, call: &Request<T>) -> Result<Actor, Status> {
+    check_caller(shards, call.extensions(), wire::call_identity(call.metadata()))
+}
+
+/// Like [`caller_of`], for calls that only regions which exchange data may make.
+///
+/// # Errors
 /// If the caller's configuration does not match, or this region does not serve the caller.
 pub fn admit_call(shards: &Shards, call: &Request<()>) -> Result<Actor, Status> {
-    let identity = wire::call_identity(call.metadata());
-    let caller = check_caller(shards, call.extensions(), identity)?;
+    let caller = caller_of(shards, call)?;
     admit(shards.catalog_shard(), caller, false).map(|()| caller)
 }
 

@@ -250,7 +250,7 @@ pub(crate) fn check_identity(
         Some(region) if u32::from(region.id.0) == identity.from_region_number => {
             // A node that was declared lost ends here, before it can adopt a decision about its region.
             let fence =
-                pb::Fence { lost_directories: identity.lost_directories, locks_resume_ms: 0 };
+                pb::Fence { lost_directories: identity.lost_directories, ..Default::default() };
             topology.fence.join(&fence).map_err(|error| Status::unavailable(error.to_string()))?;
             let reporter = tombolo_shard::catalog::Reporter::Region(region.id);
             topology.regions.homes.report(reporter, identity.catalog_home);

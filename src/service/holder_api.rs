@@ -14,7 +14,7 @@ use tombolo_proto::internal::v1::{
     self as internal,
     holder_service_server::{HolderService, HolderServiceServer},
 };
-use tombolo_replication::{admit_call, is_from_region, with_leader_hint};
+use tombolo_replication::{admit_call, caller_of, is_from_region, with_leader_hint};
 use tonic::{Code, Request, Response, Status};
 use tonic_types::StatusExt as _;
 
@@ -164,6 +164,11 @@ impl HolderService for HolderApi {
         &self,
         request: Request<internal::DescribeRequest>,
     ) -> Result<Response<internal::DescribeResponse>, Status> {
+        if request.get_ref().asks_membership {
+            // As in the handshake of a link, a region tells its membership in any state.
+            caller_of(self.values.gateway().shards(), &request)?;
+            return self.respond(describe::serve_membership(self.values.regions(), request).await);
+        }
         let (_, request) = self.admit(request)?;
         self.respond(describe::serve(self.values.regions(), request).await)
     }

@@ -81,7 +81,8 @@ impl Shard {
         if self.is_trusted() { recorded } else { recorded.beside(self.newest_member()) }
     }
 
-    fn newest_member(&self) -> Member {
+    /// The [foremost](Member::foremost) membership of this region in any shard, as far as this node knows.
+    pub fn newest_member(&self) -> Member {
         *self.inner.trust.newest.borrow()
     }
 

@@ -138,7 +138,8 @@ Examples:
     /// Gives a region a new incarnation, because its data has regressed
     ///
     /// Necessary after restoring an old disk image, or after reinstalling its nodes with `join =
-    /// true`.
+    /// true`. If you repeat the command, it changes nothing, unless the region has restarted or lost
+    /// data since, or cannot be reached.
     #[command(after_long_help = "\
 Example:
   tombolo ctl region recover eu --wait")]
@@ -149,6 +150,9 @@ Example:
         /// Wait until the region is active, for an hour or --timeout
         #[arg(long)]
         wait: bool,
+        /// Begin another recovery, even if one is running or has just ended
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         guard: Guard,
         #[command(flatten)]
@@ -286,7 +290,22 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
         }
         RegionCommand::Remove { name, abandon: true, .. } => admin.abandon_region(name).await?,
         RegionCommand::Remove { name, .. } => admin.remove_region(name).await?,
-        RegionCommand::Recover { name, .. } => admin.recover_region(name).await?,
+        RegionCommand::Recover { name, force, .. } => {
+            let request = v1::RecoverRegionRequest {
+                name: name.clone(),
+                unless_recovered: true,
+                force: *force,
+            };
+            let region = admin.recover(request).await?;
+            if region.as_ref().is_some_and(|region| region.membership() == v1::Membership::Active) {
+                let name = printable(name);
+                writeln!(
+                    io.err,
+                    "note: {name} is recovered already, so nothing was changed; --force recovers it again"
+                )?;
+            }
+            region
+        }
     };
     let region = match (command, region) {
         (
@@ -335,20 +354,40 @@ fn explain_fence(name: &str, reply: &v1::FenceRegionResponse, io: &mut Io) -> st
     Ok(())
 }
 
-/// The region, if the contacted one considers it active, in the incarnation that it began.
-async fn find_active(client: &Client, begun: &v1::Region) -> Result<Option<v1::Region>, Failure> {
+/// The region, if the contacted one knows it in the incarnation that it began.
+async fn find_begun(client: &Client, begun: &v1::Region) -> Result<Option<v1::Region>, Failure> {
     let regions = client.admin().list_regions().await?.regions;
     // The contacted node may not have the decision yet.
     let is_current = |it: &v1::Region| begun.incarnation <= it.incarnation;
-    let found = regions.into_iter().find(|it| it.name == begun.name && is_current(it));
-    Ok(found.filter(|it| it.membership() == v1::Membership::Active))
+    Ok(regions.into_iter().find(|region| region.name == begun.name && is_current(region)))
+}
+
+/// Why a region will not become active without another decision.
+fn setback(region: &v1::Region) -> Option<String> {
+    let name = printable(&region.name);
+    match region.membership() {
+        v1::Membership::Regressed => Some(format!(
+            "`{name}` has lost data meanwhile: run `tombolo ctl region recover {name}`"
+        )),
+        v1::Membership::Fenced => {
+            Some(format!("`{name}` was fenced meanwhile: run `tombolo ctl region add {name}`"))
+        }
+        v1::Membership::Removed => Some(format!("`{name}` was removed meanwhile")),
+        v1::Membership::Unspecified
+        | v1::Membership::Joining
+        | v1::Membership::Recovering
+        | v1::Membership::Active => None,
+    }
 }
 
 /// Waits for the links to an active region. The command has succeeded, so this cannot fail.
 async fn wait_linked(client: &Client, mut region: v1::Region, timeout: Duration) -> v1::Region {
     let waiting = Waiting::with_timeout(timeout).quick();
     while region.state() != v1::RegionState::Up && waiting.next_poll().await {
-        let Ok(Some(newer)) = find_active(client, &region).await else { break };
+        let Ok(Some(newer)) = find_begun(client, &region).await else { break };
+        if newer.membership() != v1::Membership::Active {
+            break;
+        }
         region = newer;
     }
     region
@@ -363,7 +402,12 @@ async fn wait_active(
 ) -> Result<Option<v1::Region>, Failure> {
     let waiting = Waiting::new(connection);
     loop {
-        if let Some(region) = find_active(client, begun).await? {
+        let found = find_begun(client, begun).await?;
+        if let Some(setback) = found.as_ref().and_then(setback) {
+            writeln!(io.err, "{setback}")?;
+            return Ok(None);
+        }
+        if let Some(region) = found.filter(|region| region.membership() == v1::Membership::Active) {
             let region = wait_linked(client, region, waiting.time_left().min(LINKS_TIMEOUT)).await;
             // Unlike JSON, the table does not show that the region is active.
             if region.state() != v1::RegionState::Up && connection.format(io) == Format::Table {
@@ -378,7 +422,11 @@ async fn wait_active(
         }
         if !waiting.next_poll().await {
             let name = &begun.name;
-            writeln!(io.err, "`{name}` is still copying data: run `ctl region list` there")?;
+            writeln!(
+                io.err,
+                "`{name}` is still copying data: run `ctl region list` there, and `ctl status` to see \
+                 what it waits for; then repeat this command"
+            )?;
             return Ok(None);
         }
     }

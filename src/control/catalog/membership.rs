@@ -41,6 +41,11 @@ impl CatalogWriter {
                 pass.check("take or hand over the catalog", followed);
             }
             pass.check("record that this region is active", record_own_state(&self).await);
+            let own = shards.catalog_shard().own_member();
+            if own.state == MemberState::Active {
+                let recorded = shards.topology().fence.record_incarnation(own.incarnation);
+                pass.check("record this region's incarnation", recorded);
+            }
         }
     }
 }
@@ -77,8 +82,8 @@ pub(crate) async fn propose_decisions(shard: &Shard) -> Result<(), ShardError> {
     shard.record_members(updates, Instant::now() + PROPOSAL_TIMEOUT).await
 }
 
-/// Records in the catalog that this region is active, once all of its shards are, and have copied
-/// what they hold.
+/// Records in the catalog that this region is active, once all of its shards accept writes, and have
+/// copied what they hold.
 async fn record_own_state(catalog: &CatalogWriter) -> Result<(), ShardError> {
     let shards = &catalog.shards;
     let topology = shards.topology();
@@ -101,7 +106,10 @@ async fn record_own_state(catalog: &CatalogWriter) -> Result<(), ShardError> {
         && all.values().flat_map(|it| &it.copying).any(|id| view.namespaces.contains_key(id));
     // A decision may have arrived meanwhile.
     let is_current = topology.region(own.id).is_some_and(|it| it.decided == own.decided);
-    if is_current && !is_copying && all.values().all(|it| it.member == member) {
+    if is_current
+        && !is_copying
+        && all.values().all(|shard| shard.member == member && shard.is_working)
+    {
         write(catalog, own, member).await?;
     }
     Ok(())

@@ -4,10 +4,22 @@
 //! published. If they are all lost, it fences them and recovers itself in the log of the catalog's shard.
 
 use tokio::time::Instant;
-use tombolo_core::{Member, MemberState, NamespaceId, catalog::Region, level, members::Decision};
+use tombolo_core::{
+    Member, MemberState, NamespaceId,
+    catalog::Region,
+    level,
+    members::{Decision, following, random_incarnation},
+};
 use tombolo_shard::{Consistency, ShardError};
 
 use super::{CatalogError, CatalogWriter};
+
+/// Why a region recovers itself.
+#[derive(Clone, Copy)]
+enum Cause {
+    Operator,
+    ForcedRecovery,
+}
 
 impl CatalogWriter {
     /// Lists a peer as regressed, which it has just said of `incarnation`. `peer` is its entry from before
@@ -21,8 +33,22 @@ impl CatalogWriter {
         incarnation: u32,
         deadline: Instant,
     ) -> Result<(), ShardError> {
-        let topology = self.shards.topology();
         let Some(member) = peer.member().regressed_in(incarnation) else { return Ok(()) };
+        self.correct_entry(peer, member, deadline).await
+    }
+
+    /// Replaces the membership of a peer, unless the catalog has another entry than `peer` by now. Only on
+    /// the leader of the catalog's shard.
+    ///
+    /// # Errors
+    /// See [`ShardError`]. Safe to repeat.
+    pub async fn correct_entry(
+        &self,
+        peer: &Region,
+        member: Member,
+        deadline: Instant,
+    ) -> Result<(), ShardError> {
+        let topology = self.shards.topology();
         // Earlier releases would adopt the entry even with empty data directories, and refuse a backup.
         if topology.written_level() < level::REGRESSIONS {
             return Ok(());
@@ -34,8 +60,8 @@ impl CatalogWriter {
         self.write_region(region.with_decision(member, &topology.key), deadline).await
     }
 
-    /// Takes an operator's decision if this region has regressed; otherwise returns `None`. Only on the
-    /// leader of the catalog's shard.
+    /// Takes an operator's decision that this region cannot write to the catalog, or that recovers the region
+    /// itself; otherwise returns `None`. Only on the leader of the catalog's shard.
     ///
     /// # Errors
     /// See [`CatalogError`]. Safe to repeat.
@@ -45,35 +71,123 @@ impl CatalogWriter {
         decision: &Decision,
         deadline: Instant,
     ) -> Result<Option<Region>, CatalogError> {
+        match decision {
+            Decision::Fence => self.fence_in_log(name, deadline).await,
+            Decision::Recover if name == self.shards.topology().region_name => {
+                self.recover_alone(Cause::Operator, deadline).await
+            }
+            Decision::Recover | Decision::Add { .. } | Decision::Remove => Ok(None),
+        }
+    }
+
+    /// The last step of a forced recovery in a region without peers. Does nothing unless the region has
+    /// regressed, or this step was interrupted. Only on the leader of the catalog's shard.
+    ///
+    /// # Errors
+    /// See [`CatalogError`]. Safe to repeat.
+    pub async fn finish_forced_recovery(&self, deadline: Instant) -> Result<(), CatalogError> {
+        self.recover_alone(Cause::ForcedRecovery, deadline).await.map(drop)
+    }
+
+    async fn fence_in_log(
+        &self,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<Option<Region>, CatalogError> {
         let (topology, shard) = (self.shards.topology(), self.shards.catalog_shard());
-        let recovers_itself = matches!(decision, Decision::Recover) && name == topology.region_name;
-        if !recovers_itself && !matches!(decision, Decision::Fence) {
-            return Ok(None);
-        }
         shard.prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline).await?;
-        let (own, members) = (shard.own_member(), shard.store().members());
-        let is_repeated = recovers_itself && own.state == MemberState::Recovering;
-        if own.state != MemberState::Regressed && !is_repeated {
+        let own = shard.own_member();
+        // A recovery may have lost its source. Without a catalog, the region cannot continue alone.
+        let is_recovering = own.state == MemberState::Recovering
+            && !shard.frontier(NamespaceId::CATALOG).is_empty();
+        if own.state != MemberState::Regressed && !is_recovering {
             return Ok(None);
         }
-        let as_recorded = |it: &Region| {
-            let member = if it.id == topology.region { own } else { members.get(it.id) };
-            it.clone().with_decision(member, &topology.key)
+        let regions = self.recorded_regions(own);
+        let Some((region, member)) = topology.cluster(&regions).decide(name, &Decision::Fence)?
+        else {
+            return Ok(regions.into_iter().find(|region| region.name == name));
         };
-        let mut regions: Vec<Region> = topology.regions().iter().map(as_recorded).collect();
-        if let Some((region, member)) = topology.cluster(&regions).decide(name, decision)? {
-            shard.set_member(region.id, member, deadline).await?;
-            regions.retain(|it| it.id != region.id);
-            regions.push(region.with_decision(member, &topology.key));
+        shard.set_member(region.id, member, deadline).await?;
+        Ok(Some(region.with_decision(member, &topology.key)))
+    }
+
+    /// Begins a new incarnation of this region, or finishes the one that it has begun.
+    async fn recover_alone(
+        &self,
+        cause: Cause,
+        deadline: Instant,
+    ) -> Result<Option<Region>, CatalogError> {
+        let (topology, shard) = (self.shards.topology(), self.shards.catalog_shard());
+        let _serialized = self.changes.lock().await;
+        shard.prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline).await?;
+        self.shards.reload_catalog()?;
+        let own = shard.own_member();
+        if own.state == MemberState::Joining || own.state.is_excluded() {
+            return Ok(None);
         }
-        if recovers_itself {
-            // The other shards follow the catalog.
-            let active = Member { state: MemberState::Active, ..shard.own_member() };
-            shard.set_member(topology.region, active, deadline).await?;
-            let entries = regions.iter().map(|it| (Region::catalog_key(&it.name), it.to_bytes()));
-            self.put_entries(entries.collect(), deadline).await?;
-            self.shards.reload_catalog()?;
+        let listed = topology.decided().get(topology.region);
+        let newest = own.max(shard.newest_member());
+        let latest = newest.max(listed);
+        let is_finished = listed == Member { state: MemberState::Active, ..latest };
+        let incarnation = match cause {
+            // Its forced entries have already ended the incarnation in the fence.
+            Cause::ForcedRecovery if latest.state >= MemberState::Regressed => {
+                self.incarnation_after(latest.incarnation)?
+            }
+            Cause::Operator
+                if latest.state >= MemberState::Regressed
+                    || is_finished
+                    || !topology.peers().is_empty() =>
+            {
+                self.incarnation_after(
+                    latest.incarnation.max(topology.fence.current().incarnation),
+                )?
+            }
+            _ if listed.incarnation < latest.incarnation => latest.incarnation,
+            _ => return Ok(topology.region(topology.region)),
+        };
+        let recovering = Member { incarnation, state: MemberState::Recovering };
+        if own.state != MemberState::Active || own < newest {
+            // Only an active shard can write the catalog, which the other shards follow.
+            for member in [recovering, Member { incarnation, state: MemberState::Active }] {
+                shard.set_member(topology.region, member, deadline).await?;
+            }
         }
-        Ok(regions.into_iter().find(|it| it.name == name))
+        let regions = self.recorded_regions(recovering);
+        let entry = |region: &Region| (Region::catalog_key(&region.name), region.to_bytes());
+        self.put_entries(regions.iter().map(entry).collect(), deadline).await?;
+        self.shards.reload_catalog()?;
+        tombolo_log::warn!(incarnation, "this region recovers itself in a new incarnation");
+        Ok(regions.into_iter().find(|region| region.id == topology.region))
+    }
+
+    /// The incarnation in which this region recovers itself. Fails if another region must decide that.
+    fn incarnation_after(&self, ended: u32) -> Result<u32, CatalogError> {
+        let topology = self.shards.topology();
+        let regions =
+            self.recorded_regions(Member { incarnation: ended, state: MemberState::Regressed });
+        topology.cluster(&regions).decide(&topology.region_name, &Decision::Recover)?;
+        // A fenced region may return with data of the present history. Earlier levels make the numbers of
+        // locks from incarnations.
+        let begins_history = self.shards.roster().level >= level::LOCK_COUNTERS
+            && regions.iter().all(|region| region.member().state != MemberState::Fenced);
+        let random = random_incarnation(ended, rand::random()).filter(|_| begins_history);
+        Ok(random.unwrap_or_else(|| following(ended)))
+    }
+
+    /// The regions, with the decisions that only the log of the catalog's shard has, and this one as `own`.
+    fn recorded_regions(&self, own: Member) -> Vec<Region> {
+        let topology = self.shards.topology();
+        let members = self.shards.catalog_shard().store().members();
+        let as_recorded = |region: &Region| {
+            let decided = region
+                .decided
+                .filter(|&member| topology.is_authenticated(region.id, member, &region.decision));
+            let recorded = members.recorded(region.id).max(decided).unwrap_or_default();
+            let member = if region.id == topology.region { own } else { recorded };
+            region.clone().with_decision(member, &topology.key)
+        };
+        topology.regions().iter().map(as_recorded).collect()
     }
 }

@@ -105,6 +105,12 @@ impl Cluster<'_> {
                     "region `{name}` was removed; names and numbers are never reused"
                 ));
             }
+            Some(Member { state: MemberState::Regressed, .. }) => {
+                return invalid(format!(
+                    "region `{name}` is already a member, and has lost data; run `tombolo ctl region \
+                     recover {name}`"
+                ));
+            }
             Some(_) => return invalid(format!("region `{name}` is already a member")),
         };
         self.check_no_other_joins(name)?;
@@ -215,7 +221,7 @@ impl Cluster<'_> {
 
 /// The incarnation in which a region returns. The one before it may be that of a backup, which the
 /// region has restored while it was waiting for the decision.
-const fn following(incarnation: u32) -> u32 {
+pub const fn following(incarnation: u32) -> u32 {
     incarnation + 2
 }
 

@@ -34,7 +34,12 @@ impl Member {
     /// The catalog's new entry for a region that says that it has regressed in `incarnation`. `self` is
     /// the entry from before the region was asked, so that an old answer cannot undo a recovery.
     pub fn regressed_in(self, incarnation: u32) -> Option<Self> {
-        let is_news = self.state == MemberState::Active && incarnation <= self.incarnation;
+        let is_news = match self.state {
+            MemberState::Active => incarnation <= self.incarnation,
+            // The regression of an earlier incarnation ends with the decision that is under way.
+            MemberState::Joining | MemberState::Recovering => incarnation == self.incarnation,
+            MemberState::Regressed | MemberState::Fenced | MemberState::Removed => false,
+        };
         is_news.then_some(Self { state: MemberState::Regressed, ..self })
     }
 }
@@ -66,9 +71,10 @@ mod tests {
     }
 
     #[test]
-    fn only_an_active_region_is_listed_as_regressed() {
+    fn a_region_is_listed_as_regressed_unless_its_recovery_is_under_way() {
         assert_eq!(member(3, Active).regressed_in(1), Some(member(3, Regressed)));
         assert_eq!(member(1, Active).regressed_in(3), None, "the catalog is behind");
         assert_eq!(member(3, Recovering).regressed_in(1), None);
+        assert_eq!(member(3, Recovering).regressed_in(3), Some(member(3, Regressed)));
     }
 }

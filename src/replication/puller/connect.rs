@@ -82,6 +82,7 @@ impl Puller {
         let deadline = Instant::now() + INGEST_TIMEOUT;
         let handshake = &contact.handshake;
         let mismatch = |mismatch| self.mismatch(&mismatch);
+        self.remember_incarnation(handshake);
         if let Some(others) = handshake.missing_members().map_err(mismatch)? {
             self.shard.record_members(others, deadline).await?;
         }
@@ -142,6 +143,7 @@ impl Puller {
         let handshake = &contact.handshake;
         if member.state == MemberState::Recovering {
             self.check_split_finished(contact)?;
+            self.check_all_shards_can_begin(member.incarnation)?;
         }
         let _lock = self.shard.restore().lock_imports().await;
         if handshake.own.state == MemberState::Joining {

@@ -12,6 +12,7 @@ pub mod commits;
 pub mod leaders;
 pub(crate) mod link;
 mod membership;
+mod recovery;
 mod repair;
 
 use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Duration};
@@ -28,7 +29,6 @@ use tombolo_edge::{
     convert::to_u32,
     forward::{THIS_NODE_ONLY, is_set, with_caller_of},
     gateway::{CallOptions, Gateway},
-    methods::{ForwardedRequest, Leader},
     reply_limit::ReplyLimit,
     status::{catalog_error_status, region_not_found},
 };
@@ -100,23 +100,6 @@ impl RegionApi {
              that was never used"
         );
         Err(catalog_error_status(topology, DecisionError::Invalid(text).into()))
-    }
-
-    /// Writes an operator's decision on a region, on the leader of the catalog's shard.
-    async fn decide_on_leader<M: ForwardedRequest<Target = Leader>>(
-        &self,
-        request: &Request<M>,
-        name: &str,
-        decision: Decision,
-        reply: impl Fn(Option<pb::Region>) -> M::Reply,
-    ) -> Result<Response<M::Reply>, Status> {
-        let call = &self.gateway.call_options(request);
-        let local = || async { Ok(reply(self.decide_here(name, &decision, call).await?)) };
-        self.gateway
-            .routing
-            .on_catalog_leader(call, request.get_ref(), local)
-            .await
-            .map(Response::new)
     }
 
     /// The namespaces that only a region holds, and those of which it is a home.
@@ -352,10 +335,15 @@ impl RegionService for RegionApi {
         request: Request<pb::AddRegionRequest>,
     ) -> Result<Response<pb::AddRegionResponse>, Status> {
         let pb::AddRegionRequest { name, number, link_addresses } = request.get_ref();
-        self.check_number_unused(*number, &self.gateway.call_options(&request)).await?;
+        let call = &self.gateway.call_options(&request);
+        self.check_number_unused(*number, call).await?;
         let decision = Decision::Add { number: *number, link_addresses: link_addresses.clone() };
-        let reply = |region| pb::AddRegionResponse { region };
-        self.decide_on_leader(&request, name, decision, reply).await
+        let local = || self.add_here(name, &decision, call);
+        self.gateway
+            .routing
+            .on_catalog_leader(call, request.get_ref(), local)
+            .await
+            .map(Response::new)
     }
 
     async fn fence_region(
@@ -435,8 +423,13 @@ impl RegionService for RegionApi {
         &self,
         request: Request<pb::RecoverRegionRequest>,
     ) -> Result<Response<pb::RecoverRegionResponse>, Status> {
-        let reply = |region| pb::RecoverRegionResponse { region };
-        self.decide_on_leader(&request, &request.get_ref().name, Decision::Recover, reply).await
+        let call = &self.gateway.call_options(&request);
+        let local = || self.recover_here(request.get_ref(), call);
+        self.gateway
+            .routing
+            .on_catalog_leader(call, request.get_ref(), local)
+            .await
+            .map(Response::new)
     }
 
     async fn start_repair(

@@ -177,7 +177,7 @@ impl<'a> NamespaceFacts<'a> {
         let remedy = if self.has(|it| it.may_have_lost_own_writes) {
             format!(
                 "if the copy never ends, its earlier writes were lost with another region: run \
-                 `tombolo ctl region recover {own}`"
+                 `tombolo ctl region recover {own} --force` in another region"
             )
         } else {
             "use another holder meanwhile, and see `tombolo ctl link list` if it lasts".to_owned()

@@ -13,7 +13,7 @@ use tombolo_edge::{
     status::catalog_error_status,
 };
 use tombolo_proto::v1 as pb;
-use tombolo_shard::ShardError;
+use tombolo_shard::{ShardError, catalog::Region};
 use tombolo_tasks::blocking;
 use tonic::Status;
 
@@ -35,7 +35,16 @@ impl RegionApi {
         drop(guard);
         let region =
             region.map_err(|error| catalog_error_status(self.gateway.topology(), error))?;
-        Ok(Some(self.encode_region(&region, &self.local_links())))
+        Ok(Some(self.encode_decided(&region)))
+    }
+
+    /// A region with the membership in its entry, which the shards may not have recorded yet.
+    pub(super) fn encode_decided(&self, region: &Region) -> pb::Region {
+        pb::Region {
+            membership: encode_membership(region.member().state).into(),
+            incarnation: region.member().incarnation,
+            ..self.encode_region(region, &self.local_links())
+        }
     }
 
     /// The writes set aside for review in the shards that this node leads.

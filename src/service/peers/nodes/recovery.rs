@@ -16,7 +16,7 @@ use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep, timeout_at};
 use tombolo_core::{
     Command, HybridTime, Member, MemberState, NodeId, ShardId, level,
-    members::Decision,
+    members::following,
     roster::{Roster, list},
 };
 use tombolo_edge::{convert::timestamp, reason::Reason, status::catalog_error_status};
@@ -31,10 +31,12 @@ use tombolo_tasks::blocking;
 use tonic::{Code, Status};
 
 use self::plan::{Choice, Plan, Reports, end_of, plan};
-use super::Nodes;
+use super::{Nodes, start_check::ask_members};
 
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a round waits for the leaders of all shards.
+const LEADERS_TIMEOUT: Duration = Duration::from_secs(1);
 const LOCK_TTL_MAX: Duration = Duration::from_hours(24);
 
 fn refused(text: impl Into<String>) -> Status {
@@ -124,6 +126,7 @@ impl Nodes {
                     .entry(shard)
                     .or_insert(internal::Survivor { shard, ..Default::default() });
                 replica.group().describe_survivor(survivor);
+                survivor.is_restoring = replica.restore().is_running();
             }
             replicas.into_values().collect()
         };
@@ -134,6 +137,7 @@ impl Nodes {
             replicas: blocking(describe).await,
             incarnation,
             is_regressed,
+            fenced_incarnation: self.gateway.topology().fence.current().incarnation,
         })
     }
 
@@ -180,14 +184,9 @@ impl Nodes {
                     .await
                     .map_err(|it| self.nodes_status(it))
             }
-            Step::Region(_)
-                if is_leader && gateway.shards().catalog_shard().check_not_regressed().is_err() =>
-            {
-                let decided = gateway
-                    .catalog()
-                    .decide(&topology.region_name, &Decision::Recover, deadline)
-                    .await;
-                decided.map(drop).map_err(|it| catalog_error_status(topology, it))
+            Step::Region(_) if is_leader => {
+                let decided = gateway.catalog().finish_forced_recovery(deadline).await;
+                decided.map_err(|it| catalog_error_status(topology, it))
             }
             Step::Roster(_) | Step::Region(_) => Ok(()),
         }
@@ -235,7 +234,8 @@ impl Recovery<'_> {
             )));
         }
         let now_ms = self.nodes.gateway.shards().clock().wall_us() / 1000;
-        Ok(internal::Fence { lost_directories, locks_resume_ms: now_ms + ttl.as_secs() * 1000 })
+        let locks_resume_ms = now_ms + ttl.as_secs() * 1000;
+        Ok(internal::Fence { lost_directories, locks_resume_ms, ..Default::default() })
     }
 
     fn check_empty(&self, plan: &Plan) -> Result<(), Status> {
@@ -290,22 +290,20 @@ impl Recovery<'_> {
         waits_for: &mut String,
     ) -> Result<u64, Status> {
         let topology = self.nodes.gateway.topology();
-        // The incarnation that the forced entries end.
-        let mut ended = None;
         loop {
             // After the fence, no lost node changes a survivor's log any more.
             let reports = self.ask_all(Some(Step::Fence(fence.clone()))).await?;
             let ((roster, plan), catalog) = (self.plan(&reports)?, topology.catalog_shard());
             self.check_empty(&plan)?;
-            let incarnation = reports.values().map(|it| it.incarnation).max().unwrap_or(1);
-            let is_regressed = reports.values().any(|it| it.is_regressed);
+            // The incarnation that the forced entries end.
+            let known = reports.values().map(|node| node.incarnation.max(node.fenced_incarnation));
+            let incarnation = known.max().unwrap_or(1);
             // A log with only a first host's entry also ends with the node 0, and may stay so after a split.
             let is_applied = |it: &internal::Survivor| {
                 it.last.is_none_or(|last| last.node != 0 || last.index == 0)
             };
             let next = roster.without_lost(&self.lost, &plan.only_voters, catalog);
             let (step, result) = if let Some(choice) = plan.choices.get(&catalog) {
-                ended = Some(incarnation);
                 (
                     "forcing the catalog's shard",
                     self.force([(&catalog, choice)], incarnation, forced).await,
@@ -316,17 +314,14 @@ impl Recovery<'_> {
                     self.ask_all(Some(Step::Roster(next.to_bytes()))).await.map(drop),
                 )
             } else if !plan.choices.is_empty() {
-                ended = Some(incarnation);
                 ("forcing the shards", self.force(&plan.choices, incarnation, forced).await)
-            } else if !reports.values().flat_map(|it| &it.replicas).all(is_applied)
-                || (!is_regressed && ended == Some(incarnation))
-            {
+            } else if !reports.values().flat_map(|it| &it.replicas).all(is_applied) {
                 ("waiting for elections", Ok(()))
             } else if !plan.homeless.is_empty() {
                 let shards = list("shard", &plan.homeless);
                 return Err(Reason::NodeNeeded.status(format!("only a node that never had {shards} can start it empty; let one join, and repeat this"), &[]));
-            } else if is_regressed && topology.peers().is_empty() {
-                ("recovering the region", self.ask_all(Some(Step::Region(true))).await.map(drop))
+            } else if let Err(unfinished) = self.finish().await {
+                ("recovering the region", Err(unfinished))
             } else {
                 return Ok(roster.next_id);
             };
@@ -334,6 +329,27 @@ impl Recovery<'_> {
                 result.map_or_else(|it| format!("{step}: {}", it.message()), |()| step.to_owned());
             sleep(ROUND_PAUSE).await;
         }
+    }
+
+    /// Succeeds when all shards have leaders, and accept writes unless another region must decide that.
+    async fn finish(&self) -> Result<(), Status> {
+        let gateway = &*self.nodes.gateway;
+        let members = ask_members(gateway, Instant::now() + LEADERS_TIMEOUT).await?.all()?;
+        let newest = members.values().copied().max().unwrap_or_default();
+        let active = Member { state: MemberState::Active, ..newest };
+        let is_alone = gateway.topology().peers().is_empty() && !newest.state.is_excluded();
+        let Some((shard, _)) = members.iter().find(|(_, member)| is_alone && **member != active)
+        else {
+            return Ok(());
+        };
+        if newest.state == MemberState::Regressed {
+            // Any survivor may be the last one of a further loss, before its replicas have caught up.
+            let incarnation = following(newest.incarnation);
+            let fence = internal::Fence { incarnation, ..Default::default() };
+            self.ask_all(Some(Step::Fence(fence))).await?;
+        }
+        self.ask_all(Some(Step::Region(true))).await?;
+        Err(Status::unavailable(format!("shard {shard} does not accept writes yet")))
     }
 
     async fn force<'a>(

@@ -15,7 +15,7 @@ use tombolo_core::{
     codec::{Reader, Writer},
 };
 use tombolo_edge::{
-    ask::{Question, ask_shards},
+    ask::{Answers, Question, ask_all_shards, ask_shards, decode},
     gateway::Gateway,
     hosts::Route,
     reason::Reason,
@@ -155,6 +155,16 @@ async fn is_compared(gateway: &Gateway, shard: &Shard) -> bool {
         }
         None => false,
     }
+}
+
+/// This region's membership in each shard that has a leader with a majority.
+pub(crate) async fn ask_members(
+    gateway: &Gateway,
+    deadline: Instant,
+) -> Result<Answers<Member>, Status> {
+    let Answers { answered, failed } = ask_all_shards(gateway, &ComparedMember {}, deadline).await;
+    let members = answered.iter().map(|(&id, answer)| decode(answer).map(|member| (id, member)));
+    Ok(Answers { answered: members.collect::<Result<_, _>>()?, failed })
 }
 
 /// Asks a leader for this region's membership, once it has heard the other regions.

@@ -1,13 +1,13 @@
 //! The size of a namespace in a region, and the state of the region's links and encryption, for changes of
-//! policies. Contains no keys, so every region may ask.
+//! policies; and its membership, for recoveries. Contains no keys, so every region may ask.
 
 use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use tombolo_core::{Actor, NamespaceId, RegionId};
+use tombolo_core::{Actor, MemberState, NamespaceId, RegionId};
 use tombolo_edge::{
-    ask::{Question, ask_leaves},
+    ask::{self, Question, ask_leaves},
     gateway::{Gateway, RetrySafety, halfway_to},
 };
 use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
@@ -15,6 +15,7 @@ use tombolo_shard::{Consistency, Shard};
 use tonic::{Request, Status};
 
 use super::RegionCalls;
+use crate::nodes::start_check::ask_members;
 
 /// How long a region has to answer.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -64,6 +65,49 @@ pub async fn ask_unencrypted(
     call(regions, region, message, deadline).await?.unencrypted
 }
 
+/// The membership of a region, which may be this one; `None` if it does not answer in time.
+pub async fn ask_membership(
+    regions: &RegionCalls,
+    region: RegionId,
+    deadline: Instant,
+) -> Option<internal::DescribedMembership> {
+    let deadline = halfway_to(deadline).min(Instant::now() + TIMEOUT);
+    if region == regions.gateway.topology().region {
+        return membership(&regions.gateway, deadline).await.ok();
+    }
+    // Release 0.5 takes it for a probe.
+    let message =
+        internal::DescribeRequest { asks_membership: true, is_probe: true, ..Default::default() };
+    call(regions, region, message, deadline).await?.membership
+}
+
+/// The other side of [`ask_membership`].
+pub async fn serve_membership(
+    regions: &RegionCalls,
+    request: Request<internal::DescribeRequest>,
+) -> Result<internal::DescribeResponse, Status> {
+    let deadline = regions.gateway.call_options(&request).deadline;
+    let membership = Some(membership(&regions.gateway, deadline).await?);
+    Ok(internal::DescribeResponse { membership, ..Default::default() })
+}
+
+async fn membership(
+    gateway: &Gateway,
+    deadline: Instant,
+) -> Result<internal::DescribedMembership, Status> {
+    let (shards, members) = (gateway.shards(), ask_members(gateway, halfway_to(deadline)).await?);
+    let recovered = shards.recovered_by(shards.catalog_shard()).await;
+    let recovered = recovered.map_err(|error| gateway.status(error))?;
+    let is_active = shards.catalog_shard().own_member().state == MemberState::Active;
+    let started_ms = shards.clock().wall_us().saturating_sub(shards.clock().monotonic_us()) / 1000;
+    Ok(internal::DescribedMembership {
+        members: ask::encode(&members.answered),
+        leaderless: members.failed.keys().map(|shard| shard.0.into()).collect(),
+        has_run_since_recovery: is_active
+            && recovered.is_some_and(|time| started_ms < time.physical_ms()),
+    })
+}
+
 async fn call(
     regions: &RegionCalls,
     region: RegionId,
@@ -109,7 +153,7 @@ async fn describe(
         nodes: topology.nodes().len().try_into().unwrap_or(u32::MAX),
         applied,
         unreachable: unreachable.into_iter().flatten().collect(),
-        unencrypted: None,
+        ..Default::default()
     })
 }
 

@@ -104,6 +104,12 @@ fn choose(
         (keep == Some(*node), end_of(it), !it.is_damaged, *node)
     };
     if let Some(&(node, kept)) = with_data().max_by_key(rank) {
+        if kept.is_restoring {
+            return Err(format!(
+                "shard {shard} has only a part of a backup on node {node}; start the region with empty \
+                 data directories, and restore the backup again"
+            ));
+        }
         // A replica never gives up an entry that it has applied.
         let ((term, leader, index), committed) = (end_of(kept), kept.committed);
         let is_ahead = |it: &Survivor| {

@@ -1,0 +1,96 @@
+//! Keeps a recovery from beginning or continuing an incarnation whose dots were already given out.
+//!
+//! The catalog alone cannot tell that. It may be from an old disk image itself, and it does not notice a loss
+//! that strikes while a region is still copying data.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Member, MemberState, RESTORED_INCARNATION_MIN};
+use crate::{id::ShardId, lock::fencing};
+
+/// A recovery chooses among this part of the numbers that are left, so that several hundred can follow.
+const CHOICE_DIVISOR: u32 = 64;
+
+/// The incarnation after `ended` for the only region of a cluster; `None` if too few are left.
+///
+/// Nothing remembers what has happened after its disk images were taken, and they may be recovered more than
+/// once. So the region begins a new history, as after the restore of a backup.
+pub fn random_incarnation(ended: u32, random: u32) -> Option<u32> {
+    let used = ended.max(fencing::INCARNATION_MAX);
+    let choices = (u32::MAX - used) / RESTORED_INCARNATION_MIN / CHOICE_DIVISOR;
+    Some(used + (1 + random.checked_rem(choices)?) * RESTORED_INCARNATION_MIN)
+}
+
+impl Member {
+    /// The entry on which a decision about a region must be based, if `self`, the catalog's entry, is out
+    /// of date. `reported` is what the leaders of the region's shards say. The shards in `written` had
+    /// replicated writes of the entry's incarnation before they were asked.
+    pub fn corrected(
+        self,
+        reported: &BTreeMap<ShardId, Self>,
+        written: &BTreeSet<ShardId>,
+    ) -> Option<Self> {
+        // A joining shard has not written yet, and a distant incarnation is that of another history.
+        let counts = |member: &Self| {
+            !member.state.is_joining()
+                && member.incarnation.abs_diff(self.incarnation) < RESTORED_INCARNATION_MIN / 2
+        };
+        let newest = Self::foremost(reported.values().copied().filter(counts));
+        let active = Self { state: MemberState::Active, ..self };
+        let went_back = |shard| reported.get(shard).is_some_and(|member| *member < active);
+        let corrected = match self.state {
+            MemberState::Removed => None,
+            MemberState::Fenced => newest.map(|member| Self { state: self.state, ..member }),
+            state => {
+                let regressed = newest.filter(|member| member.state == MemberState::Regressed);
+                let has_lost = state.is_joining() && written.iter().any(went_back);
+                regressed.max(has_lost.then_some(Self { state: MemberState::Regressed, ..self }))
+            }
+        };
+        corrected.filter(|corrected| self < *corrected)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::members::{
+        MemberState::{Active, Fenced, Joining, Recovering, Regressed},
+        tests::member,
+    };
+
+    fn corrected(entry: Member, reported: &[Member], written: &[u16]) -> Option<Member> {
+        let reported = (0..).map(ShardId).zip(reported.iter().copied()).collect();
+        entry.corrected(&reported, &written.iter().copied().map(ShardId).collect())
+    }
+
+    #[test]
+    fn only_a_loss_ends_an_incarnation_that_is_still_copying() {
+        let (entry, lost) = (member(3, Recovering), member(3, Regressed));
+        let under_way = [member(3, Active), entry, member(1, Regressed), member(2, Joining)];
+        assert_eq!(corrected(entry, &under_way, &[0, 9]), None);
+        for shard in 1..=3 {
+            assert_eq!(corrected(entry, &under_way, &[shard]), Some(lost));
+        }
+        assert_eq!(corrected(entry, &[entry, lost], &[]), Some(lost));
+    }
+
+    #[test]
+    fn an_old_catalog_learns_the_incarnations_that_a_region_has_used() {
+        let (fenced, lost) = (member(1, Fenced), member(5, Regressed));
+        assert_eq!(corrected(member(1, Active), &[lost], &[]), Some(lost));
+        assert_eq!(corrected(fenced, &[member(5, Active)], &[]), Some(member(5, Fenced)));
+        for other in [fenced, member(2, Joining), member(u32::MAX, Regressed)] {
+            assert_eq!(corrected(fenced, &[other], &[]), None);
+        }
+    }
+
+    #[test]
+    fn random_incarnations_begin_new_histories_and_never_overflow() {
+        assert_ne!(random_incarnation(1, 0), random_incarnation(1, 1));
+        let next = |&ended: &u32| random_incarnation(ended, ended.wrapping_mul(0x9e37_79b9) >> 8);
+        let all = Vec::from_iter(std::iter::successors(Some(1), next));
+        assert!(all.len() > 500);
+        assert!(all.windows(2).all(|pair| pair[1] - pair[0] >= RESTORED_INCARNATION_MIN));
+    }
+}

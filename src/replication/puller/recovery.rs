@@ -1,0 +1,36 @@
+//! Prepares a region for a further loss that precedes or interrupts its recovery.
+
+use tombolo_core::{ShardId, members::Handshake};
+
+use super::{PullError, Puller, broken};
+
+impl Puller {
+    /// Keeps the incarnation in which the peer knows this region. On an old disk image, the region needs it
+    /// to recover itself if the peer is lost, too.
+    pub(super) fn remember_incarnation(&self, handshake: &Handshake) {
+        if let Some(member) = handshake.authenticated.recorded(handshake.region)
+            && !member.state.is_joining()
+            && let Err(error) = self.shard.topology().fence.record_incarnation(member.incarnation)
+        {
+            tracing::warn!(%error, "cannot record this region's incarnation");
+        }
+    }
+
+    /// Lets no shard be the first to begin an incarnation while another shard has no leader. A forced recovery
+    /// of that shard would have to end the incarnation, and so give up the writes that only this region has.
+    pub(super) fn check_all_shards_can_begin(&self, incarnation: u32) -> Result<(), PullError> {
+        if self.shard.newest_member().incarnation >= incarnation {
+            return Ok(());
+        }
+        let shards = &self.control.shards;
+        let is_leaderless = |&id: &ShardId| match shards.serving(id) {
+            Some(shard) => shard.is_leaderless(),
+            None => self.control.placement.working_leader(id).is_none(),
+        };
+        let Some(id) = shards.ids().find(is_leaderless) else { return Ok(()) };
+        Err(broken(format!(
+            "the recovery of this region begins when shard {id} has a leader; if most of its nodes are \
+             lost, run `tombolo ctl shards recover`"
+        )))
+    }
+}
