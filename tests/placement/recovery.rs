@@ -1,22 +1,39 @@
 //! Shards that have lost their majority for good continue with a surviving replica.
 
+mod half_finished;
+mod incarnations;
+mod repeated;
+
 use std::time::Duration;
 
 use tombolo::{config::Config, node::Node};
 use tombolo_client::{
-    Client, Consistency,
+    Client, Consistency, Dot,
     proto::{Membership, RecoverShardsRequest},
 };
 use tombolo_core::ShardId;
 use tombolo_testing::{
     Certificates, Cluster, TestNode, in_time, put_all, tombolo, values, wait_for_membership,
     wait_for_voters, wait_until,
+    world::{SHARDS, key_in},
 };
 
 const US: &str = "us";
 
 async fn fill(client: &Client) {
     put_all(&client.namespace("default"), (0..20).map(|it| (format!("k{it}"), "v"))).await;
+}
+
+async fn write_in_each_shard(client: &Client, namespace: &str, prefix: &str) -> Vec<Dot> {
+    let mut dots = Vec::new();
+    for key in (0..SHARDS).map(|shard| key_in(ShardId(shard), prefix)) {
+        dots.push(client.namespace(namespace).put(key, "v").await.unwrap().dot);
+    }
+    dots
+}
+
+async fn incarnation(client: &Client, region: &str) -> u32 {
+    client.admin().get_region(region).await.unwrap().incarnation
 }
 
 /// Stops nodes, once the others have all that these have.

@@ -1,0 +1,86 @@
+//! Recovery commands that are repeated, or given in the wrong order.
+
+use tombolo_client::proto::{Membership, Rule};
+use tombolo_testing::{
+    US_AND_EU, values, wait_for_membership, wait_until, wait_until_equal,
+    world::{World, held_by_all, with_home},
+};
+
+use super::{US, incarnation, lose, request, write_in_each_shard};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeated_commands_change_nothing_until_the_region_restarts() {
+    let mut world = World::start_with(&US_AND_EU, |_| {}).await;
+    world.create("seats", Rule::Lww, with_home(held_by_all(), "eu")).await;
+    let (us, eu) = (world.client(US), world.client("eu"));
+    let run = async |world: &World, line: &str| {
+        world.cluster.command(US, line).await.succeeds();
+        incarnation(&us, "eu").await
+    };
+    let recover = "ctl region recover eu --wait";
+    for (line, expected) in [
+        (recover, 3),
+        ("ctl namespace failover seats --wait", 3),
+        ("ctl region fence eu", 3),
+        ("ctl region add eu --wait", 5),
+        (recover, 5),
+    ] {
+        assert_eq!([run(&world, line).await, run(&world, line).await], [expected; 2], "{line}");
+    }
+    write_in_each_shard(&us, "seats", "us").await;
+    write_in_each_shard(&eu, "default", "eu").await;
+    assert_eq!(run(&world, "ctl region recover eu --wait --force").await, 7);
+
+    // It may now run on images, and have lost writes of which no other region knows.
+    world.cluster.node("eu").stop().await;
+    world.cluster.start_region("eu").await;
+    assert_eq!(run(&world, recover).await, 9);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_that_is_recovered_before_its_shards_keeps_all_writes() {
+    let regions = [(US, 5), ("eu", 1)];
+    let mut world = World::start_with(&regions, |config| config.placement.replicas = Some(3)).await;
+    world.cluster.wait_for_placement(US).await;
+    world.cut_off("eu");
+    write_in_each_shard(&world.client(US), "default", "unreplicated").await;
+    let shard = world.cluster.data_shards()[0];
+    let hosts = world.cluster.hosts(US, shard);
+    let lost = [1, 2].map(|host| world.cluster.nodes[hosts[host]].id().0);
+    lose(&mut world.cluster, &hosts[1..]).await;
+    let (us, eu) = (world.cluster.client(US).await, world.client("eu"));
+    let early = world.cluster.command("eu", "ctl region recover us --wait --timeout 10s").await;
+    assert!(!early.is_success());
+    world.heal();
+    wait_until("the link names the remedy", async || {
+        world.cluster.command(US, "ctl link list -o json").await.text().contains("shards recover")
+    })
+    .await;
+
+    us.admin().recover_shards(request(&lost)).await.unwrap();
+    world.cluster.command("eu", "ctl region recover us --wait --timeout 2m").await.succeeds();
+    write_in_each_shard(&us, "default", "after").await;
+    assert_eq!(values(&us, "default").await.len(), 4);
+    wait_until_equal(&us, &eu, "default").await;
+    world.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_shards_of_a_fenced_region_are_recovered_before_it_is_added() {
+        let mut world = World::start_with(&[(US, 3), ("eu", 1)], |_| {}).await;
+        world.cluster.wait_for_placement(US).await;
+        world.client("eu").admin().fence_region(US).await.unwrap();
+        wait_for_membership(&world.client(US), US, Membership::Fenced).await;
+        lose(&mut world.cluster, &[1, 2]).await;
+        let us = world.cluster.client(US).await;
+        us.admin().recover_shards(request(&[2, 3])).await.unwrap();
+        world.cluster.command("eu", "ctl region recover us").await.refuses("ctl region add");
+        world.cluster.command("eu", "ctl region add us --wait --timeout 2m").await.succeeds();
+        write_in_each_shard(&us, "default", "after").await;
+        world.stop().await;
+    }
+}
