@@ -36,7 +36,7 @@ pub enum FindingKind {
     LostAdd,
     /// A read returned a value that was never written, or whose write was rejected.
     ThinAir,
-    /// An element was appended twice.
+    /// A write has taken effect twice.
     Duplicate,
     /// A deleted element has reappeared.
     Resurrection,
@@ -46,8 +46,12 @@ pub enum FindingKind {
     LockViolation,
     /// A document has only a part of a write.
     TornDocument,
-    /// The balances of a bank have only a part of a transfer.
+    /// Only a part of a commit has taken effect.
     TornCommit,
+    /// Two writes have the same dot.
+    ReusedDot,
+    /// A region refuses writes although its recovery has reported success.
+    Unwritable,
     /// A sink has left out a write, or delivered it after a later one.
     Misdelivered,
     /// Data has reached a region that must not hold it.
@@ -77,6 +81,8 @@ impl FindingKind {
             | Self::LockViolation
             | Self::TornDocument
             | Self::TornCommit
+            | Self::ReusedDot
+            | Self::Unwritable
             | Self::Misdelivered
             | Self::Leak
             | Self::Diverged => Verdict::Invalid,
