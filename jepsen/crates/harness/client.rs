@@ -305,8 +305,7 @@ impl Client {
             request_id: Some(id),
             ..Default::default()
         };
-        let mut kv = self.kv();
-        let reply = call(WRITE_TIMEOUT, request, async |request| kv.commit(request).await).await?;
+        let reply = self.commit(request).await?;
         if reply.committed {
             let dot = reply.results.into_iter().next().and_then(|result| result.dot);
             return Ok(CasResult::Succeeded(WriteResult {
@@ -319,6 +318,14 @@ impl Client {
             Some(failed) => Ok(CasResult::Mismatch(failed.versions)),
             None => Err(Failure::Indeterminate("not committed, but no check failed".into())),
         }
+    }
+
+    pub(crate) async fn commit(
+        &self,
+        request: v1::CommitRequest,
+    ) -> Result<v1::CommitResponse, Failure> {
+        let mut kv = self.kv();
+        call(WRITE_TIMEOUT, request, async |request| kv.commit(request).await).await
     }
 
     /// Reads all keys with a prefix.
@@ -409,7 +416,11 @@ impl Client {
     }
 }
 
-fn data(value: Bytes) -> v1::Value {
+pub(crate) fn dot_name(dot: v1::Dot) -> String {
+    format!("{}.{}:{}", dot.region, dot.incarnation, dot.seq)
+}
+
+pub(crate) fn data(value: Bytes) -> v1::Value {
     v1::Value { kind: Some(v1::value::Kind::Data(value)), ..Default::default() }
 }
 

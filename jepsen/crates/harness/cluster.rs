@@ -168,7 +168,7 @@ impl Cluster {
     }
 
     /// As [`Self::client`], without the token.
-    async fn administrator(&self, name: &str) -> anyhow::Result<Client> {
+    pub(crate) async fn administrator(&self, name: &str) -> anyhow::Result<Client> {
         let node = self.node(name)?.clone();
         let security = self.layout.security(&node.region);
         let thread = self.client_thread(&node.region)?;

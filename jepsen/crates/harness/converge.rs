@@ -2,7 +2,7 @@
 //!
 //! Not here: checking the contents (`tombolo-jepsen-check`).
 
-use crate::client::{Client, Consistency};
+use crate::client::{Client, Consistency, dot_name};
 use crate::cluster::{Cluster, command};
 use crate::plan::{Plan, Workload};
 use crate::recorder::{Operation, Recorder};
@@ -172,8 +172,7 @@ async fn read_contents(client: &Client, workload: Workload) -> Result<Contents, 
 }
 
 fn dot(version: &v1::Version) -> String {
-    let dot = version.dot.unwrap_or_default();
-    format!("{}.{}:{}", dot.region, dot.incarnation, dot.seq)
+    dot_name(version.dot.unwrap_or_default())
 }
 
 /// Records the contents of each node in the history, as operations `final`.

@@ -4,20 +4,25 @@
 //! until they succeed, and must end within [`OPERATION_TIMEOUT`]. Every fault ends after some seconds,
 //! and a node that exits is started again, as by systemd.
 //!
-//! Invariant: the operations of a round are legal together, so no acknowledged write of a client may be
-//! lost. Only a spare region, which has no clients, is fenced or loses all its disks.
+//! Invariant: the operations of a round are legal together, so no acknowledged write of the workload may be
+//! lost. Only a spare region is fenced or loses data. Its clients have their own namespaces and their own checker.
 //!
-//! Modules: `script` (what a seed decides), `operations`, `faults`, `shrinking`, and `overlaps` (which
-//! operations have met).
+//! Modules: `script` (what a seed decides), `operations`, `losses` (of the spare region), `commits` (its clients),
+//! `faults`, `shrinking`, and `overlaps` (which operations have met).
 
+mod commits;
 mod faults;
+mod losses;
 mod operations;
 mod overlaps;
 mod script;
 mod shrinking;
 
+pub(crate) use self::commits::Commits;
+use self::commits::Namespace;
+use self::losses::Losses;
 pub(crate) use self::overlaps::Overlaps;
-use self::script::{Action, Kind, install};
+use self::script::{Action, Kind, Round, install};
 pub(crate) use self::script::{Script, action_names, installed_program, plan};
 pub(crate) use self::shrinking::shrink;
 use crate::cluster::Cluster;
@@ -44,7 +49,7 @@ use tombolo_proto::v1::Tombstones;
 /// Includes the faults of its round, and the wait for other operations.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(150);
 /// Clients would make the long wait for a stuck operation expensive.
-pub(crate) const CLIENTS_TIME_MAX: Duration = Duration::from_secs(50);
+pub(crate) const CLIENTS_TIME_MAX: Duration = Duration::from_secs(80);
 /// Time limit for the cleanup after the clients have stopped.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bounded counters keep their tombstones for this time, to recognize repeated requests.
@@ -58,8 +63,13 @@ const RESTARTS_MAX: u32 = 40;
 
 /// What the actions of a history share.
 struct Stage<'a> {
+    script: &'a Script,
     cluster: &'a Cluster,
     recorder: &'a Arc<Recorder>,
+    commits: &'a Commits<'a>,
+    /// The namespaces in which the spare region commits.
+    endangered: Vec<Namespace>,
+    losses: Losses,
     /// By node, held by whoever stops or starts it.
     controls: BTreeMap<&'a str, tokio::sync::Mutex<()>>,
     /// By node, parts of the messages with which it may exit in this round.
@@ -72,6 +82,7 @@ struct Actor<'a> {
     cluster: &'a Cluster,
     /// The node that it concerns, or one in the region that it concerns.
     node: &'a NodePlan,
+    round: Round<'a>,
     rng: StdRng,
     /// Whether its round has begun at release level 2.
     is_outdated: bool,
@@ -84,17 +95,24 @@ pub(crate) async fn perform(
     script: &Script,
     cluster: &Cluster,
     recorder: &Arc<Recorder>,
+    commits: &Commits<'_>,
     injections: &mut Vec<Injection>,
 ) -> anyhow::Result<()> {
     let controls = cluster.layout.nodes.iter().map(|it| (&*it.name, Default::default())).collect();
-    let stage = Stage { cluster, recorder, controls, excuses: Mutex::default() };
+    let endangered = match cluster.layout.shape.regions.last() {
+        Some(spare) if script.endangers_commits() => commits.create_namespaces(spare).await?,
+        _ => Vec::new(),
+    };
+    let (losses, excuses) = Default::default();
+    let stage = Stage { script, cluster, recorder, commits, endangered, losses, controls, excuses };
     let rounds = async {
         let started = Instant::now();
         for (number, round) in script.rounds.iter().enumerate() {
             ensure!(started.elapsed() < CLIENTS_TIME_MAX, "a round would begin without clients");
             let is_outdated = script.is_outdated && number == 0;
-            let actions = round.iter().map(|it| Box::pin(stage.perform(it, is_outdated)));
-            let results = join_all(actions).await;
+            let perform = |action| Box::pin(stage.perform(action, Round(round), is_outdated));
+            let endangered = if Round(round).losses() > 0 { &stage.endangered[..] } else { &[] };
+            let results = commits.during(endangered, join_all(round.iter().map(perform))).await?;
             let (performed, outcomes): (Vec<_>, Vec<_>) = results.into_iter().unzip();
             injections.extend(performed);
             outcomes.into_iter().collect::<anyhow::Result<()>>()?;
@@ -105,6 +123,8 @@ pub(crate) async fn perform(
                     .context(Violation("a node is not ready after a round"))?;
             }
             stage.excuses().clear();
+            // The next loss must not excuse what this round has lost.
+            commits.audit().await?;
         }
         Ok(())
     };
@@ -164,6 +184,7 @@ impl<'a> Stage<'a> {
     async fn perform(
         &'a self,
         action: &Action,
+        round: Round<'a>,
         is_outdated: bool,
     ) -> (Injection, anyhow::Result<()>) {
         sleep(Duration::from_millis(action.at_ms)).await;
@@ -171,9 +192,12 @@ impl<'a> Stage<'a> {
         let mut nodes = cluster.layout.nodes_of(&cluster.layout.shape.regions[action.region]);
         let node = nodes.nth(action.node).unwrap_or(&cluster.layout.nodes[0]);
         let rng = StdRng::seed_from_u64(action.seed);
-        let mut actor = Actor { stage: self, cluster, node, rng, is_outdated, notes: Vec::new() };
+        let mut actor =
+            Actor { stage: self, cluster, node, round, rng, is_outdated, notes: Vec::new() };
         self.recorder.record_fault(&action.kind.name(), json!(node.name));
         let outcome = match action.kind {
+            // The operations of its round make it.
+            Kind::Mistake(_) => Ok(()),
             Kind::Fault(fault) => actor.strike(fault).await,
             Kind::Operation(operation) => {
                 let ended = timeout(OPERATION_TIMEOUT, actor.operate(operation)).await;

@@ -60,6 +60,8 @@ const UNKNOWN: u8 = 2;
 /// The shell's convention for Ctrl-C.
 const INTERRUPTED: u8 = 130;
 const SEEDS: usize = 20;
+/// A selection that skips so many seeds in a row counts as impossible.
+const SKIPPED_MAX: usize = 100_000;
 
 /// Runs clusters under faults, and checks the histories of their clients.
 ///
@@ -135,9 +137,8 @@ enum Command {
         /// The program of the last release. In half of the histories, some nodes run it.
         #[arg(long, value_name = "FILE")]
         old_server: Option<PathBuf>,
-        /// Skip the seeds that have none of these operations or faults, as in `force,disk-full`.
-        #[arg(long, value_name = "ACTIONS", value_delimiter = ',', value_parser = generator::action_names())]
-        with: Vec<String>,
+        #[command(flatten)]
+        selection: Selection,
         /// Choose among these workloads [default: all but `bank` and `list-append`].
         #[arg(long, value_enum, value_name = "WORKLOADS", value_delimiter = ',')]
         workload: Vec<Workload>,
@@ -169,6 +170,37 @@ enum Suite {
     Zones,
     /// Shards that split during faults, with consecutive seeds.
     Split,
+}
+
+/// Which generated histories run.
+#[derive(Debug, Args)]
+struct Selection {
+    /// Skip the seeds that have none of these operations, faults or mistakes, as in `force,disk-full`.
+    #[arg(long, value_name = "ACTIONS", value_delimiter = ',', value_parser = generator::action_names())]
+    with: Vec<String>,
+    /// Skip the seeds in which no region is lost or fenced while it commits over several shards.
+    #[arg(long)]
+    recoveries: bool,
+    /// Skip the seeds that have more nodes in all regions together.
+    #[arg(long, value_name = "NUMBER")]
+    max_nodes: Option<u16>,
+    /// Save processor time: the workload is slower, and the cluster does not idle in the end.
+    #[arg(long)]
+    light: bool,
+}
+
+impl Selection {
+    fn select(&self, mut plan: Plan) -> Option<Plan> {
+        let nodes: u16 = (0..plan.regions).map(|region| plan.nodes_in(region)).sum();
+        let script = plan.script.as_mut()?;
+        if self.light {
+            script.lighten();
+        }
+        let is_selected = (self.with.is_empty() || script.has_any(&self.with))
+            && (!self.recoveries || script.endangers_commits())
+            && self.max_nodes.is_none_or(|max| nodes <= max);
+        is_selected.then_some(plan)
+    }
 }
 
 #[derive(Clone, Debug, Args)]
@@ -315,7 +347,15 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
             let plans = plans.filter(|plan| plan.unsupported_reason().is_none());
             common.batch()?.run(plans.take_while(is_in_time), &mut out)
         }
-        Command::Generate { mut common, runs, minutes, old_server, with, workload, keep_whole } => {
+        Command::Generate {
+            mut common,
+            runs,
+            minutes,
+            old_server,
+            selection,
+            workload,
+            keep_whole,
+        } => {
             common.network = Some(NetworkKind::Virtual);
             let (base, started) = (common.plan(&mut out)?, Instant::now());
             let old =
@@ -326,9 +366,11 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
                 |_: &u64| minutes.is_none_or(|it| started.elapsed() < Duration::from_secs(60) * it);
             let seeds = (base.seed..=u64::MAX).take_while(is_in_time);
             let workloads = if workload.is_empty() { Workload::of_seeds() } else { &workload[..] };
-            let plans = seeds.map(|seed| generator::plan(&base, seed, workloads, old.as_deref()));
-            let is_chosen = |script: &generator::Script| with.is_empty() || script.has_any(&with);
-            let plans = plans.filter(|it| it.script.as_ref().is_some_and(is_chosen)).take(runs);
+            let mut plans =
+                seeds.map(|seed| generator::plan(&base, seed, workloads, old.as_deref()));
+            let next = || plans.by_ref().take(SKIPPED_MAX).find_map(|plan| selection.select(plan));
+            let mut plans = std::iter::from_fn(next).take(runs).peekable();
+            anyhow::ensure!(plans.peek().is_some(), "no seed has such a history");
             Batch { is_verbose: runs == 1, shrinks: !keep_whole, ..common.batch()? }
                 .run(plans, &mut out)
         }

@@ -335,7 +335,7 @@ impl Plan {
         self.script.as_ref().filter(|_| region > 0).map_or(self.nodes, |it| it.peer_nodes)
     }
 
-    /// Whether the last region has no clients.
+    /// Whether the last region has none of the workload's clients.
     pub(crate) fn has_spare(&self) -> bool {
         self.workload == Workload::Residency || self.script.as_ref().is_some_and(|it| it.has_spare)
     }

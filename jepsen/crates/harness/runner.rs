@@ -28,7 +28,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tombolo_jepsen_check::{
     Op, Outcome, Report, STEPS_MAX, Verdict, check_banks, check_deliveries, check_documents,
-    check_lists, check_locks, check_registers, check_sessions, check_sets, check_stock, pair,
+    check_lists, check_locks, check_recoveries, check_registers, check_sessions, check_sets,
+    check_stock, pair,
 };
 use tombolo_jepsen_history::History;
 use tombolo_proto::v1;
@@ -140,7 +141,7 @@ fn open(path: &Path) -> anyhow::Result<File> {
 }
 
 fn check(plan: &Plan, history: &History, nodes: &[String]) -> Report {
-    match plan.workload {
+    let mut report = match plan.workload {
         Workload::Register | Workload::Home => check_registers(history, nodes, STEPS_MAX),
         Workload::GSet
         | Workload::Delete
@@ -161,7 +162,9 @@ fn check(plan: &Plan, history: &History, nodes: &[String]) -> Report {
             check_deliveries(history, &plan.holders(), &mut report);
             report
         }
-    }
+    };
+    check_recoveries(history, &mut report);
+    report
 }
 
 /// What a run has observed so far, apart from its history.
@@ -200,12 +203,13 @@ async fn run_workload(
     let clients = workload::start(plan, cluster, recorder, &stop).await?;
     let stop_clients = stop.clone().drop_guard();
     let until = Instant::now() + Duration::from_secs(plan.secs);
+    let commits = generator::Commits::new(cluster, recorder);
     if let Some(script) = &plan.script {
         let _limit = AbortOnDropHandle::new(tokio::spawn(async move {
             sleep(generator::CLIENTS_TIME_MAX).await;
             stop.cancel();
         }));
-        generator::perform(script, cluster, recorder, &mut observed.injections).await?;
+        generator::perform(script, cluster, recorder, &commits, &mut observed.injections).await?;
     }
     FaultInjector::new(plan, cluster, recorder).run(until, &mut observed.injections).await?;
     drop(stop_clients);
@@ -228,6 +232,7 @@ async fn run_workload(
     }
     if let Some(script) = &plan.script {
         generator::check_rest(script, cluster).await?;
+        commits.audit().await?;
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ pub(crate) mod set;
 mod stock;
 pub(crate) mod transactions;
 
-use crate::client::{Client, Consistency, Failure, WriteResult};
+use crate::client::{Client, Consistency, Failure, WriteResult, dot_name};
 use crate::cluster::Cluster;
 use crate::plan::{Plan, Rule, Workload};
 use crate::recorder::{Operation, Recorder};
@@ -39,8 +39,6 @@ use tombolo_proto::v1;
 
 /// Operations per second of all clients, well below the capacity of two cores.
 const RATE: u64 = 200;
-/// The same in generated histories, which should rather be many than long.
-const GENERATED_RATE: u64 = 50;
 
 /// The namespace of a run.
 pub(crate) const NAMESPACE: &str = "jepsen";
@@ -61,8 +59,8 @@ pub(crate) async fn create_namespace(
         (Workload::Fields, _) => v1::Rule::Map,
         (Workload::Stock, _) => v1::Rule::Bounded,
         (Workload::Documents, _) => v1::Rule::Json,
-        (Workload::Lock | Workload::Sink, _) | (_, Rule::Lww) => v1::Rule::Lww,
-        (_, Rule::Siblings) => v1::Rule::Siblings,
+        (Workload::Lock | Workload::Sink, _) => v1::Rule::Lww,
+        (_, rule) => rule.into(),
     };
     let deadline = Instant::now() + NAMESPACE_TIMEOUT;
     for (position, node) in nodes.iter().enumerate() {
@@ -89,6 +87,15 @@ pub(crate) async fn create_namespace(
         }
     }
     Ok(())
+}
+
+impl From<Rule> for v1::Rule {
+    fn from(rule: Rule) -> Self {
+        match rule {
+            Rule::Lww => Self::Lww,
+            Rule::Siblings => Self::Siblings,
+        }
+    }
 }
 
 /// The policy of the namespace, unless the rule implies it.
@@ -123,8 +130,8 @@ pub(crate) async fn start(
         let keys = cluster.library(&region).await?.namespace(NAMESPACE);
         groups.insert(region, transactions::Shared::new(plan, keys));
     }
-    let rate = match plan.script {
-        Some(_) => GENERATED_RATE,
+    let rate = match &plan.script {
+        Some(script) => script.rate(),
         None if plan.busy => busy::RATE,
         None => RATE,
     };
@@ -274,9 +281,8 @@ impl Worker {
         let mut details = self.details();
         let kind = match outcome {
             Ok(written) => {
-                let dot = |dot: v1::Dot| format!("{}.{}:{}", dot.region, dot.incarnation, dot.seq);
                 details.rev = self.revision_of(written.revision);
-                details.dot = written.dot.map(dot);
+                details.dot = written.dot.map(dot_name);
                 Kind::Ok
             }
             Err(Failure::Rejected(message)) => {

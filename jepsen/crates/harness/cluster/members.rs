@@ -46,9 +46,9 @@ impl Cluster {
         self.ids().by_host.get(host).copied().unwrap_or_default()
     }
 
-    /// Follows a forced recovery of the catalog's shard.
-    pub(crate) fn skip_ids(&self, region: &str) {
-        *self.ids().last.entry(region.to_owned()).or_default() += 100;
+    /// Follows a forced recovery, which may skip ids.
+    pub(crate) fn set_next_id(&self, region: &str, id: u64) {
+        self.ids().last.insert(region.to_owned(), id - 1);
     }
 
     /// The first host of a region.
@@ -106,6 +106,7 @@ impl Cluster {
     /// Lets the node on a host join its cluster at its next start, without data.
     pub(crate) fn configure_return(&self, host: &str) -> anyhow::Result<()> {
         let node = self.node(host)?;
+        self.ids().by_host.insert(node.name.clone(), node.node_id);
         let mut config = self.config(node)?;
         config.insert("join".into(), Value::Boolean(true));
         Ok(fs::write(node.config_path(), config.to_string())?)

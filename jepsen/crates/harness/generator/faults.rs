@@ -28,10 +28,6 @@ impl<'a> Actor<'a> {
             self.aim().await?;
         }
         let (stage, cluster, node) = (self.stage, self.cluster, &*self.node.name);
-        let region = || cluster.layout.nodes_of(&self.node.region);
-        let names = |nodes: &mut dyn Iterator<Item = &NodePlan>| {
-            nodes.map(|it| it.name.clone()).collect::<Vec<_>>()
-        };
         match fault {
             Fault::Kill | Fault::Pause | Fault::PowerLoss | Fault::DiskError => {
                 let _control = stage.controls[node].lock().await;
@@ -39,7 +35,7 @@ impl<'a> Actor<'a> {
                 stage.start(node).await?;
             }
             Fault::RegionPowerLoss => {
-                for node in region() {
+                for node in cluster.layout.nodes_of(&self.node.region) {
                     stage.excuse(&node.name, &KILLED);
                     cut_power(self.host(&node.name)?)?;
                 }
@@ -80,20 +76,16 @@ impl<'a> Actor<'a> {
                 let directions = [Direction::Both, Direction::Outbound, Direction::Inbound];
                 let direction = *directions.choose(&mut self.rng).context("no direction")?;
                 self.notes.push(format!("{direction:?}"));
-                let others = names(&mut others(&cluster.layout, node));
+                let others =
+                    Vec::from_iter(others(&cluster.layout, node).map(|other| other.name.clone()));
                 cluster.net.partition_nodes(node, &others, direction)?;
                 sleep(time).await;
                 cluster.net.reconnect_nodes(node, &others)?;
             }
             Fault::Isolation => {
-                let others = names(
-                    &mut cluster.layout.nodes.iter().filter(|it| it.region != self.node.region),
-                );
-                region().try_for_each(|it| {
-                    cluster.net.partition_nodes(&it.name, &others, Direction::Both)
-                })?;
+                self.set_isolated(&self.node.region, true)?;
                 sleep(2 * time).await;
-                region().try_for_each(|it| cluster.net.reconnect_nodes(&it.name, &others))?;
+                self.set_isolated(&self.node.region, false)?;
             }
             Fault::Starvation => {
                 let threads = self.rng.random_range(1..=4);
@@ -116,6 +108,20 @@ impl<'a> Actor<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Cuts or restores the links between a region and all others.
+    pub(super) fn set_isolated(&self, region: &str, is_isolated: bool) -> anyhow::Result<()> {
+        let (layout, net) = (&self.cluster.layout, &self.cluster.net);
+        let others = layout.nodes.iter().filter(|node| node.region != region);
+        let others = Vec::from_iter(others.map(|node| node.name.clone()));
+        layout.nodes_of(region).try_for_each(|node| {
+            if is_isolated {
+                net.partition_nodes(&node.name, &others, Direction::Both)
+            } else {
+                net.reconnect_nodes(&node.name, &others)
+            }
+        })
     }
 
     /// The caller has the control of the node.

@@ -3,7 +3,8 @@
 //! A command that fails may have taken effect. So each is either repeated until it succeeds, or until
 //! the cluster shows its result.
 
-use super::script::{Operation, install, installed_program};
+use super::commits::Namespace;
+use super::script::{Mistake, Operation, install, installed_program};
 use super::{Actor, RETRY_INTERVAL};
 use crate::disk::Damage;
 use crate::nemesis::{DAMAGE, LOAD_TIME};
@@ -16,9 +17,10 @@ use rand::Rng;
 use rand::seq::IteratorRandom;
 use serde_json::{Value, json};
 use std::fs;
+use std::ops::Range;
 use std::time::Duration;
 use tokio::time::sleep;
-use tombolo_proto::v1::{GetPlacementResponse as Placement, Membership};
+use tombolo_proto::v1::{GetPlacementResponse as Placement, Rule};
 
 /// A command that waits is repeated after this time, perhaps on another node.
 const COMMAND_TIMEOUT: &str = "--timeout=20s";
@@ -31,7 +33,8 @@ const REMOVED: [&str; 1] = ["was removed from its region"];
 
 /// Where a command is sent.
 #[derive(Clone, Copy)]
-enum To<'a> {
+pub(super) enum To<'a> {
+    Node(&'a str),
     Region(&'a str),
     /// The catalog's home is one of the regions with clients.
     Catalog,
@@ -57,7 +60,6 @@ impl Actor<'_> {
             Operation::Move => self.move_replica(false).await,
             Operation::CancelMove => self.move_replica(true).await,
             Operation::CancelRemoval => self.cancel_removal().await?,
-            Operation::Force => self.force(last).await?,
             Operation::CancelSplit => self.cancel_split(other).await,
             Operation::Split => {
                 let count = self.shard_count().await;
@@ -80,11 +82,11 @@ impl Actor<'_> {
             }
             Operation::Restore => {
                 let place = self.back_up(&name).await?;
-                self.lose_region(last, Some(&place)).await?;
+                self.lose(operation, last, Some(&place)).await?;
             }
-            Operation::Recover => self.lose_region(last, None).await?,
-            Operation::OldImages => self.start_from_images(last).await?,
-            Operation::Fence => self.fence(last).await,
+            Operation::Recover | Operation::OldImages | Operation::Force | Operation::Fence => {
+                self.lose(operation, last, None).await?;
+            }
             Operation::ChangeHolders => self.change_holders().await,
             Operation::Failover => self.fail_over(&name, other).await?,
             Operation::MoveCatalog => {
@@ -112,8 +114,15 @@ impl Actor<'_> {
         Ok(())
     }
 
+    pub(super) async fn pause(&mut self, ms: Range<u64>) {
+        sleep(Duration::from_millis(self.rng.random_range(ms))).await;
+    }
+
     /// Repeats a step until it succeeds.
-    async fn until<T>(&mut self, mut step: impl AsyncFnMut(&mut Self) -> anyhow::Result<T>) -> T {
+    pub(super) async fn until<T>(
+        &mut self,
+        mut step: impl AsyncFnMut(&mut Self) -> anyhow::Result<T>,
+    ) -> T {
         let known = self.notes.len();
         loop {
             match step(self).await {
@@ -138,8 +147,9 @@ impl Actor<'_> {
     }
 
     /// Runs a command on a random node, and returns its output.
-    async fn attempt(&mut self, to: To<'_>, line: &str) -> anyhow::Result<String> {
+    pub(super) async fn attempt(&mut self, to: To<'_>, line: &str) -> anyhow::Result<String> {
         let node = match to {
+            To::Node(name) => Some(self.cluster.node(name)?),
             To::Region(region) => self.cluster.layout.nodes_of(region).choose(&mut self.rng),
             To::Catalog => {
                 let region = self.cluster.plan.holders().into_iter().choose(&mut self.rng);
@@ -149,16 +159,22 @@ impl Actor<'_> {
                 self.cluster.layout.nodes_of(region).choose(&mut self.rng)
             }
         };
-        let arguments = Vec::from_iter(line.split_whitespace().chain([COMMAND_TIMEOUT]));
+        let timeout = (!line.contains("--timeout")).then_some(COMMAND_TIMEOUT);
+        let arguments = Vec::from_iter(line.split_whitespace().chain(timeout));
         Ok(String::from_utf8(self.cluster.run(&node.context("no node")?.name, &arguments).await?)?)
     }
 
-    async fn insist(&mut self, to: To<'_>, line: &str) {
+    pub(super) async fn insist(&mut self, to: To<'_>, line: &str) {
         self.until(async |it| it.attempt(to, line).await).await;
     }
 
     /// Returns false if a refusal shows that nothing is left to do.
-    async fn insist_unless(&mut self, to: To<'_>, line: &str, refusals: &[&str]) -> bool {
+    pub(super) async fn insist_unless(
+        &mut self,
+        to: To<'_>,
+        line: &str,
+        refusals: &[&str],
+    ) -> bool {
         self.until(async |it| match it.attempt(to, line).await {
             Err(error) if refusals.iter().any(|it| error.to_string().contains(it)) => Ok(false),
             result => result.map(|_| true),
@@ -203,7 +219,7 @@ impl Actor<'_> {
         let (id, here) = (self.cluster.node_id(&self.node.name), To::Region(&self.node.region));
         self.stage.excuse(&self.node.name, &REMOVED);
         self.insist(here, &format!("ctl node remove {id}")).await;
-        sleep(Duration::from_millis(self.rng.random_range(0..CANCEL_WITHIN_MS))).await;
+        self.pause(0..CANCEL_WITHIN_MS).await;
         if !self.cancel(&format!("ctl node remove {id} --cancel"), &["has left already"]).await {
             self.remove_node().await;
             self.replace_node().await?;
@@ -216,7 +232,7 @@ impl Actor<'_> {
         let here = To::Region(&self.node.region);
         let count = self.shard_count().await << self.rng.random_range(1..=2);
         self.insist(here, &format!("ctl shards split {count} --yes")).await;
-        sleep(Duration::from_millis(self.rng.random_range(0..CANCEL_WITHIN_MS))).await;
+        self.pause(0..CANCEL_WITHIN_MS).await;
         let too_late = ["can no longer be cancelled", "too late"];
         if self.rng.random() {
             // That region may not have heard of the split, or may be lost.
@@ -225,36 +241,6 @@ impl Actor<'_> {
         while !self.cancel("ctl shards split --cancel --wait", &too_late).await {
             sleep(RETRY_INTERVAL).await;
         }
-    }
-
-    async fn force(&mut self, region: &str) -> anyhow::Result<()> {
-        let (stage, cluster) = (self.stage, self.cluster);
-        let (_, former) = self.until(async |it| it.record_of(region).await).await;
-        let nodes = Vec::from_iter(cluster.layout.nodes_of(region).map(|it| &*it.name));
-        // The last one, so that no fault has its control while it waits for those of the others.
-        let (&survivor, lost) = nodes.split_last().context("no nodes")?;
-        let (mut controls, mut ids) = (Vec::new(), Vec::new());
-        for &node in lost {
-            controls.push(stage.controls[node].lock().await);
-            stage.kill(node).await?;
-            ids.push(cluster.node_id(node).to_string());
-        }
-        let line = format!("ctl shards recover --lost {} --yes --allow-empty", ids.join(","));
-        self.until(async |_| cluster.run(survivor, &Vec::from_iter(line.split(' '))).await).await;
-        cluster.skip_ids(region);
-        for &node in lost {
-            self.until(async |_| cluster.wipe(node).await).await;
-            cluster.join(node, survivor).await?;
-            // The next node must not take its id.
-            let id = cluster.node_id(node);
-            let has_joined = |it: Placement| {
-                it.nodes.iter().find(|it| it.node_id == id).map(drop).context("no new node")
-            };
-            self.until(async |_| has_joined(cluster.placement(survivor).await?)).await;
-        }
-        drop(controls);
-        self.recover(region, former).await;
-        cluster.wait_for_voters(survivor, &cluster.ids_of(region)).await
     }
 
     async fn replace_node(&mut self) -> anyhow::Result<()> {
@@ -347,7 +333,7 @@ impl Actor<'_> {
             })
             .await;
         if cancels {
-            sleep(Duration::from_millis(self.rng.random_range(0..CANCEL_WITHIN_MS))).await;
+            self.pause(0..CANCEL_WITHIN_MS).await;
             self.cancel(&format!("ctl placement cancel {shard}"), &["about to end", "SHARD_SPLIT"])
                 .await;
         }
@@ -382,103 +368,6 @@ impl Actor<'_> {
         let found = self.until(scan).await;
         worker.record_read(&read, found, None);
         Ok(place)
-    }
-
-    /// Runs a command in this region until the record of another region meets a condition.
-    async fn decide(
-        &mut self,
-        line: &str,
-        region: &str,
-        is_decided: impl Fn(Membership, u32) -> bool,
-    ) {
-        let here = To::Region(&self.node.region);
-        self.until(async |it| {
-            let (membership, incarnation) = it.record_of(region).await?;
-            if !is_decided(membership, incarnation) {
-                it.attempt(here, line).await?;
-            }
-            Ok(())
-        })
-        .await;
-    }
-
-    async fn record_of(&self, region: &str) -> anyhow::Result<(Membership, u32)> {
-        let admin = self.cluster.library_with(&self.node.region, None).await?.admin();
-        Ok(admin.get_region(region).await.map(|it| (it.membership(), it.incarnation))?)
-    }
-
-    /// Waits for a region's return, and dismisses its reviews, for which a proof of erasure would wait.
-    async fn await_return(&mut self, region: &str, former_incarnation: u32) {
-        self.until(async |it| {
-            let record = it.record_of(region).await?;
-            ensure!(
-                record.0 == Membership::Active && former_incarnation < record.1,
-                "{region} is {record:?}"
-            );
-            Ok(())
-        })
-        .await;
-        self.insist(To::Region(region), "ctl region review --dismiss --limit 10000").await;
-    }
-
-    async fn fence(&mut self, region: &str) {
-        let (_, former) = self.until(async |it| it.record_of(region).await).await;
-        self.decide(&format!("ctl region fence {region}"), region, |it, _| {
-            it == Membership::Fenced
-        })
-        .await;
-        sleep(Duration::from_millis(self.rng.random_range(0..3000))).await;
-        self.decide(&format!("ctl region add {region}"), region, |it, _| it != Membership::Fenced)
-            .await;
-        self.await_return(region, former).await;
-    }
-
-    /// Kills all nodes of a region, and changes each. They are then started again.
-    async fn with_stopped_nodes(
-        &mut self,
-        region: &str,
-        change: impl AsyncFn(&str) -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
-        let (stage, nodes) = (self.stage, Vec::from_iter(self.cluster.layout.nodes_of(region)));
-        let mut controls = Vec::new();
-        for node in &nodes {
-            controls.push(stage.controls[&*node.name].lock().await);
-            stage.kill(&node.name).await?;
-        }
-        for node in nodes {
-            self.until(async |_| change(&node.name).await).await;
-        }
-        Ok(())
-    }
-
-    async fn recover(&mut self, region: &str, former: u32) {
-        self.decide(&format!("ctl region recover {region}"), region, |_, it| former < it).await;
-        self.await_return(region, former).await;
-    }
-
-    async fn lose_region(&mut self, region: &str, backup: Option<&str>) -> anyhow::Result<()> {
-        let cluster = self.cluster;
-        let (_, former) = self.until(async |it| it.record_of(region).await).await;
-        let wipe = async |node: &str| {
-            cluster.wipe(node).await.and_then(|()| cluster.configure_return(node))
-        };
-        self.with_stopped_nodes(region, wipe).await?;
-        if let Some(place) = backup {
-            self.insist(To::Region(region), &format!("backup restore {place}")).await;
-        }
-        self.recover(region, former).await;
-        Ok(())
-    }
-
-    async fn start_from_images(&mut self, region: &str) -> anyhow::Result<()> {
-        let cluster = self.cluster;
-        let (_, former) = self.until(async |it| it.record_of(region).await).await;
-        self.with_stopped_nodes(region, async |it| cluster.disk(it)?.device.create_copy()).await?;
-        sleep(Duration::from_millis(self.rng.random_range(2000..6000))).await;
-        self.with_stopped_nodes(region, async |it| cluster.disk(it)?.device.swap_with_copy())
-            .await?;
-        self.recover(region, former).await;
-        Ok(())
     }
 
     async fn ask_catalog(&mut self, line: &str, refusal: &str) {
@@ -518,7 +407,23 @@ impl Actor<'_> {
             (To::Region(&self.node.region), self.cluster.layout.shape.regions.join(","));
         self.create_namespace(name, &format!("--regions {regions} --home {home}")).await;
         self.insist(To::Region(home), &format!("put key former -n {name}")).await;
-        self.insist(here, &format!("ctl namespace failover {name}")).await;
+        let (stage, line) = (self.stage, format!("ctl namespace failover {name}"));
+        let namespace = stage.script.allows_commits().then(|| Namespace {
+            name: name.to_owned(),
+            rule: Rule::Lww,
+            writer: home.to_owned(),
+            holders: self.cluster.plan.region_names(),
+            // The home would execute them, and may lose them.
+            has_deletions: false,
+        });
+        let failover = async {
+            self.pause(100..1000).await;
+            self.interrupt(home, &line).await
+        };
+        stage.commits.during(namespace.as_slice(), Box::pin(failover)).await??;
+        if self.round.has(Mistake::Repeats) {
+            self.insist(here, &line).await;
+        }
         self.insist(here, &format!("put key present -n {name}")).await;
         self.insist(here, &format!("ctl namespace status {name} --wait")).await;
         self.expect(To::Region(home), &format!("get key -n {name} --consistency global"), "present")

@@ -16,6 +16,15 @@ const SECS_MIN: u64 = 12;
 /// The operations of a round begin within this time, which is less than most of them take.
 const OPERATIONS_WITHIN_MS: u64 = 400;
 const FAULTS_WITHIN_MS: u64 = 1200;
+/// A further loss begins within this time, which is about as long as a loss and the return take.
+const LOSSES_WITHIN_MS: u64 = 6000;
+const LOSSES: [Operation; 5] = [
+    Operation::Restore,
+    Operation::Recover,
+    Operation::OldImages,
+    Operation::Force,
+    Operation::Fence,
+];
 /// They let a short history reach the cleanup, and damage be noticed.
 const SETTINGS: [&str; 4] = [
     "storage.cleanup_interval=1s",
@@ -55,7 +64,7 @@ pub(super) enum Operation {
     Recover,
     /// The spare region starts from old images of its disks, and is recovered.
     OldImages,
-    /// The spare region loses two of its three nodes, and the third is forced to continue.
+    /// A shard of the spare region loses two of its three nodes, and the third is forced to continue.
     Force,
     /// The spare region is fenced, and added again.
     Fence,
@@ -90,11 +99,26 @@ pub(super) enum Fault {
     BadLinks,
 }
 
+/// What the operator does wrong in the losses of a round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Mistake {
+    /// The region is recovered or added before the step that must come first.
+    WrongOrder,
+    /// Commands are repeated, while they take effect and afterwards.
+    Repeats,
+    /// A command for the lost region goes to a healthy region, and the reverse.
+    WrongRegion,
+    /// The lost region is told to recover a healthy region.
+    SwappedRegions,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub(super) enum Kind {
     Operation(Operation),
     Fault(Fault),
+    Mistake(Mistake),
 }
 
 impl Kind {
@@ -102,15 +126,16 @@ impl Kind {
         match self {
             Self::Operation(it) => cli_name(it),
             Self::Fault(it) => cli_name(it),
+            Self::Mistake(mistake) => cli_name(mistake),
         }
     }
 }
 
 pub(crate) fn action_names() -> PossibleValuesParser {
     let operations = Operation::value_variants().iter().filter_map(ValueEnum::to_possible_value);
-    PossibleValuesParser::new(
-        operations.chain(Fault::value_variants().iter().filter_map(ValueEnum::to_possible_value)),
-    )
+    let faults = Fault::value_variants().iter().filter_map(ValueEnum::to_possible_value);
+    let mistakes = Mistake::value_variants().iter().filter_map(ValueEnum::to_possible_value);
+    PossibleValuesParser::new(operations.chain(faults).chain(mistakes))
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -123,6 +148,39 @@ pub(super) struct Action {
     pub(super) at_ms: u64,
     /// For its further choices, so that they remain if other actions are dropped.
     pub(super) seed: u64,
+}
+
+/// Actions that run at the same time.
+#[derive(Clone, Copy)]
+pub(super) struct Round<'a>(pub(super) &'a [Action]);
+
+impl Round<'_> {
+    fn count(self, operations: &[Operation]) -> usize {
+        let is_counted = |action: &&Action| matches!(action.kind, Kind::Operation(operation) if operations.contains(&operation));
+        self.0.iter().filter(is_counted).count()
+    }
+
+    pub(super) fn losses(self) -> usize {
+        self.count(&LOSSES)
+    }
+
+    pub(super) fn has(self, mistake: Mistake) -> bool {
+        self.0.iter().any(|action| action.kind == Kind::Mistake(mistake))
+    }
+
+    pub(super) fn has_faults(self) -> bool {
+        self.0.iter().any(|action| matches!(action.kind, Kind::Fault(_)))
+    }
+
+    /// Whether nothing but one loss keeps the spare region from replicating.
+    pub(super) fn is_calm(self) -> bool {
+        !self.stops_nodes_with_clients() && self.losses() + self.count(&[Operation::Failover]) == 1
+    }
+
+    pub(super) fn stops_nodes_with_clients(self) -> bool {
+        use Operation::{CancelRemoval, Rebuild, Rejoin, Replace, Upgrade};
+        self.has_faults() || self.count(&[Rejoin, Replace, Rebuild, Upgrade, CancelRemoval]) > 0
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -143,10 +201,13 @@ pub(crate) struct Script {
     has_two_releases: bool,
     /// Whether the cluster idles in the end, until its slowest cleanup is due.
     pub(super) ends_quietly: bool,
+    /// Whether the workload is slow.
+    #[serde(default)]
+    is_light: bool,
     pub(super) rounds: Vec<Vec<Action>>,
 }
 
-/// What two operations of a round must not both change.
+/// What two operations of a round must not both change. Only [`Script::draw_trouble`] adds more losses.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Claim {
     /// The nodes of a region. Two lost disks could take a majority for good.
@@ -156,7 +217,30 @@ enum Claim {
 
 impl Script {
     pub(crate) fn settings(&self) -> impl Iterator<Item = String> {
-        SETTINGS.map(str::to_owned).into_iter().chain([format!("worker_threads={}", self.workers)])
+        // A region of five nodes would otherwise have five replicas.
+        let replicas = (self.peer_nodes > 3).then(|| "placement.replicas=3".to_owned());
+        let workers = format!("worker_threads={}", self.workers);
+        SETTINGS.map(str::to_owned).into_iter().chain([workers]).chain(replicas)
+    }
+
+    /// The workload's operations per second. Histories should rather be many than long.
+    pub(crate) fn rate(&self) -> u64 {
+        if self.is_light { 20 } else { 50 }
+    }
+
+    /// Saves processor time, and keeps all actions.
+    pub(crate) fn lighten(&mut self) {
+        (self.is_light, self.ends_quietly) = (true, false);
+    }
+
+    /// Whether all regions can commit over several shards from the start.
+    pub(super) fn allows_commits(&self) -> bool {
+        !self.has_two_releases && !self.is_outdated
+    }
+
+    /// Whether the spare region is lost or fenced while it commits.
+    pub(crate) fn endangers_commits(&self) -> bool {
+        self.allows_commits() && self.rounds.iter().any(|round| Round(round).losses() > 0)
     }
 
     /// Prepares the first start of a node.
@@ -168,22 +252,19 @@ impl Script {
         Ok(install(node, old.unwrap_or(&plan.program))?)
     }
 
-    /// Whether it has an operation or a fault with one of these names.
+    /// Whether it has an action with one of these names.
     pub(crate) fn has_any(&self, names: &[String]) -> bool {
         self.rounds.iter().flatten().any(|it| names.contains(&it.kind.name()))
     }
 
     /// Whether calls may fail, because a node or a link is down at some time.
     pub(crate) fn stops_nodes(&self) -> bool {
-        use Operation::{CancelRemoval, Force, Rebuild, Rejoin, Replace, Upgrade};
-        let stops = |it: &Action| {
-            matches!(
-                it.kind,
-                Kind::Fault(_)
-                    | Kind::Operation(Rejoin | Replace | Rebuild | Upgrade | CancelRemoval | Force)
-            )
-        };
-        self.rounds.iter().flatten().any(stops)
+        self.rounds.iter().map(|round| Round(round)).any(|round| {
+            // A recovery pauses its region, also one that has lost nothing.
+            round.stops_nodes_with_clients()
+                || round.count(&[Operation::Force]) > 0
+                || round.has(Mistake::SwappedRegions)
+        })
     }
 
     /// Whether nodes of the last release may have seen a wrong clock.
@@ -264,6 +345,29 @@ impl Script {
         }
         round
     }
+
+    /// Further losses and the operator's mistakes, for a round that has a loss.
+    fn draw_trouble(&self, plan: &Plan, rng: &mut StdRng) -> Vec<Action> {
+        let mut losses = LOSSES.to_vec();
+        losses.retain(|&loss| self.claim(plan, loss, 0).is_some());
+        let mut actions = Vec::new();
+        for _ in 0..pick(&[0, 0, 0, 1, 1, 2], rng) {
+            actions.push(Action {
+                kind: Kind::Operation(pick(&losses, rng)),
+                region: rng.random_range(0..plan.holders().len()),
+                node: 0,
+                at_ms: rng.random_range(0..LOSSES_WITHIN_MS),
+                seed: rng.random(),
+            });
+        }
+        for &mistake in Mistake::value_variants() {
+            if rng.random_ratio(1, 4) {
+                let kind = Kind::Mistake(mistake);
+                actions.push(Action { kind, region: 0, node: 0, at_ms: 0, seed: rng.random() });
+            }
+        }
+        actions
+    }
 }
 
 /// A link to the release that a node runs.
@@ -308,6 +412,7 @@ pub(crate) fn plan(
         old_program: old_program.filter(|_| has_two_releases).map(Path::to_owned),
         has_two_releases,
         ends_quietly: false,
+        is_light: false,
         rounds: Vec::new(),
     };
     let plan = Plan {
@@ -332,6 +437,23 @@ pub(crate) fn plan(
     // Ten idle minutes cost as much as two histories for each node.
     let is_small = (0..plan.regions).all(|it| plan.nodes_in(it) == 1);
     script.ends_quietly = is_small && (workload == Workload::Stock || rng.random_ratio(1, 4));
+    // The last release does not withstand these. They are drawn last, so that a seed keeps its other actions.
+    for number in (0..ROUNDS).filter(|_| !has_two_releases) {
+        if Round(&script.rounds[number]).losses() > 0 {
+            let trouble = script.draw_trouble(&plan, rng);
+            script.rounds[number].extend(trouble);
+        }
+    }
+    // With five nodes, some shards keep their majority.
+    let is_forced = script.has_any(&[cli_name(Operation::Force)]);
+    if is_forced
+        && plan.regions == 2
+        && !plan.has_zones()
+        && !script.is_outdated
+        && rng.random_ratio(1, 3)
+    {
+        script.peer_nodes = 5;
+    }
     Plan { script: Some(script), ..plan }
 }
 
@@ -371,6 +493,27 @@ mod tests {
                 drawn.extend(round.iter().map(|it| it.kind.name()));
             }
         }
-        assert_eq!(drawn.len(), Operation::value_variants().len() + Fault::value_variants().len());
+        let kinds = Operation::value_variants().len()
+            + Fault::value_variants().len()
+            + Mistake::value_variants().len();
+        assert_eq!(drawn.len(), kinds);
+    }
+
+    #[test]
+    fn every_loss_meets_every_loss_and_every_mistake_while_the_region_commits() {
+        let plans = (0..3000).map(|seed| plan(&Plan::example(), seed, Workload::of_seeds(), None));
+        let scripts = plans.filter_map(|plan| plan.script).filter(Script::endangers_commits);
+        let rounds = Vec::from_iter(scripts.flat_map(|script| script.rounds));
+        for loss in LOSSES {
+            let rounds = rounds.iter().map(|round| Round(round));
+            let rounds = Vec::from_iter(rounds.filter(|round| round.count(&[loss]) > 0));
+            for other in LOSSES {
+                let meets = |round: &Round<'_>| round.count(&[other]) > usize::from(loss == other);
+                assert!(rounds.iter().any(meets), "{loss:?}, {other:?}");
+            }
+            for &mistake in Mistake::value_variants() {
+                assert!(rounds.iter().any(|round| round.has(mistake)), "{loss:?}, {mistake:?}");
+            }
+        }
     }
 }
