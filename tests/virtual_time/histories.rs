@@ -20,6 +20,13 @@ mod slow {
     use super::*;
 
     #[test]
+    fn a_region_returns_from_images_with_half_finished_commits() {
+        let selection = "--recoveries --with old-images --max-nodes 2 --light";
+        let printed = harness(&format!("generate --seed {} --keep-whole {selection}", seed()));
+        assert!(printed.contains("endangered_commits: "), "{printed}");
+    }
+
+    #[test]
     fn a_nemesis_with_tls_replays() {
         let plan = "--workload register --nemesis new-root --regions 1 --secs 5";
         let printed = harness(&format!("run --network virtual --twice --seed {} {plan}", seed()));
