@@ -408,6 +408,7 @@ methods! {
     "tombolo.internal.v1.LinkService" {
         Pull Internal Never peer,
         Repair Internal Never peer,
+        Introduce Internal Never peer,
     }
     "tombolo.internal.v1.HolderService" {
         ForwardWrite Internal Never peer,
