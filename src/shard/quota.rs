@@ -2,7 +2,7 @@
 //!
 //! The usage is the sum over this node's replicas and the statuses of the other shards. It lacks the writes
 //! that are in flight or newer than a status, so these can exceed a quota. Only a write that is near a limit
-//! reads what it replaces.
+//! reads what it replaces, and so does a prepared part of a commit over several shards.
 //!
 //! A new child without a status counts as half of its parent. Any other shard without one counts as the average.
 //! Keys may be skewed, so that guess only delays a write.
@@ -149,7 +149,7 @@ fn quotas_with(sizes: &[NamespaceSize], shards: usize, retention: Retention) -> 
 pub(crate) struct Refusals(Arc<Mutex<BTreeMap<(NamespaceId, QuotaKind), u64>>>);
 
 impl Shards {
-    /// Judges a write by the quotas. `shard` is that of the write.
+    /// Judges a write by the quotas. `shard` is that of the write, and `others` is what the same commit adds in other shards.
     ///
     /// Cancellation safe: it only reads.
     ///
@@ -158,8 +158,10 @@ impl Shards {
     pub async fn quota_obstacle(
         &self,
         shard: &Shard,
-        (namespace, retention): (&Namespace, Retention),
+        namespace: &Namespace,
+        retention: Retention,
         write: &Write,
+        others: Growth,
         deadline: Instant,
     ) -> Result<Option<QuotaObstacle>, ShardError> {
         let (&Namespace { id, rule, .. }, until) =
@@ -178,8 +180,9 @@ impl Shards {
             };
             let decides = is_counted || COUNTING_MAX <= shard.inner.started_at.elapsed();
             if let Some(sizes) = sizes.as_ref().filter(|_| decides) {
-                let exceeded =
-                    shard.exceeded(quotas_with(sizes, sizes.len(), retention), write).await?;
+                let exceeded = shard
+                    .exceeded(quotas_with(sizes, sizes.len(), retention), write, others)
+                    .await?;
                 if exceeded.is_some() || sizes.len() == shards {
                     return Ok(exceeded.map(QuotaObstacle::Exceeded));
                 }
@@ -191,7 +194,7 @@ impl Shards {
             };
             let at_most = quotas_with(sizes.as_deref().unwrap_or_default(), shards, retention)
                 .map(|it| it.map(at_most));
-            if shard.exceeded(at_most, write).await?.is_none() {
+            if shard.exceeded(at_most, write, others).await?.is_none() {
                 return Ok(None);
             }
             if until <= Instant::now() {
@@ -311,16 +314,27 @@ impl Shards {
 
 impl Shard {
     /// The quota that a write would exceed, if any.
-    async fn exceeded(&self, quotas: Quotas, write: &Write) -> Result<Option<Quota>, ShardError> {
-        let actor = self.actor();
-        let exceeded = |growth| quotas.into_iter().flatten().find(|quota| quota.refuses(growth));
-        if exceeded(Growth::at_most(write, actor)).is_none() {
+    async fn exceeded(
+        &self,
+        quotas: Quotas,
+        write: &Write,
+        others: Growth,
+    ) -> Result<Option<Quota>, ShardError> {
+        let exceeded =
+            |growth| quotas.into_iter().flatten().find(|quota| quota.refuses(others.plus(growth)));
+        if exceeded(Growth::at_most(write, self.actor())).is_none() {
             return Ok(None);
         }
-        let (namespace, write) = (write.namespace, write.clone());
-        let growth =
-            self.read(move |store| Growth::of(&write, actor, &Replica { store, namespace }));
-        Ok(exceeded(growth.await?))
+        Ok(exceeded(self.growth_of(write).await?))
+    }
+
+    /// What a write would add to this replica.
+    ///
+    /// # Errors
+    /// If the replica cannot be read.
+    pub async fn growth_of(&self, write: &Write) -> Result<Growth, ShardError> {
+        let (namespace, actor, write) = (write.namespace, self.actor(), write.clone());
+        self.read(move |store| Growth::of(&write, actor, &Replica { store, namespace })).await
     }
 
     /// A new leader may lack writes that its predecessor has acknowledged.

@@ -1,10 +1,11 @@
 //! Each feature of a write, in a commit over two shards.
 
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
 
 use futures::future::join_all;
 use tempfile::TempDir;
 use tombolo_client::{Operations, Session, proto as pb};
+use tombolo_core::ShardId;
 use tombolo_testing::{
     Cluster, US_AND_EU, assert_reason, at_level, create_user, grant, new_request_id,
     wait_for_membership,
@@ -94,6 +95,62 @@ async fn a_refusal_in_either_shard_leaves_nothing() {
     assert_eq!(text(&docs, a).await, text(&docs, b).await);
     let failed = docs.commit().check_absent(b).put(a, valid).await.unwrap().failed;
     assert_eq!(failed[0].versions.len(), 1);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quotas_and_the_default_time_to_live_apply_to_the_whole_commit() {
+    let world = World::start_with(&[("us", 1)], |_| {}).await;
+    let with_quota = |bytes, keys| pb::NamespacePolicy {
+        quota: Some(pb::Quota { bytes, keys }),
+        ..held_by_all()
+    };
+    let default_ttl = Some(Duration::from_secs(600).try_into().unwrap());
+    world.create("one", pb::Rule::Lww, with_quota(0, 1)).await;
+    world.create("sets", pb::Rule::Set, with_quota(300, 0)).await;
+    world
+        .create("brief", pb::Rule::Lww, pb::NamespacePolicy { default_ttl, ..held_by_all() })
+        .await;
+    let [one, sets, brief] =
+        ["one", "sets", "brief"].map(|name| world.client("us").namespace(name));
+    let names = two_keys(&world.cluster, "k");
+    let ([a, b], insert) = (&names, || Operations::new().insert("m".repeat(200)));
+    for both in [
+        one.commit().put(a, "v").put(b, "v"),
+        sets.commit().mutate(a, insert()).mutate(b, insert()),
+    ] {
+        assert_reason(&both.await.unwrap_err(), "QUOTA_EXCEEDED");
+        assert_eq!(count_parts(&world.cluster), 0);
+    }
+
+    let id = new_request_id();
+    let first = || one.commit().check_absent(b).put(a, "v").request_id(id);
+    let results = first().await.unwrap().results;
+    sets.mutate(a, insert()).await.unwrap();
+    for (from, to) in [(a, b), (b, a)] {
+        let rename = |value| one.commit().check_value(from, value).delete(from).put(to, "v");
+        assert!(!rename("other").await.unwrap().committed);
+        assert!(rename("v").await.unwrap().committed);
+        assert!(sets.commit().delete(from).mutate(to, insert()).await.unwrap().committed);
+        assert_eq!(first().await.unwrap().results, results);
+    }
+
+    // The clock advances between the steps.
+    let (mut commit, mut offset_ms) =
+        (pin!(brief.commit().put(a, "v").put(b, "v").into_future()), 0);
+    let first_shard = world.cluster.nodes[0].running().shards().replica(ShardId(0)).unwrap();
+    let mut applied = first_shard.store().watch_applied();
+    loop {
+        tokio::select! {
+            result = &mut commit => break assert!(result.unwrap().committed),
+            _ = applied.changed() => offset_ms += 10,
+        }
+        first_shard.clock().set_offset_ms(offset_ms);
+    }
+    drop(first_shard);
+    let found = brief.batch_get(names.clone()).await.unwrap();
+    let [of_a, of_b] = [0, 1].map(|index| found[index].versions[0].expire_time.unwrap());
+    assert_eq!(of_a, of_b);
     world.stop().await;
 }
 

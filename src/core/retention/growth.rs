@@ -56,13 +56,22 @@ pub struct Growth {
 }
 
 impl Growth {
+    /// The growth of two writes with different keys.
+    #[must_use]
+    pub const fn plus(self, other: Self) -> Self {
+        Self {
+            bytes: self.bytes.saturating_add(other.bytes),
+            keys: self.keys.saturating_add(other.keys),
+        }
+    }
+
     /// The growth if the write replaces nothing.
     pub fn at_most(write: &Write, actor: Actor) -> Self {
         let Ok(growth) = Self::of(write, actor, &Empty);
         growth
     }
 
-    /// The growth if `actor` executes the write. Typed operations that only remove count as nothing.
+    /// The growth if `actor` executes the write.
     ///
     /// # Errors
     /// Those of `stored`.
@@ -71,7 +80,11 @@ impl Growth {
         for operation in &write.operations {
             growth.add_operation(write.rule, operation, &stored.record(&operation.key)?);
         }
-        if !write.mutations.iter().any(|it| may_add(write.rule, &it.action)) {
+        // A subtraction from a bounded counter takes the place of a deletion.
+        let adds = |Mutation { action, .. }: &Mutation| {
+            action.may_add() && !matches!(action, Action::Add(..0))
+        };
+        if write.rule == Rule::Bounded && !write.mutations.iter().any(adds) {
             return Ok(growth);
         }
         for (key, mutations) in by_key(write) {
@@ -253,11 +266,6 @@ fn edited<S: Stored>(
         _ => Document::default(),
     });
     Ok((before, after))
-}
-
-/// A subtraction from a bounded counter takes the place of a deletion.
-fn may_add(rule: Rule, action: &Action) -> bool {
-    action.may_add() && !(rule == Rule::Bounded && matches!(action, Action::Add(..0)))
 }
 
 /// The key of the one element that a mutation writes, and the size of its content unless it is removed.

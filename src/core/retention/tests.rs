@@ -129,6 +129,7 @@ fn a_typed_operation_adds_only_new_elements() {
         (vec![insert("b")], (bytes, 0)),
         (vec![insert("b"), insert("b")], (bytes, 0)),
         (vec![mutation(Action::Remove("a".into())), insert("b")], (0, 0)),
+        (vec![mutation(Action::Clear)], (-bytes, -1)),
         (vec![mutation(Action::Clear), elsewhere()], (0, 0)),
         (
             vec![

@@ -14,7 +14,7 @@ use tombolo_core::{
     command::Write,
     level,
     policy::{Recorded, Retention},
-    retention::TtlViolation,
+    retention::{Growth, TtlViolation},
     typed::{Action, can_expire},
 };
 use tombolo_edge::{convert::decode_expiration, reason::Reason};
@@ -23,6 +23,18 @@ use tombolo_shard::{Quota, QuotaObstacle, Shard};
 use tonic::Status;
 
 use super::Values;
+
+/// What the limits of a namespace need to know about the commit that a write is a part of. The default is for a write in
+/// one shard.
+#[derive(Clone, Copy, Default)]
+pub(super) struct WholeCommit {
+    /// When the times to live of all parts begin.
+    pub(super) now: Option<HybridTime>,
+    /// Whether the quotas do not judge this part.
+    pub(super) skips_quota: bool,
+    /// What the other parts add.
+    pub(super) others: Growth,
+}
 
 /// Whether a write under this policy must pass [`Values::retain`].
 pub(super) fn needs_retention(policy: Option<&Recorded>, write: &Write) -> bool {
@@ -46,6 +58,7 @@ impl Values {
         namespace: &Namespace,
         policy: Option<&Recorded>,
         write: &Write,
+        whole: WholeCommit,
         deadline: Instant,
     ) -> Result<Option<Box<Write>>, Status> {
         if write.mutations.iter().any(|it| it.action == Action::Touch) {
@@ -62,18 +75,21 @@ impl Values {
         };
         let retention = recorded.version().settings.retention;
         let mut retained = retention.implied_ttl_ms().map(|_| Box::new(write.clone()));
-        let now = self.gateway.shards().clock().now();
+        let now = whole.now.unwrap_or_else(|| self.gateway.shards().clock().now());
         let violation = retained.as_mut().and_then(|it| retention.set_deadlines(it, now));
         let obstacle = || async move {
             let found = self.gateway.shards().quota_obstacle(
                 shard,
-                (namespace, retention),
+                namespace,
+                retention,
                 write,
+                whole.others,
                 deadline,
             );
             found.await.map_err(|error| self.gateway.status(error))
         };
-        if violation.is_none() && (!retention.has_quota() || obstacle().await?.is_none()) {
+        let is_unlimited = whole.skips_quota || !retention.has_quota();
+        if violation.is_none() && (is_unlimited || obstacle().await?.is_none()) {
             return Ok(retained);
         }
         if !self.may_refuse(shard, write, deadline).await? {

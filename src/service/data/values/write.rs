@@ -29,7 +29,7 @@ use tonic::Status;
 use super::{
     Values,
     documents::{admit_documents, write_documents},
-    retention::needs_retention,
+    retention::{WholeCommit, needs_retention},
     schema::InForce,
 };
 
@@ -54,7 +54,8 @@ impl Values {
         kind: WriteKind,
         deadline: Instant,
     ) -> Result<WriteReply, Status> {
-        let (retained, schema) = self.admit(shard, namespace, write, kind, deadline).await?;
+        let (retained, schema) =
+            self.admit(shard, namespace, write, kind, WholeCommit::default(), deadline).await?;
         let write = retained.as_deref().unwrap_or(write);
         let reply = match (kind, write.rule) {
             (WriteKind::InPlace, _) => Box::pin(shard.write_in_place(write, deadline)).await,
@@ -75,10 +76,11 @@ impl Values {
         shard: &Shard,
         namespace: &Namespace,
         write: &mut Write,
+        whole: WholeCommit,
         deadline: Instant,
     ) -> Result<(), Status> {
         let (retained, schema) =
-            self.admit(shard, namespace, write, WriteKind::Plain, deadline).await?;
+            self.admit(shard, namespace, write, WriteKind::Plain, whole, deadline).await?;
         if let Some(retained) = retained {
             *write = *retained;
         }
@@ -98,6 +100,7 @@ impl Values {
         namespace: &Namespace,
         write: &Write,
         kind: WriteKind,
+        whole: WholeCommit,
         deadline: Instant,
     ) -> Result<(Option<Box<Write>>, Option<InForce>), Status> {
         let mut policy = shard.policy(write.namespace);
@@ -107,7 +110,8 @@ impl Values {
         } else if needs_retention(policy.as_deref(), write) {
             policy = Box::pin(self.held_policy(shard, policy, deadline)).await?;
             self.gateway.routing.require_leader(shard)?;
-            Box::pin(self.retain(shard, namespace, policy.as_deref(), write, deadline)).await?
+            Box::pin(self.retain(shard, namespace, policy.as_deref(), write, whole, deadline))
+                .await?
         } else {
             None
         };

@@ -6,9 +6,10 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use tokio::time::Instant;
 use tombolo_core::{
-    NamespaceId, VersionVector,
+    HybridTime, NamespaceId, VersionVector,
     command::{FailedCheck, Rejection},
-    commit::{Step, StepOutcome, Vote},
+    commit::{Attempt, Step, StepOutcome, Vote},
+    retention::Growth,
     token::SessionToken,
 };
 use tombolo_edge::{
@@ -17,10 +18,10 @@ use tombolo_edge::{
 };
 use tombolo_peers::regions::{commits::read_latest, home::ReadKeys};
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{Consistency, Shard, Turn};
+use tombolo_shard::{Consistency, Shard, ShardError, Turn};
 use tonic::Status;
 
-use crate::values::Values;
+use crate::values::{Values, retention::WholeCommit};
 
 #[derive(Clone, prost::Message)]
 pub struct TakeStep {
@@ -34,6 +35,15 @@ pub struct TakeStep {
     /// Whether it waits for a lock that only its coordinator would release in time.
     #[prost(bool, tag = "4")]
     pub(super) needs_caller: bool,
+    /// This field and the next three are those of `WholeCommit`. Without them, as in release 0.5, a part stands alone.
+    #[prost(fixed64, optional, tag = "5")]
+    pub(super) now: Option<u64>,
+    #[prost(bool, tag = "6")]
+    pub(super) skips_quota: bool,
+    #[prost(sint64, tag = "7")]
+    pub(super) other_bytes: i64,
+    #[prost(sint64, tag = "8")]
+    pub(super) other_keys: i64,
 }
 
 #[derive(Clone, prost::Message)]
@@ -49,6 +59,11 @@ pub struct StepTaken {
     pub(super) term: u64,
     #[prost(uint64, tag = "5")]
     pub(super) index: u64,
+    /// The growth of a prepared part, if its namespace has a quota.
+    #[prost(sint64, tag = "6")]
+    pub(super) added_bytes: i64,
+    #[prost(sint64, tag = "7")]
+    pub(super) added_keys: i64,
 }
 
 impl Question for TakeStep {
@@ -87,15 +102,29 @@ impl Question for TakeStep {
                 return Ok(locked(None));
             }
             if let Step::Prepare { part, .. } | Step::Decide { part, .. } = &mut step {
-                values.admit_part(shard, &namespace, &mut part.write, deadline).boxed().await?;
+                let whole = WholeCommit {
+                    now: self.now.map(HybridTime::from_bits),
+                    skips_quota: self.skips_quota,
+                    others: Growth { bytes: self.other_bytes, keys: self.other_keys },
+                };
+                values
+                    .admit_part(shard, &namespace, &mut part.write, whole, deadline)
+                    .boxed()
+                    .await?;
             }
         }
+        let preparing =
+            if let Step::Prepare { attempt, .. } = &step { Some(*attempt) } else { None };
         let taken = shard.step_in_turn(step, turn, deadline).boxed().await;
         let (mut outcome, revision) = taken.map_err(to_status)?;
         let mut needed = None;
         if let Some(Vote::Refused(Rejection::ContextAhead { needed: events, .. })) = &outcome.vote {
             (needed, outcome.vote) = (Some(events.to_bytes()), Some(Vote::Locked));
         }
+        let growth = match preparing {
+            Some(attempt) => growth_of_part(shard, attempt).await.map_err(to_status)?,
+            None => Growth::default(),
+        };
         let floor = shard.store().commit_marks().floor.to_bits();
         Ok(StepTaken {
             outcome: encode(&outcome),
@@ -103,7 +132,23 @@ impl Question for TakeStep {
             floor,
             term: revision.term,
             index: revision.index,
+            added_bytes: growth.bytes,
+            added_keys: growth.keys,
         })
+    }
+}
+
+/// What a prepared part will add to the quotas. Its keys are locked, so that does not change.
+async fn growth_of_part(shard: &Shard, attempt: Attempt) -> Result<Growth, ShardError> {
+    let has_quota = |namespace| {
+        shard
+            .policy(namespace)
+            .is_some_and(|policy| policy.version().settings.retention.has_quota())
+    };
+    let parts = shard.store().parts();
+    match parts.get(attempt).map(|prepared| &prepared.part.write) {
+        Some(write) if has_quota(write.namespace) => shard.growth_of(write).await,
+        Some(_) | None => Ok(Growth::default()),
     }
 }
 

@@ -16,6 +16,7 @@ use tombolo_core::{
     HybridTime, ShardId, VersionVector,
     command::Write,
     commit::{Attempt, Call, Shards, Step, StepOutcome, Verdict, Vote},
+    retention::Growth,
     split::ShardMap,
     token::SessionToken,
 };
@@ -46,6 +47,10 @@ pub(super) struct Sender<'a> {
 #[derive(Default)]
 struct Notes {
     attempts: u32,
+    /// When the last attempt began.
+    begun_at: Option<HybridTime>,
+    /// What its prepared parts add to the quotas.
+    growth: Growth,
     /// What shards lacked of the session and the contexts in the last attempt.
     behind: BTreeMap<ShardId, VersionVector>,
     /// The latest floor of a decider.
@@ -104,6 +109,8 @@ impl<'a> Sender<'a> {
         self.checked(try_join_all(Vec::from_iter(behind.into_iter().map(wait))).await)?;
         let now = self
             .checked(shard.next_timestamp(self.deadline).await.map_err(|it| gateway.status(it)))?;
+        let mut notes = self.notes.lock();
+        (notes.begun_at, notes.growth) = (Some(now), Growth::default());
         let attempt = Attempt { time: now.max(floor.next()), number: rand::random() };
         Some((attempt, ShardMap::clone(&gateway.topology().splits.map())))
     }
@@ -166,10 +173,24 @@ impl<'a> Sender<'a> {
             Some(session.seen(topology.tree(), part.write.namespace, id)?.to_bytes())
         });
         let needs_caller = *waits && matches!(step, Step::Prepare { .. });
-        let question = TakeStep { step: encode(step), waits: *waits, seen, needs_caller };
+        let Notes { begun_at, growth, has_effect, .. } = *self.notes.lock();
+        let commits = matches!(step, Step::Decide { verdict: Verdict::Committed(_), .. });
+        let question = TakeStep {
+            step: encode(step),
+            waits: *waits,
+            seen,
+            needs_caller,
+            now: begun_at.map(HybridTime::to_bits),
+            // The decider judges the whole commit. A quota must not keep a commit incomplete.
+            skips_quota: !commits || has_effect,
+            other_bytes: growth.bytes,
+            other_keys: growth.keys,
+        };
         let taken = ask_shard(self.values, id, &question, self.deadline).await?;
         let outcome: StepOutcome = decode(&taken.outcome)?;
         let mut notes = self.notes.lock();
+        notes.growth =
+            notes.growth.plus(Growth { bytes: taken.added_bytes, keys: taken.added_keys });
         if let Some(needed) = taken.needed {
             notes.behind.insert(id, decode(&needed)?);
         }
