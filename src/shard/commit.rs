@@ -6,6 +6,8 @@
 //!
 //! Not here: the coordinator, and the cleanup after a lost one (`tombolo-service`).
 
+mod holds;
+
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
@@ -20,36 +22,35 @@ use tombolo_core::{
     execute::obstacle_of,
 };
 
+use self::holds::{Hold, Holds, Scope};
 use crate::{
     error::ShardError,
     shard::{Revision, Shard},
 };
 
-/// How long a command that waits for parts holds back new ones. Those that it waits for may be stuck.
-const HOLD_MAX: Duration = Duration::from_secs(1);
 /// How long writes stay refused after a new policy or an exclusion has waited in vain. It is proposed again sooner.
 const STOP_AFTER_WAIT: Duration = Duration::from_secs(5);
 
 /// What waits for prepared parts at a leader, in order of arrival.
 #[derive(Debug, Default)]
-pub(crate) struct Queue(watch::Sender<Waiters>);
+pub(crate) struct Queue {
+    waiters: watch::Sender<Waiters>,
+    holds: Holds,
+}
 
 #[derive(Debug, Default)]
 struct Waiters {
     last_number: u64,
     all: BTreeMap<u64, Waiter>,
-    /// See [`Shard::hold_prepares`].
-    held_until: Option<Instant>,
     /// Before these times, no client writes a namespace that has parts. `None` stands for all namespaces.
     stopped_until: BTreeMap<Option<NamespaceId>, Instant>,
 }
 
+/// Later parts with one of these keys wait for it.
 #[derive(Debug)]
-enum Waiter {
-    /// Later parts with one of these keys wait for it.
-    Keys(NamespaceId, Vec<Bytes>),
-    /// Nothing is prepared until then.
-    Command(Instant),
+struct Waiter {
+    namespace: NamespaceId,
+    keys: Vec<Bytes>,
 }
 
 /// A place in the [`Queue`], until it is dropped.
@@ -57,7 +58,7 @@ pub(crate) struct Place<'a>(&'a Queue, u64);
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        self.0.0.send_modify(|it| _ = it.all.remove(&self.1));
+        self.0.waiters.send_modify(|it| _ = it.all.remove(&self.1));
     }
 }
 
@@ -74,35 +75,23 @@ impl Turn<'_> {
 }
 
 impl Queue {
-    fn enter(&self, waiter: Waiter) -> Place<'_> {
+    fn enter_for(&self, write: &Write) -> Place<'_> {
+        let keys = write.keys().map(Bytes::copy_from_slice).collect();
         let mut number = 0;
         // A new waiter ends no other wait, so it wakes none.
-        self.0.send_if_modified(|it| {
+        self.waiters.send_if_modified(|it| {
             it.last_number += 1;
             number = it.last_number;
-            it.all.insert(number, waiter);
+            it.all.insert(number, Waiter { namespace: write.namespace, keys });
             false
         });
         Place(self, number)
     }
 
-    fn enter_for(&self, write: &Write) -> Place<'_> {
-        self.enter(Waiter::Keys(
-            write.namespace,
-            write.keys().map(Bytes::copy_from_slice).collect(),
-        ))
-    }
-
-    fn holds_prepares(&self) -> bool {
-        let (waiters, now) = (self.0.borrow(), Instant::now());
-        Some(now) < waiters.held_until
-            || waiters.all.values().any(|it| matches!(it, &Waiter::Command(until) if now < until))
-    }
-
     /// An attempt that keeps a new policy or an exclusion waiting, and with it the clients of a namespace.
     fn stop_of(&self, parts: &Parts, namespace: NamespaceId) -> Option<Attempt> {
         let (any, _) = parts.iter().next().filter(|_| !namespace.is_system())?;
-        let waiters = self.0.borrow();
+        let waiters = self.waiters.borrow();
         let stops =
             |scope| waiters.stopped_until.get(&scope).is_some_and(|it| Instant::now() < *it);
         if stops(None) {
@@ -114,10 +103,10 @@ impl Queue {
 
     /// Whether something waits for a key of a write, and has arrived before it.
     fn has_earlier(&self, write: &Write, place: Option<&Place<'_>>) -> bool {
-        let waiters = self.0.borrow();
+        let waiters = self.waiters.borrow();
         waiters.all.range(..place.map_or(u64::MAX, |it| it.1)).any(|(_, waiter)| {
-            matches!(waiter, Waiter::Keys(namespace, keys) if *namespace == write.namespace
-                && write.keys().any(|key| keys.iter().any(|it| it == key)))
+            waiter.namespace == write.namespace
+                && write.keys().any(|key| waiter.keys.iter().any(|awaited| awaited == key))
         })
     }
 }
@@ -205,8 +194,20 @@ impl Shard {
             let is_next = || !queue.has_earlier(write, Some(place));
             self.wait_until(|it| it.holder_of_any(write), is_next, deadline).await?;
         }
-        let is_held = matches!(step, Step::Prepare { .. }) && queue.holds_prepares();
-        Ok(!is_held && queue.stop_of(&self.store().parts(), write.namespace).is_none())
+        Ok(!self.holds_back(step))
+    }
+
+    /// Whether a new part must give way to a command or a backup.
+    fn holds_back(&self, step: &Step) -> bool {
+        let (Step::Prepare { attempt, part, .. } | Step::Decide { attempt, part, .. }) = step
+        else {
+            return false;
+        };
+        let (queue, parts) = (&self.inner.queue, self.store().parts());
+        let is_held = matches!(step, Step::Prepare { .. })
+            && queue.holds.holds_back(&part.write, &parts, self.clock().now());
+        parts.get(*attempt).is_none()
+            && (is_held || queue.stop_of(&parts, part.write.namespace).is_some())
     }
 
     async fn admit_step(&self, step: &Step, deadline: Instant) -> Result<(), ShardError> {
@@ -249,10 +250,9 @@ impl Shard {
         Ok(outcome)
     }
 
-    /// Proposes no new `Prepare` for this long.
+    /// Proposes no new `Prepare` for this long, unless a part is stuck.
     pub fn hold_prepares(&self, span: Duration) {
-        let until = Some(Instant::now() + span);
-        self.inner.queue.0.send_modify(|it| it.held_until = it.held_until.max(until));
+        self.inner.queue.holds.hold_all_for(span);
     }
 
     /// Waits until this replica has no prepared part.
@@ -330,14 +330,25 @@ impl Shard {
         parts.holder_of_any(write).or_else(|| self.inner.queue.stop_of(parts, write.namespace))
     }
 
-    /// Waits until no part obstructs a command. New ones are held back for a moment, or until the result is dropped.
+    /// Holds back the new parts that would obstruct a command.
+    pub(crate) fn hold_for(&self, command: &Command) -> Hold<'_> {
+        self.inner.queue.holds.begin(Scope::of(command))
+    }
+
+    /// The same if a part obstructs the command now. That continues the hold of an earlier attempt without a gap.
+    pub(crate) fn hold_if_obstructed(&self, command: &Command) -> Option<Hold<'_>> {
+        let store = self.store();
+        (store.has_parts() && obstacle_of(&store.parts(), command).is_some())
+            .then(|| self.hold_for(command))
+    }
+
+    /// Waits until no part obstructs a command. The caller [holds back](Self::hold_for) new ones.
     pub(crate) async fn wait_unobstructed(
         &self,
         command: &Command,
         deadline: Instant,
-    ) -> Result<Place<'_>, ShardError> {
+    ) -> Result<(), ShardError> {
         let queue = &self.inner.queue;
-        let place = queue.enter(Waiter::Command(Instant::now() + HOLD_MAX));
         // Otherwise a region would write on although it is fenced, or no longer the home.
         let scope = match command {
             Command::RecordPolicy(it) => Some(Some(it.policy.version.namespace)),
@@ -345,11 +356,11 @@ impl Shard {
             _ => None,
         };
         queue
-            .0
+            .waiters
             .send_modify(|it| it.stopped_until.extend(scope.zip(Some(deadline + STOP_AFTER_WAIT))));
         self.wait_for_parts(|parts| obstacle_of(parts, command), deadline).await?;
-        queue.0.send_modify(|it| it.stopped_until.retain(|other, _| Some(*other) != scope));
-        Ok(place)
+        queue.waiters.send_modify(|it| it.stopped_until.retain(|other, _| Some(*other) != scope));
+        Ok(())
     }
 
     async fn wait_for_parts(
@@ -368,7 +379,7 @@ impl Shard {
         deadline: Instant,
     ) -> Result<(), ShardError> {
         let (mut applied, mut queue) =
-            (self.store().watch_applied(), self.inner.queue.0.subscribe());
+            (self.store().watch_applied(), self.inner.queue.waiters.subscribe());
         loop {
             let parts = self.store().parts();
             let decider = obstacle(&parts).and_then(|it| parts.get(it)).map(|it| it.decider);

@@ -79,6 +79,7 @@ pub use scrub::Scrubber;
 pub use shard::{Revision, Shard};
 pub use shards::{NotHere, Shards};
 pub use status::{QuotaSizes, ShardStatus};
+pub use stuck::STUCK_AGE;
 pub use tombolo_consensus::{Balancer, Disks, Fence, FitNodes, Leadership};
 pub use tombolo_core::command::WriteOutcome;
 pub use trust::StartCheck;

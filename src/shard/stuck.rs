@@ -8,7 +8,7 @@ use tombolo_metrics::Exposition;
 use crate::{shard::Shard, shards::Shards};
 
 /// Longer than an election, and the resolution of a part whose coordinator is lost.
-const STUCK_AGE: Duration = Duration::from_secs(10);
+pub const STUCK_AGE: Duration = Duration::from_secs(10);
 
 impl Shard {
     /// For each shard that stuck parts of this one wait for, the age of the oldest.

@@ -257,7 +257,8 @@ impl Shard {
         ingest: Ingest,
         deadline: Instant,
     ) -> Result<IngestOutcome, ShardError> {
-        let (command, mut _place, mut applied) = (Command::Ingest(ingest), None, 0);
+        let (command, mut applied) = (Command::Ingest(ingest), 0);
+        let mut hold = self.hold_if_obstructed(&command);
         loop {
             let proposed = self.propose_once(&command, deadline).await?;
             let (mut ingested, _) = self.outcome_of::<Ingest>(proposed)?;
@@ -265,14 +266,18 @@ impl Shard {
             ingested.applied += applied;
             ingested.repeated = ingested.repeated.saturating_sub(applied);
             if ingested.stopped != Some(StopReason::Locked) {
+                if let Some(hold) = hold {
+                    hold.end();
+                }
                 return Ok(ingested);
             }
+            hold.get_or_insert_with(|| self.hold_for(&command));
             applied = ingested.applied;
             // A link must not end for a stuck commit, because it also serves other namespaces.
             let until = deadline.min(Instant::now() + INGEST_WAIT_MAX);
             match Box::pin(self.wait_unobstructed(&command, until)).await {
-                Ok(place) if Instant::now() + INGEST_WAIT_MAX < deadline => _place = Some(place),
-                Ok(_) | Err(_) => return Ok(ingested),
+                Ok(()) if Instant::now() + INGEST_WAIT_MAX < deadline => {}
+                Ok(()) | Err(_) => return Ok(ingested),
             }
         }
     }
@@ -549,13 +554,17 @@ impl Shard {
         command: &Command,
         deadline: Instant,
     ) -> Result<(Outcome, Revision), ShardError> {
-        let mut _place = None;
+        let mut hold = self.hold_if_obstructed(command);
         loop {
-            match self.propose_once(command, deadline).await? {
-                (Outcome::Locked, _) => {}
-                executed => return Ok(executed),
+            let proposed = self.propose_once(command, deadline).await?;
+            if !matches!(proposed.0, Outcome::Locked) {
+                if let Some(hold) = hold {
+                    hold.end();
+                }
+                return Ok(proposed);
             }
-            _place = Some(Box::pin(self.wait_unobstructed(command, deadline)).await?);
+            hold.get_or_insert_with(|| self.hold_for(command));
+            Box::pin(self.wait_unobstructed(command, deadline)).await?;
         }
     }
 

@@ -8,13 +8,16 @@ use tombolo_testing::seed;
 
 use super::cluster::{Cluster, Shape, THREE_NODES, address};
 
-fn start_with_slow_disks(nodes: usize, sync_millis: u64) -> Cluster {
-    let shape = Shape { nodes, shards: 1, settings: &["memory_bytes=4GiB"], ..THREE_NODES };
-    let (mut cluster, time) = (Cluster::start(seed(), shape), Duration::from_millis(sync_millis));
-    for node in &cluster.nodes {
-        cluster.world.disk_faults(node.host).sync_time = time..=time;
-    }
+fn start_with_slow_disks(nodes: usize, shards: usize, sync_millis: u64) -> Cluster {
+    let settings = &["memory_bytes=4GiB", "placement.split_delay=0s"];
+    let mut cluster = Cluster::start(seed(), Shape { nodes, shards, settings, ..THREE_NODES });
+    (0..nodes).for_each(|node| slow_down(&mut cluster, node, sync_millis));
     cluster
+}
+
+fn slow_down(cluster: &mut Cluster, node: usize, sync_millis: u64) {
+    let time = Duration::from_millis(sync_millis);
+    cluster.world.disk_faults(cluster.nodes[node].host).sync_time = time..=time;
 }
 
 fn begin_bench(cluster: &mut Cluster, endpoints: &str, options: &str) -> Process {
@@ -40,7 +43,7 @@ fn slowest_millis(report: &Value) -> u64 {
 
 /// Sends 64 values of 1 MiB much faster than the disks take them, and small ones meanwhile.
 fn check_large_puts(nodes: usize, target: &str, port: usize) {
-    let mut cluster = start_with_slow_disks(nodes, 40);
+    let mut cluster = start_with_slow_disks(nodes, 1, 40);
     let endpoints = Vec::from_iter((1..=nodes).map(|node| address(0, node, port))).join(",");
     let options = format!(
         "--target {target} --value-bytes 1MiB --clients 64 --rate 64 --seconds 1 --warmup 0"
@@ -67,7 +70,7 @@ fn large_puts_wait_behind_http_and_a_forwarding_node() {
 
 #[test]
 fn a_backlog_beyond_the_deadline_keeps_the_rate_of_successes_and_ends_with_the_load() {
-    let mut cluster = start_with_slow_disks(1, 200);
+    let mut cluster = start_with_slow_disks(1, 1, 200);
     let normal = bench(&mut cluster, "--clients 1 --seconds 1 --warmup 0");
     let highest = bench(&mut cluster, "--value-bytes 15KiB --clients 128 --seconds 2 --warmup 1");
     let highest = highest["operations_per_second"].as_f64().unwrap();
@@ -79,5 +82,19 @@ fn a_backlog_beyond_the_deadline_keeps_the_rate_of_successes_and_ends_with_the_l
 
     let after = bench(&mut cluster, "--clients 1 --seconds 1 --warmup 0");
     assert!(slowest_millis(&after) <= 3 * slowest_millis(&normal), "{normal} {after}");
+    cluster.finish();
+}
+
+#[test]
+fn slow_commits_over_several_shards_starve_neither_a_backup_nor_a_split() {
+    let mut cluster = start_with_slow_disks(1, 2, 400);
+    let endpoints = cluster.endpoints(0);
+    let load = cluster.begin(&format!(
+        "bench --op commit-across --clients 32 --rate 4 --seconds 120 --warmup 0 --endpoints {endpoints}"
+    ));
+    cluster.sleep(5000);
+    cluster.run(&format!("backup create backups --timeout 30s -e {endpoints}"));
+    cluster.run(&format!("ctl shards split 4 --yes --wait --timeout 30s -e {endpoints}"));
+    assert_eq!(cluster.world.status(load), None, "the load has ended first");
     cluster.finish();
 }
