@@ -98,3 +98,27 @@ fn slow_commits_over_several_shards_starve_neither_a_backup_nor_a_split() {
     assert_eq!(cluster.world.status(load), None, "the load has ended first");
     cluster.finish();
 }
+
+/// Puts keys in all shards.
+fn commit_line(cluster: &Cluster, timeout: &str) -> String {
+    let puts = String::from_iter((0..32).map(|number| format!(" --put k{number}=v")));
+    format!("commit{puts} --timeout {timeout} -e {}", cluster.endpoints(0))
+}
+
+#[test]
+fn a_commit_succeeds_although_one_of_its_shards_takes_seconds_to_prepare() {
+    let shape = Shape { nodes: 2, shards: 4, settings: &["placement.replicas=1"], ..THREE_NODES };
+    let mut cluster = Cluster::start(seed(), shape);
+    cluster.run(&commit_line(&cluster, "60s"));
+    slow_down(&mut cluster, 1, 3200);
+    cluster.run(&commit_line(&cluster, "60s"));
+    cluster.finish();
+}
+
+#[test]
+fn a_slow_disk_unlocks_the_keys_of_an_abandoned_commit() {
+    let mut cluster = start_with_slow_disks(1, 2, 2500);
+    cluster.try_run(&commit_line(&cluster, "2s")).unwrap_err();
+    cluster.run(&commit_line(&cluster, "90s"));
+    cluster.finish();
+}

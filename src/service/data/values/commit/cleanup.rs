@@ -2,11 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
 
-use futures::future::{join, join_all};
+use futures::{StreamExt as _, future::join, stream::FuturesUnordered};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
@@ -17,7 +18,7 @@ use tombolo_edge::{
     ask::{ask_leaves, decode},
     failure::failure_of,
 };
-use tombolo_shard::Shard;
+use tombolo_shard::{STUCK_AGE, Shard};
 use tombolo_tasks::blocking;
 use tonic::Status;
 
@@ -25,7 +26,9 @@ use super::{leader::ListParts, sender::Sender};
 use crate::values::Values;
 
 /// An older part is resolved, which aborts its attempt unless that is decided.
-const PART_AGE_MS_MAX: u64 = 2000;
+const PART_AGE_MAX: Duration = Duration::from_secs(2);
+/// The parts of an attempt whose number has these bits are resolved only when they count as stuck.
+pub(super) const SLOW_ATTEMPT: u64 = 0xffff << 48;
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
 /// When an older verdict is dropped, all attempts before it count as aborted.
 const VERDICT_AGE_MS_MAX: u64 = 60_000;
@@ -42,23 +45,39 @@ pub async fn clean_up_commits(values: Arc<Values>, shutdown: CancellationToken) 
 async fn resolve_parts(values: &Values) {
     let shards = values.gateway().shards();
     let mut worker = shards.tasks().worker("commits").every(RESOLVE_INTERVAL);
-    while worker.next_pass().await.is_some() {
-        // A part that stays is a problem of its own in the status.
-        let sender = Sender::new(values, None, Instant::now() + TIMEOUT);
-        let all = Vec::from_iter(shards.led().filter_map(|shard| {
-            let position = shard.topology().tree().position(shard.id())?;
-            (!shard.is_sealed()).then(|| (position.middle(), shard.store().parts()))
-        }));
-        let mut resolving = Vec::new();
-        for (hash, parts) in &all {
-            for (attempt, prepared) in parts.iter() {
-                let now_ms = shards.clock().now().physical_ms();
-                if PART_AGE_MS_MAX <= now_ms.abs_diff(attempt.time.physical_ms()) {
-                    resolving.push(commit::resolve(&sender, *hash, attempt, prepared));
+    // A decider that does not answer must not delay the parts of others.
+    let (mut resolving, mut begun) = (FuturesUnordered::new(), BTreeSet::new());
+    loop {
+        let mut next_pass = pin!(async { worker.next_pass().await.is_some() });
+        // Cancellation safe: neither future is dropped.
+        loop {
+            tokio::select! {
+                is_running = &mut next_pass => if is_running { break } else { return },
+                Some(part) = resolving.next() => {
+                    begun.remove(&part);
                 }
             }
         }
-        join_all(resolving).await;
+        for shard in shards.led().filter(|shard| !shard.is_sealed()) {
+            let Some(position) = shard.topology().tree().position(shard.id()) else { continue };
+            for (attempt, prepared) in shard.store().parts().iter() {
+                let now_ms = shards.clock().now().physical_ms();
+                let age = Duration::from_millis(now_ms.abs_diff(attempt.time.physical_ms()));
+                let age_max = if attempt.number >= SLOW_ATTEMPT { STUCK_AGE } else { PART_AGE_MAX };
+                let part = (shard.id(), attempt);
+                if age >= age_max && begun.insert(part) {
+                    // Each try gets more time, in case the disks are slow.
+                    let (prepared, deadline) =
+                        (prepared.clone(), Instant::now() + age.min(STUCK_AGE));
+                    resolving.push(async move {
+                        let sender = Sender::new(values, None, deadline);
+                        // A part that stays is a problem of its own in the status.
+                        commit::resolve(&sender, position.middle(), attempt, &prepared).await;
+                        part
+                    });
+                }
+            }
+        }
     }
 }
 

@@ -29,7 +29,10 @@ use tombolo_edge::{
 use tombolo_shard::{Revision, Shard};
 use tonic::Status;
 
-use super::leader::{CatchUp, TakeStep};
+use super::{
+    cleanup::SLOW_ATTEMPT,
+    leader::{CatchUp, TakeStep},
+};
 use crate::values::Values;
 
 /// The bounds of the pauses between two attempts.
@@ -62,6 +65,8 @@ struct Notes {
     /// Whether a `Decide` was sent whose verdict is unknown.
     is_deciding: bool,
     has_effect: bool,
+    /// Whether the cleanup has aborted an attempt although all shards were answering.
+    is_slow: bool,
     /// The entry with the last `Decide`.
     revision: Option<Revision>,
 }
@@ -111,7 +116,9 @@ impl<'a> Sender<'a> {
             .checked(shard.next_timestamp(self.deadline).await.map_err(|it| gateway.status(it)))?;
         let mut notes = self.notes.lock();
         (notes.begun_at, notes.growth) = (Some(now), Growth::default());
-        let attempt = Attempt { time: now.max(floor.next()), number: rand::random() };
+        let number = rand::random::<u64>();
+        let number = if notes.is_slow { number | SLOW_ATTEMPT } else { number % SLOW_ATTEMPT };
+        let attempt = Attempt { time: now.max(floor.next()), number };
         Some((attempt, ShardMap::clone(&gateway.topology().splits.map())))
     }
 
@@ -196,6 +203,7 @@ impl<'a> Sender<'a> {
         }
         if let Some(verdict) = &outcome.verdict {
             notes.is_deciding = false;
+            notes.is_slow |= matches!(step, Step::Decide { .. }) && outcome.vote.is_none();
             notes.has_effect |= *verdict != Verdict::Aborted;
             notes.floor = notes.floor.max(HybridTime::from_bits(taken.floor));
             notes.revision = Some(Revision { shard: id, term: taken.term, index: taken.index });
