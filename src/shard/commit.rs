@@ -26,6 +26,7 @@ use self::holds::{Hold, Holds, Scope};
 use crate::{
     error::ShardError,
     shard::{Revision, Shard},
+    write::start_by,
 };
 
 /// How long writes stay refused after a new policy or an exclusion has waited in vain. It is proposed again sooner.
@@ -140,6 +141,18 @@ impl Shard {
             if !self.wait_for_turn(&step, &mut turn, deadline).await? {
                 return Ok((StepOutcome::LOCKED, self.applied_revision()));
             }
+            // A part passes the same load limits as other writes of clients.
+            let start_by = step.part().map(|_| start_by(deadline));
+            let _permit = match start_by {
+                Some(until) => {
+                    Some(self.wait_for_permit(step.to_command_bytes().len(), until).await?)
+                }
+                None => None,
+            };
+            // The wait may have been long.
+            if self.holds_back(&step) {
+                return Ok((StepOutcome::LOCKED, self.applied_revision()));
+            }
             self.admit_step(&step, deadline).await?;
             self.prevent_second_finish(&mut step)?;
             let mut now = self.clock().now();
@@ -155,7 +168,7 @@ impl Shard {
             }
             let bytes = step.to_command_bytes();
             self.check_decodable(&bytes)?;
-            match self.propose_decodable(bytes, deadline).await? {
+            match self.propose_by(bytes, start_by, deadline).await? {
                 (Outcome::Step(it), _) if turn.waits && it.vote == Some(Vote::Locked) => {}
                 (Outcome::Step(outcome), revision) => {
                     return Ok((self.concluded(step.part(), *outcome)?, revision));

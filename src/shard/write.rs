@@ -24,6 +24,7 @@ use tombolo_core::{
 use tombolo_sabotage::Bug;
 
 pub(crate) use self::limiter::LargeWriteLimiter;
+use self::limiter::Permit;
 pub use self::traces::WriteTraces;
 use crate::{
     clock::RegionClockChange,
@@ -39,7 +40,7 @@ const INGEST_WAIT_MAX: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Until when a client's write may wait behind others. The rest of its time is for the log.
-fn start_by(deadline: Instant) -> Instant {
+pub(crate) fn start_by(deadline: Instant) -> Instant {
     deadline - deadline.saturating_duration_since(Instant::now()) / 4
 }
 
@@ -91,9 +92,7 @@ impl Shard {
             let (limiter, size) = (&self.inner.large_writes, bytes.len());
             let Some(permit) = awaited_permit.take().or_else(|| limiter.try_take(size)) else {
                 drop(bytes);
-                let permit = Box::pin(limiter.wait(size, start_by(deadline))).await;
-                awaited_permit =
-                    Some(permit.ok_or(ShardError::Overloaded { shard: self.inner.id })?);
+                awaited_permit = Some(self.wait_for_permit(size, start_by(deadline)).await?);
                 // The wait may have been long.
                 Box::pin(self.admit(write, deadline)).await?;
                 time = self.next_timestamp(deadline).await?;
@@ -137,6 +136,21 @@ impl Shard {
                 Err(rejection) => return Err(self.rejected(write.namespace, rejection)),
             }
         }
+    }
+
+    /// Waits until the queue has room for a client's command of this size.
+    pub(crate) async fn wait_for_permit(
+        &self,
+        bytes: usize,
+        until: Instant,
+    ) -> Result<Permit<'_>, ShardError> {
+        let limiter = &self.inner.large_writes;
+        if let Some(permit) = limiter.try_take(bytes) {
+            return Ok(permit);
+        }
+        Box::pin(limiter.wait(bytes, until))
+            .await
+            .ok_or(ShardError::Overloaded { shard: self.inner.id })
     }
 
     /// What the leader checks before it proposes a client's write, or a part of one.
@@ -593,7 +607,7 @@ impl Shard {
     }
 
     /// Proposes an encoded command. The caller has checked that it can be decoded.
-    pub(crate) async fn propose_decodable(
+    async fn propose_decodable(
         &self,
         bytes: Bytes,
         deadline: Instant,
@@ -602,7 +616,7 @@ impl Shard {
     }
 
     /// The same for a command that gives way to a backlog after `start_by`.
-    async fn propose_by(
+    pub(crate) async fn propose_by(
         &self,
         bytes: Bytes,
         start_by: Option<Instant>,

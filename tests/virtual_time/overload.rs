@@ -122,3 +122,18 @@ fn a_slow_disk_unlocks_the_keys_of_an_abandoned_commit() {
     cluster.run(&commit_line(&cluster, "90s"));
     cluster.finish();
 }
+
+#[test]
+fn large_commits_over_several_shards_wait_and_small_puts_pass_them() {
+    let mut cluster = start_with_slow_disks(1, 2, 40);
+    let large = cluster.begin(&format!(
+        "bench --op commit-across --value-bytes 1MiB --clients 48 --rate 48 --seconds 1 --warmup 0 -o json --endpoints {}",
+        cluster.endpoints(0)
+    ));
+    let small = bench(&mut cluster, "--clients 1 --seconds 3 --warmup 0");
+    let large = report(&mut cluster, large);
+
+    assert_eq!(large["operations"], 48, "{large}");
+    assert_eq!(small["errors"], 0, "{small}");
+    cluster.finish();
+}

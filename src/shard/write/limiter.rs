@@ -20,7 +20,7 @@ const COUNTED_BYTES_MAX: u32 = 1 << 20;
 pub(crate) struct LargeWriteLimiter(Semaphore);
 
 /// Released when it is dropped.
-pub(super) struct Permit<'a> {
+pub(crate) struct Permit<'a> {
     _permit: Option<SemaphorePermit<'a>>,
 }
 
