@@ -10,6 +10,7 @@ use crate::{
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId},
     late::{LateIndex, LateWrite, Takeover},
+    record::Rule,
     vector::VersionVector,
 };
 
@@ -24,6 +25,7 @@ pub enum AnnexKey {
     LateWrite(Dot),
     FencingCounter,
     CommitsForgotten,
+    RestoredRule,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +40,8 @@ pub enum AnnexEntry {
     FencingCounter(u64),
     /// When the shard last dropped the result of a commit that may be incomplete. Needs release level 4.
     CommitsForgotten(HybridTime),
+    /// The rule of restored data, for a region that splits before it has the catalog. Needs release level 5.
+    RestoredRule(Rule),
 }
 
 impl AnnexEntry {
@@ -79,6 +83,8 @@ pub enum AnnexChange {
     RaiseFencingCounter(u64),
     /// Sets [`AnnexEntry::CommitsForgotten`].
     NoteForgotten(HybridTime),
+    /// Sets [`AnnexEntry::RestoredRule`].
+    NoteRule(Rule),
 }
 
 /// Stands for a prefix in calls to other regions, which may have ceased to be holders.
@@ -98,6 +104,7 @@ variants!(AnnexEntry {
     3 = LateWrite(it),
     4 = FencingCounter(it),
     5 = CommitsForgotten(it),
+    6 = RestoredRule(it),
 });
 fields!(ChangeAnnex { namespace, local, change });
 variants!(AnnexChange {
@@ -108,4 +115,5 @@ variants!(AnnexChange {
     4 = DropLate(it),
     5 = RaiseFencingCounter(it),
     6 = NoteForgotten(it),
+    7 = NoteRule(it),
 });

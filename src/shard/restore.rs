@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use tokio::{sync::MutexGuard, time::Instant};
 use tombolo_core::{
-    Actor, Member, MemberState, NamespaceId, RegionId, VersionVector, command::LinkSetting,
+    Actor, Member, MemberState, NamespaceId, RegionId, Rule, VersionVector, annex::AnnexChange,
+    command::LinkSetting, level,
 };
 
 use crate::{error::ShardError, shard::Shard};
@@ -47,6 +48,24 @@ impl<'a> Restore<'a> {
     pub async fn announce(self, incarnation: u32, deadline: Instant) -> Result<(), ShardError> {
         let mark = LinkSetting { paused: false, bytes_per_second: incarnation.into() };
         self.shard.set_link(BACKUP, mark, deadline).await
+    }
+
+    /// Stores the rule of an imported namespace. A region that has others gets the catalog only when it is recovered,
+    /// and may have to split before.
+    ///
+    /// # Errors
+    /// See [`ShardError`]. Safe to repeat.
+    pub async fn note_rule(
+        self,
+        namespace: NamespaceId,
+        rule: Rule,
+        deadline: Instant,
+    ) -> Result<(), ShardError> {
+        let topology = self.shard.topology();
+        if topology.peers().is_empty() || topology.levels.of(topology.region) < level::FIFTH {
+            return Ok(());
+        }
+        self.shard.change_annex(namespace, AnnexChange::NoteRule(rule), deadline).await
     }
 
     /// Records that the shard has all data of the backup. Without other regions, it then accepts writes.

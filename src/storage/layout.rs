@@ -341,6 +341,7 @@ impl Keys {
             AnnexKey::LateWrite(_) => 3,
             AnnexKey::FencingCounter => 4,
             AnnexKey::CommitsForgotten => 5,
+            AnnexKey::RestoredRule => 6,
         };
         self.in_namespace(Kind::Annex, namespace, &[tag]);
         if let AnnexKey::LateWrite(dot) = key {

@@ -411,6 +411,7 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
                     AnnexEntry::LateWrite(write) => AnnexKey::LateWrite(write.sibling.dot),
                     AnnexEntry::FencingCounter(_) => AnnexKey::FencingCounter,
                     AnnexEntry::CommitsForgotten(_) => AnnexKey::CommitsForgotten,
+                    AnnexEntry::RestoredRule(_) => AnnexKey::RestoredRule,
                 };
                 state.annex.insert((namespace(), key), entry);
             }

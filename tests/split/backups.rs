@@ -149,8 +149,8 @@ async fn a_region_that_splits_between_its_restore_and_its_recovery_keeps_each_va
             .mutate(format!("k{number}"), Operations::new().insert_all(["a", "b"]))
             .await
             .unwrap();
-        // It begins like the key of an element.
-        us.namespace("binary").put(vec![number, 0, 1, number], "v").await.unwrap();
+        // It looks like the key of an entry in a set.
+        us.namespace("binary").put(vec![number + 1, 0, 1, 0x30, number], "v").await.unwrap();
     }
     let (place, _) = back_up(&cluster).await;
     let node = cluster.node("eu");
@@ -159,6 +159,8 @@ async fn a_region_that_splits_between_its_restore_and_its_recovery_keeps_each_va
     node.config.join = true;
     node.start().await;
     cluster.command("eu", "backup restore").arg(place.path()).await.succeeds();
+    cluster.node("eu").stop().await;
+    cluster.node("eu").start().await;
     cluster.split(2).await;
     us.admin().recover_region("eu").await.unwrap();
     wait_for_membership(&us, "eu", pb::Membership::Active).await;

@@ -7,7 +7,11 @@ use std::{
 };
 
 use tokio::time::{Instant, timeout};
-use tombolo_core::{MemberState, NamespaceId, Rule, element::Element};
+use tombolo_core::{
+    MemberState, NamespaceId, Rule,
+    annex::{AnnexEntry, AnnexKey},
+    element::Element,
+};
 use tombolo_shard::{Shard, Shards};
 use tombolo_storage::{Preparation, PrepareStep, ShardStore, StorageError};
 use tombolo_tasks::{blocking, time_at_rate};
@@ -32,7 +36,7 @@ pub(super) type Rules = BTreeMap<NamespaceId, Rule>;
 pub(super) struct Copier {
     /// A namespace that is deleted keeps its rule, so that the copy stays valid.
     pub(super) rules: Arc<Rules>,
-    /// The namespaces whose rule comes from their records, which a restore may still bring.
+    /// The namespaces whose rule comes from their data, which a restore may still bring.
     inferred: BTreeSet<NamespaceId>,
     /// Whether the last step has copied something, and so had the rules that it needed.
     is_advancing: bool,
@@ -131,7 +135,7 @@ impl Copier {
             } else {
                 self.inferred.extend((own.state != MemberState::Active).then_some(id));
                 let store = shard.store().clone();
-                blocking(move || infer_rule(&store, id)).await?
+                blocking(move || unlisted_rule(&store, id)).await?
             };
             rules.insert(id, rule);
         }
@@ -139,12 +143,16 @@ impl Copier {
     }
 }
 
-/// A rule that divides the records like their own. A region that has restored a backup keeps them, but gets
-/// the catalog only after the split.
+/// The rule of a namespace that the catalog does not list. A region that has restored a backup keeps its records, but
+/// gets the catalog only after the split.
 ///
-/// Typed values have only the keys of elements. A typed rule also divides most other keys correctly, so it
-/// suits a namespace without records.
-fn infer_rule(store: &ShardStore, namespace: NamespaceId) -> Result<Rule, StorageError> {
+/// No rule is stored for data that is about to be deleted, or was restored below release level 5. The records then
+/// decide: typed values have only the keys of elements. A typed rule also divides most other keys correctly, so it suits
+/// a namespace without records.
+fn unlisted_rule(store: &ShardStore, namespace: NamespaceId) -> Result<Rule, StorageError> {
+    if let Some(AnnexEntry::RestoredRule(rule)) = store.annex(namespace, AnnexKey::RestoredRule)? {
+        return Ok(rule);
+    }
     let sample = store.page(namespace, &[], None, SAMPLE_KEYS, SAMPLE_BYTES)?.records;
     let is_typed = sample.iter().all(|(key, _)| Element::from_key(key).is_some());
     Ok(if is_typed { Rule::Map } else { Rule::Lww })

@@ -36,6 +36,13 @@ pub(super) fn execute<S: ShardState>(state: &mut S, command: &ChangeAnnex) {
             let entry = Some(AnnexEntry::CommitsForgotten(time));
             state.set_annex(namespace, AnnexKey::CommitsForgotten, entry);
         }
+        &AnnexChange::NoteRule(rule) => {
+            state.set_annex(
+                namespace,
+                AnnexKey::RestoredRule,
+                Some(AnnexEntry::RestoredRule(rule)),
+            );
+        }
         AnnexChange::NoteTakeover(takeover, lacking) => with_index(state, namespace, |_, index| {
             index.merge(takeover);
             index.lacking.join(lacking);
