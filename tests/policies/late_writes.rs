@@ -69,6 +69,18 @@ async fn listed(world: &World, region: &str) -> (Vec<String>, String) {
     (rows, notes)
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_list_warns_of_a_late_commit_that_has_lost_one_of_its_keys() {
+    let world = after_failover(&PAIR, |_| {}).await;
+    world.client("us").namespace(NAME).commit().put("{a}1", "us").put("{a}2", "us").await.unwrap();
+    world.client("eu").namespace(NAME).put("{a}1", "eu").await.unwrap();
+    heal_and_collect(&world).await;
+    let (rows, notes) = listed(&world, "eu").await;
+    assert_eq!(rows, ["{a}1 DROPPED", "{a}2 APPLIED"]);
+    assert!(notes.contains("the commit's other writes"), "{notes}");
+    world.stop().await;
+}
+
 /// The former home has trimmed its log before it knew of the failover, so nobody has the first put.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_writes_that_arrive_by_repair_are_listed_and_the_unknown_one_is_counted() {

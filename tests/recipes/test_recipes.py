@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import pytest
 
 from conftest import PAGES
-from support import PATIENCE, eventually
+from support import PATIENCE, command, eventually
 
 REGIONS = ("us", "eu")
 
@@ -117,11 +117,30 @@ def test_transfer(recipe):
         sides[0].open_account(account, cents)
     at_once(send, range(12))
     assert sides[0].balances("a") == {"a": 10}
-    assert len(list(sides[0].bank.scan("receipt/x"))) == 3
+    assert len(list(sides[0].bank.scan("{a}/receipt/transfer/"))) == 3
     with pytest.raises(sides[0].Refused, match="nobody has no account"):
         sides[0].transfer("y", "a", "nobody", 1)
-    sides[0].transfer("z", "a", "a", 10)
+    with pytest.raises(sides[0].Refused, match="two accounts"):
+        sides[0].transfer("z", "a", "a", 10)
     assert sides[0].balances("a") == {"a": 10}
+
+    us, eu = sides
+    for account, cents in zip("def", (100, 0, 0), strict=True):
+        eu.open_account(account, cents)
+    with recipe.partition():
+        us.transfer("late", "d", "e", 60)
+        us.transfer("repeated", "d", "f", 5)
+        in_eu = ("-e", recipe.demo.nodes["eu-1"], "--timeout", f"{PATIENCE}s")
+        command("ctl", "namespace", "failover", "bank", "--wait", *in_eu)
+        eu.transfer("repeated", "d", "f", 5)
+        eu.transfer("new", "d", "f", 50)
+    eventually(lambda: eu.balances(*"def") == {"d": -15, "e": 60, "f": 55})
+    # As if only the credit of a transfer had arrived.
+    eu.bank.put_json("{e}/receipt/transfer/torn", {"cents": 1})
+    eu.bank.put_json("{e}/balance", 61)
+    eu.transfer("torn", "d", "e", 1)
+    assert eu.balances(*"def") == {"d": -16, "e": 61, "f": 55}
+    assert eu.bank.get_json("{d}/balance") == -16
 
 
 def test_stock(recipe):

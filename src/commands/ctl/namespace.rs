@@ -274,6 +274,13 @@ pub(super) async fn policy(command: &PolicyCommand, io: &mut Io) -> Result<Exit,
             if shown.len() < writes.len() {
                 writeln!(io.err, "note: there are more late writes; raise --limit")?;
             }
+            if writes.iter().any(|write| write.effect() == v1::LateWriteEffect::Dropped) {
+                writeln!(
+                    io.err,
+                    "warning: if a dropped write belongs to a commit, the commit's other writes may have \
+                     taken effect without it; check their keys"
+                )?;
+            }
             if missing > 0 {
                 let noun = if missing == 1 { "write" } else { "writes" };
                 writeln!(
