@@ -12,6 +12,7 @@
     "/tombolo.internal.v1.HolderService/ReadFrontier",
     "/tombolo.internal.v1.HolderService/RequestRights",
     "/tombolo.internal.v1.HolderService/TryAttachment",
+    "/tombolo.internal.v1.LinkService/Introduce",
     "/tombolo.internal.v1.LinkService/Pull",
     "/tombolo.internal.v1.LinkService/Repair",
     "/tombolo.internal.v1.NodeService/Join",

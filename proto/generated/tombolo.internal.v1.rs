@@ -4299,6 +4299,33 @@ pub mod node_service_server {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IntroduceRequest {
+    #[prost(message, optional, tag = "1")]
+    pub identity: ::core::option::Option<LinkIdentity>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IntroduceResponse {
+    #[prost(message, optional, tag = "1")]
+    pub identity: ::core::option::Option<LinkIdentity>,
+    /// The addresses for links of the nodes in the peer's region.
+    #[prost(string, repeated, tag = "2")]
+    pub link_addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The node knows a leader, and has passed its start check without finding that its data is old.
+    #[prost(bool, tag = "3")]
+    pub is_sound: bool,
+}
+/// A running server.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkProcess {
+    /// Random, and new at each start.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
+    #[prost(string, tag = "3")]
+    pub link_address: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LinkIdentity {
     #[prost(string, tag = "1")]
     pub cluster_id: ::prost::alloc::string::String,
@@ -4338,6 +4365,9 @@ pub struct LinkIdentity {
     /// As in `Fence`.
     #[prost(fixed64, repeated, tag = "21")]
     pub lost_directories: ::prost::alloc::vec::Vec<u64>,
+    /// Absent before release 0.6.
+    #[prost(message, optional, tag = "22")]
+    pub process: ::core::option::Option<LinkProcess>,
 }
 /// A shard's record of a region.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4969,6 +4999,31 @@ pub mod link_service_client {
                 .insert(GrpcMethod::new("tombolo.internal.v1.LinkService", "Repair"));
             self.inner.streaming(req, path, codec).await
         }
+        /// Says which process answers at this address, so that the caller can tell the region from a copy of it.
+        pub async fn introduce(
+            &mut self,
+            request: impl tonic::IntoRequest<super::IntroduceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::IntroduceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.internal.v1.LinkService/Introduce",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.internal.v1.LinkService", "Introduce"));
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
+        }
     }
 }
 /// Generated server implementations.
@@ -5013,6 +5068,14 @@ pub mod link_service_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::RepairRequest>>,
         ) -> std::result::Result<tonic::Response<Self::RepairStream>, tonic::Status>;
+        /// Says which process answers at this address, so that the caller can tell the region from a copy of it.
+        async fn introduce(
+            &self,
+            request: tonic::Request<super::IntroduceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::IntroduceResponse>,
+            tonic::Status,
+        >;
     }
     /// Served on a node's link port, together with `tombolo.v1.NamespaceService`, whose requests have a
     /// `LinkIdentity` in the metadata `x-tombolo-link-identity-bin`.
@@ -5182,6 +5245,51 @@ pub mod link_service_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.internal.v1.LinkService/Introduce" => {
+                    #[allow(non_camel_case_types)]
+                    struct IntroduceSvc<T: LinkService>(pub Arc<T>);
+                    impl<
+                        T: LinkService,
+                    > tonic::server::UnaryService<super::IntroduceRequest>
+                    for IntroduceSvc<T> {
+                        type Response = super::IntroduceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::IntroduceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as LinkService>::introduce(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = IntroduceSvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Handler::new(method), req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

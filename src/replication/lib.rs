@@ -23,6 +23,7 @@ use std::ops::RangeInclusive;
 
 mod awaited;
 mod call;
+mod callers;
 mod channels;
 mod config;
 mod folding;
@@ -47,6 +48,7 @@ mod traces;
 mod wire;
 
 pub use call::{CallOrder, RegionAttempts};
+pub use callers::LinkCallers;
 pub use channels::LinkChannels;
 pub use config::ReplicationConfig;
 pub use lag::{Lag, lag_of};

@@ -4,7 +4,7 @@
 
 use std::{pin::Pin, sync::Arc};
 
-use futures::{Stream, StreamExt};
+use futures::{FutureExt as _, Stream, StreamExt, future::select};
 use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -22,6 +22,7 @@ use tombolo_shard::{Consistency, PeerSplit, Shard, Shards, catalog::Topology};
 use tonic::{Extensions, Request, Response, Status, Streaming, codec::CompressionEncoding};
 
 use crate::{
+    callers::{LinkCallers, Verdict},
     config::{CONNECT_TIMEOUT, QUORUM_AGE_MAX, ReplicationConfig, STREAM_MESSAGES_MAX},
     gate::Gate,
     leader_search::with_leader_hint,
@@ -29,7 +30,7 @@ use crate::{
     sender::ChangeSender,
     split,
     status::LinkStatuses,
-    wire::{self, check_identity, link_identity},
+    wire::{self, link_identity, read_identity},
 };
 
 pub struct LinkServer {
@@ -75,12 +76,12 @@ impl LinkServer {
     /// Returns the requested shard, the caller, and whether the caller is still being seeded.
     fn identify(
         &self,
-        extensions: &Extensions,
         identity: Option<pb::LinkIdentity>,
+        verdict: Verdict,
         number: u32,
     ) -> Result<(ShardId, Actor, bool), Status> {
         let is_joining = identity.as_ref().is_some_and(|identity| identity.from_joining);
-        let caller = check_caller(&self.shards, extensions, identity)?;
+        let caller = read_identity(self.shards.topology(), identity, verdict.is_believed())?;
         let topology = self.shards.topology();
         let id = topology.shard_numbered(number.into());
         let id =
@@ -148,28 +149,57 @@ fn refer_to_leader(topology: &Topology, shard: ShardId, leader: Option<NodeId>) 
     with_leader_hint(refusal, topology, leader)
 }
 
-/// Checks that the caller's certificate proves its region, and that its configuration matches.
-fn check_caller(
-    shards: &Shards,
+/// Checks that the caller's certificate proves its region.
+fn check_certificate(
     extensions: &Extensions,
-    identity: Option<pb::LinkIdentity>,
-) -> Result<Actor, Status> {
-    if let Some(it) = identity.as_ref().filter(|it| !may_be_from(extensions, &it.from_region, None))
-    {
+    identity: Option<&pb::LinkIdentity>,
+) -> Result<(), Status> {
+    if let Some(it) = identity.filter(|it| !may_be_from(extensions, &it.from_region, None)) {
         let text = format!("the caller's certificate is not that of region `{}`", it.from_region);
         tracing::warn!(region = it.from_region, "rejected a link: {text}");
         return Err(Status::permission_denied(text));
     }
-    check_identity(shards.topology(), identity)
+    Ok(())
+}
+
+fn callers_in(extensions: &Extensions) -> Result<&LinkCallers, Status> {
+    extensions.get().ok_or_else(|| Status::internal("the call did not arrive on the link port"))
+}
+
+/// Fails if the caller is a copy of a node, or its region has not been heard yet.
+fn check_believed(topology: &Topology, caller: Actor, verdict: Verdict) -> Result<(), Status> {
+    if verdict.is_believed() {
+        return Ok(());
+    }
+    let (own, region) = (&topology.region_name, topology.region_name(caller.region));
+    Err(match verdict.is_copy() {
+        true => Status::failed_precondition(format!(
+            "region `{own}` takes this node for a copy, because it has found region `{region}` running \
+             without it; to use the copy, start it with `detach_as`; if it is to replace that region, \
+             stop the old nodes, and restart this node"
+        )),
+        false => Status::unavailable(format!(
+            "region `{own}` is asking the known nodes of region `{region}` about this node"
+        )),
+    })
 }
 
 /// Checks the identity that [`identify_call`](crate::identify_call) has added to a call, and
 /// returns the caller.
 ///
 /// # Errors
-/// If the caller's configuration does not match.
+/// If the caller's configuration does not match, or it is a copy.
 pub fn caller_of<T>(shards: &Shards, call: &Request<T>) -> Result<Actor, Status> {
-    check_caller(shards, call.extensions(), wire::call_identity(call.metadata()))
+    let identity = wire::call_identity(call.metadata());
+    check_certificate(call.extensions(), identity.as_ref())?;
+    let callers = callers_in(call.extensions())?;
+    let verdict = callers.verdict(identity.as_ref());
+    let caller = read_identity(shards.topology(), identity, verdict.is_believed())?;
+    // The first call of a node must not fail without cause. The links of a copy have called before.
+    if verdict != Verdict::Pending || callers.has_copy_of(caller.region) {
+        check_believed(shards.topology(), caller, verdict)?;
+    }
+    Ok(caller)
 }
 
 /// Like [`caller_of`], for calls that only regions which exchange data may make.
@@ -283,6 +313,24 @@ impl LinkService for LinkServer {
     type PullStream = PullStream;
     type RepairStream = RepairStream;
 
+    async fn introduce(
+        &self,
+        request: Request<pb::IntroduceRequest>,
+    ) -> Result<Response<pb::IntroduceResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        check_certificate(&extensions, request.identity.as_ref())?;
+        let (topology, catalog) = (self.shards.topology(), self.shards.catalog_shard());
+        let (caller, own) =
+            (read_identity(topology, request.identity, false)?, catalog.own_member());
+        Ok(Response::new(pb::IntroduceResponse {
+            identity: topology.region(caller.region).map(|to| link_identity(topology, own, &to)),
+            link_addresses: topology.link_addresses(),
+            is_sound: catalog.is_trusted()
+                && catalog.leader().is_some()
+                && matches!(own.state, MemberState::Active | MemberState::Recovering),
+        }))
+    }
+
     async fn pull(
         &self,
         request: Request<Streaming<pb::PullRequest>>,
@@ -292,11 +340,16 @@ impl LinkService for LinkServer {
         let Some(pb::pull_request::Body::Open(open)) = first.body else {
             return Err(Status::invalid_argument("the first message must be `open`"));
         };
-        let (id, peer, is_joining) = self.identify(&extensions, open.identity, open.shard)?;
+        check_certificate(&extensions, open.identity.as_ref())?;
+        let callers = callers_in(&extensions)?;
+        let verdict = callers.await_verdict(open.identity.as_ref()).await;
+        let (id, peer, is_joining) = self.identify(open.identity.clone(), verdict, open.shard)?;
+        // A copy still gets the handshake, from which it learns that it has old data or was declared lost.
+        let believed = check_believed(self.shards.topology(), peer, verdict);
         let state = open.split.unwrap_or_default();
         // A caller that lacks the shard only checks an ancestor for lost writes.
         let lacks_shard = state.stage() == pb::LinkSplitStage::Absent;
-        if !lacks_shard {
+        if !lacks_shard && believed.is_ok() {
             self.hear_split(id, peer.region, &state);
         }
         if let Some(stage) = split::stage_without_links(&self.shards, id) {
@@ -305,10 +358,10 @@ impl LinkService for LinkServer {
         }
         let shard = self.led(id)?;
         if open.split_only {
-            return Ok(self.split_only(peer, split::state_of(&shard)));
+            return believed.map(|()| self.split_only(peer, split::state_of(&shard)));
         }
         let (replies, receiver) = mpsc::channel(STREAM_MESSAGES_MAX);
-        let refusal = self.admit_copy(&shard, peer, is_joining).err();
+        let refusal = believed.and_then(|()| self.admit_copy(&shard, peer, is_joining)).err();
         let mut opened = opened(&shard, peer, refusal.as_ref());
         if shard.store().members().get(peer.region).state != MemberState::Active {
             let deleted = self.shards.deleted_namespaces().await;
@@ -327,14 +380,20 @@ impl LinkService for LinkServer {
         if lacks_shard || refusal.is_some() || shard.own_member().state.is_joining() {
             return Ok(Response::new(Box::pin(ReceiverStream::new(receiver))));
         }
-        shard.topology().regions.report(peer.region, open.link_addresses);
+        if verdict == Verdict::Unopposed {
+            shard.topology().regions.claim(peer.region, &open.link_addresses);
+        } else {
+            shard.topology().regions.report(peer.region, open.link_addresses);
+        }
         let sender = ChangeSender::new(
             self.gate(shard.clone(), peer),
             peer,
             is_joining,
             self.config.clone(),
         );
-        let send = sender.run(requests, replies, self.shutdown.clone());
+        let send = Box::pin(sender.run(requests, replies, self.shutdown.clone()));
+        let exposed = Box::pin(callers.clone().until_copy(open.identity));
+        let send = select(send, exposed).map(drop);
         self.shards.tasks().spawn_for_request("change sender", shard.until_closed(send));
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
@@ -348,8 +407,10 @@ impl LinkService for LinkServer {
         let Some(pb::repair_request::Body::Open(open)) = first.body else {
             return Err(Status::invalid_argument("the first message must be `open`"));
         };
-        let (id, peer, is_joining) =
-            self.identify(&extensions, open.identity.clone(), open.shard)?;
+        check_certificate(&extensions, open.identity.as_ref())?;
+        let verdict = callers_in(&extensions)?.await_verdict(open.identity.as_ref()).await;
+        let (id, peer, is_joining) = self.identify(open.identity.clone(), verdict, open.shard)?;
+        check_believed(self.shards.topology(), peer, verdict)?;
         self.check_same_shard(id, NamespaceId(open.namespace), peer.region)?;
         let shard = self.led(id)?;
         if !NamespaceId(open.namespace).is_system() {

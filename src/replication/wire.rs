@@ -182,6 +182,11 @@ pub(crate) fn link_identity(topology: &Topology, own: Member, to: &Region) -> pb
         key_fingerprints: topology.key.fingerprints(),
         catalog_home: u32::from(topology.configured_home.0),
         lost_directories: topology.fence.current().lost_directories,
+        process: Some(pb::LinkProcess {
+            id: topology.process,
+            node_id: topology.node.0,
+            link_address: topology.addresses.link.clone(),
+        }),
     }
 }
 
@@ -209,6 +214,16 @@ pub(crate) fn call_identity(metadata: &MetadataMap) -> Option<pb::LinkIdentity> 
 pub(crate) fn check_identity(
     topology: &Topology,
     identity: Option<pb::LinkIdentity>,
+) -> Result<Actor, Status> {
+    read_identity(topology, identity, true)
+}
+
+/// Like [`check_identity`]. Only if the peer `is_believed`, this node adopts its release levels, its lost
+/// directories and its setting `catalog.home`.
+pub(crate) fn read_identity(
+    topology: &Topology,
+    identity: Option<pb::LinkIdentity>,
+    is_believed: bool,
 ) -> Result<Actor, Status> {
     let identity =
         identity.ok_or_else(|| Status::invalid_argument("the first message has no identity"))?;
@@ -240,7 +255,7 @@ pub(crate) fn check_identity(
         ));
     }
     check_protocols(&identity, &LINK_PROTOCOLS).map_err(Status::failed_precondition)?;
-    if topology.region_named(&identity.from_region).is_some() {
+    if is_believed && topology.region_named(&identity.from_region).is_some() {
         topology.levels.raise_needed(identity.written_level);
     }
     let own_level = topology.levels.of(topology.region);
@@ -248,6 +263,10 @@ pub(crate) fn check_identity(
         .map_err(Status::failed_precondition)?;
     match topology.region_named(&identity.from_region) {
         Some(region) if u32::from(region.id.0) == identity.from_region_number => {
+            let peer = Actor { region: region.id, incarnation: identity.from_incarnation };
+            if !is_believed {
+                return Ok(peer);
+            }
             // A node that was declared lost ends here, before it can adopt a decision about its region.
             let fence =
                 pb::Fence { lost_directories: identity.lost_directories, ..Default::default() };
@@ -258,7 +277,7 @@ pub(crate) fn check_identity(
             if !identity.from_joining {
                 topology.levels.raise(region.id, tombolo_core::level::released(identity.level));
             }
-            Ok(Actor { region: region.id, incarnation: identity.from_incarnation })
+            Ok(peer)
         }
         Some(region) => refuse(format!(
             "region `{}` has number {} in its own configuration and {} in this one: [[regions]] \

@@ -16,7 +16,7 @@ use super::{
     PullError, Puller, broken,
     contact::{Contact, Halves, classify},
 };
-use crate::config::INGEST_TIMEOUT;
+use crate::{callers::runs_at_claimed_address, config::INGEST_TIMEOUT};
 
 impl Puller {
     /// Opens a stream.
@@ -39,7 +39,9 @@ impl Puller {
             whole.histories.extend(handshake.histories.clone());
             self.shard.look_for_lost_writes(&whole, refusal.is_empty());
         }
-        if has_regressed {
+        let is_vouched = topology.regions.is_vouched(self.peer.id, address);
+        // A copy of the peer has regressed, too, and must not stop its original.
+        if has_regressed && is_vouched {
             self.list_as_regressed(handshake.peer.incarnation).await?;
         }
         if !refusal.is_empty() {
@@ -54,7 +56,11 @@ impl Puller {
                  recorded another incarnation, or that the region is fenced or regressed"
             )));
         }
-        topology.regions.report(self.peer.id, link_addresses);
+        if is_vouched {
+            topology.regions.report(self.peer.id, link_addresses);
+        } else {
+            topology.regions.claim(self.peer.id, &link_addresses);
+        }
         if own.state.is_joining() {
             self.check_split_finished(&contact)?;
         }
@@ -69,7 +75,10 @@ impl Puller {
     /// Tells all regions that the peer has regressed, through the catalog.
     async fn list_as_regressed(&self, incarnation: u32) -> Result<(), PullError> {
         self.shard.record_contact(self.peer.id, Vec::new());
-        if self.shard.id() == self.shard.topology().catalog_shard() {
+        // The peer may have moved, and left its old disks behind.
+        if self.shard.id() == self.shard.topology().catalog_shard()
+            && !runs_at_claimed_address(&self.control.shards, &self.channels, &self.peer).await
+        {
             let deadline = Instant::now() + INGEST_TIMEOUT;
             self.control.catalog.list_as_regressed(&self.peer, incarnation, deadline).await?;
         }

@@ -62,6 +62,7 @@ pub(super) fn topology(config: &Config, key: TokenKey) -> anyhow::Result<Topolog
         region_name: config.region.clone(),
         joins: config.join,
         node: NodeId(config.node_id),
+        process: uuid::Uuid::new_v4().as_u64_pair().1,
         level: config.level(),
         addresses: addresses.unwrap_or_default(),
         zone: config.zone.clone(),

@@ -24,7 +24,7 @@ use tombolo_proto::{
         watch_service_server::WatchServiceServer,
     },
 };
-use tombolo_replication::{LinkServer, Links};
+use tombolo_replication::{LinkCallers, LinkServer, Links};
 use tombolo_service::{
     AccessApi, ActivityApi, ActivitySources, AuditLayer, Backend, BackupApi, ClientRouter,
     ClientService, ClusterApi, ConflictApi, DiskUse, HistoryApi, HolderApi, KvApi, Machine,
@@ -32,7 +32,11 @@ use tombolo_service::{
     WrongPort, finish_splits, for_client_port, for_raft_port, http, keep_leases, metrics::Metrics,
     place_shards, report_protection,
 };
-use tonic::{Status, body::Body, service::Routes};
+use tonic::{
+    Status,
+    body::Body,
+    service::{InterceptorLayer, Routes},
+};
 
 use super::{Node, SetLogFilter};
 use crate::{assignment, config::Config, readiness, reflection};
@@ -236,7 +240,10 @@ impl Node {
             .add_service(holders)
             .add_service(RegionSummaryServiceServer::new(overview.clone()))
             .add_service(namespaces.clone().into_link_service(wrong_port.clone()));
+        let callers =
+            LinkCallers::new(self.shards().clone(), links.channels(), self.stop_streams.clone());
         let link = tombolo_net::server()
+            .layer(InterceptorLayer::new(callers))
             .layer(TraceLayer(self.traces.tracer()))
             .layer(AuditLayer(Arc::clone(&self.auditor)))
             .add_routes(wrong_port.guard(services));

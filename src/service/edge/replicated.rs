@@ -340,6 +340,7 @@ mod tests {
             region: RegionId(1),
             region_name: "us".to_owned(),
             joins: false,
+            process: 1,
             node: NodeId(1),
             level: 1,
             addresses: Addresses::default(),

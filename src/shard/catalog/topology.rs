@@ -93,6 +93,8 @@ struct Learned {
     of_nodes: BTreeMap<NodeId, Vec<Region>>,
     catalog: BTreeMap<RegionId, Vec<String>>,
     reported: BTreeMap<RegionId, Vec<String>>,
+    /// The reported addresses that are more than a [claim](Regions::claim).
+    vouched: BTreeMap<RegionId, BTreeSet<String>>,
 }
 
 impl Regions {
@@ -150,13 +152,47 @@ impl Regions {
         self.publish(&learned);
     }
 
-    /// Records the link addresses that a region reports for its nodes.
-    ///
-    /// Earlier ones are kept: until all nodes of that region know of a change, they report different ones,
-    /// and each change reopens the links.
+    /// Records the link addresses that a node reports which is known to belong to the region.
     pub fn report(&self, region: RegionId, link_addresses: Vec<String>) {
+        self.learn(region, &link_addresses, true);
+    }
+
+    /// Records the link addresses of nodes for which nobody vouches. The whole region may have moved there,
+    /// or they are a copy of it.
+    pub fn claim(&self, region: RegionId, link_addresses: &[String]) {
+        self.learn(region, link_addresses, false);
+    }
+
+    /// Forgets all claims of a region, if one of them is the address of a copy.
+    pub fn reject_claim(&self, region: RegionId, address: &str) {
         let mut learned = self.learned.lock();
-        let reported = learned.reported.entry(region).or_default();
+        let Learned { reported, vouched, .. } = &mut *learned;
+        let (reported, vouched) =
+            (reported.entry(region).or_default(), vouched.entry(region).or_default());
+        if reported.iter().any(|known| known == address) && !vouched.contains(address) {
+            reported.retain(|known| vouched.contains(known));
+            self.publish(&learned);
+        }
+    }
+
+    /// Whether an operator has given this address of a region, or a node at such an address has reported it.
+    pub fn is_vouched(&self, id: RegionId, address: &str) -> bool {
+        if self.is_given(id, address) {
+            return true;
+        }
+        let learned = self.learned.lock();
+        let of_nodes = learned.of_nodes.values().flatten().filter(|region| region.id == id);
+        of_nodes.flat_map(|region| &region.link_addresses).any(|known| known == address)
+            || learned.vouched.get(&id).is_some_and(|vouched| vouched.contains(address))
+    }
+
+    /// Earlier addresses are kept: until all nodes of that region know of a change, they report different ones,
+    /// and each change reopens the links.
+    fn learn(&self, region: RegionId, link_addresses: &[String], is_vouched: bool) {
+        let mut learned = self.learned.lock();
+        let Learned { reported, vouched, .. } = &mut *learned;
+        let (reported, vouched) =
+            (reported.entry(region).or_default(), vouched.entry(region).or_default());
         let valid = link_addresses.iter().filter(|address| is_address(address, 1));
         let current: Vec<&String> = valid.take(REPORTED_MAX).collect();
         for &address in &current {
@@ -169,6 +205,10 @@ impl Regions {
             .extract_if(.., |address| !current.contains(&&*address))
             .take(excess)
             .for_each(drop);
+        if is_vouched {
+            vouched.extend(current.into_iter().cloned());
+        }
+        vouched.retain(|address| reported.contains(address));
         self.publish(&learned);
     }
 
@@ -243,6 +283,8 @@ pub struct Topology {
     pub joins: bool,
     /// This node.
     pub node: NodeId,
+    /// Random, so that it differs between this node and a copy of it.
+    pub process: u64,
     /// The newest release level that this node supports.
     pub level: u32,
     /// The addresses of this node, as configured.
@@ -424,6 +466,19 @@ mod tests {
         regions.report_configured(NodeId(2), vec![region(1, "us")]);
         regions.retain_nodes(&BTreeSet::from([NodeId(2)]));
         assert_eq!(*regions.current(), [region(1, "us")]);
+    }
+
+    #[test]
+    fn claimed_addresses_are_called_until_they_turn_out_to_be_those_of_a_copy() {
+        let (regions, eu) = (Regions::new(vec![region(2, "eu")], true), RegionId(2));
+        regions.report(eu, vec!["new:1".to_owned()]);
+        regions.claim(eu, &["copy:1", "copy:2", "new:1"].map(str::to_owned));
+        let vouched = ["eu:7103", "new:1", "copy:1"].map(|link| regions.is_vouched(eu, link));
+        assert_eq!(vouched, [true, true, false]);
+        regions.reject_claim(eu, "other:1");
+        assert_eq!(regions.current()[0].link_addresses.len(), 4);
+        regions.reject_claim(eu, "copy:1");
+        assert_eq!(regions.current()[0].link_addresses, ["eu:7103", "new:1"]);
     }
 
     #[test]

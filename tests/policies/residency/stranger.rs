@@ -83,6 +83,13 @@ impl LinkService for Pusher {
     type PullStream = Replies<link::PullResponse>;
     type RepairStream = Replies<link::RepairResponse>;
 
+    async fn introduce(
+        &self,
+        _: Request<link::IntroduceRequest>,
+    ) -> Result<Response<link::IntroduceResponse>, Status> {
+        Err(Status::unimplemented("it only pushes changes"))
+    }
+
     async fn pull(
         &self,
         request: Request<Streaming<link::PullRequest>>,
