@@ -13,7 +13,7 @@ use tokio::{runtime::Runtime, signal::unix::SignalKind};
 use tombolo::{
     InvalidKeyFile, KeyProblem, assignment,
     config::{self, Config, FlagValue, LoadedConfig, Origin},
-    node, stored,
+    is_refusal, node, stored,
     telemetry::{self, LogQueue},
 };
 use tombolo_commands::{DataCommand, Io, Pipes, arguments};
@@ -313,7 +313,19 @@ fn check(loaded: &LoadedConfig, is_tool: bool) -> Result<Vec<String>, String> {
 /// Timeout for tasks that are still running when the node or command has stopped.
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The code with which a service manager wants a server to exit if a restart cannot help.
+fn refusal_code() -> anyhow::Result<Option<ExitCode>> {
+    const VARIABLE: &str = "TOMBOLO_REFUSAL_EXIT_CODE";
+    let Some(value) = std::env::var_os(VARIABLE) else { return Ok(None) };
+    let code = value.to_str().and_then(|text| text.parse::<u8>().ok());
+    Ok(Some(code.with_context(|| format!("{VARIABLE}: expected a number from 0 to 255"))?.into()))
+}
+
 fn run_server(args: &ServerArgs) -> ExitCode {
+    let refusal_code = match refusal_code() {
+        Ok(code) => code,
+        Err(error) => return refuse(&error),
+    };
     node::forbid_core_dumps();
     let (log, _flushed) = match LogQueue::start(std::io::stderr()) {
         Ok(started) => started,
@@ -325,7 +337,11 @@ fn run_server(args: &ServerArgs) -> ExitCode {
     };
     let loaded = match args.load() {
         Ok(loaded) => loaded,
-        Err(error) => return fail(&error.to_string(), ExitCode::from(USAGE)),
+        Err(error) => {
+            // The file's disk may not be mounted yet.
+            let code = refusal_code.filter(|_| !matches!(error, config::ConfigError::Read { .. }));
+            return fail(&error.to_string(), code.unwrap_or(USAGE.into()));
+        }
     };
     // The assignment writes to the data directory before the node reads its keys and certificates.
     if loaded.is_unassigned
@@ -356,7 +372,8 @@ fn run_server(args: &ServerArgs) -> ExitCode {
             tombolo_log::error!(error = hide_secrets(&format!("{error:#}")), "the node stopped");
             let is_invalid =
                 error.is::<InvalidKeyFile>() || error.is::<KeyProblem>() || error.is::<TlsError>();
-            fail(&one_line(&error), if is_invalid { USAGE.into() } else { ExitCode::FAILURE })
+            let code = if is_invalid { USAGE.into() } else { ExitCode::FAILURE };
+            fail(&one_line(&error), refusal_code.filter(|_| is_refusal(&error)).unwrap_or(code))
         }
     }
 }

@@ -22,6 +22,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -125,6 +126,7 @@ pub(crate) async fn run(
                     }
                 }
                 Err(status) if needs_new_id(&status) => {
+                    transport.identities.is_rejected.store(true, Ordering::Release);
                     failures.report(format!(
                         "node {peer} rejects this node ({}): {}",
                         config.node_id,

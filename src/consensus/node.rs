@@ -457,6 +457,12 @@ impl Consensus {
         until_synced(closed.log()).await
     }
 
+    /// Whether this node can only return with an empty data directory.
+    pub fn is_refused(&self) -> bool {
+        let identities = &self.inner.server.identities;
+        identities.fence.has_retired() || identities.is_rejected.load(Ordering::Acquire)
+    }
+
     pub fn fence(&self) -> Fence {
         self.inner.server.identities.fence.clone()
     }

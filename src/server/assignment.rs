@@ -30,6 +30,7 @@ use crate::{
     config::{self, BAD_CERTIFICATES, Config},
     directory,
     encryption::CheckedKey,
+    refusal::refuse,
 };
 
 /// The file in the data directory.
@@ -171,7 +172,7 @@ fn random() -> String {
 pub fn found(config: &Config, is_set: impl Fn(&str) -> bool) -> anyhow::Result<()> {
     directory::check_unowned(&config.data_dir)?;
     if planned_directory_id(&config.data_dir).is_some() {
-        bail!(
+        refuse!(
             "this node has begun to join a region: start it with --join again, or empty its data directory"
         );
     }
@@ -258,7 +259,11 @@ pub async fn join(
                         "{address} admits no nodes: name the Raft port, which follows the client port by default"
                     );
                 }
-                bail!("the region refuses this node: {}", status.message());
+                let text = format!("the region refuses this node: {}", status.message());
+                if status.code() == Code::Internal {
+                    bail!(text);
+                }
+                refuse!("{text}");
             }
         }
     };

@@ -8,7 +8,7 @@
 
 use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use tombolo_core::{ShardId, roster::Roster};
 use tombolo_encryption::Keyring;
 use tombolo_raftlog::{Identity, RaftLog};
@@ -16,7 +16,7 @@ use tombolo_shard::{Headroom, Role, catalog::Topology};
 use tombolo_storage::{ShardStore, StorageError, Store};
 use tombolo_tasks::{Failure, Worker};
 
-use crate::{assignment, config::Config, copies::CopyRetention, plaintext};
+use crate::{assignment, config::Config, copies::CopyRetention, plaintext, refusal::refuse};
 
 /// Time between two measurements of the free disk space.
 const DISK_INTERVAL: Duration = Duration::from_secs(2);
@@ -192,7 +192,7 @@ pub(crate) fn check_unowned(dir: &Path) -> anyhow::Result<()> {
     else {
         return Ok(());
     };
-    bail!(
+    refuse!(
         "the data directory {} belongs to node {node_id} of cluster `{cluster_id}`, region `{region}`: start it \
          with that node's --config, or choose another data_dir",
         dir.display()
@@ -215,7 +215,7 @@ pub(crate) fn check_owner(config: &Config) -> anyhow::Result<()> {
         ("shards", &config.shards.to_string()),
     ] {
         if let Some(joined) = assignment::stored_text(dir, key).filter(|it| it != configured) {
-            bail!(
+            refuse!(
                 "the region that this node has joined has {key} = {joined}, but the configuration \
                  has {configured}: correct or remove that setting"
             );
@@ -232,14 +232,14 @@ fn compare_identity(config: &Config, found: &Identity) -> anyhow::Result<()> {
         ("node", &config.node_id.to_string(), &found.node_id.to_string()),
     ] {
         if configured != recorded {
-            bail!(
+            refuse!(
                 "the data directory {dir} belongs to {kind} `{recorded}`, but the configuration is \
                  for `{configured}`: correct the configuration, or choose another data_dir"
             );
         }
     }
     if found.shard_count != u32::from(config.shards) {
-        bail!(
+        refuse!(
             "the data directory {dir} was created with {0} shards, but the configuration has {1}; \
              this setting cannot change, even after a split: set shards = {0}, and use \
              `tombolo ctl shards split` to get more; if the region's other nodes are running with {1}, \

@@ -20,6 +20,7 @@ mod plaintext;
 mod readiness;
 pub mod recent;
 mod reflection;
+mod refusal;
 mod roster_file;
 pub mod stored;
 mod task_metrics;
@@ -28,3 +29,4 @@ mod traces;
 
 pub use cluster_key::InvalidKeyFile;
 pub use encryption::KeyProblem;
+pub use refusal::is_refusal;

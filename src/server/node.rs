@@ -32,6 +32,7 @@ use crate::{
     cluster_key::ClusterKeys,
     config::{BAD_CERTIFICATES, Config, budget_warning},
     encryption::{CheckedKey, DirectoryKeys},
+    refusal::refuse,
     telemetry::Telemetry,
     traces::Traces,
 };
@@ -95,7 +96,11 @@ pub async fn run(config: Config, telemetry: Telemetry) -> anyhow::Result<()> {
             let _ = kill_process(getpid(), rustix::process::Signal::KILL);
         });
         // Exits, because a node with a failed group or task would still look healthy from outside.
-        bail!("a part of the node failed, so it stops: {failure}{advice}");
+        let text = format!("a part of the node failed, so it stops: {failure}{advice}");
+        if node.consensus.is_refused() {
+            refuse!("{text}");
+        }
+        bail!(text);
     }
     notify_systemd(sd_notify::NotifyState::Stopping);
     let tasks = node.tasks.clone();

@@ -10,13 +10,12 @@ use std::{
     time::Duration,
 };
 
-use anyhow::bail;
 use tokio::sync::watch;
 use tombolo_core::{NodeId, ShardId, roster::Roster};
 use tombolo_sabotage::Bug;
 use tombolo_tasks::{Failure, Worker};
 
-use crate::{assignment::write_durably, config::Config, directory::Directory};
+use crate::{assignment::write_durably, config::Config, directory::Directory, refusal::refuse};
 
 const FILE: &str = "roster";
 /// Time until a write that has failed is repeated.
@@ -50,7 +49,7 @@ pub(crate) fn load(
         if copy.nodes.len() == 1 {
             return Ok(applied);
         }
-        bail!(
+        refuse!(
             "the data directory {} has lost the Raft log of node {}, and with it the node's votes: \
              move the directory away, and start with `--join`, so that the node gets a new node id",
             config.data_dir.display(),

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 use tombolo_core::NodeId;
@@ -107,6 +108,8 @@ pub(crate) fn was_removed(status: &Status) -> bool {
 #[derive(Debug)]
 pub(crate) struct Identities {
     pub(crate) fence: Fence,
+    /// Whether a peer has said that this node [needs a new id](needs_new_id).
+    pub(crate) is_rejected: AtomicBool,
     local: Local,
     file: PathBuf,
     known: Mutex<Known>,
@@ -137,6 +140,7 @@ impl Identities {
         let peers = peers.iter().map(|peer| (*peer, known.remove(peer))).collect();
         let region_joins = Mutex::new(local.region_joins);
         Ok(Self {
+            is_rejected: AtomicBool::new(false),
             fence,
             local,
             file,
