@@ -3319,6 +3319,9 @@ pub struct ProbeResponse {
     pub encrypted_directory: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "17")]
     pub fence: ::core::option::Option<Fence>,
+    /// The Raft address with which the node has started; empty before release 0.6.
+    #[prost(string, tag = "18")]
+    pub raft_address: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeStatus {

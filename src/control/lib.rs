@@ -11,6 +11,7 @@
 //! nodes (`tombolo-service`).
 
 mod catalog;
+mod detach;
 mod placement;
 mod policy;
 mod split;

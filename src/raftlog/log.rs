@@ -292,6 +292,12 @@ impl RaftLog {
         self.inner.shared.watermark.set_identity(identity)
     }
 
+    /// Gives this directory to the same node of another cluster, durably. Does nothing if it has no owner.
+    pub fn set_cluster(&self, cluster_id: String) -> Result<(), LogError> {
+        let Some(found) = self.identity() else { return Ok(()) };
+        self.inner.shared.watermark.set_identity(Identity { cluster_id, ..found })
+    }
+
     pub fn metrics(&self) -> LogMetrics {
         let shared = &self.inner.shared;
         let segments = shared.segments.read();

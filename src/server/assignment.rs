@@ -291,6 +291,7 @@ pub(crate) async fn ask_for_nodes(
     let request = pb::JoinRequest {
         node_id: config.node_id,
         is_member: true,
+        cluster_id: config.cluster_id.clone(),
         ..join_request(config, directory.to_owned())?
     };
     let answer = ask(address, &security.to_region(&config.region), &request).await;

@@ -54,6 +54,8 @@ settings! {
     pub struct Config {
         /// Cluster that this node belongs to; nodes reject connections from other clusters.
         pub cluster_id: String = Kind::Name { max: 64 }.required("demo-7f3a"),
+        /// Turns a copy of a node, or of its configuration, into a node of a separate cluster with this id, which has no other regions. It cannot be undone.
+        pub detach_as: Option<String> = Kind::Name { max: 64 }.optional("none", "staging"),
         /// Secret that authenticates the session tokens, contexts and page tokens of clients; the same on every node of every region.
         pub cluster_key: Option<Secret> =
             SECRET.optional("none: tokens can be forged", "a long random secret"),

@@ -16,7 +16,9 @@ use tombolo_shard::{Headroom, Role, catalog::Topology};
 use tombolo_storage::{ShardStore, StorageError, Store};
 use tombolo_tasks::{Failure, Worker};
 
-use crate::{assignment, config::Config, copies::CopyRetention, plaintext, refusal::refuse};
+use crate::{
+    assignment, config::Config, copies::CopyRetention, detach, plaintext, refusal::refuse,
+};
 
 /// Time between two measurements of the free disk space.
 const DISK_INTERVAL: Duration = Duration::from_secs(2);
@@ -42,6 +44,7 @@ impl Directory {
         let dir = &config.data_dir;
         create(dir)?;
         let log = open_log(config, &dir.join("raft"), keyring)?;
+        detach::claim(config, &log)?;
         let (id, is_new) = claim(config, &log)?;
         plaintext::keep_permission(config)?;
         let (store, shards) = open_store(config, &dir.join("data"), keyring)?;
@@ -202,7 +205,8 @@ pub(crate) fn check_unowned(dir: &Path) -> anyhow::Result<()> {
 /// Checks that the configuration fits the data directory, before anything is written to it.
 pub(crate) fn check_owner(config: &Config) -> anyhow::Result<()> {
     let dir = &config.data_dir;
-    if let Some(found) = RaftLog::identity_in(&dir.join("raft")) {
+    if let Some(mut found) = RaftLog::identity_in(&dir.join("raft")) {
+        found.cluster_id = config.detach_as.clone().unwrap_or(found.cluster_id);
         return compare_identity(config, &found);
     }
     if assignment::planned_directory_id(dir).is_none() {

@@ -41,7 +41,7 @@ pub(crate) fn load(
     }
     // Earlier versions did not write the file.
     let salvaged = || (applied.version == 0).then(|| directory.store.salvage_roster(catalog))?;
-    let Some(copy) = read(&peers_dir(config).join(FILE)).or_else(salvaged) else {
+    let Some(copy) = stored(config).or_else(salvaged) else {
         return Ok(applied);
     };
     let own = copy.nodes.get(&NodeId(config.node_id));
@@ -57,6 +57,11 @@ pub(crate) fn load(
         );
     }
     Ok(if applied.version < copy.version { Arc::new(copy) } else { applied })
+}
+
+/// The roster in the file.
+pub(crate) fn stored(config: &Config) -> Option<Roster> {
+    read(&peers_dir(config).join(FILE))
 }
 
 /// A file that cannot be read counts as missing: the data and the other nodes have the roster, too.

@@ -7,11 +7,11 @@ use super::check::{self, Problem};
 use super::keys::{self, KEYS};
 use super::{Config, Key, Kind, Preset};
 use crate::assignment::{self, Assignment};
-use crate::directory;
+use crate::{detach, directory};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use tombolo_net::CertifiedNode;
+use tombolo_net::{CertifiedNode, default_domain};
 use tombolo_settings::{Setting as _, Values};
 use tombolo_text::{ReadError, SMALL_FILE_BYTES_MAX, printable};
 use toml::de::{DeTable, DeValue};
@@ -442,7 +442,9 @@ impl Layers {
     }
 
     fn finish(mut self) -> Result<LoadedConfig, ConfigError> {
+        self.check_detached_name();
         let is_unassigned = self.add_assignment()?;
+        self.add_detachment();
         self.add_shard_count();
         self.report_missing();
         self.problems.sort_by_key(|problem| match problem.origin {
@@ -454,12 +456,45 @@ impl Layers {
         }
         self.derive_catalog_home();
         self.derive_memory();
-        let config = Config::read(&self.values, "").expect("checked values fit their fields");
+        let mut config = Config::read(&self.values, "").expect("checked values fit their fields");
         let problems = check::relations(&config, &|path| self.origins.get(path).cloned());
         if !problems.is_empty() {
             return Err(ConfigError::Invalid(problems));
         }
+        // A cloned disk knows the other regions, and must record that they are gone.
+        if config.detach_as.is_some() && !detach::is_cloned(&config) {
+            config.regions.retain(|region| region.name == config.region);
+        }
         Ok(LoadedConfig { config, is_unassigned, values: self.values, origins: self.origins })
+    }
+
+    fn check_detached_name(&mut self) {
+        if let Some(origin) = self.origins.get("detach_as").cloned()
+            && self.values.get("detach_as") == self.values.get("cluster_id")
+        {
+            let action =
+                "keep the cluster_id of the original, and choose another name for the copy";
+            self.report("detach_as", origin, "equals cluster_id", action);
+        }
+    }
+
+    /// Lets `detach_as` override the settings that tie a copy to its original. Its certificates stay valid.
+    fn add_detachment(&mut self) {
+        let Some(origin) = self.origins.get("detach_as").cloned() else { return };
+        let original = self.values.get("cluster_id").and_then(Value::as_str);
+        if let Some(domain) = original.filter(|_| self.is_set("tls.cert")).map(default_domain) {
+            self.add_default("tls.domain", domain.into());
+        }
+        for (path, value) in [
+            ("cluster_id", self.values.get("detach_as").cloned()),
+            ("catalog.home", self.values.get("region").cloned()),
+            ("join", Some(false.into())),
+        ] {
+            if let Some(value) = value {
+                self.values.insert(path.to_owned(), value);
+                self.origins.insert(path.to_owned(), origin.clone());
+            }
+        }
     }
 
     /// Whether a layer above the defaults sets the key.

@@ -6,7 +6,9 @@ use tombolo_service::{Backend, clean_up_commits, copy_marks, settle_with_functio
 use tombolo_shard::{CollectConfig, Collector, Scrubber, Shards};
 
 use super::{Node, start::Data};
-use crate::{config::Config, copies::CopyRetention, directory, encryption::Renewal, roster_file};
+use crate::{
+    config::Config, copies::CopyRetention, detach, directory, encryption::Renewal, roster_file,
+};
 
 impl Node {
     /// Starts the tasks that remove, check and measure data.
@@ -56,6 +58,10 @@ impl Node {
             self.control.catalog.clone().reconcile_membership(stop()),
         );
         self.spawn_with_catalog("policies", shards, self.control.policies.clone().run(stop()));
+        if detach::is_unfinished(config) {
+            let finish = detach::finish(config.clone(), self.control.clone(), stop());
+            self.spawn_with_catalog("detach", shards, finish);
+        }
         let applied = shards.catalog_shard().store().watch_roster();
         let (dir, version) = (roster_file::peers_dir(config), shards.roster().version);
         let worker = tasks.worker("roster file").until(stop());

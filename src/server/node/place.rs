@@ -23,6 +23,7 @@ use tombolo_tasks::Tasks;
 use crate::{
     assignment,
     config::{self, Config},
+    detach,
     directory::Directory,
     roster_file,
 };
@@ -68,6 +69,7 @@ pub(super) fn topology(config: &Config, key: TokenKey) -> anyhow::Result<Topolog
         zone: config.zone.clone(),
         placement: config.placement.clone(),
         other_addresses: others.chain(config.join_at.clone()).collect(),
+        original_addresses: detach::original_addresses(config).unwrap_or_default(),
         splits: tombolo_shard::catalog::KnownSplits::new(config.shards),
         regions: Regions::new(
             config.regions.iter().map(region).collect(),
@@ -109,7 +111,7 @@ pub(super) async fn find_nodes(
     let catalog = topology.catalog_shard();
     let roster = roster_file::load(config, directory, catalog)?;
     check_roster(config, topology, &roster)?;
-    topology.nodes.follow(&roster);
+    topology.nodes.follow(&topology.without_original(Roster::clone(&roster)));
     topology.levels.raise(topology.region, roster.level);
     topology.levels.raise_shared(roster.shared_level);
     // Nodes of earlier versions do not send their roster to a node that has lost its own.

@@ -11,7 +11,6 @@ use tokio_util::sync::CancellationToken;
 use tombolo_audit::{AuditLog, Event};
 use tombolo_consensus::Consensus;
 use tombolo_control::{Control, Supervisor};
-use tombolo_encryption::Keyring;
 use tombolo_metrics::Registry;
 use tombolo_net::{ConnectionLimit, Security};
 use tombolo_raftlog::RaftLog;
@@ -36,7 +35,7 @@ use crate::{
     config::{BAD_CERTIFICATES, Config, budget_warning},
     directory::{self, Directory},
     encryption::{CheckedKey, DirectoryKeys},
-    readiness,
+    original, readiness,
     task_metrics::TaskMetrics,
     traces::Traces,
 };
@@ -64,6 +63,7 @@ impl Node {
                 .context(BAD_CERTIFICATES)?;
         security.report_panics_to(&all_tasks);
         let traces = Traces::start(config, &all_tasks)?;
+        let found = if is_server { original::find(config, &security).await } else { None };
         let ports = Ports::bind(config).await?;
         directory::check_owner(config)?;
         directory::create(&config.data_dir)?;
@@ -77,8 +77,9 @@ impl Node {
         }
         // The data store sizes its cache of open files by it.
         raise_file_limit();
-        let keyring = directory_keys.files.keyring();
-        let data = Data::open(config, &keys, keyring, &security, &ports, &all_tasks).await?;
+        let directory = Directory::open(config, directory_keys.files.keyring())?;
+        original::check(config, &security, found).await?;
+        let data = Data::open(config, &keys, directory, &security, &ports, &all_tasks).await?;
         let metrics = Arc::new(Metrics::default());
         let node =
             Self::assemble(config, &data, directory_keys, &metrics, security, traces, all_tasks)?;
@@ -256,12 +257,11 @@ impl Data {
     async fn open(
         config: &Config,
         keys: &ClusterKeys,
-        keyring: Option<&Keyring>,
+        directory: Directory,
         security: &Security,
         ports: &Ports,
         tasks: &Tasks,
     ) -> anyhow::Result<Self> {
-        let directory = Directory::open(config, keyring)?;
         directory.store.report_panics_to(tasks);
         let mut topology = topology(config, keys.token_key.clone())?;
         let roster = find_nodes(config, &directory, security, &mut topology).await?;

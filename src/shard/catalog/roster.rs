@@ -44,7 +44,8 @@ impl Shards {
         self.remembered.send_replace(roster);
         self.topology().splits.follow(&self.roster());
         self.topology().encrypted.follow(&self.roster());
-        self.located.send_replace(self.roster());
+        let located = self.topology().without_original(Roster::clone(&self.roster()));
+        self.located.send_replace(Arc::new(located));
         self
     }
 
@@ -95,7 +96,8 @@ impl Shards {
             worker.waking_on(self.moves.subscribe()).waking_on(self.remembered.subscribe());
         while let Some(_pass) = worker.next_pass().await {
             let recorded = self.roster();
-            let roster = Arc::new(self.moves.borrow().apply(&recorded));
+            let moved = self.moves.borrow().apply(&recorded);
+            let roster = Arc::new(self.topology().without_original(moved));
             self.topology().nodes.follow(&roster);
             self.topology().splits.follow(&roster);
             self.topology().encrypted.follow(&roster);

@@ -295,6 +295,8 @@ pub struct Topology {
     /// Raft addresses at which other nodes of this region may be, if they have left those in the
     /// roster.
     pub other_addresses: Vec<String>,
+    /// In a detached copy: the Raft addresses of the original's nodes.
+    pub original_addresses: Vec<String>,
     pub splits: KnownSplits,
     pub regions: Regions,
     pub nodes: Nodes,
@@ -359,6 +361,19 @@ impl Topology {
         let mut others = self.others();
         others.retain(|region| !region.member().state.is_excluded());
         others
+    }
+
+    /// Hides the addresses that a detached copy has inherited, until their nodes report new ones. Otherwise,
+    /// clients and forwarded requests would go to the original.
+    pub fn without_original(&self, mut roster: Roster) -> Roster {
+        // No process can listen on port 0.
+        let nowhere = Addresses { raft: "127.0.0.1:0".to_owned(), ..Addresses::default() };
+        for (&id, node) in roster.nodes.iter_mut().chain(&mut roster.removed) {
+            if self.original_addresses.contains(&node.addresses.raft) {
+                node.addresses.clone_from(if id == self.node { &self.addresses } else { &nowhere });
+            }
+        }
+        roster
     }
 
     /// All nodes of this region, in order of their numbers.

@@ -122,6 +122,10 @@ impl Refused<'_> {
 
     /// The client addresses that regions have published, as in `eu=h:p,h:p;ap=h:p`.
     fn addresses(&self, regions: &BTreeSet<RegionId>) -> String {
+        // A detached copy must not send its clients to the regions of its original.
+        if !self.topology.original_addresses.is_empty() {
+            return String::new();
+        }
         let listed = self.topology.policies.of(self.namespace);
         let of_region = |region: &RegionId| {
             let addresses = &listed.as_ref()?.progress.get(region)?.client_addresses;

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tombolo_control::NodesError;
 use tombolo_core::{
     NodeId,
-    roster::{Addresses, Roster, RosterError},
+    roster::{Addresses, Applicant, Roster, RosterError},
 };
 use tombolo_edge::reason::Reason;
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
@@ -150,6 +150,8 @@ impl Nodes {
             addresses: Some(encode_addresses(&topology.addresses)),
             level: topology.level,
             is_member: true,
+            // A detached copy has the directory id of its original.
+            cluster_id: topology.cluster_id.clone(),
             encrypted: topology.encrypted.node,
             zone: topology.zone.clone().unwrap_or_default(),
             ..Default::default()
@@ -170,6 +172,21 @@ impl Nodes {
             }
         }
         Err(self.gateway.routing.no_leader(shard))
+    }
+
+    /// Fails if a node reports a new address while it still runs at its present one.
+    pub(crate) async fn check_not_copy(&self, applicant: &Applicant) -> Result<(), Status> {
+        let (roster, new) = (self.gateway.shards().roster(), &applicant.addresses.raft);
+        let known = roster.nodes.iter().find(|(_, node)| node.directory == applicant.directory);
+        let node = known.and_then(|(&id, _)| self.gateway.topology().node(id));
+        let Some(node) = node.filter(|node| node.raft != *new) else { return Ok(()) };
+        // The caller waits for twice as long. Its two addresses may be names of one port.
+        let answer = self.probe(&node, 0, RESPONSE_TIMEOUT / 2).await;
+        if answer.is_none_or(|answer| answer.raft_address != node.raft) {
+            return Ok(());
+        }
+        let text = format!("the caller is a copy of node {}, which runs at {}", node.id, node.raft);
+        Err(Reason::NodeRefused.status(text, &[]))
     }
 
     /// The version of this node's roster, while it lacks the data that has later ones.
