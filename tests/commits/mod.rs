@@ -3,7 +3,7 @@
 mod features;
 mod load;
 mod repeats;
-pub mod steps;
+pub(crate) mod steps;
 
 use std::ops::Range;
 
@@ -17,12 +17,12 @@ fn two_keys(cluster: &Cluster, prefix: &str) -> [String; 2] {
 }
 
 /// The result of a linearizable read, or an empty text.
-pub async fn text(keys: &Keyspace, key: &str) -> String {
+pub(crate) async fn text(keys: &Keyspace, key: &str) -> String {
     let found = keys.get(key.to_owned()).await.unwrap();
     String::from_utf8(found.value().map(|it| it.to_vec()).unwrap_or_default()).unwrap()
 }
 
-pub fn count_parts(cluster: &Cluster) -> usize {
+pub(crate) fn count_parts(cluster: &Cluster) -> usize {
     let nodes = cluster.nodes.iter().filter_map(|it| it.node.as_ref());
     let replicas = nodes.flat_map(|it| it.shards().local_replicas());
     replicas.map(|it| it.store().parts().iter().count()).sum()

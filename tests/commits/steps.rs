@@ -22,7 +22,7 @@ use tombolo_testing::{
 use super::{count_parts, separate, text, two_keys};
 
 /// An attempt in `us` that puts one value under keys in two shards. The second shard has the decider.
-pub struct Manual<'a> {
+pub(crate) struct Manual<'a> {
     cluster: &'a Cluster,
     attempt: Attempt,
     parts: Vec<Part>,
@@ -34,7 +34,7 @@ impl<'a> Manual<'a> {
         Self::new(cluster, namespace, keys, value)
     }
 
-    pub fn new(cluster: &'a Cluster, namespace: &str, keys: &[String], value: &str) -> Self {
+    pub(crate) fn new(cluster: &'a Cluster, namespace: &str, keys: &[String], value: &str) -> Self {
         let shards = cluster.nodes.iter().find_map(|it| it.node.as_ref()).unwrap().shards();
         let content = Content::value(value.to_owned());
         let put =
@@ -65,7 +65,7 @@ impl<'a> Manual<'a> {
     }
 
     /// Returns the verdict that commits.
-    pub async fn prepare(&self) -> Verdict {
+    pub(crate) async fn prepare(&self) -> Verdict {
         let (attempt, part, decider) =
             (self.attempt, Box::new(self.parts[0].clone()), self.parts[1].hash);
         let vote = self.take(0, Step::Prepare { attempt, part, decider }).await.vote;
@@ -80,7 +80,7 @@ impl<'a> Manual<'a> {
     }
 
     /// Leaves the first part unfinished.
-    pub async fn commit_half(&self) {
+    pub(crate) async fn commit_half(&self) {
         let verdict = self.prepare().await;
         assert_eq!(self.decide(&verdict).await, verdict);
     }

@@ -5,19 +5,19 @@ use std::path::PathBuf;
 use futures::future::join_all;
 use tokio::time::Instant;
 use tombolo_client::proto::Membership;
-use tombolo_core::{Member, MemberState};
+use tombolo_core::{Member, MemberState, ShardId};
 use tombolo_testing::{TIMEOUT, TestNode, wait_for_membership, wait_until};
 
 use super::{Cell, SHARED};
 use crate::commits::count_parts;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Loss {
+pub(super) enum Loss {
     Images,
     /// The images start during a partition, and so finish their parts.
     WrittenImages,
     Backup,
-    /// Two of three nodes are lost, and the survivor lags.
+    /// Two of the three hosts of a shard are lost, and the survivors lag.
     Majority,
     Healing,
     Fence,
@@ -29,6 +29,7 @@ impl Cell {
         if matches!(self.loss, Loss::Fence | Loss::Failover) {
             self.world.cut_off("us");
         }
+        let hosts = self.world.cluster.hosts("us", ShardId(0));
         self.begin_work().await;
         match self.loss {
             Loss::Images => {
@@ -49,15 +50,19 @@ impl Cell {
             Loss::Backup => self.restore_backup().await,
             Loss::Majority => {
                 self.go_on_and_back().await;
-                for node in self.us().iter_mut().filter(|node| ![2, 3].contains(&node.id().0)) {
+                let lost @ [first, second] =
+                    [1, 2].map(|host| self.world.cluster.nodes[hosts[host]].id());
+                for node in self.us().iter_mut().filter(|node| !lost.contains(&node.id())) {
                     node.start().await;
                 }
-                self.operate("us", "ctl shards recover --lost 2,3 --yes").await;
+                self.operate("us", &format!("ctl shards recover --lost {first},{second} --yes"))
+                    .await;
                 self.recover_with_parts().await;
             }
             Loss::Healing => {
                 // What a leader records when it finds that a damaged replica has led. `it::healing` has that part.
-                let shard = self.us()[0].running().shards().catalog_shard().clone();
+                let shard =
+                    self.us().iter().find_map(|node| node.running().shards().led().next()).unwrap();
                 let regressed = Member { state: MemberState::Regressed, ..shard.own_member() };
                 let deadline = Instant::now() + TIMEOUT;
                 shard.set_member(shard.actor().region, regressed, deadline).await.unwrap();
@@ -141,11 +146,11 @@ impl Cell {
         self.operate("us", &format!("backup create {}", place.path().display())).await;
         self.go_on().await;
         self.stop_us().await;
-        self.world.cluster.nodes.truncate(2);
-        let node = &mut self.us()[0];
-        std::fs::remove_dir_all(&node.config.data_dir).unwrap();
-        node.config.join = true;
-        node.start().await;
+        for node in self.us() {
+            std::fs::remove_dir_all(&node.config.data_dir).unwrap();
+            node.config.join = true;
+        }
+        self.start_us().await;
         self.operate("us", &format!("backup restore {}", place.path().display())).await;
         self.operate("eu", "ctl region recover us --wait").await;
     }

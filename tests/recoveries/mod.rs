@@ -27,12 +27,14 @@ struct Cell {
 
 impl Cell {
     async fn start(loss: Loss, work: Work) -> Self {
-        let nodes = if loss == Loss::Majority { 3 } else { 1 };
+        let replicas: u16 = if loss == Loss::Majority { 3 } else { 1 };
+        let nodes = usize::from(replicas) + usize::from(work == Work::Move);
         let world = World::start_with(&[("eu", 1), ("us", nodes)], |config| {
             (config.drain.timeout, config.raft.balance) = (Duration::ZERO, false);
-            config.placement.replicas = Some(if loss == Loss::Majority { 3 } else { 1 });
+            config.placement.replicas = Some(replicas);
         })
         .await;
+        world.cluster.wait_for_placement("us").await;
         for name in ["plain", "doomed"] {
             world.client("eu").admin().create_namespace(name, Rule::Lww).await.unwrap();
             wait_for_namespace(&world.client("us"), name).await;

@@ -9,10 +9,10 @@ use tombolo_testing::{
 use super::Cell;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Work {
+pub(super) enum Work {
     Commits,
     PreparedSplit,
-    /// The children run, and have not replaced their parents.
+    /// The children of the first shard run, and have not replaced it.
     SealedSplit,
     Move,
     /// A namespace gets a holder, one gets its first policy, and one is deleted.
@@ -20,7 +20,7 @@ pub enum Work {
 }
 
 impl Work {
-    pub fn named(name: &str) -> Self {
+    pub(super) fn named(name: &str) -> Self {
         match name {
             "commits" => Self::Commits,
             "prepared_split" => Self::PreparedSplit,
@@ -33,8 +33,8 @@ impl Work {
 }
 
 impl Cell {
-    pub(super) async fn prepare_work(&mut self) {
-        let cluster = &mut self.world.cluster;
+    pub(super) async fn prepare_work(&self) {
+        let cluster = &self.world.cluster;
         match self.work {
             Work::Commits | Work::Policies => {}
             Work::PreparedSplit => {
@@ -47,13 +47,10 @@ impl Cell {
             Work::SealedSplit => {
                 cluster.suspend_splits_before("us", Some(SplitStep::Replace));
                 cluster.begin_split(4).await;
-                cluster.wait_for_split("eu", 4).await;
+                cluster.wait_until_suspended("us").await;
                 self.write_everywhere("split").await;
             }
-            Work::Move => {
-                cluster.wait_for_placement("us").await;
-                cluster.join_without_replicas("us").await;
-            }
+            Work::Move => cluster.pause_placement("us").await,
         }
     }
 
@@ -63,7 +60,11 @@ impl Cell {
         let (world, cluster) = (&self.world, &self.world.cluster);
         match self.work {
             Work::Commits | Work::PreparedSplit | Work::SealedSplit => {}
-            Work::Move => cluster.begin_move(ShardId(0), 1, cluster.nodes.len() - 1).await,
+            Work::Move => {
+                let hosts = cluster.hosts("us", ShardId(0));
+                let target = (1..cluster.nodes.len()).find(|node| !hosts.contains(node)).unwrap();
+                cluster.begin_move(ShardId(0), hosts[0], target).await;
+            }
             Work::Policies => {
                 world.update("growing", held_by(&["us", "eu"])).await.unwrap();
                 let mut first = held_by_all();
