@@ -26,6 +26,7 @@ use self::holds::{Hold, Holds, Scope};
 use crate::{
     error::ShardError,
     shard::{Revision, Shard},
+    trust::StartCheck,
     write::start_by,
 };
 
@@ -228,8 +229,9 @@ impl Shard {
             Step::Prepare { part, .. } | Step::Decide { part, .. } => {
                 self.admit(&part.write, deadline).await
             }
-            // Its part gets dots. A region finishes its parts before it records its exclusion.
-            Step::Finish { .. } => match self.require_trusted(deadline).await {
+            // Its part gets dots. A region finishes its parts before it records its exclusion or a new policy.
+            Step::Finish { .. } => match self.require_checked(StartCheck::Compared, deadline).await
+            {
                 Err(ShardError::NotActive { member, .. }) if member.state.is_excluded() => Ok(()),
                 trusted => trusted,
             },

@@ -48,6 +48,8 @@ pub enum StartCheck {
     #[default]
     Waiting,
     Running,
+    /// It only has to record the catalog's policies.
+    Compared,
     Done,
     /// It closes, or the node stops.
     Abandoned,
@@ -147,7 +149,7 @@ impl Shard {
         let check = *self.inner.trust.check.borrow();
         let is_pending = match check {
             StartCheck::Waiting => self.inner.started_at.elapsed() < CONTACT_TIMEOUT,
-            StartCheck::Running => true,
+            StartCheck::Running | StartCheck::Compared => true,
             StartCheck::Done | StartCheck::Abandoned => false,
         };
         is_pending && !self.topology().others().is_empty()
@@ -170,12 +172,21 @@ impl Shard {
     /// # Errors
     /// See [`ShardError`].
     pub async fn require_trusted(&self, deadline: Instant) -> Result<(), ShardError> {
+        self.require_checked(StartCheck::Done, deadline).await
+    }
+
+    /// [`require_trusted`](Self::require_trusted), if an earlier state of the check is `enough`.
+    pub(crate) async fn require_checked(
+        &self,
+        enough: StartCheck,
+        deadline: Instant,
+    ) -> Result<(), ShardError> {
         if self.is_trusted() {
             return Ok(());
         }
         if !self.topology().others().is_empty() {
             // On the heap, so that the future of every write stays small.
-            Box::pin(self.wait_checked(deadline)).await?;
+            Box::pin(self.wait_checked(enough, deadline)).await?;
         }
         match self.recorded_member().outdated_by(self.newest_member()) {
             Some(member) => Err(ShardError::NotActive { shard: self.id(), member }),
@@ -183,12 +194,12 @@ impl Shard {
         }
     }
 
-    async fn wait_checked(&self, deadline: Instant) -> Result<(), ShardError> {
+    async fn wait_checked(&self, enough: StartCheck, deadline: Instant) -> Result<(), ShardError> {
         let _stage = tombolo_trace::enter(tombolo_trace::Stage::Startup);
         let (shard, mut changes) = (self.id(), self.inner.trust.check.subscribe());
         loop {
             let check = *changes.borrow_and_update();
-            if check == StartCheck::Done {
+            if check == StartCheck::Done || check == enough {
                 return Ok(());
             }
             if check == StartCheck::Abandoned || !self.is_leader() {
@@ -216,7 +227,7 @@ impl Shard {
 impl Shards {
     /// Records how far the start check of a replica is. One that is done stays so.
     pub fn set_start_check(&self, shard: &Shard, check: StartCheck) {
-        if check == StartCheck::Done {
+        if matches!(check, StartCheck::Compared | StartCheck::Done) {
             // Those who wait must find what the check has found.
             self.share_membership();
         }

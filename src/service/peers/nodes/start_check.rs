@@ -128,6 +128,7 @@ async fn check_replica(gateway: &Gateway, region: &RegionCheck, shard: Shard) {
             // It may have caught up only after the region's check.
             let _ = (shards.reload_catalog(), shards.reload_access_policy());
         }
+        set(StartCheck::Compared);
         while shard.lacks_policies() {
             shard.group().expect_entries();
             sleep(POLL_INTERVAL).await;
