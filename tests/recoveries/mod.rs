@@ -77,6 +77,19 @@ impl Cell {
         }
     }
 
+    /// Clients repeat refused requests, and so would hide a success that was reported too early.
+    fn assert_serves_at_once(&self) {
+        for node in self.world.cluster.nodes[1..].iter().flat_map(|node| &node.node) {
+            for namespace in node.shards().catalog().current().iter() {
+                assert!(
+                    node.shards().led().all(|shard| shard.holds(namespace.id)),
+                    "{}",
+                    namespace.name
+                );
+            }
+        }
+    }
+
     async fn assert_all(&self, name: &str, keys: &[String], expected: &str) {
         let namespace = self.world.cluster.client("us").await.namespace(name);
         for key in keys {
@@ -89,6 +102,9 @@ async fn check(loss: Loss, work: Work) {
     let mut cell = Cell::start(loss, work).await;
     cell.prepare_work().await;
     Box::pin(cell.lose_and_recover()).await;
+    if work == Work::Commits {
+        cell.assert_serves_at_once();
+    }
     cell.finish_work().await;
     cell.write_everywhere("after").await;
     let cluster = &cell.world.cluster;

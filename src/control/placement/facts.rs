@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tombolo_core::{
     Actor, Member, MemberState, Members, NamespaceId, RegionId, ShardId,
     codec::{Codec, DecodeError, Reader, Writer, fields},
-    policy::{Stage, Standing},
+    policy::{Next, Stage, Standing},
 };
 use tombolo_shard::{Shard, ShardError};
 
@@ -164,7 +164,7 @@ impl Placement {
     }
 }
 
-/// Whether a shard still copies a namespace from a holder that has all of it.
+/// Whether a shard still copies a namespace from a holder that has all of it, or is about to serve its own copy.
 fn is_copying(shard: &Shard, namespace: NamespaceId) -> bool {
     let is_copying = |standing: &Standing<'_>, _| {
         let is_source = |&region: &RegionId| {
@@ -173,7 +173,8 @@ fn is_copying(shard: &Shard, namespace: NamespaceId) -> bool {
         };
         standing.recorded.is_holder()
             && standing.recorded.stage != Stage::Holding
-            && standing.holders().iter().any(is_source)
+            && (standing.holders().iter().any(is_source)
+                || !matches!(standing.next(), Next::Wait(_)))
     };
     shard.with_standing(namespace, is_copying) == Some(true)
 }
