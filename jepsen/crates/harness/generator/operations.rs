@@ -81,7 +81,15 @@ impl Actor<'_> {
                 self.expect(here, &format!("get key -n {name}-copy"), &name).await?;
             }
             Operation::Restore => {
-                let place = self.back_up(&name).await?;
+                let place = if self.stage.endangered.is_empty() {
+                    self.back_up(&name).await?
+                } else {
+                    // No other region has all of its namespaces.
+                    let place = self.backup_place(&name);
+                    self.insist(To::Region(last), &format!("backup create {place}")).await;
+                    self.pause(0..3000).await;
+                    place
+                };
                 self.lose(operation, last, Some(&place)).await?;
             }
             Operation::Recover | Operation::OldImages | Operation::Force | Operation::Fence => {
@@ -340,10 +348,14 @@ impl Actor<'_> {
         self.insist(here, "ctl placement status --wait").await;
     }
 
+    fn backup_place(&self, name: &str) -> String {
+        self.cluster.layout.data_dir.join("backups").join(name).display().to_string()
+    }
+
     /// Returns the place of the backup. With a bank, the backup is also a read of this region's accounts.
     async fn back_up(&mut self, name: &str) -> anyhow::Result<String> {
         let (cluster, node) = (self.cluster, self.node);
-        let place = cluster.layout.data_dir.join("backups").join(name).display().to_string();
+        let place = self.backup_place(name);
         let (here, create) = (To::Region(&node.region), format!("backup create {place}"));
         if cluster.plan.workload != Workload::Bank {
             self.insist(here, &create).await;
