@@ -64,7 +64,8 @@ async fn a_repeated_renewal_starts_over_only_where_the_master_key_has_changed() 
     cluster.nodes[2].config.storage.reserve_bytes = u64::MAX;
     cluster.nodes[2].start().await;
     let newest_after = async |line: &str| {
-        cluster.command("us", line).await;
+        let has_timed_out = cluster.command("us", line).await.code == Some(6);
+        assert_eq!(has_timed_out, line.contains("--wait"));
         let nodes = cluster.command("us", "ctl encryption status").await.rows();
         Vec::from_iter(nodes.iter().filter_map(|node| data_keys(node).pop()))
     };
