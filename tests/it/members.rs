@@ -688,10 +688,11 @@ async fn a_region_without_peers_can_be_recovered() {
     let cluster = Cluster::start(&[("us", 1)], 2).await;
     let us = cluster.client("us").await;
     us.namespace("default").put("k", "v").await.unwrap();
-    us.admin().recover_region("us").await.unwrap();
+    let begun = us.admin().recover_region("us").await.unwrap().unwrap().incarnation;
+    assert!(begun > 1);
     wait_until("us is active in its second incarnation", async || {
         let region = us.admin().get_region("us").await.unwrap();
-        region.incarnation == 3 && region.membership() == Membership::Active
+        region.incarnation == begun && region.membership() == Membership::Active
     })
     .await;
     us.namespace("default").put("k2", "v").await.unwrap();
