@@ -72,6 +72,8 @@ pub const SHARED_MARKS: u32 = THIRD;
 pub const SEEN_DELETIONS: u32 = THIRD;
 /// The first roster can have hosts, which create the shards' groups.
 pub const FIRST_HOSTS: u32 = FOURTH;
+/// A restore stores the rule of each namespace ([`crate::annex::AnnexEntry::RestoredRule`]).
+pub const RESTORED_RULES: u32 = FIFTH;
 
 // These need it in all regions:
 

@@ -62,7 +62,9 @@ impl<'a> Restore<'a> {
         deadline: Instant,
     ) -> Result<(), ShardError> {
         let topology = self.shard.topology();
-        if topology.peers().is_empty() || topology.levels.of(topology.region) < level::FIFTH {
+        if topology.peers().is_empty()
+            || topology.levels.of(topology.region) < level::RESTORED_RULES
+        {
             return Ok(());
         }
         self.shard.change_annex(namespace, AnnexChange::NoteRule(rule), deadline).await

@@ -18,6 +18,7 @@ use tombolo_core::codec::*;
 use tombolo_core::{
     Actor, Change, Command, Content, Dot, HybridTime, Member, MemberState, Members, NamespaceId,
     NodeId, Record, RegionId, RequestId, Rule, ShardId, VersionVector,
+    annex::{AnnexChange, AnnexEntry},
     branch::{Branch, Branches},
     command::{
         Advance, Answer, ChangeRoster, Check, Close, Collect, Condition, Expire, Fold, Ingest,
@@ -412,6 +413,8 @@ fn samples() -> Vec<Sample> {
     samples.extend(values::samples());
     samples.extend(third::samples());
     samples.extend(fourth::samples());
+    let restored_rule = (AnnexEntry::RestoredRule(Rule::Set), AnnexChange::NoteRule(Rule::Set));
+    samples.push(third::sample_at(5, "restored rule", &restored_rule));
     samples
 }
 
