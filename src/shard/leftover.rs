@@ -30,10 +30,12 @@ impl Shard {
         let (region, others) = (self.topology().region, self.known_regions(&members));
         let has_lost = self.inner.lost_writes.lock().exist_in(namespace, region, &members, others);
         if has_lost.ok_or(ShardError::NotActive { shard: self.id(), member })? {
-            tracing::info!(
+            tracing::warn!(
                 shard = %self.id(),
                 %namespace,
-                "dropping a part of a commit from before the recovery: other regions have what followed it"
+                request = ?prepared.part.request.id,
+                "dropping a part of a commit from before the recovery: it may have taken effect already; \
+                 if not, `tombolo ctl region incomplete-commits` lists the commit"
             );
             *verdict = Verdict::Aborted;
         }

@@ -6,10 +6,11 @@ use futures::{FutureExt as _, future::join_all};
 use tokio::time::Instant;
 use tombolo_client::proto as pb;
 use tombolo_core::{
-    Content, HybridTime, RequestId,
+    Content, HybridTime, RequestId, Rule,
     command::{Operation, Write},
     commit::{Attempt, Part, Step, StepOutcome, Verdict, Vote},
     level::COMMITS,
+    typed::{Action, Mutation},
 };
 use tombolo_proto::v1::kv_service_client::KvServiceClient;
 use tombolo_shard::Shard;
@@ -21,7 +22,7 @@ use tombolo_testing::{
 
 use super::{count_parts, separate, text, two_keys};
 
-/// An attempt in `us` that puts one value under keys in two shards. The second shard has the decider.
+/// An attempt in `us` that puts one value under keys in two shards, or adds 1 to counters. The second shard has the decider.
 pub(crate) struct Manual<'a> {
     cluster: &'a Cluster,
     attempt: Attempt,
@@ -39,10 +40,18 @@ impl<'a> Manual<'a> {
         let content = Content::value(value.to_owned());
         let put =
             |key: String| Operation { key: key.into(), content: content.clone(), context: None };
-        let write = Write {
-            operations: keys.iter().cloned().map(put).collect(),
-            ..Write::new(shards.catalog().current().named(namespace).unwrap())
+        let add = |key: String| Mutation {
+            key: key.into(),
+            path: Vec::new(),
+            action: Action::Add(1),
+            context: None,
+            expire: None,
         };
+        let mut write = Write::new(shards.catalog().current().named(namespace).unwrap());
+        match write.rule {
+            Rule::Counter => write.mutations.extend(keys.iter().cloned().map(add)),
+            _ => write.operations.extend(keys.iter().cloned().map(put)),
+        }
         let pb::RequestId { client, number } = new_request_id();
         let (time, map) = (shards.clock().now(), shards.topology().splits.map());
         let parts = Part::divide(&write, RequestId { client, number }, time, &map);

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use tombolo_client::proto::Membership;
+use tombolo_client::proto::{ListIncompleteCommitsRequest, Membership};
 use tombolo_core::{Member, MemberState, ShardId};
 use tombolo_testing::{TIMEOUT, TestNode, wait_for_membership, wait_until};
 
-use super::{Cell, SHARED};
+use super::{Cell, SHARED, Work};
 use crate::commits::count_parts;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -110,7 +110,7 @@ impl Cell {
 
     async fn recover_with_parts(&self) {
         wait_for_membership(&self.world.client("eu"), "us", Membership::Regressed).await;
-        assert!(count_parts(&self.world.cluster) > 0, "the loss came too late");
+        assert!(count_parts(&self.world.cluster) >= 10, "the loss came too late");
         self.operate("eu", "ctl region recover us --wait").await;
     }
 
@@ -154,4 +154,25 @@ impl Cell {
         self.operate("us", &format!("backup restore {}", place.path().display())).await;
         self.operate("eu", "ctl region recover us --wait").await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dropped_part_that_no_region_has_is_listed() {
+    let mut cell = Cell::start(Loss::Images, Work::Commits).await;
+    cell.begin_work().await;
+    let images = cell.stop_us().await;
+    let us = cell.world.cluster.start_region("us").await;
+    // In the shard of the part, before that finishes.
+    us.namespace("plain").put(&cell.keys("later")[0], "v").ack_regions(1).await.unwrap();
+    cell.us()[0].stop_and_restore(&images[0]).await;
+    cell.start_us().await;
+    cell.recover_with_parts().await;
+
+    let keys = cell.commit_keys("decided");
+    cell.assert_all("plain", &keys[..2], "").await;
+    cell.assert_all("homed", &keys, "v").await;
+    let request = ListIncompleteCommitsRequest { limit: 10, ..Default::default() };
+    let listed = us.admin().list_incomplete_commits(request).await.unwrap().commits;
+    assert_eq!(Vec::from_iter(listed.iter().map(|commit| &commit.namespace)), ["plain"]);
+    cell.world.stop().await;
 }

@@ -35,8 +35,9 @@ impl Cell {
         })
         .await;
         world.cluster.wait_for_placement("us").await;
-        for name in ["plain", "doomed"] {
-            world.client("eu").admin().create_namespace(name, Rule::Lww).await.unwrap();
+        for (name, rule) in [("plain", Rule::Lww), ("doomed", Rule::Lww), ("counts", Rule::Counter)]
+        {
+            world.client("eu").admin().create_namespace(name, rule).await.unwrap();
             wait_for_namespace(&world.client("us"), name).await;
         }
         world.create("homed", Rule::Lww, with_home(held_by_all(), "us")).await;
@@ -71,10 +72,11 @@ impl Cell {
 
     async fn begin_commits(&self) {
         let cluster = &self.world.cluster;
-        for name in [&SHARED[..], &LOCAL, &["doomed"]].concat() {
+        for name in [&SHARED[..], &LOCAL, &["doomed", "counts"]].concat() {
             Manual::new(cluster, name, &self.commit_keys("undecided"), "v").prepare().await;
             Manual::new(cluster, name, &self.commit_keys("decided"), "v").commit_half().await;
         }
+        assert!(count_parts(cluster) >= 12, "leaders have finished some parts");
     }
 
     /// Clients repeat refused requests, and so would hide a success that was reported too early.
@@ -116,6 +118,10 @@ async fn check(loss: Loss, work: Work) {
         // Otherwise, the keys were deleted later, or the fence has given the commit up.
         let is_kept = matches!(loss, Loss::Healing | Loss::Failover);
         cell.assert_all(name, &cell.commit_keys("decided"), if is_kept { "v" } else { "" }).await;
+    }
+    for key in cell.commit_keys("decided") {
+        let count = us.namespace("counts").get(key).await.unwrap().counter();
+        assert_eq!(count, i64::from(loss != Loss::Fence));
     }
     for name in LOCAL {
         cell.assert_all(name, &cell.commit_keys("decided"), "v").await;
