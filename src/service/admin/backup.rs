@@ -315,6 +315,7 @@ impl BackupApi {
         if !request.complete {
             return Ok(response);
         }
+        shard.restore().note_rule(namespace, rule, call.deadline).await.map_err(failed)?;
         let mut branches = Reader::new("branches", cut.branches.clone());
         let branches = Branches::decode(&mut branches).map_err(|it| invalid(&it.to_string()))?;
         // Fails if the namespace has data already.
