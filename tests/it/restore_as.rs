@@ -223,11 +223,13 @@ async fn a_new_namespace_gets_the_policy_after_its_values_and_an_existing_one_is
     let us = cluster.client("us").await;
     let run = async |line: &str| cluster.command("us", line).dir(data.path()).await.reports();
     std::fs::write(data.path().join("schema.json"), r#"{"required": ["total"]}"#).unwrap();
-    for (name, placement) in [("orders", ""), ("taxes", "--regions us --home us")] {
-        run(&format!("ctl namespace create {name} --rule json {placement}")).await;
+    for (name, placement) in [("orders", ""), ("taxes", "--regions us --home us --move-home")] {
+        run(&format!("ctl namespace create {name} --rule json")).await;
         us.namespace(name).put("older", r#"{"a":1}"#).await.unwrap();
-        run(&format!("ctl namespace update {name} --schema schema.json --default-ttl 1h --wait"))
-            .await;
+        run(&format!(
+            "ctl namespace update {name} {placement} --schema schema.json --default-ttl 1h --wait"
+        ))
+        .await;
         let before = us.admin().get_namespace(name).await.unwrap();
         run(&format!("backup create {name}")).await;
         us.admin().delete_namespace(name, None).await.unwrap();

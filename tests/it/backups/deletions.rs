@@ -8,7 +8,9 @@ async fn a_namespace_that_is_deleted_and_created_again_is_restored_as_it_was() {
     let names = one_in_each_shard(&cluster);
     // The first shard has no account.
     transfer(&accounts, &names[1..], 1).await;
-    cluster.command("us", "ctl namespace create held --regions us").await.succeeds();
+    let (name, policy) = ("held".to_owned(), Some(held_by(&["us"])));
+    let held = pb::Namespace { name, rule: Rule::Lww.into(), policy, ..Default::default() };
+    client.admin().create(held, 0).await.unwrap();
     for name in &names {
         client.namespace("held").put(name.clone(), "v").await.unwrap();
     }

@@ -54,10 +54,10 @@ async fn a_backup_waits_for_a_missing_part_and_warns_only_if_it_cannot_arrive() 
         wait_until("a part has arrived", async || balance().await == sum).await;
     };
     // One shard of eu gets no part.
-    let late = cluster.nodes[1].running().shards().replica(cluster.catalog_shard()).unwrap();
+    let late = || cluster.nodes[1].running().shards().replica(cluster.catalog_shard()).unwrap();
     let origin = cluster.nodes[0].running().shards().catalog_shard().actor();
     let nothing = tombolo_core::pending::OriginCut { steps: 0, writes: [].into() };
-    late.peers().cuts.hold(0, [(origin, nothing.into())].into(), Instant::now() + TIMEOUT);
+    late().peers().cuts.hold(0, [(origin, nothing.into())].into(), Instant::now() + TIMEOUT);
     transfer(&accounts, &names, 1).await;
     arrives(1).await;
 
@@ -69,7 +69,7 @@ async fn a_backup_waits_for_a_missing_part_and_warns_only_if_it_cannot_arrive() 
     }
     let resume = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        late.peers().cuts.release(0);
+        late().peers().cuts.release(0);
         eu.admin().resume_link("us").await.unwrap();
     };
     assert_eq!(tokio::join!(total_of_eu(&cluster, "awaited"), resume).0, 0);
