@@ -36,6 +36,8 @@ pub enum Observation {
     },
     /// The witness reads and deletes in turn, so this read has begun after all recorded deletions.
     Witnessed(Counts),
+    /// A read of the witness lacks a key that its previous read had.
+    Vanished(String),
     Deleting(String),
     Deleted(String),
     /// The region's disks lack what it has written since a time. If it may not notice that, it can give out its
@@ -45,8 +47,10 @@ pub enum Observation {
         since_ms: u64,
         may_go_unnoticed: bool,
     },
+    /// Its shards have gone back to different moments.
+    LostUnevenly,
     Recovered,
-    /// A region has refused a write for its membership, although its recovery had reported success.
+    /// A region has refused a write although its recovery had reported success.
     Unwritable(String),
     /// The keys in a review.
     SetAside(Vec<String>),
@@ -68,7 +72,7 @@ pub struct Holding {
     pub counts: Counts,
     /// The numbers in its list of incomplete commits.
     pub incomplete: BTreeSet<u64>,
-    /// Whether that list warns that it may lack commits.
+    /// Whether that list warns that it may lack commits, and has a reason to lack some.
     pub warns: bool,
 }
 
@@ -82,6 +86,7 @@ struct Commit {
     is_rejected: bool,
     was_on_lost_disk: bool,
     may_reuse_dots: bool,
+    was_lost_unevenly: bool,
 }
 
 #[derive(Debug, Default)]
@@ -172,6 +177,15 @@ impl Checker {
                     self.unaware = Some(region);
                 }
             }
+            Observation::LostUnevenly => {
+                for commit in self.commits.values_mut() {
+                    commit.was_lost_unevenly |= commit.was_on_lost_disk;
+                }
+            }
+            Observation::Vanished(key) => {
+                report
+                    .add_finding(FindingKind::StaleRead, format!("{key} has vanished at {ms} ms"));
+            }
             Observation::Recovered => self.unaware = None,
             Observation::Unwritable(text) => {
                 report.add_finding(FindingKind::Unwritable, format!("at {ms} ms: {text}"));
@@ -209,7 +223,10 @@ impl Checker {
             }
             if has_arrived && !missing.is_empty() {
                 count(report, "torn_commits");
-                if !holding.incomplete.contains(number) && !holding.warns {
+                if self.audits[namespace].len() == 1 && !commit.was_lost_unevenly {
+                    let text = format!("{place} lacks {missing:?} in its only holder");
+                    report.add_finding(FindingKind::TornCommit, text);
+                } else if !holding.incomplete.contains(number) && !holding.warns {
                     let text = format!("{place} lacks {missing:?}, and is not listed");
                     report.add_finding(FindingKind::TornCommit, text);
                 }
@@ -229,7 +246,7 @@ mod tests {
     use super::*;
     use crate::testing::append;
     use FindingKind::{Duplicate, LostAdd, Resurrection, ReusedDot, ThinAir, TornCommit};
-    use Observation::{Deleted, Deleting, Recovered, SetAside, Witnessed};
+    use Observation::{Deleted, Deleting, LostUnevenly, Recovered, SetAside, Witnessed};
     use serde_json::json;
     use tombolo_jepsen_history::Kind;
 
@@ -278,9 +295,10 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_commit_must_be_listed() {
-        assert_eq!(findings(&[lost(0, false), audit(&["a1"], &[1])]), []);
-        assert_eq!(findings(&[lost(0, false), audit(&["a1"], &[])]), [TornCommit]);
+    fn a_torn_commit_needs_a_cause_and_must_be_listed() {
+        assert_eq!(findings(&[lost(0, false), audit(&["a1"], &[1])]), [TornCommit]);
+        assert_eq!(findings(&[lost(0, false), LostUnevenly, audit(&["a1"], &[1])]), []);
+        assert_eq!(findings(&[lost(0, false), LostUnevenly, audit(&["a1"], &[])]), [TornCommit]);
         assert_eq!(findings(&[Deleting("b1".into()), audit(&["a1"], &[])]), []);
     }
 

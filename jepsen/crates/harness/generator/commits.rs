@@ -3,7 +3,7 @@
 //!
 //! A commit is half finished for some milliseconds. So these clients are slow, but send a burst just before a loss.
 
-use super::RETRY_INTERVAL;
+use super::{RETRY_INTERVAL, Script};
 use crate::client::{Client, Consistency, Failure, data, dot_name};
 use crate::cluster::Cluster;
 use crate::recorder::Recorder;
@@ -206,6 +206,10 @@ impl<'a> Commits<'a> {
         for client in self.clients(region).await?.iter().cycle() {
             sleep(WITNESS_INTERVAL).await;
             let Ok(mut news) = namespace.scan(client).await else { continue };
+            for key in known.keys().filter(|key| !news.contains_key(*key)) {
+                self.record(&Observation::Vanished(key.clone()));
+            }
+            known.retain(|key, _| news.contains_key(key));
             news.retain(|key, count| known.insert(key.clone(), *count) != Some(*count));
             self.record(&Observation::Witnessed(news.clone()));
             let is_doomed =
@@ -264,7 +268,9 @@ impl<'a> Commits<'a> {
         let admin = self.cluster.library_with(region, None).await?.admin();
         let list = admin.list_incomplete_commits(request).await?;
         let ids = list.commits.iter().filter_map(|commit| commit.request_id);
-        let warns = list.over_budget_time.or(list.recovery_time).is_some();
+        // A recovery hides only commits whose results were ten minutes old.
+        let may_be_old = self.cluster.plan.script.as_ref().is_some_and(Script::has_wrong_clock);
+        let warns = list.over_budget_time.is_some() || (may_be_old && list.recovery_time.is_some());
         Ok(Holding { counts, incomplete: ids.map(|id| id.number).collect(), warns })
     }
 }

@@ -8,6 +8,7 @@ use super::Actor;
 use super::commits::LIST_LIMIT;
 use super::operations::To;
 use super::script::{Mistake, Operation};
+use crate::client::Failure;
 use anyhow::{Context, bail, ensure};
 use rand::Rng;
 use rand::seq::{IteratorRandom, SliceRandom};
@@ -34,14 +35,27 @@ pub(super) struct Losses {
     ended: Cell<u32>,
 }
 
+pub(super) struct Backup {
+    pub(super) place: String,
+    pub(super) begun_ms: u64,
+}
+
 impl Actor<'_> {
     pub(super) async fn lose(
         &mut self,
         loss: Operation,
         region: &str,
-        backup: Option<&str>,
+        backup: Option<Backup>,
     ) -> anyhow::Result<()> {
         let (losses, cluster) = (&self.stage.losses, self.cluster);
+        let mut healthy = cluster.plan.holders();
+        if self.round.has(Mistake::SwappedRegions) {
+            // All operators of the round mistake the same healthy region, and work in the other.
+            if cluster.plan.seed.is_multiple_of(2) {
+                healthy.reverse();
+            }
+            self.node = cluster.first_host(&healthy[healthy.len() - 1])?;
+        }
         losses.begun.set(losses.begun.get() + 1);
         if loss == Operation::Fence {
             self.fence(region).await?;
@@ -54,8 +68,9 @@ impl Actor<'_> {
             }
         }
         losses.ended.set(losses.ended.get() + 1);
-        let swapped = format!("ctl region recover {}", self.node.region);
-        self.blunder(Mistake::SwappedRegions, region, &swapped).await;
+        let asked = healthy.get(1).map_or(region, String::as_str);
+        let swapped = format!("ctl region recover {}", healthy[0]);
+        self.blunder(Mistake::SwappedRegions, asked, &swapped).await;
         self.bring_back(region).await;
         if self.round.has(Mistake::Repeats) {
             self.bring_back(region).await;
@@ -120,13 +135,15 @@ impl Actor<'_> {
             stage.commits.record(&Observation::Recovered);
         }
         // A node that a fault has hit may not have heard of the return.
-        let mut is_due = !self.round.has_faults();
+        let (mut is_due, is_calm) = (!self.round.has_faults(), self.round.is_calm());
         for namespace in &stage.endangered {
             self.until(async |_| match stage.commits.probe(namespace).await? {
                 Err(failure) if is_latest() => {
                     let (name, reason) = (&namespace.name, failure.message());
                     let text = format!("{region} has returned, but refuses {name} with {reason}");
-                    if NOT_BACK.contains(&reason) && std::mem::take(&mut is_due) {
+                    let is_refusal = NOT_BACK.contains(&reason)
+                        || (is_calm && matches!(failure, Failure::Rejected(_)));
+                    if is_refusal && std::mem::take(&mut is_due) {
                         stage.commits.record(&Observation::Unwritable(text.clone()));
                     }
                     bail!(text)
@@ -215,24 +232,24 @@ impl Actor<'_> {
         Ok(killed_ms)
     }
 
-    async fn wipe(&mut self, region: &str, backup: Option<&str>) -> anyhow::Result<()> {
+    async fn wipe(&mut self, region: &str, backup: Option<Backup>) -> anyhow::Result<()> {
         let cluster = self.cluster;
         let wipe = async |node: &str| {
             cluster.wipe(node).await.and_then(|()| cluster.configure_return(node))
         };
         self.with_stopped_nodes(region, wipe).await?;
-        self.record_loss(region, 0, false);
+        self.record_loss(region, backup.as_ref().map_or(0, |backup| backup.begun_ms), false);
         self.skip_ahead(region).await;
-        if let Some(place) = backup {
-            let line = format!("backup restore {place}");
-            self.blunder(Mistake::WrongRegion, &self.node.region, &line).await;
-            let may_be_copying = self.round.has(Mistake::WrongOrder) || self.round.losses() > 1;
-            let refusals: &[&str] =
-                if may_be_copying { &["REGION_NOT_EMPTY", "REGION_FENCED"] } else { &[] };
+        let Some(backup) = backup else { return Ok(()) };
+        let line = format!("backup restore {}", backup.place);
+        self.blunder(Mistake::WrongRegion, &self.node.region, &line).await;
+        let may_be_copying = self.round.has(Mistake::WrongOrder) || self.round.losses() > 1;
+        let refusals: &[&str] =
+            if may_be_copying { &["REGION_NOT_EMPTY", "REGION_FENCED"] } else { &[] };
+        if !self.insist_unless(To::Region(region), &line, refusals).await {
+            self.record_loss(region, 0, false);
+        } else if self.round.has(Mistake::Repeats) {
             self.insist_unless(To::Region(region), &line, refusals).await;
-            if self.round.has(Mistake::Repeats) {
-                self.insist_unless(To::Region(region), &line, refusals).await;
-            }
         }
         Ok(())
     }
@@ -280,6 +297,7 @@ impl Actor<'_> {
         }
         drop(lagging);
         self.record_loss(region, if self.round.is_calm() { synced_ms } else { 0 }, false);
+        stage.commits.record(&Observation::LostUnevenly);
         self.skip_ahead(region).await;
         let line =
             format!("ctl shards recover --lost {},{} --yes --allow-empty -o table", ids[0], ids[1]);

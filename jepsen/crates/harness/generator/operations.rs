@@ -4,6 +4,7 @@
 //! the cluster shows its result.
 
 use super::commits::Namespace;
+use super::losses::Backup;
 use super::script::{Mistake, Operation, install, installed_program};
 use super::{Actor, RETRY_INTERVAL};
 use crate::disk::Damage;
@@ -81,6 +82,7 @@ impl Actor<'_> {
                 self.expect(here, &format!("get key -n {name}-copy"), &name).await?;
             }
             Operation::Restore => {
+                let begun_ms = self.stage.recorder.elapsed_ms();
                 let place = if self.stage.endangered.is_empty() {
                     self.back_up(&name).await?
                 } else {
@@ -90,7 +92,7 @@ impl Actor<'_> {
                     self.pause(0..3000).await;
                     place
                 };
-                self.lose(operation, last, Some(&place)).await?;
+                self.lose(operation, last, Some(Backup { place, begun_ms })).await?;
             }
             Operation::Recover | Operation::OldImages | Operation::Force | Operation::Fence => {
                 self.lose(operation, last, None).await?;

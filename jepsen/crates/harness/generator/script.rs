@@ -109,7 +109,7 @@ pub(super) enum Mistake {
     Repeats,
     /// A command for the lost region goes to a healthy region, and the reverse.
     WrongRegion,
-    /// The lost region is told to recover a healthy region.
+    /// A healthy region is recovered instead of the lost region.
     SwappedRegions,
 }
 
@@ -269,8 +269,11 @@ impl Script {
 
     /// Whether nodes of the last release may have seen a wrong clock.
     pub(super) fn may_have_stale_alarm(&self) -> bool {
-        let mut actions = self.rounds.iter().flatten();
-        self.old_program.is_some() && actions.any(|it| it.kind == Kind::Fault(Fault::ClockJump))
+        self.old_program.is_some() && self.has_wrong_clock()
+    }
+
+    pub(super) fn has_wrong_clock(&self) -> bool {
+        self.rounds.iter().flatten().any(|action| action.kind == Kind::Fault(Fault::ClockJump))
     }
 
     /// What an operation in a region would change; `None` if the cluster does not allow it there.
