@@ -108,8 +108,17 @@ pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
         Some(path) if resuming => SavedProgress::read(path, keys.name())?,
         Some(_) | None => None,
     };
-    let skipped = saved
-        .unwrap_or_else(|| SavedProgress { namespace: keys.name().into(), ..Default::default() });
+    let skipped = saved.unwrap_or_else(|| SavedProgress {
+        namespace: keys.name().into(),
+        replaced: args.replace,
+        ..Default::default()
+    });
+    if skipped.replaced != args.replace {
+        let with = if skipped.replaced { "with" } else { "without" };
+        return Err(Failure::Usage(format!(
+            "cannot resume: the first records were loaded {with} --replace; continue {with} it, or load all records again"
+        )));
+    }
     if skipped.records > 0 && skipped.digest.is_none() {
         let text = "an earlier version saved the progress, so a changed input cannot be noticed";
         writeln!(io.err, "warning: {text}")?;
@@ -166,6 +175,12 @@ pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
             return Err(failure);
         }
         writeln!(io.err, "{}", summary.line())?;
+        if args.replace && has_elements {
+            writeln!(
+                io.err,
+                "warning: keys of the file may be empty or incomplete until the load has finished"
+            )?;
+        }
         return Err(args.report_stop(failure, &loader.loaded(), resume_path.as_deref(), io));
     }
     if let Some(path) = &resume_path {
@@ -431,9 +446,9 @@ impl Loader {
 
     /// The leading records that are loaded, earlier runs included.
     fn loaded(&self) -> SavedProgress {
-        let SavedProgress { records, namespace, digest } = self.skipped.clone();
+        let SavedProgress { records, namespace, digest, replaced } = self.skipped.clone();
         let digest = self.digest.map(Digest::text).or(digest);
-        SavedProgress { records: records + self.records, namespace, digest }
+        SavedProgress { records: records + self.records, namespace, digest, replaced }
     }
 
     /// Updates the progress and the resume file.

@@ -222,7 +222,11 @@ async fn a_load_replaces_each_set_once_or_warns_that_members_remain() {
     assert!(!load("", "ada\tbad\neve\tgood\n").await.reports().contains("warning"));
     assert!(load("", "bob\tbad\n").await.reports().contains("--replace removes them"));
     let first = "ada\tgood\nbob\tgood\n";
-    load("--replace", &format!("{first}broken\n")).await.refuses("the first 2 records are loaded");
+    let stopped = load("--replace", &format!("{first}broken\n"))
+        .await
+        .refuses("the first 2 records are loaded");
+    assert!(stopped.contains("empty or incomplete"), "{stopped}");
+    load("--resume", first).await.refuses("loaded with --replace");
     load("--replace --resume", &format!("{first}ada\tgood too\n")).await.succeeds();
     let dumped = cluster.command("us", "dump -n roles").await.succeeds();
     assert!(dumped.matches("good").count() == 4 && !dumped.contains("bad"), "{dumped}");

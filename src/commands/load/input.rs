@@ -221,7 +221,7 @@ impl Sink for Sender<'_> {
         let offset = self.offset.load(Ordering::Relaxed);
         let change = Change::of(record, self.reader.rule)?;
         if is_first {
-            // In a write of its own, which can delete any number of elements.
+            // Apart from the record, which may have expired. Only a deletion alone can remove a very large value.
             let position = Position { key: key.clone(), line, offset, bytes: 0, digest: None };
             self.send(Message::Write(position, Change::Mutate(Operations::new().delete())))?;
         }

@@ -22,6 +22,9 @@ pub(super) struct SavedProgress {
     /// Their [`Digest`]. Missing in the files of releases 0.1 and 0.2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) digest: Option<String>,
+    /// Whether their keys were deleted first.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) replaced: bool,
 }
 
 impl SavedProgress {
