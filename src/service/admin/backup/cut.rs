@@ -93,21 +93,28 @@ pub(super) async fn pin_region(
     if gateway.topology().written_level() < level::COMMITS {
         return Ok(pb::PinRegionResponse::default());
     }
-    let (id, last_retry) = (rand::random(), halfway_to(deadline).min(Instant::now() + RETRY_MAX));
+    let (id, end, mut last_retry) =
+        (rand::random(), halfway_to(deadline), Instant::now() + RETRY_MAX);
     loop {
-        let response = Box::pin(pin_once(snapshots, id, deadline)).await?;
-        if response.partial_commits_of.is_empty() || last_retry <= Instant::now() + RETRY_PAUSE {
+        let (response, had_backlog) = Box::pin(pin_once(snapshots, id, deadline)).await?;
+        if had_backlog {
+            last_retry = Instant::now() + RETRY_MAX;
+        }
+        if response.partial_commits_of.is_empty()
+            || end.min(last_retry) <= Instant::now() + RETRY_PAUSE
+        {
             return Ok(response);
         }
         sleep(RETRY_PAUSE).await;
     }
 }
 
+/// Also returns [`origins::Agreement::had_backlog`].
 async fn pin_once(
     snapshots: &BackupSnapshots,
     id: u64,
     deadline: Instant,
-) -> Result<pb::PinRegionResponse, Status> {
+) -> Result<(pb::PinRegionResponse, bool), Status> {
     let gateway: &Gateway = snapshots.as_ref();
     let agreed = match gateway.topology().others().is_empty() {
         true => None,
@@ -115,8 +122,8 @@ async fn pin_once(
     };
     let answers = ask_until_quiet(snapshots, PinShard { id, hold_ms: 0 }, deadline).await;
     // Also after a failure, because it releases the links.
-    let Received { digests, partial_commits_of } = match agreed {
-        Some(agreed) => received::check(snapshots, id, &agreed, halfway_to(deadline)).await,
+    let Received { digests, partial_commits_of } = match &agreed {
+        Some(agreed) => received::check(snapshots, id, &agreed.steps, halfway_to(deadline)).await,
         None => Received::default(),
     };
     let pin = |(shard, answer): (ShardId, PinAnswer)| pb::ShardPin {
@@ -126,5 +133,9 @@ async fn pin_once(
         commit_steps: answer.steps(),
         received_digest: digests.get(&shard).copied(),
     };
-    Ok(pb::PinRegionResponse { pins: answers?.into_iter().map(pin).collect(), partial_commits_of })
+    let pins = answers?.into_iter().map(pin).collect();
+    Ok((
+        pb::PinRegionResponse { pins, partial_commits_of },
+        agreed.is_some_and(|agreed| agreed.had_backlog),
+    ))
 }

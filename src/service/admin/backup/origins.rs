@@ -36,22 +36,30 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// For one shard, the [`OriginCut::steps`] of some other regions.
 pub(super) type Steps = BTreeMap<Actor, u64>;
 
-/// Returns the counts on which the rounds have agreed; none if they have not.
+#[derive(Default)]
+pub(super) struct Agreement {
+    /// The counts on which the rounds have agreed; none if they have not.
+    pub(super) steps: BTreeMap<ShardId, Steps>,
+    /// Whether the writes have arrived, but so late that some links may have passed the cut.
+    pub(super) had_backlog: bool,
+}
+
 pub(super) async fn reach_cut(
     snapshots: &BackupSnapshots,
     id: u64,
     deadline: Instant,
-) -> BTreeMap<ShardId, Steps> {
+) -> Agreement {
     let question = AskOrigins { id, ..Default::default() };
     let Ok(answers) = ask_until_quiet(snapshots, question, deadline).await else {
-        return BTreeMap::new();
+        return Agreement::default();
     };
-    // The pins show what has arrived.
-    let _ = ask_all_shards(snapshots, &AwaitOrigins { id }, deadline).await;
-    answers
+    let begun = Instant::now();
+    let arrivals = ask_all_shards(snapshots, &AwaitOrigins { id }, deadline).await.all();
+    let has_arrived = arrivals.is_ok_and(|shards| shards.into_values().all(|has_all| has_all));
+    let steps = answers
         .into_iter()
-        .filter_map(|(shard, answer)| Some((shard, decode(&answer.steps?).ok()?)))
-        .collect()
+        .filter_map(|(shard, answer)| Some((shard, decode(&answer.steps?).ok()?)));
+    Agreement { steps: steps.collect(), had_backlog: has_arrived && begun.elapsed() > STALL_MAX }
 }
 
 /// Asks the active regions for their cuts of a shard, except the regions whose numbers are `skipped`.
@@ -147,7 +155,7 @@ impl Round for AskOrigins {
     }
 }
 
-/// Waits for the writes in a shard's cuts, as long as they keep arriving.
+/// Waits for the writes in a shard's cuts, as long as they keep arriving. Answers whether all have.
 #[derive(Clone, prost::Message)]
 pub struct AwaitOrigins {
     #[prost(uint64, tag = "1")]
@@ -157,7 +165,7 @@ pub struct AwaitOrigins {
 impl Question for AwaitOrigins {
     const NAME: &'static str = "await origins for a backup";
     const ROUTE: Route = Route::Leader;
-    type Answer = ();
+    type Answer = bool;
     type Context = BackupSnapshots;
 
     async fn answer(
@@ -165,7 +173,7 @@ impl Question for AwaitOrigins {
         snapshots: &BackupSnapshots,
         shard: &Shard,
         deadline: Instant,
-    ) -> Result<(), Status> {
+    ) -> Result<bool, Status> {
         let gateway: &Gateway = snapshots.as_ref();
         let mut awaited = Vec::new();
         for (origin, cut) in shard.peers().cuts.of(self.id) {
@@ -182,13 +190,13 @@ impl Question for AwaitOrigins {
                 lacking > 0
             });
             if missing == 0 {
-                break;
+                return Ok(true);
             }
             if missing < least {
                 (least, progress_at) = (missing, Instant::now());
             }
             sleep(POLL_INTERVAL).await;
         }
-        Ok(())
+        Ok(false)
     }
 }
