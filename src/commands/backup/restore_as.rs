@@ -17,6 +17,7 @@ use tombolo_health::show::counted;
 
 use self::target::TargetNamespace;
 use super::{policies::missing_text, shard_of, verdict};
+use crate::ctl::confirm::confirm_restore;
 use crate::exit::Failure;
 use crate::io::Io;
 
@@ -68,6 +69,11 @@ pub(super) async fn restore_namespace(
     };
     let missing = missing
         .or_else(|| contents.is_partial(source).then(|| verdict::deleted_text(&contents, source)));
+    if let Some(text) = &missing {
+        confirm_restore(text, options.yes, io)?;
+    } else if contents.deleted().any(|deleted| deleted.id == source.id) {
+        writeln!(io.err, "this is the `{name}` that was deleted while the backup was made")?;
+    }
     verdict::note_missing_writes(summary, io)?;
     let definition = contents.definition(source).map_err(Failure::Other)?;
     let target =
@@ -76,7 +82,7 @@ pub(super) async fn restore_namespace(
         // The region decides which values are too large.
         (config.max_message_bytes, config.attempt_timeout) = (usize::MAX, ATTEMPT_TIMEOUT);
     });
-    let mut writer = NamespaceWriter::new(&patient.await?.namespace(new), target.rule, io);
+    let mut writer = NamespaceWriter::new(&patient.await?.namespace(new), &target, io);
     let shards = summary.shard_map().leaves();
     for (number, &shard) in (1..).zip(&shards) {
         writeln!(
@@ -115,6 +121,7 @@ pub(super) async fn restore_namespace(
 /// Writes what is restored to a namespace.
 struct NamespaceWriter<'a> {
     rule: Rule,
+    may_read: bool,
     io: &'a mut Io,
     values: BulkWriter,
     /// The key of the last typed value, which may have more elements.
@@ -127,9 +134,18 @@ struct NamespaceWriter<'a> {
 }
 
 impl<'a> NamespaceWriter<'a> {
-    fn new(keys: &Keyspace, rule: Rule, io: &'a mut Io) -> Self {
+    fn new(keys: &Keyspace, target: &TargetNamespace, io: &'a mut Io) -> Self {
         let values = keys.bulk_writer().skip_expired().oversized();
-        Self { values, rule, io, key: None, sent: 0, failed: BTreeSet::new(), inexact: false }
+        Self {
+            values,
+            rule: target.rule,
+            may_read: target.may_read,
+            io,
+            key: None,
+            sent: 0,
+            failed: BTreeSet::new(),
+            inexact: false,
+        }
     }
 
     /// Writes what `read` makes of the messages of a shard.
@@ -185,11 +201,14 @@ impl<'a> NamespaceWriter<'a> {
         key: Bytes,
         mut values: Vec<(Bytes, Option<SystemTime>)>,
     ) -> Result<(), Failure> {
-        let (place, count, rule) = (place_of(&key), values.len(), self.rule.name());
-        if let Some((newest, expires_at)) = values.pop_if(|_| self.rule != Rule::Siblings) {
+        let (place, count) = (place_of(&key), values.len());
+        if let Some((newest, expires_at)) =
+            values.pop_if(|_| self.rule != Rule::Siblings || !self.may_read)
+        {
             writeln!(
                 self.io.err,
-                "warning: {place}: of its {count} concurrent values, the rule {rule} keeps only the newest"
+                "warning: {place}: of its {count} concurrent values, the restore keeps only the newest; \
+                 the others need the rule siblings, and the grant to read"
             )?;
             return self.put(key, newest, expires_at).await;
         }

@@ -57,6 +57,12 @@ pub async fn delete_old(
         ));
         incomplete.retain(|other| *other != name);
     }
+    // A long partition must not cost the last backup with whole commits.
+    let is_whole =
+        |summary: &Summary| summary.partial_commits_of.is_empty() && !summary.from_survivors;
+    let spared =
+        complete.iter().rfind(|(_, summary)| is_whole(summary) && region.continues(summary));
+    let spared = spared.filter(|_| !is_whole(region)).map(|(name, _)| name.clone());
     for (name, summary) in complete {
         incomplete.retain(|other| *other != name);
         // The clock that gave the latest one its name may have been behind.
@@ -73,6 +79,7 @@ pub async fn delete_old(
         ));
     }
     old.truncate((old.len() + 1).saturating_sub(keep));
+    old.retain(|name| Some(name) != spared.as_ref());
     for name in incomplete {
         match Backup::new(target, name.clone()).read::<Begin>(BEGIN).await {
             Ok(Some(begin)) if region.has_names(&begin.cluster_id, &begin.region) => {

@@ -18,6 +18,8 @@ use crate::io::Io;
 /// A namespace that is ready for the values.
 pub(super) struct TargetNamespace {
     pub(super) rule: Rule,
+    /// Writing siblings needs the grant to read.
+    pub(super) may_read: bool,
     /// The definition that it gets after the values.
     pending: Option<v1::Namespace>,
 }
@@ -35,25 +37,27 @@ impl TargetNamespace {
         let existing = match client.admin().get_namespace(new).await {
             Err(error) if error.reason() == Some("NAMESPACE_NOT_FOUND") => {
                 let pending = create(client, options, definition, io).await?;
-                return Ok(Self { rule: source.rule, pending });
+                let may_read = has_keys(client, new, source.rule).await?.is_some();
+                return Ok(Self { rule: source.rule, may_read, pending });
             }
             existing => existing?,
         };
         check_copy(source, &existing, region, rehome)?;
         let rule = check_rule(source.rule, &existing)?;
         let mut warnings = Vec::new();
-        if has_keys(client, new, rule).await? {
+        let has_keys = has_keys(client, new, rule).await?;
+        if has_keys == Some(true) {
             warnings.push(format!("namespace `{new}` is not empty: the values in the backup replace newer values of the same keys"));
         }
         let lost = lost_settings(source.rule, definition, existing).join(", ");
         if !lost.is_empty() {
             warnings.push(format!(
                 "namespace `{new}` lacks these settings of `{name}` in the backup: {lost}; to restore them, \
-                 name a namespace that does not exist"
+                 name a namespace that does not exist, or delete the one that an interrupted restore has left"
             ));
         }
         warnings.iter().try_for_each(|warning| confirm_restore(warning, yes, io))?;
-        Ok(Self { rule, pending: None })
+        Ok(Self { rule, may_read: has_keys.is_some(), pending: None })
     }
 
     /// Applies the rest of a new namespace's policy.
@@ -158,18 +162,19 @@ fn check_rule(source: Rule, target: &v1::Namespace) -> Result<Rule, Failure> {
 }
 
 /// Fails if there are typed values: the restored ones would be added to them, so a second attempt would count twice.
-async fn has_keys(client: &Client, name: &str, rule: Rule) -> Result<bool, Failure> {
+/// `None` if the user may not read.
+async fn has_keys(client: &Client, name: &str, rule: Rule) -> Result<Option<bool>, Failure> {
     let has_keys = match client.namespace(name).scan().keys_only().limit(1).collect().await {
         // Plain values can be restored without the right to read.
-        Err(Error::Denied { .. }) if is_plain(rule) => false,
+        Err(Error::Denied { .. }) if is_plain(rule) => return Ok(None),
         first => !first?.is_empty(),
     };
     if has_keys && !is_plain(rule) {
         let text = "the new namespace has data, to which typed values would be added: restore to an \
-                    empty one; after an interrupted restore, delete the namespace and create it again";
+                    empty one; after an interrupted restore, delete the namespace and repeat the command";
         return Err(Failure::Usage(text.to_owned()));
     }
-    Ok(has_keys)
+    Ok(Some(has_keys))
 }
 
 /// The names of the settings that act on the values of `source`, and that `target` does not share.

@@ -124,3 +124,12 @@ async fn a_damaged_backup_affects_no_other_and_is_not_replaced_silently() {
     target.set_time(begun_at("2026-01-06T00-01-00Z").unwrap());
     assert_ne!(begin(&target, &shop).await.name(), name(6));
 }
+
+#[tokio::test]
+async fn the_last_backup_with_whole_commits_is_kept() {
+    let (mut target, shop) = (Target::in_memory(), region("shop", 1));
+    let first = create(&mut target, 1, &shop, &[]).await;
+    let (_, whole) = create(&mut target, 2, &shop, &[]).await;
+    let torn = (name(3), Summary { partial_commits_of: vec!["eu".to_owned()], ..whole });
+    assert_eq!(delete_old(&target, &torn, 1, SystemTime::now()).await.unwrap(), [first.0]);
+}
