@@ -61,8 +61,11 @@ impl Cell {
             }
             Loss::Healing => {
                 // What a leader records when it finds that a damaged replica has led. `it::healing` has that part.
-                let shard =
-                    self.us().iter().find_map(|node| node.running().shards().led().next()).unwrap();
+                let shard = self
+                    .us()
+                    .iter()
+                    .find_map(|node| node.running().shards().led().find(|shard| !shard.is_sealed()))
+                    .unwrap();
                 let regressed = Member { state: MemberState::Regressed, ..shard.own_member() };
                 let deadline = Instant::now() + TIMEOUT;
                 shard.set_member(shard.actor().region, regressed, deadline).await.unwrap();

@@ -91,7 +91,10 @@ impl Cell {
                     cluster.wait_for_split(region, 4).await;
                 }
             }
-            Work::Move => cluster.wait_for_placement("us").await,
+            Work::Move => {
+                cluster.resume_placement("us").await;
+                cluster.wait_for_placement("us").await;
+            }
             Work::Policies => {
                 for name in ["growing", "plain"] {
                     world.wait_finished(name).await;
