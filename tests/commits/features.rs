@@ -101,6 +101,7 @@ async fn a_refusal_in_either_shard_leaves_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quotas_and_the_default_time_to_live_apply_to_the_whole_commit() {
     let world = World::start_with(&[("us", 1)], |_| {}).await;
+    world.cluster.wait_for_newest_level().await;
     let with_quota = |bytes, keys| pb::NamespacePolicy {
         quota: Some(pb::Quota { bytes, keys }),
         ..held_by_all()

@@ -16,6 +16,7 @@ use tombolo_core::{
     HybridTime, ShardId, VersionVector,
     command::Write,
     commit::{Attempt, Call, Shards, Step, StepOutcome, Verdict, Vote},
+    level,
     retention::Growth,
     split::ShardMap,
     token::SessionToken,
@@ -181,15 +182,17 @@ impl<'a> Sender<'a> {
         });
         let needs_caller = *waits && matches!(step, Step::Prepare { .. });
         let Notes { begun_at, growth, has_effect, .. } = *self.notes.lock();
-        let commits = matches!(step, Step::Decide { verdict: Verdict::Committed(_), .. });
+        // The decider judges the whole commit. In release 0.5 it does not, so then each part is judged, too.
+        let is_judged = matches!(step, Step::Decide { verdict: Verdict::Committed(_), .. })
+            || topology.levels.of(topology.region) < level::FIFTH;
         let question = TakeStep {
             step: encode(step),
             waits: *waits,
             seen,
             needs_caller,
             now: begun_at.map(HybridTime::to_bits),
-            // The decider judges the whole commit. A quota must not keep a commit incomplete.
-            skips_quota: !commits || has_effect,
+            // A quota must not keep a commit incomplete.
+            skips_quota: !is_judged || has_effect,
             other_bytes: growth.bytes,
             other_keys: growth.keys,
         };
