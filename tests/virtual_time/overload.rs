@@ -87,14 +87,14 @@ fn a_backlog_beyond_the_deadline_keeps_the_rate_of_successes_and_ends_with_the_l
 
 #[test]
 fn slow_commits_over_several_shards_starve_neither_a_backup_nor_a_split() {
-    let mut cluster = start_with_slow_disks(1, 2, 400);
+    let mut cluster = start_with_slow_disks(1, 2, 600);
     let endpoints = cluster.endpoints(0);
     let load = cluster.begin(&format!(
         "bench --op commit-across --clients 32 --rate 4 --seconds 120 --warmup 0 --endpoints {endpoints}"
     ));
     cluster.sleep(5000);
     cluster.run(&format!("backup create backups --timeout 30s -e {endpoints}"));
-    cluster.run(&format!("ctl shards split 4 --yes --wait --timeout 30s -e {endpoints}"));
+    cluster.run(&format!("ctl shards split 4 --yes --wait --timeout 80s -e {endpoints}"));
     assert_eq!(cluster.world.status(load), None, "the load has ended first");
     cluster.finish();
 }
@@ -107,10 +107,10 @@ fn commit_line(cluster: &Cluster, timeout: &str) -> String {
 
 #[test]
 fn a_commit_succeeds_although_one_of_its_shards_takes_seconds_to_prepare() {
-    let shape = Shape { nodes: 2, shards: 4, settings: &["placement.replicas=1"], ..THREE_NODES };
-    let mut cluster = Cluster::start(seed(), shape);
+    let mut cluster = Cluster::start(seed(), Shape { nodes: 4, shards: 8, ..THREE_NODES });
     cluster.run(&commit_line(&cluster, "60s"));
-    slow_down(&mut cluster, 1, 3200);
+    // They are a majority in only some of the shards.
+    (2..4).for_each(|node| slow_down(&mut cluster, node, 3000));
     cluster.run(&commit_line(&cluster, "60s"));
     cluster.finish();
 }

@@ -27,7 +27,9 @@ use crate::values::Values;
 
 /// An older part is resolved, which aborts its attempt unless that is decided.
 const PART_AGE_MAX: Duration = Duration::from_secs(2);
-/// The parts of an attempt whose number has these bits are resolved only when they count as stuck.
+/// The same for a slow attempt. It leaves time to resolve the part before [`STUCK_AGE`].
+const SLOW_PART_AGE_MAX: Duration = Duration::from_secs(7);
+/// The bits that mark the number of a slow attempt.
 pub(super) const SLOW_ATTEMPT: u64 = 0xffff << 48;
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
 /// When an older verdict is dropped, all attempts before it count as aborted.
@@ -63,7 +65,8 @@ async fn resolve_parts(values: &Values) {
             for (attempt, prepared) in shard.store().parts().iter() {
                 let now_ms = shards.clock().now().physical_ms();
                 let age = Duration::from_millis(now_ms.abs_diff(attempt.time.physical_ms()));
-                let age_max = if attempt.number >= SLOW_ATTEMPT { STUCK_AGE } else { PART_AGE_MAX };
+                let age_max =
+                    if attempt.number >= SLOW_ATTEMPT { SLOW_PART_AGE_MAX } else { PART_AGE_MAX };
                 let part = (shard.id(), attempt);
                 if age >= age_max && begun.insert(part) {
                     // Each try gets more time, in case the disks are slow.

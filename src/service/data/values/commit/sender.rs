@@ -206,7 +206,9 @@ impl<'a> Sender<'a> {
         }
         if let Some(verdict) = &outcome.verdict {
             notes.is_deciding = false;
-            notes.is_slow |= matches!(step, Step::Decide { .. }) && outcome.vote.is_none();
+            notes.is_slow |= *verdict == Verdict::Aborted
+                && outcome.vote.is_none()
+                && matches!(step, Step::Decide { attempt, .. } if attempt.time.to_bits() > taken.floor);
             notes.has_effect |= *verdict != Verdict::Aborted;
             notes.floor = notes.floor.max(HybridTime::from_bits(taken.floor));
             notes.revision = Some(Revision { shard: id, term: taken.term, index: taken.index });
