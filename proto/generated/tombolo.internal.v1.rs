@@ -4316,6 +4316,8 @@ pub struct IntroduceResponse {
     /// The node knows a leader, and has passed its start check without finding that its data is old.
     #[prost(bool, tag = "3")]
     pub is_sound: bool,
+    #[prost(bool, tag = "4")]
+    pub is_regressed: bool,
 }
 /// A running server.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

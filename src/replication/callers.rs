@@ -30,8 +30,8 @@ use crate::{
 };
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// For the first question about a caller with a known address. It has most likely restarted, and must reach
-/// this region within its start check.
+/// For the first question about a caller that has most likely restarted or moved. It must reach this region
+/// within its start check.
 const RESTART_TIMEOUT: Duration = Duration::from_millis(800);
 /// How long a handshake waits for the first verdict.
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(1);
@@ -57,6 +57,8 @@ struct Inner {
 struct Known {
     verdict: watch::Sender<Verdict>,
     called_at: Instant,
+    /// Whether it was ever served as a region that has moved.
+    has_moved: bool,
     /// `None` while the region is being asked.
     next_question: Option<Instant>,
 }
@@ -87,6 +89,8 @@ impl LinkCallers {
 
     /// Returns when the caller turns out to be a copy. Cancellation safe.
     pub(crate) async fn until_copy(self, caller: Option<pb::LinkIdentity>) {
+        // Shows that the caller has an open link.
+        let _followed = self.follow(caller.as_ref());
         loop {
             match self.verdict(caller.as_ref()) {
                 Verdict::Member => pending().await,
@@ -100,6 +104,13 @@ impl LinkCallers {
     pub(crate) fn has_copy_of(&self, region: RegionId) -> bool {
         self.0.known.lock().range((region, 0)..=(region, u64::MAX)).any(|(_, known)| {
             known.verdict.borrow().is_copy() && known.called_at.elapsed() < COPY_ACTIVITY
+        })
+    }
+
+    /// Whether a confirmed node of the region has an open link to this node.
+    fn serves_member_of(&self, region: RegionId) -> bool {
+        self.0.known.lock().range((region, 0)..=(region, u64::MAX)).any(|(_, known)| {
+            *known.verdict.borrow() == Verdict::Member && known.verdict.receiver_count() > 0
         })
     }
 
@@ -118,34 +129,43 @@ impl LinkCallers {
         let known = all.entry((region.id, process.id)).or_insert_with(|| Known {
             verdict: watch::Sender::default(),
             called_at: now,
+            has_moved: false,
             next_question: Some(now),
         });
         known.called_at = now;
         let before = *known.verdict.borrow();
         if before != Verdict::Member && known.next_question.take_if(|due| *due <= now).is_some() {
-            let ask = self.clone().ask_about(region, process.clone(), before);
+            let ask = self.clone().ask_about(region, process.clone(), before, known.has_moved);
             let ask = self.0.shutdown.clone().run_until_cancelled_owned(ask);
             self.0.shards.tasks().spawn_for_request("link callers", ask);
         }
         Some(known.verdict.subscribe())
     }
 
-    async fn ask_about(self, region: Region, caller: pb::LinkProcess, before: Verdict) {
+    async fn ask_about(
+        self,
+        region: Region,
+        caller: pb::LinkProcess,
+        before: Verdict,
+        has_moved: bool,
+    ) {
         let Inner { shards, channels, known, .. } = &*self.0;
         let regions = &shards.topology().regions;
         let is_restart = before == Verdict::Pending
-            && (regions.is_vouched(region.id, &caller.link_address) || !regions.learns_addresses());
+            && (regions.is_vouched(region.id, &caller.link_address)
+                || !regions.learns_addresses()
+                || !self.serves_member_of(region.id));
         let limit = if is_restart { RESTART_TIMEOUT } else { ANSWER_TIMEOUT };
         let mut answers = FuturesUnordered::new();
         for address in &region.link_addresses {
             answers.push(ask(shards, channels, &region, address, limit));
         }
-        let (mut witnesses, mut verdict) = (Vec::new(), before.revised(&caller, &[]));
+        let (mut witnesses, mut verdict) = (Vec::new(), before.revised(&caller, &[], has_moved));
         while verdict != Verdict::Member
             && let Some(answer) = answers.next().await
         {
             witnesses.extend(answer);
-            verdict = before.revised(&caller, &witnesses);
+            verdict = before.revised(&caller, &witnesses, has_moved);
         }
         if verdict.is_copy() && !before.is_copy() {
             regions.reject_claim(region.id, &caller.link_address);
@@ -153,29 +173,36 @@ impl LinkCallers {
                 region = region.name,
                 node = caller.node_id,
                 address = caller.link_address,
-                "refusing a copy of another region's node: stop it, or start it with `detach_as`"
+                "refusing a copy of another region's node, because that region runs without it at its \
+                 known addresses: stop whichever of the two is not in use"
             );
         }
         if let Some(known) = known.lock().get_mut(&(region.id, caller.id)) {
+            known.has_moved |= verdict == Verdict::Unopposed;
             known.verdict.send_replace(verdict);
             known.next_question = Some(Instant::now() + QUESTION_INTERVAL);
         }
     }
 }
 
-/// Whether a sound node of the region answers at an address for which nobody vouches.
-pub(crate) async fn runs_at_claimed_address(
+/// Whether a sound node of the region answers that is none of the nodes with these addresses.
+pub(crate) async fn runs_elsewhere(
     shards: &Shards,
     channels: &LinkChannels,
     region: &Region,
+    link_addresses: &[String],
 ) -> bool {
     let mut answers = Vec::new();
     for address in &region.link_addresses {
-        if !shards.topology().regions.is_vouched(region.id, address) {
+        if !link_addresses.contains(address) {
             answers.push(ask(shards, channels, region, address, ANSWER_TIMEOUT));
         }
     }
-    join_all(answers).await.into_iter().flatten().any(|witness| witness.is_sound)
+    join_all(answers)
+        .await
+        .into_iter()
+        .flatten()
+        .any(|witness| witness.is_sound && !link_addresses.contains(&witness.process.link_address))
 }
 
 async fn ask(
@@ -189,7 +216,7 @@ async fn ask(
     let identity = Some(link_identity(topology, catalog.own_member(), region));
     let mut client = link_client(channels.get(&region.name, address).ok()?);
     let answer = timeout(limit, client.introduce(pb::IntroduceRequest { identity })).await;
-    let pb::IntroduceResponse { identity, link_addresses, is_sound } =
+    let pb::IntroduceResponse { identity, link_addresses, is_sound, is_regressed } =
         answer.ok()?.ok()?.into_inner();
     let process = identity.as_ref()?.process.clone()?;
     let peer = read_identity(topology, identity, false).ok()?;
@@ -197,6 +224,7 @@ async fn ask(
         process,
         link_addresses,
         is_vouched: topology.regions.is_vouched(region.id, address),
+        is_regressed,
         is_sound: is_sound && catalog.store().members().admits(peer),
     })
 }

@@ -19,7 +19,7 @@ use tombolo_proto::internal::v1::{
     link_service_server::{LinkService, LinkServiceServer},
 };
 use tombolo_shard::{Consistency, PeerSplit, Shard, Shards, catalog::Topology};
-use tonic::{Extensions, Request, Response, Status, Streaming, codec::CompressionEncoding};
+use tonic::{Code, Extensions, Request, Response, Status, Streaming, codec::CompressionEncoding};
 
 use crate::{
     callers::{LinkCallers, Verdict},
@@ -172,12 +172,17 @@ fn check_believed(topology: &Topology, caller: Actor, verdict: Verdict) -> Resul
         return Ok(());
     }
     let (own, region) = (&topology.region_name, topology.region_name(caller.region));
+    // The region may only not have heard of a stranger's address yet.
+    let code = if verdict == Verdict::Twin { Code::FailedPrecondition } else { Code::Unavailable };
     Err(match verdict.is_copy() {
-        true => Status::failed_precondition(format!(
-            "region `{own}` takes this node for a copy, because it has found region `{region}` running \
+        true => Status::new(
+            code,
+            format!(
+                "region `{own}` takes this node for a copy, because it has found region `{region}` running \
              without it; to use the copy, start it with `detach_as`; if it is to replace that region, \
              stop the old nodes, and restart this node"
-        )),
+            ),
+        ),
         false => Status::unavailable(format!(
             "region `{own}` is asking the known nodes of region `{region}` about this node"
         )),
@@ -325,6 +330,7 @@ impl LinkService for LinkServer {
         Ok(Response::new(pb::IntroduceResponse {
             identity: topology.region(caller.region).map(|to| link_identity(topology, own, &to)),
             link_addresses: topology.link_addresses(),
+            is_regressed: own.state == MemberState::Regressed,
             is_sound: catalog.is_trusted()
                 && catalog.leader().is_some()
                 && matches!(own.state, MemberState::Active | MemberState::Recovering),

@@ -77,6 +77,10 @@ async fn a_moved_region_survives_the_start_of_its_old_disk() {
     cluster.wait_for_newest_level().await;
     let image = cluster.node("eu").stop_and_back_up().await;
     let mut moved = elsewhere(cluster.node("eu"), image);
+    // Both addresses are given.
+    cluster.node("us").stop().await;
+    cluster.node("us").config.regions[1].link.push(moved.config.listen.link.clone());
+    cluster.start_region("us").await;
     moved.start().await;
     let address = moved.config.listen.client.clone();
     tombolo("put a v --ack-regions 1 --timeout 60s").at(&address).await.succeeds();

@@ -28,6 +28,7 @@ pub(super) struct Witness {
     pub(super) is_vouched: bool,
     /// Whether the node has the region's present data, as far as anybody knows.
     pub(super) is_sound: bool,
+    pub(super) is_regressed: bool,
 }
 
 impl Verdict {
@@ -40,18 +41,26 @@ impl Verdict {
     }
 
     /// The next verdict. Silence clears no copy, because its original may only be restarting.
-    pub(super) fn revised(self, caller: &LinkProcess, witnesses: &[Witness]) -> Self {
+    /// A caller that `has_moved` is cleared when the disks at its former addresses turn out to be old.
+    pub(super) fn revised(
+        self,
+        caller: &LinkProcess,
+        witnesses: &[Witness],
+        has_moved: bool,
+    ) -> Self {
         let is_caller = |witness: &Witness| witness.process.id == caller.id;
         let is_same_node =
             |witness: &Witness| witness.is_sound && witness.process.node_id == caller.node_id;
         let vouched = || witnesses.iter().filter(|witness| witness.is_vouched);
+        let is_cleared = has_moved && vouched().any(|witness| witness.is_regressed);
+        let before = if is_cleared { Self::Unopposed } else { self };
         if vouched().any(is_caller) {
             Self::Member
-        } else if self == Self::Twin || vouched().any(is_same_node) {
+        } else if before == Self::Twin || vouched().any(is_same_node) {
             Self::Twin
         } else if vouched().any(|witness| witness.link_addresses.contains(&caller.link_address)) {
             Self::Listed
-        } else if self == Self::Stranger || vouched().any(|witness| witness.is_sound) {
+        } else if before == Self::Stranger || vouched().any(|witness| witness.is_sound) {
             Self::Stranger
         } else if witnesses.iter().any(is_same_node) && !witnesses.iter().any(is_caller) {
             // A copy of a region that has moved.
@@ -69,7 +78,7 @@ mod tests {
     fn witness(id: u64, node_id: u64, listed: &str) -> Witness {
         let process = LinkProcess { id, node_id, link_address: String::new() };
         let link_addresses = vec![listed.to_owned()];
-        Witness { process, link_addresses, is_vouched: true, is_sound: true }
+        Witness { process, link_addresses, is_vouched: true, is_sound: true, is_regressed: false }
     }
 
     #[test]
@@ -78,13 +87,13 @@ mod tests {
         let (itself, original) = (|| witness(7, 1, "a:1"), || witness(8, 1, "a:1"));
         let (lists_it, lacks_it) = (|| witness(9, 2, "a:1"), || witness(10, 3, "b:1"));
         let claimed = |witness: Witness| Witness { is_vouched: false, ..witness };
-        let old = Witness { is_sound: false, ..witness(8, 1, "b:1") };
+        let old = || Witness { is_sound: false, is_regressed: true, ..witness(8, 1, "b:1") };
         for (case, before, witnesses, after) in [
             ("a restart", Pending, vec![itself()], Member),
             ("a new node", Pending, vec![lacks_it(), lists_it()], Listed),
             ("a moved node", Stranger, vec![lists_it()], Listed),
             ("a moved region", Pending, vec![], Unopposed),
-            ("its old disk starts", Unopposed, vec![old, claimed(itself())], Unopposed),
+            ("its old disk starts", Unopposed, vec![old(), claimed(itself())], Unopposed),
             ("a copy of it", Pending, vec![claimed(original())], Twin),
             ("a copy with unchanged settings", Pending, vec![lists_it(), original()], Twin),
             ("its original restarts", Twin, vec![lists_it()], Twin),
@@ -93,7 +102,9 @@ mod tests {
             ("the original returns", Unopposed, vec![claimed(itself()), original()], Twin),
             ("an operator gives the address", Twin, vec![original(), itself()], Member),
         ] {
-            assert_eq!(before.revised(&caller, &witnesses), after, "{case}");
+            assert_eq!(before.revised(&caller, &witnesses, false), after, "{case}");
         }
+        assert_eq!(Twin.revised(&caller, &[old()], true), Unopposed);
+        assert_eq!(Twin.revised(&caller, &[old()], false), Twin);
     }
 }

@@ -16,7 +16,7 @@ use super::{
     PullError, Puller, broken,
     contact::{Contact, Halves, classify},
 };
-use crate::{callers::runs_at_claimed_address, config::INGEST_TIMEOUT};
+use crate::{callers::runs_elsewhere, config::INGEST_TIMEOUT};
 
 impl Puller {
     /// Opens a stream.
@@ -42,7 +42,7 @@ impl Puller {
         let is_vouched = topology.regions.is_vouched(self.peer.id, address);
         // A copy of the peer has regressed, too, and must not stop its original.
         if has_regressed && is_vouched {
-            self.list_as_regressed(handshake.peer.incarnation).await?;
+            self.list_as_regressed(handshake.peer.incarnation, &link_addresses).await?;
         }
         if !refusal.is_empty() {
             return Err(broken(format!("{address}: {refusal}")));
@@ -73,11 +73,16 @@ impl Puller {
     }
 
     /// Tells all regions that the peer has regressed, through the catalog.
-    async fn list_as_regressed(&self, incarnation: u32) -> Result<(), PullError> {
+    async fn list_as_regressed(
+        &self,
+        incarnation: u32,
+        link_addresses: &[String],
+    ) -> Result<(), PullError> {
         self.shard.record_contact(self.peer.id, Vec::new());
         // The peer may have moved, and left its old disks behind.
         if self.shard.id() == self.shard.topology().catalog_shard()
-            && !runs_at_claimed_address(&self.control.shards, &self.channels, &self.peer).await
+            && !runs_elsewhere(&self.control.shards, &self.channels, &self.peer, link_addresses)
+                .await
         {
             let deadline = Instant::now() + INGEST_TIMEOUT;
             self.control.catalog.list_as_regressed(&self.peer, incarnation, deadline).await?;
