@@ -3322,6 +3322,9 @@ pub struct ProbeResponse {
     /// The Raft address with which the node has started; empty before release 0.6.
     #[prost(string, tag = "18")]
     pub raft_address: ::prost::alloc::string::String,
+    /// The id of the node's data directory; empty before release 0.6.
+    #[prost(string, tag = "19")]
+    pub directory: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeStatus {

@@ -32,6 +32,7 @@ use crate::{
     cluster_key::ClusterKeys,
     config::{BAD_CERTIFICATES, Config, budget_warning},
     encryption::{CheckedKey, DirectoryKeys},
+    original,
     refusal::refuse,
     telemetry::Telemetry,
     traces::Traces,
@@ -97,6 +98,7 @@ pub async fn run(config: Config, telemetry: Telemetry) -> anyhow::Result<()> {
         });
         // Exits, because a node with a failed group or task would still look healthy from outside.
         let text = format!("a part of the node failed, so it stops: {failure}{advice}");
+        original::check_found(&config, node.shards().topology().found_original.get())?;
         if node.consensus.is_refused() {
             refuse!("{text}");
         }

@@ -10,6 +10,7 @@ use std::{collections::BTreeSet, fs, time::Duration};
 use tombolo_core::NodeId;
 use tombolo_net::{ChannelConfig, Security};
 use tombolo_proto::internal::v1::{self as pb, node_service_client::NodeServiceClient};
+use tombolo_raftlog::RaftLog;
 
 use crate::{assignment::write_durably, config::Config, directory, refusal::refuse, roster_file};
 
@@ -39,9 +40,17 @@ pub(crate) async fn check(
     security: &Security,
     found: Option<String>,
 ) -> anyhow::Result<()> {
-    if let Some(address) = found
-        && runs_at(config, security, &address).await
-    {
+    match found {
+        Some(address) if runs_at(config, security, &address).await => {
+            check_found(config, Some(&address))
+        }
+        _ => check_found(config, None),
+    }
+}
+
+/// Fails if the original was found at an address, now or earlier.
+pub(crate) fn check_found(config: &Config, address: Option<&String>) -> anyhow::Result<()> {
+    if let Some(address) = address {
         write_durably(&config.data_dir, FILE, address)?;
     }
     let file = config.data_dir.join(FILE);
@@ -69,5 +78,9 @@ async fn runs_at(config: &Config, security: &Security, address: &str) -> bool {
         ..Default::default()
     });
     let probe = client.probe(pb::ProbeRequest { identity, ..Default::default() });
-    matches!(tokio::time::timeout(TIMEOUT, probe).await, Ok(Ok(_)))
+    let Ok(Ok(answer)) = tokio::time::timeout(TIMEOUT, probe).await else { return false };
+    // The former machine of a moved disk may have started with an empty one. Earlier releases do not say.
+    let (theirs, own) =
+        (answer.into_inner().directory, RaftLog::identity_in(&config.data_dir.join("raft")));
+    theirs.is_empty() || own.is_some_and(|own| own.directory_id == theirs)
 }

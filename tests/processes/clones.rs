@@ -7,11 +7,11 @@ use tombolo_client::proto::Membership;
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
 use tombolo_testing::{
     Cluster, SMALL_FILES, Server, TestNode, connect, copy_dir, free_address, has_membership,
-    port_after, server_ports, tombolo, wait_for_membership, wait_for_nodes, wait_until,
+    in_time, port_after, server_ports, tombolo, wait_for_membership, wait_for_nodes, wait_until,
 };
 
-/// The only node of a region, at other addresses. Unlike a server, it does not look for its original, like a
-/// copy that reaches only the other regions.
+/// The only node of a region, at other addresses. Unlike a server, it does not look for its original before
+/// it starts.
 fn elsewhere(original: &TestNode, data_dir: PathBuf) -> TestNode {
     let mut config = original.config.clone();
     let (listen, node) = (&mut config.listen, &mut config.nodes[0]);
@@ -40,6 +40,8 @@ async fn a_copy_acknowledges_nothing_in_the_name_of_its_original() {
     let image = cluster.node("eu").stop_and_back_up().await;
     cluster.start_region("eu").await;
     let mut copy = elsewhere(cluster.node("eu"), image);
+    // With no new Raft address to report, only the other region can notice it.
+    copy.config.nodes[0].raft.clone_from(&cluster.node("eu").config.nodes[0].raft);
     copy.start().await;
     wait_for_output(&copy, "ctl link list", "takes this node for a copy").await;
 
@@ -94,6 +96,20 @@ async fn a_moved_region_survives_the_start_of_its_old_disk() {
     tombolo("put c v --ack-regions 1 --timeout 60s").at(&address).await.succeeds();
     assert!(has_membership(&us, "eu", Membership::Active).await);
     moved.stop().await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_copy_that_has_missed_its_original_at_the_start_stops_later() {
+    let mut cluster = Cluster::start(&[("eu", 1)], 1).await;
+    cluster.wait_for_newest_level().await;
+    let image = cluster.node("eu").stop_and_back_up().await;
+    cluster.start_region("eu").await;
+    let mut copy = elsewhere(cluster.node("eu"), image);
+    copy.start().await;
+    let failure = in_time("the copy fails", copy.running().failed()).await;
+    assert!(failure.contains("a copy of node 1"), "{failure}");
+    copy.stop().await;
     cluster.stop().await;
 }
 

@@ -69,6 +69,7 @@ pub(super) fn topology(config: &Config, key: TokenKey) -> anyhow::Result<Topolog
         zone: config.zone.clone(),
         placement: config.placement.clone(),
         other_addresses: others.chain(config.join_at.clone()).collect(),
+        found_original: std::sync::OnceLock::new(),
         original_addresses: detach::original_addresses(config).unwrap_or_default(),
         splits: tombolo_shard::catalog::KnownSplits::new(config.shards),
         regions: Regions::new(

@@ -341,6 +341,7 @@ mod tests {
             region_name: "us".to_owned(),
             joins: false,
             process: 1,
+            found_original: std::sync::OnceLock::new(),
             original_addresses: Vec::new(),
             node: NodeId(1),
             level: 1,

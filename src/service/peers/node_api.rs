@@ -280,6 +280,7 @@ impl NodeService for NodeApi {
             regions_id: self.regions_id,
             encrypted_directory: self.nodes.encrypted_directory(),
             fence: Some(topology.fence.current()),
+            directory: self.gateway.routing.directory_id().to_owned(),
             raft_address: topology.addresses.raft.clone(),
         }))
     }
@@ -291,7 +292,7 @@ impl NodeService for NodeApi {
         let (_, extensions, request) = request.into_parts();
         let pb::JoinRequest { is_member, level, encrypted, .. } = request;
         let applicant = self.applicant(&extensions, request)?;
-        self.nodes.check_not_copy(&applicant).await?;
+        self.nodes.check_not_copy(&applicant.directory, &applicant.addresses).await?;
         let Control { shards, placement, .. } = self.gateway.control();
         let shard = shards.catalog_shard();
         // Also without a leader: this node may then be able to elect one with the caller.

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use bytes::Bytes;
@@ -297,6 +297,8 @@ pub struct Topology {
     pub other_addresses: Vec<String>,
     /// In a detached copy: the Raft addresses of the original's nodes.
     pub original_addresses: Vec<String>,
+    /// In a copy that is not detached: the Raft address at which the region has found the original.
+    pub found_original: OnceLock<String>,
     pub splits: KnownSplits,
     pub regions: Regions,
     pub nodes: Nodes,

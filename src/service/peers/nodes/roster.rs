@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tombolo_control::NodesError;
 use tombolo_core::{
     NodeId,
-    roster::{Addresses, Applicant, Roster, RosterError},
+    roster::{Addresses, Roster, RosterError},
 };
 use tombolo_edge::reason::Reason;
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
@@ -24,6 +24,8 @@ use super::{Nodes, statuses};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest wait for a node to apply a change of the roster.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
+/// In the refusal of a copy: the Raft address of its original.
+const ORIGINAL_HEADER: &str = "original-address";
 
 impl Nodes {
     /// The status for an error of a change to the nodes.
@@ -140,6 +142,8 @@ impl Nodes {
         }
         let shard = shards.catalog_shard();
         if shard.is_leader() {
+            let checked = self.check_not_copy(directory, &topology.addresses).await;
+            checked.inspect_err(|refusal| self.stop_if_copy(refusal))?;
             let change = |roster: &Roster| Ok(((), announce(roster)));
             let changed = self.gateway.placement().change_roster(deadline, change).await;
             return changed.map_err(|error| self.nodes_status(error));
@@ -168,25 +172,45 @@ impl Nodes {
             match joined {
                 Ok(Ok(answer)) if answer.get_ref().ask.is_empty() => return Ok(()),
                 Ok(Ok(answer)) => ask.push_front(answer.into_inner().ask),
-                Ok(Err(_)) | Err(_) => {}
+                Ok(Err(refusal)) => self.stop_if_copy(&refusal),
+                Err(_) => {}
             }
         }
         Err(self.gateway.routing.no_leader(shard))
     }
 
     /// Fails if a node reports a new address while it still runs at its present one.
-    pub(crate) async fn check_not_copy(&self, applicant: &Applicant) -> Result<(), Status> {
-        let (roster, new) = (self.gateway.shards().roster(), &applicant.addresses.raft);
-        let known = roster.nodes.iter().find(|(_, node)| node.directory == applicant.directory);
+    pub(crate) async fn check_not_copy(
+        &self,
+        directory: &str,
+        addresses: &Addresses,
+    ) -> Result<(), Status> {
+        let (roster, new) = (self.gateway.shards().roster(), &addresses.raft);
+        let known = roster.nodes.iter().find(|(_, node)| node.directory == directory);
         let node = known.and_then(|(&id, _)| self.gateway.topology().node(id));
         let Some(node) = node.filter(|node| node.raft != *new) else { return Ok(()) };
         // The caller waits for twice as long. Its two addresses may be names of one port.
         let answer = self.probe(&node, 0, RESPONSE_TIMEOUT / 2).await;
-        if answer.is_none_or(|answer| answer.raft_address != node.raft) {
+        if answer
+            .is_none_or(|answer| answer.raft_address != node.raft || answer.directory != directory)
+        {
             return Ok(());
         }
         let text = format!("the caller is a copy of node {}, which runs at {}", node.id, node.raft);
-        Err(Reason::NodeRefused.status(text, &[]))
+        let mut refusal = Reason::NodeRefused.status(text, &[]);
+        if let Ok(address) = node.raft.parse() {
+            refusal.metadata_mut().insert(ORIGINAL_HEADER, address);
+        }
+        Err(refusal)
+    }
+
+    /// Stops this node if a refusal names its original, in whose name it would vote.
+    fn stop_if_copy(&self, refusal: &Status) {
+        if let Some(Ok(address)) = refusal.metadata().get(ORIGINAL_HEADER).map(|text| text.to_str())
+        {
+            self.gateway.topology().found_original.get_or_init(|| address.to_owned());
+            self.gateway.shards().tasks().fail(refusal.message());
+        }
     }
 
     /// The version of this node's roster, while it lacks the data that has later ones.
