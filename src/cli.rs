@@ -287,7 +287,7 @@ fn run_config_command(command: ConfigCommand) -> ExitCode {
             }
             print("the configuration is valid\n")
         }
-        Err(problems) => fail(&problems, ExitCode::from(USAGE)),
+        Err(problems) => fail(&lines(&problems), ExitCode::from(USAGE)),
     }
 }
 
@@ -300,14 +300,17 @@ fn print_cluster_key(loaded: &LoadedConfig) -> ExitCode {
         .map_or_else(|error| refuse(&error), |key| print(&(key + "\n")))
 }
 
-/// Checks what loading a configuration does not. Returns the warnings, or one line for each problem.
-fn check(loaded: &LoadedConfig, is_tool: bool) -> Result<Vec<String>, String> {
-    let lines = |errors: Vec<_>| errors.iter().map(one_line).collect::<Vec<_>>().join("\n");
-    let warnings = node::check_files(&loaded.config, is_tool).map_err(lines)?;
+/// Checks what loading a configuration does not. Returns the warnings, or the problems.
+fn check(loaded: &LoadedConfig, is_tool: bool) -> Result<Vec<String>, Vec<anyhow::Error>> {
+    let warnings = node::check_files(&loaded.config, is_tool)?;
     if loaded.is_unassigned {
-        assignment::own_node(&loaded.config).map_err(|error| one_line(&error))?;
+        assignment::own_node(&loaded.config).map_err(|error| vec![error])?;
     }
     Ok(warnings)
+}
+
+fn lines(errors: &[anyhow::Error]) -> String {
+    errors.iter().map(one_line).collect::<Vec<_>>().join("\n")
 }
 
 /// Timeout for tasks that are still running when the node or command has stopped.
@@ -347,7 +350,8 @@ fn run_server(args: &ServerArgs) -> ExitCode {
     if loaded.is_unassigned
         && let Err(problems) = check(&loaded, false)
     {
-        return fail(&problems, ExitCode::from(USAGE));
+        let code = refusal_code.filter(|_| problems.iter().any(is_refusal));
+        return fail(&lines(&problems), code.unwrap_or(USAGE.into()));
     }
     let settings = &loaded.config.log;
     let telemetry = match telemetry::init(settings.format, &settings.filter, log.clone()) {

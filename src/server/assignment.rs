@@ -255,7 +255,7 @@ pub async fn join(
                         .context("cannot remove the directory's id")?;
                 }
                 if status.code() == Code::Unimplemented {
-                    bail!(
+                    refuse!(
                         "{address} admits no nodes: name the Raft port, which follows the client port by default"
                     );
                 }
@@ -371,13 +371,13 @@ pub fn own_node(config: &Config) -> anyhow::Result<config::Node> {
     let node = config.local_node().context("the configuration has no entry for this node")?;
     for address in [&node.client, &node.raft, &node.link, &node.http] {
         if matches!(host_of(address), "0.0.0.0" | "::") {
-            bail!(
+            refuse!(
                 "other nodes and clients cannot connect to {address}: add --advertise HOST with the \
                  name or address of this machine"
             );
         }
         if address.ends_with(":0") {
-            bail!("{address}: a node that others must find needs fixed ports");
+            refuse!("{address}: a node that others must find needs fixed ports");
         }
     }
     Ok(node.clone())

@@ -4,6 +4,8 @@ use tombolo_consensus::StartError;
 use tombolo_core::roster::RosterError;
 use tombolo_raftlog::LogError;
 
+use crate::KeyProblem;
+
 /// This node must not run with its data directory and its configuration.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
@@ -21,6 +23,7 @@ pub(crate) use refuse;
 pub fn is_refusal(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| {
         cause.is::<Refused>()
+            || matches!(cause.downcast_ref(), Some(KeyProblem(problem)) if is_refusal(problem))
             || matches!(cause.downcast_ref(), Some(StartError::Retired(_)))
             || matches!(cause.downcast_ref(), Some(RosterError::UnsupportedLevel { .. }))
             || matches!(

@@ -5,8 +5,9 @@
 
 use std::{fs::File, os::unix::fs::PermissionsExt, path::Path};
 
-use anyhow::bail;
 use tombolo_core::token::SECRET_BYTES_MIN;
+
+use crate::refusal::refuse;
 
 /// Prevents reading a large file if the path is wrong.
 const FILE_BYTES_MAX: u64 = 64 << 10;
@@ -21,7 +22,7 @@ impl KeyFile {
         let file = File::open(path)?;
         let mode = file.metadata()?.permissions().mode();
         if mode & 0o007 != 0 {
-            bail!("all users can access it (mode {:o}); run `chmod o= FILE`", mode & 0o777);
+            refuse!("all users can access it (mode {:o}); run `chmod o= FILE`", mode & 0o777);
         }
         Ok(Self(tombolo_text::read_from(file, FILE_BYTES_MAX)?))
     }
@@ -61,7 +62,7 @@ impl KeyFile {
             keys.push(whole);
         }
         if keys.is_empty() && text.contains('#') {
-            bail!(
+            refuse!(
                 "it has only comments; for a new key, add a long random one that does not begin \
                  with #. If the cluster already uses such a line as its key, another key would \
                  invalidate its tokens: set cluster_key to that line instead of cluster_key_file, \
@@ -69,7 +70,7 @@ impl KeyFile {
             );
         }
         if keys.len() > 2 && keys.iter().any(|key| is_comment(key)) {
-            bail!(
+            refuse!(
                 "it has more than two keys, because this cluster uses a line that begins with # as \
                  one; keep that line and one other until the key is rotated"
             );
@@ -98,13 +99,13 @@ fn lines_in(text: &str) -> impl Iterator<Item = &str> {
 
 fn check(keys: &[&str]) -> anyhow::Result<()> {
     if keys.is_empty() {
-        bail!("it is empty; write a long random key to it");
+        refuse!("it is empty; write a long random key to it");
     }
     if keys.len() > 2 {
-        bail!("it has more than two lines; keep the key and at most one accepted key");
+        refuse!("it has more than two lines; keep the key and at most one accepted key");
     }
     if keys.iter().any(|key| key.len() < SECRET_BYTES_MIN) {
-        bail!("a key is shorter than {SECRET_BYTES_MIN} bytes; use a longer random one");
+        refuse!("a key is shorter than {SECRET_BYTES_MIN} bytes; use a longer random one");
     }
     Ok(())
 }

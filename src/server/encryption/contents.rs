@@ -7,10 +7,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use tombolo_encryption::{FileKey, HEADER_BYTES, KeyError, Keyring, SmallFile};
 
-use crate::{assignment, ballast};
+use crate::{assignment, ballast, refusal::refuse};
 
 /// A file that every data store has, and its start without encryption.
 const STORE_FILE: &str = "data/db/CURRENT";
@@ -27,7 +27,7 @@ pub(super) fn check_not_encrypted(dir: &Path) -> Result<(), KeyError> {
 pub(super) fn check_keyring(dir: &Path, keyring: &Keyring) -> anyhow::Result<()> {
     let (name, [first, second]) = (dir.display(), Keyring::FILES);
     if start_of(&dir.join(STORE_FILE)).is_some_and(|it| it.starts_with(PLAIN_STORE)) {
-        bail!(
+        refuse!(
             "{name} has a keyring, but its data store is not encrypted: move the files {first} and \
              {second} away, and start without a master key"
         );
@@ -36,7 +36,7 @@ pub(super) fn check_keyring(dir: &Path, keyring: &Keyring) -> anyhow::Result<()>
     let (own, foreign): (Vec<_>, Vec<_>) =
         headers(dir).partition(|header| FileKey::from_header(keyring, header).is_ok());
     if own.len() < foreign.len() {
-        bail!(
+        refuse!(
             "the keyring in {name} is that of another directory, or older than the data: put the \
              right files {first} and {second} back, or replace the node as after the loss of its disk"
         );
@@ -47,7 +47,7 @@ pub(super) fn check_keyring(dir: &Path, keyring: &Keyring) -> anyhow::Result<()>
 pub(super) fn check_empty(dir: &Path) -> anyhow::Result<()> {
     let name = dir.display();
     if let Some(file) = any_file(dir).with_context(|| format!("cannot list {name}"))? {
-        bail!(
+        refuse!(
             "only an empty data directory can become encrypted, and {name} has the unencrypted file \
              {}: to start as before, remove storage.key_file or storage.key_command; to encrypt the \
              data, let a new node with a key and an empty directory join the region (--join), and \

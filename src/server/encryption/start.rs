@@ -11,12 +11,12 @@ use anyhow::{Context, anyhow, bail};
 use tombolo_encryption::{KeyError, KeySource, Keyring, MasterKeys, SmallFiles};
 
 use super::{NodeKeys, contents};
-use crate::config::Config;
+use crate::{config::Config, refusal::refuse};
 
 /// The configured master key, or the lack of one, does not fit the data directory.
 #[derive(Debug, thiserror::Error)]
 #[error("{0:#}")]
-pub struct KeyProblem(anyhow::Error);
+pub struct KeyProblem(pub(crate) anyhow::Error);
 
 /// A master key, or the lack of one, that fits the data directory.
 pub(crate) struct CheckedKey {
@@ -115,7 +115,7 @@ fn check_needs_no_key(dir: &Path) -> anyhow::Result<()> {
         && let Some(needed) = Keyring::needed_master_key(dir)?
     {
         let missing = KeyError::Missing { dir: dir.to_owned(), needed };
-        bail!("{missing}: set storage.key_file or storage.key_command");
+        refuse!("{missing}: set storage.key_file or storage.key_command");
     }
     Ok(contents::check_not_encrypted(dir)?)
 }
