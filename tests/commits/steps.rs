@@ -222,6 +222,40 @@ async fn large_writes_that_wait_for_a_lock_leave_their_turns_to_others() {
     cluster.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_commit_succeeds_although_each_decision_waits_seconds_behind_other_writes() {
+    let cluster = Cluster::start(&[("us", 1)], 2).await;
+    let (names, keys) = (two_keys(&cluster, "k"), cluster.client("us").await.namespace("default"));
+    {
+        let other =
+            Manual::begin(&cluster, "default", &two_keys(&cluster, "other"), &"v".repeat(1 << 20))
+                .await;
+        let (decider, large) = (other.leader(1).await, &other.parts[1].write);
+        // These writes are not polled again, so they keep all turns of large writes until they are dropped.
+        let take_turns = || {
+            let mut writes =
+                Box::pin(join_all((0..4).map(|_| decider.write(large, Instant::now() + TIMEOUT))));
+            assert!((&mut writes).now_or_never().is_none());
+            writes
+        };
+        let mut turns = take_turns();
+        let backlog = async {
+            for _ in 0..5 {
+                tokio::time::sleep(Duration::from_secs(4)).await;
+                drop(std::mem::replace(&mut turns, take_turns()));
+            }
+        };
+        let commit = keys.commit().put(&names[0], "v").put(&names[1], "v".repeat(32 << 10));
+        tokio::select! {
+            result = commit.deadline(TIMEOUT) => assert!(result.unwrap().committed),
+            () = backlog => panic!("the cleanup has aborted every attempt"),
+        }
+        let first = Attempt { time: HybridTime::ZERO, number: 0 };
+        assert_eq!(decider.store().verdicts(first, 1).unwrap()[0].1, Verdict::Aborted);
+    }
+    cluster.stop().await;
+}
+
 fn briefly<T>(message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(Duration::from_secs(5));

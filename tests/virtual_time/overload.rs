@@ -11,13 +11,11 @@ use super::cluster::{Cluster, Shape, THREE_NODES, address};
 fn start_with_slow_disks(nodes: usize, shards: usize, sync_millis: u64) -> Cluster {
     let settings = &["memory_bytes=4GiB", "placement.split_delay=0s"];
     let mut cluster = Cluster::start(seed(), Shape { nodes, shards, settings, ..THREE_NODES });
-    (0..nodes).for_each(|node| slow_down(&mut cluster, node, sync_millis));
-    cluster
-}
-
-fn slow_down(cluster: &mut Cluster, node: usize, sync_millis: u64) {
     let time = Duration::from_millis(sync_millis);
-    cluster.world.disk_faults(cluster.nodes[node].host).sync_time = time..=time;
+    for node in &cluster.nodes {
+        cluster.world.disk_faults(node.host).sync_time = time..=time;
+    }
+    cluster
 }
 
 fn begin_bench(cluster: &mut Cluster, endpoints: &str, options: &str) -> Process {
@@ -103,16 +101,6 @@ fn slow_commits_over_several_shards_starve_neither_a_backup_nor_a_split() {
 fn commit_line(cluster: &Cluster, timeout: &str) -> String {
     let puts = String::from_iter((0..32).map(|number| format!(" --put k{number}=v")));
     format!("commit{puts} --timeout {timeout} -e {}", cluster.endpoints(0))
-}
-
-#[test]
-fn a_commit_succeeds_although_one_of_its_shards_takes_seconds_to_prepare() {
-    let mut cluster = Cluster::start(seed(), Shape { nodes: 4, shards: 8, ..THREE_NODES });
-    cluster.run(&commit_line(&cluster, "60s"));
-    // They are a majority in only some of the shards.
-    (2..4).for_each(|node| slow_down(&mut cluster, node, 3000));
-    cluster.run(&commit_line(&cluster, "60s"));
-    cluster.finish();
 }
 
 #[test]
