@@ -3325,6 +3325,9 @@ pub struct ProbeResponse {
     /// The id of the node's data directory; empty before release 0.6.
     #[prost(string, tag = "19")]
     pub directory: ::prost::alloc::string::String,
+    /// How long the node has been running; 0 if it does not say.
+    #[prost(uint64, tag = "20")]
+    pub uptime_us: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeStatus {

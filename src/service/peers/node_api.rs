@@ -281,6 +281,7 @@ impl NodeService for NodeApi {
             encrypted_directory: self.nodes.encrypted_directory(),
             fence: Some(topology.fence.current()),
             directory: self.gateway.routing.directory_id().to_owned(),
+            uptime_us: self.nodes.gateway().shards().clock().monotonic_us(),
             raft_address: topology.addresses.raft.clone(),
         }))
     }
