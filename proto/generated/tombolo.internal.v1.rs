@@ -5388,7 +5388,7 @@ pub struct DescribedMembership {
     /// The shards of which no leader has answered.
     #[prost(uint32, repeated, tag = "2")]
     pub leaderless: ::prost::alloc::vec::Vec<u32>,
-    /// Whether the answering node has run since the region was last recovered or added. The region has then not
+    /// Whether any node has run since the region was last recovered or added. The region has then not
     /// started from a disk image.
     #[prost(bool, tag = "3")]
     pub has_run_since_recovery: bool,

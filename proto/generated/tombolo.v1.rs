@@ -6475,7 +6475,7 @@ pub struct RecoverRegionRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// Makes the call safe to repeat: nothing changes if the region answers that it was recovered or added, and has
-    /// neither restarted nor lost data since. The response then shows it as active.
+    /// neither restarted nor lost data since.
     #[prost(bool, tag = "2")]
     pub unless_recovered: bool,
     /// Begins another recovery even if one is running. Overrides `unless_recovered`.
@@ -6486,6 +6486,9 @@ pub struct RecoverRegionRequest {
 pub struct RecoverRegionResponse {
     #[prost(message, optional, tag = "1")]
     pub region: ::core::option::Option<Region>,
+    /// Whether nothing was changed because of `unless_recovered`.
+    #[prost(bool, tag = "2")]
+    pub already_recovered: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListReviewsRequest {

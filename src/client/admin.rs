@@ -308,17 +308,19 @@ impl Admin {
     /// [`Error::Precondition`] while another region joins; otherwise as any write. Not idempotent:
     /// check the region's state before repeating it.
     pub async fn recover_region(&self, name: impl Into<String>) -> Result<Option<v1::Region>> {
-        self.recover(v1::RecoverRegionRequest { name: name.into(), ..Default::default() }).await
+        let request = v1::RecoverRegionRequest { name: name.into(), ..Default::default() };
+        Ok(self.recover(request).await?.region)
     }
 
     /// Like [`recover_region`](Self::recover_region), with the options of the request.
     ///
     /// # Errors
     /// The same. With `unless_recovered`, it is safe to repeat while the region can be reached.
-    pub async fn recover(&self, request: v1::RecoverRegionRequest) -> Result<Option<v1::Region>> {
-        let reply =
-            call_any!(self, Safety::NotIdempotent, RegionServiceClient, recover_region, request)?;
-        Ok(reply.region)
+    pub async fn recover(
+        &self,
+        request: v1::RecoverRegionRequest,
+    ) -> Result<v1::RecoverRegionResponse> {
+        call_any!(self, Safety::NotIdempotent, RegionServiceClient, recover_region, request)
     }
 
     /// Lists values that only this region held when it was fenced, at most `limit` per shard.

@@ -72,6 +72,11 @@ async fn start_over(cluster: &mut Cluster) -> Vec<String> {
         get.is_err_and(|error| error.to_string().contains("REGION_SEEDING"))
     })
     .await;
+    let shards = cluster.node("eu").running().shards();
+    wait_until("all shards have started over", async || {
+        shards.local_replicas().all(|shard| shard.actor().incarnation > 2)
+    })
+    .await;
     assert_eq!(copies(cluster.node("eu")).len(), 1);
     dumps
 }

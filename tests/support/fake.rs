@@ -1351,7 +1351,7 @@ impl RegionService for Node {
         let membership = v1::Membership::Recovering.into();
         let region =
             v1::Region { membership, incarnation: 2, ..joining_region(request.into_inner().name) };
-        Ok(Response::new(v1::RecoverRegionResponse { region: Some(region) }))
+        Ok(Response::new(v1::RecoverRegionResponse { region: Some(region), ..Default::default() }))
     }
 
     async fn list_reviews(

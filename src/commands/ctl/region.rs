@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, io::Write, time::Duration};
 
 use clap::Subcommand;
 use serde::Serialize;
-use tombolo_client::{Client, Dot, proto as v1};
+use tombolo_client::{Admin, Client, Dot, proto as v1};
 use tombolo_core::level;
 use tombolo_health::show::show_state;
 use tombolo_text::printable;
@@ -214,8 +214,8 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
         RegionCommand::MoveCatalog { force: true, guard, .. } => {
             guard.check(risks_without_home(&admin).await, io)?
         }
-        RegionCommand::Recover { name, guard, .. } => {
-            guard.check(risks_of_recovery(&admin, name).await, io)?
+        RegionCommand::Recover { name, force, guard, .. } => {
+            guard.check(risks_of_recovery(&admin, name, *force).await, io)?
         }
         RegionCommand::List { .. }
         | RegionCommand::Add { .. }
@@ -296,15 +296,16 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
                 unless_recovered: true,
                 force: *force,
             };
-            let region = admin.recover(request).await?;
-            if region.as_ref().is_some_and(|region| region.membership() == v1::Membership::Active) {
+            let reply = admin.recover(request).await?;
+            if reply.already_recovered {
                 let name = printable(name);
                 writeln!(
                     io.err,
                     "note: {name} is recovered already, so nothing was changed; --force recovers it again"
                 )?;
             }
-            region
+            explain_rights(&admin, name, io).await?;
+            reply.region
         }
     };
     let region = match (command, region) {
@@ -332,6 +333,25 @@ pub(super) fn parse_label(text: &str) -> Result<(String, String), String> {
 fn show_labels(labels: BTreeMap<String, String>) -> String {
     let labels = labels.into_iter().map(|(name, value)| format!("{name}={value}"));
     labels.collect::<Vec<_>>().join(",")
+}
+
+/// A recovery leaves the rights of bounded counters to the operator, because lost writes may have spent them.
+pub(super) async fn explain_rights(
+    admin: &Admin,
+    region: &str,
+    io: &mut Io,
+) -> std::io::Result<()> {
+    // The recovery has succeeded, and `ctl status` says the same.
+    let namespaces = admin.list_namespaces().await.unwrap_or_default();
+    if namespaces.iter().any(|namespace| namespace.rule() == v1::Rule::Bounded) {
+        let region = printable(region);
+        writeln!(
+            io.err,
+            "note: nobody can use the rights that {region} had in bounded counters until you run `tombolo \
+             ctl namespace reclaim NAMESPACE --from {region}`; `ctl status` names the namespaces"
+        )?;
+    }
+    Ok(())
 }
 
 fn explain_fence(name: &str, reply: &v1::FenceRegionResponse, io: &mut Io) -> std::io::Result<()> {

@@ -161,16 +161,22 @@ pub(super) async fn risks_without_home(admin: &Admin) -> Result<Vec<String>, Err
 }
 
 /// The links of a region that has lost data usually do not open.
-pub(super) async fn risks_of_recovery(admin: &Admin, name: &str) -> Result<Vec<String>, Error> {
-    let is_healthy = |it: &v1::Region| {
-        it.name == name
-            && !it.local
-            && it.membership() == v1::Membership::Active
-            && it.state() == v1::RegionState::Up
-    };
-    let risk = format!(
-        "{name} is active and replicates, so it may need no recovery, or have finished it; a recovery stops its \
-         clients until it has heard from all other regions"
-    );
-    Ok(Vec::from_iter(admin.list_regions().await?.regions.iter().any(is_healthy).then_some(risk)))
+pub(super) async fn risks_of_recovery(
+    admin: &Admin,
+    name: &str,
+    is_forced: bool,
+) -> Result<Vec<String>, Error> {
+    let regions = admin.list_regions().await?.regions;
+    let peer = regions.iter().find(|region| region.name == name && !region.local);
+    Ok(match peer.map(|region| (region.membership(), region.state())) {
+        Some((v1::Membership::Active, v1::RegionState::Up)) => vec![format!(
+            "{name} is active and replicates, so it may need no recovery, or have finished it; a recovery stops \
+             its clients until it has heard from all other regions"
+        )],
+        Some((v1::Membership::Recovering, _)) if is_forced => vec![format!(
+            "{name} is being recovered; another recovery sets aside for review the writes that it has not \
+             replicated yet"
+        )],
+        _ => Vec::new(),
+    })
 }

@@ -101,8 +101,9 @@ async fn record_own_state(catalog: &CatalogWriter) -> Result<(), ShardError> {
         return Ok(());
     }
     let all = catalog.placement.all_facts(Instant::now() + PROPOSAL_TIMEOUT).await?;
-    let is_copying =
-        own.decided.is_some() && all.values().any(|shard| catalog.placement.is_copying(shard));
+    let view = topology.policies.current();
+    let is_copying = own.decided.is_some()
+        && all.values().flat_map(|it| &it.copying).any(|id| view.namespaces.contains_key(id));
     // A decision may have arrived meanwhile.
     let is_current = topology.region(own.id).is_some_and(|it| it.decided == own.decided);
     if is_current

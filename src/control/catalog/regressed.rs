@@ -64,7 +64,7 @@ impl CatalogWriter {
     /// itself; otherwise returns `None`. Only on the leader of the catalog's shard.
     ///
     /// # Errors
-    /// See [`CatalogError`]. Safe to repeat.
+    /// See [`CatalogError`].
     pub(super) async fn decide_if_regressed(
         &self,
         name: &str,
@@ -123,29 +123,23 @@ impl CatalogWriter {
         shard.prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline).await?;
         self.shards.reload_catalog()?;
         let own = shard.own_member();
-        if own.state == MemberState::Joining || own.state.is_excluded() {
+        let newest = own.max(shard.newest_member());
+        if [own.state, newest.state].contains(&MemberState::Joining) || newest.state.is_excluded() {
             return Ok(None);
         }
         let listed = topology.decided().get(topology.region);
-        let newest = own.max(shard.newest_member());
         let latest = newest.max(listed);
-        let is_finished = listed == Member { state: MemberState::Active, ..latest };
         let incarnation = match cause {
+            Cause::Operator => {
+                let fenced = topology.fence.current().incarnation;
+                self.incarnation_after(latest.incarnation.max(fenced))?
+            }
             // Its forced entries have already ended the incarnation in the fence.
             Cause::ForcedRecovery if latest.state >= MemberState::Regressed => {
                 self.incarnation_after(latest.incarnation)?
             }
-            Cause::Operator
-                if latest.state >= MemberState::Regressed
-                    || is_finished
-                    || !topology.peers().is_empty() =>
-            {
-                self.incarnation_after(
-                    latest.incarnation.max(topology.fence.current().incarnation),
-                )?
-            }
-            _ if listed.incarnation < latest.incarnation => latest.incarnation,
-            _ => return Ok(topology.region(topology.region)),
+            Cause::ForcedRecovery if listed.incarnation < latest.incarnation => latest.incarnation,
+            Cause::ForcedRecovery => return Ok(None),
         };
         let recovering = Member { incarnation, state: MemberState::Recovering };
         if own.state != MemberState::Active || own < newest {

@@ -143,12 +143,6 @@ impl Placement {
         }
     }
 
-    /// Whether a shard has yet to serve one of the catalog's namespaces.
-    pub fn is_copying(&self, facts: &ShardFacts) -> bool {
-        let view = self.shards.topology().policies.current();
-        facts.copying.iter().any(|id| view.namespaces.contains_key(id))
-    }
-
     async fn facts_of(
         &self,
         ids: &[ShardId],

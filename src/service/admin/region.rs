@@ -179,7 +179,13 @@ impl RegionApi {
         // The state of the shards is current. The catalog is updated later.
         let order = |member: &Member| (urgency(member.state), Reverse(member.incarnation));
         let member = members.into_iter().max_by_key(order);
-        let member = member.unwrap_or_else(|| shards.catalog_shard().own_member());
+        let mut member = member.unwrap_or_else(|| shards.catalog_shard().own_member());
+        // Without a peer, only this list can tell that namespaces with a policy are not served yet.
+        let topology = self.gateway.topology();
+        let listed = topology.decided().get(topology.region);
+        if topology.peers().is_empty() && listed.joined(std::iter::once(member)).is_some() {
+            member = listed;
+        }
         pb::Region {
             local: true,
             catalog_problem: self.catalog_problem(),

@@ -1,11 +1,13 @@
 //! A region loses data again while its recovery is half finished.
 
-use std::path::PathBuf;
+use std::{collections::BTreeMap, path::PathBuf};
 
+use tokio::time::Instant;
 use tombolo_client::proto::{ImportShardRequest, Membership, Rule};
+use tombolo_core::{Actor, Members, command::StartOver};
 use tombolo_testing::{
-    Cluster, has_membership, put_all, random_bytes, values, wait_for_membership, wait_until,
-    wait_until_equal,
+    Cluster, TIMEOUT, has_membership, put_all, random_bytes, values, wait_for_membership,
+    wait_until, wait_until_equal,
     world::{World, held_by, held_by_all},
 };
 
@@ -80,6 +82,8 @@ impl HalfFinished {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_start_from_images_ends_the_incarnation() {
     let mut half = HalfFinished::recovery(1).await;
+    let forced = half.world.cluster.command(US, "ctl region recover eu --force --if-safe").await;
+    forced.fails(4, "sets aside for review");
     half.start_from_image().await;
     half.assert_finished_by(RECOVER).await;
 }
@@ -131,6 +135,21 @@ async fn a_forced_recovery_does_not_pass_off_half_a_backup_as_restored() {
     cluster.make_leader(0).await;
     lose(&mut cluster, &[1, 2]).await;
     cluster.command(US, "ctl shards recover --lost 2,3 --yes").await.fails(4, "part of a backup");
+    cluster.stop().await;
+}
+
+/// The region that has added it again was lost before the other shard had heard of that.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_region_is_recovered_when_only_one_shard_has_started_over() {
+    let cluster = Cluster::start(&[("eu", 1)], 2).await;
+    let shard = cluster.nodes[0].running().shards().serving(cluster.data_shards()[0]).unwrap();
+    let local = Actor { incarnation: 5, ..shard.actor() };
+    let start = StartOver { local, known: BTreeMap::new(), members: Members::new() };
+    shard.start_over(start, Instant::now() + TIMEOUT).await.unwrap();
+    wait_until("it has no source to wait for", async || shard.check_seeded().is_ok()).await;
+    drop(shard);
+    cluster.command("eu", RECOVER).await.succeeds();
+    write_in_each_shard(&cluster.client("eu").await, "default", "after").await;
     cluster.stop().await;
 }
 

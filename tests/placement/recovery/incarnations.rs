@@ -33,8 +33,18 @@ async fn each_recovery_of_one_image_has_its_own_dots_and_refuses_the_sessions_of
     assert_eq!(refused.reason(), Some("SEEN_WRITES_LOST"));
 
     us.admin().recover_shards(request(&[2, 3])).await.unwrap();
-    cluster.command(US, "ctl region recover us --wait").await.succeeds();
+    let notes = cluster.command(US, "ctl region recover us --wait").await.reports();
+    assert!(notes.contains("recovered already") && notes.contains("namespace reclaim"), "{notes}");
     assert_eq!(incarnation(&us, US).await, second.dot.incarnation, "repeating changes nothing");
+
+    let joined = cluster.join(US, "").await;
+    cluster.join(US, "").await;
+    cluster.wait_for_placement(US).await;
+    cluster.make_leader(joined).await;
+    cluster.command(US, "ctl region recover us --wait").await.succeeds();
+    assert_eq!(incarnation(&us, US).await, second.dot.incarnation, "also on a new node");
+    cluster.command(US, "ctl region recover us --wait --force").await.succeeds();
+    assert!(incarnation(&us, US).await > second.dot.incarnation);
 
     world.wait_finished("stock").await;
     world.cluster.command(US, "ctl namespace reclaim stock --from us --wait").await.succeeds();

@@ -8,7 +8,7 @@ use tombolo_text::{parse_duration, printable};
 
 use crate::{
     connection::Connection,
-    ctl::confirm::confirm,
+    ctl::{confirm::confirm, region::explain_rights},
     exit::{Exit, Failure},
     io::Io,
     output::{MessageJson, json, table},
@@ -89,6 +89,8 @@ pub(super) async fn recover(admin: &Admin, args: &Recover, io: &mut Io) -> Resul
             io.err,
             "{region} accepts writes after `tombolo ctl region recover {region}` in another region"
         )?;
+    } else if !args.dry_run {
+        explain_rights(admin, &region, io).await?;
     }
     Ok(Exit::Ok)
 }

@@ -70,13 +70,14 @@ impl RegionApi {
             // A running recovery may have ended meanwhile, and a decision would then begin another.
             if is_done || (listed.state.is_joining() && finding.corrected.is_none()) {
                 return Ok(pb::RecoverRegionResponse {
+                    already_recovered: is_done,
                     region: Some(self.encode_decided(&region)),
                 });
             }
             self.correct(&region, finding.corrected, call).await?;
         }
         let region = self.decide_here(name, &Decision::Recover, call).await?;
-        Ok(pb::RecoverRegionResponse { region })
+        Ok(pb::RecoverRegionResponse { region, already_recovered: false })
     }
 
     async fn latest_entry(&self, name: &str, call: &CallOptions) -> Result<Option<Region>, Status> {

@@ -337,12 +337,14 @@ impl Recovery<'_> {
         let members = ask_members(gateway, Instant::now() + LEADERS_TIMEOUT).await?.all()?;
         let newest = members.values().copied().max().unwrap_or_default();
         let active = Member { state: MemberState::Active, ..newest };
-        if !gateway.topology().peers().is_empty() || newest.state.is_excluded() {
+        let topology = gateway.topology();
+        let is_alone = topology.peers().is_empty() && !newest.state.is_excluded();
+        // The entry also waits for the namespaces with a policy. A node with a full disk does not get it.
+        let is_listed = topology.decided().get(topology.region) == active
+            || gateway.shards().catalog_shard().group().is_withheld();
+        if !is_alone || (is_listed && members.values().all(|member| *member == active)) {
             return Ok(());
         }
-        let Some((shard, _)) = members.iter().find(|(_, member)| **member != active) else {
-            return self.check_namespaces_served(active).await;
-        };
         if newest.state == MemberState::Regressed {
             // Any survivor may be the last one of a further loss, before its replicas have caught up.
             let incarnation = following(newest.incarnation);
@@ -350,19 +352,7 @@ impl Recovery<'_> {
             self.ask_all(Some(Step::Fence(fence))).await?;
         }
         self.ask_all(Some(Step::Region(true))).await?;
-        Err(Status::unavailable(format!("shard {shard} does not accept writes yet")))
-    }
-
-    /// Namespaces with a policy resume only after their shard has become `active`.
-    async fn check_namespaces_served(&self, active: Member) -> Result<(), Status> {
-        let placement = self.nodes.gateway.placement();
-        let all = placement.all_facts(Instant::now() + LEADERS_TIMEOUT).await;
-        let all = all.map_err(|error| Status::unavailable(error.to_string()))?;
-        // A replica on a full disk may never catch up.
-        if all.values().any(|shard| shard.member == active && placement.is_copying(shard)) {
-            return Err(Status::unavailable("some namespaces do not accept writes yet"));
-        }
-        Ok(())
+        Err(Status::unavailable("some keys cannot be written yet"))
     }
 
     async fn force<'a>(

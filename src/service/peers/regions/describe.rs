@@ -73,7 +73,7 @@ pub async fn ask_membership(
 ) -> Option<internal::DescribedMembership> {
     let deadline = halfway_to(deadline).min(Instant::now() + TIMEOUT);
     if region == regions.gateway.topology().region {
-        return membership(&regions.gateway, deadline).await.ok();
+        return membership(regions, deadline).await.ok();
     }
     // Release 0.5 takes it for a probe.
     let message =
@@ -87,19 +87,24 @@ pub async fn serve_membership(
     request: Request<internal::DescribeRequest>,
 ) -> Result<internal::DescribeResponse, Status> {
     let deadline = regions.gateway.call_options(&request).deadline;
-    let membership = Some(membership(&regions.gateway, deadline).await?);
+    let membership = Some(membership(regions, deadline).await?);
     Ok(internal::DescribeResponse { membership, ..Default::default() })
 }
 
 async fn membership(
-    gateway: &Gateway,
+    regions: &RegionCalls,
     deadline: Instant,
 ) -> Result<internal::DescribedMembership, Status> {
-    let (shards, members) = (gateway.shards(), ask_members(gateway, halfway_to(deadline)).await?);
+    let (gateway, deadline) = (&*regions.gateway, halfway_to(deadline));
+    let probes = tokio::time::timeout_at(deadline, regions.nodes.refresh(|_| true));
+    let (members, probes) = tokio::join!(ask_members(gateway, deadline), probes);
+    let (shards, members) = (gateway.shards(), members?);
+    let uptimes = probes.unwrap_or_default().into_values().map(|node| node.uptime_us);
+    let longest_us = uptimes.fold(shards.clock().monotonic_us(), u64::max);
     let recovered = shards.recovered_by(shards.catalog_shard()).await;
     let recovered = recovered.map_err(|error| gateway.status(error))?;
     let is_active = shards.catalog_shard().own_member().state == MemberState::Active;
-    let started_ms = shards.clock().wall_us().saturating_sub(shards.clock().monotonic_us()) / 1000;
+    let started_ms = shards.clock().wall_us().saturating_sub(longest_us) / 1000;
     Ok(internal::DescribedMembership {
         members: ask::encode(&members.answered),
         leaderless: members.failed.keys().map(|shard| shard.0.into()).collect(),
