@@ -6,8 +6,9 @@
 //! have them.
 //!
 //! Invariant: a region that is recovered keeps a write that its peer lacks only if the write belongs
-//! to an incarnation that has not ended, or to the one that this recovery ends. The rule does not
-//! wait until an incarnation is closed, so its outcome does not depend on timing.
+//! to an incarnation that has not ended, or to the one that this recovery ends. A region that has lost
+//! nothing also keeps the writes of third regions. The rule does not wait until an incarnation is closed,
+//! so its outcome does not depend on timing.
 
 use super::{Handshake, Histories, Member, MemberState, Members, decision::preceding};
 use crate::id::{Actor, Dot, NamespaceId};
@@ -41,11 +42,18 @@ impl Handshake {
         }
         let ended = Actor { region: self.region, incarnation: preceding(next.incarnation) };
         let is_current = self.follows_restore(ended);
+        // No region gives up a write before this one has reported that it lacks the write, too.
+        let is_intact = self.own
+            == Member { incarnation: ended.incarnation, state: MemberState::Active }
+            && self.regression().is_none();
         let may_keep = |histories: &Histories, actor: Actor| {
             let is_closed = histories.peer_closed.iter().any(|it| it.is_or_follows(actor));
             // The peer itself has all of its writes. It may not have received those of a third region.
             let is_in_transit = actor != self.peer && self.peer_members.admits(actor);
-            is_current && !is_closed && (actor == ended || is_in_transit)
+            let is_of_third = ![self.region, self.peer.region].contains(&actor.region);
+            is_current
+                && !is_closed
+                && (actor == ended || is_in_transit || (is_intact && is_of_third))
         };
         self.histories.iter().find_map(|(&namespace, histories)| {
             histories.frontier.iter().find_map(|(actor, here)| {
@@ -147,6 +155,19 @@ mod tests {
         assert_eq!(check(member(1, Active)), None);
         assert_eq!(check(member(1, Fenced)), Some((AP, 1, 6)));
         assert_eq!(check(member(3, Active)), Some((AP, 1, 6)));
+    }
+
+    #[test]
+    fn a_region_that_has_lost_nothing_keeps_the_last_writes_of_a_third_one() {
+        for ap in [member(3, Recovering), member(1, Fenced)] {
+            let check = |own_writes| {
+                let decided = [(EU, member(3, Recovering)), (AP, ap)];
+                let here = [(EU, 1, own_writes), (AP, 1, 9)];
+                let handshake = handshake(&decided, &here, &[(EU, 1, 5), (AP, 1, 5)]);
+                abandoned(&Handshake { own: member(1, Active), ..handshake })
+            };
+            assert_eq!([check(7), check(4)], [None, Some((AP, 1, 6))]);
+        }
     }
 
     #[test]

@@ -225,17 +225,16 @@ impl World {
         let incarnation = region.member().incarnation;
         let handshake = Handshake {
             region: region.id,
-            own: Member { incarnation: incarnation.saturating_sub(2), state: MemberState::Active },
+            own: region.member(),
             members: region.state.members.clone(),
             peer: peer.actor(),
             peer_members: peer.state.members.clone(),
             authenticated: peer.state.members.clone(),
             histories: [(NAMESPACE, histories)].into(),
         };
-        let next = Member { incarnation, state: MemberState::Recovering };
         let keeps = recorded.is_recovered
             && recorded.is_holder()
-            && handshake.abandoned_write(next).is_none();
+            && !handshake.has_abandoned_write_before(incarnation);
         self.take_step(at, if keeps { Step::Keep } else { Step::Reset(shared) });
     }
 
