@@ -43,7 +43,14 @@ impl Member {
             MemberState::Fenced => newest.map(|member| Self { state: self.state, ..member }),
             state => {
                 let regressed = newest.filter(|member| member.state == MemberState::Regressed);
-                let has_lost = state.is_joining() && written.iter().any(went_back);
+                let has_lost = if state.is_joining() {
+                    written.iter().any(went_back)
+                } else {
+                    // It has empty disks or a backup, and cannot say that it has regressed.
+                    reported
+                        .values()
+                        .any(|member| member.state == MemberState::Joining || *member < active)
+                };
                 regressed.max(has_lost.then_some(Self { state: MemberState::Regressed, ..self }))
             }
         };
@@ -73,6 +80,15 @@ mod tests {
             assert_eq!(corrected(entry, &under_way, &[shard]), Some(lost));
         }
         assert_eq!(corrected(entry, &[entry, lost], &[]), Some(lost));
+    }
+
+    #[test]
+    fn an_active_region_that_waits_for_data_has_regressed() {
+        let entry = member(1, Active);
+        for waiting in [member(1, Joining), member(2, Joining)] {
+            assert_eq!(corrected(entry, &[waiting], &[]), Some(member(1, Regressed)));
+        }
+        assert_eq!(corrected(entry, &[entry, member(3, Recovering)], &[]), None);
     }
 
     #[test]

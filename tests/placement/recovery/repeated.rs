@@ -70,6 +70,27 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_region_without_disks_is_recovered_while_another_recovery_waits_for_it() {
+        let mut world = World::start().await;
+        world.cluster.wait_for_newest_level().await;
+        let node = world.cluster.node("ap");
+        node.stop().await;
+        std::fs::remove_dir_all(&node.config.data_dir).unwrap();
+        node.config.join = true;
+        world.cluster.start_region("ap").await;
+        world.cluster.command(US, "ctl region recover eu").await.succeeds();
+        for region in ["ap", "eu"] {
+            world
+                .cluster
+                .command(US, &format!("ctl region recover {region} --wait"))
+                .await
+                .succeeds();
+            write_in_each_shard(&world.cluster.client(region).await, "default", region).await;
+        }
+        world.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn the_shards_of_a_fenced_region_are_recovered_before_it_is_added() {
         let mut world = World::start_with(&[(US, 3), ("eu", 1)], |_| {}).await;
         world.cluster.wait_for_placement(US).await;
