@@ -268,9 +268,8 @@ impl<'a> Commits<'a> {
         let admin = self.cluster.library_with(region, None).await?.admin();
         let list = admin.list_incomplete_commits(request).await?;
         let ids = list.commits.iter().filter_map(|commit| commit.request_id);
-        // A recovery hides only commits whose results were ten minutes old.
-        let may_be_old = self.cluster.plan.script.as_ref().is_some_and(Script::has_wrong_clock);
-        let warns = list.over_budget_time.is_some() || (may_be_old && list.recovery_time.is_some());
+        let may_forget = self.cluster.plan.script.as_ref().is_some_and(Script::may_forget_commits);
+        let warns = list.over_budget_time.is_some() || (may_forget && list.recovery_time.is_some());
         Ok(Holding { counts, incomplete: ids.map(|id| id.number).collect(), warns })
     }
 }

@@ -272,7 +272,12 @@ impl Script {
         self.old_program.is_some() && self.has_wrong_clock()
     }
 
-    pub(super) fn has_wrong_clock(&self) -> bool {
+    /// Whether a recovered region may lack the results of commits. A backup has none, and a wrong clock lets them expire.
+    pub(super) fn may_forget_commits(&self) -> bool {
+        self.has_any(&[cli_name(Operation::Restore)]) || self.has_wrong_clock()
+    }
+
+    fn has_wrong_clock(&self) -> bool {
         self.rounds.iter().flatten().any(|action| action.kind == Kind::Fault(Fault::ClockJump))
     }
 
