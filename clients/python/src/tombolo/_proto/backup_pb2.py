@@ -16,7 +16,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1btombolo/_proto/backup.proto\x12\x0etombolo._proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x12\n\x10PinRegionRequest\";\n\x11PinRegionResponse\x12&\n\x04pins\x18\x01 \x03(\x0b\x32\x18.tombolo._proto.ShardPin\"L\n\x08ShardPin\x12\n\n\x02id\x18\x01 \x01(\x04\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x0f\n\x07node_id\x18\x03 \x01(\x04\x12\x14\n\x0c\x63ommit_steps\x18\x04 \x01(\x04\".\n\x0fKeepPinsRequest\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0f\n\x07release\x18\x02 \x01(\x08\"\x12\n\x10KeepPinsResponse\"\xa6\x01\n\x12\x45xportShardRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x16\n\x0ekeeps_policies\x18\x02 \x01(\x08\x12\x14\n\x0cknows_splits\x18\x03 \x01(\x08\x12\x14\n\x0c\x63\x61talog_only\x18\x04 \x01(\x08\x12\x16\n\x0e\x66rom_survivors\x18\x05 \x01(\x08\x12%\n\x03pin\x18\x06 \x01(\x0b\x32\x18.tombolo._proto.ShardPin\"\x8b\x01\n\x13\x45xportShardResponse\x12+\n\x03\x63ut\x18\x01 \x01(\x0b\x32\x1c.tombolo._proto.NamespaceCutH\x00\x12,\n\x05items\x18\x02 \x01(\x0b\x32\x1b.tombolo._proto.BackupItemsH\x00\x12\x11\n\tcontinued\x18\x03 \x01(\x08\x42\x06\n\x04\x62ody\"\xaf\x01\n\x0cNamespaceCut\x12\x14\n\x0cnamespace_id\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0c\n\x04rule\x18\x03 \x01(\r\x12\x10\n\x08\x66rontier\x18\x04 \x01(\x0c\x12\x10\n\x08\x62ranches\x18\x05 \x01(\x0c\x12\x0c\n\x04tree\x18\x06 \x01(\x0c\x12,\n\x06policy\x18\x07 \x01(\x0b\x32\x1c.tombolo._proto.BackupPolicy\x12\r\n\x05level\x18\x08 \x01(\r\"\x81\x01\n\x0c\x42\x61\x63kupPolicy\x12\x0f\n\x07\x65ncoded\x18\x01 \x01(\x0c\x12\x13\n\x0b\x61ll_regions\x18\x02 \x01(\x08\x12\x0f\n\x07holders\x18\x03 \x03(\t\x12\r\n\x05homes\x18\x04 \x03(\t\x12\x0f\n\x07missing\x18\x05 \x01(\x08\x12\x1a\n\x12require_encryption\x18\x06 \x01(\x08\"=\n\x0b\x42\x61\x63kupItems\x12\x0f\n\x07records\x18\x01 \x03(\x0c\x12\x0e\n\x06ledger\x18\x02 \x03(\x0c\x12\r\n\x05marks\x18\x03 \x03(\x0c\"\x99\x02\n\x12ImportShardRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x13\n\x0bincarnation\x18\x02 \x01(\r\x12)\n\x03\x63ut\x18\x03 \x01(\x0b\x32\x1c.tombolo._proto.NamespaceCut\x12*\n\x05items\x18\x04 \x01(\x0b\x32\x1b.tombolo._proto.BackupItems\x12\x10\n\x08\x63omplete\x18\x05 \x01(\x08\x12\x14\n\x0c\x61wait_finish\x18\x06 \x01(\x08\x12\x0e\n\x06\x66inish\x18\x07 \x01(\x08\x12\x15\n\rrecord_policy\x18\x08 \x01(\x08\x12\x0e\n\x06rehome\x18\t \x01(\x08\x12\x14\n\x0cknows_splits\x18\n \x01(\x08\x12\x13\n\x0b\x63heck_empty\x18\x0b \x01(\x08\"s\n\x13ImportShardResponse\x12\x13\n\x0bincarnation\x18\x01 \x01(\r\x12\x11\n\trestoring\x18\x02 \x01(\x08\x12\x0f\n\x07skipped\x18\x03 \x01(\x08\x12\r\n\x05level\x18\x04 \x01(\r\x12\x14\n\x0c\x63\x61talog_only\x18\x05 \x01(\x08\"\xb7\x01\n\x13RecordBackupRequest\x12\x32\n\x08\x63omplete\x18\x01 \x01(\x0b\x32\x1e.tombolo._proto.CompleteBackupH\x00\x12\x32\n\x08verified\x18\x02 \x01(\x0b\x32\x1e.tombolo._proto.VerifiedBackupH\x00\x12.\n\x06\x66\x61iled\x18\x03 \x01(\x0b\x32\x1c.tombolo._proto.FailedBackupH\x00\x42\x08\n\x06report\"\x16\n\x14RecordBackupResponse\"\xa1\x01\n\rRegionBackups\x12\x30\n\x08\x63omplete\x18\x01 \x01(\x0b\x32\x1e.tombolo._proto.CompleteBackup\x12\x30\n\x08verified\x18\x02 \x01(\x0b\x32\x1e.tombolo._proto.VerifiedBackup\x12,\n\x06\x66\x61iled\x18\x03 \x01(\x0b\x32\x1c.tombolo._proto.FailedBackup\"}\n\x0e\x43ompleteBackup\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05place\x18\x02 \x01(\t\x12.\n\nbegin_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07records\x18\x04 \x01(\x04\x12\r\n\x05\x62ytes\x18\x05 \x01(\x04\"^\n\x0eVerifiedBackup\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05place\x18\x02 \x01(\t\x12/\n\x0bverify_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"]\n\x0c\x46\x61iledBackup\x12\r\n\x05place\x18\x01 \x01(\t\x12-\n\tfail_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07problem\x18\x03 \x01(\t2\xbd\x03\n\rBackupService\x12P\n\tPinRegion\x12 .tombolo._proto.PinRegionRequest\x1a!.tombolo._proto.PinRegionResponse\x12M\n\x08KeepPins\x12\x1f.tombolo._proto.KeepPinsRequest\x1a .tombolo._proto.KeepPinsResponse\x12X\n\x0b\x45xportShard\x12\".tombolo._proto.ExportShardRequest\x1a#.tombolo._proto.ExportShardResponse0\x01\x12V\n\x0bImportShard\x12\".tombolo._proto.ImportShardRequest\x1a#.tombolo._proto.ImportShardResponse\x12Y\n\x0cRecordBackup\x12#.tombolo._proto.RecordBackupRequest\x1a$.tombolo._proto.RecordBackupResponseB1\n\ntombolo.v1P\x01Z!tombolo.example/tombolo/tombolov1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1btombolo/_proto/backup.proto\x12\x0etombolo._proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x12\n\x10PinRegionRequest\"W\n\x11PinRegionResponse\x12&\n\x04pins\x18\x01 \x03(\x0b\x32\x18.tombolo._proto.ShardPin\x12\x1a\n\x12partial_commits_of\x18\x02 \x03(\t\"~\n\x08ShardPin\x12\n\n\x02id\x18\x01 \x01(\x04\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x0f\n\x07node_id\x18\x03 \x01(\x04\x12\x14\n\x0c\x63ommit_steps\x18\x04 \x01(\x04\x12\x1c\n\x0freceived_digest\x18\x05 \x01(\x06H\x00\x88\x01\x01\x42\x12\n\x10_received_digest\".\n\x0fKeepPinsRequest\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0f\n\x07release\x18\x02 \x01(\x08\"\x12\n\x10KeepPinsResponse\"\xbb\x01\n\x12\x45xportShardRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x16\n\x0ekeeps_policies\x18\x02 \x01(\x08\x12\x14\n\x0cknows_splits\x18\x03 \x01(\x08\x12\x14\n\x0c\x63\x61talog_only\x18\x04 \x01(\x08\x12\x16\n\x0e\x66rom_survivors\x18\x05 \x01(\x08\x12%\n\x03pin\x18\x06 \x01(\x0b\x32\x18.tombolo._proto.ShardPin\x12\x13\n\x0blists_empty\x18\x07 \x01(\x08\"\xa8\x01\n\x13\x45xportShardResponse\x12+\n\x03\x63ut\x18\x01 \x01(\x0b\x32\x1c.tombolo._proto.NamespaceCutH\x00\x12,\n\x05items\x18\x02 \x01(\x0b\x32\x1b.tombolo._proto.BackupItemsH\x00\x12\x11\n\tcontinued\x18\x03 \x01(\x08\x12\x1b\n\x13\x65mpty_namespace_ids\x18\x04 \x03(\rB\x06\n\x04\x62ody\"\xaf\x01\n\x0cNamespaceCut\x12\x14\n\x0cnamespace_id\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0c\n\x04rule\x18\x03 \x01(\r\x12\x10\n\x08\x66rontier\x18\x04 \x01(\x0c\x12\x10\n\x08\x62ranches\x18\x05 \x01(\x0c\x12\x0c\n\x04tree\x18\x06 \x01(\x0c\x12,\n\x06policy\x18\x07 \x01(\x0b\x32\x1c.tombolo._proto.BackupPolicy\x12\r\n\x05level\x18\x08 \x01(\r\"\x81\x01\n\x0c\x42\x61\x63kupPolicy\x12\x0f\n\x07\x65ncoded\x18\x01 \x01(\x0c\x12\x13\n\x0b\x61ll_regions\x18\x02 \x01(\x08\x12\x0f\n\x07holders\x18\x03 \x03(\t\x12\r\n\x05homes\x18\x04 \x03(\t\x12\x0f\n\x07missing\x18\x05 \x01(\x08\x12\x1a\n\x12require_encryption\x18\x06 \x01(\x08\"=\n\x0b\x42\x61\x63kupItems\x12\x0f\n\x07records\x18\x01 \x03(\x0c\x12\x0e\n\x06ledger\x18\x02 \x03(\x0c\x12\r\n\x05marks\x18\x03 \x03(\x0c\"\x99\x02\n\x12ImportShardRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x13\n\x0bincarnation\x18\x02 \x01(\r\x12)\n\x03\x63ut\x18\x03 \x01(\x0b\x32\x1c.tombolo._proto.NamespaceCut\x12*\n\x05items\x18\x04 \x01(\x0b\x32\x1b.tombolo._proto.BackupItems\x12\x10\n\x08\x63omplete\x18\x05 \x01(\x08\x12\x14\n\x0c\x61wait_finish\x18\x06 \x01(\x08\x12\x0e\n\x06\x66inish\x18\x07 \x01(\x08\x12\x15\n\rrecord_policy\x18\x08 \x01(\x08\x12\x0e\n\x06rehome\x18\t \x01(\x08\x12\x14\n\x0cknows_splits\x18\n \x01(\x08\x12\x13\n\x0b\x63heck_empty\x18\x0b \x01(\x08\"s\n\x13ImportShardResponse\x12\x13\n\x0bincarnation\x18\x01 \x01(\r\x12\x11\n\trestoring\x18\x02 \x01(\x08\x12\x0f\n\x07skipped\x18\x03 \x01(\x08\x12\r\n\x05level\x18\x04 \x01(\r\x12\x14\n\x0c\x63\x61talog_only\x18\x05 \x01(\x08\"\xb7\x01\n\x13RecordBackupRequest\x12\x32\n\x08\x63omplete\x18\x01 \x01(\x0b\x32\x1e.tombolo._proto.CompleteBackupH\x00\x12\x32\n\x08verified\x18\x02 \x01(\x0b\x32\x1e.tombolo._proto.VerifiedBackupH\x00\x12.\n\x06\x66\x61iled\x18\x03 \x01(\x0b\x32\x1c.tombolo._proto.FailedBackupH\x00\x42\x08\n\x06report\"\x16\n\x14RecordBackupResponse\"\xa1\x01\n\rRegionBackups\x12\x30\n\x08\x63omplete\x18\x01 \x01(\x0b\x32\x1e.tombolo._proto.CompleteBackup\x12\x30\n\x08verified\x18\x02 \x01(\x0b\x32\x1e.tombolo._proto.VerifiedBackup\x12,\n\x06\x66\x61iled\x18\x03 \x01(\x0b\x32\x1c.tombolo._proto.FailedBackup\"}\n\x0e\x43ompleteBackup\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05place\x18\x02 \x01(\t\x12.\n\nbegin_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07records\x18\x04 \x01(\x04\x12\r\n\x05\x62ytes\x18\x05 \x01(\x04\"^\n\x0eVerifiedBackup\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05place\x18\x02 \x01(\t\x12/\n\x0bverify_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"]\n\x0c\x46\x61iledBackup\x12\r\n\x05place\x18\x01 \x01(\t\x12-\n\tfail_time\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07problem\x18\x03 \x01(\t2\xbd\x03\n\rBackupService\x12P\n\tPinRegion\x12 .tombolo._proto.PinRegionRequest\x1a!.tombolo._proto.PinRegionResponse\x12M\n\x08KeepPins\x12\x1f.tombolo._proto.KeepPinsRequest\x1a .tombolo._proto.KeepPinsResponse\x12X\n\x0b\x45xportShard\x12\".tombolo._proto.ExportShardRequest\x1a#.tombolo._proto.ExportShardResponse0\x01\x12V\n\x0bImportShard\x12\".tombolo._proto.ImportShardRequest\x1a#.tombolo._proto.ImportShardResponse\x12Y\n\x0cRecordBackup\x12#.tombolo._proto.RecordBackupRequest\x1a$.tombolo._proto.RecordBackupResponseB1\n\ntombolo.v1P\x01Z!tombolo.example/tombolo/tombolov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -27,39 +27,39 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PINREGIONREQUEST']._serialized_start=80
   _globals['_PINREGIONREQUEST']._serialized_end=98
   _globals['_PINREGIONRESPONSE']._serialized_start=100
-  _globals['_PINREGIONRESPONSE']._serialized_end=159
-  _globals['_SHARDPIN']._serialized_start=161
-  _globals['_SHARDPIN']._serialized_end=237
-  _globals['_KEEPPINSREQUEST']._serialized_start=239
-  _globals['_KEEPPINSREQUEST']._serialized_end=285
-  _globals['_KEEPPINSRESPONSE']._serialized_start=287
-  _globals['_KEEPPINSRESPONSE']._serialized_end=305
-  _globals['_EXPORTSHARDREQUEST']._serialized_start=308
-  _globals['_EXPORTSHARDREQUEST']._serialized_end=474
-  _globals['_EXPORTSHARDRESPONSE']._serialized_start=477
-  _globals['_EXPORTSHARDRESPONSE']._serialized_end=616
-  _globals['_NAMESPACECUT']._serialized_start=619
-  _globals['_NAMESPACECUT']._serialized_end=794
-  _globals['_BACKUPPOLICY']._serialized_start=797
-  _globals['_BACKUPPOLICY']._serialized_end=926
-  _globals['_BACKUPITEMS']._serialized_start=928
-  _globals['_BACKUPITEMS']._serialized_end=989
-  _globals['_IMPORTSHARDREQUEST']._serialized_start=992
-  _globals['_IMPORTSHARDREQUEST']._serialized_end=1273
-  _globals['_IMPORTSHARDRESPONSE']._serialized_start=1275
-  _globals['_IMPORTSHARDRESPONSE']._serialized_end=1390
-  _globals['_RECORDBACKUPREQUEST']._serialized_start=1393
-  _globals['_RECORDBACKUPREQUEST']._serialized_end=1576
-  _globals['_RECORDBACKUPRESPONSE']._serialized_start=1578
-  _globals['_RECORDBACKUPRESPONSE']._serialized_end=1600
-  _globals['_REGIONBACKUPS']._serialized_start=1603
-  _globals['_REGIONBACKUPS']._serialized_end=1764
-  _globals['_COMPLETEBACKUP']._serialized_start=1766
-  _globals['_COMPLETEBACKUP']._serialized_end=1891
-  _globals['_VERIFIEDBACKUP']._serialized_start=1893
-  _globals['_VERIFIEDBACKUP']._serialized_end=1987
-  _globals['_FAILEDBACKUP']._serialized_start=1989
-  _globals['_FAILEDBACKUP']._serialized_end=2082
-  _globals['_BACKUPSERVICE']._serialized_start=2085
-  _globals['_BACKUPSERVICE']._serialized_end=2530
+  _globals['_PINREGIONRESPONSE']._serialized_end=187
+  _globals['_SHARDPIN']._serialized_start=189
+  _globals['_SHARDPIN']._serialized_end=315
+  _globals['_KEEPPINSREQUEST']._serialized_start=317
+  _globals['_KEEPPINSREQUEST']._serialized_end=363
+  _globals['_KEEPPINSRESPONSE']._serialized_start=365
+  _globals['_KEEPPINSRESPONSE']._serialized_end=383
+  _globals['_EXPORTSHARDREQUEST']._serialized_start=386
+  _globals['_EXPORTSHARDREQUEST']._serialized_end=573
+  _globals['_EXPORTSHARDRESPONSE']._serialized_start=576
+  _globals['_EXPORTSHARDRESPONSE']._serialized_end=744
+  _globals['_NAMESPACECUT']._serialized_start=747
+  _globals['_NAMESPACECUT']._serialized_end=922
+  _globals['_BACKUPPOLICY']._serialized_start=925
+  _globals['_BACKUPPOLICY']._serialized_end=1054
+  _globals['_BACKUPITEMS']._serialized_start=1056
+  _globals['_BACKUPITEMS']._serialized_end=1117
+  _globals['_IMPORTSHARDREQUEST']._serialized_start=1120
+  _globals['_IMPORTSHARDREQUEST']._serialized_end=1401
+  _globals['_IMPORTSHARDRESPONSE']._serialized_start=1403
+  _globals['_IMPORTSHARDRESPONSE']._serialized_end=1518
+  _globals['_RECORDBACKUPREQUEST']._serialized_start=1521
+  _globals['_RECORDBACKUPREQUEST']._serialized_end=1704
+  _globals['_RECORDBACKUPRESPONSE']._serialized_start=1706
+  _globals['_RECORDBACKUPRESPONSE']._serialized_end=1728
+  _globals['_REGIONBACKUPS']._serialized_start=1731
+  _globals['_REGIONBACKUPS']._serialized_end=1892
+  _globals['_COMPLETEBACKUP']._serialized_start=1894
+  _globals['_COMPLETEBACKUP']._serialized_end=2019
+  _globals['_VERIFIEDBACKUP']._serialized_start=2021
+  _globals['_VERIFIEDBACKUP']._serialized_end=2115
+  _globals['_FAILEDBACKUP']._serialized_start=2117
+  _globals['_FAILEDBACKUP']._serialized_end=2210
+  _globals['_BACKUPSERVICE']._serialized_start=2213
+  _globals['_BACKUPSERVICE']._serialized_end=2658
 # @@protoc_insertion_point(module_scope)

@@ -14,22 +14,26 @@ class PinRegionRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class PinRegionResponse(_message.Message):
-    __slots__ = ("pins",)
+    __slots__ = ("pins", "partial_commits_of")
     PINS_FIELD_NUMBER: _ClassVar[int]
+    PARTIAL_COMMITS_OF_FIELD_NUMBER: _ClassVar[int]
     pins: _containers.RepeatedCompositeFieldContainer[ShardPin]
-    def __init__(self, pins: _Optional[_Iterable[_Union[ShardPin, _Mapping]]] = ...) -> None: ...
+    partial_commits_of: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, pins: _Optional[_Iterable[_Union[ShardPin, _Mapping]]] = ..., partial_commits_of: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ShardPin(_message.Message):
-    __slots__ = ("id", "shard", "node_id", "commit_steps")
+    __slots__ = ("id", "shard", "node_id", "commit_steps", "received_digest")
     ID_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     COMMIT_STEPS_FIELD_NUMBER: _ClassVar[int]
+    RECEIVED_DIGEST_FIELD_NUMBER: _ClassVar[int]
     id: int
     shard: int
     node_id: int
     commit_steps: int
-    def __init__(self, id: _Optional[int] = ..., shard: _Optional[int] = ..., node_id: _Optional[int] = ..., commit_steps: _Optional[int] = ...) -> None: ...
+    received_digest: int
+    def __init__(self, id: _Optional[int] = ..., shard: _Optional[int] = ..., node_id: _Optional[int] = ..., commit_steps: _Optional[int] = ..., received_digest: _Optional[int] = ...) -> None: ...
 
 class KeepPinsRequest(_message.Message):
     __slots__ = ("id", "release")
@@ -44,30 +48,34 @@ class KeepPinsResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class ExportShardRequest(_message.Message):
-    __slots__ = ("shard", "keeps_policies", "knows_splits", "catalog_only", "from_survivors", "pin")
+    __slots__ = ("shard", "keeps_policies", "knows_splits", "catalog_only", "from_survivors", "pin", "lists_empty")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     KEEPS_POLICIES_FIELD_NUMBER: _ClassVar[int]
     KNOWS_SPLITS_FIELD_NUMBER: _ClassVar[int]
     CATALOG_ONLY_FIELD_NUMBER: _ClassVar[int]
     FROM_SURVIVORS_FIELD_NUMBER: _ClassVar[int]
     PIN_FIELD_NUMBER: _ClassVar[int]
+    LISTS_EMPTY_FIELD_NUMBER: _ClassVar[int]
     shard: int
     keeps_policies: bool
     knows_splits: bool
     catalog_only: bool
     from_survivors: bool
     pin: ShardPin
-    def __init__(self, shard: _Optional[int] = ..., keeps_policies: _Optional[bool] = ..., knows_splits: _Optional[bool] = ..., catalog_only: _Optional[bool] = ..., from_survivors: _Optional[bool] = ..., pin: _Optional[_Union[ShardPin, _Mapping]] = ...) -> None: ...
+    lists_empty: bool
+    def __init__(self, shard: _Optional[int] = ..., keeps_policies: _Optional[bool] = ..., knows_splits: _Optional[bool] = ..., catalog_only: _Optional[bool] = ..., from_survivors: _Optional[bool] = ..., pin: _Optional[_Union[ShardPin, _Mapping]] = ..., lists_empty: _Optional[bool] = ...) -> None: ...
 
 class ExportShardResponse(_message.Message):
-    __slots__ = ("cut", "items", "continued")
+    __slots__ = ("cut", "items", "continued", "empty_namespace_ids")
     CUT_FIELD_NUMBER: _ClassVar[int]
     ITEMS_FIELD_NUMBER: _ClassVar[int]
     CONTINUED_FIELD_NUMBER: _ClassVar[int]
+    EMPTY_NAMESPACE_IDS_FIELD_NUMBER: _ClassVar[int]
     cut: NamespaceCut
     items: BackupItems
     continued: bool
-    def __init__(self, cut: _Optional[_Union[NamespaceCut, _Mapping]] = ..., items: _Optional[_Union[BackupItems, _Mapping]] = ..., continued: _Optional[bool] = ...) -> None: ...
+    empty_namespace_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, cut: _Optional[_Union[NamespaceCut, _Mapping]] = ..., items: _Optional[_Union[BackupItems, _Mapping]] = ..., continued: _Optional[bool] = ..., empty_namespace_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class NamespaceCut(_message.Message):
     __slots__ = ("namespace_id", "name", "rule", "frontier", "branches", "tree", "policy", "level")

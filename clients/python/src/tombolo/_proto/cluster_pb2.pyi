@@ -162,20 +162,22 @@ class Damage(_message.Message):
     def __init__(self, state: _Optional[_Union[DamageState, str]] = ..., shard: _Optional[int] = ..., namespace: _Optional[str] = ..., text: _Optional[str] = ...) -> None: ...
 
 class NodeEncryption(_message.Message):
-    __slots__ = ("encrypted", "master_key_id", "data_keys", "renewal_waits_for", "renewal_problem", "key_problem")
+    __slots__ = ("encrypted", "master_key_id", "data_keys", "renewal_waits_for", "renewal_problem", "key_problem", "renewal_id")
     ENCRYPTED_FIELD_NUMBER: _ClassVar[int]
     MASTER_KEY_ID_FIELD_NUMBER: _ClassVar[int]
     DATA_KEYS_FIELD_NUMBER: _ClassVar[int]
     RENEWAL_WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
     RENEWAL_PROBLEM_FIELD_NUMBER: _ClassVar[int]
     KEY_PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    RENEWAL_ID_FIELD_NUMBER: _ClassVar[int]
     encrypted: bool
     master_key_id: str
     data_keys: _containers.RepeatedCompositeFieldContainer[DataKey]
     renewal_waits_for: str
     renewal_problem: str
     key_problem: str
-    def __init__(self, encrypted: _Optional[bool] = ..., master_key_id: _Optional[str] = ..., data_keys: _Optional[_Iterable[_Union[DataKey, _Mapping]]] = ..., renewal_waits_for: _Optional[str] = ..., renewal_problem: _Optional[str] = ..., key_problem: _Optional[str] = ...) -> None: ...
+    renewal_id: int
+    def __init__(self, encrypted: _Optional[bool] = ..., master_key_id: _Optional[str] = ..., data_keys: _Optional[_Iterable[_Union[DataKey, _Mapping]]] = ..., renewal_waits_for: _Optional[str] = ..., renewal_problem: _Optional[str] = ..., key_problem: _Optional[str] = ..., renewal_id: _Optional[int] = ...) -> None: ...
 
 class DataKey(_message.Message):
     __slots__ = ("id", "create_time", "files", "bytes")
@@ -548,10 +550,12 @@ class ReloadMasterKeyResponse(_message.Message):
     def __init__(self, nodes: _Optional[_Iterable[_Union[NodeKeyChange, _Mapping]]] = ...) -> None: ...
 
 class RenewDataKeysRequest(_message.Message):
-    __slots__ = ("node_id",)
+    __slots__ = ("node_id", "renewal_id")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    RENEWAL_ID_FIELD_NUMBER: _ClassVar[int]
     node_id: int
-    def __init__(self, node_id: _Optional[int] = ...) -> None: ...
+    renewal_id: int
+    def __init__(self, node_id: _Optional[int] = ..., renewal_id: _Optional[int] = ...) -> None: ...
 
 class RenewDataKeysResponse(_message.Message):
     __slots__ = ("nodes",)

@@ -558,16 +558,22 @@ class MoveCatalogResponse(_message.Message):
     def __init__(self, region: _Optional[_Union[Region, _Mapping]] = ..., fenced: _Optional[_Union[FenceRegionResponse, _Mapping]] = ...) -> None: ...
 
 class RecoverRegionRequest(_message.Message):
-    __slots__ = ("name",)
+    __slots__ = ("name", "unless_recovered", "force")
     NAME_FIELD_NUMBER: _ClassVar[int]
+    UNLESS_RECOVERED_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
     name: str
-    def __init__(self, name: _Optional[str] = ...) -> None: ...
+    unless_recovered: bool
+    force: bool
+    def __init__(self, name: _Optional[str] = ..., unless_recovered: _Optional[bool] = ..., force: _Optional[bool] = ...) -> None: ...
 
 class RecoverRegionResponse(_message.Message):
-    __slots__ = ("region",)
+    __slots__ = ("region", "already_recovered")
     REGION_FIELD_NUMBER: _ClassVar[int]
+    ALREADY_RECOVERED_FIELD_NUMBER: _ClassVar[int]
     region: Region
-    def __init__(self, region: _Optional[_Union[Region, _Mapping]] = ...) -> None: ...
+    already_recovered: bool
+    def __init__(self, region: _Optional[_Union[Region, _Mapping]] = ..., already_recovered: _Optional[bool] = ...) -> None: ...
 
 class ListReviewsRequest(_message.Message):
     __slots__ = ("namespace", "limit")
