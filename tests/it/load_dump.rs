@@ -79,9 +79,11 @@ async fn a_namespace_of_each_rule_survives_dump_and_load() {
             us.admin().create_namespace(&copy, rule).await.unwrap();
             run(format!("dump {file} --siblings -n {name}")).await;
             // The second load adds nothing.
-            for _ in 0..2 {
+            for is_second in [false, true] {
                 let err = run(format!("load {file} -n {copy}")).await;
-                assert!(!err.contains("warning"), "{err}");
+                let merges = is_second && ["set", "map"].contains(&name);
+                assert_eq!(err.matches("warning").count(), usize::from(merges), "{err}");
+                assert_eq!(err.contains("--replace"), merges, "{err}");
                 assert!(contents(&us, &copy).await == original, "{copy} differs");
             }
             let whole = read(&file);
