@@ -184,7 +184,7 @@ impl<'a> Sender<'a> {
         let Notes { begun_at, growth, has_effect, .. } = *self.notes.lock();
         // The decider judges the whole commit. In release 0.5 it does not, so then each part is judged, too.
         let is_judged = matches!(step, Step::Decide { verdict: Verdict::Committed(_), .. })
-            || topology.levels.of(topology.region) < level::FIFTH;
+            || topology.levels.of(topology.region) < level::WHOLE_QUOTAS;
         let question = TakeStep {
             step: encode(step),
             waits: *waits,
