@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use tombolo_client::proto::{ListIncompleteCommitsRequest, Membership};
+use tombolo_client::proto::{
+    ImportShardRequest, ListIncompleteCommitsRequest, Membership, export_shard_response::Body,
+};
 use tombolo_core::{Member, MemberState, ShardId};
 use tombolo_testing::{TIMEOUT, TestNode, wait_for_membership, wait_until};
 
@@ -148,14 +150,18 @@ impl Cell {
         let place = tempfile::tempdir().unwrap();
         self.operate("us", &format!("backup create {}", place.path().display())).await;
         self.go_on().await;
+        self.start_empty().await;
+        self.operate("us", &format!("backup restore {}", place.path().display())).await;
+        self.operate("eu", "ctl region recover us --wait").await;
+    }
+
+    async fn start_empty(&mut self) {
         self.stop_us().await;
         for node in self.us() {
             std::fs::remove_dir_all(&node.config.data_dir).unwrap();
             node.config.join = true;
         }
         self.start_us().await;
-        self.operate("us", &format!("backup restore {}", place.path().display())).await;
-        self.operate("eu", "ctl region recover us --wait").await;
     }
 }
 
@@ -177,5 +183,42 @@ async fn a_dropped_part_that_no_region_has_is_listed() {
     let request = ListIncompleteCommitsRequest { limit: 10, ..Default::default() };
     let listed = us.admin().list_incomplete_commits(request).await.unwrap().commits;
     assert_eq!(Vec::from_iter(listed.iter().map(|commit| &commit.namespace)), ["plain"]);
+    cell.world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovery_waits_for_the_restore_of_an_only_copy() {
+    let mut cell = Cell::start(Loss::Backup, Work::Commits).await;
+    let (place, us) = (tempfile::tempdir().unwrap(), cell.world.client("us").admin());
+    cell.operate("us", &format!("backup create {}", place.path().display())).await;
+    let (mut export, mut cut) = (us.export_shard(0).await.unwrap(), None);
+    while let Some(message) = export.message().await.unwrap() {
+        if let Some(Body::Cut(found)) = message.body
+            && found.name == "local"
+        {
+            cut = Some(found);
+        }
+    }
+    cell.start_empty().await;
+    let shards = cell.us()[0].running().shards();
+    shards.await_own_level(Instant::now() + TIMEOUT).await;
+    // The restore is interrupted before its first record.
+    for shard in 0..2 {
+        let begin =
+            ImportShardRequest { shard, incarnation: 2, await_finish: true, ..Default::default() };
+        us.import_part(begin.clone()).await.unwrap();
+        us.import_part(ImportShardRequest { cut: cut.clone(), record_policy: true, ..begin })
+            .await
+            .unwrap();
+    }
+    cell.operate("eu", "ctl region recover us").await;
+    wait_until("us says what the recovery waits for", async || {
+        let links = us.list_links(None).await.unwrap().links;
+        links.iter().any(|link| link.last_error.contains("when its restore has ended"))
+    })
+    .await;
+    cell.operate("us", &format!("backup restore {}", place.path().display())).await;
+    cell.operate("eu", "ctl region recover us --wait").await;
+    cell.assert_all("local", &cell.keys("before"), "v").await;
     cell.world.stop().await;
 }

@@ -157,9 +157,11 @@ impl Puller {
         let handshake = &contact.handshake;
         if member.state == MemberState::Recovering {
             self.check_split_finished(contact)?;
-            self.check_all_shards_can_begin(member.incarnation)?;
         }
         let _lock = self.shard.restore().lock_imports().await;
+        if member.state == MemberState::Recovering {
+            self.check_all_shards_can_begin(member.incarnation)?;
+        }
         if handshake.own.state == MemberState::Joining {
             // The empty command follows all that an import has proposed.
             self.shard.record_members(Members::new(), deadline).await?;

@@ -18,9 +18,17 @@ impl Puller {
 
     /// Lets no shard be the first to begin an incarnation while another shard has no leader. A forced recovery
     /// of that shard would have to end the incarnation, and so give up the writes that only this region has.
+    /// Nor does it cut short a restore of data that no other region can complete.
     pub(super) fn check_all_shards_can_begin(&self, incarnation: u32) -> Result<(), PullError> {
         if self.shard.newest_member().incarnation >= incarnation {
             return Ok(());
+        }
+        if self.shard.restore().imports_only_copy() {
+            return Err(broken(
+                "the recovery of this region begins when its restore has ended, because no other region \
+                 holds some of its namespaces; if the restore was interrupted, repeat `tombolo backup \
+                 restore`, or start the region with empty data directories",
+            ));
         }
         let shards = &self.control.shards;
         let is_leaderless = |&id: &ShardId| match shards.serving(id) {

@@ -277,6 +277,11 @@ impl BackupApi {
         let rule = u8::try_from(cut.rule).ok().and_then(Rule::from_byte);
         let rule = rule.ok_or_else(|| invalid("the conflict rule is unknown"))?;
         if request.record_policy {
+            let _lock = shard.restore().lock_imports().await;
+            if shard.actor() != local {
+                let text = "the recovery of this region has begun before its restore";
+                return Err(Reason::RegionNotEmpty.status(text, &[]));
+            }
             policy::record(&self.gateway, shard, (cut, rule), request.rehome, call.deadline)
                 .await?;
             return Ok(response);

@@ -15,6 +15,19 @@ use super::Restore;
 use crate::error::ShardError;
 
 impl Restore<'_> {
+    /// Whether a running restore has a namespace without another holder. All shards know that before the first
+    /// one imports anything.
+    pub fn imports_only_copy(self) -> bool {
+        let members = self.shard.store().members();
+        let is_only_copy = |namespace| {
+            self.shard
+                .holders(namespace)
+                .into_iter()
+                .all(|holder| members.get(holder).state.is_excluded())
+        };
+        self.is_running() && self.shard.store().policies().into_keys().any(is_only_copy)
+    }
+
     /// Records the policy of a namespace that is about to be imported.
     ///
     /// # Errors
