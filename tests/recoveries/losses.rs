@@ -202,6 +202,7 @@ async fn a_recovery_waits_for_the_restore_of_an_only_copy() {
     cell.start_empty().await;
     let shards = cell.us()[0].running().shards();
     shards.await_own_level(Instant::now() + TIMEOUT).await;
+    let us = cell.world.cluster.client("us").await.admin();
     // The restore is interrupted before its first record.
     for shard in 0..2 {
         let begin =
