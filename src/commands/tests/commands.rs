@@ -926,6 +926,8 @@ fn help_texts_match_their_snapshots() {
           --resume              Skip the leading records that an earlier run has loaded, and save the
                                 progress for the next one
           --resume-file <FILE>  File for the progress [default: FILE.tombolo-load]; implies --resume
+          --replace             Delete each set or map that the file names before loading it, so that it
+                                has only the file's elements
           --rate <N>            Maximum number of records per second
           --concurrency <N>     Maximum number of records in flight; a low one slows the load
           --format <FORMAT>     auto decides by the file's name and content; jsonl also reads arrays,
