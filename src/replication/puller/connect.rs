@@ -190,6 +190,12 @@ impl Puller {
             && !is_unchecked
             && (!begins || self.mark_unshared(contact, deadline).await?)
         {
+            if begins
+                && handshake.own.state == MemberState::Active
+                && contact.regression().is_none()
+            {
+                self.statuses.set_intact_before(self.shard.id(), member.incarnation, handshake.own);
+            }
             return Ok(self.shard.set_member(handshake.region, member, deadline).await?);
         }
         let start = handshake.start_over(member.incarnation).map_err(|it| self.mismatch(&it))?;

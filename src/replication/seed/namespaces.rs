@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tombolo_backoff::Backoff;
 use tombolo_core::{
-    Actor, Members, NamespaceId,
-    members::CopySources,
+    Actor, Member, MemberState, Members, NamespaceId,
+    members::{CopySources, Handshake},
     policy::{Account, Recorded, Stage, Stamp, Standing, Step},
 };
 
@@ -202,9 +202,15 @@ impl Puller {
             return Ok(());
         }
         let handshake = contact.handshake_on(|other| other == id);
-        let may_keep = recorded.is_recovered
-            && recorded.is_holder()
-            && !handshake.has_abandoned_write_before(recorded.local.incarnation);
+        let incarnation = recorded.local.incarnation;
+        let has_abandoned = match self.statuses.intact_before(self.shard.id(), incarnation) {
+            Some(own) => {
+                let next = Member { incarnation, state: MemberState::Recovering };
+                Handshake { own, ..handshake.clone() }.abandoned_write(next).is_some()
+            }
+            None => handshake.has_abandoned_write_before(incarnation),
+        };
+        let may_keep = recorded.is_recovered && recorded.is_holder() && !has_abandoned;
         let shared =
             || handshake.histories.get(&id).map(|it| it.shared_writes()).unwrap_or_default();
         let step = if may_keep { Step::Keep } else { Step::Reset(shared()) };

@@ -105,3 +105,27 @@ mod slow {
         world.stop().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_healthy_region_that_is_recovered_after_the_loss_of_a_third_keeps_its_writes() {
+    let mut world = World::start().await;
+    world.create("seats", Rule::Lww, held_by_all()).await;
+    let (us, eu) = (world.client(US).admin(), world.client("eu"));
+    us.pause_link("eu").await.unwrap();
+    world.cut_off(US);
+    for name in ["default", "seats"] {
+        world.client("ap").namespace(name).put("{a}ap", "v").ack_regions(1).await.unwrap();
+        eu.namespace(name).put("{a}eu", "v").await.unwrap();
+    }
+    world.cluster.node("ap").stop().await;
+    us.fence_region("ap").await.unwrap();
+    us.recover_region("eu").await.unwrap();
+    world.cluster.nodes[0].wait_for_passes("membership", 1).await;
+    world.heal();
+    wait_until("eu has begun its recovery", async || incarnation(&eu, "eu").await == 3).await;
+    wait_for_membership(&eu, "eu", Membership::Active).await;
+    for name in ["default", "seats"] {
+        assert_eq!(values(&eu, name).await.len(), 2, "{name}");
+    }
+    world.stop().await;
+}
