@@ -2,10 +2,10 @@
 //!
 //! A node with a replica calls the leader that the replica knows. Other nodes search among the hosts.
 
-use std::{future::pending, ops::ControlFlow};
+use std::{future::pending, ops::ControlFlow, time::Duration};
 
 use futures::future::BoxFuture;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 use tombolo_core::{NodeId, ShardId};
 use tombolo_proto::unary::decode;
 use tombolo_shard::Shard;
@@ -26,6 +26,9 @@ use crate::{
     reason::Reason,
     routing::Routing,
 };
+
+/// Longer than the election after a planned handover.
+const HANDOVER_WAIT: Duration = Duration::from_millis(50);
 
 impl Routing {
     /// Sends a request to the leader of a shard that this node does not serve.
@@ -157,7 +160,10 @@ impl Routing {
             // A replica that is only ignored still answers, through the network.
             let is_ignored = self.ignores_replica(shard) && !call.is_from_node;
             let own = self.topology().node(self.topology().node).filter(|_| is_ignored);
-            let own = own.ok_or_else(|| self.not_leader(shard))?;
+            let Some(own) = own else {
+                self.wait_for_successor(shard, call.deadline).await;
+                return Err(self.not_leader(shard));
+            };
             let stage = tombolo_trace::enter(Stage::Forward);
             return remote(own.client, forwarded_metadata(call, &stage)).await;
         }
@@ -185,6 +191,14 @@ impl Routing {
             }
         }
         Err(self.no_host(&[shard]))
+    }
+
+    /// A departing replica hears of its successor in a moment. Without that hint, the client would pause.
+    async fn wait_for_successor(&self, shard: ShardId, deadline: Instant) {
+        let Some(replica) = self.shards().serving(shard) else { return };
+        let mut leadership = replica.group().leadership();
+        let elected = leadership.wait_for(|known| known.leader.is_some());
+        let _ = timeout_at(deadline.min(Instant::now() + HANDOVER_WAIT), elected).await;
     }
 
     /// Resolves when another node than `called` has been elected, which `called` may not know.
