@@ -475,6 +475,26 @@ fn a_server_without_a_configuration_is_the_node_of_its_certificate() {
 }
 
 #[test]
+fn a_copy_cannot_take_the_name_in_the_certificate_of_its_original() {
+    let dir = TempDir::new().expect("a directory");
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let root = Root::new("shop.tombolo.internal").expect("a root");
+    let node = root.region("eu", &[]).expect("an authority").node(1, &[]).expect("issued");
+    std::fs::write(path("cert"), node.cert).expect("written");
+    let load = |more: &[&str]| {
+        let mut sets = ["ca", "cert", "key"].map(|it| format!("tls.{it}={}", path(it))).to_vec();
+        sets.push(format!("data_dir={}", path("data")));
+        sets.extend(more.iter().map(|&set| set.to_owned()));
+        Config::load(None, std::iter::empty(), &sets, &[]).map(|loaded| loaded.config.cluster_id)
+    };
+    let refusal = load(&["detach_as=shop"]).expect_err("refused").to_string();
+    assert!(refusal.contains("is the cluster in tls.cert"), "{refusal}");
+    assert_eq!(load(&["detach_as=staging"]).expect("valid"), "staging");
+    let own = load(&["detach_as=shop", "tls.domain=shop.tombolo.internal"]);
+    assert_eq!(own.expect("valid"), "shop");
+}
+
+#[test]
 fn of_the_nodes_with_one_file_and_no_list_only_the_first_creates_the_region() {
     let dir = TempDir::new().expect("a directory");
     let root = Root::new("shop.tombolo.internal").expect("a root");

@@ -6,8 +6,9 @@ use tempfile::TempDir;
 use tombolo_client::proto::Membership;
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
 use tombolo_testing::{
-    Cluster, SMALL_FILES, Server, TestNode, connect, copy_dir, free_address, has_membership,
-    in_time, port_after, server_ports, tombolo, wait_for_membership, wait_for_nodes, wait_until,
+    Cluster, SMALL_FILES, Server, SplitStep, TestNode, US_AND_EU, connect, copy_dir, encrypted,
+    files_with, free_address, has_membership, in_time, port_after, server_ports, tombolo,
+    wait_for_membership, wait_for_nodes, wait_until, world::marker,
 };
 
 /// The only node of a region, at other addresses. Unlike a server, it does not look for its original before
@@ -116,7 +117,10 @@ async fn a_copy_that_has_missed_its_original_at_the_start_stops_later() {
 /// Starts a server with the file of `eu`, and addresses of its own.
 fn detached(cluster: &mut Cluster, data_dir: PathBuf) -> Server {
     let mut config = "cluster_id = 'test'\nregion = 'eu'\nshards = 1\njoin = true\n".to_owned();
-    config += "detach_as = 'staging'\n";
+    config += "detach_as = 'staging'\n[placement]\nmax_disk_percent = 100\n";
+    if let Some(file) = &cluster.node("eu").config.storage.key_file {
+        config += &format!("[storage]\nkey_file = '{}'\n", file.display());
+    }
     for region in &cluster.node("eu").config.regions {
         let (name, number, link) = (&region.name, region.number, &region.link);
         config += &format!("[[regions]]\nname = '{name}'\nnumber = {number}\nlink = {link:?}\n");
@@ -161,6 +165,34 @@ async fn a_detached_disk_or_backup_writes_every_namespace_alone() {
     cluster.command("us", "get k -n orders -o raw").await.shows("real");
     assert!(has_membership(&us, "us", Membership::Active).await);
     cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_detached_disk_finishes_its_split_alone_and_stays_encrypted() {
+    for step in [SplitStep::Seal, SplitStep::Replace] {
+        let mut cluster = Cluster::start_configured(&US_AND_EU, 1, encrypted).await;
+        cluster.wait_for_newest_level().await;
+        let value = marker();
+        cluster.command("us", &format!("put k {value} --ack-regions 1")).await.succeeds();
+        cluster.suspend_splits_before("eu", Some(step));
+        cluster.begin_split(2).await;
+        cluster.wait_until_suspended("eu").await;
+        let image = cluster.node("eu").stop_and_back_up().await;
+        cluster.start_region("eu").await;
+
+        let mut copy = detached(&mut cluster, image.clone());
+        let client = copy.client().await;
+        wait_for_membership(&client, "us", Membership::Removed).await;
+        copy.command("ctl shards split 2 --wait --timeout 60s").await.succeeds();
+        copy.command("get k -o raw").await.shows(&value);
+        copy.command("put k fake").await.succeeds();
+        copy.kill().await;
+        assert_eq!(files_with(&image, None, &[&value]), [] as [PathBuf; 0]);
+
+        cluster.wait_for_split("eu", 2).await;
+        cluster.command("eu", "get k -o raw").await.shows(&value);
+        cluster.stop().await;
+    }
 }
 
 /// Starts a server as the systemd unit does, and expects the code after which it is not restarted.

@@ -481,6 +481,14 @@ impl Layers {
     /// Lets `detach_as` override the settings that tie a copy to its original. Its certificates stay valid.
     fn add_detachment(&mut self) {
         let Some(origin) = self.origins.get("detach_as").cloned() else { return };
+        let text = |path| self.values.get(path).and_then(Value::as_str);
+        if !self.is_set("tls.domain")
+            && text("tls.domain") == text("detach_as").map(default_domain).as_deref()
+        {
+            let action = "choose another name for the copy; if the certificate was made for the copy, \
+                          set tls.domain";
+            self.report("detach_as", origin.clone(), "is the cluster in tls.cert", action);
+        }
         let original = self.values.get("cluster_id").and_then(Value::as_str);
         if let Some(domain) = original.filter(|_| self.is_set("tls.cert")).map(default_domain) {
             self.add_default("tls.domain", domain.into());
