@@ -32,6 +32,9 @@ impl Cell {
         let world = World::start_with(&[("eu", 1), ("us", nodes)], |config| {
             (config.drain.timeout, config.raft.balance) = (Duration::ZERO, false);
             config.placement.replicas = Some(replicas);
+            if work == Work::Repair {
+                config.replication.change_log_bytes = 16 << 10;
+            }
         })
         .await;
         world.cluster.wait_for_placement("us").await;
@@ -155,10 +158,10 @@ macro_rules! row {
     };
 }
 
-row!(images, Images: prepared_split, policies; commits, sealed_split, replica_move);
-row!(written_images, WrittenImages: ; commits, prepared_split, sealed_split, replica_move, policies);
-row!(backup, Backup: ; commits, prepared_split, sealed_split, replica_move, policies);
-row!(majority, Majority: commits; prepared_split, sealed_split, replica_move, policies);
-row!(healing, Healing: commits; prepared_split, sealed_split, replica_move, policies);
-row!(fence, Fence: commits; prepared_split, sealed_split, replica_move, policies);
-row!(failover, Failover: ; commits, prepared_split, sealed_split, replica_move, policies);
+row!(images, Images: prepared_split, policies; commits, sealed_split, replica_move, repair);
+row!(written_images, WrittenImages: ; commits, prepared_split, sealed_split, replica_move, policies, repair);
+row!(backup, Backup: ; commits, prepared_split, sealed_split, replica_move, policies, repair);
+row!(majority, Majority: commits; prepared_split, sealed_split, replica_move, policies, repair);
+row!(healing, Healing: commits; prepared_split, sealed_split, replica_move, policies, repair);
+row!(fence, Fence: commits; prepared_split, sealed_split, replica_move, policies, repair);
+row!(failover, Failover: ; commits, prepared_split, sealed_split, replica_move, policies, repair);

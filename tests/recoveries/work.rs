@@ -1,12 +1,17 @@
 //! The columns of the table. Commits are half finished in all of them.
 
+use tombolo_client::proto::Rule;
 use tombolo_core::ShardId;
 use tombolo_testing::{
-    SplitStep, try_values, wait_until,
+    SplitStep, TestNode, put_all, try_values, values, wait_until, wait_until_equal,
     world::{held_by, held_by_all},
 };
 
-use super::Cell;
+use super::{Cell, Loss};
+
+/// The namespaces of [`Work::Repair`], with the region that writes each.
+const REPAIRED: [(&str, &str); 2] = [("inbound", "eu"), ("outbound", "us")];
+const REPAIRED_KEYS: usize = 300;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Work {
@@ -17,6 +22,8 @@ pub(super) enum Work {
     Move,
     /// A namespace gets a holder, one gets its first policy, and one is deleted.
     Policies,
+    /// Each region has staged a part of the other's writes.
+    Repair,
 }
 
 impl Work {
@@ -27,6 +34,7 @@ impl Work {
             "sealed_split" => Self::SealedSplit,
             "replica_move" => Self::Move,
             "policies" => Self::Policies,
+            "repair" => Self::Repair,
             _ => panic!("the table has no column {name}"),
         }
     }
@@ -51,7 +59,24 @@ impl Cell {
                 self.write_everywhere("split").await;
             }
             Work::Move => cluster.pause_placement("us").await,
+            Work::Repair => self.begin_repairs().await,
         }
+    }
+
+    /// The rate holds the streams back until the logs are trimmed, and then makes the repairs slow.
+    async fn begin_repairs(&self) {
+        let mut paced = held_by_all();
+        paced.replication.get_or_insert_default().bytes_per_second = 8 << 10;
+        for (name, writer) in REPAIRED {
+            self.world.create(name, Rule::Lww, paced.clone()).await;
+            let values = (0..REPAIRED_KEYS).map(|number| (number.to_string(), "v".repeat(500)));
+            put_all(&self.world.client(writer).namespace(name), values).await;
+        }
+        wait_until("both regions have staged records", async || {
+            self.world.cluster.nodes.iter().any(|node| has_staged(node, "us", "inbound"))
+                && has_staged(&self.world.cluster.nodes[0], "eu", "outbound")
+        })
+        .await;
     }
 
     /// The loss must follow at once, because leaders finish parts after two seconds.
@@ -59,7 +84,7 @@ impl Cell {
         self.begin_commits().await;
         let (world, cluster) = (&self.world, &self.world.cluster);
         match self.work {
-            Work::Commits | Work::PreparedSplit | Work::SealedSplit => {}
+            Work::Commits | Work::PreparedSplit | Work::SealedSplit | Work::Repair => {}
             Work::Move => {
                 let hosts = cluster.hosts("us", ShardId(0));
                 let target = (1..cluster.nodes.len()).find(|node| !hosts.contains(node)).unwrap();
@@ -95,6 +120,15 @@ impl Cell {
                 cluster.resume_placement("us").await;
                 cluster.wait_for_placement("us").await;
             }
+            Work::Repair => {
+                let (us, eu) = (cluster.client("us").await, world.client("eu"));
+                for (name, writer) in REPAIRED {
+                    wait_until_equal(&us, &eu, name).await;
+                    // A fence gives up what only `us` had, also if `eu` has staged it.
+                    let is_kept = writer == "eu" || self.loss != Loss::Fence;
+                    assert_eq!(values(&eu, name).await.len() == REPAIRED_KEYS, is_kept, "{name}");
+                }
+            }
             Work::Policies => {
                 for name in ["growing", "plain"] {
                     world.wait_finished(name).await;
@@ -108,4 +142,10 @@ impl Cell {
             }
         }
     }
+}
+
+fn has_staged(node: &TestNode, region: &str, name: &str) -> bool {
+    let shards = node.running().shards();
+    let id = shards.catalog().current().iter().find(|it| it.name == name).unwrap().id;
+    node.config.region == region && shards.led().any(|shard| shard.store().has_staged(id))
 }
