@@ -26,6 +26,12 @@ pub enum AnnexKey {
     FencingCounter,
     CommitsForgotten,
     RestoredRule,
+    Intact,
+}
+
+impl AnnexKey {
+    /// The keys in the annex of the catalog's namespace that describe the shard itself. Its children inherit them.
+    pub const OF_SHARD: [Self; 2] = [Self::FencingCounter, Self::Intact];
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,6 +48,9 @@ pub enum AnnexEntry {
     CommitsForgotten(HybridTime),
     /// The rule of restored data, for a region that splits before it has the catalog. Needs release level 5.
     RestoredRule(Rule),
+    /// The incarnation that the shard began without having lost anything. Needs release level 5. Only in the annex of
+    /// the catalog's namespace, in any shard.
+    Intact(u32),
 }
 
 impl AnnexEntry {
@@ -85,6 +94,8 @@ pub enum AnnexChange {
     NoteForgotten(HybridTime),
     /// Sets [`AnnexEntry::RestoredRule`].
     NoteRule(Rule),
+    /// Sets or removes [`AnnexEntry::Intact`].
+    NoteIntact(Option<u32>),
 }
 
 /// Stands for a prefix in calls to other regions, which may have ceased to be holders.
@@ -105,6 +116,7 @@ variants!(AnnexEntry {
     4 = FencingCounter(it),
     5 = CommitsForgotten(it),
     6 = RestoredRule(it),
+    7 = Intact(it),
 });
 fields!(ChangeAnnex { namespace, local, change });
 variants!(AnnexChange {
@@ -116,4 +128,5 @@ variants!(AnnexChange {
     5 = RaiseFencingCounter(it),
     6 = NoteForgotten(it),
     7 = NoteRule(it),
+    8 = NoteIntact(it),
 });

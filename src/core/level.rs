@@ -74,6 +74,8 @@ pub const SEEN_DELETIONS: u32 = THIRD;
 pub const FIRST_HOSTS: u32 = FOURTH;
 /// A restore stores the rule of each namespace ([`crate::annex::AnnexEntry::RestoredRule`]).
 pub const RESTORED_RULES: u32 = FIFTH;
+/// A shard stores whether it had lost nothing before a recovery ([`crate::annex::AnnexEntry::Intact`]).
+pub const INTACT_SHARDS: u32 = FIFTH;
 /// Only the decider judges a commit over several shards by the quotas.
 pub const WHOLE_QUOTAS: u32 = FIFTH;
 

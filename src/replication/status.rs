@@ -182,8 +182,6 @@ pub struct LinkStatuses {
     repairs: Mutex<BTreeMap<RegionId, RepairCounts>>,
     /// The joining shards that lack only copies from other joining regions, with their memberships.
     awaiting_joining: Mutex<BTreeMap<ShardId, Member>>,
-    /// See [`Self::intact_before`].
-    intact: Mutex<BTreeMap<(ShardId, u32), Member>>,
     /// Links for which an operator has requested a repair.
     repair_requests: Mutex<BTreeSet<LinkKey>>,
     pub(crate) receive_budget: Arc<ReceiveBudget>,
@@ -208,15 +206,6 @@ impl LinkStatuses {
 
     pub(crate) fn set_awaits_only_joining(&self, shard: ShardId, own: Member) {
         self.awaiting_joining.lock().insert(shard, own);
-    }
-
-    /// The membership of a shard before its recovery into `incarnation`, if this node has seen that it had lost nothing.
-    pub(crate) fn intact_before(&self, shard: ShardId, incarnation: u32) -> Option<Member> {
-        self.intact.lock().get(&(shard, incarnation)).copied()
-    }
-
-    pub(crate) fn set_intact_before(&self, shard: ShardId, incarnation: u32, own: Member) {
-        self.intact.lock().insert((shard, incarnation), own);
     }
 
     pub(crate) fn set_client_addresses(&self, peer: RegionId, addresses: Vec<String>) {

@@ -41,6 +41,35 @@ impl Shard {
         Ok(())
     }
 
+    /// Stores whether the shard has lost nothing when it begins `incarnation`. Its namespaces with a policy are
+    /// compared with a holder's only afterwards, possibly by another leader.
+    ///
+    /// # Errors
+    /// See [`ShardError`]. Safe to repeat.
+    pub async fn note_intact(
+        &self,
+        incarnation: u32,
+        is_intact: bool,
+        deadline: Instant,
+    ) -> Result<(), ShardError> {
+        let has_level = level::INTACT_SHARDS <= self.topology().levels.of(self.topology().region);
+        if has_level && is_intact != self.was_intact(incarnation).await? {
+            let note = AnnexChange::NoteIntact(is_intact.then_some(incarnation));
+            self.change_annex(NamespaceId::CATALOG, note, deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads what [`note_intact`](Self::note_intact) has stored.
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub async fn was_intact(&self, incarnation: u32) -> Result<bool, ShardError> {
+        let store = self.store().clone();
+        let entry = blocking(move || store.annex(NamespaceId::CATALOG, AnnexKey::Intact)).await?;
+        Ok(entry == Some(AnnexEntry::Intact(incarnation)))
+    }
+
     /// The secret of a namespace in this region. If it has none, it gets `fresh`.
     ///
     /// # Errors

@@ -342,6 +342,7 @@ impl Keys {
             AnnexKey::FencingCounter => 4,
             AnnexKey::CommitsForgotten => 5,
             AnnexKey::RestoredRule => 6,
+            AnnexKey::Intact => 7,
         };
         self.in_namespace(Kind::Annex, namespace, &[tag]);
         if let AnnexKey::LateWrite(dot) = key {

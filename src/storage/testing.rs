@@ -412,6 +412,7 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
                     AnnexEntry::FencingCounter(_) => AnnexKey::FencingCounter,
                     AnnexEntry::CommitsForgotten(_) => AnnexKey::CommitsForgotten,
                     AnnexEntry::RestoredRule(_) => AnnexKey::RestoredRule,
+                    AnnexEntry::Intact(_) => AnnexKey::Intact,
                 };
                 state.annex.insert((namespace(), key), entry);
             }

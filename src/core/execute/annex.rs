@@ -43,6 +43,9 @@ pub(super) fn execute<S: ShardState>(state: &mut S, command: &ChangeAnnex) {
                 Some(AnnexEntry::RestoredRule(rule)),
             );
         }
+        AnnexChange::NoteIntact(incarnation) => {
+            state.set_annex(namespace, AnnexKey::Intact, incarnation.map(AnnexEntry::Intact));
+        }
         AnnexChange::NoteTakeover(takeover, lacking) => with_index(state, namespace, |_, index| {
             index.merge(takeover);
             index.lacking.join(lacking);

@@ -43,9 +43,7 @@ impl Handshake {
         let ended = Actor { region: self.region, incarnation: preceding(next.incarnation) };
         let is_current = self.follows_restore(ended);
         // No region gives up a write before this one has reported that it lacks the write, too.
-        let is_intact = self.own
-            == Member { incarnation: ended.incarnation, state: MemberState::Active }
-            && self.regression().is_none();
+        let is_intact = self.is_intact_before(next.incarnation);
         let may_keep = |histories: &Histories, actor: Actor| {
             let is_closed = histories.peer_closed.iter().any(|it| it.is_or_follows(actor));
             // The peer itself has all of its writes. It may not have received those of a third region.
@@ -66,11 +64,21 @@ impl Handshake {
     }
 
     /// Whether data that the region has kept from before `incarnation`, in which it is recovered, has an
-    /// [`abandoned_write`](Self::abandoned_write).
-    pub fn has_abandoned_write_before(&self, incarnation: u32) -> bool {
-        let own = Member { incarnation: incarnation.saturating_sub(1), ..self.own };
+    /// [`abandoned_write`](Self::abandoned_write). See [`is_intact_before`](Self::is_intact_before) for `was_intact`.
+    pub fn has_abandoned_write_before(&self, incarnation: u32, was_intact: bool) -> bool {
+        let own = if was_intact {
+            Member { incarnation: preceding(incarnation), state: MemberState::Active }
+        } else {
+            Member { incarnation: incarnation.saturating_sub(1), ..self.own }
+        };
         let next = Member { incarnation, state: MemberState::Recovering };
         Self { own, ..self.clone() }.abandoned_write(next).is_some()
+    }
+
+    /// Whether the region has lost nothing, and goes straight from its present incarnation to `incarnation`.
+    pub fn is_intact_before(&self, incarnation: u32) -> bool {
+        self.own == Member { incarnation: preceding(incarnation), state: MemberState::Active }
+            && self.regression().is_none()
     }
 
     /// Whether the region's data is known to be from after the last restore of the whole cluster. Regions

@@ -42,8 +42,9 @@ impl MemoryState {
         for system in [NamespaceId::CATALOG, NamespaceId::ACCESS] {
             child.erase(system, Erasure::WithReviews);
         }
-        let counter = (NamespaceId::CATALOG, AnnexKey::FencingCounter);
-        child.annex.extend(self.annex.get(&counter).map(|it| (counter, it.clone())));
+        for key in AnnexKey::OF_SHARD.map(|key| (NamespaceId::CATALOG, key)) {
+            child.annex.extend(self.annex.get(&key).map(|entry| (key, entry.clone())));
+        }
         child.records.retain(|(namespace, key), _| is_own(namespace, key));
         child.review.retain(|(namespace, key, _), _| is_own(namespace, key));
         child.ledger.retain(|(namespace, _), entry| is_own(namespace, &entry.key));

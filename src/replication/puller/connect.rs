@@ -190,11 +190,10 @@ impl Puller {
             && !is_unchecked
             && (!begins || self.mark_unshared(contact, deadline).await?)
         {
-            if begins
-                && handshake.own.state == MemberState::Active
-                && contact.regression().is_none()
-            {
-                self.statuses.set_intact_before(self.shard.id(), member.incarnation, handshake.own);
+            if begins {
+                let is_intact = handshake.is_intact_before(member.incarnation)
+                    && contact.regression().is_none();
+                self.shard.note_intact(member.incarnation, is_intact, deadline).await?;
             }
             return Ok(self.shard.set_member(handshake.region, member, deadline).await?);
         }

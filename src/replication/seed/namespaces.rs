@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tombolo_backoff::Backoff;
 use tombolo_core::{
-    Actor, Member, MemberState, Members, NamespaceId,
-    members::{CopySources, Handshake},
+    Actor, Members, NamespaceId,
+    members::CopySources,
     policy::{Account, Recorded, Stage, Stamp, Standing, Step},
 };
 
@@ -203,13 +203,8 @@ impl Puller {
         }
         let handshake = contact.handshake_on(|other| other == id);
         let incarnation = recorded.local.incarnation;
-        let has_abandoned = match self.statuses.intact_before(self.shard.id(), incarnation) {
-            Some(own) => {
-                let next = Member { incarnation, state: MemberState::Recovering };
-                Handshake { own, ..handshake.clone() }.abandoned_write(next).is_some()
-            }
-            None => handshake.has_abandoned_write_before(incarnation),
-        };
+        let was_intact = self.shard.was_intact(incarnation).await?;
+        let has_abandoned = handshake.has_abandoned_write_before(incarnation, was_intact);
         let may_keep = recorded.is_recovered && recorded.is_holder() && !has_abandoned;
         let shared =
             || handshake.histories.get(&id).map(|it| it.shared_writes()).unwrap_or_default();

@@ -87,7 +87,8 @@ impl Router {
             Kind::Tree | Kind::Staged | Kind::StagedLeaf => return Ok(Route::Nowhere),
             _ if is_of_system(key) => {
                 let mut keys = Keys::new(self.parent);
-                return both_if(key == keys.annex(NamespaceId::CATALOG, AnnexKey::FencingCounter));
+                let is_key = |&annex: &AnnexKey| key == keys.annex(NamespaceId::CATALOG, annex);
+                return both_if(AnnexKey::OF_SHARD.iter().any(is_key));
             }
             Kind::Change => return Ok(Route::Both),
             Kind::Ledger | Kind::LedgerByTime | Kind::Annex => {

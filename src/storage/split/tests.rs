@@ -154,6 +154,7 @@ fn change_annex(parent: &ShardStore, kind: u8, seq: u64) {
     let late = LateWrite { key: format!("key-{seq}").into(), sibling, kept_at: time(1) };
     let (namespace, change) = match kind {
         0 => (NamespaceId::CATALOG, AnnexChange::RaiseFencingCounter(seq)),
+        3 => (NamespaceId::CATALOG, AnnexChange::NoteIntact(Some(3))),
         1 => (LWW, AnnexChange::CreateSecret("secret".into())),
         2 => (LWW, AnnexChange::DropLate(vec![dot])),
         _ => (LWW, AnnexChange::KeepLate(vec![late])),

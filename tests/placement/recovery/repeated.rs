@@ -122,7 +122,19 @@ async fn a_healthy_region_that_is_recovered_after_the_loss_of_a_third_keeps_its_
     us.recover_region("eu").await.unwrap();
     world.cluster.nodes[0].wait_for_passes("membership", 1).await;
     world.heal();
-    wait_until("eu has begun its recovery", async || incarnation(&eu, "eu").await == 3).await;
+    wait_until("eu has begun its recovery", async || {
+        let shards = world.cluster.nodes[1].running().shards();
+        shards.led().all(|shard| shard.own_member().incarnation == 3)
+    })
+    .await;
+    // Another leader compares the namespace with a policy.
+    world.cut_off(US);
+    let shards = world.cluster.nodes[1].running().shards();
+    let seats = shards.catalog().current().iter().find(|it| it.name == "seats").unwrap().id;
+    assert!(shards.led().all(|shard| !shard.stage_of(seats).takes_repairs()), "too late");
+    world.cluster.node("eu").stop().await;
+    world.cluster.node("eu").start().await;
+    world.heal();
     wait_for_membership(&eu, "eu", Membership::Active).await;
     for name in ["default", "seats"] {
         assert_eq!(values(&eu, name).await.len(), 2, "{name}");

@@ -415,6 +415,8 @@ fn samples() -> Vec<Sample> {
     samples.extend(fourth::samples());
     let restored_rule = (AnnexEntry::RestoredRule(Rule::Set), AnnexChange::NoteRule(Rule::Set));
     samples.push(third::sample_at(5, "restored rule", &restored_rule));
+    let intact = (AnnexEntry::Intact(3), AnnexChange::NoteIntact(Some(3)));
+    samples.push(third::sample_at(5, "intact shard", &intact));
     samples
 }
 

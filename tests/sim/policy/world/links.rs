@@ -234,7 +234,7 @@ impl World {
         };
         let keeps = recorded.is_recovered
             && recorded.is_holder()
-            && !handshake.has_abandoned_write_before(incarnation);
+            && !handshake.has_abandoned_write_before(incarnation, false);
         self.take_step(at, if keeps { Step::Keep } else { Step::Reset(shared) });
     }
 
