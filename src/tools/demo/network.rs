@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -152,10 +153,40 @@ impl Network {
     /// # Errors
     /// [`NetworkError`]; then nothing changes.
     pub fn set_latency(&self, a: &str, b: &str, round_trip: Duration) -> Result<(), NetworkError> {
+        self.change_pair(a, b, |link| link.set_delay(round_trip / 2))
+    }
+
+    /// Sets the rate of each direction between two regions; `None` for no limit.
+    ///
+    /// # Errors
+    /// [`NetworkError`]; then nothing changes.
+    pub fn set_rate(
+        &self,
+        a: &str,
+        b: &str,
+        bits_per_second: Option<NonZeroU64>,
+    ) -> Result<(), NetworkError> {
+        self.change_pair(a, b, |link| link.set_rate(bits_per_second))
+    }
+
+    /// Resets the open connections between two regions.
+    ///
+    /// # Errors
+    /// [`NetworkError`]; then nothing changes.
+    pub fn reset(&self, a: &str, b: &str) -> Result<(), NetworkError> {
+        self.change_pair(a, b, DirectedLink::reset)
+    }
+
+    fn change_pair(
+        &self,
+        a: &str,
+        b: &str,
+        change: impl Fn(&DirectedLink),
+    ) -> Result<(), NetworkError> {
         self.check_pair(a, b)?;
         for ((from, to), link) in &self.links {
             if (from == a && to == b) || (from == b && to == a) {
-                link.set_delay(round_trip / 2);
+                change(link);
             }
         }
         Ok(())

@@ -5,7 +5,8 @@
 //! asymmetric latencies need no special case.
 //!
 //! Each chunk is queued until it is due. So latency does not limit bandwidth: many chunks are in
-//! transit at once, as on a real network.
+//! transit at once, as on a real network. A link may have a rate, which all its connections share. It then queues
+//! at most [`QUEUE_TIME`] of data, and the rest waits in the senders.
 //!
 //! Invariants:
 //! * The data of a connection arrives in order, even if the delay shrinks while some is queued.
@@ -18,6 +19,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -27,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -36,7 +38,12 @@ use tokio_util::task::TaskTracker;
 /// delay of 40 ms, this allows 100 MB/s.
 pub const QUEUE_BYTES: u32 = 4 << 20;
 
+/// How much data a link with a rate queues, as the time that it needs to send it.
+pub const QUEUE_TIME: Duration = Duration::from_millis(100);
+
 const CHUNK_BYTES: u32 = 64 << 10;
+/// A link with a rate carries chunks of a hundredth of a second, and of at least one packet.
+const PACKET_BYTES: usize = 1448;
 /// Overhead charged per chunk, so that many tiny chunks are bounded, too.
 const CHUNK_OVERHEAD: u32 = 256;
 /// Maximum amount of data read from a blocked connection.
@@ -59,6 +66,7 @@ pub enum Mode {
 #[derive(Clone, Copy, Debug)]
 struct Settings {
     delay: Duration,
+    bits_per_second: Option<NonZeroU64>,
     mode: Mode,
     /// Incremented when all open connections must end.
     epoch: u64,
@@ -71,6 +79,8 @@ pub struct DirectedLink(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     settings: watch::Sender<Settings>,
+    /// When a link with a rate has sent all that it has queued. Connections take turns at this lock.
+    free_at: Mutex<Instant>,
     delivered: AtomicU64,
     queued: AtomicU64,
     connections: AtomicU64,
@@ -81,7 +91,13 @@ impl DirectedLink {
     #[must_use]
     pub fn new(delay: Duration) -> Self {
         Self(Arc::new(Shared {
-            settings: watch::Sender::new(Settings { delay, mode: Mode::Pass, epoch: 0 }),
+            settings: watch::Sender::new(Settings {
+                delay,
+                bits_per_second: None,
+                mode: Mode::Pass,
+                epoch: 0,
+            }),
+            free_at: Mutex::new(Instant::now()),
             delivered: AtomicU64::new(0),
             queued: AtomicU64::new(0),
             connections: AtomicU64::new(0),
@@ -91,6 +107,32 @@ impl DirectedLink {
     /// Changes the delay of data sent from now on.
     pub fn set_delay(&self, delay: Duration) {
         self.0.settings.send_modify(|settings| settings.delay = delay);
+    }
+
+    /// Changes the rate of data sent from now on; `None` for no limit.
+    pub fn set_rate(&self, bits_per_second: Option<NonZeroU64>) {
+        self.0.settings.send_modify(|settings| settings.bits_per_second = bits_per_second);
+    }
+
+    /// Resets all open connections. New ones pass.
+    pub fn reset(&self) {
+        self.0.settings.send_modify(|settings| settings.epoch += 1);
+    }
+
+    /// The current rate, in bits per second.
+    #[must_use]
+    pub fn rate(&self) -> Option<NonZeroU64> {
+        self.0.settings.borrow().bits_per_second
+    }
+
+    /// Waits for room in the queue. Returns when the last of `bytes` leaves it.
+    async fn enqueue(&self, bytes: u64) -> Instant {
+        let Some(rate) = self.rate() else { return Instant::now() };
+        let mut free_at = self.0.free_at.lock().await;
+        tokio::time::sleep(free_at.duration_since(Instant::now() + QUEUE_TIME)).await;
+        let sending = Duration::from_nanos(bytes * 8_000_000_000 / rate);
+        *free_at = Instant::now().max(*free_at) + sending;
+        *free_at
     }
 
     /// Changes the mode. [`Mode::Blackhole`] stalls open connections, the other modes end them.
@@ -318,7 +360,7 @@ async fn forward_direction(
 }
 
 async fn read_into_queue(
-    mut from: ReadHalf<'_>,
+    from: ReadHalf<'_>,
     queue: mpsc::UnboundedSender<Chunk>,
     link: &DirectedLink,
 ) -> io::Result<()> {
@@ -332,13 +374,19 @@ async fn read_into_queue(
         else {
             return Ok(());
         };
-        let read = from.read(&mut buffer).await?;
+        from.readable().await?;
+        let hundredth = link.rate().and_then(|rate| usize::try_from(rate.get() / 800).ok());
+        let length = hundredth.unwrap_or(usize::MAX).clamp(PACKET_BYTES, buffer.len());
+        let read = match from.try_read(&mut buffer[..length]) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
+            read => read?,
+        };
         drop(permit.split(buffer.len() - read));
         let bytes = read as u64;
         link.0.queued.fetch_add(bytes, Ordering::Relaxed);
         let reservation = Reservation { _permit: permit, link: link.clone(), bytes };
         let chunk = Chunk {
-            due: Instant::now() + watch.delay(),
+            due: link.enqueue(bytes).await + watch.delay(),
             bytes: Bytes::copy_from_slice(&buffer[..read]),
             reservation,
         };
