@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-pub use model::{DiskFaults, FileOperation, Host, Link, Traffic};
+pub use model::{Bottleneck, DiskFaults, FileOperation, Host, Link, Traffic};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// The number of the call. Its arguments are a [`Request`] as a C string, and room for the reply. Both
@@ -39,6 +39,7 @@ pub enum Request {
     SetLink(Host, Host, Link),
     Traffic(Option<(Host, Host)>),
     ResetConnections(Host),
+    ResetBetween(Host, Host),
     StarveThread(Host, Duration),
     IsPaused(u32),
     Trace,
@@ -85,6 +86,10 @@ pub fn traffic(between: Option<(Host, Host)>) -> io::Result<Traffic> {
 
 pub fn reset_connections(host: Host) -> io::Result<()> {
     ask(&Request::ResetConnections(host))
+}
+
+pub fn reset_between(one: Host, other: Host) -> io::Result<()> {
+    ask(&Request::ResetBetween(one, other))
 }
 
 pub fn starve_thread(host: Host, time: Duration) -> io::Result<()> {

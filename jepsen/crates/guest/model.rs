@@ -1,6 +1,8 @@
 //! Hosts, and how their links and disks behave.
 
-use std::{collections::BTreeSet, fmt, ops::RangeInclusive, path::PathBuf, time::Duration};
+use std::{
+    collections::BTreeSet, fmt, num::NonZeroU64, ops::RangeInclusive, path::PathBuf, time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +27,8 @@ pub struct Link {
     pub loss: f64,
     /// All packets are held back.
     pub is_cut: bool,
+    /// Without it, the link has no rate.
+    pub bottleneck: Option<Bottleneck>,
     /// A directory that gets a file with the bytes of each connection.
     pub recording: Option<PathBuf>,
 }
@@ -32,8 +36,20 @@ pub struct Link {
 impl Default for Link {
     fn default() -> Self {
         let delay = Duration::from_micros(50)..=Duration::from_micros(500);
-        Self { delay, slowness: None, loss: 0.0, is_cut: false, recording: None }
+        Self { delay, slowness: None, loss: 0.0, is_cut: false, bottleneck: None, recording: None }
     }
+}
+
+/// A rate with a queue, which packets pass before their delay begins. While the queue is full, the
+/// connections take turns, and the rest of their data waits in the senders.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Bottleneck {
+    /// All links with the same id share the rate and the queue.
+    pub id: usize,
+    /// Only the data counts, and no headers.
+    pub bits_per_second: NonZeroU64,
+    /// The size of the queue, as the time that the link needs to send it.
+    pub queue: Duration,
 }
 
 /// The counters of a [`Link`]. A packet has what a program has written in one turn, up to 64 KiB.
@@ -45,6 +61,8 @@ pub struct Traffic {
     pub slowed: u64,
     pub lost: u64,
     pub delivered_bytes: u64,
+    /// The connections that the sender had opened, and that were reset between these two hosts.
+    pub resets: u64,
 }
 
 impl std::iter::Sum for Traffic {
@@ -55,6 +73,7 @@ impl std::iter::Sum for Traffic {
             slowed: sum.slowed + it.slowed,
             lost: sum.lost + it.lost,
             delivered_bytes: sum.delivered_bytes + it.delivered_bytes,
+            resets: sum.resets + it.resets,
         })
     }
 }

@@ -48,6 +48,6 @@ mod world;
 pub use error::{Error, Result};
 pub use nix::sys::signal::Signal;
 pub use threads::Process;
-pub use tombolo_guest::{DiskFaults, FileOperation, Host, Link, Traffic};
+pub use tombolo_guest::{Bottleneck, DiskFaults, FileOperation, Host, Link, Traffic};
 pub use trace::Trace;
 pub use world::World;

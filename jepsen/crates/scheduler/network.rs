@@ -30,7 +30,7 @@ use nix::{
     },
 };
 use rand::{Rng, rngs::StdRng};
-use tombolo_guest::{Host, Link, Traffic};
+use tombolo_guest::{Bottleneck, Host, Link, Traffic};
 
 use self::connection::{Connection, PACKET_BYTES_MAX};
 
@@ -47,7 +47,7 @@ pub(crate) struct Network {
     last_port: u16,
     connections: BTreeMap<u64, Connection>,
     opened: u64,
-    /// When connections may have a packet to deliver.
+    /// When connections may have a packet to deliver, or room for another one.
     arrivals: BTreeSet<(Duration, u64)>,
 }
 
@@ -60,6 +60,8 @@ struct Links {
     rng: StdRng,
     /// By sender and receiver.
     directed: BTreeMap<(Host, Host), (Link, Traffic)>,
+    /// By id, when each bottleneck has sent all that it has queued.
+    free_at: BTreeMap<usize, Duration>,
     down: BTreeSet<Host>,
     /// For reading one packet.
     buffer: Vec<u8>,
@@ -72,9 +74,10 @@ impl Network {
         let world = format!("tombolo-{}-{number}", std::process::id());
         let entrance = UnixListener::bind_addr(&net::SocketAddr::from_abstract_name(&world)?)?;
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
-        let (directed, down) = Default::default();
+        let (directed, free_at, down) = Default::default();
+        let buffer = vec![0; PACKET_BYTES_MAX];
         Ok(Self {
-            links: Links { world, epoll, rng, directed, down, buffer: vec![0; PACKET_BYTES_MAX] },
+            links: Links { world, epoll, rng, directed, free_at, down, buffer },
             entrance,
             owners: BTreeMap::new(),
             last_port: u16::MAX,
@@ -234,6 +237,13 @@ impl Network {
     pub(crate) fn reset(&mut self, host: Host) {
         self.connections.retain(|_, it| !it.leaves(host));
     }
+
+    pub(crate) fn reset_between(&mut self, one: Host, other: Host) {
+        for (client, server) in [(one, other), (other, one)] {
+            let ended = self.connections.extract_if(.., |_, it| it.hosts() == [client, server]);
+            self.links.between(client, server).1.resets += ended.count() as u64;
+        }
+    }
 }
 
 impl Links {
@@ -264,6 +274,18 @@ impl Links {
 
     fn between(&mut self, from: Host, to: Host) -> &mut (Link, Traffic) {
         self.directed.entry((from, to)).or_default()
+    }
+
+    fn bottleneck(&self, from: Host, to: Host) -> Option<Bottleneck> {
+        self.directed.get(&(from, to))?.0.bottleneck
+    }
+
+    /// Returns when the last of these bytes leaves the queue.
+    fn enqueue(&mut self, bottleneck: Bottleneck, bytes: usize, now: Duration) -> Duration {
+        let sending = bytes as u64 * 8_000_000_000 / bottleneck.bits_per_second;
+        let free_at = self.free_at.entry(bottleneck.id).or_default();
+        *free_at = now.max(*free_at) + Duration::from_nanos(sending);
+        *free_at
     }
 
     /// Counts a packet, and draws its delay.

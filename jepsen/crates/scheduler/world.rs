@@ -209,6 +209,11 @@ impl World {
         self.network.reset(host);
     }
 
+    /// The same for the connections between two hosts.
+    pub fn reset_between(&mut self, one: Host, other: Host) {
+        self.network.reset_between(one, other);
+    }
+
     /// Makes an existing directory the disk of a host. All that it contains now is durable, and it has no
     /// faults. The programs of every host can use it.
     pub fn mount(&mut self, host: Host, directory: &Path) -> Result<()> {

@@ -42,6 +42,7 @@ fn execute(world: &mut World, request: Request) -> Outcome<Value> {
         Request::StarveThread(host, time) => world.starve_thread(host, time),
         Request::SetLink(from, to, link) => world.change_link(from, to, |it| *it = link),
         Request::ResetConnections(host) => world.reset_connections(host),
+        Request::ResetBetween(one, other) => world.reset_between(one, other),
 
         Request::AddHost => return Ok(json!(world.add_host())),
         Request::DiskFaults(host) => {

@@ -17,6 +17,8 @@ use super::Links;
 /// The bytes that may be on their way in one direction.
 const WINDOW_BYTES: usize = 1 << 20;
 pub(super) const PACKET_BYTES_MAX: usize = 64 << 10;
+/// At a bottleneck, a packet takes a hundredth of a second, but may always have this size.
+const SEGMENT_BYTES: usize = 1448;
 /// Linux doubles this, and calls a Unix socket writable while it has used at most a quarter of that.
 const SEND_BUFFER_BYTES: usize = 96 << 10;
 /// These bytes keep a client's socket from being writable while it connects.
@@ -46,6 +48,8 @@ struct End {
     /// What it has sent, with the time of arrival.
     packets: VecDeque<(Duration, Packet)>,
     packet_bytes: usize,
+    /// When its last packet fits into the queue of a bottleneck. The next one waits until then.
+    queued_at: Duration,
 }
 
 /// One direction of a connection, at one moment.
@@ -68,8 +72,8 @@ impl Connection {
         setsockopt(guest, sockopt::SndBuf, &SEND_BUFFER_BYTES)?;
         guest.write_all(&FILLER)?;
         let mut ends = ends.map(|(host, address)| {
-            let packets = VecDeque::new();
-            End { host, address, socket: None, is_sending: false, packets, packet_bytes: 0 }
+            let (packets, packet_bytes, queued_at) = Default::default();
+            End { host, address, socket: None, is_sending: false, packets, packet_bytes, queued_at }
         });
         let [from, to] = &mut ends;
         from.socket = Some(socket);
@@ -86,9 +90,14 @@ impl Connection {
         Ok(())
     }
 
-    /// When the first packet of each direction is due.
+    /// When the first packet of each direction is due, and when the next one may be sent.
     pub(super) fn arrivals(&self) -> impl Iterator<Item = Duration> {
-        self.ends.iter().filter_map(|it| it.packets.front()).map(|&(time, _)| time)
+        let due = self.ends.iter().filter_map(|it| it.packets.front()).map(|&(time, _)| time);
+        due.chain(self.ends.iter().map(|it| it.queued_at))
+    }
+
+    pub(super) fn hosts(&self) -> [Host; 2] {
+        self.ends.each_ref().map(|it| it.host)
     }
 
     pub(super) fn has_ended(&self) -> bool {
@@ -118,16 +127,38 @@ impl Flow<'_> {
     }
 
     fn send(&mut self, packet: Packet) {
+        let mut sent_at = self.now;
+        if let Some(bottleneck) = self.links.bottleneck(self.from.host, self.to.host) {
+            let bytes = if let Packet::Data(data) = &packet { data.len() } else { 0 };
+            sent_at = self.links.enqueue(bottleneck, bytes, self.now);
+            self.from.queued_at = sent_at.saturating_sub(bottleneck.queue);
+        }
         // A later packet waits for the earlier ones. A delay of zero would be missed by `arrivals`.
         let delay = self.links.send(self.from.host, self.to.host);
-        self.from.packets.push_back((self.now + delay.max(Duration::from_nanos(1)), packet));
+        self.from.packets.push_back((sent_at + delay.max(Duration::from_nanos(1)), packet));
+    }
+
+    /// The largest size of the next packet; `None` if it must wait for a bottleneck.
+    fn room(&mut self) -> Option<usize> {
+        let (from, to) = (self.from.host, self.to.host);
+        let Some(bottleneck) = self.links.bottleneck(from, to) else {
+            return Some(PACKET_BYTES_MAX);
+        };
+        // The packets that a cut holds back arrive all at once, so they must be few.
+        let is_held = !self.from.packets.is_empty() && !self.links.is_open(from, to);
+        let bytes = usize::try_from(bottleneck.bits_per_second.get() / 800).unwrap_or(usize::MAX);
+        (self.from.queued_at <= self.now && !is_held)
+            .then(|| bytes.clamp(SEGMENT_BYTES, PACKET_BYTES_MAX))
     }
 
     /// Takes what the guest has written, until `window` bytes are on their way.
     fn collect(&mut self, window: usize) {
-        while self.from.is_sending && self.from.packet_bytes < window {
+        while self.from.is_sending
+            && self.from.packet_bytes < window
+            && let Some(room) = self.room()
+        {
             let Some(mut socket) = self.from.socket.as_ref() else { return };
-            let buffer = &mut self.links.buffer;
+            let buffer = &mut self.links.buffer[..room];
             let packet = match socket.read(buffer) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 // It has closed the socket with unread data.
@@ -162,7 +193,8 @@ impl Flow<'_> {
                     let written = match socket.write(&data) {
                         Ok(written) => written,
                         Err(error) if error.kind() == ErrorKind::WouldBlock => 0,
-                        // The guest has closed its socket. What it has sent before still arrives.
+                        // The guest has closed its socket. What it has sent before still arrives,
+                        // unless that waits for a bottleneck.
                         Err(_) => {
                             self.reversed().collect(usize::MAX);
                             self.reversed().send(Packet::Reset);

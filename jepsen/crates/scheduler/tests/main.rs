@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 #![allow(clippy::print_stdout, reason = "guests report through their output")]
 
+mod bottlenecks;
 mod disks;
 mod network;
 mod processes;

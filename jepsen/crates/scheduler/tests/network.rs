@@ -40,7 +40,7 @@ pub(crate) fn ping(mut stream: &TcpStream) -> io::Result<()> {
     stream.read_exact(&mut [0; 4])
 }
 
-fn print_time(start: Instant) {
+pub(crate) fn print_time(start: Instant) {
     println!("{:.0}", start.elapsed().as_secs_f64());
 }
 
@@ -137,6 +137,18 @@ fn time_of_failure(fault: impl FnOnce(&mut Stage)) -> String {
 #[test]
 fn a_reset_ends_a_connection_at_once() {
     assert_eq!(time_of_failure(|it| it.world.reset_connections(it.hosts[0])), "2\n");
+}
+
+#[test]
+fn a_reset_between_two_hosts_spares_other_connections() {
+    let time = time_of_failure(|Stage { world, hosts: [server, client], .. }| {
+        let third = world.add_host();
+        world.reset_between(*server, third);
+        assert_eq!(world.traffic(|_, _| true).resets, 0);
+        world.reset_between(*server, *client);
+        assert_eq!(world.traffic(|_, _| true).resets, 1);
+    });
+    assert_eq!(time, "2\n");
 }
 
 #[test]
