@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::latency::{LatencyError, parse_round_trip};
 use crate::network::{DirectedLinkStatus, Partition};
+use crate::rate::Rate;
 
 /// Maximum size of a request or reply.
 pub const MAX_LINE_BYTES: u64 = 1 << 20;
@@ -97,6 +98,16 @@ pub enum Request {
         /// For example 80ms.
         #[arg(id = "round_trip", value_name = "ROUND_TRIP", value_parser = parse_milliseconds)]
         round_trip_ms: u64,
+    },
+    /// Limit the rate of each direction between two regions.
+    Rate {
+        /// One region, such as us.
+        a: String,
+        /// The other region, such as eu.
+        b: String,
+        /// Bits per second, such as 500kbit or 4Mbit, or `off` for no limit.
+        #[serde(rename = "bits_per_second")]
+        rate: Rate,
     },
     /// Stop the demo.
     Stop,
@@ -423,6 +434,10 @@ mod tests {
         assert_eq!(
             json(&Request::Latency { a: "us".into(), b: "eu".into(), round_trip_ms: 80 }),
             r#"{"verb":"latency","a":"us","b":"eu","round_trip_ms":80}"#
+        );
+        assert_eq!(
+            json(&Request::Rate { a: "us".into(), b: "eu".into(), rate: "4Mbit".parse().unwrap() }),
+            r#"{"verb":"rate","a":"us","b":"eu","bits_per_second":4000000}"#
         );
         assert_eq!(
             serde_json::from_str::<Request>(r#"{"verb":"isolate","region":"eu"}"#).unwrap(),

@@ -247,6 +247,10 @@ impl Demo {
                 self.network.set_latency(&a, &b, round_trip)?;
                 format!("the round-trip time between {a} and {b} is {round_trip:?}")
             }
+            Request::Rate { a, b, rate } => {
+                self.network.set_rate(&a, &b, rate.0)?;
+                format!("the rate between {a} and {b} is {rate}")
+            }
             // `control` replies to this request itself, before the shutdown starts.
             Request::Stop => "the demo is stopping".into(),
         };

@@ -1,7 +1,7 @@
 //! `tombolo demo`: a multi-region cluster on one machine, with fault injection.
 //!
 //! Each region is a group of real server processes on loopback. Traffic between regions passes
-//! through proxies in this process, which add latency and simulate partitions. Other invocations of
+//! through proxies in this process, which add latency, limit rates and simulate partitions. Other invocations of
 //! `tombolo demo` control a running demo over a unix socket. `--tour` demonstrates the guarantees
 //! of the database and verifies each.
 //!
@@ -10,7 +10,7 @@
 //! * A temporary data directory is removed at the end, unless the demo failed; one given by
 //!   `--data-dir` is never removed.
 //!
-//! Modules: `layout` assigns names, ports and configuration; `proxy`, `network` and `latency`
+//! Modules: `layout` assigns names, ports and configuration; `proxy`, `network`, `latency` and `rate`
 //! simulate the network; `spawn`, `processes`, `readiness` and `http` run the nodes; `demo` combines them;
 //! `registry` finds a running demo, and `control` sends requests to it; `report` formats output;
 //! `extra_region` adds a region to a running demo; `tour` runs the tour, `traffic` a gentle load,
@@ -31,6 +31,7 @@ pub mod network;
 pub mod ports;
 pub mod processes;
 pub mod proxy;
+pub mod rate;
 pub mod readiness;
 pub mod registry;
 pub mod report;
@@ -142,7 +143,7 @@ impl Request {
         let has_region = |name: &String| running.regions.iter().any(|it| it.name == *name);
         match self {
             Self::Status | Self::Heal | Self::Stop => true,
-            Self::Partition { a, b, .. } | Self::Latency { a, b, .. } => {
+            Self::Partition { a, b, .. } | Self::Latency { a, b, .. } | Self::Rate { a, b, .. } => {
                 a != b && has_region(a) && has_region(b)
             }
             Self::Isolate { region, .. } => has_region(region),
@@ -559,6 +560,9 @@ mod tests {
 
         let latency = parse("latency us eu 80ms").unwrap().command.unwrap().request();
         assert_eq!(latency, Request::Latency { a: "us".into(), b: "eu".into(), round_trip_ms: 80 });
+
+        let rate = parse("rate us eu off").unwrap().command.unwrap().request();
+        assert_eq!(rate, Request::Rate { a: "us".into(), b: "eu".into(), rate: rate::Rate(None) });
     }
 
     #[test]
@@ -584,6 +588,8 @@ mod tests {
             "explode us-1",
             "partition us",
             "latency us eu 2h",
+            "rate us eu",
+            "rate us eu 4MB",
             "--nodes 3 heal",
         ] {
             assert!(parse(text).is_err(), "{text}");

@@ -67,6 +67,8 @@ pub struct DirectedLinkStatus {
     pub connections: u64,
     /// Bytes delivered from `from` to `to` since the start.
     pub delivered_bytes: u64,
+    /// `None` for no limit.
+    pub bits_per_second: Option<NonZeroU64>,
 }
 
 /// Why a request was rejected.
@@ -177,6 +179,12 @@ impl Network {
         self.change_pair(a, b, DirectedLink::reset)
     }
 
+    /// Returns the number of connections that [`reset`](Self::reset) has ended.
+    #[must_use]
+    pub fn resets(&self) -> u64 {
+        self.links.values().map(DirectedLink::resets).sum()
+    }
+
     fn change_pair(
         &self,
         a: &str,
@@ -204,6 +212,7 @@ impl Network {
                 delay_ms: u64::try_from(link.delay().as_millis()).unwrap_or(u64::MAX),
                 connections: link.connections(),
                 delivered_bytes: link.delivered_bytes(),
+                bits_per_second: link.rate(),
             })
             .collect()
     }
@@ -309,6 +318,17 @@ mod tests {
         assert_eq!(unknown.to_string(), "unknown region `mars`; the regions are us, eu, ap");
         assert!(same.to_string().contains("twice"));
         assert!(blocked_links(&network).is_empty());
+    }
+
+    #[test]
+    fn a_rate_applies_to_both_directions_of_a_pair_and_outlasts_healing() {
+        let network = network();
+
+        network.set_rate("ap", "us", NonZeroU64::new(64_000)).unwrap();
+        network.heal();
+
+        let limited = network.status().into_iter().filter(|link| link.bits_per_second.is_some());
+        assert_eq!(limited.map(|link| link.from).collect::<Vec<_>>(), ["ap", "us"]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The fault proxy: forwards TCP connections between regions, with delays and partitions.
+//! The fault proxy: forwards TCP connections between regions, with delays, rates and partitions.
 //!
 //! A connection uses two [`DirectedLink`]s, one for requests and one for replies. Each has its own
 //! delay and [`Mode`], which may change while the connection is open, so one-way partitions and
@@ -84,6 +84,7 @@ struct Shared {
     delivered: AtomicU64,
     queued: AtomicU64,
     connections: AtomicU64,
+    resets: AtomicU64,
 }
 
 impl DirectedLink {
@@ -101,6 +102,7 @@ impl DirectedLink {
             delivered: AtomicU64::new(0),
             queued: AtomicU64::new(0),
             connections: AtomicU64::new(0),
+            resets: AtomicU64::new(0),
         }))
     }
 
@@ -116,6 +118,7 @@ impl DirectedLink {
 
     /// Resets all open connections. New ones pass.
     pub fn reset(&self) {
+        self.0.resets.fetch_add(self.connections(), Ordering::Relaxed);
         self.0.settings.send_modify(|settings| settings.epoch += 1);
     }
 
@@ -177,6 +180,12 @@ impl DirectedLink {
     #[must_use]
     pub fn connections(&self) -> u64 {
         self.0.connections.load(Ordering::Relaxed)
+    }
+
+    /// The connections from the sending region that [`reset`](Self::reset) has ended.
+    #[must_use]
+    pub fn resets(&self) -> u64 {
+        self.0.resets.load(Ordering::Relaxed)
     }
 
     fn watch(&self) -> Watch {

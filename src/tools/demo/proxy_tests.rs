@@ -122,6 +122,54 @@ async fn order_is_kept_when_the_delay_shrinks() {
 }
 
 #[tokio::test]
+async fn connections_share_the_rate_of_a_link() {
+    let link = start_link(echo_server().await, Duration::ZERO, Duration::ZERO).await;
+    link.outbound.set_rate(NonZeroU64::new(800_000));
+    let (start, sent) = (Instant::now(), Vec::from_iter((0u32..4000).flat_map(u32::to_le_bytes)));
+
+    let send = async || ping(&mut TcpStream::connect(link.address).await?, &sent).await;
+    timeout(TIMEOUT, async { tokio::try_join!(send(), send()) }).await.unwrap().unwrap();
+
+    assert!(start.elapsed() >= millis(320), "{:?}", start.elapsed());
+}
+
+#[tokio::test]
+async fn a_backlog_waits_in_its_sender_until_the_limit_ends_and_other_connections_pass() {
+    const BACKLOG_BYTES: u64 = 2 << 20;
+    let link = start_link(echo_server().await, Duration::ZERO, Duration::ZERO).await;
+    // The backlog would take minutes.
+    link.outbound.set_rate(NonZeroU64::new(128_000));
+    let (mut read, mut write) = TcpStream::connect(link.address).await.unwrap().into_split();
+    tokio::spawn(async move {
+        tokio::io::copy(&mut tokio::io::repeat(7).take(BACKLOG_BYTES), &mut write).await
+    });
+    timeout(TIMEOUT, read.read_u8()).await.unwrap().unwrap();
+
+    let mut other = TcpStream::connect(link.address).await.unwrap();
+    timeout(TIMEOUT, ping(&mut other, b"urgent")).await.unwrap().unwrap();
+    assert!(link.outbound.queued_bytes() < CHUNK_BYTES.into());
+
+    link.outbound.set_rate(None);
+    let rest = timeout(TIMEOUT, tokio::io::copy(&mut read, &mut tokio::io::sink())).await;
+    assert_eq!(rest.unwrap().unwrap(), BACKLOG_BYTES - 1);
+}
+
+#[tokio::test]
+async fn a_reset_ends_old_connections_and_lets_new_ones_pass() {
+    let link = start_link(echo_server().await, Duration::ZERO, Duration::ZERO).await;
+    let mut old = TcpStream::connect(link.address).await.unwrap();
+    timeout(TIMEOUT, ping(&mut old, b"before")).await.unwrap().unwrap();
+
+    link.outbound.reset();
+
+    let ended = timeout(TIMEOUT, old.read_u8()).await.unwrap();
+    assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+    assert_eq!(link.outbound.resets(), 1);
+    let mut new = TcpStream::connect(link.address).await.unwrap();
+    timeout(TIMEOUT, ping(&mut new, b"after")).await.unwrap().unwrap();
+}
+
+#[tokio::test]
 async fn a_blackhole_stalls_connections_until_healing_resets_them() {
     let link = start_link(echo_server().await, Duration::ZERO, Duration::ZERO).await;
     let mut old = TcpStream::connect(link.address).await.unwrap();

@@ -10,6 +10,7 @@ use crate::control::Status;
 use crate::layout::{Layout, NodePlan};
 use crate::processes::Crash;
 use crate::proxy::Mode;
+use crate::rate::Rate;
 use crate::registry::RunningDemo;
 
 /// Formats the table of endpoints.
@@ -137,7 +138,15 @@ pub fn status(status: &Status) -> String {
     }
     let mut network = Table::new();
     network.load_style(UTF8_FULL_CONDENSED);
-    network.set_header(["from", "to", "network", "one way", "connections", "delivered bytes"]);
+    network.set_header([
+        "from",
+        "to",
+        "network",
+        "one way",
+        "connections",
+        "delivered bytes",
+        "rate",
+    ]);
     for link in &status.network {
         let mode = match link.mode {
             Mode::Pass => "open",
@@ -151,6 +160,7 @@ pub fn status(status: &Status) -> String {
             format!("{} ms", link.delay_ms),
             link.connections.to_string(),
             link.delivered_bytes.to_string(),
+            Rate(link.bits_per_second).to_string(),
         ]);
     }
     format!(

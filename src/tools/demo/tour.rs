@@ -7,7 +7,7 @@
 //! * A tour succeeds only if every step does, and no node exits unexpectedly.
 //! * Every wait has a deadline, and reports the last observation if it fails.
 //!
-//! Modules: `steps`, `policies`, `documents`, `access`, `encryption` and `growth` define the steps,
+//! Modules: `steps`, `policies`, `documents`, `access`, `encryption`, `thin_link` and `growth` define the steps,
 //! `load` writes in the background, `observe` polls and compares regions.
 
 mod access;
@@ -18,6 +18,7 @@ pub(crate) mod load;
 pub(crate) mod observe;
 mod policies;
 mod steps;
+mod thin_link;
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};

@@ -21,6 +21,7 @@ use super::observe::{
     wait_for_values,
 };
 use super::policies::{keep_in_one_region, never_oversell, sell_seat_once};
+use super::thin_link::pass_backlog;
 use super::{Run, Site, Step, Tour};
 use crate::demo::READY_TIMEOUT;
 use crate::extra_region::ExtraRegion;
@@ -63,6 +64,7 @@ pub(super) fn all(shape: &Shape) -> Vec<Step<Tour>> {
         step("a key deleted during a partition stays deleted", |t| {
             Box::pin(delete_in_partition(t))
         }),
+        step("on a thin link, a small write passes a backlog", |t| Box::pin(pass_backlog(t))),
         step("a region too far behind for the change log catches up by repair", |t| {
             Box::pin(repair_isolated_region(t))
         }),
@@ -696,7 +698,7 @@ async fn add_region(tour: &mut Tour) -> anyhow::Result<String> {
     ))
 }
 
-fn home_and_others(tour: &Tour) -> anyhow::Result<(&Site, &[Site])> {
+pub(super) fn home_and_others(tour: &Tour) -> anyhow::Result<(&Site, &[Site])> {
     tour.sites.split_first().filter(|(_, others)| !others.is_empty()).context("too few regions")
 }
 
