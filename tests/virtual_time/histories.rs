@@ -27,6 +27,13 @@ mod slow {
     }
 
     #[test]
+    fn a_backlog_crosses_limited_links() {
+        let selection = "--limited-links --max-nodes 2 --light";
+        let printed = harness(&format!("generate --seed {} --keep-whole {selection}", seed()));
+        assert!(printed.contains("bytes are visible"), "{printed}");
+    }
+
+    #[test]
     fn a_nemesis_with_tls_replays() {
         let plan = "--workload register --nemesis new-root --regions 1 --secs 5";
         let printed = harness(&format!("run --network virtual --twice --seed {} {plan}", seed()));

@@ -8,7 +8,7 @@
 //! lost. Only a spare region is fenced or loses data. Its clients have their own namespaces and their own checker.
 //!
 //! Modules: `script` (what a seed decides), `operations`, `losses` (of the spare region), `commits` (its clients),
-//! `faults`, `shrinking`, and `overlaps` (which operations have met).
+//! `faults`, `thin_links`, `shrinking`, and `overlaps` (which operations have met).
 
 mod commits;
 mod faults;
@@ -17,15 +17,18 @@ mod operations;
 mod overlaps;
 mod script;
 mod shrinking;
+mod thin_links;
 
 pub(crate) use self::commits::Commits;
 use self::commits::Namespace;
 use self::losses::Losses;
 pub(crate) use self::overlaps::Overlaps;
 use self::script::{Action, Kind, Round, install};
-pub(crate) use self::script::{Script, action_names, installed_program, plan};
+pub(crate) use self::script::{Script, action_names, installed_program, plan, with_limited_links};
 pub(crate) use self::shrinking::shrink;
+pub(crate) use self::thin_links::check_progress;
 use crate::cluster::Cluster;
+use crate::limit::Backlog;
 use crate::nemesis::Injection;
 use crate::plan::Workload;
 use crate::recorder::Recorder;
@@ -67,6 +70,7 @@ struct Stage<'a> {
     cluster: &'a Cluster,
     recorder: &'a Arc<Recorder>,
     commits: &'a Commits<'a>,
+    backlog: &'a Backlog<'a>,
     /// The namespaces in which the spare region commits.
     endangered: Vec<Namespace>,
     losses: Losses,
@@ -96,6 +100,7 @@ pub(crate) async fn perform(
     cluster: &Cluster,
     recorder: &Arc<Recorder>,
     commits: &Commits<'_>,
+    backlog: &Backlog<'_>,
     injections: &mut Vec<Injection>,
 ) -> anyhow::Result<()> {
     let controls = cluster.layout.nodes.iter().map(|it| (&*it.name, Default::default())).collect();
@@ -104,7 +109,17 @@ pub(crate) async fn perform(
         _ => Vec::new(),
     };
     let (losses, excuses) = Default::default();
-    let stage = Stage { script, cluster, recorder, commits, endangered, losses, controls, excuses };
+    let stage = Stage {
+        script,
+        cluster,
+        recorder,
+        commits,
+        backlog,
+        endangered,
+        losses,
+        controls,
+        excuses,
+    };
     let rounds = async {
         let started = Instant::now();
         for (number, round) in script.rounds.iter().enumerate() {

@@ -17,7 +17,7 @@
 //! operations; `past` gives a cluster a history; `nemesis` injects faults; `converge` waits until all
 //! nodes have the same data; `generator` overlaps an operator's commands with faults; `runner` executes a run, and
 //! `batch` a list of them; `report` and `summary` format the results;
-//! `sinks` runs sinks and their receivers; `doctor` checks the machine.
+//! `limit` gives links a rate and a backlog; `sinks` runs sinks and their receivers; `doctor` checks the machine.
 //!
 //! Not here: the checkers (`tombolo-jepsen-check`).
 
@@ -30,6 +30,7 @@ mod converge;
 mod disk;
 mod doctor;
 mod generator;
+mod limit;
 mod nemesis;
 mod net;
 mod past;
@@ -181,6 +182,9 @@ struct Selection {
     /// Skip the seeds in which no region is lost or fenced while it commits over several shards.
     #[arg(long)]
     recoveries: bool,
+    /// Add rates, round trips and resets between regions, and check progress. Skips the seeds with one region.
+    #[arg(long)]
+    limited_links: bool,
     /// Skip the seeds that have more nodes in all regions together.
     #[arg(long, value_name = "NUMBER")]
     max_nodes: Option<u16>,
@@ -192,6 +196,9 @@ struct Selection {
 impl Selection {
     fn select(&self, mut plan: Plan) -> Option<Plan> {
         let nodes: u16 = (0..plan.regions).map(|region| plan.nodes_in(region)).sum();
+        if self.limited_links {
+            plan = generator::with_limited_links(plan)?;
+        }
         let script = plan.script.as_mut()?;
         if self.light {
             script.lighten();

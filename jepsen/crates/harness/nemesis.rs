@@ -7,7 +7,7 @@
 //! suspended or down.
 //!
 //! Modules: `schedule` (which faults happen when), `intra_region` (faults within a region),
-//! `inter_region` (faults between regions), `disks`, `clocks`, `links` (delayed and lost packets),
+//! `inter_region` (faults between regions), `disks`, `clocks`, `links` (rates, delays and lost packets),
 //! `certificates`, `keys`, `members` (replaced and added nodes), `split`, and `zones` (moves and lost
 //! zones).
 //!
@@ -213,6 +213,7 @@ impl FaultInjector {
             Nemesis::ClockJump => self.jump_clock(&region, round, duration, effect).await,
             Nemesis::ClockDrift => self.drift_clock(&region, round, duration, effect).await,
             Nemesis::SlowLinks => self.slow_links(&region, round, duration, effect).await,
+            Nemesis::ThinLinks => self.thin_links(&region, duration, effect).await,
             Nemesis::NewRoot => self.replace_root(effect).await,
             Nemesis::NewMasterKey => self.change_master_keys(&region, effect).await,
             Nemesis::Renewal => self.renew_data_keys(&region, effect).await,

@@ -3,16 +3,22 @@
 mod hosts;
 
 use self::hosts::Hosts;
-use crate::plan::{NetworkKind, Plan, Workload};
+use crate::plan::{Nemesis, NetworkKind, Plan, Workload};
 use anyhow::{Context, bail};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use tombolo_demo::latency::Latencies;
 use tombolo_demo::layout::{Layout, LayoutOptions, NodePlan, Proxies, Shape};
 use tombolo_demo::network::{Network, Partition};
+use tombolo_demo::proxy::QUEUE_TIME;
 use tombolo_guest::Host;
-use tombolo_jepsen_netsim::{CapturedStream, Counters, HostId, Impairment, Namespace, Switch};
+use tombolo_jepsen_netsim::{
+    Bottleneck, CapturedStream, Counters, ETHERNET_MTU, HostId, Impairment, LARGE_MTU, Namespace,
+    Switch,
+};
 
 /// The last byte of the clients' address in each region.
 const CLIENTS: u8 = 250;
@@ -55,8 +61,9 @@ impl Net {
     fn namespaces(plan: &Plan, dir: &Path) -> anyhow::Result<(Self, Layout, Proxies)> {
         let (layout, direct) = direct_layout(plan, dir)?;
         let mut namespaces = Vec::new();
+        let mtu = if plan.nemesis == Nemesis::ThinLinks { ETHERNET_MTU } else { LARGE_MTU };
         let mut host = |address: Ipv4Addr| -> anyhow::Result<HostId> {
-            namespaces.push(Namespace::new(address).context("a network namespace")?);
+            namespaces.push(Namespace::new(address, mtu).context("a network namespace")?);
             Ok(HostId(namespaces.len() - 1))
         };
         let mut nodes = BTreeMap::new();
@@ -235,6 +242,68 @@ impl Net {
         Ok(())
     }
 
+    /// Sets the round trip between two regions, and the rate that all their nodes share in each direction.
+    /// [`heal`](Self::heal) keeps both.
+    pub(crate) fn shape(
+        &self,
+        layout: &Layout,
+        a: &str,
+        b: &str,
+        bits_per_second: Option<NonZeroU64>,
+        round_trip: Duration,
+    ) -> anyhow::Result<()> {
+        let directions = [(a, b), (b, a)].map(|(from, to)| node_pairs(layout, from, to));
+        match self {
+            Self::Namespaces { switch, nodes, .. } => {
+                for links in directions {
+                    let bottleneck = bits_per_second.map(|rate| Bottleneck::new(rate, QUEUE_TIME));
+                    for (from, to) in links {
+                        switch.links().set_bottleneck(nodes[from], nodes[to], bottleneck.clone());
+                        switch.links().set_delay(nodes[from], nodes[to], round_trip / 2);
+                    }
+                }
+            }
+            Self::Virtual(hosts) => {
+                for links in directions {
+                    hosts.shape(links, bits_per_second, round_trip / 2)?;
+                }
+            }
+            Self::Proxies(network) => {
+                network.set_rate(a, b, bits_per_second)?;
+                network.set_latency(a, b, round_trip)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Resets the connections between the nodes of two regions.
+    pub(crate) fn reset(&self, layout: &Layout, a: &str, b: &str) -> anyhow::Result<()> {
+        match self {
+            Self::Namespaces { switch, nodes, .. } => {
+                for (from, to) in node_pairs(layout, a, b).chain(node_pairs(layout, b, a)) {
+                    switch.links().reset(nodes[from], nodes[to]);
+                }
+            }
+            Self::Virtual(hosts) => {
+                for (one, other) in node_pairs(layout, a, b) {
+                    tombolo_guest::reset_between(hosts.of(one)?, hosts.of(other)?)?;
+                }
+            }
+            Self::Proxies(network) => network.reset(a, b)?,
+        }
+        Ok(())
+    }
+
+    /// Returns how often [`reset`](Self::reset) has hit a connection.
+    pub(crate) fn resets(&self) -> u64 {
+        match self {
+            Self::Namespaces { .. } | Self::Virtual(_) => {
+                self.counters().unwrap_or_default().resets
+            }
+            Self::Proxies(network) => network.resets(),
+        }
+    }
+
     /// Returns the recorded streams between regions; `None` if the network cannot record.
     pub(crate) fn captured(&self) -> anyhow::Result<Option<Vec<CapturedStream>>> {
         Ok(match self {
@@ -256,31 +325,25 @@ impl Net {
     /// Returns the number of bytes forwarded between the nodes of two regions, in both directions,
     /// since the start.
     pub(crate) fn bytes_between(&self, layout: &Layout, a: &str, b: &str) -> u64 {
+        self.bytes_from(layout, a, b) + self.bytes_from(layout, b, a)
+    }
+
+    /// The same for one direction.
+    pub(crate) fn bytes_from(&self, layout: &Layout, from: &str, to: &str) -> u64 {
+        let links = node_pairs(layout, from, to);
         match self {
-            Self::Namespaces { switch, nodes, .. } => {
-                let hosts = |region: &str| -> Vec<HostId> {
-                    layout.nodes_of(region).filter_map(|n| nodes.get(&n.name)).copied().collect()
-                };
-                let mut bytes = 0;
-                for host_a in hosts(a) {
-                    for host_b in hosts(b) {
-                        bytes += switch.links().counters(host_a, host_b).forwarded_bytes;
-                        bytes += switch.links().counters(host_b, host_a).forwarded_bytes;
-                    }
-                }
-                bytes
-            }
+            Self::Namespaces { switch, nodes, .. } => links
+                .map(|(from, to)| switch.links().counters(nodes[from], nodes[to]).forwarded_bytes)
+                .sum(),
             Self::Virtual(hosts) => {
-                let pairs =
-                    layout.nodes_of(a).flat_map(|it| layout.nodes_of(b).map(move |to| (it, to)));
-                let links = pairs.flat_map(|(a, b)| [(&*a.name, &*b.name), (&*b.name, &*a.name)]);
                 links.flat_map(|it| hosts.counters(Some(it))).map(|it| it.forwarded_bytes).sum()
             }
             Self::Proxies(network) => {
                 let status = network.status().into_iter();
-                let connects =
-                    |from: &str, to: &str| (from == a && to == b) || (from == b && to == a);
-                status.filter(|it| connects(&it.from, &it.to)).map(|it| it.delivered_bytes).sum()
+                status
+                    .filter(|it| it.from == from && it.to == to)
+                    .map(|it| it.delivered_bytes)
+                    .sum()
             }
         }
     }
@@ -298,6 +361,7 @@ impl Net {
             ("packets_duplicated", approximate(total.duplicated)),
             ("packets_overtaken", approximate(total.reordered)),
             ("packets_overflowed", approximate(total.dropped_queue_full)),
+            ("packets_over_the_rate", approximate(total.dropped_by_bottleneck)),
         ]
         .map(|(name, value)| (name.to_owned(), value))
         .into()
@@ -345,6 +409,17 @@ fn direct_layout(plan: &Plan, dir: &Path) -> anyhow::Result<(Layout, Proxies)> {
         }
     }
     Ok((layout, direct))
+}
+
+/// Returns the names of each node of one region with each node of another.
+fn node_pairs<'a>(
+    layout: &'a Layout,
+    a: &'a str,
+    b: &'a str,
+) -> impl Iterator<Item = (&'a str, &'a str)> {
+    layout
+        .nodes_of(a)
+        .flat_map(move |one| layout.nodes_of(b).map(|other| (&*one.name, &*other.name)))
 }
 
 /// Returns all other nodes.

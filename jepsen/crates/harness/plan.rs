@@ -185,6 +185,8 @@ pub(crate) enum Nemesis {
     Split,
     /// All of the above, two at a time where possible, on any node. Needs `--past`.
     All,
+    /// The links of a region to the others get a low rate, a long round trip, resets and a backlog.
+    ThinLinks,
 }
 
 impl Nemesis {
@@ -393,7 +395,9 @@ impl Plan {
         let nemesis =
             if self.script.is_some() { "generated".to_owned() } else { cli_name(*nemesis) };
         let busy = if self.busy { "-busy" } else { "" };
-        format!("{workload}-{nemesis}{suffix}{busy}{log}-{regions}x{nodes}-seed{seed}")
+        let is_limited = self.script.as_ref().is_some_and(|script| script.progress_seed.is_some());
+        let links = if is_limited { "-limited-links" } else { "" };
+        format!("{workload}-{nemesis}{suffix}{busy}{links}{log}-{regions}x{nodes}-seed{seed}")
     }
 
     /// The approximate duration, including the start and stop of the nodes.
@@ -417,6 +421,9 @@ impl Plan {
         }
         if self.nemesis == Nemesis::All && !(self.past && self.regions > 1) {
             return Some("the nemesis `all` needs --past, and two regions");
+        }
+        if self.nemesis == Nemesis::ThinLinks && self.regions < 2 {
+            return Some("this nemesis needs two regions");
         }
         if self.workload.has_policy() && self.regions < 2 {
             return Some("this workload needs two regions");

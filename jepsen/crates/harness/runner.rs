@@ -5,6 +5,7 @@ use crate::client::{PERMISSION_DENIED, UNAUTHENTICATED};
 use crate::cluster::Cluster;
 use crate::converge::{Convergence, converge};
 use crate::generator;
+use crate::limit::Backlog;
 use crate::nemesis::{FaultInjector, Injection};
 use crate::past::Past;
 use crate::plan::{Nemesis, NetworkKind, Plan, Sabotage, Workload};
@@ -204,12 +205,14 @@ async fn run_workload(
     let stop_clients = stop.clone().drop_guard();
     let until = Instant::now() + Duration::from_secs(plan.secs);
     let commits = generator::Commits::new(cluster, recorder);
+    let backlog = Backlog::new(cluster);
     if let Some(script) = &plan.script {
         let _limit = AbortOnDropHandle::new(tokio::spawn(async move {
             sleep(generator::CLIENTS_TIME_MAX).await;
             stop.cancel();
         }));
-        generator::perform(script, cluster, recorder, &commits, &mut observed.injections).await?;
+        generator::perform(script, cluster, recorder, &commits, &backlog, &mut observed.injections)
+            .await?;
     }
     FaultInjector::new(plan, cluster, recorder).run(until, &mut observed.injections).await?;
     drop(stop_clients);
@@ -233,6 +236,8 @@ async fn run_workload(
     if let Some(script) = &plan.script {
         generator::check_rest(script, cluster).await?;
         commits.audit().await?;
+        generator::check_progress(script, cluster, recorder, &backlog, &mut observed.injections)
+            .await?;
     }
     Ok(())
 }
@@ -352,9 +357,10 @@ fn add_observations(
 /// Checks the behavior during partitions between regions: each region must remain available, and a
 /// bridge must relay changes.
 fn check_regions(report: &mut RunReport, ops: &[Op]) {
-    use Nemesis::{Bridge, Isolation, LongIsolation, None as Nothing};
+    use Nemesis::{Bridge, Isolation, LongIsolation, None as Nothing, ThinLinks};
     let is_disturbed = report.plan.script.as_ref().is_some_and(generator::Script::stops_nodes);
-    if is_disturbed || !matches!(report.plan.nemesis, Nothing | Isolation | Bridge | LongIsolation)
+    if is_disturbed
+        || !matches!(report.plan.nemesis, Nothing | Isolation | Bridge | LongIsolation | ThinLinks)
     {
         return;
     }

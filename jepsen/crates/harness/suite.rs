@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 type QuickRun = (Workload, Nemesis, usize, u16, u64);
 
 /// At most 20 minutes on two cores: every workload, every kind of nemesis, 2, 3 and 5 regions.
-const QUICK: [QuickRun; 35] = [
+const QUICK: [QuickRun; 36] = [
     (Workload::Register, Nemesis::Partition, 2, 3, 18),
     (Workload::Register, Nemesis::LeaderKill, 2, 3, 18),
     (Workload::Register, Nemesis::Pause, 2, 3, 20),
@@ -46,6 +46,7 @@ const QUICK: [QuickRun; 35] = [
     (Workload::Register, Nemesis::Renewal, 1, 3, 10),
     (Workload::Bank, Nemesis::Split, 2, 3, SPLIT_SECS),
     (Workload::ListAppend, Nemesis::Mixed, 1, 3, 24),
+    (Workload::GSet, Nemesis::ThinLinks, 2, 3, 14),
 ];
 
 /// The last quick runs: workload, nemesis, seconds, and whether the clients are busy. The others of
@@ -175,7 +176,9 @@ pub(crate) fn nightly(base: &Plan, nemeses: &[Nemesis]) -> impl Iterator<Item = 
         let mut rng = StdRng::seed_from_u64(seed);
         let shapes: &[(usize, u16)] = match nemesis {
             Nemesis::Bridge => &[(3, 3), (5, 1)],
-            Nemesis::Isolation | Nemesis::LongIsolation => &[(2, 3), (3, 1), (3, 3)],
+            Nemesis::Isolation | Nemesis::LongIsolation | Nemesis::ThinLinks => {
+                &[(2, 3), (3, 1), (3, 3)]
+            }
             Nemesis::RepairKill | Nemesis::Storm | Nemesis::All => &[(2, 3), (3, 3)],
             _ if nemesis.needs_zones() => &[(2, ZONED_NODES)],
             _ if workload.has_policy() => &[(2, 3), (3, 3)],

@@ -42,7 +42,7 @@ impl Capture {
 
     pub(crate) fn record(&self, packet: &[u8]) {
         let mut state = self.lock();
-        let Some(Segment { from, to, seq, is_syn, payload }) = segment(packet) else { return };
+        let Some(Segment { from, to, seq, is_syn, payload, .. }) = segment(packet) else { return };
         if !state.watched.contains(&(*from.ip(), *to.ip())) {
             return;
         }

@@ -12,11 +12,13 @@
 //! * A link does not reorder packets unless requested.
 //! * The queue is bounded. When it is full, packets are dropped and counted.
 //!
-//! Modules: `link` (network conditions and counters), `packet` (parsing), `queue` (packets in
-//! flight), `capture` (recorded streams), `tun` (namespaces and devices, with all system calls), `switch` (the main loop).
+//! Modules: `link` (network conditions and counters), `bottleneck` (rates), `packet` (parsing, and resets),
+//! `queue` (packets in flight), `capture` (recorded streams),
+//! `tun` (namespaces and devices, with all system calls), `switch` (the main loop).
 //!
 //! Not here: the choice of faults (the harness).
 
+mod bottleneck;
 mod capture;
 mod link;
 mod packet;
@@ -24,7 +26,8 @@ mod queue;
 mod switch;
 mod tun;
 
+pub use bottleneck::Bottleneck;
 pub use capture::{Capture, CapturedStream};
 pub use link::{Counters, HostId, Impairment, Links};
 pub use switch::Switch;
-pub use tun::{Namespace, enter_path, unsupported_reason};
+pub use tun::{ETHERNET_MTU, LARGE_MTU, Namespace, enter_path, unsupported_reason};

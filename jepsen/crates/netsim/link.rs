@@ -1,10 +1,13 @@
 //! Network conditions and packet counters of the directed links between hosts.
 
+use crate::bottleneck::Bottleneck;
+use crate::packet::Segment;
 use rand::Rng;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The index of a host in the list given to [`Switch::start`](crate::Switch::start).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -47,6 +50,10 @@ pub struct Counters {
     pub reordered: u64,
     /// Packets dropped because a queue was full: the switch or a host was too slow.
     pub dropped_queue_full: u64,
+    /// Packets dropped because the queue of a bottleneck was full.
+    pub dropped_by_bottleneck: u64,
+    /// Packets that were answered with a reset.
+    pub resets: u64,
 }
 
 impl std::ops::Add for Counters {
@@ -62,6 +69,8 @@ impl std::ops::Add for Counters {
             duplicated: self.duplicated + other.duplicated,
             reordered: self.reordered + other.reordered,
             dropped_queue_full: self.dropped_queue_full + other.dropped_queue_full,
+            dropped_by_bottleneck: self.dropped_by_bottleneck + other.dropped_by_bottleneck,
+            resets: self.resets + other.resets,
         }
     }
 }
@@ -80,6 +89,8 @@ impl std::ops::Sub for Counters {
             duplicated: self.duplicated - earlier.duplicated,
             reordered: self.reordered - earlier.reordered,
             dropped_queue_full: self.dropped_queue_full - earlier.dropped_queue_full,
+            dropped_by_bottleneck: self.dropped_by_bottleneck - earlier.dropped_by_bottleneck,
+            resets: self.resets - earlier.resets,
         }
     }
 }
@@ -89,6 +100,9 @@ struct DirectedLink {
     is_blocked: AtomicBool,
     delay_nanos: AtomicU64,
     impairment: Mutex<Impairment>,
+    bottleneck: Mutex<Option<Bottleneck>>,
+    /// The ports of the connections that were opened since the last reset; `None` before the first.
+    connections: Mutex<Option<BTreeSet<(u16, u16)>>>,
     forwarded: AtomicU64,
     forwarded_bytes: AtomicU64,
     dropped_by_partition: AtomicU64,
@@ -97,6 +111,8 @@ struct DirectedLink {
     duplicated: AtomicU64,
     reordered: AtomicU64,
     dropped_queue_full: AtomicU64,
+    dropped_by_bottleneck: AtomicU64,
+    resets: AtomicU64,
 }
 
 /// The decision about a packet.
@@ -156,6 +172,17 @@ impl Links {
         self.link(from, to).delay_nanos.store(nanos, Relaxed);
     }
 
+    /// Sets or removes the bottleneck of a link. [`heal`](Self::heal) keeps it.
+    pub fn set_bottleneck(&self, from: HostId, to: HostId, bottleneck: Option<Bottleneck>) {
+        *self.link(from, to).bottleneck.lock().unwrap_or_else(PoisonError::into_inner) = bottleneck;
+    }
+
+    /// Makes a link forget its connections, as a NAT can. Each is reset at its next packet.
+    pub fn reset(&self, from: HostId, to: HostId) {
+        let connections = &self.link(from, to).connections;
+        *connections.lock().unwrap_or_else(PoisonError::into_inner) = Some(BTreeSet::new());
+    }
+
     /// Returns the counters of a link.
     #[must_use]
     pub fn counters(&self, from: HostId, to: HostId) -> Counters {
@@ -173,6 +200,21 @@ impl Links {
         self.0.hosts
     }
 
+    /// Notes a new connection. Returns true, and counts the segment, if the link has forgotten its connection.
+    pub(crate) fn must_reset(&self, from: HostId, to: HostId, segment: &Segment<'_>) -> bool {
+        let link = self.link(from, to);
+        let mut connections = link.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(connections) = connections.as_mut() else { return false };
+        let ports = (segment.from.port(), segment.to.port());
+        if segment.is_syn {
+            connections.insert(ports);
+        }
+        let must_reset =
+            !(connections.contains(&ports) || segment.is_reset || link.is_blocked.load(Relaxed));
+        link.resets.fetch_add(must_reset.into(), Relaxed);
+        must_reset
+    }
+
     /// Applies a link's conditions to a packet, and counts the packet.
     pub(crate) fn apply(&self, from: HostId, to: HostId, bytes: usize, rng: &mut impl Rng) -> Fate {
         let link = self.link(from, to);
@@ -185,11 +227,15 @@ impl Links {
             link.lost.fetch_add(1, Relaxed);
             return Fate::Drop;
         }
+        let Some(queued) = link.enqueue(bytes) else {
+            link.dropped_by_bottleneck.fetch_add(1, Relaxed);
+            return Fate::Drop;
+        };
         link.forwarded.fetch_add(1, Relaxed);
         link.forwarded_bytes.fetch_add(bytes as u64, Relaxed);
         let extra = impairment.delay + impairment.jitter.mul_f64(rng.random());
         link.delayed.fetch_add(u64::from(!extra.is_zero()), Relaxed);
-        let delay = Duration::from_nanos(link.delay_nanos.load(Relaxed)) + extra;
+        let delay = queued + Duration::from_nanos(link.delay_nanos.load(Relaxed)) + extra;
         if rng.random_bool(impairment.duplication) {
             link.duplicated.fetch_add(1, Relaxed);
             return Fate::Duplicate(delay);
@@ -221,6 +267,11 @@ impl DirectedLink {
         *self.impairment.lock().unwrap_or_else(PoisonError::into_inner) = impairment;
     }
 
+    fn enqueue(&self, bytes: usize) -> Option<Duration> {
+        let bottleneck = self.bottleneck.lock().unwrap_or_else(PoisonError::into_inner);
+        bottleneck.as_ref().map_or(Some(Duration::ZERO), |it| it.enqueue(bytes, Instant::now()))
+    }
+
     fn impairment(&self) -> Impairment {
         *self.impairment.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -235,6 +286,8 @@ impl DirectedLink {
             duplicated: self.duplicated.load(Relaxed),
             reordered: self.reordered.load(Relaxed),
             dropped_queue_full: self.dropped_queue_full.load(Relaxed),
+            dropped_by_bottleneck: self.dropped_by_bottleneck.load(Relaxed),
+            resets: self.resets.load(Relaxed),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::capture::Capture;
 use crate::link::{Fate, HostId, Links};
-use crate::packet::addresses;
+use crate::packet::{addresses, reset, segment};
 use crate::queue::Queue;
 use crate::tun::{Namespace, wait_readable};
 use rand::SeedableRng;
@@ -137,6 +137,12 @@ impl Forwarder {
             // The kernel also sends packets to other destinations, such as multicast groups.
             let to = addresses(packet).and_then(|(_, to)| self.hosts.get(&to).copied());
             let Some(to) = to else { continue };
+            if let Some(segment) = segment(packet).filter(|it| self.links.must_reset(from, to, it))
+            {
+                self.send(to, from, Duration::ZERO, &reset(segment.to, segment.from, segment.ack));
+                self.send(from, to, Duration::ZERO, &reset(segment.from, segment.to, segment.seq));
+                continue;
+            }
             match self.links.apply(from, to, length, &mut self.rng) {
                 Fate::Drop => {}
                 Fate::Deliver(delay) => self.send(from, to, delay, packet),
@@ -169,5 +175,50 @@ impl Forwarder {
         if !self.namespaces[to.0].send(packet) {
             self.links.count_queue_full(from, to);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Bottleneck, ETHERNET_MTU, unsupported_reason};
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+    use std::num::NonZeroU64;
+
+    const HOSTS: [HostId; 2] = [HostId(0), HostId(1)];
+
+    fn connect(switch: &Switch) -> [TcpStream; 2] {
+        let [client, server] = HOSTS.map(|host| switch.namespace(host));
+        server.enter().unwrap();
+        let listener = TcpListener::bind((server.address(), 0)).unwrap();
+        client.enter().unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let ends = [stream, listener.accept().unwrap().0];
+        ends.iter().for_each(|end| end.set_read_timeout(Some(Duration::from_secs(60))).unwrap());
+        ends
+    }
+
+    #[test]
+    fn real_tcp_notices_a_reset_and_crosses_a_bottleneck_at_its_rate() {
+        if unsupported_reason().is_some() {
+            return;
+        }
+        let namespace =
+            |host| Namespace::new(Ipv4Addr::new(10, 77, host, 1), ETHERNET_MTU).unwrap();
+        let (switch, [from, to]) = (Switch::start([1, 2].map(namespace).into()).unwrap(), HOSTS);
+        let ends = connect(&switch);
+        switch.links().reset(from, to);
+        (&ends[0]).write_all(b"lost").unwrap();
+        for mut end in &ends {
+            assert_eq!(end.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+        }
+
+        let bottleneck = Bottleneck::new(NonZeroU64::new(8_000_000).unwrap(), Duration::ZERO);
+        switch.links().set_bottleneck(from, to, Some(bottleneck));
+        let ([mut client, mut server], start) = (connect(&switch), Instant::now());
+        std::thread::spawn(move || client.write_all(&vec![0; 200_000]));
+        assert_eq!(io::copy(&mut server, &mut io::sink()).unwrap(), 200_000);
+        assert!(start.elapsed() >= Duration::from_millis(200));
     }
 }

@@ -16,6 +16,11 @@ use std::path::Path;
 pub(crate) use system::wait_readable;
 use system::{configure, enter, leave_namespace, open_device};
 
+/// The usual size of packets. It is large, because the cost of forwarding depends on their number.
+pub const LARGE_MTU: u16 = 65_000;
+/// The size for links with a rate, on which a large packet would take seconds.
+pub const ETHERNET_MTU: u16 = 1500;
+
 /// A network namespace with a TUN device.
 #[derive(Debug)]
 pub struct Namespace {
@@ -29,12 +34,12 @@ impl Namespace {
     ///
     /// # Errors
     /// If a system call fails.
-    pub fn new(address: Ipv4Addr) -> io::Result<Self> {
+    pub fn new(address: Ipv4Addr, mtu: u16) -> io::Result<Self> {
         let thread = std::thread::Builder::new().name("namespace".into()).spawn(move || {
             leave_namespace()?;
             let namespace = File::open("/proc/thread-self/ns/net")?;
             let device = open_device()?;
-            configure(address)?;
+            configure(address, mtu)?;
             Ok(Self { namespace, device, address })
         })?;
         thread.join().map_err(|_| io::Error::other("the namespace thread panicked"))?
@@ -89,7 +94,7 @@ pub fn enter_path(path: &Path) -> io::Result<()> {
 /// Returns the reason why this machine does not support namespaces, if any.
 #[must_use]
 pub fn unsupported_reason() -> Option<String> {
-    match Namespace::new(Ipv4Addr::new(10, 77, 255, 1)) {
+    match Namespace::new(Ipv4Addr::new(10, 77, 255, 1), LARGE_MTU) {
         Ok(_) => None,
         Err(error) => Some(format!("a network namespace with a TUN device: {error}")),
     }

@@ -97,6 +97,7 @@ impl<'a> Actor<'a> {
                 starve_thread(self.host(node)?, Duration::ZERO)?;
             }
             Fault::Reset => reset_connections(self.host(node)?)?,
+            Fault::ThinLinks => self.limit_links(2 * time).await?,
             Fault::BadLinks => {
                 let impair = |how| {
                     others(&cluster.layout, node)

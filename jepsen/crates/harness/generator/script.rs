@@ -97,6 +97,15 @@ pub(super) enum Fault {
     Isolation,
     Reset,
     BadLinks,
+    /// Links between regions get a rate, a round trip and resets. Only with `--limited-links`.
+    ThinLinks,
+}
+
+impl Fault {
+    /// Those among which a seed chooses. Another one would change the histories of all seeds.
+    fn of_seeds() -> &'static [Self] {
+        &Self::value_variants()[..=Self::BadLinks as usize]
+    }
 }
 
 /// What the operator does wrong in the losses of a round.
@@ -204,6 +213,8 @@ pub(crate) struct Script {
     /// Whether the workload is slow.
     #[serde(default)]
     is_light: bool,
+    /// With limited links, it decides the check of progress in the end.
+    pub(crate) progress_seed: Option<u64>,
     pub(super) rounds: Vec<Vec<Action>>,
 }
 
@@ -348,7 +359,7 @@ impl Script {
             // Half of them hit a region in which an operation runs.
             let beside = round.choose(rng).map(|it| it.region).filter(|_| rng.random());
             let region = beside.unwrap_or_else(|| rng.random_range(0..plan.regions));
-            let fault = Kind::Fault(pick(Fault::value_variants(), rng));
+            let fault = Kind::Fault(pick(Fault::of_seeds(), rng));
             round.push(draw(fault, region, FAULTS_WITHIN_MS, rng));
         }
         round
@@ -421,6 +432,7 @@ pub(crate) fn plan(
         has_two_releases,
         ends_quietly: false,
         is_light: false,
+        progress_seed: None,
         rounds: Vec::new(),
     };
     let plan = Plan {
@@ -465,6 +477,24 @@ pub(crate) fn plan(
     Plan { script: Some(script), ..plan }
 }
 
+/// Adds limited links to each round, and the check of progress. `None` if there is only one region.
+pub(crate) fn with_limited_links(mut plan: Plan) -> Option<Plan> {
+    let (holders, rng) = (plan.holders().len(), &mut StdRng::seed_from_u64(!plan.seed));
+    let script = plan.script.as_mut().filter(|_| plan.regions > 1)?;
+    script.progress_seed = Some(rng.random());
+    for round in &mut script.rounds {
+        round.push(Action {
+            kind: Kind::Fault(Fault::ThinLinks),
+            // The spare region could lose its backlog.
+            region: rng.random_range(0..holders),
+            node: 0,
+            at_ms: rng.random_range(0..FAULTS_WITHIN_MS),
+            seed: rng.random(),
+        });
+    }
+    Some(plan)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -479,6 +509,22 @@ mod tests {
             let plan = plan(&Plan::example(), seed, Workload::of_seeds(), None);
             assert_eq!(plan.name(), name);
             assert!(plan.script.unwrap().has_any(&[action.into()]));
+        }
+    }
+
+    #[test]
+    fn limited_links_add_one_action_to_each_round_and_keep_the_others() {
+        let seeds_of = |round: &[Action]| Vec::from_iter(round.iter().map(|action| action.seed));
+        for seed in 0..50 {
+            let plain = plan(&Plan::example(), seed, Workload::of_seeds(), None);
+            let limited = with_limited_links(plain.clone()).and_then(|plan| plan.script);
+            assert_eq!(limited.is_some(), plain.regions > 1);
+            let rounds = limited.into_iter().flat_map(|script| script.rounds);
+            for (round, plain) in rounds.zip(plain.script.unwrap().rounds) {
+                let (added, others) = round.split_last().unwrap();
+                assert_eq!(added.kind, Kind::Fault(Fault::ThinLinks));
+                assert_eq!(seeds_of(others), seeds_of(&plain));
+            }
         }
     }
 
@@ -502,7 +548,7 @@ mod tests {
             }
         }
         let kinds = Operation::value_variants().len()
-            + Fault::value_variants().len()
+            + Fault::of_seeds().len()
             + Mistake::value_variants().len();
         assert_eq!(drawn.len(), kinds);
     }

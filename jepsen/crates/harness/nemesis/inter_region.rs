@@ -19,7 +19,7 @@ const REPAIR_COUNTERS: &str = "repairs";
 
 impl FaultInjector {
     /// Returns the pairs that a region forms with each other region.
-    fn pairs_of(&self, region: &str) -> Vec<(String, String)> {
+    pub(super) fn pairs_of(&self, region: &str) -> Vec<(String, String)> {
         let regions = self.cluster.layout.shape.regions.iter();
         regions
             .filter(|other| *other != region)

@@ -14,6 +14,8 @@ const ISOLATION_DURATION: Duration = Duration::from_secs(7);
 /// Duration of a bridge. It exceeds the sum of `replication.watchdog` (10 s), after which a link
 /// closes a silent connection, and `replication.relay_after` (3 s).
 const BRIDGE_DURATION: Duration = Duration::from_secs(18);
+/// Duration of thin links: half of the time that their backlog needs.
+const THIN_LINKS_DURATION: Duration = Duration::from_secs(10);
 /// Fraction of a run during which a region is isolated. In the rest, it must recover under load.
 const LONG_ISOLATION_FRACTION: f64 = 0.6;
 /// Minimum duration of a long isolation: every workload exceeds the change log in it.
@@ -98,6 +100,8 @@ impl Schedule {
         if self.deck.is_empty() {
             let is_possible = |nemesis: &Nemesis| match nemesis {
                 Nemesis::None | Nemesis::Mixed | Nemesis::Zones | Nemesis::All => false,
+                // It would change the runs of all seeds.
+                Nemesis::ThinLinks => false,
                 Nemesis::Move | Nemesis::ZoneKill => self.plan.has_zones(),
                 Nemesis::Bridge => self.plan.regions >= 3,
                 // Sessions wait for their writes in an isolated region, and write too little.
@@ -155,7 +159,7 @@ fn reach(nemesis: Nemesis) -> Reach {
             Reach::Region
         }
         None | Mixed | Zones | All | Bridge | LongIsolation | RepairKill | Storm | NewRoot
-        | Split => Reach::Cluster,
+        | Split | ThinLinks => Reach::Cluster,
     }
 }
 
@@ -178,6 +182,7 @@ fn duration(nemesis: Nemesis, long_isolation: Duration) -> Duration {
         | NewRoot | NewMasterKey | Renewal | Move | ZoneKill | Zones => Duration::ZERO,
         Isolation | Storm => ISOLATION_DURATION,
         Split => SPLIT_FAULT_DURATION,
+        ThinLinks => THIN_LINKS_DURATION,
         Bridge => BRIDGE_DURATION,
         LongIsolation | RepairKill => long_isolation,
     }
@@ -200,7 +205,7 @@ mod tests {
         let rounds = rounds(&plan, 100);
         let faults = rounds.iter().flatten();
         let nemeses: BTreeSet<_> = faults.clone().map(|it| format!("{:?}", it.nemesis)).collect();
-        assert_eq!(nemeses.len(), Nemesis::value_variants().len() - 4);
+        assert_eq!(nemeses.len(), Nemesis::value_variants().len() - 5);
         assert_eq!(faults.map(|it| (it.region, it.node)).collect::<BTreeSet<_>>().len(), 18);
         assert!(rounds.iter().any(|round| round.len() == 2));
         for round in &rounds {

@@ -4,9 +4,13 @@ use anyhow::Context;
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
+use std::time::Duration;
 use tombolo_demo::layout::Layout;
-use tombolo_guest::{Host, Link, change_link};
+use tombolo_demo::proxy::QUEUE_TIME;
+use tombolo_guest::{Bottleneck, Host, Link, change_link};
 use tombolo_jepsen_netsim::{CapturedStream, Counters};
 
 use crate::plan::{Plan, Workload};
@@ -32,9 +36,8 @@ impl Hosts {
                     fs::create_dir_all(directory)?;
                     hosts.recordings.push((from.link, to.link, directory.clone()));
                 }
-                let delay = plan.round_trip() / 2;
                 hosts.change(&from.name, &to.name, |link| {
-                    link.delay = delay + *link.delay.start()..=delay + *link.delay.end();
+                    link.delay = with_jitter(plan.round_trip() / 2);
                     link.recording = recording;
                 })?;
             }
@@ -53,6 +56,26 @@ impl Hosts {
         change: impl FnOnce(&mut Link),
     ) -> anyhow::Result<()> {
         Ok(change_link(self.of(from)?, self.of(to)?, change)?)
+    }
+
+    /// Gives links a delay, and one rate for all of them.
+    pub(super) fn shape<'a>(
+        &self,
+        links: impl Iterator<Item = (&'a str, &'a str)>,
+        rate: Option<NonZeroU64>,
+        delay: Duration,
+    ) -> anyhow::Result<()> {
+        let mut first = None;
+        for (from, to) in links {
+            // The hosts of the first link identify the bottleneck.
+            let id = *first.get_or_insert(self.of(from)?.0 * self.by_node.len() + self.of(to)?.0);
+            let bottleneck =
+                rate.map(|bits_per_second| Bottleneck { id, bits_per_second, queue: QUEUE_TIME });
+            self.change(from, to, |link| {
+                (link.delay, link.bottleneck) = (with_jitter(delay), bottleneck)
+            })?;
+        }
+        Ok(())
     }
 
     pub(super) fn heal(&self) -> anyhow::Result<()> {
@@ -74,6 +97,7 @@ impl Hosts {
             dropped_by_partition: traffic.held,
             delayed: traffic.slowed,
             lost: traffic.lost,
+            resets: traffic.resets,
             ..Counters::default()
         })
     }
@@ -90,4 +114,10 @@ impl Hosts {
         }
         Ok(streams)
     }
+}
+
+/// Adds the random delay that every link has.
+fn with_jitter(delay: Duration) -> RangeInclusive<Duration> {
+    let (least, most) = Link::default().delay.into_inner();
+    delay + least..=delay + most
 }

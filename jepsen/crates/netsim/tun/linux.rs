@@ -6,8 +6,6 @@ use std::net::Ipv4Addr;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
-/// Large, because the cost of forwarding depends on the number of packets, not on their size.
-const MTU: i32 = 65_000;
 const DEVICE: &str = "tun0";
 const TUN_PATH: &str = "/dev/net/tun";
 const QUEUE_PACKETS: i32 = 4096;
@@ -61,7 +59,7 @@ pub(super) fn open_device() -> io::Result<File> {
 }
 
 /// Configures the address of the current namespace's device, and enables it and `lo`.
-pub(super) fn configure(address: Ipv4Addr) -> io::Result<()> {
+pub(super) fn configure(address: Ipv4Addr, mtu: u16) -> io::Result<()> {
     let socket = datagram_socket()?;
     let set = |operation, device, fill: &dyn Fn(&mut libc::__c_anonymous_ifr_ifru)| {
         request(socket.as_raw_fd(), operation, device, fill)
@@ -69,7 +67,7 @@ pub(super) fn configure(address: Ipv4Addr) -> io::Result<()> {
     set(libc::SIOCSIFADDR, DEVICE, &|data| data.ifru_addr = socket_address(address))?;
     let mask = Ipv4Addr::new(255, 255, 0, 0);
     set(libc::SIOCSIFNETMASK, DEVICE, &|data| data.ifru_netmask = socket_address(mask))?;
-    set(libc::SIOCSIFMTU, DEVICE, &|data| data.ifru_mtu = MTU)?;
+    set(libc::SIOCSIFMTU, DEVICE, &|data| data.ifru_mtu = mtu.into())?;
     set(libc::SIOCSIFTXQLEN, DEVICE, &|data| data.ifru_ifindex = QUEUE_PACKETS)?;
     let up = libc::c_short::try_from(libc::IFF_UP | libc::IFF_RUNNING).map_err(io::Error::other)?;
     for device in ["lo", DEVICE] {

@@ -22,7 +22,7 @@ pub(super) fn open_device() -> io::Result<File> {
     unsupported()
 }
 
-pub(super) fn configure(_: Ipv4Addr) -> io::Result<()> {
+pub(super) fn configure(_: Ipv4Addr, _: u16) -> io::Result<()> {
     unsupported()
 }
 
