@@ -64,30 +64,41 @@ pub(super) async fn restore_region(
     verdict::note_missing(summary, io)?;
     verdict::note_deleted(&contents, io)?;
     let mut map = split_like(client, &stored, has_peers, io).await?;
-    let before = send_to_all(client, &mut map, import_request).await?;
-    let incarnation = if has_peers {
-        // The region never writes in this one. It must precede the one in which the region is recovered,
-        // even if the backup is of a history with later ones.
-        (2..u32::MAX).find(|it| !used.contains(it)).unwrap_or(u32::MAX)
-    } else {
+    let mut before = send_to_all(client, &mut map, import_request).await?;
+    let incarnation = loop {
         // An interrupted restore may have begun in some shards only.
         let present = before.iter().map(|shard| shard.incarnation).max().unwrap_or(1);
-        backup.claim_incarnation(used.last().copied().unwrap_or(1), present).await?
-    };
-    let mut has_changed = before.iter().any(|it| it.incarnation != incarnation || it.restoring);
-    let request = |shard| v1::ImportShardRequest { incarnation, ..import_request(shard) };
-    // Nothing is restored if one of the shards has data. From now on, none splits.
-    let begin = |shard| v1::ImportShardRequest { await_finish: true, ..request(shard) };
-    if let Err(error) = send_to_all(client, &mut map, begin).await {
+        let incarnation = if has_peers {
+            // The region never writes in this one. It must precede the one in which the region is recovered,
+            // even if the backup is of a history with later ones.
+            (2..u32::MAX).find(|it| !used.contains(it)).unwrap_or(u32::MAX)
+        } else {
+            backup.claim_incarnation(used.last().copied().unwrap_or(1), present).await?
+        };
+        // Nothing is restored if one of the shards has data. From now on, none splits.
+        let begin = |shard| v1::ImportShardRequest {
+            incarnation,
+            await_finish: true,
+            ..import_request(shard)
+        };
+        let Err(error) = send_to_all(client, &mut map, begin).await else { break incarnation };
         if !has_peers
             && error.reason() == Some("REGION_NOT_EMPTY")
             && let Ok(after) = send_to_all(client, &mut map, import_request).await
-            && after.iter().all(|it| it.incarnation != incarnation)
         {
-            backup.release_incarnation(incarnation).await;
+            if after.iter().all(|it| it.incarnation != incarnation) {
+                backup.release_incarnation(incarnation).await;
+            }
+            // The last request of an interrupted command can take effect after that command has ended.
+            if after.iter().any(|it| it.incarnation > present.max(incarnation)) {
+                before = after;
+                continue;
+            }
         }
         return Err(error.into());
-    }
+    };
+    let mut has_changed = before.iter().any(|it| it.incarnation != incarnation || it.restoring);
+    let request = |shard| v1::ImportShardRequest { incarnation, ..import_request(shard) };
     if has_changed && !has_peers {
         writeln!(io.err, "region {} has no others, and starts a new cluster", local.name)?;
     }
