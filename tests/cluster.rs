@@ -10,6 +10,7 @@ mod encryption;
 mod guides;
 mod inputs;
 mod it;
+mod links;
 mod placement;
 mod policies;
 mod processes;

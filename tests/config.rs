@@ -138,7 +138,7 @@ fn a_minimal_file_gets_the_documented_defaults() {
     assert_eq!(config.storage.flush_interval, Duration::from_secs(300));
     assert_eq!(config.storage.flush_log_bytes, 128 << 20);
     assert_eq!(config.replication.max_batch_bytes, 1 << 20);
-    assert_eq!(config.replication.in_flight_bytes, 4 << 20);
+    assert_eq!(config.replication.in_flight_bytes, 16 << 20);
     assert_eq!(config.replication.retry_min, Duration::from_millis(100));
     assert_eq!(config.replication.retry_max, Duration::from_secs(5));
     assert_eq!(config.replication.watchdog, Duration::from_secs(30));

@@ -15,6 +15,7 @@
     "/tombolo.internal.v1.LinkService/Introduce",
     "/tombolo.internal.v1.LinkService/Pull",
     "/tombolo.internal.v1.LinkService/Repair",
+    "/tombolo.internal.v1.LinkService/Tunnel",
     "/tombolo.internal.v1.NodeService/Join",
     "/tombolo.internal.v1.NodeService/Probe",
     "/tombolo.internal.v1.NodeService/ReadIndex",

@@ -3275,7 +3275,7 @@ pub struct ProbeResponse {
     /// Microseconds since the Unix epoch.
     #[prost(fixed64, tag = "1")]
     pub wall_us: u64,
-    /// The node is stopping, its disk hangs, its clock is wrong, or it lacks data.
+    /// The node is stopping, its disk hangs, its clock is wrong, its network is slow, or it lacks data.
     #[prost(bool, tag = "2")]
     pub unfit_to_lead: bool,
     /// The free disk space, if it is too low to accept writes.
@@ -3284,6 +3284,9 @@ pub struct ProbeResponse {
     /// The disk hung recently, so the node should lead only if no other one can.
     #[prost(bool, tag = "4")]
     pub disk_is_suspect: bool,
+    /// The shortest recent round trip in which the node has reached a majority of the nodes; 0 if it is not known.
+    #[prost(uint64, tag = "21")]
+    pub majority_trip_us: u64,
     /// The newest release level that the node supports.
     #[prost(uint32, tag = "5")]
     pub level: u32,
@@ -4308,6 +4311,33 @@ pub mod node_service_server {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TunnelFrame {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub data: ::prost::bytes::Bytes,
+    /// The peer connects the tunnel to this node of a third region.
+    #[prost(message, optional, tag = "2")]
+    pub to: ::core::option::Option<TunnelEnd>,
+    /// Without `to`: the caller's link address. The peer uses the tunnel for its next connection to that address.
+    #[prost(string, tag = "3")]
+    pub offered_address: ::prost::alloc::string::String,
+    /// With `offered_address`: the link addresses of all nodes of the caller's region, by their ids.
+    #[prost(string, repeated, tag = "4")]
+    pub region_addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TunnelEnd {
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    /// Of `address` among the region's link addresses. It counts if the peer does not know `address`.
+    #[prost(uint64, tag = "3")]
+    pub position: u64,
+    /// The regions that the tunnel comes through.
+    #[prost(string, repeated, tag = "4")]
+    pub passed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IntroduceRequest {
     #[prost(message, optional, tag = "1")]
     pub identity: ::core::option::Option<LinkIdentity>,
@@ -4438,7 +4468,7 @@ pub struct LinkSplit {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PullRequest {
-    #[prost(oneof = "pull_request::Body", tags = "1, 2, 3")]
+    #[prost(oneof = "pull_request::Body", tags = "1, 2, 3, 4")]
     pub body: ::core::option::Option<pull_request::Body>,
 }
 /// Nested message and enum types in `PullRequest`.
@@ -4451,9 +4481,11 @@ pub mod pull_request {
         Subscribe(super::Subscribe),
         #[prost(message, tag = "3")]
         Acknowledge(super::Acknowledge),
+        #[prost(message, tag = "4")]
+        Receipt(super::Receipt),
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Open {
     #[prost(message, optional, tag = "1")]
     pub identity: ::core::option::Option<LinkIdentity>,
@@ -4467,6 +4499,68 @@ pub struct Open {
     /// The peer responds only with its identity and `split`, and ends the stream.
     #[prost(bool, tag = "5")]
     pub split_only: bool,
+    #[prost(message, optional, tag = "6")]
+    pub transfer: ::core::option::Option<Transfer>,
+}
+/// Says that the caller takes each response either whole or in `Part`s, and knows the other messages of release 0.6. A
+/// peer that knows them, too, sends its first response in parts. Only then does the caller send a `Receipt`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Transfer {
+    /// What the caller has of the messages that earlier connections did not finish.
+    #[prost(message, repeated, tag = "1")]
+    pub partials: ::prost::alloc::vec::Vec<PartialMessage>,
+}
+/// The first `length` bytes of an encoded response.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PartialMessage {
+    /// The XXH3 hash of the whole response.
+    #[prost(fixed64, tag = "1")]
+    pub digest: u64,
+    #[prost(uint64, tag = "2")]
+    pub length: u64,
+}
+/// The next bytes of an encoded response, at most 256 KiB.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Part {
+    /// Compressed with zstd.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub data: ::prost::bytes::Bytes,
+    /// From 0 to 3. The parts of one lane are in order. Those of different lanes may be mixed.
+    #[prost(uint32, tag = "2")]
+    pub lane: u32,
+    /// The response continues in the next part of the lane.
+    #[prost(bool, tag = "3")]
+    pub more: bool,
+    /// From 1 to 4, the zstd frame that `data` continues; 0 if it is a whole frame.
+    #[prost(uint32, tag = "4")]
+    pub context: u32,
+    /// `data` begins a new frame in that context.
+    #[prost(bool, tag = "5")]
+    pub restarts: bool,
+    /// In the first part of a large response: the beginning that is left out, because the caller has it.
+    #[prost(message, optional, tag = "6")]
+    pub begins: ::core::option::Option<PartialMessage>,
+    #[prost(bool, tag = "7")]
+    pub wants_receipt: bool,
+    /// The response has no keys or values.
+    #[prost(bool, tag = "8")]
+    pub is_metadata: bool,
+    /// The response has had to wait for the link.
+    #[prost(bool, tag = "9")]
+    pub is_slow: bool,
+}
+/// Says nothing about what the caller has applied.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Receipt {
+    /// How many parts with `wants_receipt` have arrived on this stream.
+    #[prost(uint64, tag = "1")]
+    pub parts: u64,
+    /// The peer should pause this stream until a receipt without this flag.
+    #[prost(bool, tag = "2")]
+    pub is_full: bool,
+    /// Only receipts follow. The other fields are not set.
+    #[prost(bool, tag = "3")]
+    pub ends_requests: bool,
 }
 /// Starts or restarts the stream of one namespace after `frontier`. While the policy forbids it, the peer sends
 /// nothing of this namespace, and keeps the subscription.
@@ -4484,6 +4578,12 @@ pub struct Subscribe {
     pub reports: ::prost::alloc::vec::Vec<u32>,
     #[prost(message, optional, tag = "5")]
     pub stamp: ::core::option::Option<LinkStamp>,
+    /// The caller still has everything that the peer has sent on this stream, so the peer need not go back to `frontier`.
+    #[prost(bool, tag = "6")]
+    pub continues: bool,
+    /// The caller gets the peer's own changes faster from another region.
+    #[prost(bool, tag = "7")]
+    pub omits_own: bool,
     /// The hybrid time at which the namespace was created; 0 for any namespace with this number.
     #[prost(fixed64, tag = "40")]
     pub created: u64,
@@ -4503,10 +4603,13 @@ pub struct Acknowledge {
     /// Whether a recent heartbeat of any region has said so. Repairs of the caller then ignore the rate.
     #[prost(bool, tag = "5")]
     pub is_awaited: bool,
+    /// A request waits until other regions have these writes. The peer sends `Confirmations` of them at once.
+    #[prost(message, repeated, tag = "6")]
+    pub waits_for: ::prost::alloc::vec::Vec<VectorEntry>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PullResponse {
-    #[prost(oneof = "pull_response::Body", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "pull_response::Body", tags = "1, 2, 3, 4, 5, 6")]
     pub body: ::core::option::Option<pull_response::Body>,
 }
 /// Nested message and enum types in `PullResponse`.
@@ -4521,7 +4624,22 @@ pub mod pull_response {
         Heartbeat(super::Heartbeat),
         #[prost(message, tag = "4")]
         Trimmed(super::Trimmed),
+        #[prost(message, tag = "5")]
+        Part(super::Part),
+        #[prost(message, tag = "6")]
+        Confirmations(super::Confirmations),
     }
+}
+/// What regions whose reports the caller has requested have acknowledged to the peer.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Confirmations {
+    #[prost(uint32, tag = "1")]
+    pub namespace: u32,
+    /// Without members.
+    #[prost(message, repeated, tag = "2")]
+    pub reports: ::prost::alloc::vec::Vec<Report>,
+    #[prost(message, optional, tag = "3")]
+    pub stamp: ::core::option::Option<LinkStamp>,
 }
 /// The first response, also if the peer then refuses the caller.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4560,6 +4678,9 @@ pub struct OpenResponse {
     /// If the shard has no links in the peer's region, any node responds, with only this and its identity.
     #[prost(message, optional, tag = "41")]
     pub split: ::core::option::Option<LinkSplit>,
+    /// The settings that should be equal in all regions, by their keys.
+    #[prost(map = "string, uint64", tag = "42")]
+    pub limits: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListedNamespace {
@@ -4625,7 +4746,8 @@ pub struct ChangeTrace {
     #[prost(string, tag = "2")]
     pub traceparent: ::prost::alloc::string::String,
 }
-/// Sent when a report has changed, and regularly on an idle stream to show that the connection works.
+/// Sent when a report has changed, and regularly to show that the connection works: for a caller with `Transfer` on one of
+/// the connection's streams, and otherwise on each.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Heartbeat {
     #[prost(uint32, tag = "1")]
@@ -4677,7 +4799,7 @@ pub struct Trimmed {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RepairRequest {
-    #[prost(oneof = "repair_request::Body", tags = "1, 2")]
+    #[prost(oneof = "repair_request::Body", tags = "1, 2, 3")]
     pub body: ::core::option::Option<repair_request::Body>,
 }
 /// Nested message and enum types in `RepairRequest`.
@@ -4688,6 +4810,8 @@ pub mod repair_request {
         Open(super::RepairOpen),
         #[prost(message, tag = "2")]
         Leaves(super::RepairLeaves),
+        #[prost(message, tag = "3")]
+        Receipt(super::Receipt),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4712,6 +4836,8 @@ pub struct RepairOpen {
     pub keys_only: bool,
     #[prost(message, optional, tag = "8")]
     pub stamp: ::core::option::Option<LinkStamp>,
+    #[prost(message, optional, tag = "9")]
+    pub transfer: ::core::option::Option<Transfer>,
     /// As in Subscribe.
     #[prost(fixed64, tag = "40")]
     pub created: u64,
@@ -4732,7 +4858,7 @@ pub struct RepairLeaf {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RepairResponse {
-    #[prost(oneof = "repair_response::Body", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "repair_response::Body", tags = "1, 2, 3, 4, 5, 6")]
     pub body: ::core::option::Option<repair_response::Body>,
 }
 /// Nested message and enum types in `RepairResponse`.
@@ -4747,6 +4873,10 @@ pub mod repair_response {
         Rest(super::RepairRest),
         #[prost(message, tag = "4")]
         End(super::RepairEnd),
+        #[prost(message, tag = "5")]
+        Part(super::Part),
+        #[prost(message, tag = "6")]
+        Answers(super::RepairAnswers),
     }
 }
 /// The snapshot from which all later responses are read.
@@ -4782,9 +4912,25 @@ pub struct RepairCut {
 pub struct RepairNode {
     #[prost(uint32, tag = "1")]
     pub node: u32,
-    /// 256 leaves, little-endian.
+    /// 256 leaves, little-endian. With `filled`, only those leaves, or none if the caller's node is empty.
     #[prost(bytes = "bytes", tag = "2")]
     pub leaves: ::prost::bytes::Bytes,
+    /// Only for a caller with `Transfer`: a bit for each leaf that is not empty, beginning with the lowest.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub filled: ::prost::bytes::Bytes,
+    /// If `leaves` is omitted: their XOR.
+    #[prost(fixed64, tag = "4")]
+    pub digest: u64,
+}
+/// For a caller with `Transfer`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RepairAnswers {
+    /// Without checksums.
+    #[prost(message, repeated, tag = "1")]
+    pub answers: ::prost::alloc::vec::Vec<RepairAnswer>,
+    /// The checksum of all offers.
+    #[prost(fixed64, tag = "2")]
+    pub checksum: u64,
 }
 /// The differences of one leaf, in one or more messages.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5035,6 +5181,32 @@ pub mod link_service_client {
                 .insert(GrpcMethod::new("tombolo.internal.v1.LinkService", "Introduce"));
             crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
+        /// Carries a connection to a link port, with its own TLS. The request has a `LinkIdentity` in the metadata. Its first
+        /// frame has no data, and says which node is at the other end. Since release 0.6.
+        pub async fn tunnel(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::TunnelFrame>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::TunnelFrame>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.internal.v1.LinkService/Tunnel",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.internal.v1.LinkService", "Tunnel"));
+            self.inner.streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -5087,6 +5259,18 @@ pub mod link_service_server {
             tonic::Response<super::IntroduceResponse>,
             tonic::Status,
         >;
+        /// Server streaming response type for the Tunnel method.
+        type TunnelStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::TunnelFrame, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Carries a connection to a link port, with its own TLS. The request has a `LinkIdentity` in the metadata. Its first
+        /// frame has no data, and says which node is at the other end. Since release 0.6.
+        async fn tunnel(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::TunnelFrame>>,
+        ) -> std::result::Result<tonic::Response<Self::TunnelStream>, tonic::Status>;
     }
     /// Served on a node's link port, together with `tombolo.v1.NamespaceService`, whose requests have a
     /// `LinkIdentity` in the metadata `x-tombolo-link-identity-bin`.
@@ -5301,6 +5485,52 @@ pub mod link_service_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.unary(crate::unary::Handler::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.internal.v1.LinkService/Tunnel" => {
+                    #[allow(non_camel_case_types)]
+                    struct TunnelSvc<T: LinkService>(pub Arc<T>);
+                    impl<
+                        T: LinkService,
+                    > tonic::server::StreamingService<super::TunnelFrame>
+                    for TunnelSvc<T> {
+                        type Response = super::TunnelFrame;
+                        type ResponseStream = T::TunnelStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<tonic::Streaming<super::TunnelFrame>>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as LinkService>::tunnel(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TunnelSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6914,6 +7144,9 @@ pub struct SummarizeRegionRequest {
     /// The caller has had no report from the called region since its start.
     #[prost(bool, tag = "4")]
     pub include_last_reports: bool,
+    /// No user waits for the report, so the called region need not probe its links for it.
+    #[prost(bool, tag = "5")]
+    pub is_routine: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SummarizeRegionResponse {
@@ -6975,6 +7208,12 @@ pub struct PeerSummary {
     pub unacknowledged_bytes: ::core::option::Option<u64>,
     #[prost(double, tag = "9")]
     pub send_stall_seconds: f64,
+    #[prost(double, tag = "10")]
+    pub bytes_per_second: f64,
+    #[prost(double, tag = "11")]
+    pub round_trip_seconds: f64,
+    #[prost(double, tag = "12")]
+    pub catch_up_seconds: f64,
 }
 /// Generated client implementations.
 pub mod node_summary_service_client {

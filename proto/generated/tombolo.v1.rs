@@ -2855,6 +2855,12 @@ pub struct Node {
     /// The damage that it has now, or else the last that it has healed within an hour.
     #[prost(message, repeated, tag = "22")]
     pub damage: ::prost::alloc::vec::Vec<Damage>,
+    /// The settings that should be equal on all nodes, by their keys. Empty if the node does not say.
+    #[prost(map = "string, uint64", tag = "23")]
+    pub limits: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
+    /// If its network is much slower than that of the other nodes: its round trip to a majority. It then leads no shard.
+    #[prost(double, tag = "24")]
+    pub slow_round_trip_seconds: f64,
 }
 /// Damage to the stored data of a node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6021,6 +6027,9 @@ pub struct Region {
     /// contacted region.
     #[prost(string, repeated, tag = "32")]
     pub catalog_collisions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The limits in which it differs from the contacted region, as phrases for an operator.
+    #[prost(string, repeated, tag = "33")]
+    pub other_limits: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListRegionsRequest {}
@@ -6088,6 +6097,18 @@ pub struct Link {
     /// How long the peer has acknowledged none of the local changes that it lacks; 0 below 10 seconds.
     #[prost(double, tag = "17")]
     pub send_stall_seconds: f64,
+    /// What the node could send to the peer when their connections were last full, after compression; 0 if they never were.
+    #[prost(double, tag = "18")]
+    pub bytes_per_second: f64,
+    /// From the node to the peer and back, without its own queue; 0 if it is not known.
+    #[prost(double, tag = "19")]
+    pub round_trip_seconds: f64,
+    /// With unacknowledged changes: how long the node needs to send those of all its links to the peer; 0 if it is not known.
+    #[prost(double, tag = "20")]
+    pub catch_up_seconds: f64,
+    /// The changes and repairs of this namespace and shard that the node has sent to the peer, before compression.
+    #[prost(uint64, tag = "21")]
+    pub sent_bytes: u64,
 }
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
 pub struct RepairProgress {
@@ -6153,6 +6174,8 @@ pub struct SeenRegion {
     pub other_cluster_key: bool,
     #[prost(uint32, tag = "6")]
     pub level: u32,
+    #[prost(string, repeated, tag = "7")]
+    pub other_limits: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListTombstonesRequest {
@@ -8807,11 +8830,11 @@ pub struct Problem {
     ///
     /// * Of a node: NODE_UNREACHABLE, NODE_NOT_READY, NODE_DRAINED, DISK_LOW, CLOCK_OUTSIDE, CLOCK_UNDECIDED,
     ///   CERTIFICATE_NOT_LOADED, CERTIFICATE_EXPIRING, MASTER_KEY_UNAVAILABLE, KEY_RENEWAL_FAILING, NODE_NOT_ENCRYPTED,
-    ///   TASK_FAILING, DATA_DAMAGED, DATA_HEALED.
+    ///   TASK_FAILING, DATA_DAMAGED, DATA_HEALED, NODE_NETWORK_SLOW.
     /// * Of a shard: SHARD_NO_LEADER, SHARD_FAILED, REPLICAS_DIFFER, RECORDS_LOST, COMMITS_STUCK.
     /// * Of a region: REGION_UNREACHABLE, REGION_DEGRADED, REGION_JOINING, REGION_RECOVERING, REGION_REGRESSED,
     ///   REGION_FENCED, REGION_CLOCK_AHEAD, CLUSTER_KEY_DIFFERS, ACCESS_CONTROL_MISSING, BACKUP_FAILED, TWO_VOTERS,
-    ///   CATALOG_BLOCKED, CATALOG_COLLISION, SPLIT_STALLED.
+    ///   CATALOG_BLOCKED, CATALOG_COLLISION, SPLIT_STALLED, LIMITS_DIFFER.
     /// * Of a region's placement: REPLICAS_MISSING, MOVES_BLOCKED, MOVES_PAUSED, ZONE_MISSING, ZONE_MAJORITY,
     ///   ZONES_UNEQUAL, FEW_SHARDS.
     /// * Of a link: LINK_PAUSED, LINK_STALLED, and LINK_DOWN between two other regions than the contacted one.
@@ -9056,6 +9079,13 @@ pub struct RegionLink {
     /// The age of the older one of the reports that it is based on.
     #[prost(double, tag = "9")]
     pub age_seconds: f64,
+    /// As in Link, for all nodes of the sender together.
+    #[prost(double, tag = "10")]
+    pub bytes_per_second: f64,
+    #[prost(double, tag = "11")]
+    pub round_trip_seconds: f64,
+    #[prost(double, tag = "12")]
+    pub catch_up_seconds: f64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetSplitRequest {}
@@ -9740,6 +9770,10 @@ pub struct ReplicationSchedule {
     /// The time between two transfers. Without it, changes are sent as they are written.
     #[prost(message, optional, tag = "3")]
     pub interval: ::core::option::Option<::prost_types::Duration>,
+    /// A shard refuses writes with LAG_EXCEEDED while it has a write of this age that no other holder has. Needs release
+    /// level 5. An update of the whole policy or schedule that omits it keeps the present value; 0 removes it.
+    #[prost(message, optional, tag = "4")]
+    pub max_lag: ::core::option::Option<::prost_types::Duration>,
 }
 /// The state of a namespace in one region, as that region has last reported it.
 #[derive(Clone, PartialEq, ::prost::Message)]

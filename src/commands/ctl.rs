@@ -50,6 +50,7 @@ use crate::output::{
 use clap::Subcommand;
 use indicatif::DecimalBytes;
 use serde::Serialize;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::Write;
 use tombolo_client::proto as v1;
@@ -552,7 +553,8 @@ impl From<&v1::Link> for LinkJson {
         Self {
             link: MessageJson::coarse(it).only(
                 "peerRegion namespace shard nodeId phase lagEvents lagSeconds \
-                 unacknowledgedEvents lastError receivedEvents receivedBytes unacknowledgedBytes",
+                 unacknowledgedEvents lastError receivedEvents receivedBytes unacknowledgedBytes \
+                 bytesPerSecond roundTripSeconds catchUpSeconds sentBytes",
             ),
             repair_share: it.repair.as_ref().map(|repair| repair.share),
             repair_seconds_left: it.repair.as_ref().map(|repair| repair.seconds_left),
@@ -607,5 +609,48 @@ fn print_links(links: &[v1::Link], format: Format, out: &mut dyn Write) -> std::
         "REPAIR",
         "ERROR",
     ];
-    table(out, header, links.iter().map(row))
+    table(out, header, links.iter().map(row))?;
+    print_speeds(links, out)
+}
+
+/// Prints what each node has measured of its connections to each region, and what it has sent for each namespace.
+fn print_speeds(links: &[v1::Link], out: &mut dyn Write) -> std::io::Result<()> {
+    let mut groups = BTreeMap::<_, Vec<&v1::Link>>::new();
+    for link in links {
+        groups.entry((&link.peer_region, link.node_id)).or_default().push(link);
+    }
+    let known = |figure: f64, text: String| if figure > 0.0 { text } else { "-".to_owned() };
+    let row = |((peer, node), links): (&(&String, u64), &Vec<&v1::Link>)| {
+        let largest = |figure: fn(&v1::Link) -> f64| {
+            links.iter().map(|link| figure(link)).fold(0.0, f64::max)
+        };
+        let (rate, trip) =
+            (largest(|link| link.bytes_per_second), largest(|link| link.round_trip_seconds));
+        let catch_up = largest(|link| link.catch_up_seconds);
+        let mut sent = BTreeMap::<&str, u64>::new();
+        for link in links.iter().filter(|link| link.sent_bytes > 0) {
+            *sent.entry(&link.namespace).or_default() += link.sent_bytes;
+        }
+        let mut sent = Vec::from_iter(sent);
+        sent.sort_by_key(|&(_, bytes)| Reverse(bytes));
+        let more = (sent.len() > 3).then(|| format!("{} more", sent.len() - 3));
+        let sent =
+            sent.iter().take(3).map(|&(name, bytes)| format!("{name} {}", DecimalBytes(bytes)));
+        [
+            (*peer).clone(),
+            node.to_string(),
+            known(rate, format!("{:.2} Mbit/s", rate * 8e-6)),
+            known(trip, format!("{:.0} ms", (trip * 1e3).ceil())),
+            known(catch_up, show_seconds(catch_up.ceil())),
+            Vec::from_iter(sent.chain(more)).join(", "),
+        ]
+    };
+    groups.retain(|_, links| {
+        links.iter().any(|link| link.round_trip_seconds > 0.0 || link.sent_bytes > 0)
+    });
+    if groups.is_empty() {
+        return Ok(());
+    }
+    writeln!(out)?;
+    table(out, ["TO", "NODE", "RATE", "ROUND TRIP", "CATCH UP", "SENT"], groups.iter().map(row))
 }

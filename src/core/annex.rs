@@ -3,6 +3,8 @@
 //! An annex is erased with its namespace, so it is the place for everything that has keys or values, or
 //! opens them. All nodes of a region have the same annex. Streams and backups do not carry it.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 use crate::{
@@ -27,6 +29,7 @@ pub enum AnnexKey {
     CommitsForgotten,
     RestoredRule,
     Intact,
+    TrimmedTimes,
 }
 
 impl AnnexKey {
@@ -51,6 +54,9 @@ pub enum AnnexEntry {
     /// The incarnation that the shard began without having lost anything. Needs release level 5. Only in the annex of
     /// the catalog's namespace, in any shard.
     Intact(u32),
+    /// When this region made those of its writes that were next for another region, and were then trimmed from the
+    /// change log. Needs release level 5.
+    TrimmedTimes(BTreeMap<Dot, HybridTime>),
 }
 
 impl AnnexEntry {
@@ -96,6 +102,8 @@ pub enum AnnexChange {
     NoteRule(Rule),
     /// Sets or removes [`AnnexEntry::Intact`].
     NoteIntact(Option<u32>),
+    /// Sets [`AnnexEntry::TrimmedTimes`].
+    NoteTrimmedTimes(BTreeMap<Dot, HybridTime>),
 }
 
 /// Stands for a prefix in calls to other regions, which may have ceased to be holders.
@@ -117,6 +125,7 @@ variants!(AnnexEntry {
     5 = CommitsForgotten(it),
     6 = RestoredRule(it),
     7 = Intact(it),
+    8 = TrimmedTimes(it),
 });
 fields!(ChangeAnnex { namespace, local, change });
 variants!(AnnexChange {
@@ -129,4 +138,5 @@ variants!(AnnexChange {
     6 = NoteForgotten(it),
     7 = NoteRule(it),
     8 = NoteIntact(it),
+    9 = NoteTrimmedTimes(it),
 });

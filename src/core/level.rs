@@ -76,6 +76,8 @@ pub const FIRST_HOSTS: u32 = FOURTH;
 pub const RESTORED_RULES: u32 = FIFTH;
 /// A shard stores whether it had lost nothing before a recovery ([`crate::annex::AnnexEntry::Intact`]).
 pub const INTACT_SHARDS: u32 = FIFTH;
+/// The age of a write outlasts its change ([`crate::annex::AnnexEntry::TrimmedTimes`]).
+pub const TRIMMED_TIMES: u32 = FIFTH;
 /// Only the decider judges a commit over several shards by the quotas.
 pub const WHOLE_QUOTAS: u32 = FIFTH;
 
@@ -119,6 +121,8 @@ pub const CONTINUED_FEEDS: u32 = FOURTH;
 pub const COMMITS: u32 = FOURTH;
 /// Prepared parts outlast what precedes a recovery: a split, a first policy, and a start without the other data.
 pub const LEFTOVER_PARTS: u32 = FIFTH;
+/// A policy can have `max_lag`.
+pub const MAX_LAG: u32 = FIFTH;
 
 /// The code of the newest level that this version supports.
 pub const NEWEST: u32 = FIFTH;

@@ -62,6 +62,12 @@ impl Outgoing {
         *self = Self::new(std::mem::take(&mut self.origins), acknowledged);
     }
 
+    /// Continues with other origins. What was sent is not sent again, but no longer counts as in flight: it may be
+    /// waiting for changes of the new origins.
+    pub fn change_origins(&mut self, origins: BTreeSet<RegionId>) {
+        *self = Self::new(origins, std::mem::take(&mut self.sent));
+    }
+
     /// The actors with more changes in `frontier` than were sent, each with its first unsent
     /// sequence number.
     pub fn unsent(&self, frontier: &VersionVector) -> Vec<(Actor, u64)> {

@@ -26,6 +26,7 @@ pub(crate) use self::verdict::Verdict;
 use self::verdict::Witness;
 use crate::{
     channels::{LinkChannels, link_client},
+    transfer::avoid_second_compression,
     wire::{link_identity, read_identity},
 };
 
@@ -66,6 +67,7 @@ struct Known {
 impl Interceptor for LinkCallers {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         request.extensions_mut().insert(self.clone());
+        avoid_second_compression(request.metadata_mut());
         Ok(request)
     }
 }

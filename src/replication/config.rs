@@ -9,11 +9,11 @@ use tombolo_settings::{
 settings! {
     /// Section `[replication]`.
     pub struct ReplicationConfig {
-        /// Largest batch of changes sent to another region.
+        /// Largest batch of changes sent to another region; batches are smaller on a slow link.
         pub max_batch_bytes: usize = integer(MIB, KIB..=64 * MIB),
         /// Largest amount of unacknowledged changes, per link and shard; at least one batch.
-        pub in_flight_bytes: usize = integer(4 * MIB, KIB..=4 * GIB),
-        /// Time without a link to a region after which its changes are pulled from another one.
+        pub in_flight_bytes: usize = integer(16 * MIB, KIB..=4 * GIB),
+        /// Time without a link to a region, or behind a third region, after which its changes are pulled from another one.
         pub relay_after: Duration = duration("3s", "100ms"..="1h"),
         /// Shortest pause before a broken link is retried.
         pub retry_min: Duration = duration("100ms", "1ms"..="1h"),
@@ -25,6 +25,12 @@ settings! {
         pub change_log_bytes: u64 = integer(256 * MIB, KIB..=1024 * TIB),
         /// Whether to find the nodes of other regions also at addresses that are not in [[regions]]; turn it off if links must go through proxies.
         pub learn_addresses: bool = Kind::Bool.with_default(true),
+        /// The regions that this one connects to directly; it reaches all others through them. Without any, it connects to all.
+        pub neighbors: Vec<String> = Kind::Names.with_default(Vec::<String>::new()),
+        /// Whether other regions cannot connect to this one, as behind NAT; it then opens their connections for them.
+        pub dial_only: bool = Kind::Bool.with_default(false),
+        /// Whether to compress the changes of a namespace together with its earlier ones; the lengths of packets can then reveal that values are similar.
+        pub shared_compression: bool = Kind::Bool.with_default(true),
         /// Approximate time between two comparisons of a shard with each region.
         pub repair_interval: Duration = duration("10m", "1s"..="365days"),
         /// Largest rate at which a repair copies from another region, per shard.
@@ -54,11 +60,15 @@ impl ReplicationConfig {
     }
 }
 
-/// An unchanged frontier is reported again after this time.
+/// The time between two signs of life, and between two reports of a frontier that keeps advancing.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// If another stream of its connection has the signs of life, a stream still shows after this time that its sender works.
+pub(crate) const STREAM_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(120);
+/// An unchanged report is repeated after this time, in case the peer could not use it.
+pub(crate) const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 /// For connecting, and for the first response of a peer.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time between reports of a frontier that advances.
+/// The time between two passes over the namespaces of a stream.
 pub(crate) const FRONTIER_INTERVAL: Duration = Duration::from_secs(1);
 /// A leader without contact to a majority for this long may have been replaced, so it serves no
 /// peer.
@@ -71,6 +81,8 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const STREAM_MESSAGES_MAX: usize = 16;
 /// Repairs that a node runs at a time.
 pub(crate) const REPAIRS_MAX: usize = 2;
+/// Namespaces that a node of a joining region copies at a time. Most are small, and only wait for round trips.
+pub(crate) const SEEDS_MAX: usize = 32;
 /// Routine comparisons that a node runs at a time, in addition to repairs.
 pub(crate) const CHECKS_MAX: usize = 1;
 /// Concurrent repairs of a node, in addition, of namespaces whose policy has a rate.
@@ -78,13 +90,13 @@ pub(crate) const PACED_REPAIRS_MAX: usize = 8;
 /// Size of a merge. It is a small part of a log entry, so that local writes proceed in between. A
 /// larger record is merged alone.
 pub(crate) const MERGE_BYTES_MAX: usize = 256 << 10;
-/// The same while clients may write: each of their writes waits for at most one merge.
+/// The size of the smallest merge. Each write of a client waits for at most one merge.
 pub(crate) const LIVE_MERGE_BYTES_MAX: usize = 16 << 10;
 /// Records in such a merge. Each costs a read of the store, however small it is.
 pub(crate) const LIVE_MERGE_RECORDS_MAX: usize = 16;
 /// Clients count as active for this long after a write.
 pub(crate) const LIVE_WRITE_AGE_MAX: Duration = Duration::from_secs(1);
-/// The pause after a merge while clients write, as a multiple of the merge's duration. Merges are
+/// The pause after a merge that has delayed a client's write, as a multiple of the merge's duration. Merges are
 /// in progress so rarely that they delay almost no write.
 pub(crate) const LIVE_PAUSE_FACTOR: f64 = 32.0;
 /// A repair that would take longer pauses less. Otherwise the source could trim its change log

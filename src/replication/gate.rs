@@ -16,7 +16,10 @@ use tombolo_core::{
 };
 use tombolo_shard::Shard;
 
-use crate::{split::region_behind, status::LinkStatuses};
+use crate::{
+    split::region_behind,
+    status::{LinkKey, LinkStatuses},
+};
 
 /// What crosses a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -120,6 +123,10 @@ impl Gate {
     ) -> Result<Stamp, Closed> {
         let stamp = self.may_serve(namespace, asked)?;
         self.statuses.count_egress(self.peer, namespace, payload, bytes);
+        if payload != Payload::Reports {
+            let key = LinkKey { peer: self.peer, namespace, shard: self.shard.id() };
+            self.statuses.update_existing(key, |status| status.sent_bytes += bytes as u64);
+        }
         Ok(stamp)
     }
 

@@ -3,7 +3,7 @@
 //! Computed from version vectors and hybrid times, not by the link itself, so the lag of a stuck
 //! link grows.
 
-use tombolo_core::{NamespaceId, RegionId};
+use tombolo_core::{Dot, NamespaceId, RegionId};
 use tombolo_shard::{Shard, ShardError};
 
 /// This region's writes that a peer has not acknowledged.
@@ -27,23 +27,18 @@ pub fn lag_of(shard: &Shard, namespace: NamespaceId, peer: RegionId) -> Result<L
     }
     let actor = shard.actor();
     let written = shard.frontier(namespace).get(actor);
-    // A peer of which nothing is known counts as having only the trimmed changes.
-    let acknowledged = shard.confirmed(namespace, shard.actor_of(peer)).map_or_else(
-        || shard.store().trimmed(namespace).get(actor),
-        |frontier| frontier.get(actor),
-    );
+    let acknowledged = match shard.confirmed(namespace, shard.actor_of(peer)) {
+        Some(frontier) => frontier.get(actor),
+        None if written == 0 => 0,
+        None => shard.trimmed_for_all(namespace)?,
+    };
     if written <= acknowledged {
         return Ok(Lag::default());
     }
     let events =
         shard.write_range(namespace, actor, acknowledged, written).share(shard.topology().tree());
     // An atomic batch is one change. A peer has all of it or nothing.
-    let oldest = shard.store().oldest_change_time(namespace, actor, acknowledged + 1)?;
-    let age_ms = oldest
-        .map(|time| shard.made_at(namespace, acknowledged + 1, time))
-        .map_or(0, |time| shard.clock().now().physical_ms().saturating_sub(time.physical_ms()));
-    #[allow(clippy::cast_precision_loss, reason = "milliseconds of an age stay far below 2^53")]
-    let seconds = age_ms as f64 / 1000.0;
+    let seconds = shard.age_of(namespace, Dot { actor, seq: acknowledged + 1 })?.as_secs_f64();
     let bytes = shard.store().log_bytes_from(namespace, actor, acknowledged + 1)?;
     Ok(Lag { events, seconds, bytes })
 }

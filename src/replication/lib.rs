@@ -6,7 +6,8 @@
 //! cursor: the Raft entry that applies changes also advances it. So a crash or a failover repeats
 //! at most one batch, never loses or duplicates a change, and there is no queue that could
 //! overflow. If the peer has already trimmed its change log, Merkle trees find the differences
-//! (`repair`).
+//! (`repair`). Both kinds of stream share the rate of their connection, urgent messages first (`transfer`).
+//! Connections may lead through other regions, or be dialed from the far end (`tunnel`).
 //!
 //! Invariants:
 //! * A change is applied only after everything that it depends on.
@@ -45,11 +46,13 @@ mod status;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod traces;
+mod transfer;
+mod tunnel;
 mod wire;
 
 pub use call::{CallOrder, RegionAttempts};
 pub use callers::LinkCallers;
-pub use channels::LinkChannels;
+pub use channels::{LinkChannels, link_server};
 pub use config::ReplicationConfig;
 pub use lag::{Lag, lag_of};
 pub use leader_search::{LeaderSearch, leader_hint, with_leader_hint};
@@ -65,6 +68,7 @@ pub use stall::Stall;
 pub use status::{
     LinkKey, LinkPhase, LinkStatus, LinkStatuses, RepairCounts, RepairProgress, SentBytes, Traffic,
 };
+pub use transfer::{Decompressor, LinkSpeed};
 pub use wire::{identify_call, is_from_region};
 
 /// The versions of the link protocol that this build supports. Two regions use the newest one that

@@ -42,9 +42,9 @@ type RateLimiters = Arc<Mutex<BTreeMap<RegionId, Arc<RateLimiter>>>>;
 impl Links {
     pub fn new(control: Control, config: ReplicationConfig, security: Security) -> Self {
         Self {
+            channels: LinkChannels::new(control.shards.clone(), &config, security),
             control,
             config,
-            channels: LinkChannels::new(security),
             statuses: Arc::default(),
             repair_slots: RepairSlots::default(),
             rate_limiters: RateLimiters::default(),
@@ -76,6 +76,11 @@ impl Links {
 
     /// Pulls for every shard that this node leads, until `shutdown` fires.
     pub fn start(&self, shutdown: &CancellationToken) {
+        let (stop, tunnels) = (shutdown.clone(), self.channels.tunnels().shutdown.clone());
+        self.control.shards.tasks().spawn("links", async move {
+            stop.cancelled().await;
+            tunnels.cancel();
+        });
         let (links, stopping) = (self.clone(), shutdown.clone());
         self.control.shards.spawn_in_each_replica("links", shutdown, move |shard| {
             // In a task of its own, which still removes the statuses after the replica has closed.
@@ -116,7 +121,10 @@ impl Links {
                 let others = shard.topology().others();
                 // Includes fenced and removed regions: other regions relay their changes.
                 let origins = others.iter().map(|peer| peer.id);
-                let paths = Arc::new(Paths::new(origins, config.relay_after));
+                let distant =
+                    others.iter().filter(|peer| !channels.tunnels().is_neighbor(&peer.name));
+                let distant = distant.map(|peer| peer.id).collect();
+                let paths = Arc::new(Paths::new(origins, distant, config.relay_after));
                 let repair_locks = RepairLocks::default();
                 let (seed_sources, copies) = (SeedSources::default(), Copies::default());
                 let is_asked = |peer: &Region| {

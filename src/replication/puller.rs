@@ -13,6 +13,7 @@ mod compare;
 mod connect;
 mod contact;
 mod descendants;
+mod detours;
 mod recovery;
 mod repairs;
 mod splitting;
@@ -50,6 +51,7 @@ use crate::{
     },
     seed::{Copies, SeedSources},
     status::{LinkKey, LinkPhase, LinkStatuses},
+    transfer::Limit,
 };
 pub(crate) use contact::Contact;
 use stream::Stream;
@@ -250,6 +252,12 @@ impl Puller {
         self.control.shards.catalog_shard().store().link(self.peer.id)
     }
 
+    fn limit(&self) -> Limit {
+        let (store, peer) = (self.control.shards.catalog_shard().store().clone(), self.peer.id);
+        let bytes_per_second = Arc::new(move || store.link(peer).bytes_per_second);
+        Limit { limiter: Arc::clone(&self.rate_limiter), bytes_per_second }
+    }
+
     /// The namespaces of the shard: all until its seal, and those of the system in the catalog's shard.
     pub(crate) fn namespaces(&self) -> BTreeMap<NamespaceId, Arc<Namespace>> {
         let catalog = self.control.shards.catalog().current();
@@ -347,8 +355,7 @@ impl Puller {
             namespace,
             channels: self.channels.clone(),
             statuses: Arc::clone(&self.statuses),
-            link_settings: self.control.shards.catalog_shard().store().clone(),
-            rate_limiter: Arc::clone(&self.rate_limiter),
+            limit: Some(self.limit()),
             config: self.config.clone(),
         }
     }

@@ -2,10 +2,10 @@
 //!
 //! A source bounds the unacknowledged bytes of each stream. But a node has many streams, and after
 //! a long partition all of them are full at once. So while a node buffers too much, its links stop
-//! reading, and the network's flow control stops the sources.
+//! reading, and their sources pause.
 //!
-//! Buffered changes may depend on changes that another link has not read yet. So a paused link
-//! still reads a message from time to time.
+//! Buffered changes may depend on changes that another link has not read yet. So a link without
+//! buffered changes always reads, and a paused link still reads a message from time to time.
 
 use std::{sync::Arc, time::Duration};
 
@@ -62,7 +62,8 @@ impl Share {
     /// Cancellation safe: it changes nothing.
     pub(crate) async fn wait_for_room(&self) {
         let mut buffered = self.budget.buffered_bytes.subscribe();
-        let has_room = buffered.wait_for(|buffered| *buffered < BUFFERED_BYTES_MAX);
+        let has_room =
+            buffered.wait_for(|buffered| *buffered < BUFFERED_BYTES_MAX || self.bytes == 0);
         // After the timeout, the link reads even without room.
         let _ = tokio::time::timeout_at(self.last_read_at + PAUSE_MAX, has_room).await;
     }
@@ -90,6 +91,7 @@ mod tests {
         assert!(may_read(&first).await && may_read(&second).await);
         second.set_bytes(1);
         assert!(!may_read(&first).await && !may_read(&second).await);
+        assert!(may_read(&budget.share()).await, "it may have the causes of the others' changes");
         let (started_at, room) = (Instant::now(), first.wait_for_room());
         tokio::join!(room, async {
             tokio::task::yield_now().await;

@@ -1,4 +1,4 @@
-//! Chooses the region that relays another's changes while the direct path to that region is down.
+//! Chooses the region that relays another's changes while the direct path to that region is down or slow.
 //!
 //! The pullers of one shard share [`Paths`], and record the state of their streams in it. The
 //! namespaces without a policy have the same relays. Each of the others has its own, because a path
@@ -12,7 +12,10 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 use tombolo_core::{
     NamespaceId, RegionId, VersionVector,
     relay::{RelayRequest, Relays},
@@ -31,7 +34,10 @@ pub(crate) struct Paths {
     separate: Mutex<BTreeMap<NamespaceId, Relays>>,
     /// For each peer, those of them that it does not serve. Locked after `separate`.
     unserved: Mutex<BTreeMap<RegionId, BTreeSet<NamespaceId>>>,
-    peers: Vec<RegionId>,
+    /// For each peer, the namespaces in which its changes have arrived from others, and its stream's alarm.
+    peers: BTreeMap<RegionId, (Mutex<BTreeSet<NamespaceId>>, Notify)>,
+    /// The peers that are reached through others.
+    distant: BTreeSet<RegionId>,
     relay_after: Duration,
     /// When a peer last said that someone waits for this region.
     awaited_at: Mutex<BTreeMap<NamespaceId, Instant>>,
@@ -42,14 +48,22 @@ pub(crate) struct Paths {
 impl Paths {
     /// Creates paths to `peers`, which are down. An origin is relayed once its path has been down
     /// for `relay_after`.
-    pub(crate) fn new(peers: impl IntoIterator<Item = RegionId>, relay_after: Duration) -> Self {
-        let peers: Vec<_> = peers.into_iter().collect();
+    pub(crate) fn new(
+        peers: impl IntoIterator<Item = RegionId>,
+        distant: BTreeSet<RegionId>,
+        relay_after: Duration,
+    ) -> Self {
+        let peers = BTreeMap::from_iter(peers.into_iter().map(|peer| (peer, Default::default())));
         Self {
             started_at: Instant::now(),
-            state: Mutex::new(Relays::new(peers.iter().copied(), relay_after, Duration::ZERO)),
+            state: Mutex::new(
+                Relays::new(peers.keys().copied(), relay_after, Duration::ZERO)
+                    .with_distant(&distant),
+            ),
             separate: Mutex::default(),
             unserved: Mutex::default(),
             peers,
+            distant,
             relay_after,
             awaited_at: Mutex::default(),
             awaited: watch::Sender::default(),
@@ -120,6 +134,35 @@ impl Paths {
         self.with_separate(namespace, |relays, now| relays.relayed_by(peer, now))
     }
 
+    /// Changes the relays of a namespace with a policy, or without `namespace` those of all others.
+    pub(crate) fn update(
+        &self,
+        namespace: Option<NamespaceId>,
+        change: impl FnOnce(&mut Relays, Duration),
+    ) {
+        match namespace {
+            Some(namespace) => self.with_separate(namespace, change),
+            None => change(&mut self.state.lock(), self.started_at.elapsed()),
+        }
+    }
+
+    /// Tells the stream from `origin` that another stream has applied changes of that region.
+    pub(crate) fn note_relayed(&self, origin: RegionId, namespace: NamespaceId) {
+        if let Some((namespaces, alarm)) = self.peers.get(&origin) {
+            namespaces.lock().insert(namespace);
+            alarm.notify_one();
+        }
+    }
+
+    /// Waits for [`note_relayed`](Self::note_relayed), and returns its namespaces.
+    ///
+    /// Cancellation safe: it takes them only when it returns.
+    pub(crate) async fn next_relayed(&self, origin: RegionId) -> Option<BTreeSet<NamespaceId>> {
+        let (namespaces, alarm) = self.peers.get(&origin)?;
+        alarm.notified().await;
+        Some(std::mem::take(&mut namespaces.lock()))
+    }
+
     fn with_separate<T>(
         &self,
         namespace: NamespaceId,
@@ -128,10 +171,11 @@ impl Paths {
         let mut separate = self.separate.lock();
         let now = self.started_at.elapsed();
         let new = || {
-            for &peer in &self.peers {
+            for &peer in self.peers.keys() {
                 self.unserved.lock().entry(peer).or_default().insert(namespace);
             }
-            Relays::new(self.peers.iter().copied(), self.relay_after, now)
+            Relays::new(self.peers.keys().copied(), self.relay_after, now)
+                .with_distant(&self.distant)
         };
         apply(separate.entry(namespace).or_insert_with(new), now)
     }
@@ -196,7 +240,7 @@ mod tests {
     }
 
     fn paths() -> Paths {
-        let paths = Paths::new([A, B, D], RELAY_AFTER);
+        let paths = Paths::new([A, B, D], BTreeSet::new(), RELAY_AFTER);
         [A, B, D].into_iter().for_each(|peer| paths.up(peer));
         paths
     }
@@ -220,6 +264,50 @@ mod tests {
         paths.up(A);
         assert!(relays_of_a(&paths).is_empty());
         assert_eq!(paths.relayed_by(D), RelayRequest::default());
+    }
+
+    /// Lets B race against the path to A, which carry these bytes meanwhile. Returns whether that path then pauses.
+    async fn race(paths: &Paths, direct: u64, relayed: u64) -> bool {
+        paths.update(None, |relays, now| relays.overtaken(A, B, now));
+        assert!(relays_of_a(paths) == [B] && !paths.relayed_by(A).omits_own, "both send");
+        tokio::time::advance(RELAY_AFTER).await;
+        paths.update(None, |relays, now| {
+            relays.record_received(A, A, direct, now);
+            relays.record_received(A, B, relayed, now);
+        });
+        paths.relayed_by(A).omits_own
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_path_pauses_only_while_a_peer_is_clearly_faster() {
+        let paths = paths();
+        assert!(!race(&paths, 1_000_000, 1_200_000).await);
+        paths.update(None, |relays, now| relays.overtaken(A, B, now));
+        assert!(relays_of_a(&paths).is_empty(), "the outcome holds for a while");
+        tokio::time::advance(Duration::from_secs(60)).await;
+        assert!(race(&paths, 100_000, 1_000_000).await && relays_of_a(&paths) == [B]);
+        tokio::time::advance(RELAY_AFTER).await;
+        assert!(!paths.relayed_by(A).omits_own, "B has ceased to deliver");
+        assert!(race(&paths, 0, 1).await);
+        paths.down(B);
+        assert_eq!(paths.relayed_by(A), RelayRequest::default());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_neighbor_relays_the_changes_of_distant_regions_while_it_is_up() {
+        let paths = Paths::new([A, B, D], [A, D].into(), RELAY_AFTER);
+        [A, B, D].into_iter().for_each(|peer| paths.up(peer));
+        report(&paths, D, 9);
+        assert_eq!(
+            paths.relayed_by(B),
+            RelayRequest { changes: [A, D].into(), ..RelayRequest::default() }
+        );
+        assert_eq!(
+            paths.relayed_by(A),
+            RelayRequest { omits_own: true, ..RelayRequest::default() }
+        );
+        paths.down(B);
+        assert_eq!(paths.relayed_by(A), RelayRequest::default());
     }
 
     #[tokio::test(start_paused = true)]

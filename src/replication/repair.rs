@@ -3,8 +3,8 @@
 //! The receiver is the leader of a shard, the source the leader of the same shard in another
 //! region. Two round trips precede the data: one for the middle level of the trees, one for the
 //! digests in the leaves that differ. Both sides read from snapshots, in pages of bounded size.
-//! The receiver stages the records through Raft in small entries with pauses between them, so that
-//! local writes have priority. After an interruption, the next repair from the same region copies
+//! The receiver stages the records through Raft in entries that take only a moment, and pauses when one
+//! has delayed a local write. After an interruption, the next repair from the same region copies
 //! only what is still missing.
 //!
 //! Not here: the merge rules (`tombolo_core::repair`), and when to repair (`puller`).
@@ -19,12 +19,16 @@ pub(crate) mod source;
 use std::{collections::BTreeSet, sync::Arc};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tombolo_core::{NamespaceId, VersionVector, merkle::Block};
+use tombolo_core::{
+    NamespaceId, VersionVector,
+    merkle::{Block, FAN_OUT},
+};
+use tombolo_proto::internal::v1 as pb;
 use tombolo_sabotage::Bug;
 use tombolo_shard::Shard;
 
 use crate::{
-    config::{CHECKS_MAX, PACED_REPAIRS_MAX, REPAIRS_MAX},
+    config::{CHECKS_MAX, PACED_REPAIRS_MAX, REPAIRS_MAX, SEEDS_MAX},
     repair::receiver::Purpose,
 };
 
@@ -73,6 +77,8 @@ pub(crate) struct RepairSlots {
     checks: Arc<Semaphore>,
     /// For namespaces with a rate. Their repairs can take long, and mostly wait.
     paced: Arc<Semaphore>,
+    /// For a region that joins. It has no clients to spare.
+    seeds: Arc<Semaphore>,
 }
 
 impl Default for RepairSlots {
@@ -82,6 +88,7 @@ impl Default for RepairSlots {
             repairs: slots(REPAIRS_MAX),
             checks: slots(CHECKS_MAX),
             paced: slots(PACED_REPAIRS_MAX),
+            seeds: slots(SEEDS_MAX),
         }
     }
 }
@@ -89,7 +96,11 @@ impl Default for RepairSlots {
 impl RepairSlots {
     /// The slots that a namespace uses.
     pub(crate) fn of(&self, shard: &Shard, namespace: NamespaceId) -> Self {
-        let repairs = if policy_rate(shard, namespace) == 0 { &self.repairs } else { &self.paced };
+        let repairs = match policy_rate(shard, namespace) {
+            0 if shard.own_member().state.is_joining() => &self.seeds,
+            0 => &self.repairs,
+            _ => &self.paced,
+        };
         Self { repairs: Arc::clone(repairs), ..self.clone() }
     }
 
@@ -144,6 +155,38 @@ pub(crate) fn decode_block(bytes: &[u8]) -> Option<Block> {
     decode_digests(bytes)?.try_into().ok()
 }
 
+/// A node without its empty leaves. For a receiver that `lacks_all`, it says only which leaves are not empty.
+pub(crate) fn encode_sparse_node(high: u8, block: &Block, lacks_all: bool) -> pb::RepairNode {
+    let bits =
+        |leaves: &[u64]| leaves.iter().rev().fold(0, |bits, &leaf| bits << 1 | u8::from(leaf != 0));
+    let leaves = block.iter().filter(|&&leaf| leaf != 0 && !lacks_all);
+    pb::RepairNode {
+        node: high.into(),
+        leaves: leaves.flat_map(|leaf| leaf.to_le_bytes()).collect(),
+        filled: block.chunks(8).map(bits).collect(),
+        digest: if lacks_all { digest_of(block) } else { 0 },
+    }
+}
+
+/// The number, the leaves and the digest of a node in either form. A leaf that is only known not to be empty is 1.
+pub(crate) fn decode_node(node: &pb::RepairNode) -> Option<(u8, Block, u64)> {
+    let high = u8::try_from(node.node).ok()?;
+    if node.filled.is_empty() {
+        return decode_block(&node.leaves).map(|block| (high, block, digest_of(&block)));
+    }
+    let filled: &[u8; FAN_OUT / 8] = node.filled[..].try_into().ok()?;
+    let (mut block, mut leaves) = ([0; FAN_OUT], decode_digests(&node.leaves)?.into_iter());
+    for low in (0..FAN_OUT).filter(|low| filled[low / 8] >> (low % 8) & 1 == 1) {
+        block[low] = if node.leaves.is_empty() { 1 } else { leaves.next()? };
+    }
+    let digest = if node.leaves.is_empty() { node.digest } else { digest_of(&block) };
+    leaves.next().is_none().then_some((high, block, digest))
+}
+
+fn digest_of(block: &Block) -> u64 {
+    block.iter().fold(0, |digest, leaf| digest ^ leaf)
+}
+
 pub(crate) fn decode_digests(bytes: &[u8]) -> Option<Vec<u64>> {
     let (digests, []) = bytes.as_chunks::<8>() else { return None };
     Some(digests.iter().map(|digest| u64::from_le_bytes(*digest)).collect())
@@ -175,6 +218,22 @@ mod tests {
         assert!(locks.is_locked(first) && !locks.is_locked(second));
         drop(lock);
         assert!(locks.try_lock(first).is_some());
+    }
+
+    #[test]
+    fn a_sparse_node_has_only_the_leaves_that_the_receiver_needs() {
+        let (mut block, mut marks) = ([0; FAN_OUT], [0; FAN_OUT]);
+        (block[3], block[255], marks[3], marks[255]) = (5, 9, 1, 1);
+        let node = encode_sparse_node(7, &block, false);
+        assert_eq!((decode_node(&node), node.leaves.len()), (Some((7, block, 12)), 16));
+        assert_eq!(decode_node(&encode_sparse_node(7, &block, true)), Some((7, marks, 12)));
+        assert_eq!(
+            decode_node(&encode_sparse_node(7, &[0; FAN_OUT], false)),
+            Some((7, [0; FAN_OUT], 0))
+        );
+        for leaves in [node.leaves.slice(8..), vec![1; 24].into()] {
+            assert_eq!(decode_node(&pb::RepairNode { leaves, ..node.clone() }), None);
+        }
     }
 
     #[test]

@@ -16,6 +16,7 @@ mod namespaces;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tombolo_core::{
@@ -27,7 +28,7 @@ use tombolo_core::{
 
 pub(crate) use self::namespaces::Copies;
 use crate::{
-    config::INGEST_TIMEOUT,
+    config::{INGEST_TIMEOUT, SEEDS_MAX},
     puller::{Contact, PullError, Puller, broken},
     repair::receiver::{Outcome, Purpose, RepairError},
     status::LinkPhase,
@@ -79,22 +80,9 @@ impl Puller {
             if self.setting().paused {
                 return Err(PullError::Paused);
             }
-            let mut lacks_policy = false;
-            for (id, namespace) in self.namespaces() {
-                let members = self.shard.store().members();
-                let is_complete = self.seed_sources.is_complete(
-                    std::iter::once(id),
-                    own,
-                    &members,
-                    &[self.peer.id],
-                );
-                let is_locked = self.shard.store().parts().any_in(id).is_some();
-                if !is_complete && !is_locked && self.shard.policy(id).is_none() {
-                    lacks_policy |=
-                        contact.policies.get(&id).is_some_and(|it| it.stamp != Stamp::ZERO)
-                            || !self.seed_namespace(address, source, namespace).await?;
-                }
-            }
+            let (system, users) = self.namespaces().into_values().partition(|it| it.id.is_system());
+            let lacks_policy = self.seed_each(address, contact, own, system, 1).await?
+                | self.seed_each(address, contact, own, users, SEEDS_MAX).await?;
             if lacks_policy && self.shard.id() == self.shard.topology().catalog_shard() {
                 // The catalog may have been copied before it had the policy.
                 self.seed_namespace(address, source, Arc::new(Namespace::catalog())).await?;
@@ -110,6 +98,38 @@ impl Puller {
                 }
                 asked_at = Instant::now();
             }
+        }
+    }
+
+    /// Copies those of the namespaces that still need it, `at_once` at a time. Returns whether one has a policy that
+    /// this shard lacks.
+    async fn seed_each(
+        &self,
+        address: &str,
+        contact: &Contact,
+        own: Member,
+        namespaces: Vec<Arc<Namespace>>,
+        at_once: usize,
+    ) -> Result<bool, PullError> {
+        let seed = async |namespace: Arc<Namespace>| {
+            let (id, members) = (namespace.id, self.shard.store().members());
+            let is_complete =
+                self.seed_sources.is_complete(std::iter::once(id), own, &members, &[self.peer.id]);
+            let is_locked = self.shard.store().parts().any_in(id).is_some();
+            if is_complete || is_locked || self.shard.policy(id).is_some() {
+                return Ok::<_, PullError>(false);
+            }
+            Ok(contact.policies.get(&id).is_some_and(|it| it.stamp != Stamp::ZERO)
+                || !self.seed_namespace(address, contact.handshake.peer, namespace).await?)
+        };
+        let (mut waiting, mut running, mut lacks_policy) =
+            (namespaces.into_iter(), FuturesUnordered::new(), false);
+        loop {
+            for namespace in waiting.by_ref().take(at_once - running.len()) {
+                running.push(seed(namespace));
+            }
+            let Some(seeded) = running.next().await else { return Ok(lacks_policy) };
+            lacks_policy |= seeded?;
         }
     }
 

@@ -3,49 +3,46 @@
 //! It only reads the change log, so a slow or absent peer affects only its own stream. The
 //! unacknowledged bytes are bounded. A namespace that may not be sent is held, while the others flow.
 //!
-//! Not here: the order of the changes ([`tombolo_core::outgoing`]), and what may leave (`gate`).
+//! Not here: the order of the changes ([`tombolo_core::outgoing`]), what may leave (`gate`), and whose turn it is on the
+//! link (`transfer`).
 
 mod pacer;
+mod reports;
 mod subscription;
 
 use std::{
-    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use futures::{StreamExt, future::OptionFuture};
-use prost::Message;
-use tokio::{
-    sync::mpsc,
-    time::{Instant, MissedTickBehavior},
-};
+use futures::future::OptionFuture;
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Actor, HybridTime, Members, NamespaceId, RegionId, VersionVector, level, outgoing::Outgoing,
+    Actor, HybridTime, Members, NamespaceId, RegionId, VersionVector, outgoing::Outgoing,
     policy::Priority, recent::Cursor,
 };
 use tombolo_proto::internal::v1::{self as pb, pull_response::Body};
-use tombolo_shard::{DirtyNamespaces, Shard};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 pub(crate) use self::pacer::is_paced;
-use self::subscription::{Batch, BatchError, Subscription};
+use self::{
+    reports::heartbeat,
+    subscription::{Batch, BatchError, Size, Subscription},
+};
 use crate::{
-    config::{FRONTIER_INTERVAL, HEARTBEAT_INTERVAL, QUORUM_AGE_MAX, ReplicationConfig},
+    config::{FRONTIER_INTERVAL, QUORUM_AGE_MAX, ReplicationConfig},
     gate::{Gate, Payload},
     server::{admit, not_leader},
-    split, traces, wire,
+    traces,
+    transfer::{Lane, Outbound, Requests, URGENT_BYTES_MAX},
+    wire,
 };
 
-/// For this long after a namespace has sent changes, those of a lower priority yield to it.
+/// Without a scheduler, lower priorities yield for this long to a namespace that has sent changes.
 const YIELD_TIME: Duration = Duration::from_secs(1);
 /// The unacknowledged bytes of a namespace that yields: all that another one may have to queue behind.
 const YIELDING_BYTES_MAX: usize = 128 << 10;
-/// Of many idle namespaces, this many take turns to repeat their reports in each pass.
-const REPEATS_PER_PASS: usize = 4;
-
-pub(crate) type Replies = mpsc::Sender<Result<pb::PullResponse, Status>>;
 
 /// Sends the changes of one shard to one peer region.
 pub(crate) struct ChangeSender {
@@ -54,6 +51,7 @@ pub(crate) struct ChangeSender {
     /// Whether the peer is still being seeded.
     is_joining: bool,
     config: ReplicationConfig,
+    outbound: Outbound<pb::PullResponse>,
     subscriptions: BTreeMap<NamespaceId, Subscription>,
     /// Has all subscriptions that [have unsent changes](Subscription::has_unsent).
     sending: BTreeSet<NamespaceId>,
@@ -63,8 +61,12 @@ pub(crate) struct ChangeSender {
     turn: NamespaceId,
     changed_data: Cursor,
     changed_policies: Cursor,
-    /// When changes of each priority were last sent.
+    /// The namespace that last got a lane for its backlog. The others come first next time.
+    served: NamespaceId,
+    /// When changes of each priority were last sent, if the peer takes only whole messages.
     sent_at: BTreeMap<Priority, Instant>,
+    /// Has all subscriptions whose peer waits for confirmations.
+    confirming: BTreeSet<NamespaceId>,
     last_heartbeat_at: Instant,
     /// This region's release level at the last pass of heartbeats. Requests in the peer wait for a new one.
     level: u32,
@@ -78,6 +80,7 @@ impl ChangeSender {
         peer: Actor,
         is_joining: bool,
         config: ReplicationConfig,
+        outbound: Outbound<pb::PullResponse>,
     ) -> Self {
         let topology = gate.shard.topology();
         Self {
@@ -87,13 +90,16 @@ impl ChangeSender {
             peer,
             is_joining,
             config,
+            outbound,
             subscriptions: BTreeMap::new(),
             sending: BTreeSet::new(),
             reporting: BTreeSet::new(),
             turn: NamespaceId::CATALOG,
             changed_data: Cursor::default(),
             changed_policies: Cursor::default(),
+            served: NamespaceId::CATALOG,
             sent_at: BTreeMap::new(),
+            confirming: BTreeSet::new(),
             last_heartbeat_at: Instant::now(),
         }
     }
@@ -101,44 +107,47 @@ impl ChangeSender {
     /// Sends until the peer disconnects, this node loses leadership, the shard ends, or `shutdown` fires.
     pub(crate) async fn run(
         mut self,
-        mut requests: Streaming<pb::PullRequest>,
-        replies: Replies,
+        requests: Requests<pb::PullRequest>,
         shutdown: CancellationToken,
     ) {
         let shard = self.gate.shard.clone();
+        let mut leadership = shard.group().leadership();
+        // Also while the sender waits for the link or the disk, the peer must look for the next leader.
+        let deposed = async { while shard.is_leader() && leadership.changed().await.is_ok() {} };
         // Cancellation safe: the peer continues from its frontier.
         let served = tokio::select! {
-            served = self.serve(&mut requests, &replies, &shutdown) => served,
+            biased;
+            () = shutdown.cancelled() => Err(Status::unavailable("the node is stopping")),
+            () = deposed => Err(not_leader(&shard)),
             () = shard.retired() => Ok(()),
+            served = self.serve(requests) => served,
         };
-        // If the queue is full, the peer only sees the stream end.
         if shard.is_retired() {
             let body = Some(Body::Heartbeat(heartbeat(&shard, NamespaceId::CATALOG)));
-            let _ = replies.try_send(Ok(pb::PullResponse { body }));
+            self.outbound.push(Lane::Urgent, None, pb::PullResponse { body });
         } else if let Err(status) = served {
-            let _ = replies.try_send(Err(status));
+            self.outbound.fail(status);
         }
     }
 
-    async fn serve(
-        &mut self,
-        requests: &mut Streaming<pb::PullRequest>,
-        replies: &Replies,
-        shutdown: &CancellationToken,
-    ) -> Result<(), Status> {
+    async fn serve(&mut self, mut requests: Requests<pb::PullRequest>) -> Result<(), Status> {
         let shard = self.gate.shard.clone();
         let mut frontiers = shard.store().watch_frontiers();
         let mut policies = shard.store().watch_policies();
         let mut urgent = shard.watch_urgent();
-        let mut leadership = shard.group().leadership();
+        let mut acknowledged = shard.peers().watch_acknowledged();
+        let mut room = self.outbound.watch_room();
         let mut ticks = tokio::time::interval(FRONTIER_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let stopped = |_| Status::unavailable("the replica has stopped");
         loop {
             frontiers.borrow_and_update();
             policies.mark_unchanged();
+            acknowledged.mark_unchanged();
+            room.mark_unchanged();
             self.follow_shard();
-            self.send_changes(replies, shutdown).await?;
+            self.send_confirmations();
+            self.send_changes().await?;
             let resumes_at = self
                 .sending
                 .iter()
@@ -147,22 +156,13 @@ impl ChangeSender {
             // Cancellation safe: every branch only waits, and a request is received whole.
             tokio::select! {
                 biased;
-                () = shutdown.cancelled() => {
-                    return Err(Status::unavailable("the node is stopping"));
-                }
-                changed = leadership.changed() => {
-                    if changed.is_err() || !shard.is_leader() {
-                        return Err(not_leader(&shard));
+                request = requests.recv() => {
+                    let Some(request) = request else { return Ok(()) };
+                    self.handle(request?)?;
+                    while let Ok(request) = requests.try_recv() {
+                        self.handle(request?)?;
                     }
                 }
-                request = requests.next() => match request {
-                    Some(request) => self.handle(request?)?,
-                    None => return Ok(()),
-                },
-                changed = frontiers.changed() => changed.map_err(stopped)?,
-                changed = policies.changed() => changed.map_err(stopped)?,
-                changed = urgent.changed() => changed.map_err(stopped)?,
-                Some(()) = OptionFuture::from(resumes_at.map(tokio::time::sleep_until)) => {}
                 _ = ticks.tick() => {
                     // A leader that is partitioned from its region would serve old data forever,
                     // while another leader accepts the writes.
@@ -170,8 +170,14 @@ impl ChangeSender {
                         return Err(not_leader(&shard));
                     }
                     admit(&shard, self.peer, self.is_joining)?;
-                    self.send_heartbeats(replies, shutdown).await?;
+                    self.send_heartbeats();
                 }
+                changed = frontiers.changed() => changed.map_err(stopped)?,
+                changed = policies.changed() => changed.map_err(stopped)?,
+                changed = urgent.changed() => changed.map_err(stopped)?,
+                changed = room.changed(), if !self.sending.is_empty() => changed.map_err(stopped)?,
+                changed = acknowledged.changed(), if !self.confirming.is_empty() => changed.map_err(stopped)?,
+                Some(()) = OptionFuture::from(resumes_at.map(tokio::time::sleep_until)) => {}
             }
         }
     }
@@ -189,10 +195,16 @@ impl ChangeSender {
                     it.acknowledge(frontier, stamp, awaited);
                     it.set_awaited(&self.gate, acknowledge.is_awaited);
                     it.check_gate(&self.gate, self.peer);
+                    if it
+                        .reports
+                        .await_confirmations(&wire::decode_frontier(acknowledge.waits_for)?)
+                    {
+                        self.confirming.insert(namespace);
+                    }
                 }
                 Ok(())
             }
-            Some(pb::pull_request::Body::Open(_)) | None => {
+            Some(pb::pull_request::Body::Open(_) | pb::pull_request::Body::Receipt(_)) | None => {
                 Err(Status::invalid_argument("expected a subscription or an acknowledgement"))
             }
         }
@@ -206,12 +218,20 @@ impl ChangeSender {
             numbers.into_iter().map(wire::decode_region).collect()
         };
         let (mut origins, forwarded) = (regions(subscribe.origins)?, regions(subscribe.reports)?);
-        origins.insert(self.gate.shard.topology().region);
-        let outgoing = Outgoing::new(origins, frontier.clone());
-        let earlier = self.subscriptions.remove(&namespace).map(|it| (it.pacer, it.is_announced));
-        let (pacer, is_announced) = earlier.unwrap_or_default();
-        let mut subscription = Subscription::new(namespace, outgoing, forwarded, pacer);
-        subscription.is_announced = is_announced;
+        origins.extend((!subscribe.omits_own).then(|| self.gate.shard.topology().region));
+        let mut subscription = Subscription::new(
+            namespace,
+            Outgoing::new(origins.clone(), frontier.clone()),
+            forwarded,
+        );
+        if let Some(mut earlier) = self.subscriptions.remove(&namespace) {
+            (subscription.pacer, subscription.reports.is_announced) =
+                (earlier.pacer, earlier.reports.is_announced);
+            if subscribe.continues {
+                earlier.outgoing.change_origins(origins);
+                subscription.outgoing = earlier.outgoing;
+            }
+        }
         subscription.created = HybridTime::from_bits(subscribe.created);
         subscription.acknowledge(frontier, stamp, VersionVector::new());
         subscription.follow_schedule(&self.gate.shard);
@@ -243,120 +263,60 @@ impl ChangeSender {
         recorded.into_iter().chain(written).for_each(|it| self.wake(it));
     }
 
-    /// Sends committed changes that are due, up to the limit of unacknowledged bytes.
-    async fn send_changes(
-        &mut self,
-        replies: &Replies,
-        shutdown: &CancellationToken,
-    ) -> Result<(), Status> {
-        // The system's namespaces come first, then the others by priority.
+    /// Queues the committed changes that are due, as far as the lanes have room.
+    async fn send_changes(&mut self) -> Result<(), Status> {
         let mut order = Vec::from_iter(self.sending.iter().copied());
-        order.sort_by_key(|id| {
-            (
-                !id.is_system(),
-                Reverse(self.subscriptions.get(id).map(|it| it.pacer.schedule().priority)),
-            )
-        });
+        let first = order.partition_point(|&id| id <= self.served);
+        order.rotate_left(first);
         for namespace in order {
-            let Some(subscription) = self.subscriptions.get_mut(&namespace) else { continue };
-            subscription.pacer.resume();
-            let priority = subscription.pacer.schedule().priority;
-            let is_ahead =
-                |(&other, at): (&Priority, &Instant)| priority < other && at.elapsed() < YIELD_TIME;
-            let yields = !namespace.is_system() && self.sent_at.iter().any(is_ahead);
-            let limit = if yields { YIELDING_BYTES_MAX } else { usize::MAX };
-            while subscription.closed.is_none()
-                && !subscription.is_trimmed
-                && subscription.outgoing.in_flight_bytes() < self.config.in_flight_bytes.min(limit)
-            {
-                let bytes_max = self.config.max_batch_bytes.min(limit);
-                let read = subscription.next_batch(&self.gate.shard, bytes_max).await;
-                let Some(read) = read.transpose() else { break };
-                let Some(body) = pass(&self.gate, namespace, subscription, read)? else {
-                    subscription.rewind();
-                    break;
-                };
-                if !namespace.is_system() {
-                    self.sent_at.insert(priority, Instant::now());
-                }
-                reply(replies, body, shutdown).await?;
-            }
-            if !subscription.has_unsent(&self.gate.shard) {
-                self.sending.remove(&namespace);
-            }
+            self.send_changes_of(namespace).await?;
         }
         Ok(())
     }
 
-    /// Has idle namespaces report again: all of them, or those whose turn it is.
-    fn take_turns(&mut self, needs_all: bool) {
-        if needs_all || self.subscriptions.len() <= DirtyNamespaces::RECHECKS {
-            return self.reporting.extend(self.subscriptions.keys());
-        }
-        let mut later = self.subscriptions.range(self.turn..).map(|(&id, _)| id);
-        self.reporting.extend(later.by_ref().take(REPEATS_PER_PASS));
-        self.turn = later.next().unwrap_or(NamespaceId::CATALOG);
-    }
-
-    /// Reports frontiers that have changed, and from time to time unchanged ones.
-    async fn send_heartbeats(
-        &mut self,
-        replies: &Replies,
-        shutdown: &CancellationToken,
-    ) -> Result<(), Status> {
-        let (now, shard) = (Instant::now(), &self.gate.shard.clone());
-        let own_level = shard.topology().levels.of(shard.topology().region);
-        let has_new_level = std::mem::replace(&mut self.level, own_level) < own_level;
-        let is_quiet = level::QUIET_LINKS <= shard.topology().written_level();
-        self.follow_shard();
-        let earlier = std::mem::replace(&mut self.members, shard.store().members());
-        self.take_turns(has_new_level || earlier != self.members || !is_quiet);
-        self.sending.extend(&self.reporting);
-        for &namespace in &self.reporting {
-            let Some(subscription) = self.subscriptions.get_mut(&namespace) else { continue };
-            if subscription.closed.is_some() {
-                subscription.check_gate(&self.gate, self.peer);
-                subscription.last_heartbeat = None;
-                if subscription.closed.is_some()
-                    && std::mem::take(&mut subscription.is_announced)
-                    && is_quiet
-                {
-                    reply(replies, Body::Heartbeat(heartbeat(shard, namespace)), shutdown).await?;
+    async fn send_changes_of(&mut self, namespace: NamespaceId) -> Result<(), Status> {
+        let (shard, outbound) = (&self.gate.shard, &self.outbound);
+        let Some(subscription) = self.subscriptions.get_mut(&namespace) else { return Ok(()) };
+        subscription.pacer.resume();
+        let priority = subscription.pacer.schedule().priority;
+        let is_ahead =
+            |(&other, at): (&Priority, &Instant)| priority < other && at.elapsed() < YIELD_TIME;
+        let yields = !namespace.is_system() && self.sent_at.iter().any(is_ahead);
+        let limit = if yields { YIELDING_BYTES_MAX } else { usize::MAX };
+        while subscription.closed.is_none()
+            && !subscription.is_trimmed
+            && subscription.outgoing.in_flight_bytes() < self.config.in_flight_bytes.min(limit)
+        {
+            let lane = subscription.lane(shard);
+            let may_pass = !subscription.has_backlog && outbound.has_room_for_batch(Lane::Urgent);
+            let size = match outbound.has_room_for_batch(lane) {
+                _ if outbound.has_queued(namespace) => return Ok(()),
+                true => Size::UpTo(
+                    self.config.max_batch_bytes.min(outbound.batch_bytes(lane)).min(limit),
+                ),
+                false if may_pass => {
+                    Size::AllWithin(self.config.max_batch_bytes.min(URGENT_BYTES_MAX))
                 }
-                continue;
-            }
-            // The report of an old disk image would deny writes that are still on their way. The start
-            // checks themselves may need relays of the catalog, which are chosen by its reports.
-            let may_report = shard.is_trusted() || namespace.is_system();
-            let reports = if may_report { subscription.reports(shard) } else { Vec::new() };
-            let is_due = subscription.last_heartbeat.as_ref().is_none_or(|(last, sent_at)| {
-                *last != reports || now.duration_since(*sent_at) >= HEARTBEAT_INTERVAL
+                false => return Ok(()),
+            };
+            let Some(read) = subscription.next_batch(shard, size).await.transpose() else { break };
+            let is_urgent = read.as_ref().map_or(true, |batch| {
+                may_pass && !subscription.has_backlog && batch.bytes <= URGENT_BYTES_MAX
             });
-            let is_awaited = subscription.waits_for_peer(&self.gate);
-            if !is_due && !is_awaited && !has_new_level {
-                continue;
+            let Some(body) = pass(&self.gate, namespace, subscription, read)? else {
+                subscription.rewind();
+                break;
+            };
+            if !outbound.is_scheduled() && !namespace.is_system() {
+                self.sent_at.insert(priority, Instant::now());
             }
-            let mut heartbeat = heartbeat(shard, namespace);
-            heartbeat.reports = reports.iter().map(wire::encode_report).collect();
-            heartbeat.is_awaited = is_awaited;
-            let bytes = heartbeat.encoded_len();
-            match self.gate.release(namespace, subscription.asked, Payload::Reports, bytes) {
-                Ok(stamp) => {
-                    heartbeat.stamp = wire::encode_stamp(stamp);
-                    reply(replies, Body::Heartbeat(heartbeat), shutdown).await?;
-                    (subscription.last_heartbeat, subscription.is_announced) =
-                        (Some((reports, now)), true);
-                    self.last_heartbeat_at = now;
-                }
-                Err(closed) => subscription.closed = Some(closed),
-            }
+            self.served = if is_urgent { self.served } else { namespace };
+            let lane = if is_urgent { Lane::Urgent } else { lane };
+            outbound.push(lane, Some(namespace), pb::PullResponse { body: Some(body) });
         }
-        self.reporting.retain(|id| self.subscriptions.get(id).is_some_and(|it| !it.is_idle(shard)));
-        let is_silent = now.duration_since(self.last_heartbeat_at) >= HEARTBEAT_INTERVAL;
-        if is_silent && !self.subscriptions.is_empty() {
-            self.last_heartbeat_at = now;
-            reply(replies, Body::Heartbeat(heartbeat(shard, NamespaceId::CATALOG)), shutdown)
-                .await?;
+        if !subscription.has_unsent(shard) {
+            subscription.has_backlog = false;
+            self.sending.remove(&namespace);
         }
         Ok(())
     }
@@ -397,28 +357,5 @@ fn pass(
         Err(BatchError::Shard(error)) => {
             Err(Status::internal(format!("cannot read the change log: {error}")))
         }
-    }
-}
-
-/// A heartbeat without reports.
-fn heartbeat(shard: &Shard, namespace: NamespaceId) -> pb::Heartbeat {
-    let topology = shard.topology();
-    pb::Heartbeat {
-        namespace: namespace.0,
-        time: shard.clock().now().to_bits(),
-        level: topology.levels.of(topology.region),
-        shared_level: topology.levels.shared(),
-        split: split::state_of(shard).filter(|_| topology.splits.must_split(shard.id())),
-        ..pb::Heartbeat::default()
-    }
-}
-
-/// Sends a message. Waits while the queue is full, unless the node stops.
-async fn reply(replies: &Replies, body: Body, shutdown: &CancellationToken) -> Result<(), Status> {
-    let sent = replies.send(Ok(pb::PullResponse { body: Some(body) }));
-    match shutdown.run_until_cancelled(sent).await {
-        Some(Ok(())) => Ok(()),
-        Some(Err(_)) => Err(Status::cancelled("the peer has disconnected")),
-        None => Err(Status::unavailable("the node is stopping")),
     }
 }

@@ -2,18 +2,17 @@
 //!
 //! Not here: the regions that are served ([`tombolo_core::members`]).
 
-use std::{pin::Pin, sync::Arc};
+use std::{collections::BTreeMap, pin::Pin, sync::Arc};
 
 use futures::{FutureExt as _, Stream, StreamExt, future::select};
-use tokio::{sync::mpsc, time::Instant};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     Actor, HybridTime, Member, MemberState, Members, NamespaceId, NodeId, RegionId, ShardId,
     members::{NotServed, check_served, joins_beside},
     policy::Stage,
 };
-use tombolo_net::may_be_from;
+use tombolo_net::{Caller, may_be_from};
 use tombolo_proto::internal::v1::{
     self as pb,
     link_service_server::{LinkService, LinkServiceServer},
@@ -23,13 +22,16 @@ use tonic::{Code, Extensions, Request, Response, Status, Streaming, codec::Compr
 
 use crate::{
     callers::{LinkCallers, Verdict},
-    config::{CONNECT_TIMEOUT, QUORUM_AGE_MAX, ReplicationConfig, STREAM_MESSAGES_MAX},
+    channels::LinkChannels,
+    config::{CONNECT_TIMEOUT, QUORUM_AGE_MAX, ReplicationConfig, STALL_TIMEOUT},
     gate::Gate,
     leader_search::with_leader_hint,
+    links::Links,
     repair::source,
     sender::ChangeSender,
     split,
     status::LinkStatuses,
+    transfer::{self, Lane, Outbound, Requests},
     wire::{self, link_identity, read_identity},
 };
 
@@ -37,6 +39,8 @@ pub struct LinkServer {
     shards: Shards,
     config: ReplicationConfig,
     statuses: Arc<LinkStatuses>,
+    channels: LinkChannels,
+    limits: BTreeMap<String, u64>,
     shutdown: CancellationToken,
 }
 
@@ -44,14 +48,38 @@ pub struct LinkServer {
 pub(crate) const MESSAGE_BYTES_MAX: usize = 192 << 20;
 
 impl LinkServer {
-    /// The streams of the server end when `shutdown` fires.
+    /// The streams of the server end when `shutdown` fires. `limits` are the settings that should be equal in all regions.
     pub fn new(
         shards: Shards,
         config: ReplicationConfig,
-        statuses: Arc<LinkStatuses>,
+        links: &Links,
+        limits: BTreeMap<String, u64>,
         shutdown: CancellationToken,
     ) -> Self {
-        Self { shards, config, statuses, shutdown }
+        Self {
+            shards,
+            config,
+            statuses: links.statuses(),
+            channels: links.channels(),
+            limits,
+            shutdown,
+        }
+    }
+
+    /// Begins the response to a call. Returns its two directions, and the stream for gRPC.
+    fn respond<R: transfer::Request, M: transfer::Response>(
+        &self,
+        peer: RegionId,
+        extensions: &Extensions,
+        transfer: Option<pb::Transfer>,
+        requests: Streaming<R>,
+    ) -> (Requests<R>, Outbound<M>, Response<Responses<M>>) {
+        let connection = (peer, extensions.get::<Caller>().map(|caller| caller.address));
+        let (outbound, responses) =
+            self.statuses.transfers.respond(connection, transfer, self.config.shared_compression);
+        let (requests, read) = outbound.read(requests);
+        self.shards.tasks().spawn_for_request("link requests", read);
+        (requests, outbound, Response::new(Box::pin(responses)))
     }
 
     pub fn into_service(self) -> LinkServiceServer<Self> {
@@ -292,6 +320,7 @@ fn opened(shard: &Shard, caller: Actor, refusal: Option<&Status>) -> pb::OpenRes
         regressed: false,
         namespaces: Vec::new(),
         split: split::state_of(shard),
+        limits: Default::default(),
     }
 }
 
@@ -304,19 +333,38 @@ async fn has_regressed(shard: &Shard) -> bool {
 }
 
 async fn first_message<T>(requests: &mut Streaming<T>) -> Result<T, Status> {
-    tokio::time::timeout(CONNECT_TIMEOUT, requests.next())
+    tokio::time::timeout(STALL_TIMEOUT, requests.next())
         .await
         .map_err(|_| Status::deadline_exceeded("the caller sent no first message"))?
         .ok_or_else(|| Status::invalid_argument("the stream is empty"))?
 }
 
-type RepairStream = Pin<Box<dyn Stream<Item = Result<pb::RepairResponse, Status>> + Send>>;
-type PullStream = Pin<Box<dyn Stream<Item = Result<pb::PullResponse, Status>> + Send>>;
+type Responses<M> = Pin<Box<dyn Stream<Item = Result<M, Status>> + Send>>;
+type RepairStream = Responses<pb::RepairResponse>;
+type PullStream = Responses<pb::PullResponse>;
 
 #[tonic::async_trait]
 impl LinkService for LinkServer {
     type PullStream = PullStream;
     type RepairStream = RepairStream;
+    type TunnelStream = Responses<pb::TunnelFrame>;
+
+    async fn tunnel(
+        &self,
+        request: Request<Streaming<pb::TunnelFrame>>,
+    ) -> Result<Response<Self::TunnelStream>, Status> {
+        let (metadata, extensions, mut frames) = request.into_parts();
+        let (topology, identity) = (self.shards.topology(), wire::call_identity(&metadata));
+        check_certificate(&extensions, identity.as_ref())?;
+        // A copy must not take the place of the tunnel through which its original answers.
+        let verdict = callers_in(&extensions)?.await_verdict(identity.as_ref()).await;
+        let caller = read_identity(topology, identity, verdict.is_believed())?;
+        check_believed(topology, caller, verdict)?;
+        let first = first_message(&mut frames).await?;
+        let frames =
+            self.channels.accept_tunnel(topology.region_name(caller.region), first, frames).await?;
+        Ok(Response::new(Box::pin(frames)))
+    }
 
     async fn introduce(
         &self,
@@ -366,7 +414,6 @@ impl LinkService for LinkServer {
         if open.split_only {
             return believed.map(|()| self.split_only(peer, split::state_of(&shard)));
         }
-        let (replies, receiver) = mpsc::channel(STREAM_MESSAGES_MAX);
         let refusal = believed.and_then(|()| self.admit_copy(&shard, peer, is_joining)).err();
         let mut opened = opened(&shard, peer, refusal.as_ref());
         if shard.store().members().get(peer.region).state != MemberState::Active {
@@ -380,11 +427,16 @@ impl LinkService for LinkServer {
         }
         opened.regressed = has_regressed(&shard).await;
         shard.check_open().map_err(|_| not_leader(&shard))?;
-        let opened = pb::pull_response::Body::Opened(opened);
-        // The channel is new and has room.
-        let _ = replies.try_send(Ok(pb::PullResponse { body: Some(opened) }));
+        opened.limits.extend(self.limits.clone());
+        let (requests, outbound, response) =
+            self.respond(peer.region, &extensions, open.transfer, requests);
+        outbound.push(
+            Lane::Urgent,
+            None,
+            pb::PullResponse { body: Some(pb::pull_response::Body::Opened(opened)) },
+        );
         if lacks_shard || refusal.is_some() || shard.own_member().state.is_joining() {
-            return Ok(Response::new(Box::pin(ReceiverStream::new(receiver))));
+            return Ok(response);
         }
         if verdict == Verdict::Unopposed {
             shard.topology().regions.claim(peer.region, &open.link_addresses);
@@ -396,12 +448,13 @@ impl LinkService for LinkServer {
             peer,
             is_joining,
             self.config.clone(),
+            outbound,
         );
-        let send = Box::pin(sender.run(requests, replies, self.shutdown.clone()));
+        let send = Box::pin(sender.run(requests, self.shutdown.clone()));
         let exposed = Box::pin(callers.clone().until_copy(open.identity));
         let send = select(send, exposed).map(drop);
         self.shards.tasks().spawn_for_request("change sender", shard.until_closed(send));
-        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+        Ok(response)
     }
 
     async fn repair(
@@ -427,10 +480,10 @@ impl LinkService for LinkServer {
         let gate = self.gate(shard, peer);
         gate.check_same(NamespaceId(open.namespace), HybridTime::from_bits(open.created))
             .map_err(|closed| Status::aborted(closed.to_string()))?;
-        let (replies, receiver) = mpsc::channel(STREAM_MESSAGES_MAX);
-        let shutdown = self.shutdown.clone();
-        let serve = source::serve(gate, open, requests, replies, shutdown);
+        let (requests, outbound, response) =
+            self.respond(peer.region, &extensions, open.transfer.clone(), requests);
+        let serve = source::serve(gate, open, requests, outbound, self.shutdown.clone());
         self.shards.tasks().spawn_for_request("repair source", serve);
-        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+        Ok(response)
     }
 }

@@ -1,7 +1,8 @@
 //! Finds links that have a backlog and make no progress.
 //!
 //! It compares the frontiers of both regions over time, and ignores what the link reports about itself.
-//! So it also finds a stream that is open but delivers nothing, and a peer that does not pull.
+//! So it also finds a stream that is open but delivers nothing, and a peer that does not pull. Only while data
+//! moves over a full link may a backlog rest, because it waits for its turn or is one large change.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -71,8 +72,12 @@ impl LinkStatuses {
             let receiving = status.unapplied.update(peer.iter(), &local, now);
             let sending = status.unacknowledged.update(own, &peer, now);
             Stall {
-                receiving: receiving.filter(|&time| time >= allowed.receiving),
-                sending: sending.filter(|&time| time >= allowed.sending),
+                receiving: receiving.filter(|&time| {
+                    time >= allowed.receiving && !self.transfers.receives_slowly(&peer, &local)
+                }),
+                sending: sending.filter(|&time| {
+                    time >= allowed.sending && !self.transfers.is_slow_to(key.peer)
+                }),
             }
         });
         stall.unwrap_or_default()

@@ -20,6 +20,7 @@ use crate::{
     gate::{Payload, Side},
     receive_budget::ReceiveBudget,
     stall::Backlog,
+    transfer::{LinkSpeed, Transfers},
 };
 
 /// Identifies a link: the stream of one namespace from one region to one shard.
@@ -75,6 +76,8 @@ pub struct LinkStatus {
     pub received_events: u64,
     /// Before compression.
     pub received_bytes: u64,
+    /// Changes and repairs that were sent to the peer, before compression.
+    pub sent_bytes: u64,
     /// The repair in progress.
     pub repair: Option<RepairProgress>,
     /// Successful repairs.
@@ -185,10 +188,12 @@ pub struct LinkStatuses {
     /// Links for which an operator has requested a repair.
     repair_requests: Mutex<BTreeSet<LinkKey>>,
     pub(crate) receive_budget: Arc<ReceiveBudget>,
+    pub(crate) transfers: Arc<Transfers>,
     pub(crate) awaited: AwaitedPeers,
     /// The join of the other regions' decisions to split.
     pub(crate) offered_split: watch::Sender<Option<SplitDecision>>,
     client_addresses: Mutex<BTreeMap<RegionId, Vec<String>>>,
+    limits: Mutex<BTreeMap<RegionId, BTreeMap<String, u64>>>,
     /// The shards whose peers have another cluster key.
     other_keys: Mutex<BTreeSet<(RegionId, ShardId)>>,
 }
@@ -210,6 +215,24 @@ impl LinkStatuses {
 
     pub(crate) fn set_client_addresses(&self, peer: RegionId, addresses: Vec<String>) {
         self.client_addresses.lock().insert(peer, addresses);
+    }
+
+    /// What this node has measured while it sent to a region.
+    pub fn speed_to(&self, peer: RegionId) -> LinkSpeed {
+        self.transfers.speed_to(peer)
+    }
+
+    /// The [limits](crate::LinkServer::new) of a region, as reported when the last link was opened.
+    pub fn limits_of(&self, peer: RegionId) -> BTreeMap<String, u64> {
+        self.limits.lock().get(&peer).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn set_limits(
+        &self,
+        peer: RegionId,
+        limits: impl IntoIterator<Item = (String, u64)>,
+    ) {
+        self.limits.lock().insert(peer, limits.into_iter().collect());
     }
 
     /// The regions with another cluster key.

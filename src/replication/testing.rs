@@ -11,7 +11,8 @@ use tombolo_core::{Change, ledger::LedgerEntry, repair::RecordDiff};
 use tombolo_proto::internal::v1 as pb;
 
 use crate::{
-    repair::{decode_block, decode_digests, encode_block},
+    Decompressor,
+    repair::{decode_block, decode_digests, decode_node, encode_block},
     wire::{
         decode_branches, decode_frontier, decode_members, decode_region, decode_report,
         decode_stamp, encode_branches, encode_frontier, encode_members, encode_report,
@@ -25,6 +26,7 @@ pub fn check_pull_request(request: pb::PullRequest) -> bool {
     match request.body {
         None => false,
         Some(Body::Open(open)) => open.identity.is_some(),
+        Some(Body::Receipt(_)) => true,
         Some(Body::Subscribe(subscribe)) => {
             let mut regions = subscribe.origins.into_iter().chain(subscribe.reports);
             check_frontier(subscribe.frontier)
@@ -34,6 +36,7 @@ pub fn check_pull_request(request: pb::PullRequest) -> bool {
         Some(Body::Acknowledge(acknowledge)) => {
             check_frontier(acknowledge.frontier)
                 && check_frontier(acknowledge.awaited)
+                && check_frontier(acknowledge.waits_for)
                 && check_stamp(acknowledge.stamp)
         }
     }
@@ -65,6 +68,11 @@ pub fn check_pull_response(response: pb::PullResponse) -> bool {
             check_stamp(heartbeat.stamp)
                 && heartbeat.reports.into_iter().all(|it| check(it, decode_report, encode_report))
         }
+        Some(Body::Part(part)) => Decompressor::default().decompress(&part).is_ok(),
+        Some(Body::Confirmations(confirmed)) => {
+            check_stamp(confirmed.stamp)
+                && confirmed.reports.into_iter().all(|it| check(it, decode_report, encode_report))
+        }
         Some(Body::Trimmed(trimmed)) => {
             check_frontier(trimmed.trimmed) && check_stamp(trimmed.stamp)
         }
@@ -79,6 +87,7 @@ pub fn check_repair_request(request: pb::RepairRequest) -> bool {
         Some(Body::Open(open)) => {
             check_frontier(open.frontier) && check_block(open.nodes) && check_stamp(open.stamp)
         }
+        Some(Body::Receipt(_)) => true,
         Some(Body::Leaves(page)) => {
             page.leaves.iter().all(|leaf| decode_digests(&leaf.digests).is_some())
         }
@@ -95,13 +104,17 @@ pub fn check_repair_response(response: pb::RepairResponse) -> bool {
                 && check_stamp(cut.stamp)
                 && check(cut.members, decode_members, encode_members)
                 && check(cut.branches, decode_branches, encode_branches)
-                && cut.nodes.into_iter().all(|node| check_block(node.leaves))
+                && cut.nodes.iter().all(|node| decode_node(node).is_some())
         }
         Some(Body::Answer(answer)) => check_diffs(answer.offers),
         Some(Body::Rest(rest)) => {
             let is_valid = |entry| check(entry, LedgerEntry::from_bytes, LedgerEntry::to_bytes);
             check_diffs(rest.offers) && rest.ledger.into_iter().all(is_valid)
         }
+        Some(Body::Answers(page)) => {
+            page.answers.into_iter().all(|answer| check_diffs(answer.offers))
+        }
+        Some(Body::Part(part)) => Decompressor::default().decompress(&part).is_ok(),
         Some(Body::End(_)) => true,
     }
 }

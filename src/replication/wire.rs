@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, ops::RangeInclusive};
 use bytes::Bytes;
 use prost::Message;
 use tombolo_core::{
-    Actor, Member, MemberState, Members, NamespaceId, RegionId, VersionVector,
+    Actor, Member, MemberState, Members, RegionId, VersionVector,
     branch::Branches,
     catalog::Namespace,
     codec::{Codec, Reader, Writer},
@@ -342,6 +342,7 @@ pub(crate) fn subscribe(
     frontier: &VersionVector,
     stamp: Stamp,
     relayed: &RelayRequest,
+    continues: bool,
 ) -> pb::PullRequest {
     let numbers = |regions: &BTreeSet<RegionId>| regions.iter().map(|it| u32::from(it.0)).collect();
     let subscribe = pb::Subscribe {
@@ -350,26 +351,11 @@ pub(crate) fn subscribe(
         frontier: encode_frontier(frontier),
         origins: numbers(&relayed.changes),
         reports: numbers(&relayed.reports),
+        omits_own: relayed.omits_own,
+        continues,
         stamp: encode_stamp(stamp),
     };
     pb::PullRequest { body: Some(pb::pull_request::Body::Subscribe(subscribe)) }
-}
-
-pub(crate) fn acknowledge(
-    namespace: NamespaceId,
-    frontier: &VersionVector,
-    stamp: Stamp,
-    awaited: &VersionVector,
-    is_awaited: bool,
-) -> pb::PullRequest {
-    let acknowledge = pb::Acknowledge {
-        namespace: namespace.0,
-        frontier: encode_frontier(frontier),
-        stamp: encode_stamp(stamp),
-        awaited: encode_frontier(awaited),
-        is_awaited,
-    };
-    pb::PullRequest { body: Some(pb::pull_request::Body::Acknowledge(acknowledge)) }
 }
 
 #[cfg(test)]

@@ -494,6 +494,9 @@ impl Cleaner {
                     budget_bytes = budget,
                     "the change log exceeds its budget; a region that lags behind must repair"
                 );
+                shard
+                    .note_trimmed_times(namespace, &upto, Instant::now() + PROPOSAL_TIMEOUT)
+                    .await?;
             }
             events += count;
             trims.push(Command::Trim(Trim { namespace, upto }));

@@ -84,6 +84,8 @@ impl Coverage {
 pub struct PeerFrontiers {
     frontiers: watch::Sender<Frontiers>,
     reports: Mutex<BTreeMap<NamespaceId, Reports>>,
+    /// The writes for which requests have waited, by namespace.
+    awaited: watch::Sender<BTreeMap<NamespaceId, VersionVector>>,
     /// For each region, a reference that its open streams share.
     links: Mutex<BTreeMap<RegionId, Arc<()>>>,
     pub splits: PeerSplits,
@@ -184,6 +186,7 @@ impl PeerFrontiers {
     pub fn clear(&self) {
         self.reports.lock().clear();
         self.splits.clear();
+        self.awaited.send_replace(BTreeMap::new());
         self.frontiers.send_if_modified(|frontiers| {
             let had_any = !frontiers.is_empty();
             frontiers.clear();
@@ -194,6 +197,21 @@ impl PeerFrontiers {
     /// The events that a region has acknowledged; `None` if it has not contacted this leader yet.
     pub fn acknowledged(&self, namespace: NamespaceId, region: Actor) -> Option<VersionVector> {
         self.frontiers.borrow().get(&namespace)?.get(&region).cloned()
+    }
+
+    /// Changes with each new acknowledgement.
+    pub fn watch_acknowledged(&self) -> watch::Receiver<impl Sized + use<>> {
+        self.frontiers.subscribe()
+    }
+
+    /// The writes for which requests have waited in [`wait_covered`](Self::wait_covered), by namespace.
+    pub fn watch_awaited(&self) -> watch::Receiver<BTreeMap<NamespaceId, VersionVector>> {
+        self.awaited.subscribe()
+    }
+
+    /// Whether a request has waited for more than `applied`.
+    pub fn is_awaited(&self, namespace: NamespaceId, applied: &VersionVector) -> bool {
+        self.awaited.borrow().get(&namespace).is_some_and(|awaited| !applied.covers_all(awaited))
     }
 
     /// The stable frontier: the events that `local` and all of `regions` cover. Empty until all of
@@ -235,6 +253,12 @@ impl PeerFrontiers {
             if count <= coverage.applied.len() {
                 return coverage;
             }
+            self.awaited.send_if_modified(|awaited| {
+                let awaited = awaited.entry(namespace).or_default();
+                let is_new = !awaited.covers_all(needed);
+                awaited.join(needed);
+                is_new
+            });
             let changed = tokio::time::timeout_at(deadline, frontiers.changed()).await;
             if !matches!(changed, Ok(Ok(()))) {
                 return coverage;

@@ -1,12 +1,15 @@
 //! Writes that exist only in this region.
 
+mod age;
+
 use std::time::Duration;
 
 use tombolo_core::{
-    Actor, Change, MemberState, NamespaceId, RegionId, Rule, VersionVector, policy::Stage,
+    Actor, Change, Dot, MemberState, NamespaceId, RegionId, Rule, VersionVector, policy::Stage,
     split::owns,
 };
 
+pub(crate) use self::age::LagChecks;
 use crate::{error::ShardError, shard::Shard};
 
 /// The writes of one namespace in one shard that no other holder has acknowledged.
@@ -22,7 +25,7 @@ pub struct AtRisk {
     pub silent: Vec<RegionId>,
 }
 
-/// The amount of the writes at risk. Size and age cover those that are still in the change log.
+/// The amount of the writes at risk. The size covers those that are still in the change log.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RiskSize {
     pub writes: u64,
@@ -105,17 +108,10 @@ impl Shard {
         let (store, mut size) = (self.store(), RiskSize::default());
         for Unconfirmed { actor, replicated_seq, count } in self.unconfirmed(namespace) {
             let from_seq = replicated_seq + 1;
-            let oldest = store.oldest_change_time(namespace, actor, from_seq)?;
-            let age_ms = oldest.map_or(0, |time| {
-                let is_current = actor == self.actor();
-                let made_at =
-                    if is_current { self.made_at(namespace, from_seq, time) } else { time };
-                self.clock().now().physical_ms().saturating_sub(made_at.physical_ms())
-            });
             let writes = self.write_range(namespace, actor, replicated_seq, replicated_seq + count);
             size.writes += writes.share(self.topology().tree());
             size.bytes += store.log_bytes_from(namespace, actor, from_seq)?;
-            size.age = size.age.max(Duration::from_millis(age_ms));
+            size.age = size.age.max(self.age_of(namespace, Dot { actor, seq: from_seq })?);
         }
         Ok(size)
     }

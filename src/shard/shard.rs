@@ -23,6 +23,7 @@ use crate::{
     peers::PeerFrontiers,
     policy::{Urgent, lease::LeaseState, waits::Waits},
     restore::ImportLock,
+    risk::LagChecks,
     trust::Trust,
     write::{LargeWriteLimiter, WriteTraces},
 };
@@ -80,6 +81,7 @@ pub(crate) struct Inner {
     pub(crate) scrubbing: tokio::sync::Mutex<()>,
     pub(crate) readings: Readings,
     pub(crate) in_place: Mutex<Marks>,
+    pub(crate) lag_checks: Mutex<LagChecks>,
     pub(crate) leases: LeaseState,
     pub(crate) lock_terms: LockTerms,
     pub(crate) queue: Queue,
@@ -123,6 +125,7 @@ impl Shard {
             scrubbing: tokio::sync::Mutex::new(()),
             readings: Readings::default(),
             in_place: Mutex::default(),
+            lag_checks: Mutex::default(),
             leases: LeaseState::default(),
             lock_terms: LockTerms::default(),
             queue: Queue::default(),

@@ -343,6 +343,7 @@ impl Keys {
             AnnexKey::CommitsForgotten => 5,
             AnnexKey::RestoredRule => 6,
             AnnexKey::Intact => 7,
+            AnnexKey::TrimmedTimes => 8,
         };
         self.in_namespace(Kind::Annex, namespace, &[tag]);
         if let AnnexKey::LateWrite(dot) = key {

@@ -413,6 +413,7 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
                     AnnexEntry::CommitsForgotten(_) => AnnexKey::CommitsForgotten,
                     AnnexEntry::RestoredRule(_) => AnnexKey::RestoredRule,
                     AnnexEntry::Intact(_) => AnnexKey::Intact,
+                    AnnexEntry::TrimmedTimes(_) => AnnexKey::TrimmedTimes,
                 };
                 state.annex.insert((namespace(), key), entry);
             }

@@ -237,7 +237,7 @@ async fn the_ledger_outlives_the_log_and_policies_grants_and_audit_apply() {
     })
     .await;
     let (us, eu) = (world.client("us"), world.client("eu"));
-    let before = us.namespace("default").put("a", "first").await.unwrap().time;
+    let before = us.namespace("default").put("a", "first").ack_regions(1).await.unwrap().time;
     write_conflicting(&us, &eu, "default", &["a", "b"]).await;
     let keys = us.namespace("default");
     let is_trimmed = async || {

@@ -7,6 +7,7 @@ mod damage;
 mod histories;
 mod overload;
 mod scale;
+mod slow_network;
 mod sweeps;
 
 use rand::{Rng, SeedableRng, rngs::StdRng};

@@ -7,6 +7,7 @@
 use crate::cluster::Cluster;
 use crate::report::RunReport;
 use memchr::memmem;
+use prost::Message as _;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -14,6 +15,7 @@ use tombolo_demo::search;
 use tombolo_encryption::Keyring;
 use tombolo_jepsen_check::{FindingKind, Verdict};
 use tombolo_jepsen_netsim::CapturedStream;
+use tombolo_proto::internal::v1::{PullResponse, pull_response};
 
 /// Follows every key and value. It has no repetition, so that compression leaves it as it is.
 pub(crate) const MARKER: &str = "#qZ7vXk2LwP9mR4tY";
@@ -101,20 +103,34 @@ fn has_marker(stream: &CapturedStream) -> bool {
 }
 
 fn has_marked_message(mut body: &[u8]) -> bool {
+    // The zstd frames of the stream's parts, each with its context.
+    let mut frames: Vec<(u32, Vec<u8>)> = Vec::new();
     while let Some((&[is_compressed, length @ ..], after)) = body.split_first_chunk::<5>() {
         let (message, after) =
             after.split_at((u32::from_be_bytes(length) as usize).min(after.len()));
-        let mut plain = Vec::new();
-        if is_compressed != 0 {
-            // The end of a connection may cut a message short.
-            zstd::stream::copy_decode(message, &mut plain).ok();
-        }
-        if contains_marker(message) || contains_marker(&plain) {
+        if contains_marker(message) || (is_compressed != 0 && has_marked_frame(message)) {
             return true;
+        }
+        // The responses of repairs have their parts in the same field.
+        if let Ok(PullResponse { body: Some(pull_response::Body::Part(part)) }) =
+            PullResponse::decode(message)
+        {
+            let continues = part.context != 0 && !part.restarts;
+            match frames.iter_mut().rfind(|(context, _)| continues && *context == part.context) {
+                Some((_, frame)) => frame.extend(part.data),
+                None => frames.push((part.context, part.data.into())),
+            }
         }
         body = after;
     }
-    false
+    frames.iter().any(|(_, frame)| has_marked_frame(frame))
+}
+
+fn has_marked_frame(frame: &[u8]) -> bool {
+    let mut plain = Vec::new();
+    // The frame of a context has no end, and the end of a connection may cut any frame short.
+    zstd::stream::copy_decode(frame, &mut plain).ok();
+    contains_marker(&plain)
 }
 
 #[cfg(test)]
@@ -137,5 +153,32 @@ mod tests {
         };
         assert!(has_marker(&stream(MARKER)));
         assert!(!has_marker(&stream("another text")));
+    }
+
+    #[test]
+    fn a_marker_is_found_in_parts_that_continue_a_frame() {
+        use std::io::Write as _;
+        let body = |texts: [&str; 2]| {
+            let mut encoder = zstd::Encoder::new(Vec::new(), 3).unwrap();
+            let mut body = Vec::new();
+            for (index, text) in texts.into_iter().enumerate() {
+                encoder.write_all(text.as_bytes()).unwrap();
+                encoder.flush().unwrap();
+                let data = std::mem::take(encoder.get_mut()).into();
+                let part = tombolo_proto::internal::v1::Part {
+                    data,
+                    context: 1,
+                    restarts: index == 0,
+                    ..Default::default()
+                };
+                let message =
+                    PullResponse { body: Some(pull_response::Body::Part(part)) }.encode_to_vec();
+                let length = u32::try_from(message.len()).unwrap().to_be_bytes();
+                body.extend([&[0], &length[..], &message].concat());
+            }
+            body
+        };
+        assert!(has_marked_message(&body(MARKER.split_at(8).into())));
+        assert!(!has_marked_message(&body(["another", "text"])));
     }
 }

@@ -14,6 +14,8 @@ use crate::retry::Safety;
 
 /// The release level that has policies.
 const LEVEL: u32 = 2;
+/// The release level that has `replication.max_lag`.
+const MAX_LAG_LEVEL: u32 = 5;
 /// The release level that has `require_encryption`.
 const ENCRYPTION_LEVEL: u32 = 3;
 
@@ -29,7 +31,7 @@ impl Admin {
     ) -> Result<v1::CreateNamespaceResponse> {
         if request.namespace.as_ref().is_some_and(|it| it.policy.is_some()) {
             self.check_policy_support().await?;
-            self.check_encryption_support(request.namespace.as_ref()).await?;
+            self.check_settings_support(request.namespace.as_ref()).await?;
         }
         request.request_id.get_or_insert_with(|| self.client.next_request_id());
         call_any!(self, Safety::Deduplicated, NamespaceServiceClient, create_namespace, request)
@@ -51,19 +53,23 @@ impl Admin {
         Err(Error::refused("UPGRADE_NEEDED", text).with_metadata("regions", &region))
     }
 
-    /// An earlier server would write the policy without the requirement.
-    async fn check_encryption_support(&self, namespace: Option<&v1::Namespace>) -> Result<()> {
-        let policy = namespace.and_then(|it| it.policy.as_ref());
-        if !policy.is_some_and(v1::NamespacePolicy::require_encryption) {
+    /// An earlier server would write the policy without these settings.
+    async fn check_settings_support(&self, namespace: Option<&v1::Namespace>) -> Result<()> {
+        let Some(policy) = namespace.and_then(|it| it.policy.as_ref()) else { return Ok(()) };
+        let max_lag = policy.replication.and_then(|schedule| schedule.max_lag);
+        let (setting, needed) = if max_lag.is_some_and(|lag| lag != Default::default()) {
+            ("replication.max_lag", MAX_LAG_LEVEL)
+        } else if policy.require_encryption() {
+            ("require_encryption", ENCRYPTION_LEVEL)
+        } else {
             return Ok(());
-        }
+        };
         let v1::GetClusterResponse { region, level, .. } = self.cluster().await?;
-        if ENCRYPTION_LEVEL <= level {
+        if needed <= level {
             return Ok(());
         }
         let text = format!(
-            "`require_encryption` needs release level {ENCRYPTION_LEVEL} in all regions, but \
-             `{region}` has level {level}"
+            "`{setting}` needs release level {needed} in all regions, but `{region}` has level {level}"
         );
         Err(Error::refused("UPGRADE_NEEDED", text).with_metadata("regions", &region))
     }
@@ -78,7 +84,7 @@ impl Admin {
         &self,
         mut request: v1::UpdateNamespaceRequest,
     ) -> Result<v1::UpdateNamespaceResponse> {
-        self.check_encryption_support(request.namespace.as_ref()).await?;
+        self.check_settings_support(request.namespace.as_ref()).await?;
         request.request_id.get_or_insert_with(|| self.client.next_request_id());
         call_any!(self, Safety::Deduplicated, NamespaceServiceClient, update_namespace, request)
     }

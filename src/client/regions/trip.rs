@@ -317,9 +317,10 @@ impl State {
             Some("RIGHTS_UNAVAILABLE") => return self.has_alternative(),
             // These would be the same in another region.
             Some("HOME_MOVING" | "CONTEXT_AHEAD" | "USER_LIMIT_REACHED") => return false,
-            Some("REGION_ISOLATED" | "REGION_SEEDING" | "REGION_FENCED" | "COUNTERS_WENT_BACK") => {
-                true
-            }
+            Some(
+                "LAG_EXCEEDED" | "REGION_ISOLATED" | "REGION_SEEDING" | "REGION_FENCED"
+                | "COUNTERS_WENT_BACK",
+            ) => true,
             Some("SESSION_NOT_CAUGHT_UP") => {
                 matches!(self.purpose, Purpose::Read) && self.has_alternative()
             }

@@ -230,6 +230,12 @@ pub(super) async fn policy(command: &PolicyCommand, io: &mut Io) -> Result<Exit,
             })?;
             // Without a value, the present one would stay.
             policy.get_or_insert_default().require_encryption.get_or_insert(false);
+            policy
+                .get_or_insert_default()
+                .replication
+                .get_or_insert_default()
+                .max_lag
+                .get_or_insert_default();
             let wanted = v1::Namespace { name: name.clone(), policy, hold, ..Default::default() };
             let mut change = change.clone();
             change.comment.get_or_insert_with(|| format!("rollback to version {to}"));

@@ -765,7 +765,7 @@ async fn administrative_lists_are_printed_as_tables_and_json() {
     eu    default    1      1     repairing  3       0s      5        42%, 1m 15s left
     eu    default    2      1     blocked    3       4m 12s  5                          connection refused
     ");
-    assert_snapshot!(line("ctl link list").at(&region).await.text().lines().next().expect("a line"), @r#"{"peerRegion":"eu","namespace":"default","shard":0,"nodeId":"1","phase":"LINK_PHASE_STREAMING","lagEvents":"3","lagSeconds":0.035,"unacknowledgedEvents":"5","lastError":"","receivedEvents":"100","receivedBytes":"4096","unacknowledgedBytes":"0"}"#);
+    assert_snapshot!(line("ctl link list").at(&region).await.text().lines().next().expect("a line"), @r#"{"peerRegion":"eu","namespace":"default","shard":0,"nodeId":"1","phase":"LINK_PHASE_STREAMING","lagEvents":"3","lagSeconds":0.035,"unacknowledgedEvents":"5","lastError":"","receivedEvents":"100","receivedBytes":"4096","unacknowledgedBytes":"0","bytesPerSecond":0.0,"roundTripSeconds":0.0,"catchUpSeconds":0.0,"sentBytes":"0"}"#);
     let here = region.addresses[0].clone();
     let verify = line("ctl verify").word(&here).word(&here).on_tty().at(&region).await;
     assert_eq!(verify.exit, Exit::Ok, "{}", verify.err);

@@ -28,7 +28,7 @@ use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use tombolo_core::ShardId;
-use tombolo_net::{ChannelConfig, ChannelError, ChannelSecurity};
+use tombolo_net::{ChannelConfig, ChannelError, ChannelSecurity, Motion};
 use tombolo_proto::internal::v1 as pb;
 use tombolo_proto::internal::v1::raft_service_client::RaftServiceClient;
 use tombolo_raftlog::Group;
@@ -89,6 +89,8 @@ pub(crate) struct Peer {
     votes: VoteStream,
     pub(crate) control: RaftServiceClient<Channel>,
     pub(crate) snapshot: RaftServiceClient<Channel>,
+    /// That of the connection for snapshots.
+    pub(crate) snapshot_motion: Motion,
 }
 
 /// The connections of a node to its peers, shared by all groups.
@@ -161,12 +163,17 @@ impl Transport {
         let (node, identities) = (*node, &self.identities);
         let config =
             ChannelConfig { connect_timeout: self.timeouts.connect, ..ChannelConfig::default() };
-        let client = || {
-            let client = RaftServiceClient::new(config.open(address, security)?)
+        let client_of = |channel| {
+            RaftServiceClient::new(channel)
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                .max_encoding_message_size(MESSAGE_BYTES_MAX);
-            Ok::<_, ChannelError>(client)
+                .max_encoding_message_size(MESSAGE_BYTES_MAX)
         };
+        let client = || config.open(address, security).map(client_of);
+        // The receiver of a snapshot sends nothing while buffers on the way are emptied.
+        let silence_max = Some(self.timeouts.chunk);
+        let (snapshot, snapshot_motion) =
+            ChannelConfig { silence_max, ..config.for_slow_transfers() }
+                .open_counted(address, security, None)?;
         let start = |client, are_heartbeats| {
             let identities = identities.clone();
             let protocol = AppendProtocol { node, identities, client, are_heartbeats };
@@ -180,7 +187,8 @@ impl Transport {
             heartbeats: start(control.clone(), true),
             votes: VoteStream::start_in(&self.tasks, "Raft votes", votes, self.timeouts.append),
             control,
-            snapshot: client()?,
+            snapshot: client_of(snapshot),
+            snapshot_motion,
         })
     }
 

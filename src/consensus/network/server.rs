@@ -14,7 +14,7 @@ use openraft::raft::{
 use parking_lot::Mutex;
 use tokio::sync::SemaphorePermit;
 use tokio_util::sync::CancellationToken;
-use tombolo_net::may_be_from;
+use tombolo_net::{Motion, may_be_from};
 use tombolo_proto::internal::v1 as pb;
 use tombolo_proto::internal::v1::raft_service_server::RaftService;
 use tombolo_raftlog::RaftLog;
@@ -398,11 +398,12 @@ impl RaftService for Server {
         request: Request<Streaming<pb::SnapshotChunk>>,
     ) -> Result<Response<pb::InstallSnapshotResponse>, Status> {
         let (_, extensions, mut chunks) = request.into_parts();
+        let motion = Motion::of(&extensions);
         let first = first_message(&mut chunks).await?;
         let from = self.accept(&extensions, first.identity.as_ref())?;
         let replica = self.replica(first.group)?;
         let is_partitioned = || self.faults.is_partitioned(from);
-        let received = self.receiver.receive(&replica, first, chunks, is_partitioned);
+        let received = self.receiver.receive(&replica, first, chunks, &motion, is_partitioned);
         let (vote, snapshot) = received.await?;
         let installed = replica.install(vote, snapshot).await;
         let installed = installed.map_err(stopped)?;
@@ -417,7 +418,11 @@ impl RaftService for Server {
         let (_, extensions, request) = request.into_parts();
         let from = self.accept(&extensions, request.identity.as_ref())?;
         let replica = self.replica(request.group)?;
-        let chunks = self.transport.clone().serve_snapshot(from, &replica, request).await?;
+        let chunks = self
+            .transport
+            .clone()
+            .serve_snapshot(from, &replica, request, Motion::of(&extensions))
+            .await?;
         Ok(Response::new(chunks.boxed()))
     }
 

@@ -12,7 +12,7 @@
 //! Invariants:
 //! * At most one stream writes to a group's partial snapshot: a newer stream ends an older one.
 //! * A chunk is verified and written before the next one is accepted.
-//! * Every wait for a chunk has a timeout; the whole transfer has none.
+//! * Every wait for a chunk has a timeout, which grows while its connection moves bytes; the whole transfer has none.
 
 use std::io;
 use std::sync::Arc;
@@ -28,6 +28,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tombolo_core::ShardId;
+use tombolo_net::Motion;
 use tombolo_proto::internal::v1 as pb;
 use tombolo_storage::{ReceivedSnapshot, SnapshotInstall, SnapshotTotals, StorageError, Store};
 use tonic::{Status, Streaming};
@@ -89,16 +90,22 @@ impl Connection {
         let (chunks, stream) = mpsc::channel(CHUNKS_BUFFERED);
         let install = client.install_snapshot(ReceiverStream::new(stream));
         let mut install = std::pin::pin!(install);
-        let send = self.transport.send_chunks(self.target, outgoing, header, first, chunks);
+        let send = self.transport.send_chunks(
+            self.target,
+            outgoing,
+            header,
+            first,
+            (chunks, &peer.snapshot_motion),
+        );
         // The receiver may reject the snapshot while chunks are still being sent.
         let answer = tokio::select! {
             biased;
             answer = &mut install => answer,
             sent = send => {
                 sent?;
-                tokio::time::timeout(timeouts.install, install)
+                peer.snapshot_motion.timeout(timeouts.install, install)
                     .await
-                    .map_err(|_| self.timeout(RPCTypes::InstallSnapshot, timeouts.install))?
+                    .ok_or_else(|| self.timeout(RPCTypes::InstallSnapshot, timeouts.install))?
             }
         };
         let answer = answer.map_err(|status| rpc_error(&status))?.into_inner();
@@ -114,6 +121,7 @@ impl Transport {
         target: u64,
         replica: &Replica,
         request: pb::FetchSnapshotRequest,
+        motion: Motion,
     ) -> Result<impl Stream<Item = Result<pb::SnapshotChunk, Status>> + Send + 'static, Status>
     {
         if replica.lacks_data() || replica.checks.is_disputed() {
@@ -146,7 +154,9 @@ impl Transport {
         let (chunks, stream) = mpsc::channel(CHUNKS_BUFFERED);
         replica.helpers.spawn_for_request("snapshot transfer", async move {
             let _permit = permit;
-            if let Err(error) = self.send_chunks(target, outgoing, header, first, chunks).await {
+            if let Err(error) =
+                self.send_chunks(target, outgoing, header, first, (chunks, &motion)).await
+            {
                 tracing::debug!(target, %error, "a snapshot transfer failed");
             }
         });
@@ -174,13 +184,12 @@ impl Transport {
             snapshot_id: partial.as_ref().map(|partial| partial.id.clone()).unwrap_or_default(),
             next_chunk: partial.as_ref().map_or(0, Partial::next_chunk),
         };
-        let timed_out = |_| Status::deadline_exceeded("timeout of the next chunk");
-        let answer =
-            tokio::time::timeout(timeout, peer.snapshot.clone().fetch_snapshot(request)).await;
-        let mut chunks = answer.map_err(timed_out)??.into_inner();
+        let (motion, timed_out) =
+            (&peer.snapshot_motion, || Status::deadline_exceeded("timeout of the next chunk"));
+        let answer = motion.timeout(timeout, peer.snapshot.clone().fetch_snapshot(request)).await;
+        let mut chunks = answer.ok_or_else(timed_out)??.into_inner();
         loop {
-            let chunk =
-                tokio::time::timeout(timeout, chunks.message()).await.map_err(timed_out)??;
+            let chunk = motion.timeout(timeout, chunks.message()).await.ok_or_else(timed_out)??;
             let chunk =
                 chunk.ok_or_else(|| Status::aborted("the transfer ended before its last chunk"))?;
             self.faults.check(node)?;
@@ -213,7 +222,7 @@ impl Transport {
         outgoing: Arc<Outgoing>,
         header: pb::SnapshotChunk,
         first: u64,
-        chunks: mpsc::Sender<pb::SnapshotChunk>,
+        (chunks, motion): (mpsc::Sender<pb::SnapshotChunk>, &Motion),
     ) -> Result<(), RPCError<TypeConfig>> {
         let broken = |error: io::Error| unreachable(format!("reading the snapshot: {error}"));
         let mut number = first;
@@ -241,9 +250,10 @@ impl Transport {
                 return Err(unreachable("partitioned".to_owned()));
             }
             let limit = self.timeouts.chunk;
-            tokio::time::timeout(limit, chunks.send(chunk))
+            motion
+                .timeout(limit, chunks.send(chunk))
                 .await
-                .map_err(|_| self.timeout(target, RPCTypes::InstallSnapshot, limit))?
+                .ok_or_else(|| self.timeout(target, RPCTypes::InstallSnapshot, limit))?
                 .map_err(|_| network("the receiver ended the transfer"))?;
             if last {
                 return Ok(());
@@ -444,6 +454,7 @@ impl Receiver {
         replica: &Replica,
         first: pb::SnapshotChunk,
         mut chunks: Streaming<pb::SnapshotChunk>,
+        motion: &Motion,
         is_partitioned: impl Fn() -> bool,
     ) -> Result<(Vote, ShardSnapshot), Status> {
         let permit = self.transfers.clone().try_acquire_owned();
@@ -479,7 +490,7 @@ impl Receiver {
                 Ok(partial)
             })
             .await?;
-            chunk = self.next_chunk(&mut chunks, &mut latest, own_number).await?;
+            chunk = self.next_chunk(&mut chunks, motion, &mut latest, own_number).await?;
         };
 
         let Partial { install, .. } =
@@ -493,6 +504,7 @@ impl Receiver {
     async fn next_chunk(
         &self,
         chunks: &mut Streaming<pb::SnapshotChunk>,
+        motion: &Motion,
         latest: &mut watch::Receiver<u64>,
         own_number: u64,
     ) -> Result<pb::SnapshotChunk, Status> {
@@ -501,9 +513,9 @@ impl Receiver {
             _ = latest.wait_for(|latest| *latest != own_number) => {
                 Err(Status::aborted("a newer transfer has started"))
             }
-            chunk = tokio::time::timeout(self.chunk_timeout, chunks.message()) => {
+            chunk = motion.timeout(self.chunk_timeout, chunks.message()) => {
                 chunk
-                    .map_err(|_| Status::deadline_exceeded("timeout of the next chunk"))??
+                    .ok_or_else(|| Status::deadline_exceeded("timeout of the next chunk"))??
                     .ok_or_else(|| Status::aborted("the transfer ended before its last chunk"))
             }
         }

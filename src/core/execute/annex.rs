@@ -46,6 +46,13 @@ pub(super) fn execute<S: ShardState>(state: &mut S, command: &ChangeAnnex) {
         AnnexChange::NoteIntact(incarnation) => {
             state.set_annex(namespace, AnnexKey::Intact, incarnation.map(AnnexEntry::Intact));
         }
+        AnnexChange::NoteTrimmedTimes(times) => {
+            state.set_annex(
+                namespace,
+                AnnexKey::TrimmedTimes,
+                Some(AnnexEntry::TrimmedTimes(times.clone())),
+            );
+        }
         AnnexChange::NoteTakeover(takeover, lacking) => with_index(state, namespace, |_, index| {
             index.merge(takeover);
             index.lacking.join(lacking);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::AttachmentId;
 use crate::{
     catalog::Region,
-    codec::{AddedFlag, Codec, DecodeError, Reader, Writer, fields, variants},
+    codec::{Added, AddedFlag, Codec, DecodeError, Reader, Writer, fields, variants},
     id::RegionId,
     members::MemberState,
     record::Rule,
@@ -22,6 +22,7 @@ const ISOLATION_AFTER_MIN_MS: u64 = 5_000;
 const ISOLATION_AFTER_MAX_MS: u64 = 24 * 3_600_000;
 const INTERVAL_MIN_MS: u64 = 1_000;
 const INTERVAL_MAX_MS: u64 = 24 * 3_600_000;
+const MAX_LAG_MAX_MS: u64 = 30 * 24 * 3_600_000;
 const BYTES_PER_SECOND_MIN: u64 = 1024;
 /// Ten years with their leap days, so that `10y` is allowed.
 const TTL_MAX_MS: u64 = 3653 * 24 * 3_600_000;
@@ -94,6 +95,8 @@ pub struct Settings {
     pub on_isolation: OnIsolation,
     pub isolation_after_ms: u64,
     pub schedule: Schedule,
+    /// A region refuses writes while it alone has a write of this age. Needs release level 5.
+    pub max_lag_ms: Option<u64>,
     /// Replaces [`Namespace::hold_ms`](crate::catalog::Namespace::hold_ms).
     pub hold_ms: Option<u64>,
     pub retention: Retention,
@@ -115,6 +118,7 @@ impl Default for Settings {
             on_isolation: OnIsolation::default(),
             isolation_after_ms: ISOLATION_AFTER_DEFAULT_MS,
             schedule: Schedule::default(),
+            max_lag_ms: None,
             hold_ms: None,
             retention: Retention::default(),
             schema: None,
@@ -182,6 +186,13 @@ impl Settings {
             "`isolation_after` must be between 5 s and 24 h"
         } else if interval_ms != 0 && !(INTERVAL_MIN_MS..=INTERVAL_MAX_MS).contains(&interval_ms) {
             "`replication.interval` must be between 1 s and 24 h"
+        } else if self
+            .max_lag_ms
+            .is_some_and(|ms| !(INTERVAL_MIN_MS..=MAX_LAG_MAX_MS).contains(&ms))
+        {
+            "`replication.max_lag` must be between 1 s and 30 days"
+        } else if self.max_lag_ms.is_some_and(|ms| ms <= interval_ms) {
+            "`replication.max_lag` must be longer than `replication.interval`, or writes are refused before each transfer"
         } else if (1..BYTES_PER_SECOND_MIN).contains(&bytes_per_second) {
             "`replication.bytes_per_second` must be at least 1 KiB"
         } else if TTL_MAX_MS < default_ttl_ms.max(max_ttl_ms) {
@@ -239,6 +250,7 @@ impl Codec for Settings {
         self.on_isolation.encode(writer);
         self.isolation_after_ms.encode(writer);
         self.schedule.encode(writer);
+        Added(self.max_lag_ms).encode(writer);
         self.hold_ms.encode(writer);
         self.retention.encode(writer);
         self.schema.encode(writer);
@@ -256,6 +268,7 @@ impl Codec for Settings {
             on_isolation: Codec::decode(reader)?,
             isolation_after_ms: Codec::decode(reader)?,
             schedule: Codec::decode(reader)?,
+            max_lag_ms: Added::decode(reader)?.0,
             hold_ms: Codec::decode(reader)?,
             retention: Codec::decode(reader)?,
             schema: Codec::decode(reader)?,

@@ -25,6 +25,7 @@ impl Puller {
         let (halves, mut opened) = self.request_checked_stream(address, own).await?;
         let (refusal, has_regressed) = (std::mem::take(&mut opened.refused), opened.regressed);
         let client_addresses = std::mem::take(&mut opened.client_addresses);
+        self.statuses.set_limits(self.peer.id, std::mem::take(&mut opened.limits));
         let fingerprints = opened.identity.as_ref().map(|it| it.key_fingerprints.clone());
         let link_addresses = std::mem::take(&mut opened.link_addresses);
         let contact =

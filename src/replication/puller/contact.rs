@@ -6,25 +6,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tombolo_core::{
     HybridTime, Member, NamespaceId, RegionId, VersionVector,
     members::{Handshake, Histories, Mismatch},
     policy::{Stage, Stamp},
 };
 use tombolo_proto::internal::v1 as pb;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 
 use super::{PullError, Puller, broken};
 use crate::{
     channels::link_client,
-    config::{CONNECT_TIMEOUT, STREAM_MESSAGES_MAX},
+    config::STREAM_MESSAGES_MAX,
     leader_search::leader_hint,
-    split, wire,
+    split,
+    transfer::{Call, Inbound},
+    wire,
 };
 
 /// The two directions of a stream.
-pub(super) type Halves = (mpsc::Sender<pb::PullRequest>, Streaming<pb::PullResponse>);
+pub(super) type Halves = (mpsc::Sender<pb::PullRequest>, Inbound<pb::PullResponse>);
 
 /// The state of both regions at a contact.
 pub(crate) struct Contact {
@@ -110,6 +111,7 @@ impl Puller {
             link_addresses: topology.link_addresses(),
             split: split::state_of(&self.shard),
             split_only: false,
+            transfer: None,
         }
     }
 
@@ -129,33 +131,30 @@ impl Puller {
         address: &str,
         open: pb::Open,
     ) -> Result<(Halves, pb::OpenResponse), PullError> {
-        let channel = self.channels.get(&self.peer.name, address);
-        let channel = channel.map_err(|error| broken(error.to_string()))?;
-        let mut client = link_client(channel);
+        let channel = self.channels.with_motion(&self.peer.name, address);
+        let (channel, motion) = channel.map_err(|error| broken(error.to_string()))?;
+        let mut call = Call::new(&self.statuses.transfers, self.peer.id, self.shard.id());
         let (requests, receiver) = mpsc::channel(STREAM_MESSAGES_MAX);
-        let open = pb::PullRequest { body: Some(pb::pull_request::Body::Open(open)) };
+        let open = pb::Open { transfer: Some(call.transfer()), ..open };
         // The channel is new and has room.
-        let _ = requests.try_send(open);
-        let opening = async {
-            let mut stream = client.pull(ReceiverStream::new(receiver)).await?.into_inner();
-            let first = stream.message().await?;
-            match first.and_then(|first| first.body) {
-                Some(pb::pull_response::Body::Opened(opened)) => Ok((stream, opened)),
-                Some(_) | None => Err(Status::internal("the peer did not open the stream")),
-            }
+        let _ =
+            requests.try_send(pb::PullRequest { body: Some(pb::pull_request::Body::Open(open)) });
+        let (mut client, request) = (link_client(channel), call.request(receiver));
+        let tasks = self.control.shards.tasks();
+        let opened = call.open(client.pull(request), motion, Some(self.limit()), tasks).await;
+        let silent = || PullError::Unavailable {
+            reason: format!("{address} did not respond in time"),
+            leader: None,
         };
-        match tokio::time::timeout(CONNECT_TIMEOUT, opening).await {
-            Ok(Ok((stream, opened))) => {
-                wire::check_identity(self.shard.topology(), opened.identity.clone())
-                    .map_err(|status| classify(address, &status))?;
-                Ok(((requests, stream), opened))
-            }
-            Ok(Err(status)) => Err(classify(address, &status)),
-            Err(_) => Err(PullError::Unavailable {
-                reason: format!("{address} did not respond in time"),
-                leader: None,
-            }),
-        }
+        let (stream, first) =
+            opened.ok_or_else(silent)?.map_err(|status| classify(address, &status))?;
+        let Some(pb::pull_response::Body::Opened(opened)) = first.and_then(|first| first.body)
+        else {
+            return Err(broken(format!("{address}: the peer did not open the stream")));
+        };
+        wire::check_identity(self.shard.topology(), opened.identity.clone())
+            .map_err(|status| classify(address, &status))?;
+        Ok(((requests, stream), opened))
     }
 
     pub(super) fn read_contact(

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use futures::{
@@ -21,20 +22,22 @@ use tombolo_core::{
     relay::RelayRequest,
     reports::Report,
 };
+use tombolo_net::Allowance;
 use tombolo_proto::internal::v1 as pb;
 use tombolo_shard::{DirtyNamespaces, PeerSplit, ShardError};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::{
     Progress, PullError, Puller, broken, jittered, repairs::FinishedRepair,
     subscriptions::Subscription,
 };
 use crate::{
-    config::{FRONTIER_INTERVAL, INGEST_TIMEOUT},
+    config::{FRONTIER_INTERVAL, INGEST_TIMEOUT, STREAM_HEARTBEAT_INTERVAL},
     gate::{Closed, Gate, Payload},
     receive_budget::Share,
     repair::{policy_rate, receiver::RepairError},
     traces::{self, TracedChanges},
+    transfer::Inbound,
     wire,
 };
 
@@ -65,6 +68,8 @@ pub(super) struct Stream<'a> {
     pub(super) next_check_at: Instant,
     /// The changes and reports of other regions that the peer relays in namespaces without a policy.
     pub(super) relayed: RelayRequest,
+    /// Has the namespaces in which the peer is ahead in a third region's changes: how far it was, and when.
+    pub(super) leads: BTreeMap<NamespaceId, Option<(VersionVector, Instant)>>,
     /// The namespace of the last batch. The search for the next one starts after it.
     last_ingested: NamespaceId,
     /// The last time that a frontier advanced, or that no change was waiting.
@@ -98,6 +103,7 @@ impl<'a> Stream<'a> {
             paced_repairs: FuturesUnordered::new(),
             next_check_at: Instant::now() + jittered(puller.config.repair_interval),
             relayed: puller.paths.relayed_by(puller.peer.id),
+            leads: BTreeMap::new(),
             last_ingested: NamespaceId::CATALOG,
             last_progress_at: Instant::now(),
             buffered: puller.statuses.receive_budget.share(),
@@ -107,7 +113,7 @@ impl<'a> Stream<'a> {
 
     pub(super) async fn run(
         mut self,
-        mut stream: Streaming<pb::PullResponse>,
+        mut stream: Inbound<pb::PullResponse>,
     ) -> Result<(), PullError> {
         let shard = &self.puller.shard;
         let mut catalog = self.puller.control.shards.catalog().subscribe();
@@ -119,7 +125,8 @@ impl<'a> Stream<'a> {
         let mut cuts = shard.peers().cuts.watch();
         let mut ticks = tokio::time::interval(FRONTIER_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut last_message_at = Instant::now();
+        let mut waited_for = shard.peers().watch_awaited();
+        let mut silence = (Instant::now(), stream.motion().allowance());
         let mut repair_locks = self.puller.repair_locks.watch();
         self.puller.drop_links_except(&self.puller.linked_namespaces());
         self.follow_changes().await?;
@@ -128,16 +135,12 @@ impl<'a> Stream<'a> {
                 .retain(|id| self.subscriptions.get(id).is_some_and(Subscription::has_work));
             applied.borrow_and_update();
             repair_locks.borrow_and_update();
-            let delay = self.puller.rate_limiter.delay(self.puller.setting().bytes_per_second);
-            if delay.is_some() {
-                // Nothing is read during the delay, so the peer only seems to be silent.
-                last_message_at = Instant::now();
-            }
             self.start_repair();
             self.start_ingest();
             self.buffered.set_bytes(self.budgeted_bytes());
             let has_blocked_changes =
                 self.ingest.is_none() && self.working().any(|(_, it)| !it.pending.is_empty());
+            let forwards_acknowledgements = self.forwards_acknowledgements();
             // Cancellation safe: a message is received whole, and `ingest` and `repair` outlive the
             // `select!`.
             tokio::select! {
@@ -164,9 +167,27 @@ impl<'a> Stream<'a> {
                     self.dirty.add(awaited);
                 }
                 changed = repair_locks.changed() => changed.map_err(|_| PullError::Stopped)?,
-                () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
-                message = read(&mut stream, &self.buffered), if delay.is_none() => {
-                    last_message_at = Instant::now();
+                Some(relayed) = self.puller.paths.next_relayed(self.source.region) => {
+                    self.acknowledge_each(&relayed).await?;
+                }
+                changed = waited_for.changed(), if forwards_acknowledgements => {
+                    changed.map_err(|_| PullError::Stopped)?;
+                    let awaited = waited_for.borrow().keys().copied().collect();
+                    self.acknowledge_each(&awaited).await?;
+                }
+                // Before the messages, which may never cease.
+                _ = ticks.tick() => {
+                    if self.puller.setting().paused {
+                        return Err(PullError::Paused);
+                    }
+                    self.look_for_detours();
+                    self.note_progress_of_causes();
+                    self.tend().await?;
+                    self.schedule_repairs();
+                    self.check_silence(&stream, &mut silence)?;
+                    self.check_progress()?;
+                }
+                message = read(&mut stream, &self.buffered) => {
                     self.buffered.record_read();
                     match message {
                         Ok(Some(message)) => self.receive(message)?,
@@ -187,14 +208,6 @@ impl<'a> Stream<'a> {
                 changed = listed.changed() => {
                     changed.map_err(|_| PullError::Stopped)?;
                     self.follow_changes().await?;
-                }
-                _ = ticks.tick() => {
-                    if self.puller.setting().paused {
-                        return Err(PullError::Paused);
-                    }
-                    self.tend().await?;
-                    self.schedule_repairs();
-                    self.check_progress(last_message_at)?;
                 }
             }
         }
@@ -243,7 +256,10 @@ impl<'a> Stream<'a> {
                 self.receive_reports(id, stamp, reports)
             }
             Some(pb::pull_response::Body::Trimmed(trimmed)) => self.receive_trimmed(trimmed),
-            Some(pb::pull_response::Body::Opened(_)) | None => {
+            Some(pb::pull_response::Body::Confirmations(confirmed)) => {
+                self.receive_confirmations(confirmed)
+            }
+            Some(pb::pull_response::Body::Opened(_) | pb::pull_response::Body::Part(_)) | None => {
                 Err(broken("the peer sent a message that this version does not support"))
             }
         }
@@ -264,7 +280,7 @@ impl<'a> Stream<'a> {
     }
 
     /// Records the peer's own report, and those that it forwards, or holds them until the shard has
-    /// recorded their stamp.
+    /// recorded their stamp and their members.
     pub(super) fn use_reports(
         &mut self,
         id: NamespaceId,
@@ -297,11 +313,16 @@ impl<'a> Stream<'a> {
             report.region == self.source
                 || subscription.relayed.reports.contains(&report.region.region)
         };
+        // The peer does not repeat them soon.
+        let is_early = reports.iter().any(|it| is_requested(it) && !members.covers(&it.members));
+        let held = is_early.then(|| (stamp, reports.clone()));
         for report in reports.into_iter().filter(is_requested) {
             shard.peers().record_report(id, report, &members, &local);
         }
-        (subscription.held_reports, subscription.served_at) = (None, Some(Instant::now()));
+        self.dirty.add(is_early.then_some(id));
+        (subscription.held_reports, subscription.served_at) = (held, Some(Instant::now()));
         subscription.peer_frontier = frontier;
+        self.leads.entry(id).or_default();
         self.update_lag(id);
         Ok(())
     }
@@ -324,6 +345,7 @@ impl<'a> Stream<'a> {
             *at = Instant::now();
         }
         let (mut events, mut bytes, mut causes) = (0, 0, VersionVector::new());
+        let mut by_origin = BTreeMap::new();
         for (position, encoded) in changes.changes.into_iter().enumerate() {
             let size = encoded.len();
             let change = Change::from_bytes(encoded)
@@ -337,6 +359,7 @@ impl<'a> Stream<'a> {
             subscription.peer_frontier.add(change.last());
             events += change.deltas.len() as u64;
             bytes += size as u64;
+            *by_origin.entry(change.actor.region).or_default() += size as u64;
             subscription.pending.push(change, size);
         }
         if changes.urgent {
@@ -346,7 +369,8 @@ impl<'a> Stream<'a> {
             self.puller.paths.await_changes(id, &causes.iter().filter(is_missing).collect());
         }
         self.puller.statuses.count_received(self.puller.peer.id, bytes);
-        self.puller.rate_limiter.record(bytes, self.puller.setting().bytes_per_second);
+        self.count_by_origin(id, &by_origin);
+        self.leads.entry(id).or_default();
         self.puller.statuses.update(self.puller.key(id), |status| {
             status.received_events += events;
             status.received_bytes += bytes;
@@ -431,16 +455,53 @@ impl<'a> Stream<'a> {
             Some(StopReason::TooManyActors) => return Err(broken(wire::too_many_actors())),
         }
         self.acknowledge(id).await?;
+        for &origin in self.subscriptions.get(&id).iter().flat_map(|it| &it.relayed.changes) {
+            self.puller.paths.note_relayed(origin, id);
+        }
         self.update_lag(id);
         Ok(())
     }
 
-    /// Fails if the peer sends nothing, or if waiting changes make no progress.
-    fn check_progress(&mut self, last_message_at: Instant) -> Result<(), PullError> {
-        let limit = self.puller.config.watchdog;
-        if last_message_at.elapsed() > limit {
-            return Err(broken(format!("the peer has sent nothing for {limit:?}")));
+    /// Fails if the peer sends nothing. `silence` has the beginning of the present time limit.
+    fn check_silence(
+        &self,
+        stream: &Inbound<pb::PullResponse>,
+        silence: &mut (Instant, Allowance),
+    ) -> Result<(), PullError> {
+        let usual = if stream.is_scheduled() { STREAM_HEARTBEAT_INTERVAL } else { Duration::ZERO };
+        let limit = usual + self.puller.config.watchdog;
+        if stream.silence() <= FRONTIER_INTERVAL {
+            *silence = (Instant::now(), stream.motion().allowance());
+        } else if silence.0.elapsed() >= limit {
+            if !silence.1.extend(limit) {
+                return Err(broken(format!("the peer has sent nothing for {limit:?}")));
+            }
+            silence.0 = Instant::now();
         }
+        Ok(())
+    }
+
+    /// Counts it as progress if what changes wait for is arriving, however slowly.
+    fn note_progress_of_causes(&mut self) {
+        let (transfers, peer) = (&self.puller.statuses.transfers, self.puller.peer.id);
+        transfers.note_relayed(peer, &self.relayed.changes);
+        for id in &self.working {
+            let Some(subscription) = self.subscriptions.get_mut(id) else { continue };
+            transfers.note_relayed(peer, &subscription.relayed.changes);
+            let Some(causes) = subscription.pending.waits_for() else { continue };
+            let local = self.puller.shard.frontier(*id);
+            let (missing, is_slow) =
+                (causes.events_beyond(&local), transfers.receives_slowly(causes, &local));
+            if missing < std::mem::replace(&mut subscription.missing_causes, missing) || is_slow {
+                (subscription.last_progress_at, self.last_progress_at) =
+                    (Instant::now(), Instant::now());
+            }
+        }
+    }
+
+    /// Fails if waiting changes make no progress.
+    fn check_progress(&mut self) -> Result<(), PullError> {
+        let limit = self.puller.config.watchdog;
         // A policy may keep changes waiting, also one that the shard has not recorded yet.
         let is_watched = |it: &&Subscription| !it.has_policy() && it.pending_stamp == Stamp::ZERO;
         let working = self.working.iter().filter_map(|id| self.subscriptions.get(id));
@@ -465,7 +526,7 @@ impl<'a> Stream<'a> {
 ///
 /// Cancellation safe: a message is received whole.
 async fn read(
-    stream: &mut Streaming<pb::PullResponse>,
+    stream: &mut Inbound<pb::PullResponse>,
     buffered: &Share,
 ) -> Result<Option<pb::PullResponse>, Status> {
     buffered.wait_for_room().await;

@@ -46,6 +46,8 @@ pub(super) struct Subscription {
     pub(super) is_withdrawn: bool,
     /// The last time that no change was waiting, or that one was applied.
     pub(super) last_progress_at: Instant,
+    /// How many events the first waiting change lacked at the last look.
+    pub(super) missing_causes: u64,
     /// The peer's frontier, according to its reports and changes.
     pub(super) peer_frontier: VersionVector,
     acknowledged: Position,
@@ -62,6 +64,20 @@ struct Position {
     /// The causes of urgent changes; empty if all are applied.
     awaited: VersionVector,
     is_awaited: bool,
+    /// The writes for which requests wait, if the peer is to pass on their acknowledgements.
+    waits_for: VersionVector,
+}
+
+impl Position {
+    fn at(frontier: VersionVector, stamp: Stamp) -> Self {
+        Self {
+            frontier,
+            stamp,
+            awaited: VersionVector::new(),
+            is_awaited: false,
+            waits_for: VersionVector::new(),
+        }
+    }
 }
 
 impl Subscription {
@@ -76,6 +92,7 @@ impl Subscription {
             served_at: None,
             is_withdrawn: false,
             last_progress_at: Instant::now(),
+            missing_causes: 0,
             peer_frontier: VersionVector::new(),
             acknowledged,
             trimmed: None,
@@ -183,7 +200,7 @@ impl Stream<'_> {
         }
         for (id, namespace) in namespaces {
             let Some(subscription) = self.subscriptions.get_mut(&id) else {
-                self.subscribe_to(namespace).await?;
+                self.subscribe_to(namespace, false).await?;
                 continue;
             };
             subscription.schedule = puller.schedule(id);
@@ -194,20 +211,25 @@ impl Stream<'_> {
         self.update_relays(ids).await
     }
 
-    /// Requests the changes of a namespace from this region's frontier on.
-    async fn subscribe_to(&mut self, namespace: Arc<Namespace>) -> Result<(), PullError> {
+    /// Requests the changes of a namespace from this region's frontier on. If it `continues`, the peer need not repeat
+    /// what it has sent.
+    async fn subscribe_to(
+        &mut self,
+        namespace: Arc<Namespace>,
+        continues: bool,
+    ) -> Result<(), PullError> {
         let (puller, id) = (self.puller, namespace.id);
         let Some(position) = self.position(id) else {
             // The next change of the policy subscribes again, if it can.
             self.subscriptions.remove(&id);
             return Ok(());
         };
-        let position = Position { awaited: VersionVector::new(), is_awaited: false, ..position };
+        let position = Position::at(position.frontier, position.stamp);
         let schedule = puller.schedule(id);
         let relayed = self.relay_request(id, schedule.is_some());
         send(
             &self.requests,
-            wire::subscribe(&namespace, &position.frontier, position.stamp, &relayed),
+            wire::subscribe(&namespace, &position.frontier, position.stamp, &relayed, continues),
         )
         .await?;
         let new = || Subscription::new(namespace, position.clone());
@@ -225,17 +247,17 @@ impl Stream<'_> {
     fn position(&self, id: NamespaceId) -> Option<Position> {
         let shard = &self.puller.shard;
         let frontier = shard.frontier(id);
+        let waits_for = self
+            .forwards_acknowledgements()
+            .then(|| shard.peers().watch_awaited().borrow().get(&id).cloned());
+        let waits_for = waits_for.flatten().unwrap_or_default();
         if shard.policy(id).is_none() {
-            return Some(Position {
-                frontier,
-                stamp: Stamp::ZERO,
-                awaited: VersionVector::new(),
-                is_awaited: false,
-            });
+            return Some(Position { waits_for, ..Position::at(frontier, Stamp::ZERO) });
         }
         let awaited = self.puller.paths.awaited(id, &frontier);
         let is_awaited = self.puller.paths.is_awaited(id);
-        let position = Position { frontier, stamp: shard.stamp(id), awaited, is_awaited };
+        let position =
+            Position { frontier, stamp: shard.stamp(id), awaited, is_awaited, waits_for };
         shard.holds(id).then_some(position)
     }
 
@@ -248,11 +270,12 @@ impl Stream<'_> {
         if !shard.is_holder(id, peer) {
             // A leaver hands over its whole cut. It applies nothing more, so little arrives twice.
             request.changes.extend(shard.topology().regions().iter().map(|region| region.id));
+            request.omits_own = false;
         }
         request
     }
 
-    /// Updates which regions the peer relays. Changes in flight then arrive twice, and are skipped.
+    /// Updates which regions the peer relays. Changes that then arrive from two peers are skipped.
     async fn update_relays(&mut self, ids: &BTreeSet<NamespaceId>) -> Result<(), PullError> {
         let (puller, is_quiet) = (self.puller, self.is_quiet());
         for &id in ids {
@@ -263,10 +286,14 @@ impl Stream<'_> {
                 puller.paths.down_in(id, puller.peer.id);
             }
         }
-        self.resubscribe(ids, |stream, id, it| {
-            it.relayed != stream.relay_request(id, it.has_policy())
-        })
-        .await
+        for &id in ids {
+            let is_outdated =
+                |it: &&Subscription| it.relayed != self.relay_request(id, it.has_policy());
+            if let Some(outdated) = self.subscriptions.get(&id).filter(is_outdated) {
+                self.subscribe_to(Arc::clone(&outdated.namespace), true).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Resumes streams that stopped because the peer had trimmed the next changes: this region may
@@ -304,7 +331,7 @@ impl Stream<'_> {
         for &id in ids {
             let affected = self.subscriptions.get(&id).filter(|it| is_affected(self, id, it));
             if let Some(namespace) = affected.map(|it| Arc::clone(&it.namespace)) {
-                self.subscribe_to(namespace).await?;
+                self.subscribe_to(namespace, false).await?;
             }
         }
         Ok(())
@@ -317,8 +344,16 @@ impl Stream<'_> {
         if subscription.acknowledged == position {
             return Ok(());
         }
-        let Position { frontier, stamp, awaited, is_awaited } = &position;
-        let request = wire::acknowledge(id, frontier, *stamp, awaited, *is_awaited);
+        let acknowledge = pb::Acknowledge {
+            namespace: id.0,
+            frontier: wire::encode_frontier(&position.frontier),
+            stamp: wire::encode_stamp(position.stamp),
+            awaited: wire::encode_frontier(&position.awaited),
+            is_awaited: position.is_awaited,
+            waits_for: wire::encode_frontier(&position.waits_for),
+        };
+        let request =
+            pb::PullRequest { body: Some(pb::pull_request::Body::Acknowledge(acknowledge)) };
         subscription.acknowledged = position;
         send(&self.requests, request).await
     }

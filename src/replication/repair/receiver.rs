@@ -20,7 +20,6 @@ use tokio::{
     sync::{mpsc, oneshot},
     time::Instant,
 };
-use tokio_stream::wrappers::ReceiverStream;
 use tombolo_core::{
     Actor, Dot, Members, NamespaceId,
     catalog::Namespace,
@@ -31,22 +30,22 @@ use tombolo_core::{
 };
 use tombolo_proto::internal::v1 as pb;
 use tombolo_shard::{Shard, ShardError, catalog::Region};
-use tombolo_storage::ShardStore;
-use tombolo_tasks::{RateLimiter, spawn_low_priority};
-use tonic::{Code, Status};
+use tombolo_tasks::spawn_low_priority;
+use tonic::{Code, Status, codec::CompressionEncoding};
 
 pub(super) use self::comparison::Comparison;
 use self::{
     reader::{LocalReader, QUEUED_LEAVES_MAX},
     session::Page,
 };
-use super::{check_history, decode_block, encode_block};
+use super::{check_history, decode_node, encode_block};
 use crate::{
     channels::{LinkChannels, link_client},
-    config::{CONNECT_TIMEOUT, MERGE_TIMEOUT, ReplicationConfig},
+    config::{MERGE_TIMEOUT, ReplicationConfig},
     gate::{Closed, Gate, Payload},
     leader_search::leader_hint,
     status::{LinkKey, LinkStatuses},
+    transfer::{Call, Limit},
     wire,
 };
 
@@ -154,9 +153,7 @@ pub(crate) struct Repair {
     pub(crate) namespace: Arc<Namespace>,
     pub(crate) channels: LinkChannels,
     pub(crate) statuses: Arc<LinkStatuses>,
-    /// The store that has the link's rate limit.
-    pub(crate) link_settings: ShardStore,
-    pub(crate) rate_limiter: Arc<RateLimiter>,
+    pub(crate) limit: Option<Limit>,
     pub(crate) config: ReplicationConfig,
     /// Whether the source may be handing the namespace over.
     pub(crate) accepts_leaver: bool,
@@ -346,7 +343,9 @@ impl Repair {
         let local = local_rx.await.map_err(|_| broken("cannot read this region's data"))?;
 
         let topology = self.shard.topology();
+        let mut call = Call::new(&self.statuses.transfers, self.peer.id, self.shard.id());
         let mut open = pb::RepairOpen {
+            transfer: Some(call.transfer()),
             identity: Some(wire::link_identity(topology, self.shard.own_member(), &self.peer)),
             shard: u32::from(self.shard.id().0),
             namespace: self.namespace.id.0,
@@ -363,16 +362,15 @@ impl Repair {
         let _ = request_tx
             .try_send(pb::RepairRequest { body: Some(pb::repair_request::Body::Open(open)) });
         drop(request_tx);
-        let channel = self.channels.get(&self.peer.name, &self.address);
-        let channel = channel.map_err(|error| broken(format!("`{}`: {error}", self.address)))?;
-        let mut client = link_client(channel);
-        let opening = async {
-            let mut stream = client.repair(ReceiverStream::new(request_rx)).await?.into_inner();
-            let first = stream.message().await?;
-            Ok::<_, Status>((stream, first))
-        };
-        let opened = tokio::time::timeout(CONNECT_TIMEOUT, opening).await;
-        let (stream, first) = opened.map_err(|_| broken("the peer did not respond in time"))??;
+        let channel = self.channels.with_motion(&self.peer.name, &self.address);
+        let (channel, motion) =
+            channel.map_err(|error| broken(format!("`{}`: {error}", self.address)))?;
+        let mut client = link_client(channel).send_compressed(CompressionEncoding::Zstd);
+        let response = client.repair(call.request(request_rx));
+        let opened =
+            call.open(response, motion, self.limit.clone(), self.shard.group().tasks()).await;
+        let (stream, first) =
+            opened.ok_or_else(|| broken("the peer did not respond in time"))??;
         let bytes = first.as_ref().map_or(0, Message::encoded_len);
         self.statuses.count_exchanged(self.key(), bytes);
         let Some(pb::repair_response::Body::Cut(header)) = first.and_then(|first| first.body)
@@ -387,12 +385,10 @@ impl Repair {
         let mut leaves = Vec::new();
         let mut source_nodes = Box::new(local.tree.nodes());
         for node in header.nodes {
-            let high = u8::try_from(node.node).ok();
-            let (Some(high), Some(block)) = (high, decode_block(&node.leaves)) else {
-                return Err(broken("the peer sent a malformed node"));
-            };
+            let (high, block, digest) =
+                decode_node(&node).ok_or_else(|| broken("the peer sent a malformed node"))?;
             leaves.extend(repair::differing_leaves(&local.tree, high, &block));
-            source_nodes[usize::from(high)] = block.iter().fold(0, |node, leaf| node ^ leaf);
+            source_nodes[usize::from(high)] = digest;
         }
         let forgotten = wire::decode_frontier(header.forgotten)?;
         Ok(Comparison {
@@ -418,6 +414,7 @@ impl Repair {
             selection: selection_tx,
             local_data: local_data_rx,
             stream,
+            answers: Vec::new().into_iter(),
         })
     }
 }

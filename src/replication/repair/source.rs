@@ -4,10 +4,9 @@
 //! receiver that reads nothing for [`REPAIR_STALL_TIMEOUT`] is disconnected, because the snapshot keeps
 //! old data on disk.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures::StreamExt;
 use prost::Message;
 use tokio::{runtime::Handle, sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -22,53 +21,55 @@ use tombolo_core::{
 use tombolo_proto::internal::v1 as pb;
 use tombolo_storage::{NamespaceSnapshot, StorageError};
 use tombolo_tasks::{RateLimiter, spawn_low_priority};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::{
-    check_history, decode_block, decode_digests, encode_block, late, policy_rate, results,
+    check_history, decode_block, decode_digests, encode_block, encode_sparse_node, late,
+    policy_rate, results,
 };
 use crate::{
     awaited::Awaited,
     config::{HEARTBEAT_INTERVAL, MERGE_BYTES_MAX, REPAIR_STALL_TIMEOUT},
     gate::{Closed, Gate, Payload, Side},
+    transfer::{self, Lane, Outbound, URGENT_BYTES_MAX},
     wire,
 };
 
 /// The length of a pause for the rate. A repair may be this far ahead of it.
 const PAUSE: Duration = Duration::from_millis(200);
 
-pub(crate) type Replies = mpsc::Sender<Result<pb::RepairResponse, Status>>;
+type Replies = Outbound<pb::RepairResponse>;
 
 /// Serves one repair until it is complete, the receiver disconnects, the replica closes, or `shutdown`
 /// fires.
 pub(crate) async fn serve(
     gate: Gate,
     open: pb::RepairOpen,
-    mut requests: Streaming<pb::RepairRequest>,
+    mut requests: transfer::Requests<pb::RepairRequest>,
     replies: Replies,
     shutdown: CancellationToken,
 ) {
     let (request_tx, request_rx) = mpsc::channel(4);
-    let thread_errors = replies.clone();
-    let spawn_errors = replies.clone();
+    let replies = Arc::new(replies);
+    let spawn_errors = Arc::clone(&replies);
     let (shard, stopping) = (gate.shard.clone(), shutdown.clone());
     let thread = spawn_low_priority("repair source", move || {
-        let result = Session::new(&gate, open, replies, stopping)
+        let result = Session::new(&gate, open, &replies, stopping)
             .and_then(|session| session.run(request_rx));
         if let Err(status) = result {
-            let _ = thread_errors.try_send(Err(status));
+            replies.fail(status);
         }
     });
     let thread = match thread {
         Ok(thread) => thread,
         Err(error) => {
             let text = format!("cannot start a thread to read the data: {error}");
-            let _ = spawn_errors.try_send(Err(Status::resource_exhausted(text)));
-            return;
+            return spawn_errors.fail(Status::resource_exhausted(text));
         }
     };
+    drop(spawn_errors);
     let pass_on = async {
-        while let Some(Some(request)) = shutdown.run_until_cancelled(requests.next()).await {
+        while let Some(Some(request)) = shutdown.run_until_cancelled(requests.recv()).await {
             if request_tx.send(request.map_err(|status| status.message().to_owned())).await.is_err()
             {
                 break;
@@ -81,7 +82,7 @@ pub(crate) async fn serve(
     if shutdown.is_cancelled() {
         let _ = request_tx.try_send(Err("the node is stopping".to_owned()));
     }
-    drop((request_tx, spawn_errors));
+    drop(request_tx);
     let _ = thread.await;
 }
 
@@ -99,7 +100,9 @@ struct Session<'a> {
     /// The writes whose values are not sent.
     omitted: VersionVector,
     keys_only: bool,
-    replies: Replies,
+    replies: &'a Replies,
+    /// Of all messages after the first, because they must arrive in order.
+    lane: Lane,
     limiter: RateLimiter,
     shutdown: CancellationToken,
 }
@@ -110,7 +113,7 @@ impl<'a> Session<'a> {
     fn new(
         gate: &'a Gate,
         open: pb::RepairOpen,
-        replies: Replies,
+        replies: &'a Replies,
         shutdown: CancellationToken,
     ) -> Result<Self, Status> {
         let nodes = decode_block(&open.nodes).ok_or_else(|| malformed("256 nodes"))?;
@@ -142,7 +145,13 @@ impl<'a> Session<'a> {
             omitted.join(snapshot.frontier());
         }
         let (receiver_nodes, keys_only) = (Box::new(nodes), open.keys_only);
+        let schedule = shard
+            .store()
+            .policy(namespace)
+            .map(|it| it.version().settings.schedule)
+            .unwrap_or_default();
         Ok(Self {
+            lane: Lane::of(namespace, schedule.priority, Awaited::exists(gate, namespace)),
             gate,
             namespace,
             asked,
@@ -171,9 +180,11 @@ impl<'a> Session<'a> {
             let Some(pb::repair_request::Body::Leaves(page)) = request.body else {
                 return Err(malformed("leaves"));
             };
+            let mut answers = Answers::default();
             for leaf in page.leaves {
-                self.send_leaf_diff(leaf)?;
+                self.answer_leaf(leaf, &mut answers)?;
             }
+            self.send_answers(answers)?;
         }
         self.send(pb::repair_response::Body::End(pb::RepairEnd {}))
     }
@@ -181,9 +192,16 @@ impl<'a> Session<'a> {
     fn send_snapshot_header(&self) -> Result<(), Status> {
         let tree = self.snapshot.tree();
         let differing = repair::differing_nodes(&self.receiver_nodes, &tree.nodes());
-        let node = |high: u8| pb::RepairNode {
-            node: u32::from(high),
-            leaves: encode_block(&tree.block(high).unwrap_or([0; FAN_OUT])),
+        let node = |high: u8| {
+            let block = tree.block(high).unwrap_or([0; FAN_OUT]);
+            if self.replies.is_scheduled() {
+                return encode_sparse_node(
+                    high,
+                    &block,
+                    self.receiver_nodes[usize::from(high)] == 0,
+                );
+            }
+            pb::RepairNode { node: high.into(), leaves: encode_block(&block), ..Default::default() }
         };
         let stamp = self.gate.may_serve(self.namespace, self.asked).map_err(withheld)?;
         let Integrity { forgotten, loss, .. } = self.snapshot.integrity();
@@ -200,25 +218,60 @@ impl<'a> Session<'a> {
         }))
     }
 
-    fn send_leaf_diff(&self, request: pb::RepairLeaf) -> Result<(), Status> {
+    fn answer_leaf(&self, request: pb::RepairLeaf, answers: &mut Answers) -> Result<(), Status> {
         let leaf =
             u16::try_from(request.leaf).map_err(|_| malformed("a leaf index below 65536"))?;
         let digests = decode_digests(&request.digests).ok_or_else(|| malformed("digests"))?;
         let records = self.snapshot.leaf(leaf).map_err(|error| unreadable(&error))?;
         let found = repair::compare_leaf(&records, digests, &self.omitted);
-        let mut page = Page::default();
         let shard = &self.gate.shard;
         // The siblings of a key can exceed a log entry.
         let part_bytes = match level::LARGE_VALUES <= shard.topology().written_level() {
             true => shard.group().command_bytes_max() / 2,
             false => usize::MAX,
         };
+        let (mut offers, page_bytes) = (Vec::new(), self.page_bytes());
         for diff in found.diffs.into_iter().flat_map(|diff| diff.into_parts(part_bytes)) {
-            if let Some(diffs) = page.add(diff.to_bytes()) {
-                self.send(leaf_message(request.leaf, diffs, Vec::new(), true))?;
+            if answers.bytes >= page_bytes {
+                answers.push(request.leaf, std::mem::take(&mut offers), None);
+                self.send_answers(std::mem::take(answers))?;
             }
+            let offer = diff.to_bytes();
+            answers.bytes += offer.len();
+            offers.push(offer);
         }
-        self.send(leaf_message(request.leaf, page.encoded, found.unmatched_digests, false))
+        answers.push(request.leaf, offers, Some(found.unmatched_digests));
+        if answers.bytes >= page_bytes {
+            self.send_answers(std::mem::take(answers))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn send_answers(&self, Answers { answers, .. }: Answers) -> Result<(), Status> {
+        if self.replies.is_scheduled() && !answers.is_empty() {
+            let checksum = wire::checksum(answers.iter().flat_map(|answer| &answer.offers));
+            return self
+                .send(pb::repair_response::Body::Answers(pb::RepairAnswers { answers, checksum }));
+        }
+        answers.into_iter().try_for_each(|answer| {
+            let checksum = wire::checksum(&answer.offers);
+            self.send(pb::repair_response::Body::Answer(pb::RepairAnswer { checksum, ..answer }))
+        })
+    }
+
+    /// The size of a message that takes only a moment, on the link and at the namespace's rate.
+    fn page_bytes(&self) -> usize {
+        let at_rate = usize::try_from(self.rate() / 4).ok().filter(|&bytes| bytes > 0);
+        self.replies.batch_bytes(self.lane).min(MERGE_BYTES_MAX).min(at_rate.unwrap_or(usize::MAX))
+    }
+
+    /// The namespace's rate; 0 for none. A handover, an awaited peer and a list of differences have none.
+    fn rate(&self) -> u64 {
+        let (shard, namespace) = (&self.gate.shard, self.namespace);
+        let is_free =
+            self.keys_only || !shard.holds(namespace) || Awaited::exists(self.gate, namespace);
+        if is_free { 0 } else { policy_rate(shard, namespace) }
     }
 
     /// Sends the missing data that the Merkle trees do not cover.
@@ -255,9 +308,10 @@ impl<'a> Session<'a> {
         read: impl FnOnce(&mut dyn FnMut(Bytes) -> bool) -> Result<(), StorageError>,
     ) -> Result<(), Status> {
         let send = |page| self.send(pb::repair_response::Body::Rest(message(page)));
-        let (mut page, mut result) = (Page::default(), Ok(()));
+        let (mut page, mut result, page_bytes) =
+            (Page::default(), Ok(()), self.page_bytes().max(URGENT_BYTES_MAX));
         let mut add = |encoded: Bytes| {
-            if let Some(full) = page.add(encoded) {
+            if let Some(full) = page.add(encoded, page_bytes) {
                 result = send(full);
             }
             result.is_ok()
@@ -267,17 +321,11 @@ impl<'a> Session<'a> {
         if page.encoded.is_empty() { Ok(()) } else { send(page.encoded) }
     }
 
-    /// Sends data when the rate allows it. A handover, an awaited peer and a list of differences have none.
+    /// Sends data when the rate allows it.
     fn send(&self, body: pb::repair_response::Body) -> Result<(), Status> {
-        let (shard, namespace) = (&self.gate.shard, self.namespace);
-        let rate = || match self.keys_only || !shard.holds(namespace) {
-            true => 0,
-            false if Awaited::exists(self.gate, namespace) => 0,
-            false => policy_rate(shard, namespace),
-        };
-        self.limiter.record(body.encoded_len() as u64, rate());
+        self.limiter.record(body.encoded_len() as u64, self.rate());
         let mut sent_at = Instant::now();
-        while self.limiter.delay(rate()).is_some_and(|delay| PAUSE < delay)
+        while self.limiter.delay(self.rate()).is_some_and(|delay| PAUSE < delay)
             && !self.replies.is_closed()
         {
             if self.shutdown.is_cancelled() {
@@ -294,19 +342,50 @@ impl<'a> Session<'a> {
     }
 
     fn send_now(&self, body: pb::repair_response::Body) -> Result<(), Status> {
+        let is_header = matches!(body, pb::repair_response::Body::Cut(_));
         let reply = pb::RepairResponse { body: Some(body) };
         let bytes = reply.encoded_len();
-        self.gate.release(self.namespace, self.asked, Payload::Repair, bytes).map_err(withheld)?;
-        let sent = async {
-            tokio::time::timeout(REPAIR_STALL_TIMEOUT, self.replies.send(Ok(reply))).await
+        // The caller waits only for a limited time for the first part of the header.
+        let lane = match is_header {
+            true if bytes <= 2 * URGENT_BYTES_MAX => Lane::Urgent,
+            true => Lane::High,
+            false => self.lane,
         };
-        match Handle::current().block_on(sent) {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(Status::cancelled("the caller has disconnected")),
-            Err(_) => Err(Status::deadline_exceeded(format!(
-                "the caller has read nothing for {REPAIR_STALL_TIMEOUT:?}"
-            ))),
+        Handle::current().block_on(self.wait_for_room(lane))?;
+        self.gate.release(self.namespace, self.asked, Payload::Repair, bytes).map_err(withheld)?;
+        self.replies.push(lane, (!is_header).then_some(self.namespace), reply);
+        Ok(())
+    }
+
+    async fn wait_for_room(&self, lane: Lane) -> Result<(), Status> {
+        loop {
+            let room = tokio::time::timeout(REPAIR_STALL_TIMEOUT, self.replies.room_in(lane));
+            match self.shutdown.run_until_cancelled(room).await {
+                Some(Ok(room)) => return room,
+                Some(Err(_)) if self.replies.waits_for_link() => {}
+                Some(Err(_)) => {
+                    let text = format!("the caller has read nothing for {REPAIR_STALL_TIMEOUT:?}");
+                    return Err(Status::deadline_exceeded(text));
+                }
+                None => return Err(Status::unavailable("the node is stopping")),
+            }
         }
+    }
+}
+
+/// The answers for one message.
+#[derive(Default)]
+struct Answers {
+    answers: Vec<pb::RepairAnswer>,
+    bytes: usize,
+}
+
+impl Answers {
+    /// Adds offers whose bytes are counted already. The last ones of a leaf come with the `unknown` digests.
+    fn push(&mut self, leaf: u32, offers: Vec<Bytes>, unknown: Option<Vec<u64>>) {
+        let (more, unknown) = (unknown.is_none(), unknown.unwrap_or_default());
+        self.bytes += 8 * (1 + unknown.len());
+        self.answers.push(pb::RepairAnswer { leaf, offers, unknown, more, checksum: 0 });
     }
 }
 
@@ -319,26 +398,11 @@ struct Page {
 
 impl Page {
     /// Adds an item. Returns all items once the page is full.
-    fn add(&mut self, encoded: Bytes) -> Option<Vec<Bytes>> {
+    fn add(&mut self, encoded: Bytes, bytes_max: usize) -> Option<Vec<Bytes>> {
         self.bytes += encoded.len();
         self.encoded.push(encoded);
-        (self.bytes >= MERGE_BYTES_MAX).then(|| std::mem::take(self).encoded)
+        (self.bytes >= bytes_max).then(|| std::mem::take(self).encoded)
     }
-}
-
-fn leaf_message(
-    leaf: u32,
-    diffs: Vec<Bytes>,
-    unmatched_digests: Vec<u64>,
-    more: bool,
-) -> pb::repair_response::Body {
-    pb::repair_response::Body::Answer(pb::RepairAnswer {
-        leaf,
-        checksum: wire::checksum(&diffs),
-        offers: diffs,
-        unknown: unmatched_digests,
-        more,
-    })
 }
 
 fn late_page(late: Vec<Bytes>) -> pb::RepairRest {

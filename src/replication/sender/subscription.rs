@@ -6,7 +6,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use tokio::time::Instant;
 use tombolo_core::{
     Actor, HybridTime, NamespaceId, RegionId, VersionVector,
     outgoing::Outgoing,
@@ -17,11 +16,15 @@ use tombolo_shard::{Shard, ShardError};
 use tombolo_storage::StoredChange;
 use tombolo_trace::TraceContext;
 
-use super::pacer::{Due, Pacer, is_paced};
+use super::{
+    pacer::{Due, Pacer, is_paced},
+    reports::Told,
+};
 use crate::{
     awaited::Awaited,
     gate::{Closed, Gate, Payload, Side},
     repair::rate_shares,
+    transfer::Lane,
 };
 
 #[derive(Debug)]
@@ -30,11 +33,9 @@ pub(super) struct Subscription {
     /// When the namespace was created, according to the peer.
     pub(super) created: HybridTime,
     pub(super) outgoing: Outgoing,
-    /// Regions that the peer cannot reach, and whose reports are forwarded to it.
-    forwarded: BTreeSet<RegionId>,
-    pub(super) last_heartbeat: Option<(Vec<Report>, Instant)>,
-    /// Whether the peer has got reports, and has not been told since that the gate is closed.
-    pub(super) is_announced: bool,
+    pub(super) reports: Told,
+    /// Whether the last read has left changes in the log.
+    pub(super) has_backlog: bool,
     /// Set once the peer has been notified that the next changes are trimmed.
     pub(super) is_trimmed: bool,
     /// The stamp of the peer's last message.
@@ -61,6 +62,15 @@ pub(super) struct Batch {
     pub(super) traces: Vec<(usize, TraceContext)>,
 }
 
+/// How much to read.
+#[derive(Clone, Copy)]
+pub(super) enum Size {
+    /// This many bytes, or a little more.
+    UpTo(usize),
+    /// All unsent changes if they are not larger, and otherwise none.
+    AllWithin(usize),
+}
+
 pub(super) enum BatchError {
     /// The next changes are no longer in the change log, which is trimmed up to this vector.
     Trimmed(VersionVector),
@@ -72,15 +82,13 @@ impl Subscription {
         namespace: NamespaceId,
         outgoing: Outgoing,
         forwarded: BTreeSet<RegionId>,
-        pacer: Pacer,
     ) -> Self {
         Self {
             namespace,
             outgoing,
-            forwarded,
+            reports: Told::new(namespace, forwarded),
+            has_backlog: false,
             created: HybridTime::ZERO,
-            last_heartbeat: None,
-            is_announced: false,
             is_trimmed: false,
             asked: Stamp::ZERO,
             closed: None,
@@ -88,7 +96,7 @@ impl Subscription {
             is_acknowledgement_held: false,
             awaited: VersionVector::new(),
             awaited_mark: None,
-            pacer,
+            pacer: Pacer::default(),
         }
     }
 
@@ -139,24 +147,29 @@ impl Subscription {
     pub(super) fn is_idle(&self, shard: &Shard) -> bool {
         match self.closed {
             Some(Closed::NotHolder | Closed::Forbidden | Closed::Stage(Stage::Absent)) => {
-                !self.is_announced
+                !self.reports.is_announced
             }
             Some(_) => false,
             None => {
-                self.forwarded.is_empty()
-                    && self.last_heartbeat.as_ref().is_some_and(|(reports, _)| !reports.is_empty())
-                    && self.acknowledged.covers_all(&shard.frontier(self.namespace))
+                let frontier = shard.frontier(self.namespace);
+                self.reports.is_complete(&frontier) && self.acknowledged.covers_all(&frontier)
             }
         }
     }
 
-    /// This region's report, and those that are forwarded.
-    pub(super) fn reports(&self, shard: &Shard) -> Vec<Report> {
-        let (frontier, members) = shard.store().frontier_and_members(self.namespace);
-        let mut reports = vec![Report { region: shard.actor(), frontier, members }];
-        let is_forwarded = |report: &&Report| self.forwarded.contains(&report.region.region);
-        reports.extend(shard.peers().reports(self.namespace).iter().filter(is_forwarded).cloned());
-        reports
+    /// Whether the peer has the writes that the region of a report had made.
+    pub(super) fn has_acknowledged_own_writes(&self, report: &Report) -> bool {
+        let mut own =
+            report.frontier.iter().filter(|(actor, _)| actor.region == report.region.region);
+        own.all(|(actor, seq)| seq <= self.acknowledged.get(actor))
+    }
+
+    /// The lane for the namespace's backlog.
+    pub(super) fn lane(&self, shard: &Shard) -> Lane {
+        let is_awaited = self.awaited_mark.is_some()
+            || !self.awaited.is_empty()
+            || shard.peers().is_awaited(self.namespace, &self.acknowledged);
+        Lane::of(self.namespace, self.pacer.schedule().priority, is_awaited)
     }
 
     pub(super) fn set_awaited(&mut self, gate: &Gate, is_awaited: bool) {
@@ -181,9 +194,10 @@ impl Subscription {
     pub(super) async fn next_batch(
         &mut self,
         shard: &Shard,
-        bytes_max: usize,
+        size: Size,
     ) -> Result<Option<Batch>, BatchError> {
-        let unsent = self.outgoing.unsent(&shard.frontier(self.namespace));
+        let frontier = shard.frontier(self.namespace);
+        let unsent = self.outgoing.unsent(&frontier);
         if unsent.is_empty() {
             return Ok(None);
         }
@@ -192,11 +206,22 @@ impl Subscription {
             return Err(BatchError::Trimmed(trimmed));
         }
         let Some(due) = self.due(shard, &unsent) else { return Ok(None) };
+        let (Size::UpTo(bytes_max) | Size::AllWithin(bytes_max)) = size;
         let bytes_max = self.pacer.batch_bytes(&due, bytes_max);
         let mut queues = Vec::with_capacity(unsent.len());
-        for next in unsent {
+        for &next in &unsent {
             let changes = read_due(shard, self.namespace, next, &due, bytes_max).await;
             queues.push(changes.map_err(BatchError::Shard)?);
+        }
+        if let Size::AllWithin(_) = size {
+            let is_whole = |(queue, &(actor, _)): (&VecDeque<StoredChange>, &(Actor, u64))| {
+                queue.back().is_some_and(|last| frontier.get(actor) <= last.decoded.last().seq)
+            };
+            let bytes: usize = queues.iter().flatten().map(|stored| stored.bytes.len()).sum();
+            self.has_backlog = bytes > bytes_max || !queues.iter().zip(&unsent).all(is_whole);
+            if self.has_backlog {
+                return Ok(None);
+            }
         }
         let batch = self
             .outgoing
@@ -206,6 +231,8 @@ impl Subscription {
         let (bytes, is_urgent) =
             (changes.iter().map(Bytes::len).sum(), matches!(due, Due::Urgent(_)));
         self.pacer.record(&due, bytes);
+        // A schedule holds changes back without a backlog on the link.
+        self.has_backlog = bytes > 0 && !self.outgoing.unsent(&frontier).is_empty();
         Ok((!changes.is_empty()).then_some(Batch { changes, bytes, is_urgent, traces }))
     }
 

@@ -180,6 +180,7 @@ impl Node {
             .add_service(HeadServiceServer::new(watch.clone()))
             .add_service(NodeSummaryServiceServer::new(overview.clone()));
         let raft = tombolo_net::server()
+            .http2_keepalive_timeout(Some(tombolo_net::SLOW_PING_TIMEOUT))
             .max_concurrent_streams(Some(CLIENT_STREAMS_MAX))
             .layer(for_raft_port(backend.gateway().memory()))
             .layer(AuditLayer(Arc::clone(&self.auditor)))
@@ -223,9 +224,15 @@ impl Node {
         let server = LinkServer::new(
             backend.gateway().shards().clone(),
             config.replication.clone(),
-            links.statuses(),
+            links,
+            config.limits.shared(),
             self.stop_streams.clone(),
         );
+        if let Some(address) = port.local_addr().ok().filter(|_| config.replication.dial_only) {
+            let (config, stop) = (config.replication.clone(), self.stop_streams.clone());
+            self.tasks
+                .spawn("tunnel offers", links.channels().offer_tunnels(address, config, stop));
+        }
         let wrong_port = wrong_port("link", config);
         let holders = HolderApi::service(
             backend.values(),
@@ -238,11 +245,14 @@ impl Node {
         self.tasks.spawn("start check", check);
         let services = Routes::new(server.into_service())
             .add_service(holders)
-            .add_service(RegionSummaryServiceServer::new(overview.clone()))
+            .add_service(
+                RegionSummaryServiceServer::new(overview.clone())
+                    .send_compressed(tonic::codec::CompressionEncoding::Zstd),
+            )
             .add_service(namespaces.clone().into_link_service(wrong_port.clone()));
         let callers =
             LinkCallers::new(self.shards().clone(), links.channels(), self.stop_streams.clone());
-        let link = tombolo_net::server()
+        let link = tombolo_replication::link_server()
             .layer(InterceptorLayer::new(callers))
             .layer(TraceLayer(self.traces.tracer()))
             .layer(AuditLayer(Arc::clone(&self.auditor)))

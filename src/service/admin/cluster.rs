@@ -199,6 +199,17 @@ impl ClusterApi {
             low_disk_free_bytes: (is_self && headroom.is_low()).then(|| headroom.free_bytes()),
             level: if is_self { level::of_node(self.gateway.topology().level) } else { 0 },
             other_cluster_key: self.nodes.has_other_key(node.id),
+            limits: if is_self {
+                self.gateway.limits().shared().into_iter().collect()
+            } else {
+                Default::default()
+            },
+            slow_round_trip_seconds: self
+                .nodes
+                .slow_trip()
+                .filter(|_| is_self)
+                .unwrap_or_default()
+                .as_secs_f64(),
             access_control: is_self.then(|| self.gateway.access().is_on()),
             clock_offset_seconds: clock.map_or(0.0, |clock| seconds(clock.offset_us as f64)),
             clock_uncertainty_seconds: clock
@@ -245,6 +256,8 @@ impl ClusterApi {
         described.encryption = reported.encryption;
         described.failing_tasks = reported.failing_tasks;
         described.damage = reported.damage;
+        described.limits = reported.limits;
+        described.slow_round_trip_seconds = reported.slow_round_trip_seconds;
         described
     }
 

@@ -250,7 +250,7 @@ impl NamespaceService for NamespaceApi {
             self.gateway.shards().await_own_level(call.deadline).await;
             self.gateway.catalog().check_own_policy_level().map_err(|error| self.status(error))?;
         }
-        self.check_encryption_level(message.namespace.as_ref(), call.deadline).await?;
+        self.check_levels(message.namespace.as_ref(), call.deadline).await?;
         if message.validate_only && !has_policy {
             self.gateway.refresh_catalog(call.deadline).await?;
             if self.gateway.shards().catalog().current().named(&requested.name).is_some() {

@@ -209,7 +209,7 @@ impl OverviewApi {
         let deadline = deadline.min(Instant::now() + RESPONSE_TIME);
         tokio::join!(
             overview.gather(Purpose::Reader).finished(),
-            overview.fetch_regions(message.include_traffic, deadline)
+            overview.fetch_regions(message.include_traffic, false, deadline)
         );
         let stopping = || Reason::Draining.status("this node is stopping", &[]);
         let gathered = overview.for_readers.gathered.lock().clone().ok_or_else(stopping)?;

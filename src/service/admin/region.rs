@@ -145,6 +145,7 @@ impl RegionApi {
             clock_ahead_seconds: seen.clock_ahead_seconds,
             clock_rejected_changes: seen.clock_rejected_changes,
             other_cluster_key: seen.other_cluster_key,
+            other_limits: seen.other_limits,
             lacks_access_control: self.calls.nodes().lacks_access_control(region),
             labels: labels.into_iter().flatten().collect(),
             catalog_home: region.id == topology.catalog_home(),

@@ -95,6 +95,14 @@ impl AccessConfig {
 }
 
 impl Limits {
+    /// The limits that should be equal on all nodes of all regions, by their keys. Otherwise, a client can read a value
+    /// that it cannot write back.
+    pub fn shared(&self) -> std::collections::BTreeMap<String, u64> {
+        [("max_value_bytes", self.max_value_bytes), ("max_message_bytes", self.request_bytes_max())]
+            .map(|(key, bytes)| (format!("limits.{key}"), bytes as u64))
+            .into()
+    }
+
     /// The size of the largest request that the node accepts.
     pub fn request_bytes_max(&self) -> usize {
         match self.max_message_bytes {

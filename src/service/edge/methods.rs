@@ -409,6 +409,7 @@ methods! {
         Pull Internal Never peer,
         Repair Internal Never peer,
         Introduce Internal Never peer,
+        Tunnel Internal Never peer,
     }
     "tombolo.internal.v1.HolderService" {
         ForwardWrite Internal Never peer,

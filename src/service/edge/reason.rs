@@ -367,6 +367,10 @@ reasons! {
         "The namespace is read-only here, because a majority of its holders has not confirmed this region \
          within `isolation_after`."
         "Write in another region, or retry when the links work again."
+    LagExceeded "LAG_EXCEEDED" Unavailable Anywhere 1000
+        "The shard has a write that is older than the namespace's `replication.max_lag`, and that no other \
+         holder has confirmed. Nothing was written."
+        "Retry when replication has caught up. Another region can take the write, unless the key has a home."
     RightsUnavailable "RIGHTS_UNAVAILABLE" Unavailable Anywhere 500
         "The bounded counter is large enough, but other regions have the rights to it, and none gave them \
          in time; or the additions that bring them, of which there may be 256, have not reached the senior \

@@ -138,6 +138,7 @@ impl NodeApi {
             || shards.headroom().is_low()
             || shards.clock().state() == ClockState::Outside
             || lacks_data
+            || self.nodes.slow_trip().is_some()
             || self.checks.is_draining()
             || topology.is_drained()
     }
@@ -269,6 +270,10 @@ impl NodeService for NodeApi {
             status,
             needs_roster_after: self.nodes.needs_roster_after(),
             unfit_to_lead,
+            majority_trip_us: self
+                .nodes
+                .majority_trip()
+                .map_or(0, |trip| trip.as_micros().max(1).try_into().unwrap_or(u64::MAX)),
             low_disk_free_bytes,
             disk_is_suspect,
             level: topology.level,

@@ -12,6 +12,7 @@ pub(crate) mod roster;
 pub mod splits;
 pub mod start_check;
 pub(crate) mod statuses;
+mod trips;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -24,11 +25,12 @@ pub struct Nodes {
     gateway: Arc<Gateway>,
     /// The nodes whose cluster key does not fit.
     other_keys: Mutex<BTreeSet<NodeId>>,
+    trips: Mutex<trips::Trips>,
 }
 
 impl Nodes {
     pub fn new(gateway: Arc<Gateway>) -> Self {
-        Self { gateway, other_keys: Mutex::default() }
+        Self { gateway, other_keys: Mutex::default(), trips: Mutex::default() }
     }
 
     pub const fn gateway(&self) -> &Arc<Gateway> {

@@ -87,6 +87,7 @@ impl Contents {
                 }),
                 bytes_per_second: settings.schedule.bytes_per_second,
                 interval: duration(settings.schedule.interval_ms),
+                max_lag: settings.max_lag_ms.and_then(duration),
             }),
             default_ttl: duration(settings.retention.default_ttl_ms),
             max_ttl: duration(settings.retention.max_ttl_ms),

@@ -26,6 +26,7 @@ pub(crate) const CHANNEL: ChannelConfig = ChannelConfig {
     connection_window_bytes: 4 << 20,
     keep_alive_interval: None,
     keep_alive_timeout: Duration::ZERO,
+    silence_max: None,
 };
 
 /// A connected database.

@@ -23,5 +23,5 @@ pub use commits::stuck_commits;
 pub use encryption::is_encrypted;
 pub use namespace::{NamespaceFacts, concerns, escalate};
 pub use placement::PlacementFacts;
-pub use rules::{Facts, forget_lost_leaders, is_warning, lacks_leader};
+pub use rules::{Facts, differing_limits, forget_lost_leaders, is_warning, lacks_leader};
 pub use split::stalled_split;

@@ -53,6 +53,17 @@ fn lacks_quorum(shard: &v1::Shard, nodes: &[v1::Node]) -> bool {
     unreachable > 0 && 2 * unreachable >= shard.voters.len() && count(v1::NodeState::Up) == 0
 }
 
+/// A phrase for each limit in which `other` differs from `own`.
+pub fn differing_limits(other: &BTreeMap<String, u64>, own: &BTreeMap<String, u64>) -> Vec<String> {
+    let phrase = |(key, own): (&String, &u64)| {
+        other
+            .get(key)
+            .filter(|&other| other != own)
+            .map(|other| format!("`{key}` is {other} instead of {own}"))
+    };
+    own.iter().filter_map(phrase).collect()
+}
+
 impl Facts<'_> {
     /// All problems, and then all warnings. None has a `since_time`.
     pub fn problems(&self) -> Vec<Problem> {
@@ -64,6 +75,8 @@ impl Facts<'_> {
                 .flat_map(|node| node.damage.iter().filter_map(|it| self.damage(node, it))),
         );
         problems.extend(self.other_keys());
+        problems.extend(self.other_limits());
+        problems.extend(self.nodes.iter().filter_map(|node| self.slow_network(node)));
         problems.extend(self.unprotected());
         problems.extend(self.expiring_certificates(&EXPIRY_PROBLEM_DAYS));
         problems.extend(self.shards.iter().flat_map(|shard| self.faults_of_shard(shard)));
@@ -245,6 +258,48 @@ impl Facts<'_> {
         nodes.into_iter().chain(regions).map(|(subject, text)| {
             Code::ClusterKeyDiffers.problem(subject, format!("{text}, {EFFECT}"))
         })
+    }
+
+    /// A node and the regions whose limits differ from those of the others.
+    fn other_limits(&self) -> impl Iterator<Item = Problem> {
+        let limits = |node: &v1::Node| BTreeMap::from_iter(node.limits.clone());
+        let mut known = self.nodes.iter().filter(|node| !node.limits.is_empty());
+        let node = known.next().and_then(|first| {
+            let other = known.find(|node| node.limits != first.limits)?;
+            let phrases = differing_limits(&limits(other), &limits(first));
+            Some((
+                self.node(other),
+                format!("node {}", other.node_id),
+                format!("node {}", first.node_id),
+                phrases,
+            ))
+        });
+        let regions = self.regions.iter().map(|it| {
+            (
+                region(&it.name),
+                format!("region {}", it.name),
+                format!("region {}", self.region),
+                it.other_limits.clone(),
+            )
+        });
+        let differing = node.into_iter().chain(regions).filter(|(.., phrases)| !phrases.is_empty());
+        differing.map(|(subject, other, own, phrases)| {
+            let text = format!(
+                "{other} has other limits than {own} ({}), so one of them refuses values that the other has written; \
+                 configure the same limits on all nodes of all regions",
+                phrases.join("; ")
+            );
+            Code::LimitsDiffer.problem(subject, text)
+        })
+    }
+
+    fn slow_network(&self, node: &v1::Node) -> Option<Problem> {
+        let (id, milliseconds) = (node.node_id, node.slow_round_trip_seconds * 1e3);
+        let text = format!(
+            "node {id} has a slow network, with a round trip of {milliseconds:.0} ms to most other nodes, so it leaves \
+             the leadership of shards to them"
+        );
+        (milliseconds > 0.0).then(|| Code::NodeNetworkSlow.problem(self.node(node), text))
     }
 
     /// Nodes and regions that allow everything, although others have access control.

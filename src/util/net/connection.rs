@@ -10,7 +10,7 @@ use std::{
 };
 
 use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, DuplexStream, ReadBuf},
     net::TcpStream,
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, Sleep},
@@ -22,7 +22,7 @@ use tokio_util::{
 };
 use tonic::{Extensions, transport::server::Connected};
 
-use crate::{limits::Slot, names::Principal, security::Open};
+use crate::{Motion, limits::Slot, names::Principal, security::Open};
 
 /// Size of the first read. An HTTP/2 server begins with a frame of its settings, which is smaller.
 const FIRST_READ_BYTES: usize = 256;
@@ -40,6 +40,7 @@ pub struct Caller {
     /// The owner of its certificate; `None` without one.
     pub principal: Option<Arc<Principal>>,
     pub is_encrypted: bool,
+    pub(crate) motion: Motion,
     anonymous_calls: Arc<Semaphore>,
     spare: Option<CancellationToken>,
 }
@@ -52,6 +53,7 @@ impl Caller {
             address,
             principal: principal.map(Arc::new),
             is_encrypted,
+            motion: Motion::default(),
             anonymous_calls,
             spare: None,
         }
@@ -134,16 +136,18 @@ pub struct Connection {
     slot: Option<Slot>,
 }
 
-type Io = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+/// TCP, or a [`Detour`](crate::Detour).
+pub(crate) type Socket = Either<TcpStream, DuplexStream>;
+type Io = Either<Socket, Box<TlsStream<Socket>>>;
 
 impl Connection {
-    pub(crate) fn plain(io: TcpStream, address: SocketAddr) -> Self {
+    pub(crate) fn plain(io: Socket, address: SocketAddr) -> Self {
         Self::new(Either::Left(io), Caller::new(address, None, false))
     }
 
     /// `open` is `None` if the peer has no certificate.
     pub(crate) fn encrypted(
-        io: TlsStream<TcpStream>,
+        io: TlsStream<Socket>,
         address: SocketAddr,
         principal: Option<Principal>,
         open: Option<Arc<Open>>,
@@ -179,6 +183,17 @@ impl Connection {
         Self { cut: cut.map(|cut| Box::pin(cut.cancelled_owned())), ..self }
     }
 
+    /// Makes writes wait for the network instead of filling the system's buffer. That is only an optimization.
+    pub(crate) fn keep_send_queue_short(&self) {
+        #[cfg(target_os = "linux")]
+        if let Socket::Left(tcp) = match &self.io {
+            Either::Left(socket) => socket,
+            Either::Right(tls) => tls.get_ref().0,
+        } {
+            socket2::SockRef::from(tcp).set_tcp_notsent_lowat(16 << 10).ok();
+        }
+    }
+
     /// The other end.
     pub fn caller(&self) -> &Caller {
         &self.caller
@@ -191,6 +206,9 @@ impl Connection {
 
     /// Counts a write as activity.
     fn after_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if let Poll::Ready(Ok(bytes)) = written {
+            self.caller.motion.count(bytes);
+        }
         if let Some(deadline) = &mut self.deadline
             && written.is_ready()
         {
@@ -270,6 +288,7 @@ impl AsyncRead for Connection {
         }
         let filled = buffer.filled().len();
         let read = Pin::new(&mut this.io).poll_read(context, buffer);
+        this.caller.motion.count(buffer.filled().len() - filled);
         let Some(deadline) = &mut this.deadline else { return read };
         if read.is_pending() {
             ready!(deadline.poll_end(context));

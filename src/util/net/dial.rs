@@ -9,7 +9,7 @@ use futures::{FutureExt as _, future::BoxFuture};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream},
     net::TcpStream,
 };
 use tokio_rustls::{TlsConnector, TlsStream};
@@ -17,9 +17,11 @@ use tonic::codegen::http::Uri;
 use tower::util::{ServiceFn, service_fn};
 
 use crate::{
-    connection::Connection,
+    ChannelConfig, Detour,
+    connection::{Connection, Socket},
     host_of,
     listener::USE_HTTPS,
+    motion::{Motion, Silence},
     preface::Http2Connection,
     race,
     security::{ChannelSecurity, ServerNameRule, Tls, TlsRole, explain_io},
@@ -44,23 +46,36 @@ fn failed(step: &'static str) -> impl Fn(io::Error) -> io::Error {
 }
 
 impl ChannelSecurity {
-    /// Opens the connections of a gRPC channel to `address`, each within `timeout`. With tonic's own
+    /// Opens the connections of a gRPC channel to `address`, each within its timeout. With tonic's own
     /// limit, the error would not say that nothing was sent.
     pub(crate) fn connector(
         &self,
         address: &str,
-        timeout: Duration,
+        config: &ChannelConfig,
+        motion: Motion,
+        detour: Option<Arc<dyn Detour>>,
     ) -> ServiceFn<impl FnMut(Uri) -> Connecting + Clone + use<>> {
+        let ChannelConfig { connect_timeout: timeout, silence_max, .. } = *config;
         let (security, address) = (self.clone(), Arc::<str>::from(address));
         service_fn(move |_| {
-            let (security, address) = (security.clone(), address.clone());
+            let (security, address, motion) = (security.clone(), address.clone(), motion.clone());
+            let tunnel = detour.as_ref().and_then(|detour| detour.open(&address));
             let connect = async move {
-                security.connect_grpc(&address, resolve(&address).await?, timeout).await
+                match tunnel {
+                    Some(tunnel) => security.connect_over(&address, tunnel.await?).await,
+                    None => {
+                        security.connect_grpc(&address, resolve(&address).await?, timeout).await
+                    }
+                }
             };
             let timed_out = |_| failed(CONNECT_FAILED)(io::ErrorKind::TimedOut.into());
             async move {
                 let connected = tokio::time::timeout(timeout, connect).await;
-                connected.map_err(timed_out)?.map(TokioIo::new)
+                let mut connection = connected.map_err(timed_out)??;
+                if let Some(limit) = silence_max {
+                    connection.end_after(Silence::new(motion, limit));
+                }
+                Ok(TokioIo::new(connection))
             }
             .boxed()
         })
@@ -84,6 +99,21 @@ impl ChannelSecurity {
             }
         };
         race::first(resolved, timeout, connect).await
+    }
+
+    /// Connects to `address` over a stream that leads there.
+    async fn connect_over(
+        &self,
+        address: &str,
+        stream: DuplexStream,
+    ) -> io::Result<Http2Connection> {
+        let (socket, peer) = (Socket::Right(stream), SocketAddr::from(([0; 4], 0)));
+        let Some((tls, rule)) = &self.0 else {
+            return Ok(Http2Connection::new(Connection::plain(socket, peer)));
+        };
+        let mut connection = begin_tls(tls, rule.name(address), (socket, peer), b"h2").await?;
+        connection.wait_for_server().await.map_err(|error| explain(&error))?;
+        Ok(Http2Connection::new(connection))
     }
 
     /// The name that the certificate of the server at `address` must have; `None` without TLS.
@@ -158,11 +188,11 @@ fn may_be_refusal(error: &io::Error) -> bool {
     matches!(error.kind(), InvalidData | ConnectionReset | UnexpectedEof)
 }
 
-async fn connect_tcp(peer: SocketAddr) -> io::Result<TcpStream> {
+async fn connect_tcp(peer: SocketAddr) -> io::Result<Socket> {
     let stream = TcpStream::connect(peer).await.map_err(failed(CONNECT_FAILED))?;
     // Small messages must not wait for more data.
     stream.set_nodelay(true)?;
-    Ok(stream)
+    Ok(Socket::Left(stream))
 }
 
 async fn connect_plain(peer: SocketAddr) -> io::Result<Connection> {
@@ -175,8 +205,16 @@ async fn connect_tls(
     peer: SocketAddr,
     protocol: &[u8],
 ) -> io::Result<Connection> {
+    begin_tls(tls, name, (connect_tcp(peer).await?, peer), protocol).await
+}
+
+async fn begin_tls(
+    tls: &Tls,
+    name: &str,
+    (stream, peer): (Socket, SocketAddr),
+    protocol: &[u8],
+) -> io::Result<Connection> {
     let server = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-    let stream = connect_tcp(peer).await?;
     let connector = TlsConnector::from(tls.current().client.clone());
     let connector = connector.with_alpn(vec![protocol.to_vec()]);
     let stream =

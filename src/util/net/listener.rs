@@ -22,7 +22,7 @@ use tokio_rustls::{TlsAcceptor, TlsStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    connection::{Connection, Patience},
+    connection::{Connection, Patience, Socket},
     limits::{ConnectionLimit, Slot, Spares, first_of_busiest},
     security::{Callers, Security, Tls, TlsRole, explain_io},
 };
@@ -147,7 +147,7 @@ impl Listener {
             });
             match self.security.tls() {
                 None => {
-                    let connection = Connection::plain(stream, address);
+                    let connection = Connection::plain(Socket::Left(stream), address);
                     return connection.accepted(slot, self.patience);
                 }
                 Some(tls) => self.start_handshake(tls.clone(), stream, address, slot),
@@ -231,7 +231,7 @@ async fn establish(
             if matches!(callers, Callers::Anyone) {
                 tls.report_plaintext(address);
             }
-            return Ok(Connection::plain(stream, address));
+            return Ok(Connection::plain(Socket::Left(stream), address));
         }
         if first != HTTP2_PREFACE {
             // Only a courtesy: the buffer of a new connection has room.
@@ -240,7 +240,7 @@ async fn establish(
         return Err(io::Error::other("the caller does not use TLS, which this port requires"));
     }
     let config = tls.server_config(callers)?;
-    let stream = TlsAcceptor::from(config).accept(stream).await?;
+    let stream = TlsAcceptor::from(config).accept(Socket::Left(stream)).await?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
     let principal = tls.principal_of(&chain);
     let open = (!chain.is_empty()).then(|| tls.track(address, chain, TlsRole::Caller(callers)));

@@ -8,7 +8,7 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 
-use crate::connection::Connection;
+use crate::{connection::Connection, motion::Silence};
 
 /// The first bytes of every HTTP/2 client.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -18,11 +18,12 @@ pub(crate) struct Http2Connection {
     connection: Connection,
     /// The number of bytes that were sent before the transport wrote them.
     sent_ahead: usize,
+    silence: Option<Silence>,
 }
 
 impl Http2Connection {
     pub(crate) fn new(connection: Connection) -> Self {
-        Self { connection, sent_ahead: 0 }
+        Self { connection, sent_ahead: 0, silence: None }
     }
 
     /// Waits for the first bytes of a server that speaks only after the client, because it has to
@@ -30,7 +31,17 @@ impl Http2Connection {
     pub(crate) async fn answered(mut connection: Connection) -> io::Result<Self> {
         connection.write_all(PREFACE).await?;
         connection.wait_for_server().await?;
-        Ok(Self { connection, sent_ahead: PREFACE.len() })
+        Ok(Self { connection, sent_ahead: PREFACE.len(), silence: None })
+    }
+
+    pub(crate) fn end_after(&mut self, silence: Silence) {
+        self.connection.keep_send_queue_short();
+        self.silence = Some(silence);
+    }
+
+    fn after_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        self.silence.iter_mut().for_each(|silence| silence.record_write(&written));
+        written
     }
 
     fn skip(&mut self, bytes: usize) -> Poll<io::Result<usize>> {
@@ -46,7 +57,14 @@ impl AsyncRead for Http2Connection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.connection).poll_read(context, buffer)
+        let filled = buffer.filled().len();
+        let read = Pin::new(&mut self.connection).poll_read(context, buffer);
+        match &mut self.silence {
+            Some(silence) if read.is_pending() => return silence.poll_end(context).map(Err),
+            Some(silence) => silence.record_read(buffer.filled().len() - filled),
+            None => {}
+        }
+        read
     }
 }
 
@@ -57,7 +75,10 @@ impl AsyncWrite for Http2Connection {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         match self.sent_ahead {
-            0 => Pin::new(&mut self.connection).poll_write(context, bytes),
+            0 => {
+                let written = Pin::new(&mut self.connection).poll_write(context, bytes);
+                self.after_write(written)
+            }
             _ => self.skip(bytes.len()),
         }
     }
@@ -68,7 +89,10 @@ impl AsyncWrite for Http2Connection {
         buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         match self.sent_ahead {
-            0 => Pin::new(&mut self.connection).poll_write_vectored(context, buffers),
+            0 => {
+                let written = Pin::new(&mut self.connection).poll_write_vectored(context, buffers);
+                self.after_write(written)
+            }
             _ => self.skip(buffers.iter().map(|buffer| buffer.len()).sum()),
         }
     }

@@ -121,6 +121,8 @@ async fn a_healthy_region_that_is_recovered_after_the_loss_of_a_third_keeps_its_
     us.fence_region("ap").await.unwrap();
     us.recover_region("eu").await.unwrap();
     world.cluster.nodes[0].wait_for_passes("membership", 1).await;
+    // So that the comparison, which needs further round trips, cannot follow before the next cut.
+    world.network.set_latency(US, "eu", std::time::Duration::from_secs(1)).unwrap();
     world.heal();
     wait_until("eu has begun its recovery", async || {
         let shards = world.cluster.nodes[1].running().shards();

@@ -21,6 +21,7 @@ fn scheduled(regions: &[&str], interval: Duration, bytes_per_second: u64) -> pb:
         priority: pb::Priority::Low.into(),
         bytes_per_second,
         interval: (!interval.is_zero()).then(|| interval.try_into().unwrap()),
+        max_lag: None,
     };
     pb::NamespacePolicy { replication: Some(replication), ..held_by(regions) }
 }

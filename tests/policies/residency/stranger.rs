@@ -82,6 +82,14 @@ type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 impl LinkService for Pusher {
     type PullStream = Replies<link::PullResponse>;
     type RepairStream = Replies<link::RepairResponse>;
+    type TunnelStream = Replies<link::TunnelFrame>;
+
+    async fn tunnel(
+        &self,
+        _: Request<Streaming<link::TunnelFrame>>,
+    ) -> Result<Response<Self::TunnelStream>, Status> {
+        Err(Status::unimplemented("it only pushes changes"))
+    }
 
     async fn introduce(
         &self,
@@ -143,6 +151,9 @@ async fn both_sides_refuse_a_peer_that_is_no_holder() {
         while !(has_data && has_report) {
             let (namespace, seen) = match replies.message().await.unwrap().unwrap().body.unwrap() {
                 pull_response::Body::Opened(_) => continue,
+                other @ (pull_response::Body::Part(_) | pull_response::Body::Confirmations(_)) => {
+                    panic!("it was not requested: {other:?}")
+                }
                 pull_response::Body::Changes(it) => (it.namespace, &mut has_data),
                 pull_response::Body::Trimmed(it) => (it.namespace, &mut has_data),
                 pull_response::Body::Heartbeat(it) => (it.namespace, &mut has_report),

@@ -17,7 +17,8 @@ use tokio::{
 };
 use tombolo::config::Config;
 use tombolo_core::ShardId;
-use tombolo_proto::internal::v1::{PullRequest, pull_request};
+use tombolo_proto::internal::v1::{PullRequest, PullResponse, pull_request, pull_response};
+use tombolo_replication::Decompressor;
 
 const PREFACE_BYTES: usize = 24;
 const FRAME_HEADER_BYTES: usize = 9;
@@ -111,6 +112,7 @@ impl Tap {
             is_response,
             pulls: Arc::clone(&pulls),
             partial: BTreeMap::new(),
+            parts: BTreeMap::new(),
         };
         tokio::select! {
             result = direction(regions.1, false).forward(requests, to_peer) => result,
@@ -128,6 +130,8 @@ struct Direction {
     pulls: Pulls,
     /// The beginning of the next message of each stream.
     partial: BTreeMap<u32, Vec<u8>>,
+    /// For each stream, the data of each lane's unfinished response.
+    parts: BTreeMap<u32, (Decompressor, [Vec<u8>; 4])>,
 }
 
 impl Direction {
@@ -178,6 +182,16 @@ impl Direction {
             let mut message: Vec<u8> = partial.drain(..length).skip(MESSAGE_HEADER_BYTES).collect();
             if is_compressed == 1 {
                 message = zstd::decode_all(&message[..]).expect("a message in zstd");
+            }
+            // The responses of repairs have their parts in the same field.
+            if self.is_response
+                && let Ok(response) = PullResponse::decode(&message[..])
+                && let Some(pull_response::Body::Part(part)) = response.body
+            {
+                let (decompressor, lanes) = self.parts.entry(stream).or_default();
+                let lane = &mut lanes[part.lane as usize];
+                lane.extend(decompressor.decompress(&part).expect("a part"));
+                message = if part.more { lane.clone() } else { std::mem::take(lane) };
             }
             if !self.is_response
                 && let Ok(request) = PullRequest::decode(&message[..])

@@ -174,7 +174,7 @@ impl World {
         match link.requests.pop_front() {
             Some(Request::Subscribe(frontier, relay_request)) => {
                 leader.acknowledged.entry(peer).or_default().join(&frontier);
-                let RelayRequest { changes: mut origins, reports: forwarded } = relay_request;
+                let RelayRequest { changes: mut origins, reports: forwarded, .. } = relay_request;
                 origins.insert(own);
                 let outgoing = Outgoing::new(origins, frontier);
                 let sender = Sender { outgoing, forwarded, last_reports: None, is_trimmed: false };

@@ -16,6 +16,7 @@ Rule: TypeAlias = Literal["lww", "siblings", "json", "counter", "bounded", "set"
 
 POLICY_LEVEL = 2
 ENCRYPTION_LEVEL = 3
+MAX_LAG_LEVEL = 5
 """The release level that has policies, and typed values that expire."""
 
 

@@ -46,6 +46,8 @@ class MoreSettings(TypedDict, total=False):
     priority: Priority | None
     bytes_per_second: int | None
     interval: Duration | None
+    max_lag: Duration | None
+    """Writes are refused while a write of this age has reached no other holder."""
     default_ttl: Duration | None
     max_ttl: Duration | None
     quota_bytes: int | None
@@ -111,6 +113,7 @@ class Policy:
     schema: Attachment | None
     merge: Attachment | None
     require_encryption: bool = False
+    max_lag: timedelta | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,6 +251,7 @@ _FIELDS: dict[str, tuple[str, Callable[[Any, str], object]]] = {
     "priority": ("policy.replication.priority", _choice(Priority, "PRIORITY")),
     "bytes_per_second": ("policy.replication.bytes_per_second", _count),
     "interval": ("policy.replication.interval", encode.duration),
+    "max_lag": ("policy.replication.max_lag", encode.duration),
     "default_ttl": ("policy.default_ttl", encode.duration),
     "max_ttl": ("policy.max_ttl", encode.duration),
     "quota_bytes": ("policy.quota.bytes", _count),
@@ -294,6 +298,7 @@ def policy_of(source: namespace_pb2.Namespace | policy_pb2.PolicyVersion) -> Pol
         priority=decode.name_of(policy_pb2.Priority, it.replication.priority or policy_pb2.PRIORITY_NORMAL),
         bytes_per_second=it.replication.bytes_per_second or None,
         interval=_span(it.replication.interval),
+        max_lag=_span(it.replication.max_lag),
         default_ttl=_span(it.default_ttl),
         max_ttl=_span(it.max_ttl),
         quota_bytes=it.quota.bytes or None,

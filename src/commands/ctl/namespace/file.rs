@@ -63,6 +63,7 @@ struct Replication {
     priority: Option<String>,
     bytes_per_second: Option<Value>,
     interval: Option<String>,
+    max_lag: Option<String>,
 }
 
 /// Reads a file, or standard input for `-`.
@@ -103,6 +104,8 @@ fn parse(text: &str, directory: &Path) -> Result<v1::Namespace, String> {
             priority: PRIORITY.number(file.replication.priority.as_deref())?,
             bytes_per_second: size("bytes_per_second", file.replication.bytes_per_second)?,
             interval: duration("interval", file.replication.interval)?,
+            // An omission would keep the present value.
+            max_lag: Some(duration("max_lag", file.replication.max_lag)?.unwrap_or_default()),
         }),
         default_ttl: duration("default_ttl", file.default_ttl)?,
         max_ttl: duration("max_ttl", file.max_ttl)?,
@@ -212,6 +215,7 @@ pub(super) fn render(
         ("priority", PRIORITY.word(schedule.priority).map(Value::from)),
         ("bytes_per_second", rate.map(|rate| rate.to_string().into())),
         ("interval", time(schedule.interval)),
+        ("max_lag", time(schedule.max_lag.filter(|&lag| lag != Default::default()))),
     ]);
     let v1::Quota { bytes, keys } = policy.quota.unwrap_or_default();
     // More keys than TOML can count are no limit either.

@@ -54,6 +54,9 @@ pub struct Settings {
     /// The time between two transfers; 0s sends changes at once
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub interval: Option<Duration>,
+    /// Refuse writes while a write of this age has reached no other holder; 0s removes the limit
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub max_lag: Option<Duration>,
     /// With the rule siblings: how long conflicts stay open; 0s keeps them until they are resolved
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub hold: Option<Duration>,
@@ -85,6 +88,7 @@ impl Settings {
             ("policy.replication.priority", self.priority.is_some()),
             ("policy.replication.bytes_per_second", self.bytes_per_second.is_some()),
             ("policy.replication.interval", self.interval.is_some()),
+            ("policy.replication.max_lag", self.max_lag.is_some()),
             ("hold", self.hold.is_some()),
             ("policy.schema", self.no_schema),
             ("policy.merge", self.no_merge),
@@ -123,6 +127,7 @@ impl Settings {
                 priority: PRIORITY.number(self.priority.as_deref())?,
                 bytes_per_second: self.bytes_per_second.unwrap_or(0),
                 interval: encode_duration(self.interval),
+                max_lag: encode_duration(self.max_lag),
             }),
             ..policy
         })

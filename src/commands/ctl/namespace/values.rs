@@ -161,6 +161,7 @@ pub(crate) fn show_values(policy: &v1::NamespacePolicy) -> String {
         ("max_ttl", show_duration(policy.max_ttl)),
         ("quota.bytes", (bytes > 0).then(|| BinaryBytes(bytes).to_string())),
         ("quota.keys", (keys > 0).then(|| keys.to_string())),
+        ("max_lag", show_duration(policy.replication.and_then(|schedule| schedule.max_lag))),
         ("require_encryption", policy.require_encryption.map(|it| it.to_string())),
     ];
     let shown = settings.into_iter().filter_map(|(name, it)| Some(format!("{name}={}", it?)));

@@ -142,6 +142,11 @@ fn an_invalid_policy_is_refused_with_its_cause() {
         ),
         (set(|it| it.isolation_after_ms = 4_999), "`isolation_after` must be between"),
         (set(|it| it.isolation_after_ms = u64::MAX), "`isolation_after` must be between"),
+        (set(|it| it.max_lag_ms = Some(999)), "`replication.max_lag` must be between"),
+        (
+            set(|it| (it.max_lag_ms, it.schedule.interval_ms) = (Some(5000), 5000)),
+            "must be longer than",
+        ),
         (set(|it| it.schedule.interval_ms = 999), "`replication.interval` must be between"),
         (set(|it| it.schedule.bytes_per_second = 1023), "at least 1 KiB"),
         (homed(&[US], EU), "the home `eu` is not in `regions`"),

@@ -417,6 +417,10 @@ fn samples() -> Vec<Sample> {
     samples.push(third::sample_at(5, "restored rule", &restored_rule));
     let intact = (AnnexEntry::Intact(3), AnnexChange::NoteIntact(Some(3)));
     samples.push(third::sample_at(5, "intact shard", &intact));
+    let times =
+        std::collections::BTreeMap::from([(Dot { actor: US, seq: 7 }, HybridTime::from_bits(9))]);
+    let trimmed = (AnnexEntry::TrimmedTimes(times.clone()), AnnexChange::NoteTrimmedTimes(times));
+    samples.push(third::sample_at(5, "trimmed times", &trimmed));
     samples
 }
 

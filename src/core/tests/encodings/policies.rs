@@ -59,6 +59,7 @@ fn policy() -> NamespacePolicy {
             bytes_per_second: 1 << 20,
             interval_ms: 60_000,
         },
+        max_lag_ms: None,
         hold_ms: Some(500),
         retention: Retention {
             default_ttl_ms: 1000,
@@ -211,4 +212,15 @@ fn required_encryption_adds_one_byte_before_the_settings() {
     let [before, after] = [&plain, &required].map(|it| Writer::exact(|writer| it.encode(writer)));
     assert_eq!(after, [&[0xe5], &before[..]].concat());
     assert_eq!(Settings::decode(&mut Reader::new("settings", after)), Ok(required));
+}
+
+#[test]
+fn a_largest_lag_is_added_after_the_schedule() {
+    use tombolo_core::codec::{Codec as _, Reader, Writer};
+    let plain = Settings::default();
+    let limited = Settings { max_lag_ms: Some(1000), ..plain.clone() };
+    let [before, after] = [&plain, &limited].map(|it| Writer::exact(|writer| it.encode(writer)));
+    let (first, last) = before.split_at(before.len() - 7);
+    assert_eq!(after, [first, &[0xe5, 0xe8, 0x07], last].concat());
+    assert_eq!(Settings::decode(&mut Reader::new("settings", after)), Ok(limited));
 }

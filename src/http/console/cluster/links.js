@@ -1,5 +1,5 @@
 // The links between regions: as a matrix, one by one, and on a map that shows the same facts.
-import { post, url, useAction } from '../api.js';
+import { get, post, url, useAction, usePoll } from '../api.js';
 import { Card, Command, Dialog, Empty, ErrorNote, Facts, Icon, Table, withCode } from '../components.js';
 import { bytes, capital, duration, plural } from '../format.js';
 import { html, useLayoutEffect, useRef, useState } from '../preact.js';
@@ -43,6 +43,20 @@ export function Matrix({ overview }) {
   </div>`;
 }
 
+/** Only the sending region has these counts. @param {{ to: string }} props */
+function SentByNamespace({ to }) {
+  const { data, error } = usePoll((signal) => get('/v1/links', { peerRegion: to }, { signal }), [to], 5000);
+  /** @type {Map<string, number>} */
+  const sent = new Map();
+  for (const { namespace, sentBytes } of data?.links ?? []) sent.set(namespace, (sent.get(namespace) ?? 0) + Number(sentBytes));
+  const rows = [...sent].filter(([, size]) => size > 0).sort((a, b) => b[1] - a[1]).slice(0, 10);
+  const columns = [
+    { title: 'Namespace', cell: (/** @type {[string, number]} */ [name]) => name },
+    { title: 'Sent, before compression', cell: (/** @type {[string, number]} */ [, size]) => bytes(size) },
+  ];
+  return html`${rows.length > 0 && html`<${Table} label="The namespaces that have sent most" columns=${columns} rows=${rows} />`}<${ErrorNote} error=${error} />`;
+}
+
 /** @param {{ overview: Overview, from: string, to: string, onClose: () => void }} props */
 export function LinkDialog({ overview, from, to, onClose }) {
   const link = find(overview, from, to);
@@ -55,11 +69,15 @@ export function LinkDialog({ overview, from, to, onClose }) {
     ['State', html`<${StateBadge} state=${linkState(link)} /> ${link.sinceTime && `for ${lasted(overview, link.sinceTime)}`}`],
     ['Lag', link.lagSeconds === undefined ? `Unknown: ${from} does not report` : duration(link.lagSeconds)],
     ['Not confirmed', backlog(link)],
+    ['Time to catch up', link.catchUpSeconds > 0 && duration(link.catchUpSeconds)],
+    ['Rate when last full', link.bytesPerSecond > 0 && `${bytes(link.bytesPerSecond)}/s`],
+    ['Round trip', link.roundTripSeconds > 0 && `${Math.ceil(link.roundTripSeconds * 1000)} ms`],
     ['Last error', link.lastError && withCode(link.lastError)],
     ['Age of these figures', lagText(link.ageSeconds)],
   ];
   return html`<${Dialog} title="Link from ${from} to ${to}" onClose=${onClose}>
     <${Facts} items=${facts} />
+    ${from === overview.region && html`<${SentByNamespace} to=${to} />`}
     ${session.value.may.operate &&
     html`<p class="muted">
         While it is paused, ${to} pulls nothing from ${from}, also after a restart. Writes may still arrive through a third region.

@@ -190,6 +190,7 @@ function Details({ namespace }) {
     ['Priority', word(replication?.priority, 'PRIORITY')],
     ['Rate limit', Number(replication?.bytesPerSecond) > 0 && `${bytes(replication?.bytesPerSecond)}/s`],
     ['Sent every', period(replication?.interval)],
+    ['Largest lag', period(replication?.maxLag)],
     ['Labels', labelText(policy?.labels)],
     ['Created', namespace.createTime && html`<${When} time=${namespace.createTime} />`],
   ];

@@ -1,10 +1,11 @@
 //! A comparison of two snapshots: receives the differences of the leaves, and lists or copies them.
 
-use std::collections::VecDeque;
-
 use bytes::Bytes;
 use prost::Message;
-use tokio::sync::{mpsc, oneshot};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::Instant,
+};
 use tombolo_core::{
     Actor, Members, VersionVector,
     branch::Branches,
@@ -16,7 +17,6 @@ use tombolo_core::{
     staging::Basis,
 };
 use tombolo_proto::internal::v1 as pb;
-use tonic::Streaming;
 
 use super::{
     Purpose, Repair, RepairError, broken,
@@ -28,6 +28,7 @@ use crate::{
     config::STALL_TIMEOUT,
     repair::{cause::Frontiers, late::LateReceiver},
     status::RepairProgress,
+    transfer::Inbound,
     wire,
 };
 
@@ -56,7 +57,9 @@ pub(in crate::repair) struct Comparison<'a> {
     pub(super) leaves: Vec<u16>,
     pub(super) selection: oneshot::Sender<Selection>,
     pub(super) local_data: mpsc::Receiver<Result<LocalData, RepairError>>,
-    pub(super) stream: Streaming<pb::RepairResponse>,
+    pub(super) stream: Inbound<pb::RepairResponse>,
+    /// The rest of the last message.
+    pub(super) answers: std::vec::IntoIter<pb::RepairAnswer>,
 }
 
 impl Comparison<'_> {
@@ -115,13 +118,27 @@ impl Comparison<'_> {
         let _ = selection.send(Selection { leaves, basis });
     }
 
+    /// The next message, or the next answer of a message that has several. Answers are verified.
     async fn next(&mut self) -> Result<Option<pb::repair_response::Body>, RepairError> {
-        let message = tokio::time::timeout(STALL_TIMEOUT, self.stream.message()).await;
-        let message = message
-            .map_err(|_| broken(format!("the peer has sent nothing for {STALL_TIMEOUT:?}")))??;
-        let bytes = message.as_ref().map_or(0, Message::encoded_len);
-        self.repair.statuses.count_exchanged(self.repair.key(), bytes);
-        Ok(message.and_then(|message| message.body))
+        use pb::repair_response::Body;
+        loop {
+            if let Some(answer) = self.answers.next() {
+                return Ok(Some(Body::Answer(answer)));
+            }
+            let message = self.stream.message_within(STALL_TIMEOUT).await;
+            let message = message.ok_or_else(|| {
+                broken(format!("the peer has sent nothing for {STALL_TIMEOUT:?}"))
+            })??;
+            let bytes = message.as_ref().map_or(0, Message::encoded_len);
+            self.repair.statuses.count_exchanged(self.repair.key(), bytes);
+            let (checksum, answers) = match message.and_then(|message| message.body) {
+                Some(Body::Answers(page)) => (page.checksum, page.answers),
+                Some(Body::Answer(answer)) => (answer.checksum, vec![answer]),
+                other => return Ok(other),
+            };
+            verify_checksum(checksum, answers.iter().flat_map(|answer| &answer.offers))?;
+            self.answers = answers.into_iter();
+        }
     }
 
     async fn next_local(&mut self) -> Result<Option<LocalData>, RepairError> {
@@ -179,8 +196,10 @@ impl Comparison<'_> {
             repair: self.repair,
             purpose,
             cause,
-            items: VecDeque::new(),
+            items: Default::default(),
             bytes: 0,
+            flushed_at: Instant::now(),
+            scale: 1,
             guard: needs_guard.then(|| DamageGuard::new(self.frontiers())),
             progress: RepairProgress::new(self.leaves.len()),
             late: LateReceiver::new(&self.repair.shard, &self.repair.namespace).await?,
@@ -200,7 +219,6 @@ impl Comparison<'_> {
         loop {
             match self.next().await? {
                 Some(pb::repair_response::Body::Answer(answer)) => {
-                    verify_checksum(answer.checksum, &answer.offers)?;
                     for encoded in answer.offers {
                         received_keys.push(session.push_diff(encoded)?);
                     }
@@ -245,9 +263,7 @@ impl Comparison<'_> {
                     }
                 }
                 Some(pb::repair_response::Body::End(_)) => break,
-                Some(pb::repair_response::Body::Cut(_)) => {
-                    return Err(broken("the peer sent a second snapshot header"));
-                }
+                Some(_) => return Err(broken("the peer sent an unexpected message")),
                 None => return Err(broken("the peer closed the repair stream early")),
             }
             while session.is_full() {

@@ -26,8 +26,13 @@ use crate::{
     wire,
 };
 
-/// A changed rate limit applies after at most this time.
-const DELAY_SLICE: Duration = Duration::from_millis(500);
+/// Pages are sized to take this long, because a client's write may have to wait for one.
+const PAGE_TIME: Duration = Duration::from_millis(50);
+/// The same while clients write.
+const LIVE_PAGE_TIME: Duration = Duration::from_millis(10);
+const SCALE_MAX: usize = 256;
+/// A slow link fills no page for long, and a broken connection would lose all of it.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) enum Item {
     OutdatedKey(Bytes),
@@ -52,25 +57,30 @@ pub(super) struct Session<'a> {
     /// In the order of arrival, with their sizes.
     pub(super) items: VecDeque<(usize, Item)>,
     pub(super) bytes: usize,
+    pub(super) flushed_at: Instant,
+    /// The size of a page, as a multiple of the smallest one.
+    pub(super) scale: usize,
     pub(super) progress: RepairProgress,
     pub(super) late: LateReceiver<'a>,
     pub(super) guard: Option<DamageGuard>,
 }
 
 impl Session<'_> {
-    /// The limits of a page, in bytes and records. They are lower if clients may write.
+    /// The limits of a page, in bytes and records.
     fn page_max(&self) -> (usize, usize) {
         // With small log segments, a log entry is smaller than a usual page.
         let entry_part = self.repair.shard.group().command_bytes_max() / 2;
-        match self.purpose {
-            Purpose::Seed => (MERGE_BYTES_MAX.min(entry_part), usize::MAX),
-            Purpose::CatchUp | Purpose::Check => (LIVE_MERGE_BYTES_MAX, LIVE_MERGE_RECORDS_MAX),
-        }
+        let bytes = (LIVE_MERGE_BYTES_MAX * self.scale).min(MERGE_BYTES_MAX).min(entry_part);
+        (bytes, LIVE_MERGE_RECORDS_MAX * self.scale)
+    }
+
+    fn fills_page(&self) -> bool {
+        let (bytes_max, records_max) = self.page_max();
+        self.bytes >= bytes_max || self.items.len() >= records_max
     }
 
     pub(super) fn is_full(&self) -> bool {
-        let (bytes_max, records_max) = self.page_max();
-        self.bytes >= bytes_max || self.items.len() >= records_max
+        self.fills_page() || (!self.items.is_empty() && self.flushed_at.elapsed() >= FLUSH_INTERVAL)
     }
 
     pub(super) fn push(&mut self, bytes: usize, item: Item) {
@@ -143,7 +153,7 @@ impl Session<'_> {
         let Repair { shard, namespace, source, statuses, peer, .. } = self.repair;
         self.repair.admit(comparison.stamp)?;
         let started_at = Instant::now();
-        let page = self.next_page();
+        let (is_whole, page) = (self.fills_page(), self.next_page());
         let bytes = page.bytes;
         let outcome = match self.cause {
             MissingCause::Superseded | MissingCause::Recalled(_) => {
@@ -177,7 +187,12 @@ impl Session<'_> {
         self.progress.records += changed;
         statuses.count_repair(peer.id, |counts| counts.records += changed);
         self.update_status();
-        self.repair.pause(started_at.elapsed(), bytes, &self.progress).await;
+        let elapsed = started_at.elapsed();
+        let target =
+            if shard.wrote_within(LIVE_WRITE_AGE_MAX) { LIVE_PAGE_TIME } else { PAGE_TIME };
+        self.scale = next_scale(self.scale, is_whole, elapsed, target);
+        self.repair.pause(elapsed, bytes, &self.progress).await;
+        self.flushed_at = Instant::now();
         Ok(())
     }
 
@@ -249,20 +264,26 @@ impl Session<'_> {
 }
 
 impl Repair {
-    /// Pauses after a merge of `bytes` that took `elapsed`: at least as long as the merge, much
-    /// longer while clients write, and as long as the rate limits require.
+    /// Pauses after a merge of `bytes` that took `elapsed`: for a multiple of that if a client's write may have waited
+    /// for it, and as long as `replication.repair_bytes_per_second` requires.
     async fn pause(&self, elapsed: Duration, bytes: usize, progress: &RepairProgress) {
         #[expect(clippy::cast_precision_loss, reason = "a pause needs no exact figure")]
         let budget = bytes as f64 / self.config.repair_bytes_per_second.max(1) as f64;
         let budget = Duration::from_secs_f64(budget).saturating_sub(elapsed);
-        let is_live = self.shard.wrote_within(LIVE_WRITE_AGE_MAX);
-        let factor = if is_live { live_pause_factor(progress.time_left()) } else { 1.0 };
+        let has_delayed = self.shard.wrote_within(elapsed.max(LIVE_PAGE_TIME));
+        let factor = if has_delayed { live_pause_factor(progress.time_left()) } else { 0.0 };
         tokio::time::sleep(budget.max(elapsed.mul_f64(factor).min(MERGE_PAUSE_MAX))).await;
-        let limit = || self.link_settings.link(self.peer.id).bytes_per_second;
-        self.rate_limiter.record(bytes as u64, limit());
-        while let Some(delay) = self.rate_limiter.delay(limit()) {
-            tokio::time::sleep(delay.min(DELAY_SLICE)).await;
-        }
+    }
+}
+
+/// The size of the next page, after one has taken `elapsed`. Only a whole page shows that a larger one would do.
+fn next_scale(scale: usize, is_whole: bool, elapsed: Duration, target: Duration) -> usize {
+    if elapsed > target {
+        scale.div_ceil(2)
+    } else if is_whole && elapsed < target / 2 {
+        (scale * 2).min(SCALE_MAX)
+    } else {
+        scale
     }
 }
 
@@ -277,6 +298,18 @@ fn live_pause_factor(time_left: Option<Duration>) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pages_grow_while_they_are_quick_and_shrink_when_they_are_slow() {
+        let next = |scale, is_whole, tenths| {
+            next_scale(scale, is_whole, PAGE_TIME * tenths / 10, PAGE_TIME)
+        };
+        assert_eq!(
+            [next(8, true, 4), next(8, false, 4), next(8, true, 9), next(8, false, 11)],
+            [16, 8, 8, 4]
+        );
+        assert_eq!([next(1, true, 11), next(SCALE_MAX, true, 0)], [1, SCALE_MAX]);
+    }
 
     #[test]
     fn a_repair_pauses_less_if_it_would_take_too_long() {

@@ -68,6 +68,23 @@ pub(super) fn has_ttl(policy: Option<&pb::NamespacePolicy>) -> bool {
 }
 
 impl NamespaceApi {
+    /// Must precede forwarding, because an earlier release would ignore these settings.
+    pub(super) async fn check_levels(
+        &self,
+        requested: Option<&pb::Namespace>,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let Some(policy) = requested.and_then(|it| it.policy.as_ref()) else { return Ok(()) };
+        if policy.require_encryption() {
+            self.gateway.require_level(level::ENCRYPTION, "`require_encryption`", deadline).await?;
+        }
+        if policy.replication.and_then(|it| it.max_lag).is_some_and(|lag| lag != Default::default())
+        {
+            self.gateway.require_level(level::MAX_LAG, "`replication.max_lag`", deadline).await?;
+        }
+        Ok(())
+    }
+
     /// Checks that all regions can obey a policy's time to live under this rule.
     pub(super) async fn check_ttl_level(
         &self,
@@ -90,7 +107,7 @@ impl NamespaceApi {
         let requested = &message.namespace.clone().unwrap_or_default();
         let is_dry = message.validate_only;
         let change = &policy_change((&requested.name, &requested.etag), author, is_dry)?;
-        self.check_encryption_level(Some(requested), call.deadline).await?;
+        self.check_levels(Some(requested), call.deadline).await?;
         // A dry run shows what needs a confirmation.
         let consent =
             Consent { erase: message.erase || is_dry, move_home: message.move_home || is_dry };

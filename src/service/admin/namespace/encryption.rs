@@ -8,30 +8,16 @@ use std::collections::BTreeSet;
 use futures::future::join_all;
 use tokio::time::Instant;
 use tombolo_core::{
-    RegionId, level,
+    RegionId,
     policy::{PolicyError, Settings},
     roster::list,
 };
 use tombolo_peers::regions::describe;
-use tombolo_proto::v1 as pb;
 use tonic::Status;
 
 use super::NamespaceApi;
 
 impl NamespaceApi {
-    /// Must precede forwarding, because an earlier release would ignore the requirement.
-    pub(super) async fn check_encryption_level(
-        &self,
-        requested: Option<&pb::Namespace>,
-        deadline: Instant,
-    ) -> Result<(), Status> {
-        let policy = requested.and_then(|it| it.policy.as_ref());
-        if !policy.is_some_and(pb::NamespacePolicy::require_encryption) {
-            return Ok(());
-        }
-        self.gateway.require_level(level::ENCRYPTION, "`require_encryption`", deadline).await
-    }
-
     /// Asks only the regions to which the requirement is new, so other changes work during a partition.
     pub(super) async fn check_encrypted_holders(
         &self,

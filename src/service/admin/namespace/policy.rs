@@ -77,6 +77,7 @@ pub(super) fn encode(topology: &Topology, policy: &Wanted) -> pb::NamespacePolic
             priority: priority.into(),
             bytes_per_second,
             interval: duration(interval_ms).filter(|_| interval_ms > 0),
+            max_lag: settings.max_lag_ms.and_then(duration),
         }),
         default_ttl: duration(default_ttl_ms).filter(|_| default_ttl_ms > 0),
         max_ttl: duration(max_ttl_ms).filter(|_| max_ttl_ms > 0),
@@ -128,6 +129,7 @@ pub(super) fn decode(
             bytes_per_second: replication.bytes_per_second,
             interval_ms,
         },
+        max_lag_ms: milliseconds("replication.max_lag", replication.max_lag)?.filter(|&ms| ms > 0),
         hold_ms,
         retention: Retention {
             default_ttl_ms: ttl_ms("default_ttl", policy.default_ttl)?,
@@ -218,12 +220,21 @@ pub(super) fn updated(
     for path in paths(mask) {
         let writes = policy.writes.get_or_insert_default();
         let schedule = policy.replication.get_or_insert_default();
+        // Clients that do not know the limit must not remove it.
+        let whole_schedule = pb::ReplicationSchedule {
+            max_lag: new_schedule.max_lag.or(schedule.max_lag),
+            ..new_schedule
+        };
         match path {
             "hold" => hold = requested.hold,
             "policy" => {
                 // Clients that do not know the requirement must not remove it.
                 let require_encryption = new.require_encryption.or(policy.require_encryption);
-                policy = pb::NamespacePolicy { require_encryption, ..new.clone() };
+                policy = pb::NamespacePolicy {
+                    require_encryption,
+                    replication: Some(whole_schedule),
+                    ..new.clone()
+                };
             }
             "policy.regions" => policy.regions.clone_from(&new.regions),
             "policy.require" => policy.require.clone_from(&new.require),
@@ -235,12 +246,13 @@ pub(super) fn updated(
             "policy.writes.failover" => writes.failover = new_writes.failover,
             "policy.on_isolation" => policy.on_isolation = new.on_isolation,
             "policy.isolation_after" => policy.isolation_after = new.isolation_after,
-            "policy.replication" => *schedule = new_schedule,
+            "policy.replication" => *schedule = whole_schedule,
             "policy.replication.priority" => schedule.priority = new_schedule.priority,
             "policy.replication.bytes_per_second" => {
                 schedule.bytes_per_second = new_schedule.bytes_per_second;
             }
             "policy.replication.interval" => schedule.interval = new_schedule.interval,
+            "policy.replication.max_lag" => schedule.max_lag = new_schedule.max_lag,
             "policy.default_ttl" => policy.default_ttl = new.default_ttl,
             "policy.max_ttl" => policy.max_ttl = new.max_ttl,
             "policy.quota" => policy.quota = new.quota,

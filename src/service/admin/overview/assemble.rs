@@ -100,6 +100,9 @@ fn link(from: &Source, to: &Source, now: SystemTime) -> pb::RegionLink {
         unacknowledged_bytes: sender.and_then(|it| it.unacknowledged_bytes),
         age_seconds: ages.into_iter().flatten().max().unwrap_or_default().as_secs_f64(),
         since_time: None,
+        bytes_per_second: sender.map_or(0.0, |it| it.bytes_per_second),
+        round_trip_seconds: sender.map_or(0.0, |it| it.round_trip_seconds),
+        catch_up_seconds: sender.map_or(0.0, |it| it.catch_up_seconds),
     };
     let mut since_ms = receiver.and_then(|it| it.since_ms);
     let seems_fine = matches!(link.state(), pb::LinkState::Streaming | pb::LinkState::Unspecified);

@@ -22,7 +22,7 @@ use tombolo_proto::{
 };
 use tombolo_replication::{CallOrder, RegionAttempts, admit_call, identify_call};
 use tombolo_shard::catalog::Region;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, codec::CompressionEncoding};
 
 use super::{
     Overview, OverviewApi, Parts, Purpose,
@@ -60,6 +60,7 @@ pub(super) enum Contact {
 pub(super) struct Peer {
     known: Mutex<Known>,
     probe: Refresh,
+    routine: Refresh,
     /// Without and with the traffic.
     direct: [Refresh; 2],
     relayed: [Refresh; 2],
@@ -86,6 +87,14 @@ impl Peer {
     pub(super) fn contact(&self) -> Option<Contact> {
         let (contact, at) = self.known.lock().contact.clone()?;
         (at.elapsed() < CONTACT_LIFETIME).then_some(contact)
+    }
+
+    /// Whether it has just answered, and reports no problem but warnings.
+    pub(super) fn is_fine(&self) -> bool {
+        let is_healthy =
+            |(summary, _): &(Summary, _)| summary.problems.iter().all(tombolo_health::is_warning);
+        self.contact() == Some(Contact::Answered)
+            && self.known.lock().summary.as_ref().is_some_and(is_healthy)
     }
 
     pub(super) fn source(&self, region: pb::Region, parts: Parts) -> Source {
@@ -122,6 +131,7 @@ impl Peer {
             include_traffic,
             history_after_seconds,
             include_last_reports: false,
+            is_routine: false,
         }
     }
 
@@ -172,9 +182,14 @@ impl Overview {
 
     /// Updates the summaries of all other regions. Calls that are not done by `deadline` continue, and
     /// later requests use their results.
-    pub(super) async fn fetch_regions(self: &Arc<Self>, traffic: bool, deadline: Instant) {
+    pub(super) async fn fetch_regions(
+        self: &Arc<Self>,
+        traffic: bool,
+        is_routine: bool,
+        deadline: Instant,
+    ) {
         let regions = self.gateway.topology().peers();
-        let direct = regions.iter().map(|region| self.fetch(region, traffic));
+        let direct = regions.iter().map(|region| self.fetch(region, traffic, is_routine));
         let direct_deadline = deadline.checked_sub(RELAY_TIME).unwrap_or(deadline);
         join_all(direct.map(|run| run.finished_soon(direct_deadline))).await;
         let has_answered = |it: &Region| self.peer(it.id).contact() == Some(Contact::Answered);
@@ -184,11 +199,13 @@ impl Overview {
     }
 
     /// Asks a region for its summary.
-    fn fetch(self: &Arc<Self>, region: &Region, traffic: bool) -> Run {
+    fn fetch(self: &Arc<Self>, region: &Region, traffic: bool, is_routine: bool) -> Run {
         let (overview, region, peer) = (Arc::clone(self), region.clone(), self.peer(region.id));
-        peer.direct[usize::from(traffic)].start(&self.tasks, MAX_AGE, async move {
+        let refresh = if is_routine { &peer.routine } else { &peer.direct[usize::from(traffic)] };
+        refresh.start(&self.tasks, MAX_AGE, async move {
             let (peer, sent_at) = (overview.peer(region.id), Instant::now());
             let mut request = peer.request(&region.name, traffic);
+            request.is_routine = is_routine;
             request.include_last_reports = !peer.known.lock().has_shared;
             if let Some(mut response) = overview.call(&region, request).await {
                 peer.known.lock().has_shared = true;
@@ -237,21 +254,30 @@ impl Overview {
             self.call_address(region, address, request.clone())
         });
         let mut contact = Contact::Silent(format!("no response within {CALL_TIMEOUT:?}"));
-        let deadline = sent_at + CALL_TIMEOUT;
-        while let Ok(Some((address, result))) =
-            tokio::time::timeout_at(deadline, attempts.next()).await
-        {
-            match result {
-                Ok(response) => {
-                    let mut known = peer.known.lock();
-                    known.contact = Some((Contact::Answered, Instant::now()));
-                    address.clone_into(&mut known.address);
-                    return Some(response);
+        // On a full link, the answer waits behind the data of the node that has answered last.
+        let motion = self
+            .channels
+            .with_motion(&region.name, &last)
+            .map(|(_, motion)| motion)
+            .unwrap_or_default();
+        let answered = motion.timeout(CALL_TIMEOUT, async {
+            while let Some((address, result)) = attempts.next().await {
+                match result {
+                    Ok(response) => {
+                        let mut known = peer.known.lock();
+                        known.contact = Some((Contact::Answered, Instant::now()));
+                        address.clone_into(&mut known.address);
+                        return Some(response);
+                    }
+                    // A refusal shows that the region can be reached.
+                    Err(_) if matches!(contact, Contact::Refused(_)) => {}
+                    Err(status) => contact = failed_contact(address, &status),
                 }
-                // A refusal shows that the region can be reached.
-                Err(_) if matches!(contact, Contact::Refused(_)) => {}
-                Err(status) => contact = failed_contact(address, &status),
             }
+            None
+        });
+        if let Some(response) = answered.await.flatten() {
+            return Some(response);
         }
         let mut known = peer.known.lock();
         // A concurrent call may have succeeded.
@@ -269,20 +295,27 @@ impl Overview {
     ) -> Result<internal::SummarizeRegionResponse, Status> {
         let channel = self.channels.get(&region.name, address);
         let channel = channel.map_err(|error| Status::from_error(error.into()))?;
-        let mut client =
-            RegionSummaryServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let mut client = RegionSummaryServiceClient::new(channel)
+            .accept_compressed(CompressionEncoding::Zstd)
+            .max_decoding_message_size(RESPONSE_BYTES_MAX);
         let mut request = Request::new(request);
         identify_call(self.gateway.shards(), region, request.metadata_mut());
         client.summarize_region(request).await.map(Response::into_inner)
     }
 
     /// The summary of this region or of one that it can reach, and its age.
-    async fn serve(self: &Arc<Self>, name: &str, parts: Parts) -> Option<(Summary, Duration)> {
+    async fn serve(
+        self: &Arc<Self>,
+        name: &str,
+        parts: Parts,
+        is_routine: bool,
+    ) -> Option<(Summary, Duration)> {
         let (topology, deadline) = (self.gateway.topology(), Instant::now() + SERVE_TIME);
         let regions = topology.peers();
         if name == topology.region_name {
             let runs = regions
                 .iter()
+                .filter(|_| !is_routine)
                 .map(|region| self.probe(region))
                 .chain([self.gather(Purpose::Reader)]);
             join_all(runs.map(|run| run.finished_soon(deadline))).await;
@@ -290,7 +323,7 @@ impl Overview {
             return Some((self.summarize(&gathered, parts).1, gathered.at.elapsed()));
         }
         let region = regions.iter().find(|region| region.name == name)?;
-        self.fetch(region, parts.traffic).finished_soon(deadline).await;
+        self.fetch(region, parts.traffic, false).finished_soon(deadline).await;
         let peer = self.peer(region.id);
         peer.summary(parts).filter(|_| peer.contact() == Some(Contact::Answered))
     }
@@ -321,8 +354,12 @@ impl RegionSummaryService for OverviewApi {
             history_after_seconds: Some(message.history_after_seconds),
         };
         // No region has the empty name of a probe.
-        let mut response =
-            self.0.serve(&message.region, parts).await.map(encode).unwrap_or_default();
+        let mut response = self
+            .0
+            .serve(&message.region, parts, message.is_routine)
+            .await
+            .map(encode)
+            .unwrap_or_default();
         if message.include_last_reports {
             response.last_reports = self.0.last_reports();
         }

@@ -190,6 +190,9 @@ pub(super) fn merge_namespaces(mut response: pb::ListLinksResponse) -> pb::ListL
         sum.lag_seconds = sum.lag_seconds.max(link.lag_seconds);
         sum.receive_stall_seconds = sum.receive_stall_seconds.max(link.receive_stall_seconds);
         sum.send_stall_seconds = sum.send_stall_seconds.max(link.send_stall_seconds);
+        (sum.node_id, sum.bytes_per_second) = (link.node_id, link.bytes_per_second);
+        sum.round_trip_seconds = link.round_trip_seconds;
+        sum.catch_up_seconds = sum.catch_up_seconds.max(link.catch_up_seconds);
         sum.unacknowledged_events += link.unacknowledged_events;
         sum.unacknowledged_bytes += link.unacknowledged_bytes;
         if sum.last_error.is_empty() {

@@ -16,23 +16,48 @@ use tombolo_core::RegionId;
 use tombolo_edge::convert::to_millis;
 use tombolo_encryption::{SmallFile, SmallFiles};
 use tombolo_proto::internal::v1 as internal;
+use tombolo_shard::catalog::Region;
 
 use super::{Overview, RESPONSE_TIME, assemble::REPORT_LIFETIME, exchange::Contact};
 
 const FILE: SmallFile = SmallFile::LastReports;
 /// The time between two fetches doubles from the first value to the second.
 const INTERVALS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(10)];
+/// The same while nothing is written, and no region has a problem.
+const IDLE_INTERVAL: Duration = Duration::from_secs(120);
 /// The file is also written whenever a region begins or ceases to answer.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Overview {
     pub(super) async fn keep_last_reports(self: Arc<Self>, files: SmallFiles) {
         let (mut interval, mut saved) = (INTERVALS[0], (BTreeMap::new(), Instant::now()));
+        // What this node had applied when it last found all regions without problems, and when that was.
+        let mut idle: Option<(u64, Instant)> = None;
         let mut worker = self.tasks.node.worker("last reports").after(interval);
         while let Some(mut pass) = worker.next_pass().await {
             interval = INTERVALS[1].min(interval * 2);
             pass.pause_for(interval);
-            self.fetch_regions(false, Instant::now() + RESPONSE_TIME).await;
+            let applied: u64 = self
+                .gateway
+                .shards()
+                .local_replicas()
+                .filter_map(|shard| shard.group().metrics().applied)
+                .sum();
+            if interval == INTERVALS[1]
+                && idle
+                    .is_some_and(|(before, at)| before == applied && at.elapsed() < IDLE_INTERVAL)
+            {
+                continue;
+            }
+            self.fetch_regions(false, true, Instant::now() + RESPONSE_TIME).await;
+            let is_fine = |region: &Region| self.peer(region.id).is_fine();
+            idle = self
+                .gateway
+                .topology()
+                .peers()
+                .iter()
+                .all(is_fine)
+                .then(|| (applied, Instant::now()));
             let reports = self.last_reports();
             let answers = |id| Some(self.peer(region_id(id)?).contact() == Some(Contact::Answered));
             let contacts =

@@ -179,6 +179,9 @@ fn peer_summary(
 ) -> internal::PeerSummary {
     let links = gathered.links_with(&region.name);
     let sum = |figure: fn(&pb::Link) -> u64| links.clone().map(figure).reduce(u64::saturating_add);
+    let longest = |figure: fn(&pb::Link) -> f64| links.clone().map(figure).fold(0.0, f64::max);
+    let rates =
+        BTreeMap::from_iter(links.clone().map(|link| (link.node_id, link.bytes_per_second)));
     let expected = links.clone().filter(|link| linked.contains(&link.shard));
     let link_error = expected.map(|link| &link.last_error).find(|error| !error.is_empty());
     let (state, silence) = match contact {
@@ -194,7 +197,10 @@ fn peer_summary(
         lag_seconds: gathered.lag_seconds(&region.name),
         unacknowledged_events: sum(|link| link.unacknowledged_events),
         unacknowledged_bytes: sum(|link| link.unacknowledged_bytes),
-        send_stall_seconds: links.clone().map(|link| link.send_stall_seconds).fold(0.0, f64::max),
+        send_stall_seconds: longest(|link| link.send_stall_seconds),
+        bytes_per_second: rates.values().sum(),
+        round_trip_seconds: longest(|link| link.round_trip_seconds),
+        catch_up_seconds: longest(|link| link.catch_up_seconds),
     }
 }
 

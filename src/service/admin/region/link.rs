@@ -10,6 +10,7 @@ use std::{
 use tokio::time::{Instant, timeout_at};
 use tombolo_core::{RegionId, command::LinkSetting};
 use tombolo_edge::methods::{ForwardedRequest, Leader};
+use tombolo_health::differing_limits;
 use tombolo_proto::v1 as pb;
 use tombolo_replication::{LinkKey, LinkPhase, LinkStatus, lag_of};
 use tombolo_shard::ShardError;
@@ -40,11 +41,29 @@ impl RegionApi {
     }
 
     fn encode_links(&self, statuses: Vec<(LinkKey, LinkStatus)>) -> pb::ListLinksResponse {
+        let mut links = Vec::from_iter(
+            statuses.into_iter().map(|(key, status)| (key.peer, self.encode_link(key, status))),
+        );
+        // The links to one region share its connections.
+        let mut backlogs = BTreeMap::<RegionId, u64>::new();
+        for (peer, link) in &links {
+            *backlogs.entry(*peer).or_default() += link.unacknowledged_bytes;
+        }
+        for (peer, backlog) in backlogs {
+            let speed = self.statuses.speed_to(peer);
+            let seconds = backlog as f64 / speed.uncompressed_bytes_per_second;
+            for (_, link) in links.iter_mut().filter(|(other, _)| *other == peer) {
+                link.bytes_per_second = speed.bytes_per_second.round();
+                link.round_trip_seconds = speed.round_trip.unwrap_or_default().as_secs_f64();
+                link.catch_up_seconds = if link.unacknowledged_bytes > 0 && seconds.is_finite() {
+                    seconds
+                } else {
+                    0.0
+                };
+            }
+        }
         pb::ListLinksResponse {
-            links: statuses
-                .into_iter()
-                .map(|(key, status)| self.encode_link(key, status))
-                .collect(),
+            links: links.into_iter().map(|(_, link)| link).collect(),
             unreachable: Vec::new(),
             regions: self.seen_regions(),
             clocks: Vec::new(),
@@ -80,6 +99,8 @@ impl RegionApi {
                 records: progress.records,
                 exchanged_bytes: progress.exchanged_bytes,
             }),
+            sent_bytes: status.sent_bytes,
+            ..Default::default()
         }
     }
 
@@ -98,6 +119,10 @@ impl RegionApi {
                 clock_rejected_changes: clock.rejected,
                 client_addresses: clients.remove(&id).unwrap_or_default(),
                 other_cluster_key: other_keys.contains(&id),
+                other_limits: differing_limits(
+                    &self.statuses.limits_of(id),
+                    &self.gateway.limits().shared(),
+                ),
                 level: tombolo_core::level::of_region(topology.levels.of(id)),
             }
         };
@@ -158,6 +183,7 @@ fn merge(seen: &mut pb::SeenRegion, other: pb::SeenRegion) {
     seen.clock_rejected_changes += other.clock_rejected_changes;
     seen.other_cluster_key |= other.other_cluster_key;
     seen.level = seen.level.max(other.level);
+    seen.other_limits = std::mem::take(&mut seen.other_limits).max(other.other_limits);
     if seen.client_addresses.is_empty() {
         seen.client_addresses = other.client_addresses;
     }

@@ -32,6 +32,8 @@ pub(super) struct WholeCommit {
     pub(super) now: Option<HybridTime>,
     /// Whether the quotas do not judge this part.
     pub(super) skips_quota: bool,
+    /// Whether another part has taken effect, so that a refusal would leave the commit incomplete.
+    pub(super) has_effect: bool,
     /// What the other parts add.
     pub(super) others: Growth,
 }

@@ -1,7 +1,8 @@
 //! The path of a decoded write, from its namespace's policy to the shard's log.
 //!
 //! The steps, in this order:
-//! 1. Retention sets deadlines, and refuses a time to live that is too long or a write above a quota.
+//! 1. Retention sets deadlines, and refuses a time to live that is too long or a write above a quota. A namespace that
+//!    exceeds its `max_lag` refuses the write, too.
 //! 2. The schema checks the values that the write puts.
 //! 3. The write is proposed. A subtraction from a bounded counter gets the rights that it lacks, and
 //!    the result of a change to a document is checked against the schema.
@@ -13,7 +14,7 @@
 //! Not here: grants, sessions and responses (`kv`, `settle`); finding the leader (`edge`) and the home
 //! (`regions::home`); what a shard checks for every write ([`Shard::write`]).
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 use tombolo_core::{
@@ -22,6 +23,7 @@ use tombolo_core::{
     command::{Condition, Write},
     policy::{Recorded, Stage},
 };
+use tombolo_edge::reason::Reason;
 use tombolo_peers::regions::rights::write_with_rights;
 use tombolo_shard::{Consistency, Shard, WriteReply};
 use tonic::Status;
@@ -116,6 +118,21 @@ impl Values {
             None
         };
         let write = retained.as_deref().unwrap_or(write);
+        if let Some(max_lag_ms) =
+            policy.as_ref().and_then(|policy| policy.version().settings.max_lag_ms)
+            && kind != WriteKind::Settlement
+            && !whole.has_effect
+            && !(write.operations.is_empty() && write.mutations.is_empty())
+        {
+            Box::pin(self.check_lag(
+                shard,
+                namespace,
+                write,
+                Duration::from_millis(max_lag_ms),
+                deadline,
+            ))
+            .await?;
+        }
 
         let schema = self.schema_of(policy.as_deref());
         if let Some(schema) = schema.as_ref().filter(|_| !write.operations.is_empty()) {
@@ -123,6 +140,33 @@ impl Values {
             Box::pin(self.check_puts(shard, schema, write, deadline)).await?;
         }
         Ok((retained, schema))
+    }
+
+    async fn check_lag(
+        &self,
+        shard: &Shard,
+        namespace: &Namespace,
+        write: &Write,
+        max_lag: Duration,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        self.gateway.routing.require_leader(shard)?;
+        let lag = shard
+            .lag_beyond(namespace.id, max_lag, deadline)
+            .await
+            .map_err(|error| self.gateway.status(error))?;
+        let Some(lag) = lag else { return Ok(()) };
+        if !self.may_refuse(shard, write, deadline).await? {
+            return Ok(());
+        }
+        let (name, region) = (&namespace.name, self.gateway.topology().local_name());
+        let text = format!(
+            "namespace `{name}` refuses writes in region `{region}`, because a write of {} s ago has reached no other \
+             holder, and `max_lag` is {} s; see `tombolo ctl link list`",
+            lag.as_secs(),
+            max_lag.as_secs_f64()
+        );
+        Err(Reason::LagExceeded.status(text, &[("namespace", name.clone()), ("region", region)]))
     }
 
     /// Waits a moment if the shard is about to record `policy`, and returns the one that it then obeys.

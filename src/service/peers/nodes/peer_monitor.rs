@@ -11,7 +11,7 @@
 //! [`tombolo_shard::Balancer`].
 //!
 //! Invariants:
-//! * A node transfers leadership only if it is drained or full, or probes confirm that its clock is wrong, and
+//! * A node transfers leadership only if it is drained, full or slow to reach, or probes confirm that its clock is wrong, and
 //!   only to a node whose clock is accurate, and which has room.
 //! * A node whose clock is wrong does not campaign while a shard has a leader. After
 //!   `LEADERLESS_MAX` without one it does, because it may be the only node with the whole log. It
@@ -131,6 +131,11 @@ impl PeerMonitor {
             self.log_silent_nodes(&results);
             self.log_rare_heartbeats(&results);
             self.record_low_disks(&results);
+            let trip_of = |it: &internal::ProbeResponse| {
+                (it.majority_trip_us > 0 && !it.unfit_to_lead)
+                    .then(|| Duration::from_micros(it.majority_trip_us))
+            };
+            self.nodes.judge_trips(&results.iter().map(|(&id, it)| (id, trip_of(it))).collect());
             self.clock().set_non_voters(self.non_voters());
             let state = self.clock().state();
             let accurate = self.nodes_with_accurate_clocks();
@@ -149,7 +154,12 @@ impl PeerMonitor {
             let is_drained = self.gateway.topology().is_drained();
             let is_full = self.gateway.shards().headroom().is_low()
                 && results.values().any(|it| it.low_disk_free_bytes.is_none());
-            if is_drained || is_full || (state == ClockState::Outside && reached_majority) {
+            let is_slow = self.nodes.slow_trip().is_some();
+            if is_drained
+                || is_full
+                || is_slow
+                || (state == ClockState::Outside && reached_majority)
+            {
                 self.step_down().await;
             } else if state != ClockState::Outside {
                 self.resume_campaigning();
@@ -298,9 +308,10 @@ impl PeerMonitor {
             known_regions_id: self.last.get(&node.id).map_or(0, |last| last.regions_id),
             ..Default::default()
         };
-        let sent_us = self.clock().monotonic_us();
+        let (begun, sent_us) = (Instant::now(), self.clock().monotonic_us());
         let mut response = client.probe(request).await?.into_inner();
         let received_us = self.clock().monotonic_us();
+        self.nodes.record_trip(node.id, begun.elapsed());
         self.clock().add_sample(node.id, sent_us, received_us, response.wall_us);
         self.nodes.learn_fence(response.fence.take());
         statuses::record(control, node.id, &mut response);

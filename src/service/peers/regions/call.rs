@@ -189,14 +189,17 @@ impl RegionCalls {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let channel = match self.links.get(&peer.name, address) {
+        let (channel, motion) = match self.links.with_motion(&peer.name, address) {
             Ok(channel) => channel,
             Err(error) => return Attempt::Invalid(Reason::Internal.status(error.to_string(), &[])),
         };
         let time_left = || deadline.saturating_duration_since(Instant::now());
         // A stopped node would use up the deadline.
         let timeout = PING_TIMEOUT.min(time_left() / 2);
-        if !is_trusted && ping(channel.clone(), timeout).await != Ping::Answered {
+        if !is_trusted
+            && motion.timeout(timeout, ping(channel.clone(), time_left() / 2)).await
+                != Some(Ping::Answered)
+        {
             return Attempt::Silent;
         }
         let mut request = Request::new(message.clone());

@@ -12,13 +12,13 @@ from typing_extensions import Unpack
 from .. import _admin as admin
 from .. import _encode as encode
 from .. import _methods as methods
-from .._admin import ENCRYPTION_LEVEL, POLICY_LEVEL, ClusterInfo, NamespaceInfo, Rule, SplitStatus
+from .._admin import ENCRYPTION_LEVEL, MAX_LAG_LEVEL, POLICY_LEVEL, ClusterInfo, NamespaceInfo, Rule, SplitStatus
 from .._batch import Batch
 from .._config import TLS, Config, Endpoints, File, log
 from .._ledger import History
 from .._placement import Need, Purpose
 from .._policy import Elsewhere, Homes, MoreSettings
-from .._proto import cluster_pb2, kv_pb2, namespace_pb2, overview_pb2, watch_pb2
+from .._proto import cluster_pb2, kv_pb2, namespace_pb2, overview_pb2, policy_pb2, watch_pb2
 from .._session import Session
 from .._types import Consistency, Data, Deletion, Duration, RequestId
 from ..errors import AlreadyExistsError, InvalidArgumentError, PreconditionError
@@ -342,7 +342,7 @@ class Client(Namespace):
         basics = {"hold": hold, "holders": holders, "home": home, "elsewhere": refuses}
         definition = admin.definition(name, rule, {**basics, **settings})
         if definition.HasField("policy"):
-            await self._check_policy_support(region, encryption=definition.policy.require_encryption)
+            await self._check_policy_support(region, definition.policy)
         request = namespace_pb2.CreateNamespaceRequest(
             namespace=definition, ack_regions=encode.integer(ack_regions, "ack_regions")
         )
@@ -366,10 +366,14 @@ class Client(Namespace):
                 raise
         return self.namespace(name)
 
-    async def _check_policy_support(self, region: str | None, *, encryption: bool) -> None:
+    async def _check_policy_support(self, region: str | None, wanted: policy_pb2.NamespacePolicy) -> None:
         """An earlier server would ignore a policy, and create the namespace in every region."""
         cluster = await call(self._admin(region), methods.GET_CLUSTER, cluster_pb2.GetClusterRequest())
-        level = ENCRYPTION_LEVEL if encryption else POLICY_LEVEL
+        level, subject = POLICY_LEVEL, "policies need"
+        if wanted.replication.max_lag.ToTimedelta():
+            level, subject = MAX_LAG_LEVEL, "`max_lag` needs"
+        elif wanted.require_encryption:
+            level, subject = ENCRYPTION_LEVEL, "`require_encryption` needs"
         if cluster.level >= level:
             try:
                 request = namespace_pb2.GetNamespaceStatusRequest(name="default")
@@ -378,7 +382,6 @@ class Client(Namespace):
             except InvalidArgumentError as error:
                 if error.code != "UNIMPLEMENTED":
                     raise
-        subject = "`require_encryption` needs" if encryption else "policies need"
         message = f"{subject} release level {level} in all regions, but `{cluster.region}` is older"
         raise PreconditionError(message, reason="UPGRADE_NEEDED", metadata={"regions": cluster.region})
 

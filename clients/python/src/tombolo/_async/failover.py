@@ -182,7 +182,7 @@ class FailoverTrip(Trip):
                 return self._has_alternative()
             case "HOME_MOVING" | "CONTEXT_AHEAD" | "USER_LIMIT_REACHED" | "FORKED":
                 return False  # These would be the same in another region.
-            case "REGION_ISOLATED" | "REGION_SEEDING" | "REGION_FENCED" | "COUNTERS_WENT_BACK":
+            case "LAG_EXCEEDED" | "REGION_ISOLATED" | "REGION_SEEDING" | "REGION_FENCED" | "COUNTERS_WENT_BACK":
                 avoids = True
             case "SESSION_NOT_CAUGHT_UP":
                 avoids = self._purpose.need is Need.READ and self._has_alternative()

@@ -58,6 +58,7 @@ class NamespacePolicy:
         wanted = namespace_pb2.Namespace(name=name, policy=found[0].policy, hold=hold)
         # Without a value, the present one would stay.
         wanted.policy.require_encryption = found[0].policy.require_encryption
+        wanted.policy.replication.max_lag.SetInParent()
         return await self._change(wanted, ["policy", "hold"], **options)
 
     async def _change(

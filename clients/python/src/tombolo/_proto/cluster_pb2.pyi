@@ -102,7 +102,14 @@ class ShardHosts(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., node_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Node(_message.Message):
-    __slots__ = ("node_id", "client_address", "http_address", "state", "last_seen_seconds", "version", "clock_offset_seconds", "clock_uncertainty_seconds", "clock", "drained", "raft_address", "certificate_expire_time", "level", "low_disk_free_bytes", "other_cluster_key", "access_control", "certificate_problem", "zone", "leaving", "encryption", "failing_tasks", "damage")
+    __slots__ = ("node_id", "client_address", "http_address", "state", "last_seen_seconds", "version", "clock_offset_seconds", "clock_uncertainty_seconds", "clock", "drained", "raft_address", "certificate_expire_time", "level", "low_disk_free_bytes", "other_cluster_key", "access_control", "certificate_problem", "zone", "leaving", "encryption", "failing_tasks", "damage", "limits", "slow_round_trip_seconds")
+    class LimitsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     CLIENT_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     HTTP_ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -125,6 +132,8 @@ class Node(_message.Message):
     ENCRYPTION_FIELD_NUMBER: _ClassVar[int]
     FAILING_TASKS_FIELD_NUMBER: _ClassVar[int]
     DAMAGE_FIELD_NUMBER: _ClassVar[int]
+    LIMITS_FIELD_NUMBER: _ClassVar[int]
+    SLOW_ROUND_TRIP_SECONDS_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     client_address: str
     http_address: str
@@ -147,7 +156,9 @@ class Node(_message.Message):
     encryption: NodeEncryption
     failing_tasks: _containers.RepeatedScalarFieldContainer[str]
     damage: _containers.RepeatedCompositeFieldContainer[Damage]
-    def __init__(self, node_id: _Optional[int] = ..., client_address: _Optional[str] = ..., http_address: _Optional[str] = ..., state: _Optional[_Union[NodeState, str]] = ..., last_seen_seconds: _Optional[float] = ..., version: _Optional[str] = ..., clock_offset_seconds: _Optional[float] = ..., clock_uncertainty_seconds: _Optional[float] = ..., clock: _Optional[_Union[ClockState, str]] = ..., drained: _Optional[bool] = ..., raft_address: _Optional[str] = ..., certificate_expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., level: _Optional[int] = ..., low_disk_free_bytes: _Optional[int] = ..., other_cluster_key: _Optional[bool] = ..., access_control: _Optional[bool] = ..., certificate_problem: _Optional[str] = ..., zone: _Optional[str] = ..., leaving: _Optional[bool] = ..., encryption: _Optional[_Union[NodeEncryption, _Mapping]] = ..., failing_tasks: _Optional[_Iterable[str]] = ..., damage: _Optional[_Iterable[_Union[Damage, _Mapping]]] = ...) -> None: ...
+    limits: _containers.ScalarMap[str, int]
+    slow_round_trip_seconds: float
+    def __init__(self, node_id: _Optional[int] = ..., client_address: _Optional[str] = ..., http_address: _Optional[str] = ..., state: _Optional[_Union[NodeState, str]] = ..., last_seen_seconds: _Optional[float] = ..., version: _Optional[str] = ..., clock_offset_seconds: _Optional[float] = ..., clock_uncertainty_seconds: _Optional[float] = ..., clock: _Optional[_Union[ClockState, str]] = ..., drained: _Optional[bool] = ..., raft_address: _Optional[str] = ..., certificate_expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., level: _Optional[int] = ..., low_disk_free_bytes: _Optional[int] = ..., other_cluster_key: _Optional[bool] = ..., access_control: _Optional[bool] = ..., certificate_problem: _Optional[str] = ..., zone: _Optional[str] = ..., leaving: _Optional[bool] = ..., encryption: _Optional[_Union[NodeEncryption, _Mapping]] = ..., failing_tasks: _Optional[_Iterable[str]] = ..., damage: _Optional[_Iterable[_Union[Damage, _Mapping]]] = ..., limits: _Optional[_Mapping[str, int]] = ..., slow_round_trip_seconds: _Optional[float] = ...) -> None: ...
 
 class Damage(_message.Message):
     __slots__ = ("state", "shard", "namespace", "text")

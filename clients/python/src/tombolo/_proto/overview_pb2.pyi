@@ -257,7 +257,7 @@ class Sample(_message.Message):
     def __init__(self, time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., writes_at_risk: _Optional[int] = ..., lag_seconds: _Optional[_Mapping[str, float]] = ..., reads_per_second: _Optional[float] = ..., writes_per_second: _Optional[float] = ..., errors_per_second: _Optional[float] = ..., conflicts_per_second: _Optional[float] = ..., incomplete: _Optional[bool] = ..., refusals_per_second: _Optional[float] = ...) -> None: ...
 
 class RegionLink(_message.Message):
-    __slots__ = ("from_region", "to_region", "state", "since_time", "lag_seconds", "unacknowledged_events", "unacknowledged_bytes", "last_error", "age_seconds")
+    __slots__ = ("from_region", "to_region", "state", "since_time", "lag_seconds", "unacknowledged_events", "unacknowledged_bytes", "last_error", "age_seconds", "bytes_per_second", "round_trip_seconds", "catch_up_seconds")
     FROM_REGION_FIELD_NUMBER: _ClassVar[int]
     TO_REGION_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -267,6 +267,9 @@ class RegionLink(_message.Message):
     UNACKNOWLEDGED_BYTES_FIELD_NUMBER: _ClassVar[int]
     LAST_ERROR_FIELD_NUMBER: _ClassVar[int]
     AGE_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    ROUND_TRIP_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    CATCH_UP_SECONDS_FIELD_NUMBER: _ClassVar[int]
     from_region: str
     to_region: str
     state: LinkState
@@ -276,7 +279,10 @@ class RegionLink(_message.Message):
     unacknowledged_bytes: int
     last_error: str
     age_seconds: float
-    def __init__(self, from_region: _Optional[str] = ..., to_region: _Optional[str] = ..., state: _Optional[_Union[LinkState, str]] = ..., since_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lag_seconds: _Optional[float] = ..., unacknowledged_events: _Optional[int] = ..., unacknowledged_bytes: _Optional[int] = ..., last_error: _Optional[str] = ..., age_seconds: _Optional[float] = ...) -> None: ...
+    bytes_per_second: float
+    round_trip_seconds: float
+    catch_up_seconds: float
+    def __init__(self, from_region: _Optional[str] = ..., to_region: _Optional[str] = ..., state: _Optional[_Union[LinkState, str]] = ..., since_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lag_seconds: _Optional[float] = ..., unacknowledged_events: _Optional[int] = ..., unacknowledged_bytes: _Optional[int] = ..., last_error: _Optional[str] = ..., age_seconds: _Optional[float] = ..., bytes_per_second: _Optional[float] = ..., round_trip_seconds: _Optional[float] = ..., catch_up_seconds: _Optional[float] = ...) -> None: ...
 
 class GetSplitRequest(_message.Message):
     __slots__ = ()

@@ -160,14 +160,16 @@ class Home(_message.Message):
     def __init__(self, prefix: _Optional[bytes] = ..., region: _Optional[str] = ...) -> None: ...
 
 class ReplicationSchedule(_message.Message):
-    __slots__ = ("priority", "bytes_per_second", "interval")
+    __slots__ = ("priority", "bytes_per_second", "interval", "max_lag")
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     INTERVAL_FIELD_NUMBER: _ClassVar[int]
+    MAX_LAG_FIELD_NUMBER: _ClassVar[int]
     priority: Priority
     bytes_per_second: int
     interval: _duration_pb2.Duration
-    def __init__(self, priority: _Optional[_Union[Priority, str]] = ..., bytes_per_second: _Optional[int] = ..., interval: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    max_lag: _duration_pb2.Duration
+    def __init__(self, priority: _Optional[_Union[Priority, str]] = ..., bytes_per_second: _Optional[int] = ..., interval: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_lag: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class RegionProgress(_message.Message):
     __slots__ = ("region", "version", "stage", "home", "open", "finished", "waits_for", "excluded", "nodes")

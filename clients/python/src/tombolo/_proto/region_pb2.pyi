@@ -71,7 +71,7 @@ DIFFERENCE_CAUSE_UNDECIDED: DifferenceCause
 DIFFERENCE_CAUSE_DAMAGE: DifferenceCause
 
 class Region(_message.Message):
-    __slots__ = ("name", "number", "local", "link_addresses", "state", "lag_seconds", "shards_with_leader", "nodes_up", "nodes", "membership", "incarnation", "shards_active", "clock_ahead_seconds", "clock_rejected_changes", "client_addresses", "level", "other_cluster_key", "backups", "lacks_access_control", "labels", "catalog_home", "catalog_problem", "catalog_collisions")
+    __slots__ = ("name", "number", "local", "link_addresses", "state", "lag_seconds", "shards_with_leader", "nodes_up", "nodes", "membership", "incarnation", "shards_active", "clock_ahead_seconds", "clock_rejected_changes", "client_addresses", "level", "other_cluster_key", "backups", "lacks_access_control", "labels", "catalog_home", "catalog_problem", "catalog_collisions", "other_limits")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -102,6 +102,7 @@ class Region(_message.Message):
     CATALOG_HOME_FIELD_NUMBER: _ClassVar[int]
     CATALOG_PROBLEM_FIELD_NUMBER: _ClassVar[int]
     CATALOG_COLLISIONS_FIELD_NUMBER: _ClassVar[int]
+    OTHER_LIMITS_FIELD_NUMBER: _ClassVar[int]
     name: str
     number: int
     local: bool
@@ -125,7 +126,8 @@ class Region(_message.Message):
     catalog_home: bool
     catalog_problem: str
     catalog_collisions: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., number: _Optional[int] = ..., local: _Optional[bool] = ..., link_addresses: _Optional[_Iterable[str]] = ..., state: _Optional[_Union[RegionState, str]] = ..., lag_seconds: _Optional[float] = ..., shards_with_leader: _Optional[int] = ..., nodes_up: _Optional[int] = ..., nodes: _Optional[int] = ..., membership: _Optional[_Union[Membership, str]] = ..., incarnation: _Optional[int] = ..., shards_active: _Optional[int] = ..., clock_ahead_seconds: _Optional[float] = ..., clock_rejected_changes: _Optional[int] = ..., client_addresses: _Optional[_Iterable[str]] = ..., level: _Optional[int] = ..., other_cluster_key: _Optional[bool] = ..., backups: _Optional[_Union[_backup_pb2.RegionBackups, _Mapping]] = ..., lacks_access_control: _Optional[bool] = ..., labels: _Optional[_Mapping[str, str]] = ..., catalog_home: _Optional[bool] = ..., catalog_problem: _Optional[str] = ..., catalog_collisions: _Optional[_Iterable[str]] = ...) -> None: ...
+    other_limits: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., number: _Optional[int] = ..., local: _Optional[bool] = ..., link_addresses: _Optional[_Iterable[str]] = ..., state: _Optional[_Union[RegionState, str]] = ..., lag_seconds: _Optional[float] = ..., shards_with_leader: _Optional[int] = ..., nodes_up: _Optional[int] = ..., nodes: _Optional[int] = ..., membership: _Optional[_Union[Membership, str]] = ..., incarnation: _Optional[int] = ..., shards_active: _Optional[int] = ..., clock_ahead_seconds: _Optional[float] = ..., clock_rejected_changes: _Optional[int] = ..., client_addresses: _Optional[_Iterable[str]] = ..., level: _Optional[int] = ..., other_cluster_key: _Optional[bool] = ..., backups: _Optional[_Union[_backup_pb2.RegionBackups, _Mapping]] = ..., lacks_access_control: _Optional[bool] = ..., labels: _Optional[_Mapping[str, str]] = ..., catalog_home: _Optional[bool] = ..., catalog_problem: _Optional[str] = ..., catalog_collisions: _Optional[_Iterable[str]] = ..., other_limits: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ListRegionsRequest(_message.Message):
     __slots__ = ()
@@ -152,7 +154,7 @@ class GetRegionResponse(_message.Message):
     def __init__(self, region: _Optional[_Union[Region, _Mapping]] = ...) -> None: ...
 
 class Link(_message.Message):
-    __slots__ = ("peer_region", "namespace", "shard", "node_id", "phase", "lag_events", "lag_seconds", "unacknowledged_events", "last_error", "next_retry_time", "received_events", "received_bytes", "unacknowledged_bytes", "repair", "repairs_done", "receive_stall_seconds", "send_stall_seconds")
+    __slots__ = ("peer_region", "namespace", "shard", "node_id", "phase", "lag_events", "lag_seconds", "unacknowledged_events", "last_error", "next_retry_time", "received_events", "received_bytes", "unacknowledged_bytes", "repair", "repairs_done", "receive_stall_seconds", "send_stall_seconds", "bytes_per_second", "round_trip_seconds", "catch_up_seconds", "sent_bytes")
     PEER_REGION_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
@@ -170,6 +172,10 @@ class Link(_message.Message):
     REPAIRS_DONE_FIELD_NUMBER: _ClassVar[int]
     RECEIVE_STALL_SECONDS_FIELD_NUMBER: _ClassVar[int]
     SEND_STALL_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    ROUND_TRIP_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    CATCH_UP_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    SENT_BYTES_FIELD_NUMBER: _ClassVar[int]
     peer_region: str
     namespace: str
     shard: int
@@ -187,7 +193,11 @@ class Link(_message.Message):
     repairs_done: int
     receive_stall_seconds: float
     send_stall_seconds: float
-    def __init__(self, peer_region: _Optional[str] = ..., namespace: _Optional[str] = ..., shard: _Optional[int] = ..., node_id: _Optional[int] = ..., phase: _Optional[_Union[LinkPhase, str]] = ..., lag_events: _Optional[int] = ..., lag_seconds: _Optional[float] = ..., unacknowledged_events: _Optional[int] = ..., last_error: _Optional[str] = ..., next_retry_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., received_events: _Optional[int] = ..., received_bytes: _Optional[int] = ..., unacknowledged_bytes: _Optional[int] = ..., repair: _Optional[_Union[RepairProgress, _Mapping]] = ..., repairs_done: _Optional[int] = ..., receive_stall_seconds: _Optional[float] = ..., send_stall_seconds: _Optional[float] = ...) -> None: ...
+    bytes_per_second: float
+    round_trip_seconds: float
+    catch_up_seconds: float
+    sent_bytes: int
+    def __init__(self, peer_region: _Optional[str] = ..., namespace: _Optional[str] = ..., shard: _Optional[int] = ..., node_id: _Optional[int] = ..., phase: _Optional[_Union[LinkPhase, str]] = ..., lag_events: _Optional[int] = ..., lag_seconds: _Optional[float] = ..., unacknowledged_events: _Optional[int] = ..., last_error: _Optional[str] = ..., next_retry_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., received_events: _Optional[int] = ..., received_bytes: _Optional[int] = ..., unacknowledged_bytes: _Optional[int] = ..., repair: _Optional[_Union[RepairProgress, _Mapping]] = ..., repairs_done: _Optional[int] = ..., receive_stall_seconds: _Optional[float] = ..., send_stall_seconds: _Optional[float] = ..., bytes_per_second: _Optional[float] = ..., round_trip_seconds: _Optional[float] = ..., catch_up_seconds: _Optional[float] = ..., sent_bytes: _Optional[int] = ...) -> None: ...
 
 class RepairProgress(_message.Message):
     __slots__ = ("share", "seconds_left", "records", "exchanged_bytes")
@@ -232,20 +242,22 @@ class RegionClock(_message.Message):
     def __init__(self, region: _Optional[str] = ..., clock_ahead_seconds: _Optional[float] = ..., clock_rejected_changes: _Optional[int] = ...) -> None: ...
 
 class SeenRegion(_message.Message):
-    __slots__ = ("region", "clock_ahead_seconds", "clock_rejected_changes", "client_addresses", "other_cluster_key", "level")
+    __slots__ = ("region", "clock_ahead_seconds", "clock_rejected_changes", "client_addresses", "other_cluster_key", "level", "other_limits")
     REGION_FIELD_NUMBER: _ClassVar[int]
     CLOCK_AHEAD_SECONDS_FIELD_NUMBER: _ClassVar[int]
     CLOCK_REJECTED_CHANGES_FIELD_NUMBER: _ClassVar[int]
     CLIENT_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     OTHER_CLUSTER_KEY_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
+    OTHER_LIMITS_FIELD_NUMBER: _ClassVar[int]
     region: str
     clock_ahead_seconds: float
     clock_rejected_changes: int
     client_addresses: _containers.RepeatedScalarFieldContainer[str]
     other_cluster_key: bool
     level: int
-    def __init__(self, region: _Optional[str] = ..., clock_ahead_seconds: _Optional[float] = ..., clock_rejected_changes: _Optional[int] = ..., client_addresses: _Optional[_Iterable[str]] = ..., other_cluster_key: _Optional[bool] = ..., level: _Optional[int] = ...) -> None: ...
+    other_limits: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, region: _Optional[str] = ..., clock_ahead_seconds: _Optional[float] = ..., clock_rejected_changes: _Optional[int] = ..., client_addresses: _Optional[_Iterable[str]] = ..., other_cluster_key: _Optional[bool] = ..., level: _Optional[int] = ..., other_limits: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ListTombstonesRequest(_message.Message):
     __slots__ = ("namespace",)

@@ -59,6 +59,7 @@ class NamespacePolicy:
         wanted = namespace_pb2.Namespace(name=name, policy=found[0].policy, hold=hold)
         # Without a value, the present one would stay.
         wanted.policy.require_encryption = found[0].policy.require_encryption
+        wanted.policy.replication.max_lag.SetInParent()
         return self._change(wanted, ["policy", "hold"], **options)
 
     def _change(

@@ -35,7 +35,7 @@ pub struct TakeStep {
     /// Whether it waits for a lock that only its coordinator would release in time.
     #[prost(bool, tag = "4")]
     pub(super) needs_caller: bool,
-    /// This field and the next three are those of `WholeCommit`. Without them, as in release 0.5, a part stands alone.
+    /// This field and the next four are those of `WholeCommit`. Without them, as in release 0.5, a part stands alone.
     #[prost(fixed64, optional, tag = "5")]
     pub(super) now: Option<u64>,
     #[prost(bool, tag = "6")]
@@ -44,6 +44,8 @@ pub struct TakeStep {
     pub(super) other_bytes: i64,
     #[prost(sint64, tag = "8")]
     pub(super) other_keys: i64,
+    #[prost(bool, tag = "9")]
+    pub(super) has_effect: bool,
 }
 
 #[derive(Clone, prost::Message)]
@@ -105,6 +107,7 @@ impl Question for TakeStep {
                 let whole = WholeCommit {
                     now: self.now.map(HybridTime::from_bits),
                     skips_quota: self.skips_quota,
+                    has_effect: self.has_effect,
                     others: Growth { bytes: self.other_bytes, keys: self.other_keys },
                 };
                 values

@@ -195,6 +195,7 @@ impl<'a> Sender<'a> {
             skips_quota: !is_judged || has_effect,
             other_bytes: growth.bytes,
             other_keys: growth.keys,
+            has_effect,
         };
         let taken = ask_shard(self.values, id, &question, self.deadline).await?;
         let outcome: StepOutcome = decode(&taken.outcome)?;

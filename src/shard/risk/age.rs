@@ -1,0 +1,170 @@
+//! The age of writes that other regions lack: for the lag, the writes at risk, and `max_lag`.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use tokio::time::Instant;
+use tombolo_core::{
+    Dot, HybridTime, MemberState, NamespaceId, VersionVector,
+    annex::{AnnexChange, AnnexEntry, AnnexKey},
+    level,
+    policy::Stage,
+};
+use tombolo_tasks::blocking;
+
+use crate::{catalog::Region, error::ShardError, shard::Shard};
+
+/// For this long, a new leader waits for the confirmations that its predecessor had not stored.
+const NEW_LEADER_WAIT: Duration = Duration::from_secs(3);
+
+/// What a leader remembers for `max_lag`.
+#[derive(Debug, Default)]
+pub(crate) struct LagChecks {
+    /// For each namespace, a time before which no write at risk was made.
+    confirmed_until: BTreeMap<NamespaceId, Instant>,
+    /// The last term in which a namespace exceeded its limit, and the end of that term's [`NEW_LEADER_WAIT`].
+    waits_until: Option<(u64, Instant)>,
+}
+
+impl Shard {
+    /// The age of a write of this region, also if the change log no longer has it. Blocks on the disk.
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub fn age_of(&self, namespace: NamespaceId, dot: Dot) -> Result<Duration, ShardError> {
+        let now_ms = self.clock().now().physical_ms();
+        let age_ms = self
+            .time_of(namespace, dot)?
+            .map_or(0, |time| now_ms.saturating_sub(time.physical_ms()));
+        Ok(Duration::from_millis(age_ms))
+    }
+
+    /// The last write of this region that every holder may have, as far as the change log tells. Blocks on the disk.
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub fn trimmed_for_all(&self, namespace: NamespaceId) -> Result<u64, ShardError> {
+        let (store, actor) = (self.store(), self.actor());
+        let lacking = match store.annex(namespace, AnnexKey::TrimmedTimes)? {
+            Some(AnnexEntry::TrimmedTimes(times)) => {
+                times.into_keys().find(|dot| dot.actor == actor)
+            }
+            _ => None,
+        };
+        Ok(lacking
+            .map_or_else(|| store.trimmed(namespace).get(actor), |dot| dot.seq.saturating_sub(1)))
+    }
+
+    fn time_of(&self, namespace: NamespaceId, dot: Dot) -> Result<Option<HybridTime>, ShardError> {
+        let store = self.store();
+        if dot.seq <= store.trimmed(namespace).get(dot.actor)
+            && let Some(AnnexEntry::TrimmedTimes(times)) = store.annex(namespace, AnnexKey::TrimmedTimes)?
+            // Changes that were on their way may have arrived since the time was noted.
+            && let Some((_, &time)) = times.range(Dot { seq: 0, ..dot }..=dot).next_back()
+        {
+            return Ok(Some(time));
+        }
+        let time = store.oldest_change_time(namespace, dot.actor, dot.seq)?;
+        Ok(time.map(|time| {
+            if dot.actor == self.actor() { self.made_at(namespace, dot.seq, time) } else { time }
+        }))
+    }
+
+    /// Before the change log is trimmed `upto` a position, stores the time of each holder's next write below that.
+    pub(crate) async fn note_trimmed_times(
+        &self,
+        namespace: NamespaceId,
+        upto: &VersionVector,
+        deadline: Instant,
+    ) -> Result<(), ShardError> {
+        let (topology, actor) = (self.topology(), self.actor());
+        if topology.levels.of(topology.region) < level::TRIMMED_TIMES {
+            return Ok(());
+        }
+        let holders =
+            topology.peers().into_iter().filter(|peer| self.is_holder(namespace, peer.id));
+        let confirmed = holders
+            .map(|peer| self.confirmed(namespace, self.actor_of(peer.id)).unwrap_or_default());
+        let next = confirmed.map(|confirmed| Dot { actor, seq: confirmed.get(actor) + 1 });
+        let (shard, dots) = (self.clone(), Vec::from_iter(next.filter(|&dot| upto.covers(dot))));
+        let (times, noted) = blocking(move || {
+            let mut times = BTreeMap::new();
+            for dot in dots {
+                times.extend(shard.time_of(namespace, dot)?.map(|time| (dot, time)));
+            }
+            Ok::<_, ShardError>((times, shard.store().annex(namespace, AnnexKey::TrimmedTimes)?))
+        })
+        .await?;
+        if times.is_empty() || noted == Some(AnnexEntry::TrimmedTimes(times.clone())) {
+            return Ok(());
+        }
+        self.change_annex(namespace, AnnexChange::NoteTrimmedTimes(times), deadline).await
+    }
+
+    /// The age of the oldest write at risk, if it exceeds `max_lag`. Only meaningful on the leader.
+    ///
+    /// Without another holder that could confirm writes, nothing exceeds it. So a fence ends the refusals, and a region's
+    /// first copy causes none.
+    ///
+    /// Cancellation safe: it only reads and waits.
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub async fn lag_beyond(
+        &self,
+        namespace: NamespaceId,
+        max_lag: Duration,
+        deadline: Instant,
+    ) -> Result<Option<Duration>, ShardError> {
+        let checks = &self.inner.lag_checks;
+        if checks
+            .lock()
+            .confirmed_until
+            .get(&namespace)
+            .is_some_and(|until| until.elapsed() <= max_lag)
+            || !self.topology().peers().iter().any(|peer| self.can_confirm(namespace, peer))
+        {
+            return Ok(None);
+        }
+        let mut acknowledged = self.peers().watch_acknowledged();
+        let answer_by = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
+        loop {
+            let (shard, now) = (self.clone(), Instant::now());
+            let age = blocking(move || shard.risk_size(namespace)).await?.age;
+            checks
+                .lock()
+                .confirmed_until
+                .extend(now.checked_sub(age).map(|until| (namespace, until)));
+            if age <= max_lag {
+                return Ok(None);
+            }
+            let term = self.group().metrics().term;
+            checks.lock().waits_until.take_if(|(other, _)| *other != term);
+            let until = checks
+                .lock()
+                .waits_until
+                .get_or_insert((term, now + NEW_LEADER_WAIT))
+                .1
+                .min(answer_by);
+            if until <= now
+                || self.replicated_seq(namespace).1.is_empty()
+                || !matches!(
+                    tokio::time::timeout_at(until, acknowledged.changed()).await,
+                    Ok(Ok(()))
+                )
+            {
+                return Ok(Some(age));
+            }
+        }
+    }
+
+    /// Whether a region holds a namespace, and has finished its first copy.
+    fn can_confirm(&self, namespace: NamespaceId, peer: &Region) -> bool {
+        let (topology, policies) = (self.topology(), self.topology().policies.current());
+        let progress = policies
+            .progress(namespace, peer.id)
+            .and_then(|it| it.shard(topology.tree(), self.id()));
+        self.is_holder(namespace, peer.id)
+            && peer.member().state == MemberState::Active
+            && progress.is_none_or(|it| !matches!(it.stage, Stage::Absent | Stage::Seeding))
+    }
+}
