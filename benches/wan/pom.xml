@@ -1,0 +1,14 @@
+<!-- The jars of the Cassandra that `scripts/bench wan` runs. -->
+<project>
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>tombolo</groupId>
+  <artifactId>bench-wan</artifactId>
+  <version>1</version>
+  <dependencies>
+    <dependency>
+      <groupId>org.apache.cassandra</groupId>
+      <artifactId>cassandra-all</artifactId>
+      <version>5.0.9</version>
+    </dependency>
+  </dependencies>
+</project>
