@@ -53,7 +53,8 @@ impl Shard {
         deadline: Instant,
     ) -> Result<(), ShardError> {
         let has_level = level::INTACT_SHARDS <= self.topology().levels.of(self.topology().region);
-        if has_level && is_intact != self.was_intact(incarnation).await? {
+        // After its split, the catalog's shard has no such namespaces, and takes no such command.
+        if has_level && !self.is_sealed() && is_intact != self.was_intact(incarnation).await? {
             let note = AnnexChange::NoteIntact(is_intact.then_some(incarnation));
             self.change_annex(NamespaceId::CATALOG, note, deadline).await?;
         }

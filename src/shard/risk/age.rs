@@ -77,7 +77,8 @@ impl Shard {
         deadline: Instant,
     ) -> Result<(), ShardError> {
         let (topology, actor) = (self.topology(), self.actor());
-        if topology.levels.of(topology.region) < level::TRIMMED_TIMES {
+        // After its split, the catalog's shard takes no change of an annex.
+        if topology.levels.of(topology.region) < level::TRIMMED_TIMES || self.is_sealed() {
             return Ok(());
         }
         let holders =

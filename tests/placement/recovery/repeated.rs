@@ -107,6 +107,17 @@ mod slow {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_healthy_region_is_recovered_after_a_split() {
+    let world = World::start_with(&[(US, 1), ("eu", 1)], |_| {}).await;
+    for region in [US, "eu"] {
+        world.cluster.command(region, "ctl shards split 4 --yes --wait").await.succeeds();
+    }
+    world.cluster.command(US, "ctl region recover eu --wait --timeout 1m").await.succeeds();
+    write_in_each_shard(&world.client("eu"), "default", "after").await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_healthy_region_that_is_recovered_after_the_loss_of_a_third_keeps_its_writes() {
     let mut world = World::start().await;
     world.create("seats", Rule::Lww, held_by_all()).await;
