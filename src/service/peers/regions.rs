@@ -34,7 +34,7 @@ use tombolo_core::{RegionId, ShardId};
 use tombolo_edge::gateway::Gateway;
 use tombolo_replication::LinkChannels;
 
-use self::rights::Waiting;
+use self::{home::uploads::Uploads, rights::Waiting};
 use crate::nodes::Nodes;
 
 /// This node's calls to other regions.
@@ -46,14 +46,22 @@ pub struct RegionCalls {
     answered: Mutex<BTreeMap<(RegionId, ShardId), (String, Instant)>>,
     /// The writes that wait for rights of bounded counters.
     waiting: Waiting,
+    uploads: Uploads,
 }
 
-tombolo_tasks::thread_safe!(RegionCalls { gateway, nodes, links, answered, waiting });
+tombolo_tasks::thread_safe!(RegionCalls { gateway, nodes, links, answered, waiting, uploads });
 
 impl RegionCalls {
     pub fn new(nodes: Arc<Nodes>, links: LinkChannels) -> Self {
         let gateway = Arc::clone(nodes.gateway());
-        Self { gateway, nodes, links, answered: Mutex::default(), waiting: Waiting::default() }
+        Self {
+            gateway,
+            nodes,
+            links,
+            answered: Mutex::default(),
+            waiting: Waiting::default(),
+            uploads: Uploads::default(),
+        }
     }
 
     pub const fn gateway(&self) -> &Arc<Gateway> {

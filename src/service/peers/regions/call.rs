@@ -36,6 +36,10 @@ enum Callee {
     CatalogHome,
 }
 
+/// An extension of each request: the region and the address to which it is sent.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Destination(RegionId, String);
+
 /// The outcome of a call to one node.
 enum Attempt<R> {
     /// The address cannot be used.
@@ -66,6 +70,12 @@ impl RegionCalls {
         let peer = self.gateway.topology().region(region);
         let peer = peer.ok_or_else(|| region_not_found(&region.to_string()))?;
         self.call((&peer, Callee::Leader(shard)), message, safety, deadline, send).await
+    }
+
+    /// Begins the next call on a shard at this node, if it answers a ping.
+    pub(super) fn try_first(&self, shard: ShardId, Destination(region, address): Destination) {
+        let long_ago = Instant::now().checked_sub(ALIVE_TIME);
+        self.answered.lock().extend(long_ago.map(|at| ((region, shard), (address, at))));
     }
 
     /// Sends a client's request to the catalog's home, which is another region. Has the errors of
@@ -204,6 +214,7 @@ impl RegionCalls {
         }
         let mut request = Request::new(message.clone());
         request.set_timeout(time_left());
+        request.extensions_mut().insert(Destination(peer.id, address.to_owned()));
         identify_call(self.gateway.shards(), peer, request.metadata_mut());
         if let Some(stage) = stage {
             pass_on(stage, request.metadata_mut());

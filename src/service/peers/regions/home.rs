@@ -1,6 +1,7 @@
 //! Requests that need the home of a key.
 //!
 //! * `write`: sends a client's write to the home, and waits out a move.
+//! * `uploads`: sends a large write once, however often its client repeats it.
 //! * `read`: the frontiers that global reads wait for.
 //!
 //! Invariants:
@@ -12,6 +13,7 @@
 //! a forwarded write (`values::forwarded`).
 
 mod read;
+pub(super) mod uploads;
 mod write;
 
 use std::{sync::Arc, time::Duration};

@@ -14,7 +14,7 @@ use tombolo_core::{
 use tombolo_edge::{
     convert::{decode_dot, encode_revision, write_dot},
     forward::RESPONSE_BYTES_MAX,
-    gateway::{CallOptions, Gateway, halfway_to},
+    gateway::{CallOptions, Gateway, RetrySafety, halfway_to},
     methods::{ForwardedRequest, Leader},
     reason::Reason,
     status::with_token,
@@ -28,9 +28,12 @@ use tombolo_proto::{
 };
 use tombolo_shard::{Consistency, Revision, Shard, ShardError};
 use tombolo_trace::Stage;
-use tonic::Status;
+use tonic::{Request, Response, Status, transport::Channel};
 
-use super::{Attempts, decode_frontier, encode_call, is_temporary};
+use super::{
+    Attempts, decode_frontier, encode_call, is_temporary,
+    uploads::{UPLOAD_BYTES_MIN, Upload},
+};
 use crate::regions::RegionCalls;
 
 /// The response to a write that a region can forward.
@@ -130,7 +133,16 @@ impl RegionCalls {
                 {
                     return Err(refusal);
                 }
-                match self.send_write((shard, &recorded, key), home, call, message).await {
+                let is_large = message.encoded_len() >= UPLOAD_BYTES_MIN;
+                let upload = (is_large && message.retry_safety() == RetrySafety::Idempotent)
+                    .then(|| self.uploads.begin(self.gateway.shards().tasks()));
+                let result = self
+                    .send_write((shard, &recorded, key), home, call, message, upload.as_ref())
+                    .await;
+                if let Some(upload) = upload {
+                    upload.finish();
+                }
+                match result {
                     Err(status) if is_temporary(&status) => refusal = status,
                     result => return result,
                 }
@@ -154,6 +166,7 @@ impl RegionCalls {
         home: RegionId,
         call: &CallOptions,
         message: &M,
+        upload: Option<&Upload<'_>>,
     ) -> Result<M::Reply, Status>
     where
         M: ForwardedRequest<Reply: WriteResponse>,
@@ -165,11 +178,11 @@ impl RegionCalls {
             method: M::PATH.to_owned(),
             request: message.encode_to_vec().into(),
         };
-        let send = |channel, request| async move {
-            let client = HolderServiceClient::new(channel);
-            client.max_decoding_message_size(RESPONSE_BYTES_MAX).forward_write(request).await
-        };
         let (safety, deadline) = (message.retry_safety(), call.deadline);
+        if let Some(destination) = upload.and_then(|upload| upload.take_over(&request)) {
+            self.try_first(shard.id(), destination);
+        }
+        let send = |channel, request| forward_write(channel, request, upload);
         let response = self.call_region((home, shard.id()), &request, safety, deadline, send).await;
         let response = match response {
             Ok(response) => response,
@@ -215,6 +228,20 @@ impl RegionCalls {
         // By the dot, clients know that the outcome is certain.
         metadata.extend(dot.map(|it| ("dot", it.to_string())));
         Err(with_token(&Reason::AckRegionsPending.status(text, &metadata), "session_token", token))
+    }
+}
+
+async fn forward_write(
+    channel: Channel,
+    request: Request<internal::ForwardWriteRequest>,
+    upload: Option<&Upload<'_>>,
+) -> Result<Response<internal::ForwardWriteResponse>, Status> {
+    let mut client =
+        HolderServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+    let send = |request| async move { client.forward_write(request).await };
+    match upload {
+        Some(upload) => upload.send(request, send).await,
+        None => send(request).await,
     }
 }
 
