@@ -4838,6 +4838,12 @@ pub struct RepairOpen {
     pub stamp: ::core::option::Option<LinkStamp>,
     #[prost(message, optional, tag = "9")]
     pub transfer: ::core::option::Option<Transfer>,
+    /// A random number, by which the caller can resume the repair after a broken connection. Since release 0.6.
+    #[prost(fixed64, tag = "10")]
+    pub session: u64,
+    /// Present if the caller resumes: the number of responses that it has. The source begins with `resumed`.
+    #[prost(uint64, optional, tag = "11")]
+    pub received: ::core::option::Option<u64>,
     /// As in Subscribe.
     #[prost(fixed64, tag = "40")]
     pub created: u64,
@@ -4858,7 +4864,7 @@ pub struct RepairLeaf {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RepairResponse {
-    #[prost(oneof = "repair_response::Body", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "repair_response::Body", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub body: ::core::option::Option<repair_response::Body>,
 }
 /// Nested message and enum types in `RepairResponse`.
@@ -4877,6 +4883,9 @@ pub mod repair_response {
         Part(super::Part),
         #[prost(message, tag = "6")]
         Answers(super::RepairAnswers),
+        /// The number of `RepairLeaves` that the source has from earlier connections.
+        #[prost(uint64, tag = "7")]
+        Resumed(u64),
     }
 }
 /// The snapshot from which all later responses are read.

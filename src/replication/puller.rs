@@ -27,6 +27,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_backoff::Backoff;
@@ -48,12 +49,14 @@ use crate::{
     repair::{
         RepairLocks, RepairSlots,
         receiver::{Repair, RepairError},
+        resume::RESUME_TIME,
     },
     seed::{Copies, SeedSources},
     status::{LinkKey, LinkPhase, LinkStatuses},
     transfer::Limit,
 };
 pub(crate) use contact::Contact;
+use repairs::Repairs;
 use stream::Stream;
 
 /// How often a paused link checks whether an operator has resumed it.
@@ -92,6 +95,9 @@ pub(crate) enum PullError {
     /// Retry after a pause.
     #[error("{0}")]
     Broken(String),
+    /// The same, and the copies in progress can resume.
+    #[error("{0}")]
+    Disconnected(String),
     /// Retry when one of the two regions has split.
     #[error("{0}")]
     Splitting(String),
@@ -144,10 +150,13 @@ impl Puller {
         let mut backoff = Backoff::new(self.config.retry_min, self.config.retry_max);
         let mut search = self.leader_search();
         let mut worker = self.control.shards.tasks().worker("pullers");
+        let mut copying = None;
         while let Some(address) = search.next().filter(|_| !shutdown.is_cancelled()) {
             let (mut progress, started_at) = (Progress::None, Instant::now());
             let split_advances = self.split_advances();
-            let result = shutdown.run_until_cancelled(self.pull(&address, &mut progress)).await;
+            let result = shutdown
+                .run_until_cancelled(self.pull(&address, &mut copying, &mut progress))
+                .await;
             self.paths.down(self.peer.id);
             let Some(Err(error)) = result.filter(|_| !self.shard.is_retired()) else { break };
             let was_open = progress != Progress::None;
@@ -176,13 +185,21 @@ impl Puller {
                 {
                     Duration::ZERO
                 }
-                PullError::Unavailable { .. } | PullError::Broken(_) | PullError::Splitting(_) => {
-                    backoff.next_pause()
-                }
+                PullError::Unavailable { .. }
+                | PullError::Broken(_)
+                | PullError::Disconnected(_)
+                | PullError::Splitting(_) => backoff.next_pause(),
             };
             if !pause.is_zero() || search.is_exhausted() {
                 search.begin_round();
             }
+            if let (Some(copying), PullError::Disconnected(_)) = (&mut copying, &error) {
+                copying.resumes_until = Instant::now() + RESUME_TIME;
+                copying.repairs.end_young();
+            } else if was_open || !matches!(error, PullError::Unavailable { .. }) {
+                copying = None;
+            }
+            copying.take_if(|it| it.resumes_until < Instant::now() + pause);
             self.report(&error, was_open, pause);
             // A pass marks only the end of a stream, so that an open link does not look busy. The
             // error is expected, because the link's status reports it.
@@ -310,21 +327,37 @@ impl Puller {
         Gate { shard: self.shard.clone(), peer: self.peer.id, statuses: Arc::clone(&self.statuses) }
     }
 
-    async fn pull(&self, address: &str, progress: &mut Progress) -> Result<(), PullError> {
+    async fn pull<'a>(
+        &'a self,
+        address: &str,
+        copying: &mut Option<Copying<'a>>,
+        progress: &mut Progress,
+    ) -> Result<(), PullError> {
         if self.setting().paused {
             return Err(PullError::Paused);
         }
-        // A new leader may not have applied yet all changes that its region has acknowledged.
-        let deadline = Instant::now() + CONNECT_TIMEOUT;
-        let ready =
-            self.shard.prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline);
-        ready.await.map_err(|error| broken(format!("not ready to pull: {error}")))?;
-        let ((requests, stream), contact) = self.open(address).await?;
+        let mut opening = Box::pin(async {
+            // A new leader may not have applied yet all changes that its region has acknowledged.
+            let deadline = Instant::now() + CONNECT_TIMEOUT;
+            let ready =
+                self.shard.prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline);
+            ready.await.map_err(|error| broken(format!("not ready to pull: {error}")))?;
+            self.open(address).await
+        });
+        let resumes_until = copying.as_ref().map_or_else(Instant::now, |it| it.resumes_until);
+        let ((requests, stream), contact) =
+            match tokio::time::timeout_at(resumes_until, &mut opening).await {
+                Ok(opened) => opened?,
+                Err(_) => {
+                    *copying = None;
+                    opening.await?
+                }
+            };
         let source = contact.handshake.peer;
         *progress = Progress::Opened;
         self.shard.record_contact(self.peer.id, contact.catalog_frontiers());
         if self.shard.own_member().state.is_joining() {
-            drop((requests, stream));
+            drop((requests, stream, copying.take()));
             return self.seed(address, &contact).await;
         }
         self.paths.up(self.peer.id);
@@ -335,10 +368,18 @@ impl Puller {
             "link opened"
         );
         drop(contact);
+        let leader = (address.to_owned(), source);
+        copying.take_if(|earlier| earlier.leader != leader);
+        let Copying { repairs, seeding, .. } = copying.get_or_insert_with(|| Copying {
+            leader: leader.clone(),
+            resumes_until,
+            repairs: Repairs::default(),
+            seeding: Box::pin(async move { self.seed_namespaces(&leader.0, source).await }),
+        });
         // Cancellation safe: the link reopens at the current frontier, and seeding resumes.
         tokio::select! {
-            result = Stream::new(self, address, source, requests, progress).run(stream) => result,
-            error = Box::pin(self.seed_namespaces(address, source)) => Err(error),
+            result = Stream::new(self, address, source, requests, repairs, progress).run(stream) => result,
+            error = seeding => Err(error),
         }
     }
 
@@ -359,6 +400,16 @@ impl Puller {
             config: self.config.clone(),
         }
     }
+}
+
+/// The copies beside a stream. They wait while a broken connection is replaced.
+struct Copying<'a> {
+    /// The address of the peer's leader, and the peer's incarnation.
+    leader: (String, Actor),
+    /// The end of their wait.
+    resumes_until: Instant,
+    repairs: Repairs,
+    seeding: BoxFuture<'a, PullError>,
 }
 
 /// How far a stream has progressed.

@@ -4,8 +4,8 @@
 //! region. Two round trips precede the data: one for the middle level of the trees, one for the
 //! digests in the leaves that differ. Both sides read from snapshots, in pages of bounded size.
 //! The receiver stages the records through Raft in entries that take only a moment, and pauses when one
-//! has delayed a local write. After an interruption, the next repair from the same region copies
-//! only what is still missing.
+//! has delayed a local write. A broken connection is replaced (`resume`). After any other interruption, the next
+//! repair from the same region copies only what is still missing.
 //!
 //! Not here: the merge rules (`tombolo_core::repair`), and when to repair (`puller`).
 
@@ -14,6 +14,7 @@ pub(crate) mod comparer;
 mod late;
 pub(crate) mod receiver;
 mod results;
+pub(crate) mod resume;
 pub(crate) mod source;
 
 use std::{collections::BTreeSet, sync::Arc};

@@ -27,7 +27,7 @@ use crate::{
     gate::Gate,
     leader_search::with_leader_hint,
     links::Links,
-    repair::source,
+    repair::{resume::Connection, source},
     sender::ChangeSender,
     split,
     status::LinkStatuses,
@@ -482,7 +482,8 @@ impl LinkService for LinkServer {
             .map_err(|closed| Status::aborted(closed.to_string()))?;
         let (requests, outbound, response) =
             self.respond(peer.region, &extensions, open.transfer.clone(), requests);
-        let serve = source::serve(gate, open, requests, outbound, self.shutdown.clone());
+        let serve =
+            source::serve(gate, open, Connection { requests, outbound }, self.shutdown.clone());
         self.shards.tasks().spawn_for_request("repair source", serve);
         Ok(response)
     }

@@ -19,6 +19,7 @@ use crate::{
     awaited::AwaitedPeers,
     gate::{Payload, Side},
     receive_budget::ReceiveBudget,
+    repair::resume::Sessions,
     stall::Backlog,
     transfer::{LinkSpeed, Transfers},
 };
@@ -189,6 +190,7 @@ pub struct LinkStatuses {
     repair_requests: Mutex<BTreeSet<LinkKey>>,
     pub(crate) receive_budget: Arc<ReceiveBudget>,
     pub(crate) transfers: Arc<Transfers>,
+    pub(crate) repair_sessions: Sessions,
     pub(crate) awaited: AwaitedPeers,
     /// The join of the other regions' decisions to split.
     pub(crate) offered_split: watch::Sender<Option<SplitDecision>>,

@@ -115,7 +115,7 @@ pub fn check_repair_response(response: pb::RepairResponse) -> bool {
             page.answers.into_iter().all(|answer| check_diffs(answer.offers))
         }
         Some(Body::Part(part)) => Decompressor::default().decompress(&part).is_ok(),
-        Some(Body::End(_)) => true,
+        Some(Body::End(_) | Body::Resumed(_)) => true,
     }
 }
 

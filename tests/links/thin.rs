@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tombolo_client::{Client, ClientConfig, proto::LinkPhase};
+use tombolo_client::proto::LinkPhase;
 use tombolo_demo::{latency::Latencies, network::Network};
 use tombolo_testing::{
     Cluster, put_all, random_bytes, small_log, wait_until, wait_until_paused, wait_until_trimmed,
@@ -79,6 +79,33 @@ async fn a_repair_continues_on_each_new_connection() {
 }
 
 #[tokio::test]
+async fn a_repair_whose_trees_outlast_every_connection_ends_while_the_source_takes_writes() {
+    let wan = Wan::start(&["us", "eu"], 1, small_log).await;
+    let (keys, eu) = (wan.client("us").await.namespace("default"), wan.client("eu").await);
+    let records = |prefix| (0..2000).map(move |number| (format!("{prefix}{number}"), "v"));
+    put_all(&keys, records("a")).await;
+    keys.put("b", "v").ack_regions(1).await.unwrap();
+    eu.admin().pause_link("us").await.unwrap();
+    wait_until_paused(&eu).await;
+    put_all(&keys, records("k")).await;
+    wait_until_trimmed(&wan.client("us").await).await;
+    // The source's tree has 40 kB, and a connection carries 32 kB.
+    wan.limit("us", "eu", 32_000);
+    eu.admin().resume_link("us").await.unwrap();
+    let write = async {
+        for number in 0..700 {
+            keys.put("b", number.to_string()).await.unwrap();
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    };
+    tokio::select! {
+        _ = useful_share(&wan, 2000, 1, Some(Duration::from_secs(8))) => {}
+        () = write => panic!("the repair does not end"),
+    }
+    wan.stop().await;
+}
+
+#[tokio::test]
 async fn small_writes_and_grants_pass_a_backlog_on_a_thin_link_and_under_a_limit() {
     for is_limited in [false, true] {
         let wan = Wan::start(&["us", "eu"], 3, |_| {}).await;
@@ -109,16 +136,12 @@ async fn small_writes_and_grants_pass_a_backlog_on_a_thin_link_and_under_a_limit
 }
 
 #[tokio::test]
-async fn a_forwarded_write_may_take_longer_than_a_ping() {
+async fn a_forwarded_write_that_outlasts_pings_and_attempts_is_sent_once() {
     let wan = Wan::start(&["us", "eu"], 1, |_| {}).await;
     wan.run("us", "ctl namespace update default --home us --wait").await;
     wan.limit("us", "eu", 128_000);
-    // The client would repeat a put that takes longer than its own limit.
-    let (endpoints, attempt_timeout) = (wan.cluster.addresses("eu"), Duration::from_secs(200));
-    let eu = Client::connect(ClientConfig { endpoints, attempt_timeout, ..Default::default() })
-        .await
-        .unwrap();
-    let (keys, value) = (eu.namespace("default"), random_bytes(1, 500_000));
+    // The client repeats the put several times meanwhile.
+    let (keys, value) = (wan.client("eu").await.namespace("default"), random_bytes(1, 500_000));
     keys.put("k", value).deadline(Duration::from_secs(200)).await.unwrap();
     assert!(wan.carried("eu", "us") < 600_000, "{}", wan.carried("eu", "us"));
     wan.stop().await;

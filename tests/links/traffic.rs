@@ -67,6 +67,27 @@ async fn single_writes_are_compressed_with_the_earlier_ones_unless_that_is_off()
     }
 }
 
+#[tokio::test]
+async fn regions_that_only_receive_a_trickle_tell_each_other_little_unless_a_request_waits() {
+    let wan = Wan::start(&["us", "eu", "ap"], 3, |_| {}).await;
+    let (keys, eu) = (wan.client("us").await.namespace("default"), wan.client("eu").await);
+    let before = wan.carried("eu", "ap");
+    for number in 0..150 {
+        keys.put(format!("k{number}"), "v").await.unwrap();
+        sleep(Duration::from_millis(400)).await;
+    }
+    let rate = (wan.carried("eu", "ap") - before) / 60;
+    // Reports and the overview need about 90. An acknowledgement of each write would add 50.
+    assert!(rate < 110, "{rate} bytes per second");
+    let eu = eu.namespace("default").with_session(&eu.session());
+    for _ in 0..8 {
+        keys.put("k", "v").ack_regions(2).await.unwrap();
+        eu.get("k").await.unwrap();
+        eu.await_replication(2).deadline(Duration::from_millis(2500)).await.unwrap();
+    }
+    wan.stop().await;
+}
+
 mod slow {
     #[tokio::test]
     async fn twenty_regions_cost_each_pair_no_more_than_three() {

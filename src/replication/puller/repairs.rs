@@ -8,6 +8,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use futures::{future::BoxFuture, stream::FuturesUnordered};
 use tokio::time::Instant;
 use tombolo_core::{NamespaceId, VersionVector};
 use tombolo_proto::internal::v1 as pb;
@@ -18,6 +19,7 @@ use crate::{
     repair::{
         policy_rate,
         receiver::{Outcome, Purpose, RepairError},
+        resume::AGE_MIN,
     },
     status::{LinkPhase, RepairProgress},
     wire,
@@ -45,6 +47,22 @@ impl ScheduledRepair {
 }
 
 pub(super) type FinishedRepair = (NamespaceId, Purpose, Result<Outcome, RepairError>);
+
+/// The repairs in progress. Dropping them is safe.
+#[derive(Default)]
+pub(super) struct Repairs {
+    pub(super) plain: Option<BoxFuture<'static, FinishedRepair>>,
+    plain_since: Option<Instant>,
+    /// Those of namespaces with a rate, which must not delay the others.
+    pub(super) paced: FuturesUnordered<BoxFuture<'static, FinishedRepair>>,
+}
+
+impl Repairs {
+    /// Ends a repair that cannot resume, so that its lock does not delay the changes of other regions.
+    pub(super) fn end_young(&mut self) {
+        self.plain.take_if(|_| self.plain_since.is_none_or(|at| at.elapsed() < AGE_MIN));
+    }
+}
 
 impl Stream<'_> {
     /// Schedules a repair, because the peer has trimmed changes that this region lacks.
@@ -130,7 +148,7 @@ impl Stream<'_> {
         for (id, purpose, subscription) in due {
             let has_rate = policy_rate(&puller.shard, id) != 0;
             let is_free =
-                if has_rate { self.paced_repairs.is_empty() } else { self.repair.is_none() };
+                if has_rate { self.repairs.paced.is_empty() } else { self.repairs.plain.is_none() };
             let slot = is_free
                 .then(|| puller.repair_slots.of(&puller.shard, id).try_acquire(purpose))
                 .flatten();
@@ -149,14 +167,14 @@ impl Stream<'_> {
             let namespace = Arc::clone(&subscription.namespace);
             let mut repair = puller.repair(self.address, self.source, namespace);
             repair.is_optional = subscription.trimmed.is_none();
-            let running = Box::pin(async move {
+            let running: BoxFuture<'static, FinishedRepair> = Box::pin(async move {
                 let _guards = (slot, lock);
                 (id, purpose, repair.run(purpose).await)
             });
             if has_rate {
-                self.paced_repairs.push(running);
+                self.repairs.paced.push(running);
             } else {
-                self.repair = Some(running);
+                (self.repairs.plain, self.repairs.plain_since) = (Some(running), Some(now));
             }
         }
     }

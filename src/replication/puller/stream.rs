@@ -9,7 +9,6 @@ use std::{
 use futures::{
     StreamExt as _,
     future::{BoxFuture, OptionFuture},
-    stream::FuturesUnordered,
 };
 use tokio::{
     sync::mpsc,
@@ -28,14 +27,13 @@ use tombolo_shard::{DirtyNamespaces, PeerSplit, ShardError};
 use tonic::Status;
 
 use super::{
-    Progress, PullError, Puller, broken, jittered, repairs::FinishedRepair,
-    subscriptions::Subscription,
+    Progress, PullError, Puller, broken, jittered, repairs::Repairs, subscriptions::Subscription,
 };
 use crate::{
     config::{FRONTIER_INTERVAL, INGEST_TIMEOUT, STREAM_HEARTBEAT_INTERVAL},
     gate::{Closed, Gate, Payload},
     receive_budget::Share,
-    repair::{policy_rate, receiver::RepairError},
+    repair::{policy_rate, receiver::RepairError, resume::is_disconnect},
     traces::{self, TracedChanges},
     transfer::Inbound,
     wire,
@@ -60,10 +58,7 @@ pub(super) struct Stream<'a> {
     pub(super) peer_split: PeerSplit,
     /// The batch in progress.
     ingest: Option<BoxFuture<'static, (NamespaceId, Result<IngestOutcome, ShardError>)>>,
-    /// The repair in progress. Dropping it is safe.
-    pub(super) repair: Option<BoxFuture<'static, FinishedRepair>>,
-    /// The same for a namespace with a rate, which must not delay the others.
-    pub(super) paced_repairs: FuturesUnordered<BoxFuture<'static, FinishedRepair>>,
+    pub(super) repairs: &'a mut Repairs,
     /// The time of the next routine comparison.
     pub(super) next_check_at: Instant,
     /// The changes and reports of other regions that the peer relays in namespaces without a policy.
@@ -85,6 +80,7 @@ impl<'a> Stream<'a> {
         address: &'a str,
         source: Actor,
         requests: mpsc::Sender<pb::PullRequest>,
+        repairs: &'a mut Repairs,
         progress: &'a mut Progress,
     ) -> Self {
         Stream {
@@ -99,8 +95,7 @@ impl<'a> Stream<'a> {
             unchecked: Vec::new(),
             peer_split: PeerSplit::default(),
             ingest: None,
-            repair: None,
-            paced_repairs: FuturesUnordered::new(),
+            repairs,
             next_check_at: Instant::now() + jittered(puller.config.repair_interval),
             relayed: puller.paths.relayed_by(puller.peer.id),
             leads: BTreeMap::new(),
@@ -141,7 +136,7 @@ impl<'a> Stream<'a> {
             let has_blocked_changes =
                 self.ingest.is_none() && self.working().any(|(_, it)| !it.pending.is_empty());
             let forwards_acknowledgements = self.forwards_acknowledgements();
-            // Cancellation safe: a message is received whole, and `ingest` and `repair` outlive the
+            // Cancellation safe: a message is received whole, and `ingest` and `repairs` outlive the
             // `select!`.
             tokio::select! {
                 biased;
@@ -149,11 +144,11 @@ impl<'a> Stream<'a> {
                     self.ingest = None;
                     self.finish_ingest(namespace, result).await?;
                 }
-                Some(repair) = OptionFuture::from(self.repair.as_mut()) => {
-                    self.repair = None;
+                Some(repair) = OptionFuture::from(self.repairs.plain.as_mut()) => {
+                    self.repairs.plain = None;
                     self.finish_repair(repair).await?;
                 }
-                Some(repair) = self.paced_repairs.next() => {
+                Some(repair) = self.repairs.paced.next() => {
                     self.finish_repair(repair).await?;
                 }
                 changed = recorded.changed() => {
@@ -192,6 +187,9 @@ impl<'a> Stream<'a> {
                     match message {
                         Ok(Some(message)) => self.receive(message)?,
                         Ok(None) => return Err(broken("the peer ended the stream")),
+                        Err(status) if is_disconnect(&status) => {
+                            return Err(PullError::Disconnected(status.message().to_owned()));
+                        }
                         Err(status) => return Err(status.into()),
                     }
                 }

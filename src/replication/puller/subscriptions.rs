@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::{sync::mpsc, time::Instant};
 use tombolo_core::{
-    NamespaceId, VersionVector,
+    Actor, NamespaceId, VersionVector,
     catalog::Namespace,
     level,
     pending::Pending,
@@ -27,6 +27,10 @@ use crate::{
 /// A peer that reports nothing on a namespace with a policy for this long does not serve it. From
 /// [`level::QUIET_LINKS`] on, it must also have said so.
 const SILENCE_MAX: Duration = HEARTBEAT_INTERVAL.saturating_mul(3);
+
+/// The time between two acknowledgements of writes that the peer has not sent. Reports tell it the same, and it says if
+/// a request waits for them.
+const LAZY_INTERVAL: Duration = Duration::from_secs(15);
 
 /// One namespace of a stream.
 pub(super) struct Subscription {
@@ -51,6 +55,7 @@ pub(super) struct Subscription {
     /// The peer's frontier, according to its reports and changes.
     pub(super) peer_frontier: VersionVector,
     acknowledged: Position,
+    acknowledged_at: Instant,
     /// Set if this region lacks changes that the peer has trimmed: the end of the trimmed part.
     pub(super) trimmed: Option<VersionVector>,
     pub(super) next_repair: Option<ScheduledRepair>,
@@ -95,6 +100,7 @@ impl Subscription {
             missing_causes: 0,
             peer_frontier: VersionVector::new(),
             acknowledged,
+            acknowledged_at: Instant::now(),
             trimmed: None,
             next_repair: None,
         }
@@ -132,7 +138,9 @@ impl Stream<'_> {
         let unserved = puller.paths.unserved_beside(puller.peer.id).into_iter();
         self.dirty.add(unserved.filter(|id| self.subscriptions.contains_key(id)));
         let due = self.dirty.due(std::slice::from_ref(shard));
-        self.acknowledge_each(&due).await?;
+        let (deferred, pressing): (BTreeSet<_>, _) =
+            due.iter().partition(|&&id| self.may_defer_acknowledgement(id));
+        self.acknowledge_each(&pressing).await?;
         // A leaver stops counting when its cut is applied.
         self.subscribe(&due).await?;
         self.restart_stuck().await?;
@@ -147,9 +155,29 @@ impl Stream<'_> {
                     || it.acknowledged.is_awaited
                     || !it.acknowledged.awaited.is_empty()
             };
-            self.subscriptions.get(&id).is_some_and(is_active) || !shard.has_carried_out(id)
+            deferred.contains(&id)
+                || self.subscriptions.get(&id).is_some_and(is_active)
+                || !shard.has_carried_out(id)
         });
         Ok(())
+    }
+
+    /// Whether the peer would only learn of writes that it has neither made nor relays, and has heard of some recently.
+    fn may_defer_acknowledgement(&self, id: NamespaceId) -> bool {
+        let Some((it, position)) = self.subscriptions.get(&id).zip(self.position(id)) else {
+            return false;
+        };
+        let known = &it.acknowledged;
+        let is_news = |(actor, seq): (Actor, u64)| {
+            actor.region == self.source.region && seq != known.frontier.get(actor)
+        };
+        !id.is_system()
+            && !it.has_policy()
+            && it.relayed == RelayRequest::default()
+            && it.acknowledged_at.elapsed() < LAZY_INTERVAL
+            && position.frontier != known.frontier
+            && !position.frontier.iter().any(is_news)
+            && Position { frontier: known.frontier.clone(), ..position } == *known
     }
 
     fn is_quiet(&self) -> bool {
@@ -354,7 +382,7 @@ impl Stream<'_> {
         };
         let request =
             pb::PullRequest { body: Some(pb::pull_request::Body::Acknowledge(acknowledge)) };
-        subscription.acknowledged = position;
+        (subscription.acknowledged, subscription.acknowledged_at) = (position, Instant::now());
         send(&self.requests, request).await
     }
 
@@ -374,7 +402,9 @@ async fn send(
     request: pb::PullRequest,
 ) -> Result<(), PullError> {
     match tokio::time::timeout(STALL_TIMEOUT, requests.send(request)).await {
-        Ok(sent) => sent.map_err(|_| broken("the peer ended the stream")),
+        Ok(sent) => {
+            sent.map_err(|_| PullError::Disconnected("the peer ended the stream".to_owned()))
+        }
         Err(_) => Err(broken("the peer does not read requests")),
     }
 }

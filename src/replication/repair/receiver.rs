@@ -2,12 +2,14 @@
 //! advances the frontier to that of the source's snapshot.
 //!
 //! * `reader`: reads this side's snapshot, on a separate thread.
+//! * `exchange`: the call to the source.
 //! * `comparison`: exchanges the leaves that differ.
 //! * `session`: stages what has arrived, in pages.
 //! * `regain`: takes the values that this side has lost.
 //! * `guard`: keeps damage from being staged below release level 4.
 
 mod comparison;
+mod exchange;
 mod guard;
 mod reader;
 mod regain;
@@ -31,21 +33,22 @@ use tombolo_core::{
 use tombolo_proto::internal::v1 as pb;
 use tombolo_shard::{Shard, ShardError, catalog::Region};
 use tombolo_tasks::spawn_low_priority;
-use tonic::{Code, Status, codec::CompressionEncoding};
+use tonic::{Code, Status};
 
 pub(super) use self::comparison::Comparison;
 use self::{
+    exchange::Exchange,
     reader::{LocalReader, QUEUED_LEAVES_MAX},
     session::Page,
 };
 use super::{check_history, decode_node, encode_block};
 use crate::{
-    channels::{LinkChannels, link_client},
+    channels::LinkChannels,
     config::{MERGE_TIMEOUT, ReplicationConfig},
     gate::{Closed, Gate, Payload},
     leader_search::leader_hint,
     status::{LinkKey, LinkStatuses},
-    transfer::{Call, Limit},
+    transfer::Limit,
     wire,
 };
 
@@ -329,7 +332,7 @@ impl Repair {
         let reader = LocalReader {
             gate: self.gate(),
             key: self.key(),
-            requests: request_tx.clone(),
+            requests: request_tx,
             local_data: local_data_tx,
         };
         let (name, read) = ("repair reader", move || reader.run(local_tx, selection_rx));
@@ -343,9 +346,10 @@ impl Repair {
         let local = local_rx.await.map_err(|_| broken("cannot read this region's data"))?;
 
         let topology = self.shard.topology();
-        let mut call = Call::new(&self.statuses.transfers, self.peer.id, self.shard.id());
         let mut open = pb::RepairOpen {
-            transfer: Some(call.transfer()),
+            transfer: None,
+            session: rand::random(),
+            received: None,
             identity: Some(wire::link_identity(topology, self.shard.own_member(), &self.peer)),
             shard: u32::from(self.shard.id().0),
             namespace: self.namespace.id.0,
@@ -358,23 +362,8 @@ impl Repair {
         };
         let stamp = self.gate().release_hashes(self.namespace.id, open.encoded_len())?;
         open.stamp = wire::encode_stamp(stamp);
-        // The channel is new and has room.
-        let _ = request_tx
-            .try_send(pb::RepairRequest { body: Some(pb::repair_request::Body::Open(open)) });
-        drop(request_tx);
-        let channel = self.channels.with_motion(&self.peer.name, &self.address);
-        let (channel, motion) =
-            channel.map_err(|error| broken(format!("`{}`: {error}", self.address)))?;
-        let mut client = link_client(channel).send_compressed(CompressionEncoding::Zstd);
-        let response = client.repair(call.request(request_rx));
-        let opened =
-            call.open(response, motion, self.limit.clone(), self.shard.group().tasks()).await;
-        let (stream, first) =
-            opened.ok_or_else(|| broken("the peer did not respond in time"))??;
-        let bytes = first.as_ref().map_or(0, Message::encoded_len);
-        self.statuses.count_exchanged(self.key(), bytes);
-        let Some(pb::repair_response::Body::Cut(header)) = first.and_then(|first| first.body)
-        else {
+        let mut exchange = Exchange::new(self, open, request_rx);
+        let Some(pb::repair_response::Body::Cut(header)) = exchange.next().await? else {
             return Err(broken("the peer did not start with a snapshot header"));
         };
         let stamp = wire::decode_stamp(header.stamp)?;
@@ -413,7 +402,7 @@ impl Repair {
             leaves,
             selection: selection_tx,
             local_data: local_data_rx,
-            stream,
+            exchange,
             answers: Vec::new().into_iter(),
         })
     }

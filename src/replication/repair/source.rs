@@ -26,63 +26,58 @@ use tonic::Status;
 use super::{
     check_history, decode_block, decode_digests, encode_block, encode_sparse_node, late,
     policy_rate, results,
+    resume::{Connection, Replies},
 };
 use crate::{
     awaited::Awaited,
     config::{HEARTBEAT_INTERVAL, MERGE_BYTES_MAX, REPAIR_STALL_TIMEOUT},
     gate::{Closed, Gate, Payload, Side},
-    transfer::{self, Lane, Outbound, URGENT_BYTES_MAX},
+    transfer::{Lane, URGENT_BYTES_MAX},
     wire,
 };
 
 /// The length of a pause for the rate. A repair may be this far ahead of it.
 const PAUSE: Duration = Duration::from_millis(200);
 
-type Replies = Outbound<pb::RepairResponse>;
-
-/// Serves one repair until it is complete, the receiver disconnects, the replica closes, or `shutdown`
-/// fires.
+/// Serves one repair until it is complete, the receiver has left, the replica closes, or `shutdown` fires.
 pub(crate) async fn serve(
     gate: Gate,
     open: pb::RepairOpen,
-    mut requests: transfer::Requests<pb::RepairRequest>,
-    replies: Replies,
+    connection: Connection,
     shutdown: CancellationToken,
 ) {
-    let (request_tx, request_rx) = mpsc::channel(4);
-    let replies = Arc::new(replies);
-    let spawn_errors = Arc::clone(&replies);
-    let (shard, stopping) = (gate.shard.clone(), shutdown.clone());
+    let (shard, namespace) = (gate.shard.clone(), NamespaceId(open.namespace));
+    let (sessions, key) =
+        (&gate.statuses.repair_sessions, (gate.peer, shard.id(), namespace, open.session));
+    if let Some(received) = open.received {
+        let asked = wire::decode_stamp(open.stamp);
+        return match asked.and_then(|asked| gate.may_serve(namespace, asked).map_err(withheld)) {
+            Ok(_) => sessions.resume(key, connection, received),
+            Err(status) => connection.outbound.fail(status),
+        };
+    }
+    let (resumptions, (reader, requests)) = (sessions.begin(key), mpsc::channel(4));
+    let replies = Arc::new(Replies::new(connection.outbound));
+    let (sent, stopping) = (Arc::clone(&replies), shutdown.clone());
     let thread = spawn_low_priority("repair source", move || {
-        let result = Session::new(&gate, open, &replies, stopping)
-            .and_then(|session| session.run(request_rx));
-        if let Err(status) = result {
-            replies.fail(status);
-        }
+        let session = Session::new(&gate, open, &sent, stopping);
+        sent.end(session.and_then(|session| session.run(requests)));
     });
     let thread = match thread {
         Ok(thread) => thread,
         Err(error) => {
             let text = format!("cannot start a thread to read the data: {error}");
-            return spawn_errors.fail(Status::resource_exhausted(text));
+            return replies.end(Err(Status::resource_exhausted(text)));
         }
     };
-    drop(spawn_errors);
-    let pass_on = async {
-        while let Some(Some(request)) = shutdown.run_until_cancelled(requests.recv()).await {
-            if request_tx.send(request.map_err(|status| status.message().to_owned())).await.is_err()
-            {
-                break;
-            }
-        }
-    };
-    // After the close, the gate fails the thread's next message, so that it releases its snapshot.
-    let _ = shard.while_open(pass_on).await;
-    // Without this error, the thread would take the end of the requests for a complete repair.
-    if shutdown.is_cancelled() {
-        let _ = request_tx.try_send(Err("the node is stopping".to_owned()));
-    }
-    drop(request_tx);
+    let mut reader = Some(reader);
+    let follow = replies.follow(connection.requests, resumptions, &mut reader);
+    let _ = shard.while_open(shutdown.run_until_cancelled(follow)).await;
+    // First, because the thread takes the end of the requests for a complete repair.
+    let cause =
+        if shutdown.is_cancelled() { "the node is stopping" } else { "the replica has stopped" };
+    replies.end(Err(Status::unavailable(cause)));
+    drop(reader);
     let _ = thread.await;
 }
 
@@ -101,13 +96,13 @@ struct Session<'a> {
     omitted: VersionVector,
     keys_only: bool,
     replies: &'a Replies,
+    /// Whether the receiver knows the messages of release 0.6.
+    is_scheduled: bool,
     /// Of all messages after the first, because they must arrive in order.
     lane: Lane,
     limiter: RateLimiter,
     shutdown: CancellationToken,
 }
-
-type Requests = mpsc::Receiver<Result<pb::RepairRequest, String>>;
 
 impl<'a> Session<'a> {
     fn new(
@@ -162,16 +157,16 @@ impl<'a> Session<'a> {
             omitted,
             keys_only,
             replies,
+            is_scheduled: open.transfer.is_some(),
             limiter: RateLimiter::default(),
             shutdown,
         })
     }
 
-    fn run(self, mut requests: Requests) -> Result<(), Status> {
+    fn run(self, mut requests: mpsc::Receiver<pb::RepairRequest>) -> Result<(), Status> {
         self.send_snapshot_header()?;
         let mut needs_tombstones = !self.keys_only;
         while let Some(request) = requests.blocking_recv() {
-            let request = request.map_err(Status::unavailable)?;
             // Tombstones must arrive before the absence of values. A receiver that only compares
             // sends no request, so the ledger and the tombstones are not read for it.
             if std::mem::take(&mut needs_tombstones) {
@@ -194,7 +189,7 @@ impl<'a> Session<'a> {
         let differing = repair::differing_nodes(&self.receiver_nodes, &tree.nodes());
         let node = |high: u8| {
             let block = tree.block(high).unwrap_or([0; FAN_OUT]);
-            if self.replies.is_scheduled() {
+            if self.is_scheduled {
                 return encode_sparse_node(
                     high,
                     &block,
@@ -249,7 +244,7 @@ impl<'a> Session<'a> {
     }
 
     fn send_answers(&self, Answers { answers, .. }: Answers) -> Result<(), Status> {
-        if self.replies.is_scheduled() && !answers.is_empty() {
+        if self.is_scheduled && !answers.is_empty() {
             let checksum = wire::checksum(answers.iter().flat_map(|answer| &answer.offers));
             return self
                 .send(pb::repair_response::Body::Answers(pb::RepairAnswers { answers, checksum }));
@@ -263,7 +258,9 @@ impl<'a> Session<'a> {
     /// The size of a message that takes only a moment, on the link and at the namespace's rate.
     fn page_bytes(&self) -> usize {
         let at_rate = usize::try_from(self.rate() / 4).ok().filter(|&bytes| bytes > 0);
-        self.replies.batch_bytes(self.lane).min(MERGE_BYTES_MAX).min(at_rate.unwrap_or(usize::MAX))
+        let batch_bytes =
+            self.replies.outbound().map_or(usize::MAX, |outbound| outbound.batch_bytes(self.lane));
+        batch_bytes.min(MERGE_BYTES_MAX).min(at_rate.unwrap_or(usize::MAX))
     }
 
     /// The namespace's rate; 0 for none. A handover, an awaited peer and a list of differences have none.
@@ -326,7 +323,7 @@ impl<'a> Session<'a> {
         self.limiter.record(body.encoded_len() as u64, self.rate());
         let mut sent_at = Instant::now();
         while self.limiter.delay(self.rate()).is_some_and(|delay| PAUSE < delay)
-            && !self.replies.is_closed()
+            && self.replies.outbound().is_some()
         {
             if self.shutdown.is_cancelled() {
                 return Err(Status::unavailable("the node is stopping"));
@@ -362,7 +359,11 @@ impl<'a> Session<'a> {
             let room = tokio::time::timeout(REPAIR_STALL_TIMEOUT, self.replies.room_in(lane));
             match self.shutdown.run_until_cancelled(room).await {
                 Some(Ok(room)) => return room,
-                Some(Err(_)) if self.replies.waits_for_link() => {}
+                Some(Err(_))
+                    if self
+                        .replies
+                        .outbound()
+                        .is_some_and(|outbound| outbound.waits_for_link()) => {}
                 Some(Err(_)) => {
                     let text = format!("the caller has read nothing for {REPAIR_STALL_TIMEOUT:?}");
                     return Err(Status::deadline_exceeded(text));

@@ -178,7 +178,7 @@ impl Subscription {
         }
     }
 
-    /// Whether a request, a handover or a new home waits for the peer, and a rate may delay that.
+    /// Whether a request, a handover or a new home waits for the peer, and a rate or a deferred acknowledgement may delay that.
     pub(super) fn waits_for_peer(&self, Gate { shard, peer, .. }: &Gate) -> bool {
         let needs_cut = || {
             shard.store().policy(self.namespace).is_some_and(|it| {
@@ -186,8 +186,21 @@ impl Subscription {
                     && !self.acknowledged.covers_all(&it.cut)
             })
         };
-        self.pacer.schedule().bytes_per_second != 0
-            && (shard.waits_for(self.namespace, *peer, &self.acknowledged) || needs_cut())
+        let is_deferred = |(actor, seq): (Actor, u64)| {
+            actor.region != shard.topology().region && self.acknowledged.get(actor) < seq
+        };
+        let needs_deferred = || {
+            shard.store().policy(self.namespace).is_none()
+                && shard
+                    .peers()
+                    .watch_awaited()
+                    .borrow()
+                    .get(&self.namespace)
+                    .is_some_and(|it| it.iter().any(is_deferred))
+        };
+        needs_deferred()
+            || (self.pacer.schedule().bytes_per_second != 0
+                && (shard.waits_for(self.namespace, *peer, &self.acknowledged) || needs_cut()))
     }
 
     /// The next changes; `None` if all that are due are sent.

@@ -72,6 +72,8 @@ struct State<M> {
     has_begun: bool,
     /// Whether the peer has asked for a pause.
     is_paused: bool,
+    /// Whether the peer has said that no further request follows.
+    requests_have_ended: bool,
     end: Option<Result<(), Status>>,
     waker: Waker,
 }
@@ -109,6 +111,7 @@ impl Transfers {
             arrived: 0,
             has_begun: false,
             is_paused: false,
+            requests_have_ended: false,
             end: None,
             waker: Waker::noop().clone(),
         });
@@ -129,8 +132,8 @@ impl<M: Response> Outbound<M> {
             let mut sender = Some(sender);
             while let Some(request) = incoming.next().await {
                 if let Some(receipt) = request.as_ref().ok().and_then(R::receipt) {
-                    sender.take_if(|_| receipt.ends_requests);
                     shared.take_receipt(receipt);
+                    sender.take_if(|_| receipt.ends_requests);
                 } else if let Some(sender) = &sender {
                     // The stream may have no use for requests.
                     let _ = sender.send(request).await;
@@ -157,8 +160,14 @@ impl<M: Response> Outbound<M> {
         self.is_scheduled() && !self.0.state.lock().is_paused
     }
 
-    pub(crate) fn is_closed(&self) -> bool {
-        *self.0.room.borrow()
+    /// Whether an end of the requests is the peer's, and not that of a broken connection.
+    pub(crate) fn has_all_requests(&self) -> bool {
+        !self.is_scheduled() || self.0.state.lock().requests_have_ended
+    }
+
+    /// Waits until the stream is over.
+    pub(crate) async fn closed(&self) {
+        let _ = self.watch_room().wait_for(|&is_closed| is_closed).await;
     }
 
     /// A size for the next message of a lane that keeps other messages waiting only for a moment.
@@ -204,7 +213,7 @@ impl<M: Response> Outbound<M> {
     /// Cancellation safe: it only waits.
     pub(crate) async fn room_in(&self, lane: Lane) -> Result<(), Status> {
         let mut room = self.watch_room();
-        while !self.is_closed() {
+        while !*room.borrow() {
             if self.0.state.lock().has_room(lane) {
                 return Ok(());
             }
@@ -249,11 +258,18 @@ impl<M: Response> Outbound<M> {
     }
 }
 
-impl<M> Drop for Outbound<M> {
-    fn drop(&mut self) {
+impl<M> Outbound<M> {
+    /// Ends the stream when all messages are sent.
+    pub(crate) fn end(&self) {
         let mut state = self.0.state.lock();
         state.end.get_or_insert(Ok(()));
         state.waker.wake_by_ref();
+    }
+}
+
+impl<M> Drop for Outbound<M> {
+    fn drop(&mut self) {
+        self.end();
     }
 }
 
@@ -287,10 +303,11 @@ impl<M> Shared<M> {
     }
 
     fn take_receipt(&self, receipt: pb::Receipt) {
+        let mut state = self.state.lock();
+        state.requests_have_ended |= receipt.ends_requests;
         let Some(scheduler) = self.scheduler.as_ref().filter(|_| !receipt.ends_requests) else {
             return;
         };
-        let mut state = self.state.lock();
         while state.arrived < receipt.parts
             && let Some(flight) = state.flights.pop_front()
         {
@@ -348,14 +365,22 @@ impl<M: Response> Shared<M> {
             return self.pop(state, lane).and_then(|queued| queued.message).ok_or_else(lost);
         };
         let queued = state.lanes[lane as usize].front_mut().ok_or_else(lost)?;
-        let turn = scheduler.turn(queued.is_payload);
+        let is_payload = queued.is_payload;
+        let turn = scheduler.turn(is_payload);
         let is_slow = queued.ticket.is_some_and(|(_, since)| since.elapsed() >= SLOW_AFTER);
         // The first response tells the peer that this side knows parts.
         let is_first = !std::mem::replace(&mut state.has_begun, true);
         if queued.length < COMPRESSED_BYTES_MIN && !turn.needs_part && !is_first {
             let bytes = queued.length;
             scheduler.charge(
-                &Sent { lane, bytes, uncompressed_bytes: bytes, is_part: false, is_slow },
+                &Sent {
+                    lane,
+                    bytes,
+                    uncompressed_bytes: bytes,
+                    is_part: false,
+                    is_payload,
+                    is_slow,
+                },
                 &turn,
             );
             return self.pop(state, lane).and_then(|queued| queued.message).ok_or_else(lost);
@@ -366,14 +391,15 @@ impl<M: Response> Shared<M> {
         let part = part.map_err(|error| Status::internal(format!("cannot compress: {error}")))?;
         let bytes = part.data.len().max(length / RATIO_MAX).max(1);
         *ratio = (length / bytes).max(1);
-        let sent = Sent { lane, bytes, uncompressed_bytes: length, is_part: true, is_slow };
+        let sent =
+            Sent { lane, bytes, uncompressed_bytes: length, is_part: true, is_payload, is_slow };
         let flight = scheduler.charge(&sent, &turn);
         let part = pb::Part {
             lane: lane as u32,
             more: !queued.rest.is_empty(),
             begins: queued.begins.take(),
             wants_receipt: flight.is_some(),
-            is_metadata: !queued.is_payload,
+            is_metadata: !is_payload,
             is_slow,
             ..part
         };

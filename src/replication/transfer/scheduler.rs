@@ -42,6 +42,7 @@ pub(super) struct Sent {
     pub(super) bytes: usize,
     pub(super) uncompressed_bytes: usize,
     pub(super) is_part: bool,
+    pub(super) is_payload: bool,
     /// Whether the message has waited for the link.
     pub(super) is_slow: bool,
 }
@@ -171,6 +172,9 @@ impl Scheduler {
         let (state, lane) = (&mut *guard, sent.lane as usize);
         if sent.lane == Lane::Urgent {
             state.unconfirmed.0.urgent += sent.bytes;
+            if sent.is_payload && state.in_flight.backlog > 0 {
+                state.window.hurry(now);
+            }
         } else {
             state.unconfirmed.0.backlog += sent.bytes;
             state.clock = state.spent[lane].max(state.clock);
@@ -249,7 +253,8 @@ impl State {
         if let Some(urgent) = first_of(Lane::Urgent).filter(|_| self.in_flight.urgent < window) {
             return Some(urgent);
         }
-        let room = if self.window.needs_probe(Instant::now()) { 1 } else { window };
+        let room =
+            if self.window.needs_probe(Instant::now()) { 1 } else { self.window.backlog_bytes() };
         let backlogs = [Lane::High, Lane::Normal, Lane::Low].into_iter().filter_map(first_of);
         let next =
             backlogs.min_by_key(|(ticket, _)| self.spent[ticket.lane as usize].max(self.clock));

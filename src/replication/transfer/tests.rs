@@ -129,6 +129,7 @@ async fn backlogs_fill_any_link_and_an_urgent_message_waits_only_for_a_short_que
         );
         let (end, (outbound, inbound)) =
             (Instant::now() + Duration::from_secs(seconds), &mut connection.streams[0]);
+        let mut waits = Vec::new();
         while Instant::now() < end {
             let sent_at = Instant::now();
             outbound.push(Lane::Urgent, NAMESPACE, changes("urgent"));
@@ -138,8 +139,13 @@ async fn backlogs_fill_any_link_and_an_urgent_message_waits_only_for_a_short_que
                 "{:?} at {bits_per_second}",
                 sent_at.elapsed()
             );
+            waits.push(sent_at.elapsed());
             tokio::time::sleep_until(end.min(sent_at + Duration::from_secs(1))).await;
         }
+        waits.sort();
+        // The thinnest link needs longer for a single part.
+        let (median, trip) = (waits[waits.len() / 2], Duration::from_millis(trip_ms));
+        assert!(median < trip * 4 / 5 || bits_per_second < 1_000_000, "{median:?} of {trip:?}");
         let arrived: usize = floods.iter().map(|arrived| *arrived.lock()).sum();
         let share = arrived as f64 * 8.0 / f64::from(bits_per_second) / seconds as f64;
         assert!(share > 0.88, "{share} of {bits_per_second} bit/s");

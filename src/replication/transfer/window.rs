@@ -1,7 +1,8 @@
 //! Estimates from receipts how many bytes a connection should have in flight.
 //!
 //! As in BBR, that is the highest recent rate of delivery, times the round trip of the empty link, plus a short queue.
-//! The queue keeps the link busy, lets the estimate grow, and is all that an urgent message waits for.
+//! The queue keeps the link busy, lets the estimate grow, and is all that an urgent message waits for. So it is shorter
+//! while there are urgent changes, although the link may then idle when a node is busy.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -18,6 +19,13 @@ const PART_TIME: Duration = Duration::from_millis(20);
 const BATCH_TIME: Duration = Duration::from_millis(50);
 /// A shorter queue could run empty whenever one of the two nodes is busy.
 const QUEUE_TIME_MIN: Duration = Duration::from_millis(50);
+/// The same beside urgent changes, and the time of a part then.
+const SHORT_QUEUE_TIME_MIN: Duration = Duration::from_millis(10);
+const SHORT_PART_TIME: Duration = Duration::from_millis(5);
+/// The queue stays short for this long after an urgent change.
+const HURRY_TIME: Duration = Duration::from_secs(10);
+/// If the rate falls below this share meanwhile, as when receipts are late, the queue is long again for that time.
+const HURRIED_RATE_MIN: f64 = 0.8;
 /// Measurements count for this long, and for at least four round trips.
 const MEMORY: Duration = Duration::from_secs(1);
 /// A full link is emptied after this time to measure its round trip again, but loses at most a fortieth that way.
@@ -31,6 +39,11 @@ pub(super) struct Window {
     last_trip: Duration,
     /// When a round trip last showed a queue.
     queued_at: Option<Instant>,
+    /// When an urgent change last had to share the link with a backlog.
+    hurried_at: Option<Instant>,
+    /// The highest rate since the first of these changes.
+    hurried_rate: f64,
+    calm_until: Instant,
     /// Recent rates in bytes per second. Each is higher than all later ones.
     rates: VecDeque<(Instant, f64)>,
     delivered: u64,
@@ -54,6 +67,9 @@ impl Window {
             probed_at: now,
             last_trip: Duration::ZERO,
             queued_at: None,
+            hurried_at: None,
+            hurried_rate: 0.0,
+            calm_until: now,
             rates: VecDeque::new(),
             delivered: 0,
             delivered_at: now,
@@ -76,8 +92,26 @@ impl Window {
         bytes.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX)
     }
 
+    /// The same for backlogs.
+    pub(super) fn backlog_bytes(&self) -> usize {
+        let Some(base) = self.base.filter(|_| self.has_short_queue()) else { return self.bytes() };
+        self.bytes_in(base + SHORT_QUEUE_TIME_MIN.max(base / 8))
+            .clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX)
+    }
+
     pub(super) fn part_bytes(&self) -> usize {
-        self.bytes_in(PART_TIME).clamp(PART_BYTES_MIN, PART_BYTES_MAX)
+        let time = if self.has_short_queue() { SHORT_PART_TIME } else { PART_TIME };
+        self.bytes_in(time).clamp(PART_BYTES_MIN, PART_BYTES_MAX)
+    }
+
+    /// Notes an urgent change beside a backlog.
+    pub(super) fn hurry(&mut self, now: Instant) {
+        self.hurried_at = (self.calm_until <= now).then_some(now);
+    }
+
+    /// Until the link has been full, the estimate must grow fast.
+    const fn has_short_queue(&self) -> bool {
+        self.hurried_at.is_some() && self.queued_at.is_some()
     }
 
     /// The size of a message that takes a moment of the link's time.
@@ -137,6 +171,9 @@ impl Window {
         };
         (self.base, self.last_trip) = (Some(base), trip);
         let is_queued = trip > base + (base / 4).max(QUEUE_TIME_MIN / 2);
+        self.hurried_at.take_if(|at| now.duration_since(*at) > HURRY_TIME);
+        let is_queued =
+            is_queued || (self.has_short_queue() && trip > base + SHORT_QUEUE_TIME_MIN / 4);
         let earlier = self.queued_at.filter(|&at| !self.is_old(at, now));
         self.queued_at = if is_queued { Some(now) } else { earlier };
 
@@ -148,5 +185,31 @@ impl Window {
         while self.rates.front().is_some_and(|&(at, _)| self.is_old(at, now)) {
             self.rates.pop_front();
         }
+        self.hurried_rate =
+            if self.has_short_queue() { self.hurried_rate.max(self.rate()) } else { 0.0 };
+        if self.rate() < self.hurried_rate * HURRIED_RATE_MIN {
+            (self.hurried_at, self.calm_until) = (None, now + HURRY_TIME);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urgent_changes_do_not_starve_a_backlog_whose_receipts_are_late() {
+        let (mut now, rate) = (Instant::now(), 1e6);
+        let (mut window, mut delivered, mut seconds) = (Window::new(now), 0.0, 0.0);
+        for round in 0..1000 {
+            window.hurry(now);
+            let (bytes, least) = (window.backlog_bytes(), if round < 50 { 0.08 } else { 0.12 });
+            let (departure, trip) =
+                (window.depart(now, now, bytes), f64::max(least, bytes as f64 / rate));
+            now += Duration::from_secs_f64(trip);
+            window.arrive(now, departure, bytes);
+            (delivered, seconds) = (delivered + bytes as f64, seconds + trip);
+        }
+        assert!(delivered / seconds > 0.8 * rate, "{}", delivered / seconds);
     }
 }

@@ -1,7 +1,6 @@
 //! A comparison of two snapshots: receives the differences of the leaves, and lists or copies them.
 
 use bytes::Bytes;
-use prost::Message;
 use tokio::{
     sync::{mpsc, oneshot},
     time::Instant,
@@ -20,15 +19,14 @@ use tombolo_proto::internal::v1 as pb;
 
 use super::{
     Purpose, Repair, RepairError, broken,
+    exchange::Exchange,
     guard::DamageGuard,
     reader::{LocalData, Selection},
     session::{Item, Session},
 };
 use crate::{
-    config::STALL_TIMEOUT,
     repair::{cause::Frontiers, late::LateReceiver},
     status::RepairProgress,
-    transfer::Inbound,
     wire,
 };
 
@@ -57,7 +55,7 @@ pub(in crate::repair) struct Comparison<'a> {
     pub(super) leaves: Vec<u16>,
     pub(super) selection: oneshot::Sender<Selection>,
     pub(super) local_data: mpsc::Receiver<Result<LocalData, RepairError>>,
-    pub(super) stream: Inbound<pb::RepairResponse>,
+    pub(super) exchange: Exchange<'a>,
     /// The rest of the last message.
     pub(super) answers: std::vec::IntoIter<pb::RepairAnswer>,
 }
@@ -125,13 +123,7 @@ impl Comparison<'_> {
             if let Some(answer) = self.answers.next() {
                 return Ok(Some(Body::Answer(answer)));
             }
-            let message = self.stream.message_within(STALL_TIMEOUT).await;
-            let message = message.ok_or_else(|| {
-                broken(format!("the peer has sent nothing for {STALL_TIMEOUT:?}"))
-            })??;
-            let bytes = message.as_ref().map_or(0, Message::encoded_len);
-            self.repair.statuses.count_exchanged(self.repair.key(), bytes);
-            let (checksum, answers) = match message.and_then(|message| message.body) {
+            let (checksum, answers) = match self.exchange.next().await? {
                 Some(Body::Answers(page)) => (page.checksum, page.answers),
                 Some(Body::Answer(answer)) => (answer.checksum, vec![answer]),
                 other => return Ok(other),
