@@ -145,12 +145,13 @@ class Tombolo(Database):
             raise RuntimeError(f"{method} {path}: status {status}: {response[:400]!r}")
         return json.loads(response)
 
-    def command(self, site: int, words: str, text: bytes = b"") -> None:
+    def command(self, site: int, words: str, text: bytes = b"") -> bytes:
         command = [self._program, *words.split(), "-e", f"127.0.0.1:{port(site, CLIENT)}"]
         environment = os.environ | {"TOMBOLO_CONTEXTS_FILE": os.devnull}
         done = subprocess.run(command, input=text, env=environment, capture_output=True, timeout=900, check=False)
         if done.returncode != 0:
             raise RuntimeError(f"{words}: {done.stderr.decode()}")
+        return done.stdout
 
     def create(self, table: str) -> None:
         self.command(1, f"ctl namespace create {table}")

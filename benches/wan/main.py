@@ -3,6 +3,7 @@
 import argparse
 import os
 import signal
+import statistics
 import sys
 from collections import defaultdict
 from pathlib import Path
@@ -12,7 +13,16 @@ from databases import Cassandra, Database, Tombolo
 from network import Network
 
 SHARED = {it.__name__: it for it in (scenarios.writes, scenarios.partition, scenarios.urgent)}
-TOMBOLO_ONLY = {it.__name__: it for it in (scenarios.thin, scenarios.catch_up, scenarios.relay, scenarios.idle)}
+TOMBOLO_ONLY = {
+    it.__name__: it for it in (scenarios.local, scenarios.thin, scenarios.catch_up, scenarios.relay, scenarios.idle)
+}
+# The figures of these scenarios depend on the machine's load.
+ROUNDS = {"local": 3}
+
+
+def median_of(values: list[float]) -> str:
+    value = statistics.median(values)
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
 def main() -> None:
@@ -31,24 +41,25 @@ def main() -> None:
     databases: dict[str, Database] = {name: Tombolo(network, program) for name, program in programs.items()}
     if not arguments.without_cassandra:
         databases["Cassandra"] = Cassandra(network, Path(os.environ["CASSANDRA_JARS"]))
-    table: defaultdict[str, dict[str, str]] = defaultdict(dict)
+    table: defaultdict[str, dict[str, list[float]]] = defaultdict(dict)
 
     def record(database: str, figures: scenarios.Figures) -> None:
         for figure, value in figures:
-            table[figure][database] = f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
-            print(f"{database}: {figure}: {table[figure][database]}", file=sys.stderr)
+            table[figure].setdefault(database, []).append(value)
+            print(f"{database}: {figure}: {median_of([value])}", file=sys.stderr)
 
     shared = [scenario for name, scenario in SHARED.items() if name in arguments.only]
     for name, database in databases.items() if shared else ():
         with database.running():
             for scenario in shared:
                 record(name, scenario(database))
-    for own in (scenario for name, scenario in TOMBOLO_ONLY.items() if name in arguments.only):
-        for name, program in programs.items():
-            record(name, own(network, program))
+    for own in (name for name in TOMBOLO_ONLY if name in arguments.only):
+        for name, program in [*programs.items()] * ROUNDS.get(own, 1):
+            record(name, TOMBOLO_ONLY[own](network, program))
     print("| |", " | ".join(databases), "|\n|---|" + "---:|" * len(databases))
     for figure, values in table.items():
-        print("|", figure, "|", " | ".join(values.get(name, "") for name in databases), "|")
+        cells = (median_of(values[name]) if name in values else "" for name in databases)
+        print("|", figure, "|", " | ".join(cells), "|")
 
 
 if __name__ == "__main__":

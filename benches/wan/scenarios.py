@@ -129,6 +129,19 @@ def urgent(database: Database) -> Figures:
 # These scenarios start their own clusters of Tombolo.
 
 
+def local(network: Network, program: str) -> Figures:
+    database = Tombolo(network, program)
+    with database.running():
+        before = database.cpu_seconds()
+        report = json.loads(database.command(1, "bench --op put --clients 64 --seconds 20 --warmup 0 -o json"))
+        # The last writes of every shard.
+        for number in range(24):
+            database.put(1, "default", f"last{number}", b"1", ack_regions=1)
+        yield "local puts a second", report["operations_per_second"]
+        cpu_seconds = database.cpu_seconds() - before
+        yield "CPU time for each of them, in both sites, ms", cpu_seconds / report["operations"] * 1000
+
+
 def thin(network: Network, program: str) -> Figures:
     for name, mbit, shards, count, size, reset_every in (
         ("64 kbit/s, 48 shards", 0.064, 48, 12, 50_000, 0),
