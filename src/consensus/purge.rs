@@ -17,6 +17,8 @@
 //!   that is being sent. Without them the follower would need another snapshot, again and again.
 //!   Bounded by the free disk space.
 //!
+//! Entries leave the log's cache earlier: when they are applied, and no responsive follower lacks them.
+//!
 //! An erasure purges the log regardless of the last two ([`Group::purge_through`]).
 //!
 //! A follower that lacks older entries gets a snapshot. Any leader can create one at any time,
@@ -97,6 +99,8 @@ impl PurgeDriver {
             if group.snapshots().last_index().is_some() && !needs_snapshot(group) {
                 group.snapshots().expire();
             }
+            let applied = group.store().applied().map_or(0, |position| position.index);
+            group.log().uncache(applied.min(slowest_responsive_follower(group).unwrap_or(applied)));
         }
         if self.flush_is_due(&groups) {
             self.flush().await?;

@@ -107,7 +107,8 @@ impl EvictionOrder {
     /// Evicts the oldest written entries until the cache is within its limit. `all` returns every
     /// group; it is needed only if the limit is smaller than the chunks not queued yet.
     pub(crate) fn evict(&mut self, cache: &Cache, all: impl FnOnce() -> Vec<Arc<GroupCell>>) {
-        while cache.is_over() {
+        // The groups may have evicted their chunks themselves.
+        while cache.is_over() || self.chunks.len() as u64 > cache.limit_bytes / CHUNK_BYTES {
             let Some((cell, last)) = self.chunks.pop_front() else { break };
             evict_placed(&cell, cache, last);
         }
@@ -119,7 +120,8 @@ impl EvictionOrder {
     }
 }
 
-fn evict_placed(cell: &GroupCell, cache: &Cache, last: u64) {
+/// Evicts a group's entries up to `last`, as far as they are written.
+pub(crate) fn evict_placed(cell: &GroupCell, cache: &Cache, last: u64) {
     let mut data = cell.data.lock();
     let Some(first) = data.tail.first() else { return };
     let placed = data.first_pending(first);

@@ -13,7 +13,7 @@ use tombolo_sabotage::Bug;
 
 use crate::{
     LogError,
-    cache::{Cache, Tail},
+    cache::{Cache, Tail, evict_placed},
     frame::{self, FrameError, HEADER_BYTES},
     index::{Index, Slot},
     log::{Inner, MAX_ENTRY_BYTES},
@@ -277,6 +277,11 @@ impl Group {
         shared.queue.push(Job::Purge { group: self.cell.id, upto })?;
         data.purge(&shared.cache, upto);
         Ok(())
+    }
+
+    /// Frees the memory of the entries up to `last`, because they will hardly be read again.
+    pub fn uncache(&self, last: u64) {
+        evict_placed(&self.cell, &self.inner.shared.cache, last);
     }
 
     /// Reads consecutive entries, starting at `range.start`, until the end of the range or of the

@@ -456,3 +456,17 @@ fn an_erasure_removes_purged_entries_from_all_files_and_keeps_the_others(mode: M
     assert_eq!(all(&log.group(2)), entries(1, 0..40, 900));
     assert_eq!(log.group(1).state().purged, Some(id(1, 79)));
 }
+
+#[test]
+fn uncached_entries_take_no_memory_and_can_be_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = try_open(dir.path(), config()).unwrap().0;
+    let group = log.group(1);
+    group.append(entries(1, 0..100, 300), ignore()).unwrap();
+    sync(&log);
+    sync(&log);
+    let all_bytes = log.metrics().cache_bytes;
+    group.uncache(74);
+    assert!(all_bytes > 30_000 && log.metrics().cache_bytes == all_bytes / 4, "{all_bytes}");
+    assert_eq!(all(&group), entries(1, 0..100, 300));
+}

@@ -112,6 +112,23 @@ fn reads_count_as_hits_and_misses_of_the_block_cache() {
     assert!(before < metric(&store, "tombolo_rocksdb_block_cache_hits_total"));
 }
 
+#[test]
+fn the_blocks_of_deleted_files_leave_the_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    let store =
+        Store::open(dir.path(), StoreConfig { block_cache_bytes: 64 << 20, ..small_config() })
+            .unwrap();
+    let db = &store.engine.db;
+    for round in 0..12 {
+        (0..1000_u16)
+            .for_each(|key| db.put([[0, 3], key.to_be_bytes()].concat(), [round; 1000]).unwrap());
+        store.flush().unwrap();
+        db.compact_range(None::<&[u8]>, None::<&[u8]>);
+    }
+    let cached = metric(&store, "tombolo_rocksdb_block_cache_bytes");
+    assert!(cached < 3_000_000, "{cached} bytes are cached, for 1 MB of values");
+}
+
 fn metric(store: &Store, name: &str) -> u64 {
     let text = tombolo_metrics::render_one(store.clone());
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
