@@ -2,7 +2,7 @@
 //!
 //! A watcher follows all shards of one namespace. If it subscribed to each shard, every write would
 //! wake the watchers of all namespaces. Instead, one task for each replica determines which
-//! namespaces have changed, and wakes only their watchers. An idle watcher costs one receiver.
+//! namespaces have changed, and wakes only those who read them.
 //!
 //! Not here: the events that a watcher receives, and the changes of shards that this node lacks
 //! (`tombolo-service`).
@@ -20,7 +20,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tombolo_consensus::NotReadyReason;
-use tombolo_core::{NamespaceId, ShardId, VersionVector};
+use tombolo_core::{NamespaceId, ShardId, recent::Cursor};
 
 use crate::{shard::Shard, shards::Shards};
 
@@ -33,6 +33,8 @@ const QUORUM_AGE_MAX: Duration = Duration::from_secs(3);
 pub struct WatchHub {
     /// For each watched namespace, a counter that increases when its watchers must wake.
     topics: Mutex<BTreeMap<NamespaceId, watch::Sender<u64>>>,
+    /// Increases when all watchers must wake.
+    general: watch::Sender<u64>,
     /// Local shards whose leader this node has not reached for `LEADERLESS_MAX`.
     leaderless: Mutex<BTreeSet<ShardId>>,
     /// Whether there are watchers. Without them, writes wake nothing.
@@ -53,8 +55,13 @@ impl WatchHub {
     pub fn subscribe(&self, namespace: NamespaceId) -> watch::Receiver<u64> {
         let mut topics = self.topics.lock();
         let topic = topics.entry(namespace).or_insert_with(|| watch::Sender::new(0)).subscribe();
-        self.is_watched.send_replace(true);
+        self.is_watched.send_if_modified(|is_watched| !std::mem::replace(is_watched, true));
         topic
+    }
+
+    /// A counter that increases after the same changes, except for those of a namespace's data.
+    pub fn subscribe_without_data(&self) -> watch::Receiver<u64> {
+        self.general.subscribe()
     }
 
     /// One of these shards whose changes do not reach this node, because it has had no contact with a leader
@@ -91,23 +98,24 @@ impl WatchHub {
     }
 
     pub fn wake_all(&self) {
+        wake(&self.general);
         self.topics.lock().values().for_each(wake);
     }
 
-    /// Wakes the watchers of the namespaces whose frontier in this shard differs from `previous`.
-    fn wake_changed(&self, shard: &Shard, previous: &mut BTreeMap<NamespaceId, VersionVector>) {
+    /// Wakes the watchers of the namespaces whose data in this shard has changed.
+    fn wake_changed(&self, shard: &Shard, seen: &mut Cursor) {
+        let (changed, topics) = (shard.store().changed_data(seen), self.topics.lock());
+        match changed {
+            Some(namespaces) => namespaces.iter().filter_map(|id| topics.get(id)).for_each(wake),
+            None => topics.values().for_each(wake),
+        }
+    }
+
+    fn drop_unwatched(&self) {
         let mut topics = self.topics.lock();
         topics.retain(|_, topic| topic.receiver_count() > 0);
         if topics.is_empty() {
             self.is_watched.send_if_modified(std::mem::take);
-        }
-        previous.retain(|namespace, _| topics.contains_key(namespace));
-        for (&namespace, topic) in topics.iter() {
-            let frontier = previous.get(&namespace);
-            if frontier.is_none_or(|frontier| !shard.store().is_at(namespace, frontier)) {
-                previous.insert(namespace, shard.frontier(namespace));
-                wake(topic);
-            }
         }
     }
 }
@@ -146,13 +154,13 @@ impl ShardMonitor {
         let mut members = self.shard.store().watch_members();
         let mut policies = self.shard.store().watch_policies();
         let mut is_watched = self.hub.is_watched.subscribe();
-        let mut previous = BTreeMap::new();
+        let mut seen = Cursor::default();
         let mut leaderless_since: Option<Instant> = None;
         let mut checks = tokio::time::interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             frontiers.borrow_and_update();
-            self.hub.wake_changed(&self.shard, &mut previous);
+            self.hub.wake_changed(&self.shard, &mut seen);
             let has_watchers = *is_watched.borrow_and_update();
             if has_watchers {
                 self.shard.group().expect_entries();
@@ -162,6 +170,7 @@ impl ShardMonitor {
                 biased;
                 () = shutdown.cancelled() => return,
                 _ = checks.tick() => {
+                    self.hub.drop_unwatched();
                     leaderless_since =
                         self.is_leaderless().then(|| leaderless_since.unwrap_or_else(Instant::now));
                     let elapsed = leaderless_since.map(|since| since.elapsed());

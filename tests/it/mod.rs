@@ -23,6 +23,7 @@ mod leaders;
 mod link_status;
 mod load_dump;
 mod lock;
+mod many_watchers;
 mod members;
 mod memory;
 mod methods;

@@ -1,8 +1,8 @@
-//! `WatchService`: one task for each watcher, which reads the shards when they change.
+//! `WatchService`: one task for each watcher, which sends the changes of the shards.
 //!
-//! The task reads the next batch only after the client has read the last response. So an idle
-//! watcher only needs memory for its cursors, and a busy one for a single batch. A watcher that
-//! reads nothing for `watch.stall_timeout` is disconnected.
+//! A watcher that keeps up gets its events from its namespace's dispatcher (`dispatch`). Otherwise its task reads the
+//! next batch after the client has read the last response. So an idle watcher only needs memory for its cursors, and
+//! no queue grows. A watcher that reads nothing for `watch.stall_timeout` is disconnected.
 //!
 //! Invariants:
 //! * A response with a token comes after everything that the token covers.
@@ -15,11 +15,13 @@
 //! Not here: which change comes next (`tombolo_core::feed`), and reading it (`tombolo-shard`).
 
 mod announce;
+mod dispatch;
 mod documents;
 mod encode;
 mod follow;
 mod memory;
 pub mod questions;
+mod ranges;
 mod request;
 mod source;
 mod split;
@@ -59,6 +61,7 @@ use tonic::{Request, Response, Status};
 
 pub(crate) use self::encode::encode_element;
 use self::{
+    dispatch::{Dispatchers, Member},
     follow::{Follower, Heads, RemoteHeads},
     questions::StartFeed,
     source::{Read, ShardFeed},
@@ -71,6 +74,8 @@ const RESPONSES_MAX: usize = 1;
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// How long a watcher of a stopping node reads changes that its filter excludes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+/// For a client that has read nothing for longer, no events are queued.
+const SEATED_STALL_MAX: Duration = Duration::from_millis(250);
 /// Most concurrent questions of a node's watchers to hosts. One write may wake thousands of watchers.
 const REMOTE_READS_MAX: usize = 32;
 
@@ -87,6 +92,7 @@ struct Shared {
     config: WatchConfig,
     permits: Arc<Semaphore>,
     heads: RemoteHeads,
+    dispatchers: Dispatchers,
     remote_reads: Semaphore,
     metrics: Arc<Metrics>,
     shutdown: CancellationToken,
@@ -104,8 +110,17 @@ impl WatchApi {
         let (shards, hub) = (gateway.shards().clone(), WatchHub::new());
         shards.tasks().spawn("watch hub", Arc::clone(&hub).run(shards.clone(), shutdown.clone()));
         let (heads, remote_reads) = (RemoteHeads::default(), Semaphore::new(REMOTE_READS_MAX));
-        let shared =
-            Shared { gateway, hub, config, permits, heads, remote_reads, metrics, shutdown };
+        let shared = Shared {
+            gateway,
+            hub,
+            config,
+            permits,
+            heads,
+            dispatchers: Dispatchers::default(),
+            remote_reads,
+            metrics,
+            shutdown,
+        };
         let shared = Arc::new(shared);
         let follower = Follower::run(Arc::clone(&shared));
         let follower = shared.shutdown.clone().run_until_cancelled_owned(follower);
@@ -154,7 +169,9 @@ impl WatchService for WatchApi {
         split::check_reachable(&shared.gateway, &cursors, call.deadline).await?;
         let feeds = cursors.into_iter().map(|(id, it)| ShardFeed::new(id, heads.remove(&id), it));
         // Subscribes before the first read, so that no change is missed.
-        let changes = shared.hub.subscribe(namespace.id);
+        let (changes, other_changes) =
+            (shared.hub.subscribe(namespace.id), shared.hub.subscribe_without_data());
+        let feed_request = Arc::new(request.feed);
         let (responses, receiver) = mpsc::channel(RESPONSES_MAX);
         let (end_sender, end) = oneshot::channel();
         let progress = Progress::default();
@@ -165,13 +182,15 @@ impl WatchService for WatchApi {
             continues: request.continues,
             later_heads: heads.into_iter().collect(),
             heads: shared.heads.subscribe(namespace.id),
-            filter: request.feed.filter.fingerprint(),
-            request: Arc::new(request.feed),
+            filter: feed_request.filter.fingerprint(),
+            member: shared.dispatchers.join(shared, &feed_request),
+            request: feed_request,
             checkpoint_interval: request.checkpoint_interval,
             reply_limit,
             shared: Arc::clone(shared),
             namespace,
             changes,
+            other_changes,
             responses,
             last_sent: Instant::now(),
             last_token: Bytes::new(),
@@ -263,7 +282,11 @@ struct Watcher {
     /// The heads at the start of the watch, of the children that have no feed yet.
     later_heads: BTreeMap<ShardId, FeedHead>,
     heads: Heads,
+    member: Member,
+    /// Wakes it while it reads any shard for itself.
     changes: watch::Receiver<u64>,
+    /// Wakes it otherwise.
+    other_changes: watch::Receiver<u64>,
     responses: mpsc::Sender<Reserved<pb::WatchResponse>>,
     checkpoint_interval: Duration,
     reply_limit: ReplyLimit,
@@ -310,6 +333,7 @@ impl Watcher {
     async fn skip_excluded_changes(&mut self) {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         self.rewind();
+        self.leave_seats();
         let map = self.shard_map();
         for index in 0..self.feeds.len() {
             if !map.is_leaf(self.feeds[index].id) {
@@ -340,21 +364,26 @@ impl Watcher {
     async fn serve(&mut self) -> Result<std::convert::Infallible, EndReason> {
         self.send_checkpoint().await?;
         loop {
-            self.changes.borrow_and_update();
+            self.changes.mark_unchanged();
+            self.other_changes.mark_unchanged();
             self.check()?;
             // Boxed, so that idle watchers need little memory.
             Box::pin(self.send_changes()).await?;
             let next_checkpoint = self.last_sent + self.checkpoint_interval;
+            let is_seated = self.feeds.iter().all(|feed| feed.is_seated() || !self.reads(feed.id));
+            let changes = if is_seated { &mut self.other_changes } else { &mut self.changes };
             // Safe to drop: all branches only wait.
             tokio::select! {
                 biased;
                 () = self.shared.shutdown.cancelled() => return Err(EndReason::Draining),
                 () = self.responses.closed() => return Err(EndReason::ClientDisconnected),
-                changed = self.changes.changed() => if changed.is_err() {
+                () = self.member.bell.notified() => {}
+                changed = changes.changed() => if changed.is_err() {
                     return Err(EndReason::Draining);
                 },
-                () = tokio::time::sleep_until(next_checkpoint) => self.send_checkpoint().await?,
+                () = tokio::time::sleep_until(next_checkpoint) => continue,
             }
+            self.shared.metrics.watcher_woken();
         }
     }
 
@@ -387,10 +416,11 @@ impl Watcher {
     /// Sends all pending changes.
     async fn send_changes(&mut self) -> Result<(), EndReason> {
         loop {
+            let late = self.follow_dispatcher();
             let map = self.send_split_events().await?;
             let mut has_advanced = false;
             let mut snapshot_advanced = false;
-            self.shards_waiting = 0;
+            self.shards_waiting = late;
             for index in 0..self.feeds.len() {
                 let id = self.feeds[index].id;
                 if !map.has_reached(id) && self.reads(id) {
@@ -419,12 +449,14 @@ impl Watcher {
                     break;
                 }
             }
-            if !has_advanced {
-                return Ok(());
-            }
             // The filter may exclude many changes in a row.
             if self.last_sent.elapsed() >= self.checkpoint_interval {
                 self.send_checkpoint().await?;
+            }
+            if !has_advanced {
+                // After a read without changes, too. What that finds has rung the bell, or is in `changes`.
+                self.follow_dispatcher();
+                return Ok(());
             }
             self.check()?;
         }
@@ -530,21 +562,32 @@ impl Watcher {
     }
 
     /// Waits until the client has read the last response, at most `stall_timeout`.
-    async fn wait_for_client(&self) -> Result<(), EndReason> {
+    async fn wait_for_client(&mut self) -> Result<(), EndReason> {
         let timeout = self.shared.config.stall_timeout;
         if let Some(pause) = self.namespace.pause() {
+            self.leave_seats();
             // Boxed, so that idle watchers need little memory.
             let pause = tokio::time::sleep(pause);
             Box::pin(self.shared.shutdown.run_until_cancelled(pause)).await;
         }
+        if !self.has_room_within(SEATED_STALL_MAX.min(timeout)).await? {
+            self.leave_seats();
+            if !self.has_room_within(timeout.saturating_sub(SEATED_STALL_MAX)).await? {
+                return Err(EndReason::TooSlow(timeout));
+            }
+        }
+        Ok(())
+    }
+
+    async fn has_room_within(&self, timeout: Duration) -> Result<bool, EndReason> {
         // Safe to drop: all branches only wait.
         tokio::select! {
             biased;
             () = self.shared.shutdown.cancelled() => Err(EndReason::Draining),
             room = tokio::time::timeout(timeout, self.responses.reserve()) => match room {
-                Ok(Ok(_)) => Ok(()),
+                Ok(Ok(_)) => Ok(true),
                 Ok(Err(_)) => Err(EndReason::ClientDisconnected),
-                Err(_) => Err(EndReason::TooSlow(timeout)),
+                Err(_) => Ok(false),
             },
         }
     }

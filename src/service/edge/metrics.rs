@@ -42,6 +42,8 @@ pub struct Metrics {
     watchers: Gauge,
     watch_events: Counter,
     watch_resets: Counter,
+    watch_wakeups: Counter,
+    watch_read_writes: Counter,
     watch_ends: Family<Labels<1>, Counter>,
 }
 
@@ -79,6 +81,8 @@ impl Default for Metrics {
             watchers: Gauge::default(),
             watch_events: Counter::default(),
             watch_resets: Counter::default(),
+            watch_wakeups: Counter::default(),
+            watch_read_writes: Counter::default(),
             watch_ends: Family::default(),
         }
     }
@@ -118,6 +122,16 @@ impl Collector for Metrics {
             "tombolo_watch_resets_total",
             "Times a watcher had to restart from a snapshot of a shard",
             &self.watch_resets,
+        )?;
+        out.metric(
+            "tombolo_watch_wakeups_total",
+            "Times a watcher was woken to look for changes",
+            &self.watch_wakeups,
+        )?;
+        out.metric(
+            "tombolo_watch_read_writes_total",
+            "Writes read from change logs for watchers; those that keep up share one read",
+            &self.watch_read_writes,
         )?;
         out.metric(
             "tombolo_watch_ends_total",
@@ -202,6 +216,14 @@ impl Metrics {
 
     pub fn watch_events_sent(&self, events: usize) {
         self.watch_events.inc_by(events as u64);
+    }
+
+    pub fn watcher_woken(&self) {
+        self.watch_wakeups.inc();
+    }
+
+    pub fn watch_writes_read(&self, writes: u64) {
+        self.watch_read_writes.inc_by(writes);
     }
 
     pub fn watch_reset_sent(&self) {

@@ -2,7 +2,7 @@
 
 use tombolo_core::Rule;
 use tombolo_edge::memory::{Reserved, record_bytes, sibling_bytes};
-use tombolo_shard::{FeedBatch, Previous};
+use tombolo_shard::{Event, FeedBatch, Previous};
 
 use super::{EndReason, Watcher, source::Read};
 
@@ -21,6 +21,9 @@ impl Watcher {
                 Read::Batch(batch) => {
                     let bytes = self.bytes_of(&batch);
                     if memory.try_grow_to(bytes) {
+                        if self.reads(self.feeds[index].id) {
+                            self.feeds[index].sit_down(&self.member);
+                        }
                         return Ok((*batch, memory));
                     }
                     self.rewind();
@@ -28,22 +31,26 @@ impl Watcher {
                 }
                 Read::TooLarge(bytes) => bytes,
             };
+            // Nobody may wait for memory while holding some.
             drop(memory);
+            self.leave_seats();
             memory = self.wait_with_checkpoints(pool.reserve(reserved)).await?;
         }
     }
 
     fn bytes_of(&self, batch: &FeedBatch) -> usize {
-        let previous =
-            batch.events.iter().flat_map(|it| &it.previous).filter_map(|(_, it)| match it {
-                Previous::Known(sibling) => Some(sibling),
-                Previous::Unknown | Previous::TooLarge => None,
-            });
-        let written = batch.events.iter().map(|it| &it.delta.sibling).chain(previous);
         let stored = batch.records.iter().map(|(_, record)| record_bytes(record));
-        let bytes: usize = written.map(sibling_bytes).chain(stored).sum();
+        let bytes: usize = batch.events.iter().map(event_bytes).chain(stored).sum();
         // A small write may belong to a large document, which is read later.
         let has_document = self.namespace.rule == Rule::Json && 0 < bytes;
         bytes + if has_document { self.shared.gateway.limits().max_value_bytes } else { 0 }
     }
+}
+
+pub(super) fn event_bytes(event: &Event) -> usize {
+    let previous = event.previous.iter().filter_map(|(_, previous)| match previous {
+        Previous::Known(sibling) => Some(sibling),
+        Previous::Unknown | Previous::TooLarge => None,
+    });
+    previous.chain([&event.delta.sibling]).map(sibling_bytes).sum()
 }

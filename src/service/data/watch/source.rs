@@ -1,4 +1,4 @@
-//! Reads a watcher's shards: from this node's replica if it can, and otherwise from any host.
+//! Reads a watcher's shards: from its seat if it has one, from this node's replica if it can, and otherwise from any host.
 //!
 //! Invariant: a replica serves a watcher only if it has applied the log as far as those before it. An
 //! older one could show an older document, or take delivered writes for lost ones.
@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{
-    Record, ShardId,
+    NamespaceId, Record, ShardId, VersionVector,
     document::Nodes,
     feed::{Cursor, Feed, ShardCursor},
     split::RangeShards,
@@ -18,12 +18,14 @@ use tombolo_edge::{
     gateway::Gateway,
     hosts::is_for_another_host,
 };
-use tombolo_shard::{FeedBatch, FeedHead, Shard, WatchHub};
+use tombolo_shard::{FeedBatch, FeedHead, FeedRequest, Shard, ShardError, WatchHub};
 use tombolo_tasks::blocking;
 use tonic::Status;
 
 use super::{
     EndReason, Shared, Watcher,
+    dispatch::{Member, News, Position, Seat},
+    follow::Heads,
     questions::{ANSWER_BYTES, Documents, FeedStep, ReadDocuments, ReadFeed, StartFeed},
 };
 use crate::{
@@ -44,6 +46,8 @@ pub(super) struct ShardFeed {
     index: u64,
     /// Whether the cursor was at the frontier of the last one.
     was_at_head: bool,
+    /// With whether it had events at the last look.
+    seat: Option<(Seat, bool)>,
 }
 
 /// The result of a read.
@@ -67,7 +71,7 @@ impl ShardCursor for ShardFeed {
     }
 
     fn rewind(&mut self, cursor: Cursor) {
-        (self.feed, self.was_at_head) = (Feed::new(cursor), false);
+        (self.feed, self.was_at_head, self.seat) = (Feed::new(cursor), false, None);
     }
 }
 
@@ -75,12 +79,156 @@ impl ShardFeed {
     /// Only the shards that the region had at the start of the watch have a head.
     pub(super) fn new(id: ShardId, head: Option<FeedHead>, cursor: Cursor) -> Self {
         let was_at_head = head.as_ref().is_some_and(|it| cursor.delivered == it.frontier);
-        Self { id, feed: Feed::new(cursor), index: head.map_or(0, |it| it.index), was_at_head }
+        Self {
+            id,
+            feed: Feed::new(cursor),
+            index: head.map_or(0, |it| it.index),
+            was_at_head,
+            seat: None,
+        }
     }
 
     pub(super) fn observe(&mut self, head: &FeedHead) {
         self.index = self.index.max(head.index);
         self.was_at_head = self.cursor().delivered == head.frontier;
+    }
+
+    fn position(&self) -> Position {
+        Position { delivered: self.cursor().delivered.clone(), index: self.index }
+    }
+
+    /// Moves a live feed over the changes for which the dispatcher has had no event, or whose events are taken.
+    fn advance(&mut self, position: &Position) {
+        if !self.cursor().delivered.covers_all(&position.delivered) {
+            let mut delivered = self.cursor().delivered.clone();
+            delivered.join(&position.delivered);
+            self.feed = Feed::new(Cursor::live(delivered));
+        }
+        self.index = self.index.max(position.index);
+    }
+
+    /// Takes a seat if the feed was at the head. That must be a moment ago: others may have to wait for what follows it.
+    pub(super) fn sit_down(&mut self, member: &Member) {
+        if self.seat.is_none() && self.was_at_head && self.cursor().is_live() {
+            self.seat = member.sit_down(self.id, &self.position()).map(|seat| (seat, false));
+        }
+    }
+
+    /// Moves to the position of its seat, if it has one. Returns whether that waits for a read.
+    fn follow(&mut self) -> bool {
+        let Some((seat, _)) = self.seat.take() else { return false };
+        let news = seat.look(|position| self.advance(position));
+        self.was_at_head = matches!(news, News::Nothing { .. });
+        self.seat = (!matches!(news, News::Lost)).then_some((seat, matches!(news, News::Events)));
+        matches!(news, News::Nothing { is_late: true })
+    }
+
+    pub(super) const fn is_seated(&self) -> bool {
+        self.seat.is_some()
+    }
+
+    /// The events that are queued for its seat. The batch is empty if the seat is lost.
+    fn take_queued(&mut self) -> Option<FeedBatch> {
+        let (mut events, position) =
+            self.seat.as_ref()?.0.take().unwrap_or_else(|| (Vec::new(), self.position()));
+        events.retain(|event| !self.cursor().delivered.covers(event.delta.sibling.dot));
+        self.advance(&position);
+        Some(FeedBatch { events, moved: true, ..FeedBatch::default() })
+    }
+}
+
+/// Whether a shard has no changes beyond `delivered`. If its head is not known yet, that will wake its readers.
+pub(super) fn is_at_head(
+    shared: &Shared,
+    heads: &Heads,
+    (id, namespace): (ShardId, NamespaceId),
+    delivered: &VersionVector,
+) -> bool {
+    match shared.gateway.routing.local(id) {
+        Some(shard) => shard.store().is_at(namespace, delivered),
+        None => {
+            heads.read().get(&id).is_none_or(|head| head.is_served && head.frontier == *delivered)
+        }
+    }
+}
+
+/// Reads the changes after a position for a dispatcher. Returns the batch, and the position after it.
+pub(super) async fn read_after(
+    shared: &Arc<Shared>,
+    heads: &Heads,
+    id: ShardId,
+    request: Arc<FeedRequest>,
+    from: Position,
+) -> Option<(FeedBatch, Position)> {
+    let mut own =
+        ShardFeed { index: from.index, ..ShardFeed::at(id, Cursor::live(from.delivered)) };
+    let batch = match own.read_local(shared, &request).await.ok()? {
+        Some(batch) => batch,
+        None => {
+            let answer = own.ask_for_batch(shared, heads, &request, usize::MAX).await.ok()?;
+            own.accept(shared, &answer.step?).ok()?
+        }
+    };
+    Some((batch, own.position()))
+}
+
+impl ShardFeed {
+    /// This node's replica, if it may serve the feed.
+    fn local(&self, shared: &Shared) -> Option<Shard> {
+        shared.gateway.routing.local(self.id).filter(|shard| self.index <= shard.stream_index())
+    }
+
+    /// `None` if a host must be asked.
+    async fn read_local(
+        &mut self,
+        shared: &Shared,
+        request: &Arc<FeedRequest>,
+    ) -> Result<Option<FeedBatch>, ShardError> {
+        let Some(shard) = self.local(shared) else { return Ok(None) };
+        let (request, before) = (Arc::clone(request), self.cursor().clone());
+        let mut feed = std::mem::replace(&mut self.feed, Feed::new(Cursor::snapshot()));
+        let (feed, batch) = blocking(move || {
+            let batch = Some(request.next_batch(&shard, &mut feed));
+            (feed, batch.filter(|it| it.is_ok() || shard.check_open().is_ok()))
+        })
+        .await;
+        self.feed = feed;
+        Ok(batch.transpose()?.inspect(|batch| self.note_read(shared, &before, batch)))
+    }
+
+    fn ask_for_batch(
+        &self,
+        shared: &Arc<Shared>,
+        heads: &Heads,
+        request: &FeedRequest,
+        reserved: usize,
+    ) -> impl Future<Output = Result<FeedStep, Status>> + use<> {
+        // A host that lags behind the one that has woken the watcher would have nothing to send.
+        let announced = heads.read().get(&self.id).map_or(0, |head| head.index);
+        let question = ReadFeed {
+            index: self.index.max(announced),
+            request: pack(request),
+            feed: pack(&self.feed.without_records()),
+            bytes_max: ANSWER_BYTES.saturating_add(reserved) as u64,
+        };
+        Box::pin(ask(Arc::clone(shared), self.id, question))
+    }
+
+    fn accept(&mut self, shared: &Shared, step: &Bytes) -> Result<FeedBatch, Status> {
+        let (stepped, mut batch): (Feed, Box<FeedBatch>) = unpack(step)?;
+        let before = self.cursor().clone();
+        batch.records.extend(self.feed.continue_as(stepped));
+        self.note_read(shared, &before, &batch);
+        Ok(*batch)
+    }
+
+    fn note_read(&mut self, shared: &Shared, before: &Cursor, batch: &FeedBatch) {
+        if before.is_live() {
+            shared
+                .metrics
+                .watch_writes_read(self.cursor().delivered.events_beyond(&before.delivered));
+        }
+        self.observe(&batch.head);
     }
 }
 
@@ -151,28 +299,38 @@ impl Watcher {
         self.shards.includes(self.shared.gateway.topology().tree(), id)
     }
 
-    /// Whether a shard has nothing to send. If its head is not known yet, that will wake the watcher.
+    /// Whether a shard has nothing to send.
     pub(super) fn is_idle(&self, index: usize) -> bool {
         let feed = &self.feeds[index];
-        let cursor = feed.cursor();
-        let is_at_head = || match self.shared.gateway.routing.local(feed.id) {
-            Some(shard) => shard.store().is_at(self.namespace.id, &cursor.delivered),
-            None => {
-                let heads = self.heads.read();
-                heads.get(&feed.id).is_none_or(|it| it.is_served && it.frontier == cursor.delivered)
-            }
-        };
+        if let Some((_, has_events)) = feed.seat {
+            return !has_events;
+        }
+        let (cursor, place) = (feed.cursor(), (feed.id, self.namespace.id));
+        let is_at_head = || is_at_head(&self.shared, &self.heads, place, &cursor.delivered);
         cursor.is_live() && (!self.reads(feed.id) || (feed.was_at_head && is_at_head()))
     }
 
-    /// This node's replica, if it may serve a feed.
-    fn local(&self, index: usize) -> Option<Shard> {
-        let feed = &self.feeds[index];
-        self.shared
-            .gateway
-            .routing
-            .local(feed.id)
-            .filter(|shard| feed.index <= shard.stream_index())
+    /// Takes the seats that it can, and moves to their positions. Returns the number of shards whose reads are late.
+    pub(super) fn follow_dispatcher(&mut self) -> u32 {
+        let mut late = 0;
+        for index in 0..self.feeds.len() {
+            if !self.feeds[index].is_seated()
+                && self.reads(self.feeds[index].id)
+                && self.is_idle(index)
+            {
+                self.feeds[index].sit_down(&self.member);
+            }
+            late += u32::from(self.feeds[index].follow());
+        }
+        late
+    }
+
+    /// Reads for itself from now on, until it has caught up again.
+    pub(super) fn leave_seats(&mut self) {
+        for feed in &mut self.feeds {
+            feed.follow();
+            feed.seat = None;
+        }
     }
 
     /// Reads the next batch of a shard, for which the watcher has `reserved` bytes.
@@ -184,7 +342,9 @@ impl Watcher {
         if let Some(read) = self.read_local(index).await? {
             return Ok(read);
         }
-        let answer = self.wait_with_checkpoints(self.ask_for_batch(index, reserved)).await??;
+        let answer =
+            self.feeds[index].ask_for_batch(&self.shared, &self.heads, &self.request, reserved);
+        let answer = self.wait_with_checkpoints(answer).await??;
         self.accept(index, answer)
     }
 
@@ -197,7 +357,8 @@ impl Watcher {
         if let Some(read) = self.read_local(index).await.ok()? {
             return Some(read);
         }
-        let answer = tokio::time::timeout_at(deadline, self.ask_for_batch(index, 0)).await;
+        let answer = self.feeds[index].ask_for_batch(&self.shared, &self.heads, &self.request, 0);
+        let answer = tokio::time::timeout_at(deadline, answer).await;
         self.accept(index, answer.ok()?.ok()?).ok()
     }
 
@@ -213,49 +374,25 @@ impl Watcher {
                 ..Default::default()
             }))));
         }
-        let Some(shard) = self.local(index) else { return Ok(None) };
-        let (request, own) = (Arc::clone(&self.request), &mut self.feeds[index]);
+        let own = &mut self.feeds[index];
         let before = own.cursor().clone();
-        let mut feed = std::mem::replace(&mut own.feed, Feed::new(Cursor::snapshot()));
-        let (feed, batch) = blocking(move || {
-            let batch = Some(request.next_batch(&shard, &mut feed));
-            (feed, batch.filter(|it| it.is_ok() || shard.check_open().is_ok()))
-        })
-        .await;
-        own.feed = feed;
-        let Some(batch) = batch.transpose()? else { return Ok(None) };
-        own.observe(&batch.head);
+        let batch = match own.take_queued() {
+            Some(batch) => Some(batch),
+            None => own.read_local(&self.shared, &self.request).await?,
+        };
+        let Some(batch) = batch else { return Ok(None) };
         self.unsent = Some((index, before));
         Ok(Some(Read::Batch(Box::new(batch))))
-    }
-
-    fn ask_for_batch(
-        &self,
-        index: usize,
-        reserved: usize,
-    ) -> impl Future<Output = Result<FeedStep, Status>> + use<> {
-        let own = &self.feeds[index];
-        // A host that lags behind the one that has woken the watcher would have nothing to send.
-        let announced = self.heads.read().get(&own.id).map_or(0, |head| head.index);
-        let question = ReadFeed {
-            index: own.index.max(announced),
-            request: pack(&*self.request),
-            feed: pack(&own.feed.without_records()),
-            bytes_max: (ANSWER_BYTES + reserved) as u64,
-        };
-        Box::pin(ask(Arc::clone(&self.shared), own.id, question))
     }
 
     fn accept(&mut self, index: usize, answer: FeedStep) -> Result<Read, EndReason> {
         let Some(step) = answer.step else {
             return Ok(Read::TooLarge(u32::try_from(answer.bytes).unwrap_or(u32::MAX) as usize));
         };
-        let (stepped, mut batch): (Feed, Box<FeedBatch>) = unpack(&step)?;
-        let own = &mut self.feeds[index];
-        self.unsent = Some((index, own.cursor().clone()));
-        batch.records.extend(own.feed.continue_as(stepped));
-        own.observe(&batch.head);
-        Ok(Read::Batch(batch))
+        let before = self.feeds[index].cursor().clone();
+        let batch = self.feeds[index].accept(&self.shared, &step)?;
+        self.unsent = Some((index, before));
+        Ok(Read::Batch(Box::new(batch)))
     }
 
     /// Reads the documents of the first keys: one from this node's replica, or several from a host.
@@ -265,7 +402,7 @@ impl Watcher {
         keys: &[Bytes],
     ) -> Result<Vec<Nodes>, EndReason> {
         let first = |count| keys.iter().take(count).cloned().collect::<Vec<_>>();
-        if let Some(shard) = self.local(index) {
+        if let Some(shard) = self.feeds[index].local(&self.shared) {
             let read = read_nodes(&shard, self.namespace.id, first(1)).await;
             // An incomplete replica would make the document look deleted.
             let (read, applied) = (shard.check_not_rebuilding().and(read), shard.stream_index());
