@@ -489,6 +489,9 @@ impl Plan {
         settings.push("placement.split_delay=0s".to_owned());
         if self.has_small_change_log() {
             settings.push(format!("{CHANGE_LOG_KEY}={}", self.change_log_bytes()));
+        } else if self.script.as_ref().is_some_and(|script| script.progress_seed.is_some()) {
+            // The check of progress expects a stream then, and its backlog would exceed the demo's change log.
+            settings.push(format!("{CHANGE_LOG_KEY}=64MiB"));
         }
         if self.has_zones() {
             settings.push(format!("placement.down_after={}s", DOWN_AFTER.as_secs()));
