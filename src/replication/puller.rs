@@ -155,7 +155,7 @@ impl Puller {
             let (mut progress, started_at) = (Progress::None, Instant::now());
             let split_advances = self.split_advances();
             let result = shutdown
-                .run_until_cancelled(self.pull(&address, &mut copying, &mut progress))
+                .run_until_cancelled(Box::pin(self.pull(&address, &mut copying, &mut progress)))
                 .await;
             self.paths.down(self.peer.id);
             let Some(Err(error)) = result.filter(|_| !self.shard.is_retired()) else { break };
