@@ -146,7 +146,8 @@ class Tombolo(Database):
         return json.loads(response)
 
     def command(self, site: int, words: str, text: bytes = b"") -> bytes:
-        command = [self._program, *words.split(), "-e", f"127.0.0.1:{port(site, CLIENT)}"]
+        flag = "--endpoints" if words.startswith("bench ") else "--endpoint"
+        command = [self._program, *words.split(), flag, f"127.0.0.1:{port(site, CLIENT)}"]
         environment = os.environ | {"TOMBOLO_CONTEXTS_FILE": os.devnull}
         done = subprocess.run(command, input=text, env=environment, capture_output=True, timeout=900, check=False)
         if done.returncode != 0:
