@@ -17,9 +17,9 @@
 //!   that is being sent. Without them the follower would need another snapshot, again and again.
 //!   Bounded by the free disk space.
 //!
-//! Entries leave the log's cache earlier: when they are applied, and no responsive follower lacks them.
-//!
 //! An erasure purges the log regardless of the last two ([`Group::purge_through`]).
+//!
+//! Entries leave the log's cache earlier: when they are applied, and no responsive follower lacks them.
 //!
 //! A follower that lacks older entries gets a snapshot. Any leader can create one at any time,
 //! because the store itself is the snapshot.

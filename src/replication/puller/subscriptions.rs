@@ -28,8 +28,8 @@ use crate::{
 /// [`level::QUIET_LINKS`] on, it must also have said so.
 const SILENCE_MAX: Duration = HEARTBEAT_INTERVAL.saturating_mul(3);
 
-/// The time between two acknowledgements of writes that the peer has not sent. Reports tell it the same, and it says if
-/// a request waits for them.
+/// The time between two acknowledgements of writes that the peer has not sent. The peer also learns of these writes from
+/// reports, and asks for an acknowledgement if a request waits for them.
 const LAZY_INTERVAL: Duration = Duration::from_secs(15);
 
 /// One namespace of a stream.

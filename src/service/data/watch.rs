@@ -454,7 +454,7 @@ impl Watcher {
                 self.send_checkpoint().await?;
             }
             if !has_advanced {
-                // After a read without changes, too. What that finds has rung the bell, or is in `changes`.
+                // Takes the seats that are still missing. Events that this finds have already notified `bell`.
                 self.follow_dispatcher();
                 return Ok(());
             }

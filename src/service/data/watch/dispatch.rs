@@ -346,8 +346,10 @@ impl State {
 }
 
 impl Recipient {
-    /// Queues an event of the batch after `from`, if it is requested. Returns false if there is no room, or the watcher's
-    /// own read could give other previous values.
+    /// Queues an event if it matches the watcher's filter. `from` is the position before the event's batch.
+    ///
+    /// Returns false if the watcher must read for itself: its queues are full, or a previous value was too large for the
+    /// dispatcher's limit.
     fn offer(&mut self, event: &Event, queue: &mut Option<Box<Queue>>, from: &Position) -> bool {
         let FeedRequest { filter, previous_bytes_max, .. } = &*self.request;
         if !filter.includes_key(&event.delta.key)

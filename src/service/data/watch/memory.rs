@@ -31,7 +31,7 @@ impl Watcher {
                 }
                 Read::TooLarge(bytes) => bytes,
             };
-            // Nobody may wait for memory while holding some.
+            // A watcher that waits with reservations could deadlock the pool, so it drops its queues, too.
             drop(memory);
             self.leave_seats();
             memory = self.wait_with_checkpoints(pool.reserve(reserved)).await?;

@@ -46,7 +46,7 @@ pub(super) struct ShardFeed {
     index: u64,
     /// Whether the cursor was at the frontier of the last one.
     was_at_head: bool,
-    /// With whether it had events at the last look.
+    /// The seat, and whether events were queued for it at the last call of `follow`.
     seat: Option<(Seat, bool)>,
 }
 
