@@ -17,7 +17,8 @@ use crate::{error::ShardError, shard::Shard};
 
 /// No region has this number. In place of a rate, the settings of the link from it have the incarnation
 /// whose restore is incomplete. They survive the start of that incarnation, and every release stores
-/// and replicates them, so the mark needs no release level.
+/// and replicates them, so the mark needs no release level. In the catalog's shard, `paused` says that the
+/// restore [is overtaken](Restore::overtake).
 const BACKUP: RegionId = RegionId(0);
 /// A node that has had contact with its region within this time knows the regions that have written.
 const CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
@@ -83,6 +84,26 @@ impl<'a> Restore<'a> {
             return self.shard.set_member(local.region, active, deadline).await;
         }
         self.shard.set_link(BACKUP, LinkSetting::default(), deadline).await
+    }
+
+    /// In the catalog's shard: ends the restore of the whole region, because other regions have decided on its next
+    /// incarnation. That begins only after the splits that the restore would hold up. It discards what is partly imported.
+    ///
+    /// # Errors
+    /// See [`ShardError`]. Safe to repeat.
+    pub async fn overtake(self, deadline: Instant) -> Result<(), ShardError> {
+        let mark = self.shard.store().link(BACKUP);
+        if mark.paused || self.shard.own_member().state != MemberState::Joining {
+            return Ok(());
+        }
+        self.shard.set_link(BACKUP, LinkSetting { paused: true, ..mark }, deadline).await
+    }
+
+    /// See [`overtake`](Self::overtake). A decision that the catalog's shard has recorded counts, too, because shards that
+    /// other regions have split no longer hear of it.
+    pub fn is_overtaken(self) -> bool {
+        self.shard.store().link(BACKUP).paused
+            || !matches!(self.shard.own_member().state, MemberState::Joining | MemberState::Active)
     }
 
     /// Held on the leader while imported data becomes visible, and while a recovery decides whether to

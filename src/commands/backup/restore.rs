@@ -120,9 +120,14 @@ pub(super) async fn restore_region(
             writeln!(io.err, "shard {shard}: {records} ({number} of {shards})")?;
         }
     }
-    // The catalog's shard goes first, so that it has the new policies before the region is ready.
+    // In a new cluster, the catalog's shard goes first, so that it has the new policies before the region is ready. With
+    // other regions it goes last, because a recovery asks it whether the restore is running.
     let finish = v1::ImportShardRequest { finish: true, ..request(map.tree().catalog()) };
-    for shard in shard_order(&map).rev() {
+    let mut order = Vec::from_iter(shard_order(&map));
+    if !has_peers {
+        order.reverse();
+    }
+    for shard in order {
         admin.import_part(v1::ImportShardRequest { shard, ..finish.clone() }).await?;
     }
     let name = &local.name;

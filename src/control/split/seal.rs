@@ -104,7 +104,7 @@ fn check_region(splits: &Splits, shard: &Shard, rules: &Rules) -> Result<(), Wai
     if shards.roster().next(id).is_some() || !group.has_settled_members {
         return Err(Wait::Refused(SealRefusal::Moving));
     }
-    if shard.restore().is_running() {
+    if shard.restore().is_running() && !shards.catalog_shard().restore().is_overtaken() {
         return Err(Wait::Restore);
     }
     if 2 * present_voters(splits, shard).len() <= group.voters.len() {

@@ -124,7 +124,7 @@ impl Puller {
         start: StartOver,
         deadline: Instant,
     ) -> Result<(), PullError> {
-        self.check_split_finished(contact)?;
+        self.check_split_before_incarnation(contact, deadline).await?;
         self.check_catalog_is_last(contact, start.local.incarnation, deadline).await?;
         self.mark_governed(contact, deadline).await?;
         Ok(self.shard.start_over(start, deadline).await?)
@@ -156,11 +156,10 @@ impl Puller {
         deadline: Instant,
     ) -> Result<(), PullError> {
         let handshake = &contact.handshake;
-        if member.state == MemberState::Recovering {
-            self.check_split_finished(contact)?;
-        }
         let _lock = self.shard.restore().lock_imports().await;
         if member.state == MemberState::Recovering {
+            self.check_restore_can_end(member.incarnation)?;
+            self.check_split_before_incarnation(contact, deadline).await?;
             self.check_all_shards_can_begin(member.incarnation)?;
         }
         if handshake.own.state == MemberState::Joining {

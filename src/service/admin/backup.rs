@@ -276,12 +276,18 @@ impl BackupApi {
         policy::check_level(shard, cut, level)?;
         let rule = u8::try_from(cut.rule).ok().and_then(Rule::from_byte);
         let rule = rule.ok_or_else(|| invalid("the conflict rule is unknown"))?;
+        let check_not_overtaken = || {
+            let catalog = self.gateway.shards().catalog_shard();
+            if shard.actor() == local && !catalog.restore().is_overtaken() {
+                return Ok(());
+            }
+            let text = "the recovery of this region has begun before the end of its restore";
+            Err(Reason::RegionNotEmpty.status(text, &[]))
+        };
+        check_not_overtaken()?;
         if request.record_policy {
             let _lock = shard.restore().lock_imports().await;
-            if shard.actor() != local {
-                let text = "the recovery of this region has begun before its restore";
-                return Err(Reason::RegionNotEmpty.status(text, &[]));
-            }
+            check_not_overtaken()?;
             policy::record(&self.gateway, shard, (cut, rule), request.rehome, call.deadline)
                 .await?;
             return Ok(response);

@@ -57,7 +57,8 @@ impl Sites {
     async fn start(&self, site: usize, start: Start) -> Region {
         let mut config = format!(
             "cluster_id = \"shop\"\ncluster_key = \"the key of all regions of this test\"\n\
-             shards = 2\nregion = \"{}\"\njoin = {}\n[replication]\nretry_max = \"500ms\"\n",
+             shards = 2\nregion = \"{}\"\njoin = {}\n[replication]\nretry_max = \"500ms\"\n\
+             [placement]\nsplit_delay = \"0s\"\n",
             NAMES[site],
             start == Start::Joining
         );
@@ -284,7 +285,8 @@ async fn incomplete_import(region: &Region) -> Vec<ImportShardRequest> {
     };
     let mut requests = Vec::new();
     for shard in 0..2 {
-        let mut request = ImportShardRequest { shard, incarnation: 2, ..Default::default() };
+        let mut request =
+            ImportShardRequest { shard, incarnation: 2, await_finish: true, ..Default::default() };
         requests.push(request.clone());
         let mut export = region.client.admin().export_shard(shard).await.expect("it begins");
         while let Some(message) = export.message().await.expect("exported") {
@@ -304,6 +306,28 @@ async fn incomplete_import(region: &Region) -> Vec<ImportShardRequest> {
 
 #[tokio::test]
 async fn a_large_record_of_an_interrupted_restore_does_not_bring_back_writes() {
+    interrupt_restore(&["ctl region recover eu --wait"]).await;
+}
+
+#[tokio::test]
+async fn a_split_does_not_wait_for_an_interrupted_restore_after_a_recovery() {
+    interrupt_restore(&["ctl shards split 4 --yes", "ctl region recover eu --wait"]).await;
+}
+
+#[tokio::test]
+async fn a_split_does_not_wait_for_an_interrupted_restore_after_a_readmission() {
+    let split = "ctl shards split 8 --yes --wait";
+    interrupt_restore(&["ctl region fence eu", split, "ctl region add eu --wait"]).await;
+    // Only the catalog's shard then learns of the fence.
+    let add = "ctl region add eu --wait";
+    interrupt_restore(&[STOP_EU, "ctl region fence eu", split, START_EU, add]).await;
+}
+
+const STOP_EU: &str = "stop";
+const START_EU: &str = "start, and hear of the fence";
+
+/// Interrupts a restore of abandoned writes in `eu`, and runs commands in `us` that bring `eu` back.
+async fn interrupt_restore(commands: &[&str]) {
     let sites = Sites::new();
     let (us, eu) = sites.start_both().await;
     us.client.admin().create_namespace("files", Rule::Siblings).await.expect("created");
@@ -318,11 +342,24 @@ async fn a_large_record_of_an_interrupted_restore_does_not_bring_back_writes() {
     let eu = sites.recover_eu(&us, eu, None).await;
 
     sites.lose(EU, eu).await;
-    let eu = sites.start(EU, Start::Joining).await;
+    let mut eu = sites.start(EU, Start::Joining).await;
     for request in requests {
         eu.client.admin().import_part(request).await.expect("imported");
     }
-    us.server.command("ctl region recover eu --wait").await.succeeds();
+    for command in commands {
+        match *command {
+            STOP_EU => eu.server.kill().await,
+            START_EU => {
+                eu = sites.start(EU, Start::Joining).await;
+                let membership =
+                    async || eu.client.admin().get_region("eu").await.map(|it| it.membership());
+                let is_fenced =
+                    async || membership().await.is_ok_and(|it| it == Membership::Fenced);
+                wait_until("eu knows that it is fenced", is_fenced).await;
+            }
+            _ => drop(us.server.command(command).await.succeeds()),
+        }
+    }
     assert_both_have(&us, &eu, &[]).await;
     let keys = eu.client.namespace("files").scan().keys_only().collect().await.expect("read");
     assert_eq!(keys.len(), 0);
