@@ -33,7 +33,7 @@ use crate::{
     config::{FRONTIER_INTERVAL, INGEST_TIMEOUT, STREAM_HEARTBEAT_INTERVAL},
     gate::{Closed, Gate, Payload},
     receive_budget::Share,
-    repair::{policy_rate, receiver::RepairError, resume::is_disconnect},
+    repair::{policy_rate, receiver::RepairError},
     traces::{self, TracedChanges},
     transfer::Inbound,
     wire,
@@ -187,7 +187,7 @@ impl<'a> Stream<'a> {
                     match message {
                         Ok(Some(message)) => self.receive(message)?,
                         Ok(None) => return Err(broken("the peer ended the stream")),
-                        Err(status) if is_disconnect(&status) => {
+                        Err(status) if tombolo_net::is_transport_error(&status) => {
                             return Err(PullError::Disconnected(status.message().to_owned()));
                         }
                         Err(status) => return Err(status.into()),

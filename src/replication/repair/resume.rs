@@ -8,7 +8,6 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    error::Error as _,
     sync::Arc,
     time::Duration,
 };
@@ -31,11 +30,6 @@ pub(crate) const AGE_MIN: Duration = Duration::from_secs(3);
 pub(crate) const RESUME_TIME: Duration = Duration::from_secs(10);
 /// A link that loses more is fast enough for a new comparison.
 const KEPT_BYTES_MAX: usize = 2 << 20;
-
-/// Whether a call has failed in the network, and not because of what one side has said.
-pub(crate) fn is_disconnect(status: &Status) -> bool {
-    status.source().is_some()
-}
 
 /// The last messages that one side has sent.
 pub(super) struct Kept<M> {
@@ -204,7 +198,7 @@ impl Replies {
                             taken += 1;
                         }
                         None if outbound.has_all_requests() => *reader = None,
-                        Some(Err(status)) if !is_disconnect(&status) => {
+                        Some(Err(status)) if !tombolo_net::is_transport_error(&status) => {
                             return self.end(Err(status));
                         }
                         Some(Err(_)) | None => break,

@@ -80,6 +80,11 @@ pub fn http_server() -> auto::Builder<TokioExecutor> {
     server
 }
 
+/// Whether a status comes from a connection that has failed. A status that a server has sent has no source.
+pub fn is_transport_error(status: &tonic::Status) -> bool {
+    std::error::Error::source(status).is_some()
+}
+
 /// The host of `HOST:PORT`, without the brackets of an IPv6 address.
 pub fn host_of(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);

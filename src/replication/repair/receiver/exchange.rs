@@ -11,7 +11,7 @@ use super::{Repair, RepairError};
 use crate::{
     channels::link_client,
     config::STALL_TIMEOUT,
-    repair::resume::{AGE_MIN, Kept, RESUME_TIME, is_disconnect},
+    repair::resume::{AGE_MIN, Kept, RESUME_TIME},
     transfer::{Call, Inbound},
 };
 
@@ -74,7 +74,10 @@ impl<'a> Exchange<'a> {
     pub(super) async fn next(&mut self) -> Result<Option<pb::repair_response::Body>, RepairError> {
         let response = loop {
             match self.receive().await {
-                Err(status) if is_disconnect(&status) && self.begun_at.elapsed() >= AGE_MIN => {
+                Err(status)
+                    if tombolo_net::is_transport_error(&status)
+                        && self.begun_at.elapsed() >= AGE_MIN =>
+                {
                     if !self.resume().await {
                         return Err(status.into());
                     }
@@ -112,7 +115,9 @@ impl<'a> Exchange<'a> {
                     self.requests.sent = taken;
                     return self.requests.kept.after(taken).is_some();
                 }
-                Err(status) if is_disconnect(&status) && Instant::now() < until => {
+                Err(status)
+                    if tombolo_net::is_transport_error(&status) && Instant::now() < until =>
+                {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Ok(_) | Err(_) => return false,

@@ -5,7 +5,7 @@
 //! the report shows a cut link before the replication streams time out. A probe causes no further call,
 //! and a third region only calls directly, so the calls do not multiply.
 
-use std::{error::Error as _, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -332,7 +332,7 @@ impl Overview {
 fn failed_contact(address: &str, status: &Status) -> Contact {
     if lacks_service(status) {
         Contact::Refused("it runs an earlier release, which makes no reports".to_owned())
-    } else if status.source().is_some() {
+    } else if tombolo_net::is_transport_error(status) {
         // Only the errors of the connection have a cause.
         Contact::Silent(format!("{address}: {}", status.message()))
     } else {
