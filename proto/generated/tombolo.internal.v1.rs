@@ -224,6 +224,9 @@ pub struct VoteQuestion {
     pub number: u64,
     #[prost(uint64, tag = "2")]
     pub group: u64,
+    /// If the group is not open, the answer waits a moment for that.
+    #[prost(bool, tag = "3")]
+    pub awaits_group: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VotesResponse {
@@ -2443,6 +2446,12 @@ pub struct PinShardsRequest {
     /// By shard: the log index that its snapshot must include.
     #[prost(map = "uint32, uint64", tag = "3")]
     pub indexes: ::std::collections::HashMap<u32, u64>,
+    /// These two let a short scan do with one call, from release level 5 on. The host first answers this question
+    /// `prepare_scan`, and returns these pages with the pins.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub prepare: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "5")]
+    pub first_pages: ::core::option::Option<ReadPinnedRequest>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PinShardsResponse {
@@ -2451,6 +2460,9 @@ pub struct PinShardsResponse {
     /// By shard. Another host must serve those that are missing.
     #[prost(map = "uint32, bytes", tag = "2")]
     pub frontiers: ::std::collections::HashMap<u32, ::prost::bytes::Bytes>,
+    /// By shard, as in `ReadPinnedResponse`.
+    #[prost(map = "uint32, bytes", tag = "3")]
+    pub first_pages: ::std::collections::HashMap<u32, ::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReadPinnedRequest {

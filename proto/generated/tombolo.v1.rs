@@ -282,7 +282,7 @@ pub struct MultiplexedCall {
     /// Like the request metadata `traceparent` (W3C Trace Context). Ignored if it is malformed.
     #[prost(string, tag = "9")]
     pub traceparent: ::prost::alloc::string::String,
-    #[prost(oneof = "multiplexed_call::Request", tags = "4, 5, 6, 7, 8")]
+    #[prost(oneof = "multiplexed_call::Request", tags = "4, 5, 6, 7, 8, 10")]
     pub request: ::core::option::Option<multiplexed_call::Request>,
 }
 /// Nested message and enum types in `MultiplexedCall`.
@@ -299,6 +299,9 @@ pub mod multiplexed_call {
         Mutate(super::MutateRequest),
         #[prost(message, tag = "8")]
         Commit(super::CommitRequest),
+        /// Returns only the first response of the scan. Its `page_token` continues it. From release 0.6 on.
+        #[prost(message, tag = "10")]
+        Scan(super::ScanRequest),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -311,7 +314,10 @@ pub struct MultiplexedReply {
     /// The id of the call.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    #[prost(oneof = "multiplexed_reply::Response", tags = "2, 3, 4, 5, 6, 7")]
+    /// How long a call that a node has forwarded has waited for its session or for other regions.
+    #[prost(uint64, tag = "9")]
+    pub waited_us: u64,
+    #[prost(oneof = "multiplexed_reply::Response", tags = "2, 3, 4, 5, 6, 7, 8")]
     pub response: ::core::option::Option<multiplexed_reply::Response>,
 }
 /// Nested message and enum types in `MultiplexedReply`.
@@ -330,6 +336,8 @@ pub mod multiplexed_reply {
         Mutate(super::MutateResponse),
         #[prost(message, tag = "7")]
         Commit(super::CommitResponse),
+        #[prost(message, tag = "8")]
+        Scan(super::ScanResponse),
     }
 }
 /// The status of a failed call.
@@ -813,7 +821,7 @@ pub struct CommitRequest {
     #[prost(bool, tag = "30")]
     pub oversized: bool,
 }
-/// Transactions that conflict take turns, the oldest first. Their commits wait for up to a second. Other writes never wait.
+/// Transactions that conflict take turns, the oldest first. One request waits for up to a second. Other writes never wait.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransactionAttempt {
     /// From the response to the previous attempt; empty in the first one.
@@ -822,10 +830,14 @@ pub struct TransactionAttempt {
     /// How long this attempt took before its commit. The next one is given twice as long.
     #[prost(uint32, tag = "2")]
     pub duration_ms: u32,
+    /// Set if the caller has time to wait, and understands `keep_waiting`. Otherwise its commit goes ahead out of turn after a
+    /// second. From release 0.6 on.
+    #[prost(bool, tag = "3")]
+    pub can_wait: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CommitResponse {
-    /// False if a check failed and nothing was written.
+    /// False if a check failed and nothing was written. Also false with `keep_waiting`.
     #[prost(bool, tag = "1")]
     pub committed: bool,
     #[prost(message, repeated, tag = "2")]
@@ -840,6 +852,13 @@ pub struct CommitResponse {
     /// After a failed check of an `attempt`, from release 0.5 on. Begin the next attempt without a pause, and pass this.
     #[prost(bytes = "bytes", tag = "6")]
     pub turn: ::prost::bytes::Bytes,
+    /// An older transaction still has the turn. Send the same commit again without a pause, with the same request id and
+    /// this `turn`. It says nothing about an earlier copy whose outcome is unknown. To stop waiting, send it without `can_wait`.
+    #[prost(bool, tag = "7")]
+    pub keep_waiting: bool,
+    /// How long this commit has waited for its turn, also in earlier requests that ended with `keep_waiting`.
+    #[prost(uint32, tag = "8")]
+    pub waited_ms: u32,
 }
 /// A check that failed, and the current versions of its key.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -14,7 +14,7 @@ use crate::keyspace::Keyspace;
 use crate::kv::{self, KvRequest, NodeConnection};
 use crate::patience::no_answer;
 use crate::regions::{Regions, Trip};
-use crate::retry::{Classification, Pauses, Safety, Verdict, classify, is_transport_error};
+use crate::retry::{Classification, Pauses, Safety, Verdict, classify};
 use crate::router::{REFRESH_INTERVAL, Route, Router, TOPOLOGY_AGE_MAX, Target};
 use crate::session::Session;
 use crate::trace::traceparent;
@@ -233,8 +233,18 @@ impl Client {
     ) -> Result<Q::Response> {
         let bytes = body.encoded_len();
         self.check_size(bytes)?;
-        let send = move |route, until| kv::send(route, body, bytes, until);
-        self.retry(trip, plan, (bytes, body.needed_level()), send, Q::is_refusal).await
+        let waiting = &parking_lot::Mutex::new(None::<Arc<Q>>);
+        let send = move |route, until| async move {
+            let waiting = waiting.lock().clone();
+            kv::send(route, waiting.as_deref().unwrap_or(body), bytes, until).await
+        };
+        let keeps_waiting = move |reply: &Q::Response, until| {
+            body.after_wait(reply, until)
+                .map(|next| *waiting.lock() = Some(Arc::new(next)))
+                .is_some()
+        };
+        self.retry(trip, plan, (bytes, body.needed_level()), send, Q::is_refusal, keeps_waiting)
+            .await
     }
 
     fn check_size(&self, bytes: usize) -> Result<()> {
@@ -282,12 +292,12 @@ impl Client {
         send: &'a (dyn Fn(Route, Instant) -> BoxFuture<'a, Result<AnyReply, Status>> + Sync),
     ) -> BoxFuture<'a, Result<AnyReply>> {
         let send = move |route, until| async move { send(route, until).await };
-        Box::pin(self.retry(trip, plan, (bytes, None), send, |_| false))
+        Box::pin(self.retry(trip, plan, (bytes, None), send, |_| false, |_, _| false))
     }
 
     /// Makes the attempts of a call whose request has `bytes` bytes, and may need a release `level`.
     /// `send` makes one, and gets the deadline of the call. `is_refusal` tells whether a reply says
-    /// that nothing was written.
+    /// that nothing was written, and `keeps_waiting` whether it asks for another attempt.
     async fn retry<R, F, Fut>(
         &self,
         mut trip: Trip,
@@ -295,6 +305,7 @@ impl Client {
         (bytes, level): (usize, Option<u32>),
         send: F,
         is_refusal: fn(&R) -> bool,
+        keeps_waiting: impl Fn(&R, Instant) -> bool,
     ) -> Result<R>
     where
         F: Fn(Route, Instant) -> Fut,
@@ -349,6 +360,10 @@ impl Client {
             let status = match attempt.run(&mut patience, &mut repeats, send_once).await {
                 Outcome::Reply(reply) => {
                     repeats.succeeded();
+                    // Within this call, which knows whether an earlier attempt may have been applied.
+                    if keeps_waiting(&reply, until) {
+                        continue;
+                    }
                     if trip.is_in_doubt() && is_refusal(&reply) {
                         let text = "a check failed, perhaps because an earlier attempt in another \
                                     region was applied";
@@ -371,7 +386,7 @@ impl Client {
                 }
             };
 
-            if is_large && is_transport_error(&status) {
+            if is_large && tombolo_net::is_transport_error(&status) {
                 full_nodes.push(route.address.clone());
             }
             let Classification { verdict, no_effect } = classify(&status, plan.safety);

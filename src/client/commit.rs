@@ -127,7 +127,7 @@ impl Commit {
     pub(crate) async fn send(
         self,
         attempt: Option<v1::TransactionAttempt>,
-    ) -> Result<(CommitOutcome, Bytes)> {
+    ) -> Result<(CommitOutcome, Bytes, Duration)> {
         let Self { call, request, has_stray_context } = self;
         if has_stray_context {
             return Err(Error::invalid("`context` must follow a write"));
@@ -138,8 +138,9 @@ impl Commit {
         let plan = call.write_plan(&key, request.ack_regions);
         let checked_keys: Vec<Bytes> = request.checks.iter().map(|it| it.key.clone()).collect();
         let mut reply = call.write(plan, v1::CommitRequest { attempt, ..request }).await?;
-        let turn = std::mem::take(&mut reply.turn);
-        Ok((CommitOutcome::from_reply(reply, &checked_keys)?, turn))
+        let (turn, waited) =
+            (std::mem::take(&mut reply.turn), Duration::from_millis(reply.waited_ms.into()));
+        Ok((CommitOutcome::from_reply(reply, &checked_keys)?, turn, waited))
     }
 
     fn check(mut self, key: impl IntoBytes, condition: Condition) -> Self {
@@ -169,7 +170,7 @@ impl IntoFuture for Commit {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send(None).map_ok(|(outcome, _)| outcome))
+        Box::pin(self.send(None).map_ok(|(outcome, ..)| outcome))
     }
 }
 

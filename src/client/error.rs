@@ -5,7 +5,6 @@
 //!
 //! Not here: retries, which happen before an error reaches the caller (`retry`).
 
-use crate::retry::is_transport_error;
 use crate::types::Dot;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -14,6 +13,7 @@ use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::io::ErrorKind;
 use std::time::Duration;
+use tombolo_net::is_transport_error;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 

@@ -31,6 +31,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 pub(crate) const CALL_BYTES_MAX: usize = 16 << 10;
 /// A queued call keeps its place for this fraction (1/n) of its time. It needs the rest in the node's own queue.
 const PATIENT_PART: u32 = 5;
+const SHORT_SCAN_KEYS_MAX: u64 = 128;
 /// The release level from which typed operations have deadlines.
 const TYPED_EXPIRY_LEVEL: u32 = 2;
 
@@ -218,6 +219,11 @@ pub(crate) trait KvRequest: Message + Clone + 'static {
         None
     }
 
+    /// The next request, if the response says to keep waiting. `until` is the deadline of the call.
+    fn after_wait(&self, _: &Self::Response, _until: Instant) -> Option<Self> {
+        None
+    }
+
     /// Sends it as a call of its own. On the heap, so that the futures of other calls stay small.
     fn send_unary(
         service: KvServiceClient<MeteredChannel>,
@@ -247,7 +253,7 @@ pub(crate) async fn send<Q: KvRequest>(
 macro_rules! calls {
     ($(
         $method:ident $variant:ident($request:ident -> $response:ident) $is_refusal:expr
-        $(=> $needed_level:ident)?,
+        $(=> $needed_level:ident)? $(; $after_wait:path)?,
     )*) => {$(
         impl KvRequest for v1::$request {
             type Response = v1::$response;
@@ -269,6 +275,10 @@ macro_rules! calls {
                 $needed_level(self)
             })?
 
+            $(fn after_wait(&self, response: &v1::$response, until: Instant) -> Option<Self> {
+                $after_wait(self, response, until)
+            })?
+
             fn send_unary(
                 mut service: KvServiceClient<MeteredChannel>,
                 request: Request<Self>,
@@ -284,7 +294,7 @@ calls! {
     put Put(PutRequest -> PutResponse) |_| false,
     delete Delete(DeleteRequest -> DeleteResponse) |_| false,
     mutate Mutate(MutateRequest -> MutateResponse) |_| false => level_of_mutate,
-    commit Commit(CommitRequest -> CommitResponse) |reply| !reply.committed => level_of_commit,
+    commit Commit(CommitRequest -> CommitResponse) |reply| !reply.committed => level_of_commit; crate::transaction::after_wait,
 }
 
 fn level_of_mutate(request: &v1::MutateRequest) -> Option<u32> {
@@ -300,4 +310,28 @@ fn level_of_commit(request: &v1::CommitRequest) -> Option<u32> {
 
 fn level_of(operations: &[v1::Operation]) -> Option<u32> {
     operations.iter().any(|it| it.expiration.is_some()).then_some(TYPED_EXPIRY_LEVEL)
+}
+
+/// The whole result of a scan with a small limit, which is cheaper on the shared stream. `None` if it needs a stream of its own.
+pub(crate) async fn short_scan(
+    route: &Route,
+    request: &v1::ScanRequest,
+    until: Instant,
+) -> Result<Option<v1::ScanResponse>, Status> {
+    let node = &route.node;
+    if !(1..=SHORT_SCAN_KEYS_MAX).contains(&request.limit)
+        || CALL_BYTES_MAX < request.encoded_len()
+        || node.is_unary.load(Ordering::Relaxed)
+    {
+        return Ok(None);
+    }
+    let call = multiplexed_call::Request::Scan(request.clone());
+    match node.multiplexed(route.no_forward, until, call).await {
+        // The rest would come from other snapshots.
+        Some(Ok(Reply::Scan(reply))) => Ok(Some(reply)
+            .filter(|it| it.page_token.is_empty() || it.results.len() as u64 == request.limit)),
+        // Release 0.5 does not know such calls.
+        Some(Err(status)) if status.code() != Code::InvalidArgument => Err(status),
+        _ => Ok(None),
+    }
 }

@@ -16,6 +16,7 @@
 use std::error::Error as _;
 use std::time::Duration;
 use tombolo_backoff::Backoff;
+use tombolo_net::is_transport_error;
 use tonic::{Code, ConnectError, Status};
 use tonic_types::StatusExt;
 
@@ -127,11 +128,6 @@ fn retry_delay(status: &Status) -> Option<Duration> {
 /// Whether the server says that the call may have been executed.
 pub(crate) fn may_stand(status: &Status) -> bool {
     status.get_details_error_info().is_some_and(|info| info.metadata.contains_key("write"))
-}
-
-/// Whether the connection failed, or that of a proxy. A status sent by the server has no source.
-pub(crate) fn is_transport_error(status: &Status) -> bool {
-    status.source().is_some()
 }
 
 /// Whether the connection could not be opened, so that nothing was sent.

@@ -21,7 +21,7 @@ use crate::config::ClientConfig;
 use crate::error::{Error, Result};
 use crate::health::{Health, Rank};
 use crate::kv::{FoundingId, NodeConnection};
-use crate::retry::{Pauses, is_connect_error, is_transport_error};
+use crate::retry::{Pauses, is_connect_error};
 use crate::upload::Uploads;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -735,7 +735,7 @@ fn wrong_region(home: &Home, reply: &v1::GetClusterResponse) -> Error {
 
 /// Whether a connection was opened, and then broke.
 fn was_closed(status: &Status) -> bool {
-    is_transport_error(status) && !is_connect_error(status)
+    tombolo_net::is_transport_error(status) && !is_connect_error(status)
 }
 
 /// A gRPC server other than Tombolo replies `UNIMPLEMENTED`.

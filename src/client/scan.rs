@@ -9,6 +9,7 @@
 use crate::client::{Plan, deadline_error, stream_request};
 use crate::error::{Error, Result};
 use crate::keyspace::{CallOptions, call_options};
+use crate::kv::short_scan;
 use crate::patience::no_answer;
 use crate::regions::Trip;
 use crate::retry::{Pauses, Safety, Verdict, classify};
@@ -326,7 +327,8 @@ impl Cursor {
                 None => client.route(&Target::AnyNode, None)?,
             };
             let (address, started) = (&route.address, Instant::now());
-            let received = patience.while_answering(router, &route, Box::pin(self.receive(&route)));
+            let received =
+                patience.while_answering(router, &route, Box::pin(self.receive(&route, until)));
             let (status, is_silent) = match timeout_at(until, received).await {
                 Ok(Some(Ok(()))) => {
                     self.trip.succeeded();
@@ -372,7 +374,7 @@ impl Cursor {
     }
 
     /// Receives one page, opening the stream on `route` if necessary.
-    async fn receive(&mut self, route: &Route) -> Result<(), Status> {
+    async fn receive(&mut self, route: &Route, until: Instant) -> Result<(), Status> {
         let (stream, _) = match &mut self.stream {
             Some(open) => open,
             closed @ None => {
@@ -380,6 +382,10 @@ impl Cursor {
                     .remaining
                     .map(|keys| keys - u64::try_from(self.page.len()).unwrap_or(0))
                     .unwrap_or(0);
+                if let Some(reply) = short_scan(route, &self.request, until).await? {
+                    self.accept(reply);
+                    return Ok(());
+                }
                 let request = stream_request(self.request.clone(), route);
                 let mut kv = route.node.kv();
                 closed.insert((kv.scan(request).await?.into_inner(), route.clone()))
@@ -387,10 +393,7 @@ impl Cursor {
         };
         match stream.next().await {
             Some(Ok(reply)) => {
-                self.call.observe(&self.request.session_token, &reply.session_token);
-                self.done = reply.page_token.is_empty();
-                self.request.page_token = reply.page_token;
-                self.page.extend(reply.results);
+                self.accept(reply);
                 Ok(())
             }
             Some(Err(status)) => Err(status),
@@ -402,5 +405,12 @@ impl Cursor {
             // The server may close the stream early without an error.
             None => Err(Status::unavailable("the server closed the scan before its end")),
         }
+    }
+
+    fn accept(&mut self, reply: v1::ScanResponse) {
+        self.call.observe(&self.request.session_token, &reply.session_token);
+        self.done = reply.page_token.is_empty();
+        self.request.page_token = reply.page_token;
+        self.page.extend(reply.results);
     }
 }

@@ -3,6 +3,9 @@
 //! Invariants:
 //! * A result or error of the function is returned only if all its reads were current at one moment.
 //! * Only a commit whose checks have failed is followed by another attempt. So the writes apply at most once.
+//!
+//! Plain writes take no turns, so a slow function could fail forever. If it only reads, its keys are therefore read and
+//! checked without it, and it then runs on that *snapshot*.
 
 use crate::commit::Commit;
 use crate::error::{Error, Result};
@@ -11,19 +14,21 @@ use crate::merge::MergedResult;
 use crate::mutate::Operations;
 use crate::types::{Consistency, IntoBytes};
 use bytes::Bytes;
-use futures::future::{BoxFuture, FutureExt as _};
+use futures::future::{BoxFuture, FutureExt as _, try_join_all};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_backoff::Backoff;
-use tombolo_proto::v1::TransactionAttempt;
+use tombolo_proto::v1::{CommitRequest, CommitResponse, TransactionAttempt};
 
 /// The pauses after conflicts, for servers that give out no turns. They stay short, because a client that has won does not
 /// pause at all.
 const PAUSE_FIRST: Duration = Duration::from_millis(3);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// A commit waits for its turn only while this much time is left, besides that for another attempt.
+const WAIT_MARGIN: Duration = Duration::from_millis(500);
 
 type Function<'a, T, E> = dyn FnMut(Transaction) -> BoxFuture<'a, Result<T, E>> + Send + 'a;
 
@@ -46,6 +51,8 @@ pub struct Transaction {
 
 #[derive(Debug, Default)]
 struct State {
+    /// Reads that were current at one moment.
+    snapshot: BTreeMap<Bytes, MergedResult>,
     reads: BTreeMap<Bytes, MergedResult>,
     writes: BTreeMap<Bytes, Write>,
 }
@@ -107,58 +114,95 @@ impl<T, E: From<Error>> RunTransaction<'_, T, E> {
         let until = Instant::now() + self.keys.client.deadline(self.deadline);
         let (mut pauses, mut attempts, mut turn) =
             (Backoff::new(PAUSE_FIRST, PAUSE_MAX), 0, Bytes::new());
+        let (mut snapshot, mut snapshot_keys) = (BTreeMap::new(), Vec::new());
         loop {
-            let attempt = Transaction { keys: self.keys.clone(), until, state: Arc::default() };
-            let (begun, result) = (Instant::now(), (self.function)(attempt.clone()).await);
-            let State { reads, mut writes } = Arc::into_inner(attempt.state)
-                .ok_or_else(|| {
-                    Error::invalid(
-                        "a transaction must not outlive its function; nothing was written",
-                    )
-                })?
-                .into_inner();
-            if result.is_err() {
-                writes.clear();
+            let state = State { snapshot: std::mem::take(&mut snapshot), ..State::default() };
+            let state = Arc::new(Mutex::new(state));
+            let (attempt, begun) =
+                (Transaction { keys: self.keys.clone(), until, state }, Instant::now());
+            // `None` if the attempt only takes a snapshot.
+            let result = match snapshot_keys.is_empty() {
+                true => Some((self.function)(attempt.clone()).await),
+                false => try_join_all(snapshot_keys.drain(..).map(|key: Bytes| attempt.read(key)))
+                    .await
+                    .map(|_| None)?,
+            };
+            let state = Arc::into_inner(attempt.state).ok_or_else(|| {
+                Error::invalid("a transaction must not outlive its function; nothing was written")
+            })?;
+            let mut state = state.into_inner();
+            if matches!(result, Some(Err(_))) {
+                state.writes.clear();
             }
-            let only_reads = writes.is_empty();
+            let only_reads = state.writes.is_empty();
             // One read is current by itself, but only a commit passes the turn on.
-            let is_current = only_reads && reads.len() <= 1;
-            if is_current && (turn.is_empty() || reads.is_empty()) {
-                return result;
-            }
-            let commit =
-                self.keys.commit().deadline(until.saturating_duration_since(Instant::now()));
-            let commit = commit.ack_regions(if only_reads { 0 } else { self.ack_regions });
-            let commit = reads.into_values().fold(commit, |it, MergedResult { read, .. }| {
-                it.check_context(read.key, read.context)
-            });
-            let duration_ms = begun.elapsed().as_millis().try_into().unwrap_or(u32::MAX);
-            let attempt = Some(TransactionAttempt { turn, duration_ms });
-            let changed = match writes.into_iter().fold(commit, add_write).send(attempt).await {
-                _ if is_current => return result,
-                Ok((outcome, _)) if outcome.committed => return result,
-                Ok((outcome, next)) => {
-                    turn = next;
-                    outcome.failed.into_iter().next().map(|it| it.key).unwrap_or_default()
+            let is_current = only_reads
+                && (state.reads.len() <= 1
+                    || state.reads.keys().all(|key| state.snapshot.contains_key(key)));
+            let mut conflict = None;
+            if !is_current || !(turn.is_empty() || state.reads.is_empty()) {
+                let commit =
+                    self.keys.commit().ack_regions(if only_reads { 0 } else { self.ack_regions });
+                let commit = state.reads.values().fold(commit, |it, MergedResult { read, .. }| {
+                    it.check_context(read.key.clone(), read.context.clone())
+                });
+                let commit = state.writes.into_iter().fold(commit, add_write);
+                let duration_ms = begun.elapsed().as_millis().try_into().unwrap_or(u32::MAX);
+                let attempt = attempt_with(std::mem::take(&mut turn), duration_ms, until);
+                let left = until.saturating_duration_since(Instant::now());
+                match commit.deadline(left).send(Some(attempt)).await {
+                    _ if is_current => {}
+                    Ok((outcome, next, waited)) => {
+                        turn = next;
+                        conflict = (!outcome.committed).then_some((outcome, waited));
+                    }
+                    Err(error) if only_reads => return Err(error.without_effect().into()),
+                    Err(error) => return Err(error.into()),
                 }
-                Err(error) if only_reads => return Err(error.without_effect().into()),
-                Err(error) => return Err(error.into()),
+            }
+            let Some((outcome, waited)) = conflict else {
+                let Some(result) = result else {
+                    snapshot = state.reads;
+                    continue;
+                };
+                return result;
             };
             attempts += 1;
             let pause = if turn.is_empty() { pauses.next_pause() } else { Duration::ZERO };
             // A commit that runs into the deadline would have an unknown outcome.
-            if until <= Instant::now() + pause + 2 * begun.elapsed() {
+            if until <= Instant::now() + pause + 2 * begun.elapsed().saturating_sub(waited) {
+                let changed =
+                    outcome.failed.into_iter().next().map(|it| it.key).unwrap_or_default();
                 let text = format!(
                     "the transaction has met a conflict in each of {attempts} attempts, last at key `{}`; nothing was written",
                     changed.escape_ascii()
                 );
                 return Err(Error::refused("CONFLICT_MOVED", text).into());
             }
+            if only_reads {
+                snapshot_keys.extend(state.reads.into_keys());
+            }
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;
             }
         }
     }
+}
+
+fn attempt_with(turn: Bytes, duration_ms: u32, until: Instant) -> TransactionAttempt {
+    let needed = 2 * Duration::from_millis(duration_ms.into()) + WAIT_MARGIN;
+    TransactionAttempt { turn, duration_ms, can_wait: Instant::now() + needed < until }
+}
+
+/// The same commit again, if its turn has not come.
+pub(crate) fn after_wait(
+    commit: &CommitRequest,
+    reply: &CommitResponse,
+    until: Instant,
+) -> Option<CommitRequest> {
+    let duration_ms = commit.attempt.as_ref().filter(|_| reply.keep_waiting)?.duration_ms;
+    let attempt = Some(attempt_with(reply.turn.clone(), duration_ms, until));
+    Some(CommitRequest { attempt, ..commit.clone() })
 }
 
 impl<'a, T: Send + 'a, E: From<Error> + Send + 'a> IntoFuture for RunTransaction<'a, T, E> {
@@ -217,8 +261,11 @@ impl Transaction {
     /// As any read. Typed values are refused, because no check covers them.
     pub async fn read(&self, key: impl IntoBytes) -> Result<MergedResult> {
         let key = key.into_bytes();
-        if let Some(read) = self.state.lock().reads.get(&key) {
-            return Ok(read.clone());
+        {
+            let State { snapshot, reads, .. } = &mut *self.state.lock();
+            if let Some(read) = reads.get(&key).or_else(|| snapshot.get(&key)).cloned() {
+                return Ok(reads.entry(key).or_insert(read).clone());
+            }
         }
         let get = self.keys.get(&key).consistency(Consistency::Linearizable);
         let read =

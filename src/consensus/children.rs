@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::{Instant, sleep};
 use tombolo_core::NodeId;
 use tombolo_raftlog::Vote;
@@ -27,7 +28,7 @@ use crate::types::{
     log_id_to_log, run_blocking,
 };
 
-/// The pause before a voter whose group is not open is asked again.
+/// The pause before a voter is asked again that cannot be reached, or does not wait for its group as in release 0.5.
 const ASK_PAUSE_MIN: Duration = Duration::from_millis(2);
 const ASK_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The time until an election is repeated, because its requests may be lost. It doubles each time, so
@@ -113,13 +114,16 @@ pub(crate) async fn campaign(group: Group, transport: Arc<Transport>) {
 
 async fn until_majority_is_open(group: &Group, transport: &Transport) {
     // A core that has just started has not reported its members yet.
+    let mut reports = group.raft().server_metrics();
     while group.latest_members().voter_ids().next().is_none() {
-        sleep(ASK_PAUSE_MIN).await;
+        if reports.changed().await.is_err() {
+            return;
+        }
     }
     let (members, own) = (group.latest_members(), group.node().0);
     let (begun, number) = (Instant::now(), group.replica().group());
     let until_open = |voter| async move {
-        while voter != own && transport.newest_vote(voter, number).await.is_err() {
+        while voter != own && transport.await_group(voter, number).await.is_err() {
             sleep((begun.elapsed() / 10).clamp(ASK_PAUSE_MIN, ASK_PAUSE_MAX)).await;
         }
         voter

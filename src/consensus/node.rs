@@ -374,6 +374,16 @@ impl Consensus {
         })
     }
 
+    /// [`open`](Self::open) for different shards at the same time.
+    pub async fn open_together(&self, shards: Vec<ShardId>) -> Vec<Result<Group, StartError>> {
+        let inner = self.inner.clone();
+        let open = async move {
+            let starts = Vec::from_iter(shards.into_iter().map(|shard| inner.open(shard)));
+            join_all(starts).await
+        };
+        self.change(open).await.unwrap_or_else(|| vec![Err(StartError::Stopping)])
+    }
+
     /// Prepares the log of a shard that is not open, and whose [first hosts](Roster::first_hosts) include this node.
     /// Returns whether this node should be its first leader.
     ///

@@ -24,6 +24,7 @@ mod integrity;
 mod locks;
 mod plan;
 mod policy;
+mod recheck;
 mod repair;
 mod seal;
 pub mod seen;
@@ -35,6 +36,7 @@ mod write;
 
 pub use self::{
     locks::obstacle_of,
+    recheck::Recheck,
     state::{Erasure, ShardState, needs_review},
     write::{SIBLINGS_BYTES_MAX, SIBLINGS_MAX},
 };

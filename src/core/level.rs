@@ -80,6 +80,8 @@ pub const INTACT_SHARDS: u32 = FIFTH;
 pub const TRIMMED_TIMES: u32 = FIFTH;
 /// Only the decider judges a commit over several shards by the quotas.
 pub const WHOLE_QUOTAS: u32 = FIFTH;
+/// Forwarded writes and read indexes share streams, and a short scan calls each host once.
+pub const SHARED_CALLS: u32 = FIFTH;
 
 // These need it in all regions:
 

@@ -68,6 +68,7 @@ questions! {
     tombolo_data::watch::questions::ReadDocuments => gateway,
     tombolo_data::watch::questions::ReadFeed => gateway,
     tombolo_data::watch::questions::StartFeed => gateway,
+    tombolo_edge::gateway::ReadIndex => gateway,
     tombolo_edge::gateway::RequireHeld => gateway,
     tombolo_edge::gateway::SurvivingWrites => gateway,
     tombolo_peers::regions::commits::ConfirmParts => gateway,
@@ -85,6 +86,7 @@ questions! {
     tombolo_data::values::commit::leader::ReadChecked => values,
     tombolo_data::values::commit::leader::TakeStep => values,
     tombolo_data::values::ledger::FindEntry => gateway,
+    tombolo_data::values::recheck::RecheckKeys => values,
     tombolo_data::values::turns::EndTurn => values,
     tombolo_data::values::turns::TakeTurn => values,
 }

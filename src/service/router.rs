@@ -15,6 +15,7 @@ use tombolo_edge::{
     admission::{Admission, AdmissionService},
     advice::Adviser,
     audit::{AuditLayer, Auditor},
+    backlog::BacklogService,
     gzip::GzipService,
     memory::{Arrival, Uncounted, with_stream},
     methods::MULTIPLEX,
@@ -112,7 +113,7 @@ impl ClientRouter {
             .layer(AuditLayer(auditor))
             .layer_fn(|inner| AdmissionService { admission: Arc::clone(&admission), inner })
             .map_response(with_stream);
-        with_advice(layers.service(self))
+        BacklogService::new(Arc::clone(&admission), with_advice(layers.service(self)))
     }
 }
 

@@ -51,6 +51,9 @@ const MERGE_FILES_MIN: u64 = 1024;
 /// ...and the store has less than this for each.
 const MERGE_FILE_BYTES: u64 = 4 << 20;
 
+/// After compactions for scans, the next ones wait this many times as long as those took.
+const MARKER_PAUSE_FACTOR: u32 = 10;
+
 /// The result of [`Shards::compact`].
 #[derive(Clone, Copy, Debug)]
 pub struct Compacted {
@@ -281,9 +284,11 @@ impl Shards {
         })
         .await;
         let (mut load, mut blobs) = (Load::default(), Blobs::default());
+        let mut markers_at = Instant::now();
         let mut worker = self.tasks().worker("compaction").after(INTERVAL);
         while let Some(mut pass) = worker.next_pass().await {
             let result = self.compact_due_areas(&mut load).await;
+            let result = result.and(self.compact_markers(&mut markers_at).await);
             let next = Instant::now() + INTERVAL;
             let result = result.and(self.compact_due_blobs(&mut blobs, next).await);
             pass.check("free the disk space of removed data", result.map_err(ShardError::from));
@@ -341,6 +346,26 @@ impl Shards {
         }
         compactor.publish(&all);
         result
+    }
+
+    /// Removes the deletion markers that slow down scans, also on a busy node.
+    async fn compact_markers(&self, not_before: &mut Instant) -> Result<(), StorageError> {
+        let (compactor, begun) = (&self.cleanup.compactor, Instant::now());
+        if begun < *not_before || self.headroom().is_low() {
+            return Ok(());
+        }
+        let _alone = compactor.shards.lock().await;
+        for shard in Vec::from_iter(self.local_replicas()) {
+            let store = shard.store().clone();
+            let planned = blocking(move || store.marker_compaction()).await?;
+            let Some(mut compaction) = planned else { continue };
+            while !compaction.is_done() && shard.check_open().is_ok() && !self.headroom().is_low() {
+                compaction = blocking(move || compaction.step().map(|()| compaction)).await?;
+            }
+            compactor.compactions.inc();
+            *not_before = Instant::now() + MARKER_PAUSE_FACTOR * begun.elapsed();
+        }
+        Ok(())
     }
 
     /// Pauses at `deadline`, so that a long compaction does not delay those of areas.

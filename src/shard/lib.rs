@@ -40,6 +40,7 @@ mod peers;
 mod policy;
 mod quota;
 mod read;
+mod recheck;
 mod replicated;
 mod restock;
 mod restore;

@@ -152,9 +152,6 @@ impl ShardStore {
     /// If the files cannot be listed.
     pub fn compaction(&self, area: Area, removed_bytes: u64) -> Result<Compaction, StorageError> {
         let range = self.range_of(area);
-        let files = self.inner.engine.db.live_files();
-        let files = files.map_err(|error| self.inner.engine.error(Some(self.id()), &error))?;
-        let files = files.into_iter().filter_map(|it| Some((it.start_key?, it.size as u64)));
         // Removed blobs do not make the table files smaller.
         let blob_bytes = match area {
             Area::Trimmed(..) => 0,
@@ -168,12 +165,19 @@ impl ShardStore {
         };
         let removed_bytes = removed_bytes.saturating_sub(blob_bytes);
         let removed_percent = removed_bytes.saturating_mul(100) / self.bytes_in(&range).max(1);
-        Ok(Compaction {
-            store: self.clone(),
-            steps: split(range, files.collect()),
-            live_percent: 100u64.saturating_sub(removed_percent),
-            is_flushed: false,
-        })
+        self.compaction_of(range, 100u64.saturating_sub(removed_percent))
+    }
+
+    pub(crate) fn compaction_of(
+        &self,
+        range: Range<Vec<u8>>,
+        live_percent: u64,
+    ) -> Result<Compaction, StorageError> {
+        let files = self.inner.engine.db.live_files();
+        let files = files.map_err(|error| self.inner.engine.error(Some(self.id()), &error))?;
+        let files = files.into_iter().filter_map(|it| Some((it.start_key?, it.size as u64)));
+        let steps = split(range, files.collect());
+        Ok(Compaction { store: self.clone(), steps, live_percent, is_flushed: false })
     }
 
     fn range_of(&self, area: Area) -> Range<Vec<u8>> {

@@ -56,6 +56,7 @@ mod in_memory;
 mod inventory;
 mod layout;
 mod ledger;
+mod markers;
 mod mend;
 mod metrics;
 mod namespace_snapshot;

@@ -24,6 +24,7 @@ use crate::{
     apply::DROPPED_BY_REPAIR,
     in_memory,
     layout::{self, Keys, Kind, Meta},
+    markers,
     pairs::{Cursor, Pinned},
     shard::{Shard, decode_meta},
 };
@@ -188,6 +189,25 @@ impl RecordSnapshot<'_> {
     }
 
     fn scan(
+        &self,
+        range: &ScanRange,
+        max_keys: usize,
+        max_bytes: usize,
+    ) -> Result<ScanPage, StorageError> {
+        let (page, markers) = markers::count(|| self.read_page(range, max_keys, max_bytes));
+        let page = page?;
+        self.shard.note_skipped_markers(markers, || {
+            let (next, end) = (page.next.as_deref(), range.end.as_deref());
+            let (start, end) = match range.reverse {
+                true => (next.unwrap_or(&range.start), end),
+                false => (&range.start[..], next.or(end)),
+            };
+            Keys::new(self.shard.id).range(Kind::Record, self.namespace, start, end)
+        });
+        Ok(page)
+    }
+
+    fn read_page(
         &self,
         range: &ScanRange,
         max_keys: usize,

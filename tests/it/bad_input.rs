@@ -385,7 +385,7 @@ async fn a_damaged_turn_is_refused() {
     let commit = |turn| pb::CommitRequest {
         namespace: "default".into(),
         checks: vec![pb::Check { key: "k".into(), condition: condition.clone() }; 2],
-        attempt: Some(pb::TransactionAttempt { turn, duration_ms: u32::MAX }),
+        attempt: Some(pb::TransactionAttempt { turn, duration_ms: u32::MAX, can_wait: true }),
         ..Default::default()
     };
     let mut kv = stub(&cluster).await;

@@ -6,6 +6,7 @@ mod disks;
 pub(crate) mod everyday;
 mod nodes;
 mod object_storage;
+mod overload;
 mod pipes;
 mod retries;
 mod secrets;

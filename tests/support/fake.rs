@@ -483,13 +483,15 @@ impl Node {
                 .commit(request(commit, &options))
                 .await
                 .map(|it| Reply::Commit(it.into_inner())),
+            // As in release 0.5.
+            Call::Scan(_) => Err(Status::invalid_argument("the call has no request")),
         };
         let response = reply.unwrap_or_else(|status| {
             let details = Bytes::copy_from_slice(status.details());
             let (code, message) = (status.code().into(), status.message().to_owned());
             Reply::Failed(v1::FailedCall { code, message, details })
         });
-        v1::MultiplexedReply { id: call.id, response: Some(response) }
+        v1::MultiplexedReply { id: call.id, response: Some(response), waited_us: 0 }
     }
 }
 

@@ -47,6 +47,7 @@ pub use server::*;
 pub use size::*;
 pub use small_disk::*;
 pub use split::*;
+pub use tombolo_guest::is_virtual;
 pub use trimming::*;
 pub use wait::*;
 pub use writing::*;

@@ -232,9 +232,20 @@ impl Transport {
 
     /// Returns the newest vote that a peer's replica of a group has seen, after this call began.
     pub(crate) async fn newest_vote(&self, node: u64, group: u64) -> RpcResult<Vote> {
+        self.ask_vote(node, pb::VoteQuestion { group, ..Default::default() }).await
+    }
+
+    /// Succeeds if a node has opened a group, or does so within a moment.
+    pub(crate) async fn await_group(&self, node: u64, group: u64) -> RpcResult<()> {
+        self.ask_vote(node, pb::VoteQuestion { number: 0, group, awaits_group: true })
+            .await
+            .map(drop)
+    }
+
+    async fn ask_vote(&self, node: u64, question: pb::VoteQuestion) -> RpcResult<Vote> {
         let peer = self.peer(node)?;
         self.ensure_contact(node, &peer).await?;
-        let vote = peer.votes.send(group).await;
+        let vote = peer.votes.send(question).await;
         // In a real partition, the response would be lost, too.
         self.peer(node)?;
         vote.map_err(|status| rpc_error(&status))

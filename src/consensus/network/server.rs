@@ -325,13 +325,10 @@ impl RaftService for Server {
         let first = first_message(&mut requests).await?;
         let from = self.accept(&extensions, first.identity.as_ref())?;
         let (groups, faults) = (self.groups.clone(), self.faults.clone());
-        let vote_of = move |group| {
-            let is_reachable = faults.check(from).is_ok();
-            groups.with_number(group).filter(|_| is_reachable).map(|it| it.replica().newest_vote())
-        };
+        let is_reachable = move || faults.check(from).is_ok();
         let faults = self.faults.clone();
         let delay = move |answer| faults.wait_to_confirm().map(|()| answer);
-        let answers = votes::respond(first, requests, vote_of).then(delay);
+        let answers = votes::respond(first, requests, groups, is_reachable).then(delay);
         Ok(Response::new(answers.take_until(self.stop.clone().cancelled_owned()).boxed()))
     }
 

@@ -4,8 +4,9 @@
 //! memory, without the Raft core, and questions that are ready at the same time share a message.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures::{FutureExt, Stream, StreamExt, future, stream};
+use futures::{FutureExt, Stream, StreamExt, stream};
 use tokio_stream::wrappers::ReceiverStream;
 use tombolo_net::{Multiplexer, Protocol, ServeLimits};
 use tombolo_proto::internal::v1 as pb;
@@ -14,17 +15,20 @@ use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
 use crate::network::identity::Identities;
+use crate::open_groups::OpenGroups;
 use crate::types::{Vote, vote_from_wire, vote_to_wire};
 
 const MESSAGE_BYTES: usize = 64 << 10;
 /// The approximate size of a question, and of an answer.
 const VOTE_BYTES: usize = 24;
 const LIMITS: ServeLimits = ServeLimits { calls: 1 << 16, frame_bytes: MESSAGE_BYTES };
+/// How long a question waits for its group to open, if it asks for that.
+const OPEN_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The stream of questions to one peer.
 pub(crate) type VoteStream = Multiplexer<VoteProtocol>;
 
-/// The messages of a [`VoteStream`]. A call is the number of a group.
+/// The messages of a [`VoteStream`].
 pub(crate) struct VoteProtocol {
     pub(crate) node: u64,
     pub(crate) identities: Arc<Identities>,
@@ -32,7 +36,7 @@ pub(crate) struct VoteProtocol {
 }
 
 impl Protocol for VoteProtocol {
-    type Call = u64;
+    type Call = pb::VoteQuestion;
     type Reply = Vote;
     type CallFrame = pb::VotesRequest;
     type ReplyFrame = pb::VotesResponse;
@@ -46,9 +50,9 @@ impl Protocol for VoteProtocol {
         self.client.clone().votes(frames).await.map(Response::into_inner)
     }
 
-    fn encode(&self, calls: Vec<(u64, u64)>) -> pb::VotesRequest {
+    fn encode(&self, calls: Vec<(u64, Self::Call)>) -> pb::VotesRequest {
         let is_first = calls.first().is_none_or(|(number, _)| *number == 0);
-        let question = |(number, group)| pb::VoteQuestion { number, group };
+        let question = |(number, question)| pb::VoteQuestion { number, ..question };
         pb::VotesRequest {
             identity: is_first.then(|| self.identities.identity_for(self.node)),
             questions: calls.into_iter().map(question).collect(),
@@ -63,22 +67,30 @@ impl Protocol for VoteProtocol {
         response.answers.into_iter().map(result).collect()
     }
 
-    fn size_of(_: &u64) -> usize {
+    fn size_of(_: &Self::Call) -> usize {
         VOTE_BYTES
     }
 }
 
-/// Responds to a stream of questions. `vote_of` returns the newest vote of a group; `None` if this
-/// node cannot answer.
+/// Responds to a stream of questions, while the caller `is_reachable`.
 pub(crate) fn respond(
     first: pb::VotesRequest,
     requests: Streaming<pb::VotesRequest>,
-    vote_of: impl Fn(u64) -> Option<Vote> + Send + 'static,
+    groups: OpenGroups,
+    is_reachable: impl Fn() -> bool + Send + 'static,
 ) -> impl Stream<Item = Result<pb::VotesResponse, Status>> + Send {
     let start = move |request: pb::VotesRequest| {
-        let answer = |pb::VoteQuestion { number, group }| {
-            let vote = vote_of(group).as_ref().map(vote_to_wire);
-            future::ready(pb::VoteAnswer { number, vote }).boxed()
+        let answer = |pb::VoteQuestion { number, group, awaits_group }| {
+            let (groups, is_reachable) = (groups.clone(), is_reachable());
+            let answer = async move {
+                if awaits_group {
+                    let _ = tokio::time::timeout(OPEN_WAIT_MAX, groups.opened(group)).await;
+                }
+                let group = groups.with_number(group).filter(|_| is_reachable);
+                let vote = group.map(|group| vote_to_wire(&group.replica().newest_vote()));
+                pb::VoteAnswer { number, vote }
+            };
+            answer.boxed()
         };
         request.questions.into_iter().map(answer).collect::<Vec<_>>().into_iter()
     };

@@ -41,21 +41,27 @@ impl Children<'_> {
     /// Opens those that were built, and have never run. The supervisor opens the others.
     pub(super) async fn start(&self, parent: &Shard) -> Result<(), Wait> {
         let stored = parent.store().store().stored_shards();
-        for id in self.ids {
-            if stored.contains(&id) && !self.consensus.has_state(id) {
-                let group = self.consensus.open(id).await;
-                let group = group.map_err(|error| Wait::Failed(error.to_string()))?;
-                let child = self.shards.add(group);
-                // Another check would hold up writes until the other regions have the child, too.
-                if parent.is_trusted() {
-                    self.shards.set_start_check(&child, StartCheck::Done);
+        let is_new = |id: &ShardId| stored.contains(id) && !self.consensus.has_state(*id);
+        let mut result = Ok(());
+        for group in
+            self.consensus.open_together(self.ids.into_iter().filter(is_new).collect()).await
+        {
+            let child = match group {
+                Ok(group) => self.shards.add(group),
+                Err(error) => {
+                    result = Err(Wait::Failed(error.to_string()));
+                    continue;
                 }
-                if parent.is_leader() {
-                    child.group().campaign_when_open();
-                }
-                tombolo_log::info!(shard = %id, parent = %parent.id(), "started a child");
+            };
+            // Another check would hold up writes until the other regions have the child, too.
+            if parent.is_trusted() {
+                self.shards.set_start_check(&child, StartCheck::Done);
             }
+            if parent.is_leader() {
+                child.group().campaign_when_open();
+            }
+            tombolo_log::info!(shard = %child.id(), parent = %parent.id(), "started a child");
         }
-        Ok(())
+        result
     }
 }

@@ -168,7 +168,7 @@ pub(super) fn is_stale(outcome: &WriteOutcome) -> bool {
 }
 
 /// Whether a read at `now` returns the document of the read that returned `context`.
-fn is_current(root: &Record, context: &VersionVector, now: HybridTime) -> bool {
+pub(super) fn is_current(root: &Record, context: &VersionVector, now: HybridTime) -> bool {
     if has_expired(root, now) { context.is_empty() } else { is_unchanged(root, context) }
 }
 

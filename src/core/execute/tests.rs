@@ -61,6 +61,63 @@ fn run(state: &mut MemoryState, command: Write) -> Outcome {
     outcome
 }
 
+/// Tries every history of five changes to two keys, and every choice of moments for a transaction's reads and checks.
+#[test]
+fn checks_at_different_moments_prove_a_common_moment_only_for_unchanged_keys() {
+    const KEYS: [&str; 2] = ["a", "b"];
+    const STEPS: usize = 5;
+    let mut is_absence_misleading = false;
+    for history in 0..6_u32.pow(STEPS as u32) {
+        let mut state = MemoryState::default();
+        let mut moments = vec![[None, None]];
+        for step in 0..STEPS as u32 {
+            let choice = history / 6_u32.pow(step) % 6;
+            let key = KEYS[choice as usize % 2];
+            let deletion = Operation { content: Content::Tombstone, ..put(key, "") };
+            match choice / 2 {
+                0 => drop(run(
+                    &mut state,
+                    write(1, (step + 1).into(), vec![put(key, step.to_string())]),
+                )),
+                1 => drop(run(&mut state, write(1, (step + 1).into(), vec![deletion]))),
+                _ => state.records.retain(|(_, name), record| name != key || !record.is_dead()),
+            }
+            moments.push(KEYS.map(|key| state.records.get(&(NS, key.into())).cloned()));
+        }
+        let value = |at: usize, key: usize| {
+            let record: &Record = moments[at][key].as_ref()?;
+            record.live_at(HybridTime::ZERO).next().map(|(_, value)| value)
+        };
+        let recheck = |key: usize, read: usize, at: usize| {
+            let context = moments[read][key].as_ref().map(|it| it.context().clone());
+            let condition = Condition::ContextCurrent(context.unwrap_or_default());
+            let check = Check { key: KEYS[key].into(), condition };
+            Recheck::of(Rule::Siblings, &check, moments[at][key].as_ref(), HybridTime::ZERO)
+        };
+        let pairs =
+            |first: usize| (first..=STEPS).flat_map(move |a| (first..=STEPS).map(move |b| [a, b]));
+        for reads in pairs(0) {
+            let sent = reads[0].max(reads[1]);
+            let were_current = |at| (0..2).all(|key| value(at, key) == value(reads[key], key));
+            for checks in pairs(sent) {
+                match recheck(0, reads[0], checks[0]).max(recheck(1, reads[1], checks[1])) {
+                    Recheck::Unchanged => {
+                        assert!(were_current(sent), "{history} {reads:?} {checks:?}")
+                    }
+                    Recheck::HoldsNow if checks[0] == checks[1] => assert!(were_current(checks[0])),
+                    Recheck::HoldsNow => is_absence_misleading |= !were_current(sent),
+                    Recheck::Unknown | Recheck::FailsNow | Recheck::Changed => {}
+                }
+            }
+            let later = (sent..=STEPS).map(|at| recheck(0, reads[0], at));
+            assert!(
+                later.skip_while(|it| *it != Recheck::Changed).all(|it| it == Recheck::Changed)
+            );
+        }
+    }
+    assert!(is_absence_misleading);
+}
+
 fn record_member(state: &mut MemoryState, region: u16, member: Member) {
     let members = [(RegionId(region), member)].into_iter().collect();
     let Ok(_) = execute(state, &Command::RecordMembers(members));

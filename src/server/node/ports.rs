@@ -176,7 +176,7 @@ impl Node {
         let services = Routes::new(self.consensus.raft_service())
             .add_service(tombolo_service::QuestionApi::service(backend, self.stop_streams.clone()))
             .add_service(NodeServiceServer::new(nodes))
-            .add_service(PinApi::service(backend.gateway(), self.stop_streams.clone()))
+            .add_service(PinApi::service(backend.values(), self.stop_streams.clone()))
             .add_service(HeadServiceServer::new(watch.clone()))
             .add_service(NodeSummaryServiceServer::new(overview.clone()));
         let raft = tombolo_net::server()
@@ -275,6 +275,9 @@ impl Node {
         let checks = Arc::clone(&self.checks);
         let worker = self.tasks.worker("health service").until(self.stop_ports.clone());
         self.tasks.spawn("health service", readiness::report_health(health, checks, worker));
+        let admission = Arc::clone(&self.admission);
+        // Requests may wait for it until their ports have closed.
+        self.all_tasks.spawn("backlog", async move { admission.backlog().run().await });
         let message_bytes_max = config.limits.request_bytes_max();
         let (admission, auditor) = (Arc::clone(&self.admission), Arc::clone(&self.auditor));
         let stop = self.stop_streams.clone();

@@ -124,7 +124,7 @@ impl Node {
             clock: Arc::clone(&data.clock),
             checks: Arc::new(readiness_checks(config, data)),
             access,
-            admission: Admission::new(Arc::clone(metrics), config.limits.max_in_flight),
+            admission: Admission::new(Arc::clone(metrics), &config.limits),
             security,
             // The other half is for the data store and the connections of nodes.
             connection_limit: ConnectionLimit::new(

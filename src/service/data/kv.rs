@@ -20,6 +20,7 @@ use tombolo_edge::{
     memory::{Placeholder, admit_write, reserved_response, reserved_stream},
     replicated::encode_coverage,
     reply_limit::ReplyLimit,
+    trace::may_be_node,
 };
 use tombolo_net::Conditions;
 use tombolo_proto::v1::{
@@ -213,10 +214,11 @@ impl KvService for KvApi {
         request: Request<Streaming<pb::MultiplexRequest>>,
     ) -> Result<Response<Self::MultiplexStream>, Status> {
         let origin = Origin::of(request.extensions());
-        let caller = self.gateway.call_options(&request).caller;
+        let mut call = self.gateway.call_options(&request);
+        call.is_from_node &= may_be_node(request.extensions());
         let limit = ReplyLimit::of(&request);
         let tracer = request.extensions().get().cloned().unwrap_or_default();
-        let replies = self.serve_calls(request.into_inner(), origin, caller, limit, tracer);
+        let replies = self.serve_calls(request.into_inner(), origin, call, limit, tracer);
         Ok(reserved_stream(self.gateway.memory(), replies))
     }
 }

@@ -6,7 +6,7 @@
 //! * `consistency`: the waits before a read.
 //! * `seen`: deletions with a context under `lww`.
 //! * `commit`: commits with keys of several shards; `span` refuses those that cannot be divided.
-//! * `turns`: the order of transactions that conflict.
+//! * `turns`: the order of transactions that conflict; `recheck` answers their commits without the log.
 //! * `forwarded`: passes them the writes that other regions have forwarded.
 //! * `write`: the path that all these writes take on the leader.
 //! * `scope`, `typed`, `documents`: plain values, typed values and JSON documents in messages.
@@ -27,6 +27,7 @@ mod large;
 pub mod ledger;
 mod lock;
 pub mod merge;
+pub mod recheck;
 mod retention;
 mod schema;
 mod scope;

@@ -7,17 +7,18 @@
 //! Health checks need no credentials, so a limit for all of them would let anyone make the node look
 //! unhealthy. Each connection has its own.
 //!
-//! Not here: which methods are limited and counted (`methods`), and the limits of each user
-//! (`user_limits`).
+//! Not here: which methods are limited and counted (`methods`), when a request starts (`backlog`), and the
+//! limits of each user (`user_limits`).
 
 use std::{
     future::Future,
     pin::Pin,
     sync::{
-        Arc,
+        Arc, LazyLock,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -30,7 +31,10 @@ use tower::Service;
 
 use crate::{
     access::Caller,
+    backlog::{Backlog, Entry, Waited},
+    config::Limits,
     forward::is_forwarded,
+    gateway::{CallOptions, DEADLINE_MAX},
     methods::{Class, Method, Needs, is_stream},
     metrics::{Metrics, RpcGuard},
     reason::Reason,
@@ -38,9 +42,15 @@ use crate::{
     user_limits::Usage,
 };
 
+pub(crate) static BACKLOG_REFUSAL: LazyLock<Status> = LazyLock::new(|| {
+    Reason::Overloaded.status("this node gets more requests than it can start in time", &[])
+});
+
 /// Limits the requests that a node serves concurrently.
 pub struct Admission {
     metrics: Arc<Metrics>,
+    backlog: Backlog,
+    default_deadline: Duration,
     in_flight: Arc<Semaphore>,
     /// Built once, because an overloaded node returns it more often than it does anything else.
     at_limit: Status,
@@ -48,12 +58,43 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// Admits at most `in_flight_max` concurrent requests.
-    pub fn new(metrics: Arc<Metrics>, in_flight_max: usize) -> Arc<Self> {
-        let in_flight = Arc::new(Semaphore::new(in_flight_max));
-        let text = format!("limit of {in_flight_max} concurrent requests reached");
-        let at_limit = Reason::Overloaded.status(text, &[]);
-        Arc::new(Self { metrics, in_flight, at_limit, draining: AtomicBool::new(false) })
+    /// Requests wait for [`Backlog::run`], which the caller must start.
+    pub fn new(metrics: Arc<Metrics>, limits: &Limits) -> Arc<Self> {
+        let text = format!("limit of {} concurrent requests reached", limits.max_in_flight);
+        Arc::new(Self {
+            metrics,
+            backlog: Backlog::new(limits.max_in_flight),
+            default_deadline: limits.default_deadline,
+            in_flight: Arc::new(Semaphore::new(limits.max_in_flight)),
+            at_limit: Reason::Overloaded.status(text, &[]),
+            draining: AtomicBool::new(false),
+        })
+    }
+
+    pub const fn backlog(&self) -> &Backlog {
+        &self.backlog
+    }
+
+    /// The time that a request has.
+    pub(crate) fn timeout(&self, stated: Option<Duration>) -> Duration {
+        stated.unwrap_or(self.default_deadline).min(DEADLINE_MAX)
+    }
+
+    /// Returns false if the backlog refuses the request.
+    pub(crate) async fn await_start(&self, entry: Entry) -> bool {
+        match entry {
+            Entry::Start => true,
+            Entry::Wait(started) => {
+                let _waiting = self.metrics.rpc_waits();
+                started.await.is_ok()
+            }
+            Entry::Refused => false,
+        }
+    }
+
+    pub(crate) fn count_refusal(&self, method: &Method, is_forwarded: bool, waited: Duration) {
+        let guard = self.metrics.rpc(method.name).forwarded(is_forwarded).after(waited);
+        guard.finish_as(BACKLOG_REFUSAL.code(), Some(Reason::Overloaded));
     }
 
     pub const fn metrics(&self) -> &Arc<Metrics> {
@@ -90,14 +131,19 @@ impl Admission {
     pub async fn run<T: Message>(
         &self,
         path: &str,
-        caller: &Caller,
+        options: &CallOptions,
         bytes: usize,
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         let method = Method::with_path(path);
-        let guard = self.count(method);
-        let usage = limited_usage(method, Some(caller));
-        let result = match self.admit(method, usage.map(|usage| &**usage)) {
+        let guard = self.count(method).map(|guard| guard.forwarded(options.is_from_node));
+        let usage = limited_usage(method, Some(&options.caller));
+        let entry = self.backlog.enter(|| options.time_left(), options.is_from_node);
+        let admitted = match self.await_start(entry).await {
+            true => self.admit(method, usage.map(|usage| &**usage)),
+            false => Err(BACKLOG_REFUSAL.clone()),
+        };
+        let result = match admitted {
             Ok(_permits) => call.await.inspect(|response| {
                 if let Some(usage) = usage {
                     usage.count_bytes(bytes + response.encoded_len());
@@ -193,8 +239,9 @@ where
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let method = Method::with_path(request.uri().path());
         let is_stream = is_stream(request.uri().path());
-        let guard =
-            self.admission.count(method).map(|it| it.forwarded(is_forwarded(request.headers())));
+        let waited = request.extensions().get().map_or(Duration::ZERO, |&Waited(time)| time);
+        let guard = self.admission.count(method);
+        let guard = guard.map(|it| it.forwarded(is_forwarded(request.headers())).after(waited));
         let usage = limited_usage(method, request.extensions().get()).cloned();
         let admitted = admit_anonymous(method, request.extensions())
             .and_then(|anonymous| Ok((self.admission.admit(method, usage.as_deref())?, anonymous)));
@@ -286,6 +333,10 @@ mod tests {
     const LIST_AT_RISK: &str = "/tombolo.v1.RegionService/ListAtRisk";
     const HEALTH: &str = "/grpc.health.v1.Health/Check";
 
+    fn for_one_request() -> Arc<Admission> {
+        Admission::new(Arc::default(), &Limits { max_in_flight: 1, ..tombolo_settings::defaults() })
+    }
+
     /// Sends a request to a server whose handlers succeed. Returns the reason of a refusal.
     async fn send(admission: &Arc<Admission>, path: &str) -> Option<Reason> {
         let response = start(admission, path).await.unwrap();
@@ -303,7 +354,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_draining_node_refuses_client_requests_but_not_admin_requests() {
-        let admission = Admission::new(Arc::default(), 1);
+        let admission = for_one_request();
         assert_eq!(send(&admission, LIST_CONFLICTS).await, None);
         admission.start_drain();
         for path in [GET, WATCH, LIST_CONFLICTS] {
@@ -316,7 +367,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_request_counts_against_the_shared_limit_until_its_response_begins() {
-        let admission = Admission::new(Arc::default(), 1);
+        let admission = for_one_request();
         let watch = start(&admission, WATCH);
         assert_eq!(send(&admission, GET).await, Some(Reason::Overloaded));
         assert_eq!(send(&admission, LIST_AT_RISK).await, None);

@@ -23,7 +23,7 @@ use tombolo_core::{
 };
 use tombolo_proto::internal::v1::{self as internal};
 use tombolo_shard::Shard;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use self::untyped::Asking;
 pub use crate::hosts::Answers;
@@ -139,5 +139,13 @@ pub fn encode_refusal(status: &Status) -> internal::ShardAnswer {
         code: status.code().into(),
         message: status.message().to_owned(),
         content: Bytes::copy_from_slice(status.details()),
+    }
+}
+
+/// The encoded answer, or the refusal.
+pub fn decode_answer(answer: internal::ShardAnswer) -> Result<Bytes, Status> {
+    match Code::from(answer.code) {
+        Code::Ok => Ok(answer.content),
+        code => Err(Status::with_details(code, answer.message, answer.content)),
     }
 }

@@ -39,7 +39,7 @@ use tower::{Layer, Service};
 use crate::{
     access,
     admission::outcome_of,
-    forward::{BY_NODE, NO_FORWARD},
+    forward::is_forwarded,
     methods::{Audit, Class, Method},
     reason::Reason,
     targets,
@@ -197,11 +197,13 @@ impl Auditor {
     pub async fn run<T>(
         &self,
         path: &str,
-        origin: &Origin,
+        (origin, is_forwarded): (&Origin, bool),
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         let method = Method::with_path(path);
-        if let Some(record) = self.recorder(method, origin) {
+        if !is_forwarded_data(method, origin, is_forwarded)
+            && let Some(record) = self.recorder(method, origin)
+        {
             return Box::pin(record.run(call, Outcome::of)).await?;
         }
         let result = call.await;
@@ -379,10 +381,10 @@ impl Unrecorded {
 }
 
 /// Whether a node has forwarded this read or write, and so records it.
-fn is_forwarded_data(method: Option<&Method>, origin: &Origin, headers: &http::HeaderMap) -> bool {
+fn is_forwarded_data(method: Option<&Method>, origin: &Origin, is_forwarded: bool) -> bool {
     method.is_some_and(|it| it.audit == Audit::Data)
         && matches!(origin.principal.as_deref(), Some(Principal::Node { .. }))
-        && headers.get(NO_FORWARD).is_some_and(|it| it == BY_NODE)
+        && is_forwarded
 }
 
 /// A call that is recorded only if it is denied. Has a name, because a box would be an allocation.
@@ -414,7 +416,9 @@ where
         }
         let origin = Origin::of(request.extensions());
         let auditor = Arc::clone(&self.auditor);
-        if !auditor.records(method) || is_forwarded_data(method, &origin, request.headers()) {
+        if !auditor.records(method)
+            || is_forwarded_data(method, &origin, is_forwarded(request.headers()))
+        {
             let call = self.inner.call(request);
             let check: fn((Unrecorded, _)) -> _ = Unrecorded::check;
             return Either::Left(
@@ -554,14 +558,14 @@ mod tests {
                 note_namespace(namespace);
                 Ok(())
             };
-            fixture.auditor.run(path, &origin, call).await.unwrap();
+            fixture.auditor.run(path, (&origin, false), call).await.unwrap();
         }
         // The client cancels it.
         let call = async {
             note_namespace("carts");
             std::future::pending::<Result<(), Status>>().await
         };
-        assert!(fixture.auditor.run(GET, &origin, call).now_or_never().is_none());
+        assert!(fixture.auditor.run(GET, (&origin, false), call).now_or_never().is_none());
 
         assert_eq!(
             fixture.lines(),
@@ -576,7 +580,7 @@ mod tests {
             fixture.call(path, Some("eve"), Status::permission_denied("no grant")).await;
         }
         let call = async { Err::<(), _>(Status::unauthenticated("unknown token")) };
-        fixture.auditor.run(GET, &Origin::default(), call).await.unwrap_err();
+        fixture.auditor.run(GET, (&Origin::default(), false), call).await.unwrap_err();
 
         assert_eq!(
             fixture.lines(),

@@ -1,6 +1,6 @@
 //! Requests to other nodes of this region: their connections, and one call.
 //!
-//! Not here: finding the leader, and retries (`hosts`); calls to all nodes (`every_node`); which requests are
+//! Not here: the stream that small writes share (`forward_many`); finding the leader, and retries (`hosts`); calls to all nodes (`every_node`); which requests are
 //! forwarded (`methods`).
 
 use std::time::Duration;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture};
 use http_body_util::{BodyStream, StreamBody};
-use tombolo_core::ShardId;
+use tombolo_core::{ShardId, level};
 use tombolo_net::{ChannelConfig, ChannelSecurity, Channels, Ping, ping};
 use tombolo_proto::unary::{Outgoing, UntypedCodec, decode};
 use tombolo_shard::Shard;
@@ -25,6 +25,7 @@ use tower::ServiceExt as _;
 
 use crate::{
     ask_many::QuestionStreams,
+    forward_many::{SharedWrite, WriteStreams},
     gateway::{CallOptions, RetrySafety, with_metadata},
     gzip::PREFIX_BYTES,
     memory::ReadMemory,
@@ -53,13 +54,17 @@ pub struct NodeChannels {
     channels: Channels,
     questions: Channels,
     pub streams: QuestionStreams,
+    /// On the first channels.
+    pub(crate) read_indexes: QuestionStreams,
+    writes: WriteStreams,
     security: ChannelSecurity,
 }
 
 impl NodeChannels {
     pub fn new(security: ChannelSecurity) -> Self {
         let [channels, questions] = [ChannelConfig::default(); 2].map(Channels::new);
-        Self { channels, questions, streams: QuestionStreams::default(), security }
+        let (streams, read_indexes, writes) = Default::default();
+        Self { channels, questions, streams, read_indexes, writes, security }
     }
 
     /// The channel to `address`.
@@ -102,11 +107,17 @@ pub(crate) type EncodedReply<'a> = BoxFuture<'a, Result<Bytes, Status>>;
 /// A request of any type. Code that takes it is compiled once, and not for each type.
 pub(crate) trait Repeatable: Sync {
     fn to_outgoing(&self) -> Outgoing;
+
+    fn to_shared(&self) -> Option<SharedWrite>;
 }
 
 impl<M: ForwardedRequest> Repeatable for M {
     fn to_outgoing(&self) -> Outgoing {
         Outgoing::new(self.clone())
+    }
+
+    fn to_shared(&self) -> Option<SharedWrite> {
+        SharedWrite::of(self, self.encoded_len())
     }
 }
 
@@ -205,6 +216,17 @@ impl Routing {
                     && Box::pin(ping(channel.clone(), PING_TIMEOUT)).await != Ping::Answered
                 {
                     return Err(self.no_host(&[shard]));
+                }
+                let topology = self.topology();
+                if level::SHARED_CALLS <= topology.levels.of(topology.region)
+                    && let Some(write) = message.to_shared()
+                    && let Some(reply) = self
+                        .channels
+                        .writes
+                        .send((&address, &channel), write, &metadata, call)
+                        .await
+                {
+                    return reply;
                 }
                 let request = with_metadata(message.to_outgoing(), metadata);
                 send_untyped(channel, path, request, ReadMemory::default()).await

@@ -8,6 +8,7 @@
 
 mod levels;
 mod namespaces;
+mod read_index;
 mod read_index_batch;
 mod residency;
 mod sessions;
@@ -19,14 +20,15 @@ use tokio::time::Instant;
 use tombolo_control::{CatalogWriter, Control, Placement};
 use tombolo_core::{NamespaceId, NodeId, ShardId, VersionVector, token::TokenKey};
 use tombolo_memory::{Pool, Pools};
-use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
+use tombolo_proto::internal::v1 as internal;
 use tombolo_sabotage::Bug;
 use tombolo_shard::{Consistency, Revision, Shard, ShardError, Shards, catalog::Topology};
 use tombolo_trace::{Entered, Stage};
-use tonic::{Extensions, Request, Response, Status, metadata::MetadataMap};
+use tonic::{Extensions, Request, Status, codegen::http::HeaderName, metadata::MetadataMap};
 
 use self::read_index_batch::ReadIndexBatches;
 pub use self::{
+    read_index::ReadIndex,
     residency::{RequireHeld, halfway_to},
     sessions::SurvivingWrites,
 };
@@ -90,8 +92,9 @@ impl CallOptions {
 
 /// Time reserved for network latency, so that clients receive the error before their own deadline.
 const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(250);
+pub(crate) const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// Longer deadlines are reduced to this.
-const DEADLINE_MAX: Duration = Duration::from_secs(600);
+pub(crate) const DEADLINE_MAX: Duration = Duration::from_secs(600);
 
 impl Gateway {
     pub fn new(
@@ -333,12 +336,8 @@ impl Gateway {
             .node(leader)
             .ok_or_else(|| Reason::NodeNotFound.status(format!("node {leader} is unknown"), &[]))?;
         let _stage = tombolo_trace::enter(Stage::ReadIndex);
-        let mut client = NodeServiceClient::new(self.routing.channels.get(&node.raft)?);
-        let identity = Some(self.routing.identity_to(leader));
-        let request = internal::ReadIndexRequest { identity, group: u64::from(shard.id().0) };
         let is_plain = metadata.is_empty();
-        let request = with_metadata(request, metadata);
-        let call = async move { client.read_index(request).await.map(Response::into_inner) };
+        let call = self.read_index_call(node, shard.id(), metadata)?;
         let call = match is_plain {
             true => self.read_indexes.join((shard.id(), leader), call).left_future(),
             false => call.right_future(),
@@ -397,7 +396,7 @@ pub fn with_metadata<T>(message: T, metadata: MetadataMap) -> Request<T> {
 }
 
 /// Parses the gRPC timeout header: up to eight digits and a unit.
-fn parse_timeout(text: &str) -> Option<Duration> {
+pub(crate) fn parse_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;

@@ -223,6 +223,15 @@ macro_rules! retry_safety {
     (Write ReviewConflict $request:ident) => {
         RetrySafety::Idempotent
     };
+    // The reply "keep waiting" to a second copy would hide that the first one may have been applied.
+    (Write Commit $request:ident) => {
+        match $request.request_id.is_some()
+            && $request.attempt.as_ref().is_none_or(|it| !it.can_wait)
+        {
+            true => RetrySafety::Idempotent,
+            false => RetrySafety::Unsafe,
+        }
+    };
     (Write $name:ident $request:ident) => {
         if $request.request_id.is_some() { RetrySafety::Idempotent } else { RetrySafety::Unsafe }
     };

@@ -8,7 +8,7 @@ use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tombolo_metrics::{
     Collector, Counter, DescriptorEncoder, Exposition, Family, Gauge, Histogram, Info,
 };
@@ -35,6 +35,7 @@ pub struct Metrics {
     requests: Family<Labels<3>, Counter>,
     durations: Family<Labels<1>, Histogram>,
     in_flight: Family<Labels<1>, Gauge>,
+    waiting: Gauge,
     /// By the label `method`.
     methods: RwLock<BTreeMap<&'static str, Arc<MethodMetrics>>>,
     user_refusals: Family<Labels<1>, Counter>,
@@ -75,6 +76,7 @@ impl Default for Metrics {
             requests: Family::default(),
             durations: Family::new_with_constructor(|| Histogram::new(DURATION_BUCKETS)),
             in_flight: Family::default(),
+            waiting: Gauge::default(),
             methods: RwLock::default(),
             user_refusals,
             scanned_records: Counter::default(),
@@ -102,6 +104,11 @@ impl Collector for Metrics {
             &self.durations,
         )?;
         out.metric("tombolo_rpc_in_flight", "Requests in progress", &self.in_flight)?;
+        out.metric(
+            "tombolo_rpc_waiting",
+            "Requests that wait for their start, because the node's processors are busy",
+            &self.waiting,
+        )?;
         out.metric(
             "tombolo_user_limit_refusals_total",
             "Requests refused because their user had reached a limit, by limit",
@@ -154,6 +161,18 @@ impl Metrics {
         let method = self.method(method);
         method.in_flight.inc();
         RpcGuard { method, started: Instant::now(), outcome: None, is_forwarded: false }
+    }
+
+    /// Counts a request in the backlog, until the result is dropped.
+    pub(crate) fn rpc_waits(&self) -> impl Drop + '_ {
+        struct Waiting<'a>(&'a Gauge);
+        impl Drop for Waiting<'_> {
+            fn drop(&mut self) {
+                self.0.dec();
+            }
+        }
+        self.waiting.inc();
+        Waiting(&self.waiting)
     }
 
     fn method(&self, name: &'static str) -> Arc<MethodMetrics> {
@@ -247,12 +266,22 @@ impl RpcGuard {
         self
     }
 
+    /// Adds the time that the request has waited before it was counted.
+    pub(crate) fn after(mut self, waited: Duration) -> Self {
+        self.started = self.started.checked_sub(waited).unwrap_or(self.started);
+        self
+    }
+
     /// Counts the request with this result.
-    pub fn finish_with<T>(mut self, result: &Result<T, tonic::Status>) {
-        self.outcome = Some(match result {
-            Ok(_) => (Code::Ok, None),
-            Err(status) => (status.code(), Reason::of(status)),
-        });
+    pub fn finish_with<T>(self, result: &Result<T, tonic::Status>) {
+        match result {
+            Ok(_) => self.finish_as(Code::Ok, None),
+            Err(status) => self.finish_as(status.code(), Reason::of(status)),
+        }
+    }
+
+    pub(crate) fn finish_as(mut self, code: Code, reason: Option<Reason>) {
+        self.outcome = Some((code, reason));
     }
 }
 

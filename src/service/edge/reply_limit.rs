@@ -156,6 +156,7 @@ impl Reduce for pb::MultiplexedReply {
         match &mut self.response {
             Some(Reply::Get(get)) => get.reduce(excess),
             Some(Reply::Commit(commit)) => commit.reduce(excess),
+            Some(Reply::Scan(scan)) => scan.reduce(excess),
             Some(Reply::Failed(_) | Reply::Put(_) | Reply::Delete(_) | Reply::Mutate(_)) | None => {
             }
         }

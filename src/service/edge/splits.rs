@@ -21,7 +21,7 @@ use crate::{gateway::CallOptions, hosts::final_status, reason::Reason, routing::
 
 /// How long a request waits for this node's replica of a child, before it tries other hosts.
 const START_TIMEOUT: Duration = Duration::from_millis(250);
-/// How often it looks for a leader of the child meanwhile.
+/// The start of that replica ends the wait at once. This often, it also looks whether a leader has been reported.
 const START_INTERVAL: Duration = Duration::from_millis(20);
 /// Metadata of `OUTCOME_UNKNOWN`: the write may be repeated in the children of this shard.
 const INTERRUPTED: &str = "split_shard";

@@ -98,7 +98,7 @@ fn describe<B>(method: &Method, request: &http::Request<B>) -> Option<Request> {
 }
 
 /// Without TLS, nothing proves who a caller is, and every caller is believed.
-fn may_be_node(extensions: &http::Extensions) -> bool {
+pub fn may_be_node(extensions: &http::Extensions) -> bool {
     extensions.get::<Caller>().is_none_or(|caller| {
         !caller.is_encrypted || matches!(caller.principal.as_deref(), Some(Principal::Node { .. }))
     })

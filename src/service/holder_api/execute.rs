@@ -44,7 +44,7 @@ pub(crate) async fn serve_write(
         Box::pin(values.execute_forwarded(&method, request, &name, &call)).await
     };
     let auditor = extensions.get::<Arc<Auditor>>().cloned().unwrap_or_default();
-    let outcome = match auditor.run(&method, &Origin::of(&extensions), run).await {
+    let outcome = match auditor.run(&method, (&Origin::of(&extensions), false), run).await {
         Ok(response) => Outcome::Response(response),
         Err(status) if Reason::of(&status) == Some(Reason::ConflictMoved) => {
             Outcome::ConflictMoved(status.message().to_owned())

@@ -17,7 +17,7 @@ use tombolo_core::{
 use tombolo_edge::{checks::Checks, gateway::Gateway, reason::Reason};
 use tombolo_net::{Caller, Principal, is_loopback, may_be_from};
 use tombolo_proto::internal::v1::{self as pb, node_service_server::NodeService};
-use tombolo_shard::{Consistency, FitNodes, catalog::Region};
+use tombolo_shard::{FitNodes, catalog::Region};
 use tonic::{Extensions, Request, Response, Status};
 
 use crate::{
@@ -190,13 +190,9 @@ impl NodeService for NodeApi {
             &self.gateway.routing.replica(self.gateway.routing.shard_of_number(message.group)?)?;
         let deadline = Instant::now() + READ_INDEX_TIMEOUT;
         confirm_if_asked(&self.gateway, &metadata, shard, deadline).await?;
-        let revision = shard
-            .prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline)
-            .await
-            .map_err(|error| self.gateway.status(error))?;
+        let response = tombolo_edge::gateway::ReadIndex::of(&self.gateway, shard).await?;
         crate::nodes::start_check::check_heard_if_asked(&metadata, shard)?;
-        shard.group().announce(revision.index);
-        Ok(Response::new(pb::ReadIndexResponse { term: revision.term, index: revision.index }))
+        Ok(Response::new(response))
     }
 
     async fn report_protection(

@@ -31,6 +31,7 @@ pub(crate) struct Tally {
     pub(crate) removed: BTreeMap<Area, u64>,
     /// The part of the removed records that was in blob files.
     pub(crate) removed_blobs: BTreeMap<NamespaceId, u64>,
+    pub(crate) skipped: Vec<crate::markers::Skipped>,
     /// New entries of the ledgers: by branch, then by the regions of the winner and the loser.
     pub(crate) conflicts: BTreeMap<u32, BTreeMap<(RegionId, RegionId), u64>>,
 }

@@ -4,7 +4,10 @@ use std::{
     io::{self, IoSlice},
     net::SocketAddr,
     pin::Pin,
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -12,6 +15,7 @@ use std::{
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, DuplexStream, ReadBuf},
     net::TcpStream,
+    runtime::Handle,
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, Sleep},
 };
@@ -32,6 +36,12 @@ const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Concurrent calls of a connection that need no credentials. Each uses memory for as long as its
 /// caller withholds the request, or does not read the response.
 const ANONYMOUS_CALLS_MAX: usize = 16;
+/// While the runtime has this many tasks that no thread has taken, clients' connections pause between two reads. Each
+/// call gets a task even if it is refused, and Raft's tasks would wait behind them.
+const QUEUED_TASKS_MAX: usize = 256;
+const READ_PAUSE: Duration = Duration::from_millis(1);
+/// After reading this much at once, they let other tasks run. HTTP/2 starts no call until a read has to wait.
+const BURST_BYTES_MAX: usize = 64 << 10;
 
 /// The other end of an accepted connection. Requests have it in their extensions.
 #[derive(Clone, Debug)]
@@ -42,6 +52,7 @@ pub struct Caller {
     pub is_encrypted: bool,
     pub(crate) motion: Motion,
     anonymous_calls: Arc<Semaphore>,
+    is_urgent: Arc<AtomicBool>,
     spare: Option<CancellationToken>,
 }
 
@@ -55,6 +66,7 @@ impl Caller {
             is_encrypted,
             motion: Motion::default(),
             anonymous_calls,
+            is_urgent: Arc::default(),
             spare: None,
         }
     }
@@ -62,6 +74,11 @@ impl Caller {
     /// If the connection is beyond the limit of its port, and only for a probe: what closes it.
     pub fn spare(&self) -> Option<&CancellationToken> {
         self.spare.as_ref()
+    }
+
+    /// Exempts the connection from the pauses of a busy node, because another node forwards calls on it.
+    pub fn read_without_pauses(&self) {
+        self.is_urgent.store(true, Ordering::Relaxed);
     }
 
     /// Admits a call that needs no credentials, until the permit is dropped. `None` if the
@@ -133,7 +150,11 @@ pub struct Connection {
     /// Ends the connection when its server has stopped.
     cut: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
     deadline: Option<Deadline>,
+    /// Only clients' connections have one.
     slot: Option<Slot>,
+    read_pause: Option<Pin<Box<Sleep>>>,
+    /// Since a read has had to wait.
+    burst_bytes: usize,
 }
 
 /// TCP, or a [`Detour`](crate::Detour).
@@ -161,7 +182,8 @@ impl Connection {
     }
 
     fn new(io: Io, caller: Caller) -> Self {
-        Self { io, caller, early: Vec::new(), end: None, cut: None, deadline: None, slot: None }
+        let (end, cut, deadline, slot, read_pause) = (None, None, None, None, None);
+        Self { io, caller, early: Vec::new(), end, cut, deadline, slot, read_pause, burst_bytes: 0 }
     }
 
     /// A connection that this process has accepted.
@@ -250,6 +272,27 @@ impl Connection {
         Ok(())
     }
 
+    /// See [`QUEUED_TASKS_MAX`].
+    fn poll_read_pause(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if self.slot.is_none() || self.caller.is_urgent.load(Ordering::Relaxed) {
+            return Poll::Ready(());
+        }
+        if BURST_BYTES_MAX <= self.burst_bytes {
+            self.burst_bytes = 0;
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let is_busy = || QUEUED_TASKS_MAX < Handle::current().metrics().global_queue_depth();
+        if self.read_pause.is_none() && is_busy() {
+            self.read_pause = Some(Box::pin(tokio::time::sleep(READ_PAUSE)));
+        }
+        if let Some(pause) = &mut self.read_pause {
+            ready!(pause.as_mut().poll(context));
+            self.read_pause = None;
+        }
+        Poll::Ready(())
+    }
+
     /// Ready when the peer's certificate is no longer valid.
     fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<()> {
         match &mut self.end {
@@ -286,9 +329,15 @@ impl AsyncRead for Connection {
             let text = "the certificate of the other end is no longer valid";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, text)));
         }
+        ready!(this.poll_read_pause(context));
         let filled = buffer.filled().len();
         let read = Pin::new(&mut this.io).poll_read(context, buffer);
         this.caller.motion.count(buffer.filled().len() - filled);
+        this.burst_bytes = if read.is_ready() {
+            this.burst_bytes.saturating_add(buffer.filled().len() - filled)
+        } else {
+            0
+        };
         let Some(deadline) = &mut this.deadline else { return read };
         if read.is_pending() {
             ready!(deadline.poll_end(context));

@@ -16,7 +16,6 @@
 
 use std::{
     collections::{HashMap, VecDeque},
-    error::Error as _,
     future::Future,
     time::Duration,
 };
@@ -282,7 +281,7 @@ impl<P: Protocol> Sender<P> {
 fn broken(status: Status) -> Status {
     match status.code() {
         Code::Unavailable | Code::Cancelled | Code::Aborted => status,
-        _ if status.source().is_some() => status,
+        _ if crate::is_transport_error(&status) => status,
         _ => Status::unavailable(format!("the stream broke: {}", status.message())),
     }
 }

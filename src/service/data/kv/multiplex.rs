@@ -12,6 +12,7 @@ use tombolo_edge::{
     access::Caller,
     advice::{Failed, advised},
     audit::Origin,
+    gateway::CallOptions,
     memory::admit_write,
     reason::Reason,
     reply_limit::ReplyLimit,
@@ -41,6 +42,8 @@ struct Calls {
     origin: Origin,
     limit: ReplyLimit,
     tracer: Tracer,
+    /// Whether another node forwards its writes on this stream.
+    is_from_node: bool,
 }
 
 impl KvApi {
@@ -49,11 +52,11 @@ impl KvApi {
         &self,
         requests: Streaming<pb::MultiplexRequest>,
         origin: Origin,
-        caller: Caller,
+        CallOptions { caller, is_from_node, .. }: CallOptions,
         limit: ReplyLimit,
         tracer: Tracer,
     ) -> BoxStream<'static, Result<pb::MultiplexResponse, Status>> {
-        let calls = Arc::new(Calls { api: self.clone(), origin, limit, tracer });
+        let calls = Arc::new(Calls { api: self.clone(), origin, limit, tracer, is_from_node });
         let start = move |request: pb::MultiplexRequest| {
             // The stream may be older than the current policy.
             let caller = calls.api.gateway.access().renew(&caller);
@@ -82,8 +85,9 @@ impl Calls {
         caller: Result<Caller, Status>,
     ) -> BoxFuture<'static, Answer> {
         let pb::MultiplexedCall { id, timeout_ms, no_forward, request, traceparent } = call;
-        let failed =
-            if matches!(request, Some(Request::Get(_))) { Failed::Read } else { Failed::Write };
+        let is_read = matches!(request, Some(Request::Get(_) | Request::Scan(_)));
+        let (failed, is_from_node) =
+            (if is_read { Failed::Read } else { Failed::Write }, self.is_from_node);
         let refuse = |status| ready((self.reply(id, failed, Err(status)), None)).boxed();
         let caller = match caller {
             Ok(caller) => caller,
@@ -91,34 +95,38 @@ impl Calls {
         };
         let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
         let context = (!traceparent.is_empty()).then(|| traceparent.parse().ok()).flatten();
-        let (parent, tracer) = (Parent { context, is_decided: false }, self.tracer.clone());
+        let (parent, tracer) = (Parent { context, is_decided: is_from_node }, self.tracer.clone());
         macro_rules! run {
             ($method:ident, $request:ident, |$api:ident, $call:ident| $handle:expr) => {{
                 let path = concat!("/tombolo.v1.KvService/", stringify!($method));
-                let traced = tombolo_trace::Request { path, parent, is_data: true, is_forwarded: false };
+                let traced = tombolo_trace::Request { path, parent, is_data: true, is_forwarded: is_from_node };
                 Box::pin(tracer.run(traced, async move {
                     let Self { api, origin, .. } = &*self;
-                    let call = &api.gateway.call_options_with(caller, timeout, no_forward);
+                    let call = api.gateway.call_options_with(caller, timeout, no_forward || is_from_node);
+                    let call = &CallOptions { is_from_node, ..call };
                     let bytes = call.caller.usage().map_or(0, |_| $request.encoded_len());
                     let mut memory = None;
                     let response = {
                         // Pinned, because each function that takes a future by value doubles its size.
                         let response = pin!(async {
                             let ($api, $call) = (api, call);
-                            api.gateway.sample_keys(&$request, call);
                             let (response, reserved) = $handle;
                             memory = reserved;
                             Ok(response)
                         });
-                        let admitted = pin!(api.admission.run(path, &call.caller, bytes, response));
-                        api.auditor.run(path, origin, admitted).await
+                        let admitted = pin!(api.admission.run(path, call, bytes, response));
+                        api.auditor.run(path, (origin, is_from_node), admitted).await
                     };
+                    let waited = is_from_node.then(tombolo_trace::requested_wait).unwrap_or_default();
+                    let waited_us = waited.as_micros().try_into().unwrap_or(u64::MAX);
                     tombolo_trace::finish(|| outcome(&response));
-                    (self.reply(id, failed, response.map(Reply::$method)), memory)
+                    let reply = self.reply(id, failed, response.map(Reply::$method));
+                    (pb::MultiplexedReply { waited_us, ..reply }, memory)
                 }))
             }};
             ($method:ident, $request:ident, $write:ident) => {
                 run!($method, $request, |api, call| {
+                    api.gateway.sample_keys(&$request, call);
                     let _memory = admit_write(api.gateway.memory(), &$request)?;
                     (api.values.$write(&$request, call).await?, None)
                 })
@@ -126,7 +134,13 @@ impl Calls {
         }
         match request {
             Some(Request::Get(get)) => run!(Get, get, |api, call| {
+                api.gateway.sample_keys(&get, call);
                 let (reply, memory) = api.get_key(&get, call).await?;
+                (reply, Some(memory))
+            }),
+            Some(Request::Scan(scan)) => run!(Scan, scan, |api, call| {
+                let reply = api.first_response(scan, call).await?;
+                let memory = api.gateway.memory().replies.charge(reply.encoded_len());
                 (reply, Some(memory))
             }),
             Some(Request::Put(put)) => run!(Put, put, put_value),
@@ -151,6 +165,6 @@ impl Calls {
                 details: status.details().to_vec().into(),
             })
         });
-        self.limit.apply(pb::MultiplexedReply { id, response: Some(response) })
+        self.limit.apply(pb::MultiplexedReply { id, response: Some(response), waited_us: 0 })
     }
 }

@@ -8,11 +8,17 @@
 mod delimiter;
 pub mod host;
 mod local;
+mod pages;
 mod remote;
 mod snapshots;
 pub mod start;
 
-use std::{collections::VecDeque, panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    panic::AssertUnwindSafe,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, Stream, StreamExt, future, stream};
@@ -43,7 +49,7 @@ use tombolo_shard::end_of_prefix;
 use tombolo_storage::{ScanPage, ScanRange};
 use tonic::Status;
 
-use self::{local::PageLimits, snapshots::ScanSnapshots};
+use self::{pages::PageSizes, snapshots::ScanSnapshots};
 use crate::values::{
     Scope,
     typed::{BoundedAssembly, ELEMENTS_DEFAULT},
@@ -53,7 +59,6 @@ use crate::values::{
 const BUFFER_BYTES_MAX: usize = 8 << 20;
 /// The size of a page while memory is short.
 const PAGE_BYTES_MIN: usize = 16 << 10;
-const PAGE_KEYS_MIN: usize = 16;
 /// A response is sent when it has this many bytes.
 const RESPONSE_BYTES_MAX: usize = 256 << 10;
 const RESPONSE_KEYS_MAX: usize = 512;
@@ -77,8 +82,7 @@ struct Scan {
     /// In a typed namespace: the key whose elements are being read.
     current: Option<TypedKey>,
     snapshots: ScanSnapshots,
-    /// A bound for the records of the next pages, which doubles with each read. With a delimiter, it begins low.
-    page_keys: usize,
+    page_sizes: PageSizes,
     /// Covers the pages.
     memory: Reservation,
     /// Whether the user's limits have made it pause.
@@ -120,11 +124,11 @@ impl Scan {
     ) -> Result<Self, Status> {
         let mut scan = Self {
             shards: Vec::new(),
-            snapshots,
             session,
             limit: if request.limit == 0 { u64::MAX } else { request.limit },
             request_hash: hash_of(&request),
-            page_keys: if request.delimiter.is_empty() { usize::MAX } else { PAGE_KEYS_MIN },
+            page_sizes: PageSizes::new(&request, namespace.rule, snapshots.frontiers().len()),
+            snapshots,
             request,
             current: None,
             memory,
@@ -139,10 +143,7 @@ impl Scan {
 
     /// Puts all shards at the page token.
     fn seek(&mut self) -> Result<(), Status> {
-        let mut range = decode_range(self.gateway.token_key(), &self.request, self.request_hash)?;
-        if self.namespace.rule.is_typed() {
-            range = range.as_ref().map(element_range);
-        }
+        let range = record_range(self.gateway.token_key(), &self.request, self.namespace.rule)?;
         let shard_scan = |(id, frontier)| ShardScan {
             id,
             unread: range.clone(),
@@ -151,6 +152,8 @@ impl Scan {
         };
         self.shards = self.snapshots.frontiers().into_iter().map(shard_scan).collect();
         (self.range, self.current) = (range, None);
+        let pages = self.snapshots.take_first_pages();
+        self.set_pages(pages);
         Ok(())
     }
 
@@ -255,6 +258,7 @@ impl Scan {
             let Some(result) = self.next_key().await? else { break };
             // All values may have expired since the page was read.
             if result.versions.is_empty() {
+                self.page_sizes.count_expired();
                 continue;
             }
             let result = self.cut(result).await?;
@@ -358,42 +362,36 @@ impl Scan {
         self.current.is_none() && self.shards.iter().all(is_done)
     }
 
-    /// Reads the next page of every shard whose page is empty.
+    /// Reads the next page of every shard whose page is empty, and that may have the next key.
     async fn fill(&mut self) -> Result<(), Status> {
-        loop {
-            let unread = |it: &ShardScan| Some((it.id, it.unread.clone()?));
+        while self.shards.iter().any(|shard| shard.page.is_empty() && shard.unread.is_some()) {
+            let first = self.first_shard().map(|shard| shard.page[0].0.clone());
+            let may_be_next = |range: &ScanRange| match (&first, range.reverse) {
+                (None, _) => true,
+                (Some(first), false) => range.start <= *first,
+                (Some(first), true) => range.end.as_ref().is_none_or(|end| first < end),
+            };
+            let unread = |it: &ShardScan| Some((it.id, it.unread.clone().filter(may_be_next)?));
             let ranges: Vec<_> =
                 self.shards.iter().filter(|it| it.page.is_empty()).filter_map(unread).collect();
             if ranges.is_empty() {
-                return Ok(());
+                break;
             }
-            let limits = self.page_limits(ranges.len());
-            let mut pages = Box::pin(self.snapshots.read(ranges, limits)).await?;
-            self.metrics.scan_has_read(pages.values().map(|page| page.records.len()).sum());
-            self.page_keys = self.page_keys.saturating_mul(2);
-            for shard in &mut self.shards {
-                if let Some(page) = pages.remove(&shard.id) {
-                    shard.set_page(page);
-                }
-            }
+            // A running scan has memory, and so must not wait for more.
+            let buffer_bytes = if self.must_save_memory() { 0 } else { BUFFER_BYTES_MAX };
+            let limits = self.page_sizes.next(self.limit, buffer_bytes);
+            let pages = Box::pin(self.snapshots.read(ranges, limits)).await?;
+            self.set_pages(pages);
         }
+        Ok(())
     }
 
-    /// The limits for one page each of this many shards.
-    fn page_limits(&self, pages: usize) -> PageLimits {
-        // A running scan has memory, and so must not wait for more.
-        let buffer_bytes = if self.must_save_memory() { 0 } else { BUFFER_BYTES_MAX };
-        let is_plain = !self.namespace.rule.is_typed();
-        // One more key shows whether the range goes on.
-        let wanted = usize::try_from(self.limit.saturating_add(1)).ok().filter(|_| is_plain);
-        // Keys are spread evenly, so half as much again as its share is nearly always enough for a shard.
-        let share = wanted.map(|it| it.min(it.div_ceil(pages).saturating_mul(3) / 2));
-        let keys = self.page_keys.min(share.unwrap_or(usize::MAX));
-        let bytes = self.page_keys.saturating_mul(PAGE_BYTES_MIN / PAGE_KEYS_MIN);
-        PageLimits {
-            keys_max: (4096 / self.shards.len()).min(keys).max(PAGE_KEYS_MIN),
-            bytes_max: (buffer_bytes / self.shards.len()).min(bytes).max(PAGE_BYTES_MIN),
-            omits_values: self.request.keys_only && is_plain,
+    fn set_pages(&mut self, mut pages: BTreeMap<ShardId, ScanPage>) {
+        self.metrics.scan_has_read(pages.values().map(|page| page.records.len()).sum());
+        for shard in &mut self.shards {
+            if let Some(page) = pages.remove(&shard.id) {
+                shard.set_page(page);
+            }
         }
     }
 
@@ -466,6 +464,16 @@ fn stall_status() -> Status {
     let text =
         format!("the client read nothing for {STALL_TIMEOUT:?}; continue from the last page token");
     Reason::Deadline.status(text, &[])
+}
+
+/// The records that a request has yet to read; `None` if there are none.
+fn record_range(
+    key: &TokenKey,
+    request: &pb::ScanRequest,
+    rule: Rule,
+) -> Result<Option<ScanRange>, Status> {
+    let range = decode_range(key, request, hash_of(request))?;
+    Ok(if rule.is_typed() { range.as_ref().map(element_range) } else { range })
 }
 
 /// The range of the elements of all keys in a range.

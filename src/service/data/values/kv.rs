@@ -49,7 +49,7 @@ pub(super) struct PreparedWrite {
     pub(super) namespace: Allowed,
     /// That of its first key.
     pub(super) shard: Shard,
-    span: Span,
+    pub(super) span: Span,
     pub(super) write: Write,
     pub(super) session: SessionToken,
     pub(super) ack_regions: u32,
@@ -402,7 +402,7 @@ impl Values {
     }
 
     /// The response to a commit that was applied, with one result for each of its writes.
-    fn encode_committed(
+    pub(super) fn encode_committed(
         &self,
         prepared: &PreparedWrite,
         writes: &[pb::Write],

@@ -3,23 +3,25 @@
 //! A transaction whose checks have failed *claims* its keys at the leaders of their shards. Younger ones that would write
 //! what it reads wait before their commits, and claim their keys too. The oldest waits for none, so there is no deadlock.
 //!
+//! * `claims`: the claims at one node.
+//!
 //! Invariants:
 //! * Claims only delay commits, and checks alone keep them correct. So claims are in memory, and errors are ignored.
-//! * A commit waits for at most [`WAIT_MAX`], and holds no lock meanwhile.
+//! * A request waits for at most [`WAIT_MAX`], and holds no lock meanwhile. Then its client sends it again.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+mod claims;
 
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
 use prost::Message as _;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep_until},
+use tokio::time::Instant;
+use tombolo_core::{
+    ShardId, command::FailedCheck, key::BATCH_OPERATIONS_MAX, key_hash::hash_of_key, level,
 };
-use tombolo_core::{ShardId, key::BATCH_OPERATIONS_MAX, key_hash::hash_of_key, level};
 use tombolo_edge::{
     ask::{Question, ask_leaves},
+    convert::encode_revision,
     gateway::CallOptions,
     hosts::Route,
     reason::Reason,
@@ -29,15 +31,21 @@ use tombolo_shard::Shard;
 use tonic::Status;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{Values, kv::PreparedWrite};
+pub(super) use self::claims::TransactionClaims;
+use super::{
+    Values,
+    kv::{PreparedWrite, check_grants},
+    recheck::Prospect,
+};
 
 /// Less than the time after which clients give up an attempt.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// For a commit, or for a message between nodes. A claim lasts this long in addition to the client's own time.
 const MARGIN: Duration = Duration::from_millis(250);
-const CLAIMS_MAX: usize = 4096;
+/// The longest claim of a client that never returns.
+const HOLD_MAX: Duration = Duration::from_secs(60);
 
-/// What a client passes from one attempt to the next.
+/// What a client passes from one request to the next.
 #[derive(Clone, prost::Message)]
 struct TurnTicket {
     /// The time of the first commit.
@@ -48,76 +56,205 @@ struct TurnTicket {
     /// The hash of a key in each shard that may have its claim.
     #[prost(fixed64, repeated, tag = "3")]
     hashes: Vec<u64>,
+    /// If the commit has failed, and its reply waits for the turn of the next attempt: the positions of the checks.
+    #[prost(uint32, repeated, tag = "4")]
+    failed: Vec<u32>,
+    /// How long the commit has waited in earlier requests.
+    #[prost(uint32, tag = "5")]
+    waited_ms: u32,
+}
+
+/// One request of a transaction.
+struct Turn<'a> {
+    values: &'a Values,
+    prepared: &'a PreparedWrite,
+    ticket: TurnTicket,
+    shards: Vec<ShardId>,
+    question: TakeTurn,
+    /// How long the client's next attempt may take.
+    attempt_time: Duration,
+    /// The end of its waits.
+    until: Instant,
+    deadline: Instant,
+    waited: Duration,
 }
 
 impl Values {
     /// Runs `commit` in its turn. If its checks fail, also waits for the turn of the next attempt.
     pub(super) async fn in_turn<F: Future<Output = Result<pb::CommitResponse, Status>>>(
         &self,
-        PreparedWrite { shard, write, .. }: &PreparedWrite,
+        prepared @ PreparedWrite { shard, write, .. }: &PreparedWrite,
         attempt: &pb::TransactionAttempt,
-        &CallOptions { deadline, is_from_region, .. }: &CallOptions,
+        call: &CallOptions,
         commit: impl Fn() -> F,
     ) -> Result<pb::CommitResponse, Status> {
         self.gateway.routing.require_leader(shard)?;
-        let mut ticket = TurnTicket::decode(attempt.turn.clone()).map_err(|_| {
+        let mut turn = Turn::new(self, prepared, attempt, call)?;
+        // The turns are in the home.
+        if shard.policy(write.namespace).is_some_and(|it| it.check_write(write.keys()).is_err()) {
+            return commit().await;
+        }
+        let mut response = None;
+        if turn.ticket.failed.is_empty() {
+            let only_reads = write.written_keys().next().is_none();
+            let taken = if only_reads { Taken::default() } else { turn.take(false).await };
+            if taken.is_blocked && attempt.can_wait {
+                return Ok(turn.keep_waiting());
+            }
+            let has_competed = taken.has_claim || !attempt.turn.is_empty();
+            let prospect = match only_reads || has_competed {
+                true => self.recheck(prepared, call.deadline).await,
+                false => Prospect::NeedsLog,
+            };
+            let result = match prospect {
+                Prospect::Done => Ok(turn.revised(self.encode_committed(prepared, &[], &[]))),
+                Prospect::Fails(failed) => turn.failure(&failed).await,
+                Prospect::NeedsLog => commit().await,
+            };
+            match result {
+                // One read is current by itself, so its client only passes the turn on.
+                Ok(failure) if !failure.committed && write.keys().count() > 1 => {
+                    turn.ticket.failed = failure.failed_checks.iter().map(|it| it.check).collect();
+                    response = Some(failure);
+                }
+                result => {
+                    if has_competed {
+                        turn.end().await;
+                    }
+                    return result.map(|response| turn.reply(response, Bytes::new()));
+                }
+            }
+        }
+        if turn.take(true).await.is_blocked && attempt.can_wait {
+            return Ok(turn.keep_waiting());
+        }
+        let failed = std::mem::take(&mut turn.ticket.failed);
+        let response = match response {
+            Some(response) => response,
+            None => turn.failure(&failed).await?,
+        };
+        Ok(turn.reply(response, turn.ticket.encode_to_vec().into()))
+    }
+}
+
+impl<'a> Turn<'a> {
+    fn new(
+        values: &'a Values,
+        prepared @ PreparedWrite { shard, write, .. }: &'a PreparedWrite,
+        attempt: &pb::TransactionAttempt,
+        &CallOptions { deadline, is_from_region, .. }: &CallOptions,
+    ) -> Result<Self, Status> {
+        let ticket = TurnTicket::decode(attempt.turn.clone()).ok();
+        let is_valid =
+            |it: &TurnTicket| it.failed.iter().all(|&at| (at as usize) < write.checks.len());
+        let mut ticket = ticket.filter(is_valid).ok_or_else(|| {
             Reason::RequestInvalid.status("`turn` is not from the response to a commit", &[])
         })?;
-        let is_first = attempt.turn.is_empty();
-        if is_first {
+        if attempt.turn.is_empty() {
             (ticket.since, ticket.number) = (shard.clock().now().to_bits(), rand::random());
         }
-        let map = self.gateway.topology().splits.map();
+        let map = shard.topology().splits.map();
         let earlier = ticket.hashes.iter().take(BATCH_OPERATIONS_MAX).copied();
         let hashes = earlier.chain(write.keys().map(hash_of_key));
         let mut shards = BTreeMap::from_iter(hashes.map(|hash| (map.shard_of_hash(hash), hash)));
         // Other leaders may have an earlier release.
-        if self.gateway.topology().written_level() < level::COMMITS {
+        if shard.topology().written_level() < level::COMMITS {
             shards.retain(|&id, _| id == shard.id());
         }
         ticket.hashes = shards.values().copied().collect();
 
+        // The client's own time lacks the way to the home and back.
+        let margin = if is_from_region { WAIT_MAX } else { MARGIN };
+        let attempt_time = margin + 2 * Duration::from_millis(attempt.duration_ms.into());
+        // A client that has no time to wait is about to give up.
+        let attempt_time = if attempt.can_wait { attempt_time } else { attempt_time.min(WAIT_MAX) };
         // Not the hash of the tag, which many keys may share.
         let name = |key: &[u8]| xxh3_64_with_seed(key, write.namespace.0.into());
-        let mut question = TakeTurn {
+        let question = TakeTurn {
             since: ticket.since,
             number: ticket.number,
             read: write.checks.iter().map(|it| name(&it.key)).collect(),
             written: write.written_keys().map(|it| name(it)).collect(),
-            // The client's own time lacks the way to the home and back.
             attempt_ms: if is_from_region { u32::MAX } else { attempt.duration_ms },
+            asks_again: attempt.can_wait,
             ..Default::default()
         };
-        let (now, shards) = (Instant::now(), Vec::from_iter(shards.into_keys()));
-        let until = now + WAIT_MAX.min(deadline.saturating_duration_since(now) / 3);
-        let has_claim = self.take_turn(&shards, &mut question, until, deadline).await;
-        let mut response = commit().await?;
-        // One read is current by itself, so its client only passes the turn on.
-        if !response.committed && 1 < write.keys().count() {
-            question.will_read = true;
-            self.take_turn(&shards, &mut question, until, deadline).await;
-            response.turn = ticket.encode_to_vec().into();
-        } else if has_claim {
-            let end = EndTurn { since: ticket.since, number: ticket.number };
-            let _ = ask_leaves(self, shards, &end, soon(Instant::now(), deadline)).await;
-        }
-        Ok(response)
+        let (now, part) = (Instant::now(), if attempt.can_wait { 2 } else { 3 });
+        let until = now + WAIT_MAX.min(deadline.saturating_duration_since(now) / part);
+        let (shards, waited) = (
+            shards.into_keys().collect(),
+            Duration::from_millis(std::mem::take(&mut ticket.waited_ms).into()),
+        );
+        Ok(Self {
+            values,
+            prepared,
+            ticket,
+            shards,
+            question,
+            attempt_time,
+            until,
+            deadline,
+            waited,
+        })
     }
 
-    /// Returns whether a shard has the claim.
-    async fn take_turn(
-        &self,
-        shards: &[ShardId],
-        question: &mut TakeTurn,
-        until: Instant,
-        deadline: Instant,
-    ) -> bool {
-        let wait = until.saturating_duration_since(Instant::now());
-        question.wait_ms = wait.as_millis().try_into().unwrap_or(u32::MAX);
-        let deadline = soon(Instant::now() + wait, deadline);
-        let answers = ask_leaves(self, shards.iter().copied(), &*question, deadline).await;
-        answers.answered.values().any(|&it| it)
+    /// Waits for the turn to read, or else to commit.
+    async fn take(&mut self, will_read: bool) -> Taken {
+        let begun = Instant::now();
+        let wait = self.until.saturating_duration_since(begun);
+        // One shard cannot know how long the others let it wait.
+        let elsewhere = if self.shards.len() > 1 { wait } else { Duration::ZERO };
+        let hold = elsewhere + if will_read { self.attempt_time } else { WAIT_MAX };
+        let question = &mut self.question;
+        (question.will_read, question.wait_ms, question.hold_ms) =
+            (will_read, millis(wait), millis(hold));
+        let (shards, deadline) = (self.shards.iter().copied(), soon(begun + wait, self.deadline));
+        let answers = ask_leaves(self.values, shards, &*question, deadline).await.answered;
+        self.waited += begun.elapsed();
+        Taken {
+            has_claim: answers.values().any(|it| it.has_claim),
+            is_blocked: answers.values().any(|it| it.is_blocked),
+        }
     }
+
+    async fn end(&self) {
+        let end = EndTurn { since: self.ticket.since, number: self.ticket.number };
+        let deadline = soon(Instant::now(), self.deadline);
+        let _ = ask_leaves(self.values, self.shards.iter().copied(), &end, deadline).await;
+    }
+
+    /// The response with the present values of these checks' keys.
+    async fn failure(&self, failed: &[u32]) -> Result<pb::CommitResponse, Status> {
+        let PreparedWrite { namespace, write, .. } = self.prepared;
+        // The wait may have been long.
+        check_grants(&self.values.gateway.renew(namespace)?, write)?;
+        let failed =
+            failed.iter().map(|&check| FailedCheck { check: check as usize, actual: None });
+        let failed = Vec::from_iter(failed);
+        Ok(self.revised(self.values.read_checked(self.prepared, &failed, self.deadline).await?))
+    }
+
+    fn keep_waiting(&self) -> pb::CommitResponse {
+        let session_token = self.values.gateway.session_token(self.prepared.session.clone());
+        let response =
+            pb::CommitResponse { keep_waiting: true, session_token, ..Default::default() };
+        let ticket = TurnTicket { waited_ms: millis(self.waited), ..self.ticket.clone() };
+        self.reply(response, ticket.encode_to_vec().into())
+    }
+
+    /// Completes a response that has no log entry.
+    fn revised(&self, response: pb::CommitResponse) -> pb::CommitResponse {
+        let revision = Some(encode_revision(self.prepared.shard.applied_revision()));
+        pb::CommitResponse { revision, ..response }
+    }
+
+    fn reply(&self, response: pb::CommitResponse, turn: Bytes) -> pb::CommitResponse {
+        pb::CommitResponse { turn, waited_ms: millis(self.waited), ..response }
+    }
+}
+
+fn millis(time: Duration) -> u32 {
+    time.as_millis().try_into().unwrap_or(u32::MAX)
 }
 
 /// The deadline of a question that is answered at `time`. It leaves time for the reply to the client.
@@ -125,7 +262,7 @@ fn soon(time: Instant, deadline: Instant) -> Instant {
     time + MARGIN.min(deadline.saturating_duration_since(time) / 3)
 }
 
-/// Waits for older claims. Returns whether the transaction has a claim on this node.
+/// Waits for older claims.
 #[derive(Clone, prost::Message)]
 pub struct TakeTurn {
     #[prost(fixed64, tag = "1")]
@@ -139,23 +276,40 @@ pub struct TakeTurn {
     /// Whether the client reads next. Otherwise it commits, and waiting for writers would only make its checks fail.
     #[prost(bool, tag = "5")]
     will_read: bool,
+    /// Release 0.5 has this instead of `hold_ms`.
     #[prost(uint32, tag = "6")]
     attempt_ms: u32,
     #[prost(uint32, tag = "7")]
     wait_ms: u32,
+    /// How long the claim lasts once it has its turn.
+    #[prost(uint32, tag = "8")]
+    hold_ms: u32,
+    /// Whether it keeps its place if its turn does not come.
+    #[prost(bool, tag = "9")]
+    asks_again: bool,
+}
+
+/// Release 0.5 answers with a `bool`, which is encoded like the first field.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Taken {
+    #[prost(bool, tag = "1")]
+    has_claim: bool,
+    /// Whether an older claim is still in its way.
+    #[prost(bool, tag = "2")]
+    is_blocked: bool,
 }
 
 impl Question for TakeTurn {
     const NAME: &'static str = "take a turn";
     const ROUTE: Route = Route::Leader;
-    type Answer = bool;
+    type Answer = Taken;
     type Context = Values;
 
     fn is_frequent(&self) -> bool {
         true
     }
 
-    async fn answer(&self, values: &Values, _: &Shard, _: Instant) -> Result<bool, Status> {
+    async fn answer(&self, values: &Values, _: &Shard, _: Instant) -> Result<Taken, Status> {
         Ok(values.turns.take(self).await)
     }
 }
@@ -179,116 +333,7 @@ impl Question for EndTurn {
     }
 
     async fn answer(&self, values: &Values, _: &Shard, _: Instant) -> Result<(), Status> {
-        values.turns.0.send_if_modified(|it| it.remove(&(self.since, self.number)).is_some());
+        values.turns.end((self.since, self.number));
         Ok(())
-    }
-}
-
-/// The claims at a node, the oldest first.
-#[derive(Default)]
-pub(super) struct TransactionClaims(watch::Sender<BTreeMap<(u64, u64), Claim>>);
-
-struct Claim {
-    read: BTreeSet<u64>,
-    written: BTreeSet<u64>,
-    /// It ends then, because its client may never return.
-    until: Instant,
-}
-
-impl TransactionClaims {
-    /// Cancellation safe: the claim expires.
-    async fn take(&self, turn: &TakeTurn) -> bool {
-        let (id, mut claims) = ((turn.since, turn.number), self.0.subscribe());
-        let is_known = claims.borrow().contains_key(&id);
-        if !turn.will_read && !is_known && self.obstacle(turn).is_none() {
-            return false;
-        }
-        let millis = |count: u32| Duration::from_millis(count.into());
-        let end = Instant::now() + WAIT_MAX.min(millis(turn.wait_ms));
-        let hold = WAIT_MAX.min(MARGIN + 2 * millis(turn.attempt_ms));
-        self.claim(turn, end + hold);
-        while let Some(until) = self.obstacle(turn).filter(|_| Instant::now() < end) {
-            tokio::select! {
-                _ = claims.changed() => {}
-                () = sleep_until(until.min(end)) => {}
-            }
-        }
-        self.claim(turn, Instant::now() + hold);
-        true
-    }
-
-    /// The end of an older claim that a transaction must wait for.
-    fn obstacle(&self, turn: &TakeTurn) -> Option<Instant> {
-        let (claims, now) = (self.0.borrow(), Instant::now());
-        let conflicts = |claim: &&Claim| {
-            turn.written.iter().any(|it| claim.read.contains(it))
-                || (turn.will_read && turn.read.iter().any(|it| claim.written.contains(it)))
-        };
-        let older = claims.range(..(turn.since, turn.number)).map(|(_, claim)| claim);
-        older.filter(|it| now < it.until).find(conflicts).map(|it| it.until)
-    }
-
-    fn claim(&self, turn: &TakeTurn, until: Instant) {
-        let (id, now) = ((turn.since, turn.number), Instant::now());
-        let set = |keys: &[u64]| keys.iter().copied().collect();
-        self.0.send_modify(|claims| {
-            claims.retain(|other, it| now < it.until && *other != id);
-            if claims.len() < CLAIMS_MAX {
-                claims.insert(
-                    id,
-                    Claim { read: set(&turn.read), written: set(&turn.written), until },
-                );
-            }
-        });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// How long a transaction of this age waits. The clock of these tests only advances by timers.
-    async fn wait_of(
-        turns: &TransactionClaims,
-        since: u64,
-        [read, written]: [u64; 2],
-        will_read: bool,
-    ) -> Duration {
-        let (read, written, begun) = (vec![read], vec![written], Instant::now());
-        turns
-            .take(&TakeTurn {
-                since,
-                read,
-                written,
-                will_read,
-                wait_ms: 9000,
-                ..Default::default()
-            })
-            .await;
-        begun.elapsed()
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn only_a_younger_transaction_with_a_conflict_waits_until_the_claim_expires() {
-        for (since, keys, will_read, waits) in [
-            (6, [0, 1], false, true),
-            (4, [0, 1], false, false),
-            (6, [1, 2], true, false),
-            (6, [2, 0], false, false),
-            (6, [2, 0], true, true),
-        ] {
-            let turns = TransactionClaims::default();
-            assert_eq!(wait_of(&turns, 5, [1, 2], true).await, Duration::ZERO);
-            let wait = wait_of(&turns, since, keys, will_read).await;
-            assert_eq!(wait, MARGIN * u32::from(waits), "{since} {keys:?} {will_read}");
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_long_queue_delays_a_commit_by_a_second() {
-        let turns = TransactionClaims::default();
-        let waits =
-            futures::future::join_all((0..7).map(|since| wait_of(&turns, since, [1, 1], true)));
-        assert_eq!(waits.await, [0, 1, 2, 3, 4, 4, 4].map(|it| it * MARGIN));
     }
 }

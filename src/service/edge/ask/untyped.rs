@@ -15,9 +15,9 @@ use tombolo_proto::internal::v1::{
 };
 use tombolo_shard::{Shard, catalog::Node};
 use tombolo_trace::Stage;
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 
-use super::{Answers, Question, encode_refusal, unreadable};
+use super::{Answers, Question, decode_answer, encode_refusal, unreadable};
 use crate::{
     ask_many::QUESTION_BYTES_MAX,
     forward::RESPONSE_BYTES_MAX,
@@ -101,10 +101,7 @@ impl<'a> Asking<'a> {
                 return Ok(self.answer_here(shards, needs_leader).await);
             }
             let answers = self.send(&node, &shards, needs_leader).await?;
-            let decode = |answer: internal::ShardAnswer| match Code::from(answer.code) {
-                Code::Ok => (self.decode)(answer.content).ok_or_else(unreadable),
-                code => Err(Status::with_details(code, answer.message, answer.content)),
-            };
+            let decode = |answer| (self.decode)(decode_answer(answer)?).ok_or_else(unreadable);
             Ok(shards.into_iter().zip(answers.into_iter().map(decode)).collect())
         };
         Box::pin(self.routing.call_hosts(shards, self.route, self.deadline, call))

@@ -8,7 +8,7 @@ use tombolo_core::element;
 use tombolo_proto::v1 as pb;
 use tonic::Status;
 
-use super::{PAGE_KEYS_MIN, Scan};
+use super::Scan;
 
 impl Scan {
     /// The result that stands for a live key: its own, or its common prefix.
@@ -18,10 +18,7 @@ impl Scan {
         let prefix = if is_typed { element::lower_bound(&key) } else { key.to_vec() };
         self.current.take_if(|next| next.key.starts_with(&key));
         for shard in &mut self.shards {
-            // Long pages are wasted on large subtrees.
-            if PAGE_KEYS_MIN / 2 <= shard.skip(&prefix) {
-                self.page_keys = PAGE_KEYS_MIN;
-            }
+            self.page_sizes.count_skipped(shard.skip(&prefix));
         }
         // Shows whether the range goes on.
         self.fill().await?;

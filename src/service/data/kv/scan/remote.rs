@@ -2,17 +2,20 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use bytes::Bytes;
 use futures::{
     FutureExt as _,
     future::{BoxFuture, Shared},
 };
+use parking_lot::Mutex;
+use tokio::time::Instant;
 use tombolo_core::{NamespaceId, ShardId, VersionVector};
 use tombolo_edge::{gateway::Gateway, hosts::is_for_another_host, reason::Reason};
 use tombolo_net::{Ping, ping};
 use tombolo_proto::internal::v1::{self as pb, pin_service_client::PinServiceClient};
 use tombolo_shard::catalog::Node;
 use tombolo_storage::{ScanPage, ScanRange};
-use tonic::{Status, transport::Channel};
+use tonic::{Request, Status, transport::Channel};
 
 use super::local::PageLimits;
 use crate::wire::unpack;
@@ -21,12 +24,22 @@ use crate::wire::unpack;
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// What a host does besides pinning, so that a short scan needs one call.
+#[derive(Clone)]
+pub(super) struct FirstRead {
+    /// An encoded [`super::start::PrepareScan`].
+    pub(super) prepare: Bytes,
+    pub(super) range: ScanRange,
+    pub(super) limits: PageLimits,
+}
+
 /// The snapshots of some replicas of one host. Dropping it releases them.
 pub(super) struct RemotePins {
     channel: Channel,
     identity: Option<pb::Identity>,
     id: u64,
     pub(super) frontiers: BTreeMap<ShardId, VersionVector>,
+    pub(super) first_pages: Mutex<BTreeMap<ShardId, ScanPage>>,
     /// Owns the stream that keeps the pins, and has its last status.
     end: Shared<BoxFuture<'static, Status>>,
 }
@@ -38,26 +51,38 @@ impl RemotePins {
         host: &Node,
         namespace: NamespaceId,
         indexes: Vec<(ShardId, u64)>,
+        first_read: Option<(&FirstRead, Instant)>,
     ) -> Result<Self, Status> {
         let channel = gateway.routing.channels().for_questions(&host.raft)?;
         let identity = Some(gateway.routing.identity_to(host.id));
-        let request = pb::PinShardsRequest {
+        let mut request = Request::new(pb::PinShardsRequest {
             identity: identity.clone(),
             namespace: namespace.0,
             indexes: indexes.iter().map(|&(id, index)| (id.0.into(), index)).collect(),
-        };
+            ..Default::default()
+        });
+        if let Some((FirstRead { prepare, range, limits }, deadline)) = first_read {
+            let ranges = indexes.iter().map(|&(id, _)| (id, range.clone())).collect();
+            request.get_mut().first_pages = Some(read_request(ranges, *limits));
+            request.get_mut().prepare = prepare.clone();
+            // It ends only the wait for the first message.
+            request.set_timeout(deadline.saturating_duration_since(Instant::now()));
+        }
         let closed = || Status::unavailable("the host has closed the stream");
-        let mut client = PinServiceClient::new(channel.clone());
-        let mut stream = client.pin_shards(request).await?.into_inner();
+        let mut stream = client(&channel).pin_shards(request).await?.into_inner();
         let pinned = stream.message().await?.ok_or_else(closed)?;
-        let mut frontiers = BTreeMap::new();
+        let (mut frontiers, mut first_pages) = (BTreeMap::new(), BTreeMap::new());
         for (id, _) in indexes {
             if let Some(frontier) = pinned.frontiers.get(&id.0.into()) {
                 frontiers.insert(id, unpack(frontier)?);
             }
+            if let Some(page) = pinned.first_pages.get(&id.0.into()) {
+                first_pages.insert(id, decode_page(page)?);
+            }
         }
         let end = async move { stream.message().await.err().unwrap_or_else(closed) };
-        Ok(Self { channel, identity, id: pinned.pins, frontiers, end: end.boxed().shared() })
+        let (first_pages, end) = (Mutex::new(first_pages), end.boxed().shared());
+        Ok(Self { channel, identity, id: pinned.pins, frontiers, first_pages, end })
     }
 
     /// The first page of each range.
@@ -67,28 +92,18 @@ impl RemotePins {
         ranges: Vec<(ShardId, ScanRange)>,
         limits: PageLimits,
     ) -> Result<Vec<ScanPage>, Status> {
-        let range = |(id, ScanRange { start, end, reverse }): (ShardId, ScanRange)| {
-            pb::PinnedRange { shard: id.0.into(), start, end, reverse }
-        };
-        let request = pb::ReadPinnedRequest {
-            identity: self.identity.clone(),
-            pins: self.id,
-            ranges: ranges.into_iter().map(range).collect(),
-            keys_max: u32::try_from(limits.keys_max).unwrap_or(u32::MAX),
-            bytes_max: u32::try_from(limits.bytes_max).unwrap_or(u32::MAX),
-            omit_values: limits.omits_values,
-        };
-        // Each page may have a record of the largest size.
-        let mut client =
-            PinServiceClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
+        let (identity, mut client) = (self.identity.clone(), client(&self.channel));
+        let request =
+            pb::ReadPinnedRequest { identity, pins: self.id, ..read_request(ranges, limits) };
         // Safe to drop: both branches only read.
         let response = tokio::select! {
             response = client.read_pinned(request) => response,
             silence = self.silence() => Err(silence),
         };
-        let page = |bytes: &[u8]| unpack(bytes).map(|(records, next)| ScanPage { records, next });
         match response {
-            Ok(response) => response.get_ref().pages.iter().map(|bytes| page(bytes)).collect(),
+            Ok(response) => {
+                response.get_ref().pages.iter().map(|bytes| decode_page(bytes)).collect()
+            }
             // The stream says why the pins have ended.
             Err(status) if Reason::of(&status) == Some(Reason::ReplicaFailed) => {
                 let end = tokio::time::timeout(PING_INTERVAL, self.end.clone()).await;
@@ -119,4 +134,29 @@ impl RemotePins {
         }
         gateway.routing.no_host(&self.frontiers.keys().copied().collect::<Vec<_>>())
     }
+}
+
+fn client(channel: &Channel) -> PinServiceClient<Channel> {
+    // Each page may have a record of the largest size.
+    PinServiceClient::new(channel.clone()).max_decoding_message_size(usize::MAX)
+}
+
+fn read_request(ranges: Vec<(ShardId, ScanRange)>, limits: PageLimits) -> pb::ReadPinnedRequest {
+    let range = |(id, ScanRange { start, end, reverse }): (ShardId, ScanRange)| pb::PinnedRange {
+        shard: id.0.into(),
+        start,
+        end,
+        reverse,
+    };
+    pb::ReadPinnedRequest {
+        ranges: ranges.into_iter().map(range).collect(),
+        keys_max: u32::try_from(limits.keys_max).unwrap_or(u32::MAX),
+        bytes_max: u32::try_from(limits.bytes_max).unwrap_or(u32::MAX),
+        omit_values: limits.omits_values,
+        ..Default::default()
+    }
+}
+
+fn decode_page(bytes: &[u8]) -> Result<ScanPage, Status> {
+    unpack(bytes).map(|(records, next)| ScanPage { records, next })
 }

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::{
     local::{LocalPins, PageLimits, Records},
-    remote::RemotePins,
+    remote::{FirstRead, RemotePins},
 };
 
 /// The snapshots of one scan.
@@ -20,52 +20,58 @@ pub(super) struct ScanSnapshots {
     gateway: Arc<Gateway>,
     local: LocalPins,
     remote: Vec<Arc<RemotePins>>,
-    records: Records,
-    shards: RangeShards,
-    /// The log index that each replica had to have applied.
-    indexes: BTreeMap<ShardId, u64>,
+    wanted: Wanted,
+}
+
+/// The snapshots that a scan needs.
+#[derive(Clone)]
+pub(super) struct Wanted {
+    pub(super) records: Records,
+    pub(super) shards: RangeShards,
+    /// The log index that each replica must have applied. With `first_read`, the hosts find those that are missing.
+    pub(super) indexes: BTreeMap<ShardId, u64>,
+    pub(super) first_read: Option<FirstRead>,
 }
 
 impl ScanSnapshots {
-    /// Pins each shard in a replica that has applied the given log index. Of a shard that has split, it pins
-    /// the descendants, which begin with all its writes.
+    /// Pins each shard in a replica that is recent enough. Of a shard that has split, it pins the descendants, which begin
+    /// with all its writes.
     pub(super) async fn open(
         gateway: &Arc<Gateway>,
-        records: Records,
-        shards: RangeShards,
-        indexes: BTreeMap<ShardId, u64>,
+        wanted: Wanted,
         deadline: Instant,
     ) -> Result<Self, Status> {
-        let attempt = || Self::open_leaves(gateway, records, &shards, &indexes, deadline);
-        gateway.routing.across_splits(attempt).await
+        gateway.routing.across_splits(|| Self::open_leaves(gateway, &wanted, deadline)).await
     }
 
     /// Pins the same shards, or their descendants, again.
     pub(super) async fn reopen(&self, deadline: Instant) -> Result<Self, Status> {
-        Self::open(&self.gateway, self.records, self.shards.clone(), self.indexes.clone(), deadline)
-            .await
+        Self::open(&self.gateway, self.wanted.clone(), deadline).await
     }
 
     async fn open_leaves(
         gateway: &Arc<Gateway>,
-        records: Records,
-        shards: &RangeShards,
-        indexes: &BTreeMap<ShardId, u64>,
+        wanted: &Wanted,
         deadline: Instant,
     ) -> Result<Self, Status> {
-        let leaves = shards.leaves(&gateway.topology().splits.map()).into_iter();
+        let (records, first_read) = (wanted.records, wanted.first_read.as_ref());
+        let leaves = wanted.shards.leaves(&gateway.topology().splits.map()).into_iter();
         let indexes: BTreeMap<_, _> =
-            leaves.map(|id| (id, indexes.get(&id).copied().unwrap_or(0))).collect();
+            leaves.map(|id| (id, wanted.indexes.get(&id).copied().unwrap_or(0))).collect();
         let of = |ids: &[ShardId]| ids.iter().map(|id| (*id, indexes[id])).collect::<Vec<_>>();
-        let own: Vec<_> =
-            indexes.keys().copied().filter(|&id| gateway.routing.local(id).is_some()).collect();
+        let is_own = |id: &ShardId| {
+            (first_read.is_none() || wanted.indexes.contains_key(id))
+                && gateway.routing.local(*id).is_some()
+        };
+        let own: Vec<_> = indexes.keys().copied().filter(is_own).collect();
         let local = LocalPins::open(gateway, records, of(&own)).await?;
         let pinned = local.frontiers();
         let others: Vec<_> =
             indexes.keys().copied().filter(|id| !pinned.contains_key(id)).collect();
         let pin = |host: Node, ids: Vec<ShardId>| async move {
-            let pins =
-                Arc::new(RemotePins::open(gateway, &host, records.namespace, of(&ids)).await?);
+            let first_read = first_read.map(|read| (read, deadline));
+            let pins = RemotePins::open(gateway, &host, records.namespace, of(&ids), first_read);
+            let pins = Arc::new(pins.await?);
             let result = |id| match pins.frontiers.contains_key(&id) {
                 true => (id, Ok(Arc::clone(&pins))),
                 false => (id, Err(gateway.routing.no_host(&[id]))),
@@ -77,14 +83,12 @@ impl ScanSnapshots {
         let mut remote: Vec<_> = hosts.all()?.into_values().collect();
         remote.sort_by_key(Arc::as_ptr);
         remote.dedup_by(|left, right| Arc::ptr_eq(left, right));
-        Ok(Self {
-            gateway: Arc::clone(gateway),
-            local,
-            remote,
-            records,
-            shards: shards.clone(),
-            indexes,
-        })
+        Ok(Self { gateway: Arc::clone(gateway), local, remote, wanted: wanted.clone() })
+    }
+
+    /// The pages that hosts have sent with their pins.
+    pub(super) fn take_first_pages(&self) -> BTreeMap<ShardId, ScanPage> {
+        self.remote.iter().flat_map(|pins| std::mem::take(&mut *pins.first_pages.lock())).collect()
     }
 
     pub(super) fn frontiers(&self) -> BTreeMap<ShardId, VersionVector> {

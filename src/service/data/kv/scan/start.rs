@@ -1,30 +1,57 @@
 //! Starts a scan: checks its caller, waits for its consistency level, and admits it.
+//!
+//! A short scan lets other hosts wait for that level in the call that also pins and reads their shards.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use futures::{Stream, future};
+use futures::{Stream, StreamExt as _, future};
+use prost::Message as _;
 use tokio::time::{Instant, timeout_at};
 use tombolo_core::{
-    NamespaceId, ShardId, access::Verb, catalog::Namespace, split::RangeShards, token::SessionToken,
+    NamespaceId, ShardId, access::Verb, catalog::Namespace, level, split::RangeShards,
+    token::SessionToken,
 };
 use tombolo_edge::{
     ask::{Question, ask_leaves},
     config::SCANS_MAX,
     convert::key_range,
-    gateway::CallOptions,
-    memory::reserve_until,
+    gateway::{CallOptions, Gateway},
+    memory::{Reserved, reserve_until},
     reason::Reason,
 };
 use tombolo_peers::regions::home::ReadKeys;
-use tombolo_proto::v1 as pb;
+use tombolo_proto::v1::{self as pb, read_consistency::Level};
 use tombolo_shard::Shard;
 use tombolo_trace::Stage;
 use tonic::Status;
 
-use super::{BUFFER_BYTES_MAX, Scan, local::Records, snapshots::ScanSnapshots};
+use super::{
+    BUFFER_BYTES_MAX, RESPONSE_BYTES_MAX, RESPONSE_KEYS_MAX, Scan,
+    local::Records,
+    pages::PageSizes,
+    record_range,
+    remote::FirstRead,
+    snapshots::{ScanSnapshots, Wanted},
+};
 use crate::{kv::KvApi, values::Values};
 
+/// A short scan that takes longer for that, as during an election, gives up its admission and waits like other scans.
+const FIRST_READ_TIME: Duration = Duration::from_millis(250);
+
 impl KvApi {
+    /// The first response of a scan, which then ends.
+    pub(in crate::kv) async fn first_response(
+        &self,
+        message: pb::ScanRequest,
+        call: &CallOptions,
+    ) -> Result<pb::ScanResponse, Status> {
+        let mut responses = std::pin::pin!(self.open_scan(message, call).await?);
+        let first = timeout_at(call.deadline, responses.next()).await.ok().flatten();
+        first.unwrap_or_else(|| {
+            Err(Reason::Deadline.status("the scan has found no key in time", &[]))
+        })
+    }
+
     pub(in crate::kv) async fn open_scan(
         &self,
         message: pb::ScanRequest,
@@ -39,13 +66,43 @@ impl KvApi {
         gateway.require_all_held(namespace.id, &shards, deadline).await?;
         namespace.check_range(Verb::Read, &start, end.as_deref())?;
         let question = PrepareScan { namespace: namespace.id.0, scan: message };
-        let indexes =
-            match question.in_shards(&self.values, &shards, &namespace, &session, deadline).await {
+        let leaves = || shards.leaves(&gateway.topology().splits.map());
+        let mut first_read = question.first_read(gateway, &namespace, &leaves())?;
+        let records =
+            Records { namespace: namespace.id, are_all: start.is_empty() && end.is_none() };
+        let (snapshots, permits, memory) = loop {
+            let mut prepared = leaves();
+            prepared.retain(|&id| first_read.is_none() || gateway.routing.local(id).is_some());
+            let indexes = match question
+                .in_shards(&self.values, prepared, &namespace, &session, deadline)
+                .await
+            {
                 Ok(indexes) => indexes,
                 Err(status) => {
                     return Err(gateway.with_valid_token(status, &session, deadline).await);
                 }
             };
+            let (permits, memory) = self.admit_scan(call).await?;
+            let is_last = first_read.is_none();
+            let until =
+                if is_last { deadline } else { deadline.min(Instant::now() + FIRST_READ_TIME) };
+            let wanted =
+                Wanted { records, shards: shards.clone(), indexes, first_read: first_read.take() };
+            match ScanSnapshots::open(gateway, wanted, until).await {
+                Ok(snapshots) => break (snapshots, permits, memory),
+                Err(status) if is_last => return Err(status),
+                Err(_) => {}
+            }
+        };
+        let (gateway, metrics) = (Arc::clone(gateway), Arc::clone(self.admission.metrics()));
+        let scan =
+            Scan::new(gateway, metrics, namespace, question.scan, session, memory, snapshots)?;
+        Ok(scan.start(permits))
+    }
+
+    /// Returns the permits of a scan, and its memory.
+    async fn admit_scan(&self, call: &CallOptions) -> Result<Reserved<impl Send + use<>>, Status> {
+        let deadline = call.deadline;
         let admission = tombolo_trace::enter(Stage::Admission);
         let own_permit = match call.caller.usage() {
             Some(usage) => Some(usage.admit_scan(deadline).await?),
@@ -57,14 +114,9 @@ impl KvApi {
             return Err(Reason::Overloaded.status(text, &[]));
         };
         drop(admission);
-        let memory = reserve_until(&gateway.memory().replies, BUFFER_BYTES_MAX, deadline).await?;
-        let records =
-            Records { namespace: namespace.id, are_all: start.is_empty() && end.is_none() };
-        let snapshots = ScanSnapshots::open(gateway, records, shards, indexes, deadline).await?;
-        let (gateway, metrics) = (Arc::clone(gateway), Arc::clone(self.admission.metrics()));
-        let scan =
-            Scan::new(gateway, metrics, namespace, question.scan, session, memory, snapshots)?;
-        Ok(scan.start((permit, own_permit)))
+        let memory =
+            reserve_until(&self.gateway.memory().replies, BUFFER_BYTES_MAX, deadline).await?;
+        Ok(((permit, own_permit), memory))
     }
 }
 
@@ -78,16 +130,42 @@ pub struct PrepareScan {
 }
 
 impl PrepareScan {
+    /// For a short scan with shards on other nodes. A wait for its session would be long, and must not keep its admission.
+    fn first_read(
+        &self,
+        gateway: &Gateway,
+        namespace: &Namespace,
+        shards: &[ShardId],
+    ) -> Result<Option<FirstRead>, Status> {
+        let (scan, topology) = (&self.scan, gateway.topology());
+        let is_global = matches!(scan.consistency.and_then(|it| it.level), Some(Level::Global(_)));
+        if shards.iter().all(|&id| gateway.routing.local(id).is_some())
+            || !(1..=RESPONSE_KEYS_MAX as u64).contains(&scan.limit)
+            || !scan.session_token.is_empty()
+            || is_global
+            || topology.levels.of(topology.region) < level::SHARED_CALLS
+        {
+            return Ok(None);
+        }
+        let mut sizes = PageSizes::new(scan, namespace.rule, shards.len());
+        let range = record_range(gateway.token_key(), scan, namespace.rule)?;
+        Ok(range.map(|range| FirstRead {
+            prepare: self.encode_to_vec().into(),
+            range,
+            limits: sizes.next(scan.limit, 4 * RESPONSE_BYTES_MAX),
+        }))
+    }
+
     async fn in_shards(
         &self,
         values: &Values,
-        shards: &RangeShards,
+        shards: Vec<ShardId>,
         namespace: &Namespace,
         session: &SessionToken,
         deadline: Instant,
     ) -> Result<BTreeMap<ShardId, u64>, Status> {
         let (gateway, mut local, mut remote) = (values.gateway(), Vec::new(), Vec::new());
-        for id in shards.leaves(&gateway.topology().splits.map()) {
+        for id in shards {
             let Some(shard) = gateway.routing.local(id) else {
                 remote.push(id);
                 continue;

@@ -1,0 +1,196 @@
+//! Counts the records that a request reads, and the calls that it causes between nodes.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
+
+use futures::future::try_join_all;
+use tokio::{
+    io::{self, AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+};
+use tombolo_core::ShardId;
+use tombolo_proto::v1::{self as pb, kv_service_client::KvServiceClient};
+use tombolo_testing::{
+    Cluster, TIMEOUT, TestNode, channel, delete_all, free_address, is_virtual, metric, no_cleanup,
+    put_all, put_request, wait_until,
+};
+
+/// The calls that have begun on some ports.
+#[derive(Clone, Default)]
+struct Calls(Arc<AtomicU64>);
+
+impl Calls {
+    /// Takes a node's place at `address`, and gives the node another one.
+    async fn intercept(&self, address: &mut String) {
+        let port = TcpListener::bind(&*address).await.unwrap();
+        *address = free_address();
+        let (calls, address) = (self.clone(), address.clone());
+        tokio::spawn(async move {
+            while let Ok((caller, _)) = port.accept().await {
+                tokio::spawn(calls.clone().relay(caller, address.clone()));
+            }
+        });
+    }
+
+    async fn relay(self, mut caller: TcpStream, address: String) -> io::Result<()> {
+        const HEADERS: u8 = 1;
+        let mut node = TcpStream::connect(address).await?;
+        caller.set_nodelay(true).and(node.set_nodelay(true))?;
+        let ((mut from_caller, mut to_caller), (mut from_node, mut to_node)) =
+            (caller.split(), node.split());
+        let frames = async {
+            let mut bytes = vec![0; 24];
+            from_caller.read_exact(&mut bytes).await?;
+            loop {
+                to_node.write_all(&bytes).await?;
+                let length = from_caller.read_u32().await?;
+                self.0.fetch_add(u64::from(length as u8 == HEADERS), Ordering::Relaxed);
+                bytes = length.to_be_bytes().to_vec();
+                bytes.resize(9 + (length >> 8) as usize, 0);
+                from_caller.read_exact(&mut bytes[4..]).await?;
+            }
+        };
+        tokio::select! {
+            result = frames => result,
+            result = io::copy(&mut from_node, &mut to_caller) => result.map(drop),
+        }
+    }
+
+    fn take(&self) -> u64 {
+        self.0.swap(0, Ordering::Relaxed)
+    }
+}
+
+/// Three nodes, and the calls on the port that `address` chooses. Clients of a single node bypass the count.
+async fn start(shards: u16, address: fn(&mut TestNode) -> &mut String) -> (Cluster, Calls) {
+    let calls = Calls::default();
+    let prepare = async |nodes: &mut [TestNode]| {
+        for node in nodes {
+            node.config.raft.balance = false;
+            calls.intercept(address(node)).await;
+        }
+    };
+    let cluster = Cluster::start_prepared(&[("us", 3)], shards, prepare).await;
+    cluster.wait_for_newest_level().await;
+    cluster.wait_for_placement("us").await;
+    (cluster, calls)
+}
+
+/// Returns the keys, and the number of records that the scan has read.
+async fn scan(node: &TestNode, request: pb::ScanRequest) -> (Vec<String>, f64) {
+    let read = || metric(node, "tombolo_scan_read_records_total");
+    let (before, mut keys) = (read().await, Vec::new());
+    let request = pb::ScanRequest { namespace: "default".to_owned(), ..request };
+    let mut responses =
+        KvServiceClient::new(channel(node).await).scan(request).await.unwrap().into_inner();
+    while let Some(response) = responses.message().await.unwrap() {
+        keys.extend(
+            response.results.iter().map(|it| String::from_utf8_lossy(&it.key).into_owned()),
+        );
+    }
+    (keys, read().await - before)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_short_scan_reads_at_most_twice_its_limit_and_two_records_of_each_shard() {
+    for shards in [1, 3, 48] {
+        let cluster = Cluster::start(&[("us", 1)], shards).await;
+        // In `b`, one shard has all keys at the beginning.
+        let spread =
+            |prefix: &'static str| (0..600).map(move |number| format!("{prefix}{number:03}"));
+        let mut all = Vec::from_iter(spread("a").chain(spread("b/z")));
+        all.extend(cluster.keys_in(ShardId(0), "b/", 150));
+        all.sort();
+        put_all(
+            &cluster.client("us").await.namespace("default"),
+            all.iter().map(|key| (key.clone(), "v")),
+        )
+        .await;
+        for (prefix, reverse) in [("a", false), ("a", true), ("b", false)] {
+            for limit in [1, 10, 100] {
+                let request =
+                    pb::ScanRequest { prefix: prefix.into(), reverse, limit, ..Default::default() };
+                let (keys, records) = scan(&cluster.nodes[0], request).await;
+                let mut expected =
+                    Vec::from_iter(all.iter().filter(|key| key.starts_with(prefix)).cloned());
+                if reverse {
+                    expected.reverse();
+                }
+                assert_eq!(keys, expected[..limit as usize]);
+                let bound = 2 * (limit + u64::from(shards));
+                assert!(
+                    records <= bound as f64,
+                    "{records} records: {shards} shards, {prefix} {reverse} {limit}"
+                );
+            }
+        }
+        cluster.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_short_scan_begins_no_call_for_read_indexes_and_one_at_each_host() {
+    const SCANS: u64 = 40;
+    let (mut cluster, calls) = start(12, |node| &mut node.config.listen.raft).await;
+    let spare = cluster.join_without_replicas("us").await;
+    let names = Vec::from_iter((0..300).map(|number| format!("key{number:03}")));
+    put_all(
+        &cluster.client("us").await.namespace("default"),
+        names.iter().map(|key| (key.clone(), "v")),
+    )
+    .await;
+    for (node, hosts) in [(0, 0), (spare, 3)] {
+        calls.take();
+        for first in 0..SCANS as usize {
+            let request = pb::ScanRequest {
+                start_key: names[first].clone().into(),
+                limit: 2,
+                ..Default::default()
+            };
+            assert_eq!(scan(&cluster.nodes[node], request).await.0, names[first..first + 2]);
+        }
+        // The rest are the first uses of streams, and probes.
+        let begun = calls.take();
+        assert!(!is_virtual() || begun < (hosts + 1) * SCANS, "node {node}: {begun} calls");
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forwarded_writes_share_a_stream_and_count_once() {
+    let (cluster, calls) = start(1, |node| &mut node.config.listen.client).await;
+    cluster.make_leader(0).await;
+    let kv = KvServiceClient::new(channel(&cluster.nodes[1]).await);
+    calls.take();
+    // More than a node starts at once.
+    let put = async |number| {
+        let mut request = tonic::Request::new(put_request(format!("k{number}"), "v"));
+        request.set_timeout(TIMEOUT);
+        kv.clone().put(request).await
+    };
+    try_join_all((0..2000).map(put)).await.unwrap();
+    assert_eq!(calls.take(), 1);
+    let series = "tombolo_rpc_requests_total{method=\"Put\",code=\"OK\",reason=\"\"}";
+    for node in &cluster.nodes[..2] {
+        assert_eq!(metric(node, series).await, 2000.0);
+        assert_eq!(metric(node, "tombolo_rpc_waiting").await, 0.0);
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scans_that_step_over_deleted_keys_get_them_compacted() {
+    let cluster = Cluster::start_configured(&[("us", 1)], 1, no_cleanup).await;
+    let keys = cluster.client("us").await.namespace("default");
+    let jobs = || (0..2000).map(|number| format!("job/{number:04}"));
+    put_all(&keys, jobs().chain(["job/last".to_owned()]).map(|key| (key, "v"))).await;
+    delete_all(&keys, jobs()).await;
+    wait_until("a scan has caused a compaction", async || {
+        assert_eq!(keys.scan().prefix("job/").limit(1).collect().await.unwrap()[0].key, "job/last");
+        metric(&cluster.nodes[0], "tombolo_cleanup_compactions_total").await > 0.0
+    })
+    .await;
+    cluster.stop().await;
+}
