@@ -127,3 +127,27 @@ def test_a_coroutine_mutates_typed_values_but_cannot_read_them(demo, keys, key):
                 await counters.transaction(lambda tx: tx.get(key))
 
     asyncio.run(main())
+
+
+def test_a_function_that_only_reads_runs_on_a_snapshot_after_a_conflict(keys, key):
+    names, seen = in_shards(key, 0, 1), []
+    for name in names:
+        keys.put(name, "0")
+
+    def report(tx):
+        seen.append(tx.get_many(names))
+        keys.put(names[1], str(len(seen)))
+
+    keys.transaction(report)
+    assert seen == [[b"0", b"0"], [b"0", b"1"]]
+
+
+def test_a_transaction_waits_for_turns_of_more_than_a_second(keys, key):
+    def increment(tx):
+        count = tx.get_json(key, 0)
+        time.sleep(1.2)
+        tx.put_json(key, count + 1)
+
+    with ThreadPoolExecutor(3) as pool:
+        list(pool.map(lambda _: keys.transaction(increment, timeout=120), range(3)))
+    assert keys.get(key) == b"3"

@@ -18,7 +18,7 @@ class MultiplexRequest(_message.Message):
     def __init__(self, calls: _Optional[_Iterable[_Union[MultiplexedCall, _Mapping]]] = ...) -> None: ...
 
 class MultiplexedCall(_message.Message):
-    __slots__ = ("id", "timeout_ms", "no_forward", "get", "put", "delete", "mutate", "commit", "traceparent")
+    __slots__ = ("id", "timeout_ms", "no_forward", "get", "put", "delete", "mutate", "commit", "scan", "traceparent")
     ID_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     NO_FORWARD_FIELD_NUMBER: _ClassVar[int]
@@ -27,6 +27,7 @@ class MultiplexedCall(_message.Message):
     DELETE_FIELD_NUMBER: _ClassVar[int]
     MUTATE_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
+    SCAN_FIELD_NUMBER: _ClassVar[int]
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
     id: int
     timeout_ms: int
@@ -36,8 +37,9 @@ class MultiplexedCall(_message.Message):
     delete: DeleteRequest
     mutate: MutateRequest
     commit: CommitRequest
+    scan: ScanRequest
     traceparent: str
-    def __init__(self, id: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., no_forward: _Optional[bool] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., mutate: _Optional[_Union[MutateRequest, _Mapping]] = ..., commit: _Optional[_Union[CommitRequest, _Mapping]] = ..., traceparent: _Optional[str] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., no_forward: _Optional[bool] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., put: _Optional[_Union[PutRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., mutate: _Optional[_Union[MutateRequest, _Mapping]] = ..., commit: _Optional[_Union[CommitRequest, _Mapping]] = ..., scan: _Optional[_Union[ScanRequest, _Mapping]] = ..., traceparent: _Optional[str] = ...) -> None: ...
 
 class MultiplexResponse(_message.Message):
     __slots__ = ("replies",)
@@ -46,7 +48,7 @@ class MultiplexResponse(_message.Message):
     def __init__(self, replies: _Optional[_Iterable[_Union[MultiplexedReply, _Mapping]]] = ...) -> None: ...
 
 class MultiplexedReply(_message.Message):
-    __slots__ = ("id", "failed", "get", "put", "delete", "mutate", "commit")
+    __slots__ = ("id", "failed", "get", "put", "delete", "mutate", "commit", "scan", "waited_us")
     ID_FIELD_NUMBER: _ClassVar[int]
     FAILED_FIELD_NUMBER: _ClassVar[int]
     GET_FIELD_NUMBER: _ClassVar[int]
@@ -54,6 +56,8 @@ class MultiplexedReply(_message.Message):
     DELETE_FIELD_NUMBER: _ClassVar[int]
     MUTATE_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
+    SCAN_FIELD_NUMBER: _ClassVar[int]
+    WAITED_US_FIELD_NUMBER: _ClassVar[int]
     id: int
     failed: FailedCall
     get: GetResponse
@@ -61,7 +65,9 @@ class MultiplexedReply(_message.Message):
     delete: DeleteResponse
     mutate: MutateResponse
     commit: CommitResponse
-    def __init__(self, id: _Optional[int] = ..., failed: _Optional[_Union[FailedCall, _Mapping]] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., mutate: _Optional[_Union[MutateResponse, _Mapping]] = ..., commit: _Optional[_Union[CommitResponse, _Mapping]] = ...) -> None: ...
+    scan: ScanResponse
+    waited_us: int
+    def __init__(self, id: _Optional[int] = ..., failed: _Optional[_Union[FailedCall, _Mapping]] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., put: _Optional[_Union[PutResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., mutate: _Optional[_Union[MutateResponse, _Mapping]] = ..., commit: _Optional[_Union[CommitResponse, _Mapping]] = ..., scan: _Optional[_Union[ScanResponse, _Mapping]] = ..., waited_us: _Optional[int] = ...) -> None: ...
 
 class FailedCall(_message.Message):
     __slots__ = ("code", "message", "details")
@@ -430,28 +436,34 @@ class CommitRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., checks: _Optional[_Iterable[_Union[Check, _Mapping]]] = ..., writes: _Optional[_Iterable[_Union[Write, _Mapping]]] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., session_token: _Optional[bytes] = ..., ack_regions: _Optional[int] = ..., attempt: _Optional[_Union[TransactionAttempt, _Mapping]] = ..., oversized: _Optional[bool] = ...) -> None: ...
 
 class TransactionAttempt(_message.Message):
-    __slots__ = ("turn", "duration_ms")
+    __slots__ = ("turn", "duration_ms", "can_wait")
     TURN_FIELD_NUMBER: _ClassVar[int]
     DURATION_MS_FIELD_NUMBER: _ClassVar[int]
+    CAN_WAIT_FIELD_NUMBER: _ClassVar[int]
     turn: bytes
     duration_ms: int
-    def __init__(self, turn: _Optional[bytes] = ..., duration_ms: _Optional[int] = ...) -> None: ...
+    can_wait: bool
+    def __init__(self, turn: _Optional[bytes] = ..., duration_ms: _Optional[int] = ..., can_wait: _Optional[bool] = ...) -> None: ...
 
 class CommitResponse(_message.Message):
-    __slots__ = ("committed", "failed_checks", "session_token", "results", "revision", "turn")
+    __slots__ = ("committed", "failed_checks", "session_token", "results", "revision", "turn", "keep_waiting", "waited_ms")
     COMMITTED_FIELD_NUMBER: _ClassVar[int]
     FAILED_CHECKS_FIELD_NUMBER: _ClassVar[int]
     SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     TURN_FIELD_NUMBER: _ClassVar[int]
+    KEEP_WAITING_FIELD_NUMBER: _ClassVar[int]
+    WAITED_MS_FIELD_NUMBER: _ClassVar[int]
     committed: bool
     failed_checks: _containers.RepeatedCompositeFieldContainer[FailedCheck]
     session_token: bytes
     results: _containers.RepeatedCompositeFieldContainer[WriteResult]
     revision: _types_pb2.Revision
     turn: bytes
-    def __init__(self, committed: _Optional[bool] = ..., failed_checks: _Optional[_Iterable[_Union[FailedCheck, _Mapping]]] = ..., session_token: _Optional[bytes] = ..., results: _Optional[_Iterable[_Union[WriteResult, _Mapping]]] = ..., revision: _Optional[_Union[_types_pb2.Revision, _Mapping]] = ..., turn: _Optional[bytes] = ...) -> None: ...
+    keep_waiting: bool
+    waited_ms: int
+    def __init__(self, committed: _Optional[bool] = ..., failed_checks: _Optional[_Iterable[_Union[FailedCheck, _Mapping]]] = ..., session_token: _Optional[bytes] = ..., results: _Optional[_Iterable[_Union[WriteResult, _Mapping]]] = ..., revision: _Optional[_Union[_types_pb2.Revision, _Mapping]] = ..., turn: _Optional[bytes] = ..., keep_waiting: _Optional[bool] = ..., waited_ms: _Optional[int] = ...) -> None: ...
 
 class FailedCheck(_message.Message):
     __slots__ = ("check", "versions", "context")

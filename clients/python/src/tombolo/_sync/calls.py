@@ -22,7 +22,14 @@ from .._config import log
 from .._methods import PING, SCAN, Method, Reply
 from .._patience import Patience
 from .._proto.history_pb2 import GetHistoryRequest
-from .._proto.kv_pb2 import BatchGetRequest, CommitRequest, CommitResponse, GetRequest, MutateRequest
+from .._proto.kv_pb2 import (
+    BatchGetRequest,
+    CommitRequest,
+    CommitResponse,
+    GetRequest,
+    MutateRequest,
+    TransactionAttempt,
+)
 from .._status import Safety, Verdict
 from ..errors import InvalidArgumentError, PreconditionError, ReplicationPendingError, TomboloError, UnavailableError
 from .channel import Stream
@@ -30,6 +37,12 @@ from .router import Route, Router
 
 # No node can be configured to accept more.
 _REQUEST_BYTES_MAX = 16 << 20
+_WAIT_MARGIN = 0.5
+
+
+def can_wait(attempt: TransactionAttempt, until: float) -> bool:
+    """Whether a transaction has time to wait for its turn, and then for another attempt."""
+    return monotonic() + 2 * attempt.duration_ms / 1000 + _WAIT_MARGIN < until
 
 
 class Trip:
@@ -125,7 +138,11 @@ def _retry(
         else:
             router.topology.call_succeeded(route.address)
             repeats.succeeded()
-            return reply
+            if not (isinstance(request, CommitRequest) and isinstance(reply, CommitResponse) and reply.keep_waiting):
+                return reply
+            # Within this call, which knows whether an earlier attempt may have been applied.
+            request.attempt.turn, request.attempt.can_wait = reply.turn, can_wait(request.attempt, until)
+            continue
         log.debug("%s failed at %s: %s", method.path, route.address, last.reason or last.code)
         trip.may_have_applied |= method.safety is not Safety.IDEMPOTENT and not status.had_no_effect(last)
         verdict = status.verdict(last, method.safety)

@@ -3,6 +3,9 @@
 
 A result or exception of the function leaves only if all its reads were current at one moment. Only a commit whose
 checks have failed is followed by another attempt, so the writes apply at most once.
+
+Plain writes take no turns, so a slow function could fail forever. If it only reads, its keys are therefore read and
+checked without it, and it then runs on that snapshot.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from .._batch import Batch, Operations
 from .._proto import kv_pb2
 from .._types import CommitResult, Data, Duration, Entry
 from ..errors import ConflictMovedError, InvalidArgumentError, OutcomeUnknownError, TomboloError, TypeMismatchError
+from .calls import can_wait
 from .keys import Keys
 from .scope import Scope
 
@@ -33,14 +37,15 @@ _PAUSE_MAX = 0.05
 class Transaction:
     """One attempt of a transaction. Its writes stay in the client until the function returns."""
 
-    def __init__(self, scope: Scope, until: float, turn: bytes) -> None:
+    def __init__(self, scope: Scope, until: float, turn: bytes, snapshot: Mapping[bytes, Entry] | None = None) -> None:
+        self._snapshot = snapshot or {}
         self._keys = Keys(scope)
         self._turn = turn
         self._begun = monotonic()
         self._until = until
         self._reads: dict[bytes, Entry] = {}
         self._writes: dict[bytes, kv_pb2.Write] = {}
-        self._has_ended = False
+        self._has_ended = self._only_reads = False
 
     def get(self, key: Data) -> bytes | None:
         """The value that this attempt has written, or else the stored one. `None` if the key is absent."""
@@ -104,6 +109,7 @@ class Transaction:
 
     def _fetch(self, keys: list[bytes]) -> None:
         self._check_running()
+        self._reads.update((key, self._snapshot[key]) for key in keys if key in self._snapshot)
         if not (unread := [key for key in dict.fromkeys(keys) if key not in self._reads]):
             return
         for entry in self._keys.read_many(unread, consistency="linearizable", timeout=self._time_left()):
@@ -125,12 +131,14 @@ class Transaction:
         self._has_ended = True
         batch = Batch()
         batch._writes = list(self._writes.values()) if writes else []
-        is_current = not batch._writes and len(self._reads) <= 1
+        self._only_reads = not batch._writes
+        is_current = self._only_reads and (len(self._reads) <= 1 or self._reads.keys() <= self._snapshot.keys())
         if is_current and not (self._turn and self._reads):
             return None
         for key, entry in self._reads.items():
             batch.check_context(key, entry.context)
         attempt = kv_pb2.TransactionAttempt(turn=self._turn, duration_ms=int(1000 * (monotonic() - self._begun)))
+        attempt.can_wait = can_wait(attempt, self._until)
         request = kv_pb2.CommitRequest(checks=batch._checks, writes=batch._writes, attempt=attempt)
         try:
             reply = self._keys._send_commit(
@@ -143,24 +151,36 @@ class Transaction:
                 raise
             raise status.without_effect(error) from None
         self._turn = reply.turn
+        # The next attempt will not take that time again.
+        self._begun += reply.waited_ms / 1000
         return None if is_current else decode.committed(request.checks, reply)
 
 
 def run(scope: Scope, function: Callable[[Transaction], T], timeout: float, ack_regions: int) -> T:
     until, attempts, turn = monotonic() + timeout, 0, b""
+    snapshot: dict[bytes, Entry] = {}
+    snapshot_keys: list[bytes] = []
     while True:
-        attempt, attempts = Transaction(scope, until, turn), attempts + 1
-        try:
-            result = function(attempt)
-        except Exception:
+        attempt, snapshot = Transaction(scope, until, turn, snapshot), {}
+        if snapshot_keys:
+            attempt._fetch(snapshot_keys)
             outcome = attempt._commit(False, 0)
             if outcome is None or outcome:
-                raise
+                snapshot, snapshot_keys, turn = attempt._reads, [], b""
+                continue
         else:
-            outcome = attempt._commit(True, ack_regions)
-            if outcome is None or outcome:
-                return result
-        turn = attempt._turn
+            try:
+                result = function(attempt)
+            except Exception:
+                outcome = attempt._commit(False, 0)
+                if outcome is None or outcome:
+                    raise
+            else:
+                outcome = attempt._commit(True, ack_regions)
+                if outcome is None or outcome:
+                    return result
+        turn, attempts = attempt._turn, attempts + 1
+        snapshot_keys = list(attempt._reads) if attempt._only_reads else []
         pause = 0 if turn else min(_PAUSE_FIRST * attempts, _PAUSE_MAX) * random.uniform(0.5, 1)
         # A commit that runs into the deadline would have an unknown outcome.
         if until <= monotonic() + pause + 2 * (monotonic() - attempt._begun):
