@@ -27,6 +27,8 @@ export interface CallOptions {
 export interface Call extends Request {
   /** Set for a write. It needs an id, unless a repeat does no harm. In doubt, an earlier call may have applied it. */
   write?: { id?: string; isInDoubt?: boolean };
+  /** Whether a reply asks for the request again, within this call. */
+  goesOn?: ((reply: unknown) => boolean) | undefined;
 }
 
 interface Attempt {
@@ -110,7 +112,7 @@ export class Caller {
     }
   }
 
-  async #repeat<T>({ write, ...request }: Call, options: CallOptions): Promise<T> {
+  async #repeat<T>({ write, goesOn, ...request }: Call, options: CallOptions): Promise<T> {
     const { signal } = options;
     const timeout = this.timeout(options);
     const until = performance.now() + timeout;
@@ -134,7 +136,9 @@ export class Caller {
       const limit = isLast ? until - begun : patience;
       let failure: Failure;
       try {
-        return await this.#attempt<T>(node, request, { until, limit: isLast ? undefined : limit, repeats, signal });
+        const reply = await this.#attempt<T>(node, request, { until, limit: isLast ? undefined : limit, repeats, signal });
+        if (goesOn?.(reply)) continue;
+        return reply;
       } catch (cause) {
         // The signal has aborted before the attempt, or the token is malformed.
         if (!(cause instanceof Failure)) {

@@ -8,7 +8,7 @@ import { amended, hasReason, invalid, refused, TomboloError, tooOld } from './er
 import { Mirror, type MirrorOptions } from './mirror.js';
 import { newRequestId, requestIdOf } from './request-id.js';
 import type { Session } from './session.js';
-import { type Store, transact, type Transaction } from './transaction.js';
+import { type Attempt, type Store, transact, type Transaction } from './transaction.js';
 import { type Batch, batches, watch, type WatchEvent, type WatchOptions } from './watch.js';
 import * as wire from './wire.js';
 import { base64, type Bytes, duration, optional } from './wire.js';
@@ -290,15 +290,16 @@ export class Namespace {
     return (results as [WriteResult])[0];
   }
 
-  async #commit(commit: Commit, options: CommitOptions, attempt?: object): Promise<wire.CommitResponse> {
+  async #commit(commit: Commit, options: CommitOptions, attempt?: Attempt): Promise<wire.CommitResponse> {
     const { idempotencyKey, requestId, ackRegions } = options;
     if (idempotencyKey !== undefined && requestId !== undefined) {
       throw invalid('`idempotencyKey` cannot be combined with `requestId`');
     }
-    const body = { ...encodeCommit(commit), ackRegions, attempt };
+    const body = { ...encodeCommit(commit), ackRegions, attempt: attempt?.fields };
     const firstKey = (commit.writes?.[0] ?? commit.checks?.[0])?.key ?? '';
     const id =
       idempotencyKey === undefined ? (requestId ?? newRequestId()) : requestIdOf(this.name, firstKey, idempotencyKey);
-    return this.#call(':commit', { body, write: { id, isInDoubt: requestId !== undefined } }, options);
+    const write = { id, isInDoubt: requestId !== undefined };
+    return this.#call(':commit', { body, write, goesOn: attempt?.goesOn }, options);
   }
 }

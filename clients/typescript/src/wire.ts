@@ -47,6 +47,8 @@ export interface CommitResponse {
   failedChecks: { check: number; versions: Version[]; context: string }[];
   results: { context: string; conflict: boolean; dot?: Dot; sum?: string }[];
   turn?: string;
+  keepWaiting?: boolean;
+  waitedMs?: number;
 }
 
 export interface Element {

@@ -181,6 +181,16 @@ test('concurrent transactions lose no update, and one that throws writes nothing
   assert.equal((await keys.get('total'))?.text, '8');
 });
 
+test('a transaction that only reads runs on a snapshot after a conflict', async () => {
+  await Promise.all([keys.put('report/a', '0'), keys.put('report/b', '0')]);
+  const seen: unknown[] = [];
+  await keys.transaction(async (tx) => {
+    await tx.get('report/a');
+    await keys.put('report/b', String(seen.push((await tx.get('report/b'))?.text)));
+  });
+  assert.deepEqual(seen, ['0', '1']);
+});
+
 test('a watch resumes after the token of an event', async () => {
   const first = keys.watch({ prefix: 'watched/' });
   const after = (await first.next()).value?.token;

@@ -249,6 +249,21 @@ test('a transaction passes its turn on, and does not run again after an unknown 
   );
 });
 
+test('a transaction waits with one request id, and without `canWait` at a node of release 0.5', async (t) => {
+  const wait = reply({ committed: false, failedChecks: [], results: [], turn: 'TURN', keepWaiting: true });
+  const message = 'attempt.canWait: there is no such field';
+  const unknown = reply({ code: 'INVALID_ARGUMENT', reason: 'REQUEST_INVALID', message, details: { retry: 'never' } }, 400);
+  const { keys, received } = await keysOf(t, wait, unknown, committed);
+  await keys.transaction((tx) => {
+    tx.put('k', 'v');
+  });
+  assert.deepEqual(
+    received.map((it) => [it.body.attempt?.turn, it.body.attempt?.canWait]),
+    [['', true], ['TURN', true], ['TURN', undefined]],
+  );
+  assert.deepEqual(received[0]?.body.requestId, received[1]?.body.requestId);
+});
+
 test('bad arguments are refused before anything is sent', async (t) => {
   const { keys, received } = await keysOf(t, committed);
   await assert.rejects(keys.put('k', {} as never), /`value` must be a string or a Uint8Array/);

@@ -96,7 +96,11 @@ export async function listen(t: TestContext, server: Server): Promise<string> {
 
 export interface Received {
   url: URL;
-  body: { requestId?: { client: string; number: string }; sessionToken?: string; attempt?: { turn: string } };
+  body: {
+    requestId?: { client: string; number: string };
+    sessionToken?: string;
+    attempt?: { turn: string; canWait?: boolean };
+  };
 }
 
 export type Answer = (response: ServerResponse, request: Received) => void;
