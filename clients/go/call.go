@@ -9,7 +9,6 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 )
 
@@ -114,26 +113,29 @@ func (c *Client) call(ctx context.Context, method string, request, reply any) *E
 		}
 		begun := time.Now()
 		attempt, end := a.supervise(ctx, conn)
-		var to peer.Peer // Stays empty unless the request gets a stream.
-		err := conn.Invoke(attempt, method, request, reply, grpc.Peer(&to))
+		sent, err := conn.invoke(attempt, method, request, reply)
 		cause := context.Cause(attempt)
 		end()
 		c.nodes.release(conn)
 		if err == nil {
 			conn.markReply()
 			a.repeats.succeeded()
+			// Within this call, which knows whether an earlier attempt may have been applied.
+			if keepsWaiting(request, reply, deadline) {
+				continue
+			}
 			return nil
 		}
 		if (cause == errSlow || cause == errSilent) && status.Code(err) == codes.Canceled {
 			err = status.Error(codes.DeadlineExceeded, "")
 		}
-		f := classify(err, to.Addr != nil)
+		f := classify(err, sent)
 		if f.Reason != "" {
 			conn.markReply()
 		}
 		if f.isSilence() {
 			f.Message = "no answer"
-			if to.Addr != nil && cause != errSlow && conn.seemsDead(ctx, time.Since(begun)) {
+			if sent && cause != errSlow && conn.seemsDead(ctx, time.Since(begun)) {
 				c.nodes.markSilent(conn)
 			}
 		}

@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
@@ -246,4 +247,31 @@ func TestErrorsNameTheirCause(t *testing.T) {
 			t.Errorf("%s: %v", cause, err)
 		}
 	}
+}
+
+func TestSharedCallsAreRepeatedWithTheirIDsWhenTheStreamBreaks(t *testing.T) {
+	listener, ids := must(net.Listen("tcp", "127.0.0.1:0")), make(chan uint64, 2)
+	server := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+		call := received[pb.MultiplexRequest](stream).Calls[0]
+		if ids <- call.GetCommit().RequestId.Number; len(ids) == 1 {
+			return serverError(codes.Unauthenticated, "UNAUTHENTICATED", "retry", "never", "write", "may stand")
+		}
+		response := &pb.MultiplexedReply_Commit{Commit: &pb.CommitResponse{Committed: true}}
+		return stream.SendMsg(&pb.MultiplexResponse{Replies: []*pb.MultiplexedReply{{Id: call.Id, Response: response}}})
+	}))
+	go server.Serve(listener)
+	t.Cleanup(server.Stop)
+	client := connect(t, Config{Endpoints: []string{listener.Addr().String()}})
+	conn := client.nodes.all[0].current
+	bounded, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
+	conn.Connect()
+	for state := conn.GetState(); state != connectivity.Ready && conn.WaitForStateChange(bounded, state); {
+		state = conn.GetState()
+	}
+	conn.shared.running.Add(1)
+
+	ok(t, client.Namespace("default").Put(ctx, "k", nil))
+	first := <-ids
+	equal(t, <-ids, first)
 }

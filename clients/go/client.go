@@ -37,6 +37,9 @@ type Config struct {
 	Timeout time.Duration
 	// DialOptions are added to those of each connection, for example for tracing, a proxy, or tokens that change.
 	DialOptions []grpc.DialOption
+	// SeparateCalls gives each request a gRPC call of its own, so that a proxy can balance and see them. Otherwise
+	// concurrent small requests share a stream, unless there are DialOptions or their context has gRPC metadata.
+	SeparateCalls bool
 }
 
 // Client has the connections to a region. A program needs only one.

@@ -5,6 +5,8 @@ import (
 	"fmt"
 
 	"google.golang.org/grpc/codes"
+
+	pb "tombolo.example/tombolo/tombolov1"
 )
 
 // Errors for [errors.Is].
@@ -128,7 +130,7 @@ type CheckError struct {
 	// Failed has the current state of the key of each check that failed.
 	Failed []Entry
 
-	turn []byte
+	reply *pb.CommitResponse
 }
 
 func (e *CheckError) Error() string {

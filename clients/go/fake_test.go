@@ -43,7 +43,12 @@ func connect(t *testing.T, config Config) *Client {
 // fake returns the namespace "default" of a node that answers every call with the handler.
 func fake(t *testing.T, handler func(grpc.ServerStream) error) *Namespace {
 	listener := must(net.Listen("tcp", "127.0.0.1:0"))
-	server := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error { return handler(stream) }))
+	server := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+		if method, _ := grpc.MethodFromServerStream(stream); method == pb.KvService_Multiplex_FullMethodName {
+			return status.Error(codes.Unimplemented, "")
+		}
+		return handler(stream)
+	}))
 	go server.Serve(listener)
 	t.Cleanup(server.Stop)
 	return connect(t, Config{Endpoints: []string{listener.Addr().String()}}).Namespace("default")

@@ -201,6 +201,48 @@ func TestTransactions(t *testing.T) {
 	equal(t, string(must(keys.Get(ctx, "count"))), "9")
 }
 
+func TestSlowTransactions(t *testing.T) {
+	keys := newNamespace(t, RuleLWW)
+	must(keys.Commit(ctx, []Write{Put("a", []byte("0")), Put("b", []byte("0"))}))
+	runs := 0
+	ok(t, keys.Transaction(ctx, func(tx *Tx) error {
+		must(tx.Get("a"))
+		must(tx.Get("b"))
+		runs++
+		return keys.Put(ctx, "b", []byte(strconv.Itoa(runs)))
+	}))
+	equal(t, runs, 2)
+
+	// Each keeps its turn for longer than one request waits.
+	concurrently(t, 3, func(int) error {
+		return keys.Transaction(ctx, func(tx *Tx) error {
+			count := must(strconv.Atoi(string(must(tx.Get("a")))))
+			time.Sleep(1200 * time.Millisecond)
+			tx.Put("a", []byte(strconv.Itoa(count+1)))
+			return nil
+		})
+	})
+	equal(t, string(must(keys.Get(ctx, "a"))), "3")
+}
+
+func TestConcurrentCallsShareAStream(t *testing.T) {
+	keys := newNamespace(t, RuleLWW)
+	conn := keys.client.nodes.all[0].current
+	concurrently(t, 200, func(i int) error {
+		// Some are too large for the stream.
+		key, value := strconv.Itoa(i), bytes.Repeat([]byte{byte(i)}, 100*i)
+		ok(t, keys.Put(ctx, key, value))
+		is(t, keys.Put(ctx, key, nil, IfAbsent(key)), ErrCheckFailed)
+		is(t, keys.Put(ctx, "", nil), Reason("KEY_EMPTY"))
+		equal(t, string(must(keys.Get(ctx, key))), string(value))
+		return nil
+	})
+	equal(t, conn.shared.lastID.Load() > 400 && !conn.shared.isOff.Load(), true)
+	conn.shared.mutex.Lock()
+	defer conn.shared.mutex.Unlock()
+	equal(t, conn.shared.stream != nil && len(conn.shared.stream.unanswered) == 0, true)
+}
+
 func TestMirror(t *testing.T) {
 	keys := tree(t)
 	mirror := must(keys.Mirror(ctx, MirrorOptions{Prefix: "t/"}))

@@ -29,6 +29,8 @@ const (
 
 type nodes struct {
 	options []grpc.DialOption
+	// Whether calls must not share a stream.
+	hasSeparateCalls bool
 
 	mutex   sync.Mutex
 	all     []*node
@@ -48,6 +50,7 @@ type connection struct {
 	users     int
 	repliedAt atomic.Pointer[time.Time]
 	isPinged  atomic.Bool
+	shared    sharedCalls
 }
 
 func (c *connection) markReply() {
@@ -107,6 +110,8 @@ func dialOptions(config Config) []grpc.DialOption {
 
 func newNodes(config Config) (*nodes, error) {
 	n := &nodes{options: dialOptions(config), retired: map[*connection]bool{}}
+	// An interceptor would not see the calls in a stream.
+	n.hasSeparateCalls = config.SeparateCalls || len(config.DialOptions) > 0
 	for _, address := range config.Endpoints {
 		node := &node{address: address}
 		if err := n.dial(node); err != nil {
@@ -123,6 +128,7 @@ func (n *nodes) dial(node *node) error {
 	conn, err := grpc.NewClient("passthrough:///"+node.address, n.options...)
 	if err == nil {
 		node.current = &connection{ClientConn: conn, node: node}
+		node.current.shared.isOff.Store(n.hasSeparateCalls)
 	}
 	return err
 }

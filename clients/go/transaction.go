@@ -21,7 +21,13 @@ type Tx struct {
 	namespace *Namespace
 	reads     map[string]Entry
 	writes    map[string]Write
+	// Reads that were current at one moment.
+	snapshot map[string]Entry
+	begun    time.Time
 }
+
+// A commit waits for its turn only while this much time is left, besides that for another attempt.
+const waitMargin = 500 * time.Millisecond
 
 // Transaction runs a function, and commits its writes if no key that it has read has changed. Otherwise it runs the
 // function again, so the function must have no other effects. If the function returns an error, nothing is written.
@@ -42,19 +48,31 @@ func (n *Namespace) Transaction(ctx context.Context, function func(*Tx) error, o
 	// For servers that give out no turns.
 	pauses := pauses{first: 3 * time.Millisecond, last: 50 * time.Millisecond}
 	var turn []byte
-	for attempts := 1; ; attempts++ {
-		tx, begun := &Tx{ctx, n, map[string]Entry{}, map[string]Write{}}, time.Now()
-		result := function(tx)
+	// Plain writes take no turns, so a slow function could fail forever. If it only reads, its keys are therefore read
+	// and checked without it, and it then runs on that snapshot.
+	var snapshot, stale map[string]Entry
+	for attempts := 0; ; {
+		tx := &Tx{ctx, n, map[string]Entry{}, map[string]Write{}, snapshot, time.Now()}
+		var result error
+		if stale == nil {
+			result = function(tx)
+		} else if err := tx.readAgain(stale); err != nil {
+			return err
+		}
 		if result != nil {
 			clear(tx.writes)
 		}
 		// An error of the function is checked too: it may stem from reads of different moments.
 		// One read is current by itself, but only a commit passes the turn on.
-		isCurrent := len(tx.writes) == 0 && len(tx.reads) <= 1
+		isCurrent := tx.isCurrent()
 		if isCurrent && (turn == nil || len(tx.reads) == 0) {
 			return result
 		}
-		err := tx.commit(&pb.TransactionAttempt{Turn: turn, DurationMs: uint32(time.Since(begun).Milliseconds())}, o.ackRegions)
+		err := tx.commit(turn, o.ackRegions)
+		if err == nil && stale != nil {
+			snapshot, stale, turn = tx.reads, nil, nil
+			continue
+		}
 		if err == nil || isCurrent {
 			return result
 		}
@@ -62,21 +80,47 @@ func (n *Namespace) Transaction(ctx context.Context, function func(*Tx) error, o
 		if !errors.As(err, &conflict) {
 			return err
 		}
+		attempts++
 		var pause time.Duration
-		if turn = conflict.turn; turn == nil {
+		if turn = conflict.reply.Turn; turn == nil {
 			pause = pauses.next()
 		}
 		// A commit that runs into the deadline would have an unknown outcome.
-		if time.Until(deadline) <= pause+2*time.Since(begun) {
+		waited := time.Duration(conflict.reply.WaitedMs) * time.Millisecond
+		if time.Until(deadline) <= pause+2*(time.Since(tx.begun)-waited) {
 			return refused(codes.Aborted, ErrConflictMoved,
 				"the transaction has met a conflict in each of %d attempts, last at the key %q; nothing was written",
 				attempts, conflict.Failed[0].Key)
+		}
+		if snapshot, stale = nil, nil; len(tx.writes) == 0 {
+			stale = tx.reads
 		}
 		time.Sleep(pause)
 	}
 }
 
-func (tx *Tx) commit(attempt *pb.TransactionAttempt, ackRegions uint32) error {
+// isCurrent reports whether the attempt needs no commit.
+func (tx *Tx) isCurrent() bool {
+	for key := range tx.reads {
+		if _, isInSnapshot := tx.snapshot[key]; !isInSnapshot && len(tx.reads) > 1 {
+			return false
+		}
+	}
+	return len(tx.writes) == 0
+}
+
+func (tx *Tx) readAgain(stale map[string]Entry) error {
+	entries, err := tx.namespace.BatchGet(tx.ctx, slices.Collect(maps.Keys(stale))...)
+	for _, entry := range entries {
+		tx.reads[entry.Key] = entry
+	}
+	return err
+}
+
+func (tx *Tx) commit(turn []byte, ackRegions uint32) error {
+	deadline, _ := tx.ctx.Deadline()
+	attempt := &pb.TransactionAttempt{DurationMs: uint32(time.Since(tx.begun).Milliseconds())}
+	setTurn(attempt, turn, deadline)
 	list := []Option{option(func(o *options) { o.attempt = attempt })}
 	for _, key := range slices.Sorted(maps.Keys(tx.reads)) {
 		list = append(list, IfUnchanged(tx.reads[key]))
@@ -92,10 +136,30 @@ func (tx *Tx) commit(attempt *pb.TransactionAttempt, ackRegions uint32) error {
 	return err
 }
 
+func setTurn(attempt *pb.TransactionAttempt, turn []byte, deadline time.Time) {
+	needed := 2*time.Duration(attempt.DurationMs)*time.Millisecond + waitMargin
+	attempt.Turn, attempt.CanWait = turn, needed < time.Until(deadline)
+}
+
+// keepsWaiting prepares a request for its next attempt, if it is a commit whose turn has not come.
+func keepsWaiting(request, reply any, deadline time.Time) bool {
+	commit, _ := request.(*pb.CommitRequest)
+	response, _ := reply.(*pb.CommitResponse)
+	if commit.GetAttempt() == nil || !response.GetKeepWaiting() {
+		return false
+	}
+	setTurn(commit.Attempt, response.Turn, deadline)
+	return true
+}
+
 // Read returns the stored state of a key, without the writes of this attempt. A second read returns the same.
 // It refuses typed values, because no check covers them.
 func (tx *Tx) Read(key string) (Entry, error) {
 	if entry, isRead := tx.reads[key]; isRead {
+		return entry, nil
+	}
+	if entry, isInSnapshot := tx.snapshot[key]; isInSnapshot {
+		tx.reads[key] = entry
 		return entry, nil
 	}
 	entry, err := tx.namespace.Read(tx.ctx, key)

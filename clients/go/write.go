@@ -103,7 +103,7 @@ func (n *Namespace) Commit(ctx context.Context, writes []Write, options ...Optio
 	if reply.Committed {
 		return reply.Results, nil
 	}
-	failure := &CheckError{turn: reply.Turn}
+	failure := &CheckError{reply: reply}
 	for _, failed := range reply.FailedChecks {
 		key := string(o.checks[failed.Check].Key)
 		failure.Failed = append(failure.Failed, Entry{Key: key, Versions: failed.Versions, Context: failed.Context})
