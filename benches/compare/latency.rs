@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::comparison::{self, HALF_RATE, HIGH_RATE, LOW_RATE};
 use crate::idle;
 use crate::open_loop::{OpenLoop, Record, percentiles};
-use crate::processors::Ticks;
+use crate::processors::{Ticks, undisturbed};
 use crate::run::{Load, Run, Target};
 use crate::servers::Servers;
 use crate::session::Session;
@@ -81,7 +81,10 @@ pub(crate) async fn measure(session: &mut Session) -> anyhow::Result<()> {
                     session.show_progress(part, round, load);
                     sides.push(Side::warm(servers, load).await?);
                 }
-                let runs = measure_round(session, &sides, part, round).await?;
+                let stolen =
+                    |runs: &Vec<Run>| runs.iter().filter_map(|run| run.stolen).fold(0.0, f64::max);
+                let runs =
+                    undisturbed(|| measure_round(session, &sides, part, round), stolen).await?;
                 session.runs.extend(runs);
             }
         }
@@ -186,6 +189,7 @@ fn complete(run: Run, record: Record, inside: Totals, whole: Totals) -> Run {
         lateness_p99: percentiles(&record.lateness)[1],
     };
     Run {
+        stolen: Some(windows.stolen),
         operations,
         errors,
         errors_by_reason: record.failures,

@@ -10,8 +10,8 @@
 //! and `visibility`; `commits` measures atomic writes; `growth` measures series; `versus` compares
 //! servers, and has `presets`, with `schema` and `collector`. `repair`, `seed` and `moves` measure what
 //! happens between regions, with their own `calls`. `size` runs every kind of job on much data, `scale`
-//! and `join` add nodes, `split` adds shards, `tenants` namespaces, and `overload` too many puts. `phases` and
-//! `timeline` explain stalls. `report`, `goals` and `plot` show each `quantity`, and `results` and `docs` store them.
+//! and `join` add nodes, `split` adds shards, `tenants` namespaces, and `overload` too many puts. `limits` fills a node,
+//! or runs for long. `phases` and `timeline` explain stalls. `report`, `goals` and `plot` show each `quantity`, and `results` and `docs` store them.
 //!
 //! Invariants:
 //! * The exit code does not depend on timings. It is 1 only if a measurement failed.
@@ -34,6 +34,7 @@ mod growth;
 mod idle;
 mod join;
 mod latency;
+mod limits;
 mod moves;
 mod open_loop;
 mod overload;
@@ -155,6 +156,16 @@ enum Command {
         /// Number of namespaces
         #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(i64::from(tenants::COUNT_MIN)..=10_000))]
         namespaces: u32,
+        #[command(flatten)]
+        args: MeasureArgs,
+    },
+    /// Measure a put beside many watchers, connections, locks, tokens, elements, siblings or conflicts (about 15 minutes)
+    Limits(MeasureArgs),
+    /// Show memory and files during a long mixed load
+    Soak {
+        /// Duration of the load
+        #[arg(long, value_name = "N", default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+        minutes: u32,
         #[command(flatten)]
         args: MeasureArgs,
     },
@@ -392,6 +403,19 @@ async fn measure(command: Command, environment: Environment) -> anyhow::Result<(
             let count = if args.quick { tenants::COUNT_MIN } else { namespaces };
             let figures = Box::pin(tenants::measure(&session, count)).await?;
             return conclude(&session, "tenants", (String::new(), figures), args);
+        }
+        Command::Limits(args) => {
+            ensure!(!args.save, "the results of `limits` are not stored");
+            let mut session = Session::new(environment, args.options(3, 3));
+            let figures = Box::pin(limits::measure(&mut session)).await?;
+            return conclude(&session, "limits", (String::new(), figures), args);
+        }
+        Command::Soak { minutes, args } => {
+            ensure!(!args.save, "the results of `soak` are not stored");
+            let session = Session::new(environment, args.options(12, 8));
+            let time = Duration::from_secs(60) * minutes;
+            let figures = Box::pin(limits::soak(&session, time)).await?;
+            return conclude(&session, "soak", (String::new(), figures), args);
         }
         Command::Timeline { rate, keys, args } => {
             ensure!(!args.save, "the results of `timeline` are not stored");

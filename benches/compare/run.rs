@@ -15,6 +15,7 @@ use tokio::process::Command;
 
 use crate::counters::Counters;
 use crate::latency::Windows;
+use crate::processors::Ticks;
 use crate::servers::Servers;
 
 /// Enough that a slow call does not delay others.
@@ -214,6 +215,9 @@ pub(crate) struct Run {
     pub(crate) counters: Option<Counters>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) windows: Option<Windows>,
+    /// The share of the CPU time that the host of a virtual machine has given to others.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) stolen: Option<f64>,
     /// Not stored.
     #[serde(skip)]
     pub(crate) per_client: PerClient,
@@ -251,6 +255,7 @@ impl Run {
             link_bytes: None,
             counters: None,
             windows: None,
+            stolen: None,
             per_client: PerClient::default(),
         }
     }
@@ -339,6 +344,7 @@ pub(crate) async fn measure(
     }
     // An interrupted measurement ends its process.
     command.stdin(Stdio::null()).kill_on_drop(true);
+    let ticks = Ticks::read()?;
     let output = command.output().await.context("cannot start the load generator")?;
     ensure!(
         output.status.success(),
@@ -372,6 +378,7 @@ pub(crate) async fn measure(
         generator_cpu: report.cpu_us_per_operation.load_generator,
         disk_bytes: report.disk_bytes_per_operation,
         memory_bytes: report.memory_bytes,
+        stolen: Some((Ticks::read()?.stolen_since(ticks) * 1e3).round() / 1e3),
         per_client: report.operations_per_client,
         ..Run::new(part, round, load)
     })

@@ -92,7 +92,7 @@ pub(crate) struct Servers {
     /// Number of shards; 0 if there are none.
     pub(crate) shards: u32,
     processes: Processes,
-    directory: PathBuf,
+    pub(crate) directory: PathBuf,
     first_port: u16,
     /// The number of keys that gets have stored, and the size of their values.
     stored: Cell<(u64, u32)>,

@@ -2,6 +2,7 @@
 
 use crate::comparison::CLIENTS;
 use crate::counters::Totals;
+use crate::processors::undisturbed;
 use crate::run::{self, Load, Run, Target};
 use crate::servers::{Environment, Servers};
 use crate::{idle, progress};
@@ -101,7 +102,8 @@ impl Session {
         load: Load,
     ) -> anyhow::Result<Run> {
         self.show_progress(part, round, load);
-        let run = run::measure(&self.environment.data, servers, part, round, load).await?;
+        let measure = || run::measure(&self.environment.data, servers, part, round, load);
+        let run = undisturbed(measure, |run| run.stolen.unwrap_or_default()).await?;
         self.runs.push(run.clone());
         Ok(run)
     }
@@ -117,7 +119,8 @@ impl Session {
         round: u32,
         load: Load,
     ) -> anyhow::Result<Run> {
-        let run = self.measure_unrecorded(servers, part, round, load).await?;
+        let measure = || self.measure_unrecorded(servers, part, round, load);
+        let run = undisturbed(measure, |run| run.stolen.unwrap_or_default()).await?;
         self.runs.push(run.clone());
         Ok(run)
     }
