@@ -184,7 +184,7 @@ enum Command {
     Security(MeasureArgs),
     /// Compare the CPU time of puts and gets with and without encrypted files (about five minutes)
     Encryption(MeasureArgs),
-    /// Compare the CPU time of gets over HTTP and gRPC (about a minute)
+    /// Compare the CPU time of gets and puts over HTTP and gRPC (about two minutes)
     Http(MeasureArgs),
     /// Compare the CPU time of puts with and without tracing (about two minutes)
     Traces(MeasureArgs),

@@ -48,11 +48,9 @@ impl Preset {
             }
             Self::Encryption => encryption(session, puts).await,
             Self::Http => {
-                // So that neither side forwards.
-                let cluster = Cluster::SINGLE_NODE;
-                let grpc = Side { cluster, ..Side::named("one node") };
+                let grpc = Side::named("three nodes");
                 let http = Side { load: |it| Load { target: Target::Http, ..it }, ..grpc.clone() };
-                versus::measure(session, &[grpc, http], &[puts[0].gets()]).await
+                versus::measure(session, &[grpc, http], &[puts[0].gets(), puts[0]]).await
             }
             Self::Traces => traces(session, &puts).await,
             Self::Schema => {
