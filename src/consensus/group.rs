@@ -579,7 +579,20 @@ impl Group {
         if self.is_damaged() {
             return Err(ProposeError::NotLeader { leader: None });
         }
+        if lacks_first_lease(&self.raft().metrics().borrow_watched()) {
+            Box::pin(self.await_first_lease()).await;
+        }
         self.inner.proposals.propose_by(command, start_by).await
+    }
+
+    /// The core refuses commands until a majority has answered a new leader, and their callers would then pause.
+    async fn await_first_lease(&self) {
+        const WAIT_MAX: Duration = Duration::from_millis(100);
+        let mut metrics = self.raft().metrics();
+        let leased = async {
+            while lacks_first_lease(&metrics.borrow_watched()) && metrics.changed().await.is_ok() {}
+        };
+        let _ = tokio::time::timeout(WAIT_MAX, leased).await;
     }
 
     /// Returns the leader, if that is another node.
@@ -1012,4 +1025,11 @@ impl Group {
         };
         let _ = self.raft().external_request(crash).await;
     }
+}
+
+/// A lone voter needs no answer, so its first entry counts, too.
+fn lacks_first_lease(raft: &RaftMetrics<TypeConfig>) -> bool {
+    raft.state == ServerState::Leader
+        && raft.last_quorum_acked.is_none()
+        && raft.last_applied.is_none_or(|applied| applied.leader_id.term < raft.current_term)
 }

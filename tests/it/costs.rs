@@ -1,25 +1,35 @@
 //! Counts the records that a request reads, and the calls that it causes between nodes.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
 use futures::future::try_join_all;
 use tokio::{
     io::{self, AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
+    task::JoinSet,
 };
 use tombolo_core::ShardId;
 use tombolo_proto::v1::{self as pb, kv_service_client::KvServiceClient};
 use tombolo_testing::{
     Cluster, TIMEOUT, TestNode, channel, delete_all, free_address, is_virtual, metric, no_cleanup,
-    put_all, put_request, wait_until,
+    put_all, put_request, wait_until, wait_until_paused,
 };
+
+use crate::api::http::client::Http;
 
 /// The calls that have begun on some ports.
 #[derive(Clone, Default)]
-struct Calls(Arc<AtomicU64>);
+struct Calls {
+    begun: Arc<AtomicU64>,
+    /// The frames that ask for at least one read index.
+    read_indexes: Arc<AtomicU64>,
+}
 
 impl Calls {
     /// Takes a node's place at `address`, and gives the node another one.
@@ -35,7 +45,7 @@ impl Calls {
     }
 
     async fn relay(self, mut caller: TcpStream, address: String) -> io::Result<()> {
-        const HEADERS: u8 = 1;
+        const HEADERS: u32 = 1;
         let mut node = TcpStream::connect(address).await?;
         caller.set_nodelay(true).and(node.set_nodelay(true))?;
         let ((mut from_caller, mut to_caller), (mut from_node, mut to_node)) =
@@ -46,10 +56,12 @@ impl Calls {
             loop {
                 to_node.write_all(&bytes).await?;
                 let length = from_caller.read_u32().await?;
-                self.0.fetch_add(u64::from(length as u8 == HEADERS), Ordering::Relaxed);
+                self.begun.fetch_add(u64::from(length & 0xff == HEADERS), Ordering::Relaxed);
                 bytes = length.to_be_bytes().to_vec();
                 bytes.resize(9 + (length >> 8) as usize, 0);
                 from_caller.read_exact(&mut bytes[4..]).await?;
+                let asks = bytes.windows(10).any(|it| it == b"read index");
+                self.read_indexes.fetch_add(asks.into(), Ordering::Relaxed);
             }
         };
         tokio::select! {
@@ -59,7 +71,7 @@ impl Calls {
     }
 
     fn take(&self) -> u64 {
-        self.0.swap(0, Ordering::Relaxed)
+        self.begun.swap(0, Ordering::Relaxed)
     }
 }
 
@@ -118,7 +130,7 @@ async fn a_short_scan_reads_at_most_twice_its_limit_and_two_records_of_each_shar
                 if reverse {
                     expected.reverse();
                 }
-                assert_eq!(keys, expected[..limit as usize]);
+                assert_eq!(keys, expected[..usize::try_from(limit).unwrap()]);
                 let bound = 2 * (limit + u64::from(shards));
                 assert!(
                     records <= bound as f64,
@@ -131,9 +143,10 @@ async fn a_short_scan_reads_at_most_twice_its_limit_and_two_records_of_each_shar
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_short_scan_begins_no_call_for_read_indexes_and_one_at_each_host() {
+async fn a_short_scan_sends_each_other_node_one_request() {
     const SCANS: u64 = 40;
     let (mut cluster, calls) = start(12, |node| &mut node.config.listen.raft).await;
+    cluster.make_leader(0).await;
     let spare = cluster.join_without_replicas("us").await;
     let names = Vec::from_iter((0..300).map(|number| format!("key{number:03}")));
     put_all(
@@ -141,9 +154,10 @@ async fn a_short_scan_begins_no_call_for_read_indexes_and_one_at_each_host() {
         names.iter().map(|key| (key.clone(), "v")),
     )
     .await;
-    for (node, hosts) in [(0, 0), (spare, 3)] {
+    for (node, hosts) in [(1, 0), (spare, 3)] {
         calls.take();
-        for first in 0..SCANS as usize {
+        calls.read_indexes.store(0, Ordering::Relaxed);
+        for first in 0..usize::try_from(SCANS).unwrap() {
             let request = pb::ScanRequest {
                 start_key: names[first].clone().into(),
                 limit: 2,
@@ -154,6 +168,9 @@ async fn a_short_scan_begins_no_call_for_read_indexes_and_one_at_each_host() {
         // The rest are the first uses of streams, and probes.
         let begun = calls.take();
         assert!(!is_virtual() || begun < (hosts + 1) * SCANS, "node {node}: {begun} calls");
+        let messages = calls.read_indexes.load(Ordering::Relaxed);
+        let is_one_for_each_node = (SCANS..SCANS * 3 / 2).contains(&messages);
+        assert!(!is_virtual() || hosts > 0 || is_one_for_each_node, "{messages} messages");
     }
     cluster.stop().await;
 }
@@ -177,6 +194,51 @@ async fn forwarded_writes_share_a_stream_and_count_once() {
         assert_eq!(metric(node, series).await, 2000.0);
         assert_eq!(metric(node, "tombolo_rpc_waiting").await, 0.0);
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_over_http_begin_no_stream_between_nodes_even_with_a_trace() {
+    const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    let (cluster, calls) = start(1, |node| &mut node.config.listen.client).await;
+    cluster.make_leader(0).await;
+    let http = Http::to(&cluster.nodes[1]);
+    calls.take();
+    for http in [http.with("traceparent", TRACE), http] {
+        for number in 0..20 {
+            let path = format!("/v1/kv/default/k{number}");
+            http.put(&path, "v").await.ok();
+            http.get(&path).await.ok();
+        }
+    }
+    assert_eq!(calls.take(), 1);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn canceled_writes_that_wait_at_the_leader_do_not_hold_up_others() {
+    const WAITING: usize = 3200;
+    let cluster = Cluster::start(&[("us", 3), ("eu", 1)], 1).await;
+    cluster.wait_for_newest_level().await;
+    cluster.make_leader(0).await;
+    let us = cluster.client("us").await;
+    us.admin().pause_link("eu").await.unwrap();
+    wait_until_paused(&us).await;
+    let mut eu = KvServiceClient::new(channel(&cluster.nodes[3]).await);
+    let session_token = eu.put(put_request("k", "v")).await.unwrap().into_inner().session_token;
+
+    let mut kv = KvServiceClient::new(channel(&cluster.nodes[1]).await);
+    let mut waiting = JoinSet::new();
+    for _ in 0..WAITING {
+        let put = pb::PutRequest { session_token: session_token.clone(), ..put_request("k", "v") };
+        let (mut kv, mut request) = (kv.clone(), tonic::Request::new(put));
+        request.set_timeout(Duration::from_secs(60));
+        waiting.spawn(async move { kv.put(request).await });
+    }
+    let running = || metric(&cluster.nodes[0], "tombolo_rpc_in_flight");
+    wait_until("the stream is full", async || running().await >= 3072.0).await;
+    waiting.shutdown().await;
+    kv.put(put_request("other", "v")).await.unwrap();
     cluster.stop().await;
 }
 

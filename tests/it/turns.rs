@@ -96,6 +96,23 @@ async fn a_transaction_costs_at_most_two_proposals_however_long_it_waits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_in_two_shards_costs_at_most_the_entries_of_two_commits() {
+    const CLIENTS: usize = 60;
+    let (cluster, keys) = start(3).await;
+    let (keys, accounts) = (&keys, &open(&cluster, &keys, [0, 1, 0, 1]).await);
+    let before = entries(&cluster).await;
+    let client = |number: usize| {
+        let (from, to) = (&accounts[number % 4], &accounts[(number + 1) % 4]);
+        transfer(keys, from, to, Duration::from_millis(30))
+    };
+    join_all((0..CLIENTS).map(client)).await;
+    let written = entries(&cluster).await - before;
+    assert!(written <= (2 * 3 * CLIENTS) as f64, "{written} entries");
+    assert_eq!(balances(keys, accounts, Duration::ZERO).await, [0; 4]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_that_only_reads_writes_no_log_entry() {
     let (cluster, plain) = start(3).await;
     let client = cluster.client("us").await;

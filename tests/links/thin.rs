@@ -144,6 +144,12 @@ async fn a_forwarded_write_that_outlasts_pings_and_attempts_is_sent_once() {
     let (keys, value) = (wan.client("eu").await.namespace("default"), random_bytes(1, 500_000));
     keys.put("k", value).deadline(Duration::from_secs(200)).await.unwrap();
     assert!(wan.carried("eu", "us") < 600_000, "{}", wan.carried("eu", "us"));
+    let transaction = keys.transaction(|tx| async move {
+        tx.put("t", random_bytes(2, 500_000));
+        Ok::<_, tombolo_client::Error>(())
+    });
+    transaction.deadline(Duration::from_secs(200)).await.unwrap();
+    assert!(wan.carried("eu", "us") < 1_200_000, "{}", wan.carried("eu", "us"));
     wan.stop().await;
 }
 

@@ -53,6 +53,10 @@ mod slow {
                     });
                 }
             }
+            wait_until("calls wait for their start", async || {
+                of_all("tombolo_rpc_waiting").await.iter().any(|it| *it > 0.0)
+            })
+            .await;
             let mut counts = BTreeMap::<String, u32>::new();
             for reason in callers.join_all().await.into_iter().flatten() {
                 *counts.entry(reason).or_default() += 1;

@@ -111,10 +111,11 @@ async fn callers_that_never_retry_see_no_error_and_each_addition_counts_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn puts_wait_for_no_timeout_when_their_shard_is_sealed() {
+async fn puts_wait_for_no_timer_when_their_shard_is_sealed() {
     let cluster = Cluster::start_configured(&[("us", 3)], 2, fixed_leaders).await;
     cluster.wait_for_placement("us").await;
-    let (key, limit) = (key_in(&cluster, cluster.data_shards()[0].0), Duration::from_millis(100));
+    cluster.speed_up_disk_and_network();
+    let (key, limit) = (key_in(&cluster, cluster.data_shards()[0].0), Duration::from_millis(3));
     cluster.assert_puts_wait_at_most(limit, &key, Box::pin(cluster.split(4))).await;
     cluster.stop().await;
 }

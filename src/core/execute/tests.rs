@@ -67,10 +67,10 @@ fn checks_at_different_moments_prove_a_common_moment_only_for_unchanged_keys() {
     const KEYS: [&str; 2] = ["a", "b"];
     const STEPS: usize = 5;
     let mut is_absence_misleading = false;
-    for history in 0..6_u32.pow(STEPS as u32) {
+    for history in 0..6_u32.pow(u32::try_from(STEPS).unwrap()) {
         let mut state = MemoryState::default();
         let mut moments = vec![[None, None]];
-        for step in 0..STEPS as u32 {
+        for step in 0..u32::try_from(STEPS).unwrap() {
             let choice = history / 6_u32.pow(step) % 6;
             let key = KEYS[choice as usize % 2];
             let deletion = Operation { content: Content::Tombstone, ..put(key, "") };

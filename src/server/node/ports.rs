@@ -189,6 +189,7 @@ impl Node {
         self.serve("raft", raft.serve_with_incoming_shutdown(port, self.ports_stopped()));
         let monitor = PeerMonitor::new(
             backend.nodes(),
+            Arc::clone(&self.admission),
             fit,
             config.raft.balance,
             config.raft.election_timeout_min,

@@ -20,7 +20,7 @@ use tombolo_edge::{
     memory::{Placeholder, admit_write, reserved_response, reserved_stream},
     replicated::encode_coverage,
     reply_limit::ReplyLimit,
-    trace::may_be_node,
+    trace::{is_decided, may_be_node},
 };
 use tombolo_net::Conditions;
 use tombolo_proto::v1::{
@@ -218,7 +218,8 @@ impl KvService for KvApi {
         call.is_from_node &= may_be_node(request.extensions());
         let limit = ReplyLimit::of(&request);
         let tracer = request.extensions().get().cloned().unwrap_or_default();
-        let replies = self.serve_calls(request.into_inner(), origin, call, limit, tracer);
+        let traces = (tracer, call.is_from_node && is_decided(request.metadata()));
+        let replies = self.serve_calls(request.into_inner(), origin, call, limit, traces);
         Ok(reserved_stream(self.gateway.memory(), replies))
     }
 }

@@ -114,6 +114,11 @@ impl Backlog {
         Entry::Wait(started)
     }
 
+    /// Whether the node is too busy to start all calls.
+    pub fn has_waiting(&self) -> bool {
+        self.state.lock().waiting() > 0
+    }
+
     /// Starts the waiting calls. Never returns.
     pub async fn run(&self) {
         loop {

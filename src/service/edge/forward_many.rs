@@ -23,10 +23,12 @@ use crate::{
     forward::RESPONSE_BYTES_MAX,
     gateway::{CallOptions, DEADLINE_MAX, GRPC_TIMEOUT, with_metadata},
     reason::Reason,
+    trace::is_decided,
 };
 
 /// A larger write gets a call of its own, so that others do not wait behind it.
 const WRITE_BYTES_MAX: usize = 16 << 10;
+const TIME_LEFT_MAX: Duration = Duration::from_secs(60);
 /// Further callers get calls of their own, until a stream has been idle for this time.
 const STREAMS_MAX: usize = 1024;
 const IDLE_TIME: Duration = Duration::from_secs(60);
@@ -55,10 +57,12 @@ impl SharedWrite {
     }
 }
 
-/// By the address of the other node and the caller, each with its last use.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct WriteStreams(Arc<Mutex<BTreeMap<(String, String), Stream>>>);
+pub(crate) struct WriteStreams(Arc<Mutex<BTreeMap<StreamKey, Stream>>>);
 
+/// The address of the other node, the caller, and whether this node decides which traces are sampled.
+type StreamKey = (String, String, bool);
+/// With its last use.
 type Stream = (Multiplexer<Writes>, Instant);
 
 impl WriteStreams {
@@ -71,18 +75,20 @@ impl WriteStreams {
         metadata: &MetadataMap,
         call: &CallOptions,
     ) -> Option<Result<Bytes, Status>> {
-        if metadata.contains_key(TRACEPARENT) {
+        // The other node continues until the deadline, also if the client has gone.
+        if TIME_LEFT_MAX < call.time_left() {
             return None;
         }
         let start = || {
             let mut metadata = metadata.clone();
+            // Each write has its own deadline and trace.
             metadata.remove(GRPC_TIMEOUT.as_str());
-            // Each write has its own deadline.
+            metadata.remove(TRACEPARENT);
             Multiplexer::start(Writes { channel: channel.clone(), metadata }, DEADLINE_MAX)
         };
         // This copy keeps the stream open until the reply.
         let stream = {
-            let key = (address.to_owned(), call.caller.for_other_region());
+            let key = (address.to_owned(), call.caller.for_other_region(), is_decided(metadata));
             let (mut streams, now) = (self.0.lock(), Instant::now());
             if !streams.contains_key(&key) {
                 streams.retain(|_, (_, used_at)| now < *used_at + IDLE_TIME);
@@ -94,7 +100,13 @@ impl WriteStreams {
             *used_at = now;
             stream.clone()
         };
-        let reply = timeout_at(call.deadline, stream.send((request, call.deadline))).await;
+        // Its writes may all wait for another region, which this one need not.
+        if stream.is_full() {
+            return None;
+        }
+        let traceparent = metadata.get(TRACEPARENT).and_then(|it| it.to_str().ok());
+        let write = (request, call.deadline, traceparent.unwrap_or_default().to_owned());
+        let reply = timeout_at(call.deadline, stream.send(write)).await;
         match reply.unwrap_or_else(|_| Err(Status::cancelled("the deadline has passed"))) {
             Ok(reply) => Some(decode(reply)),
             Err(status) if is_transport_error(&status) => Some(Err(status)),
@@ -134,8 +146,8 @@ struct Writes {
 }
 
 impl Protocol for Writes {
-    /// With its deadline.
-    type Call = (Request, Instant);
+    /// With its deadline and its `traceparent`.
+    type Call = (Request, Instant, String);
     type Reply = pb::MultiplexedReply;
     type CallFrame = pb::MultiplexRequest;
     type ReplyFrame = pb::MultiplexResponse;
@@ -159,11 +171,11 @@ impl Protocol for Writes {
 
     fn encode(&self, calls: Vec<(u64, Self::Call)>) -> Self::CallFrame {
         let now = Instant::now();
-        let complete = |(id, (request, deadline)): (u64, Self::Call)| {
+        let complete = |(id, (request, deadline, traceparent)): (u64, Self::Call)| {
             let time_left = deadline.saturating_duration_since(now).as_millis();
             let timeout_ms = u32::try_from(time_left).unwrap_or(u32::MAX).max(1);
             let request = Some(request);
-            pb::MultiplexedCall { id, timeout_ms, no_forward: true, request, ..Default::default() }
+            pb::MultiplexedCall { id, timeout_ms, no_forward: true, request, traceparent }
         };
         pb::MultiplexRequest { calls: calls.into_iter().map(complete).collect() }
     }
@@ -172,7 +184,7 @@ impl Protocol for Writes {
         frame.replies.into_iter().map(|reply| (reply.id, Ok(reply))).collect()
     }
 
-    fn size_of((request, _): &Self::Call) -> usize {
+    fn size_of((request, ..): &Self::Call) -> usize {
         request.encoded_len()
     }
 }

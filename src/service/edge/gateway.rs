@@ -82,6 +82,19 @@ pub enum RetrySafety {
     ReadOnly,
     /// Yes: it is a write with a request id, which takes effect once.
     Idempotent,
+    /// No, although it has a request id: the reply to a second copy could hide that the first one was applied. Only its
+    /// client may repeat it.
+    ByClient,
+}
+
+impl RetrySafety {
+    pub const fn lets_node_repeat(self) -> bool {
+        matches!(self, Self::ReadOnly | Self::Idempotent)
+    }
+
+    pub const fn has_request_id(self) -> bool {
+        matches!(self, Self::Idempotent | Self::ByClient)
+    }
 }
 
 impl CallOptions {

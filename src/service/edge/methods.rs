@@ -223,13 +223,12 @@ macro_rules! retry_safety {
     (Write ReviewConflict $request:ident) => {
         RetrySafety::Idempotent
     };
-    // The reply "keep waiting" to a second copy would hide that the first one may have been applied.
+    // The reply "keep waiting" says nothing about an earlier copy.
     (Write Commit $request:ident) => {
-        match $request.request_id.is_some()
-            && $request.attempt.as_ref().is_none_or(|it| !it.can_wait)
-        {
-            true => RetrySafety::Idempotent,
-            false => RetrySafety::Unsafe,
+        match ($request.request_id, &$request.attempt) {
+            (None, _) => RetrySafety::Unsafe,
+            (Some(_), Some(attempt)) if attempt.can_wait => RetrySafety::ByClient,
+            (Some(_), _) => RetrySafety::Idempotent,
         }
     };
     (Write $name:ident $request:ident) => {

@@ -135,6 +135,11 @@ pub fn outcome<T>(result: &Result<T, Status>) -> Outcome {
     }
 }
 
+/// Whether the sender of a request says that it has decided about sampling.
+pub fn is_decided(metadata: &MetadataMap) -> bool {
+    metadata.contains_key(DECIDED)
+}
+
 /// Continues the trace in the request that `stage` sends to another node.
 pub fn pass_on(stage: &Entered, metadata: &mut MetadataMap) {
     let Parent { context, is_decided } = stage.as_parent();

@@ -17,6 +17,7 @@
 use std::{
     collections::{HashMap, VecDeque},
     future::Future,
+    sync::Arc,
     time::Duration,
 };
 
@@ -76,17 +77,26 @@ pub trait Protocol: Send + Sync + 'static {
 struct Queued<P: Protocol> {
     call: P::Call,
     reply: oneshot::Sender<Result<P::Reply, Status>>,
+    place: Place,
 }
+
+/// Each call has a clone until it is answered or dropped unsent, so their number counts the calls.
+type Place = Arc<()>;
+
+/// Where the reply to a call goes.
+type Pending<P> = (oneshot::Sender<Result<<P as Protocol>::Reply, Status>>, Place);
 
 /// Sends calls to one peer. Clones share the stream, which is opened on demand, and again after it
 /// breaks.
 pub struct Multiplexer<P: Protocol> {
     calls: mpsc::UnboundedSender<Queued<P>>,
+    /// Not one for each clone.
+    place: Arc<Place>,
 }
 
 impl<P: Protocol> Clone for Multiplexer<P> {
     fn clone(&self) -> Self {
-        Self { calls: self.calls.clone() }
+        Self { calls: self.calls.clone(), place: Arc::clone(&self.place) }
     }
 }
 
@@ -102,7 +112,7 @@ impl<P: Protocol> Multiplexer<P> {
     pub fn start(protocol: P, open_timeout: Duration) -> Self {
         let (calls, queue) = mpsc::unbounded_channel();
         tokio::spawn(run(protocol, open_timeout, queue));
-        Self { calls }
+        Self { calls, place: Arc::default() }
     }
 
     /// Like [`start`](Self::start), as the background task `name` of a node.
@@ -114,7 +124,12 @@ impl<P: Protocol> Multiplexer<P> {
     ) -> Self {
         let (calls, queue) = mpsc::unbounded_channel();
         tasks.spawn(name, run(protocol, open_timeout, queue));
-        Self { calls }
+        Self { calls, place: Arc::default() }
+    }
+
+    /// Whether another call would have to wait for replies. Calls whose callers have gone count, too.
+    pub fn is_full(&self) -> bool {
+        P::UNANSWERED_MAX < Arc::strong_count(&*self.place)
     }
 
     /// Sends a call immediately, in the order of the calls to this method. The returned future
@@ -125,7 +140,7 @@ impl<P: Protocol> Multiplexer<P> {
     ) -> impl Future<Output = Result<P::Reply, Status>> + Send + use<P> {
         let (reply, received) = oneshot::channel();
         // If the task has stopped, `reply` is dropped.
-        let _ = self.calls.send(Queued { call, reply });
+        let _ = self.calls.send(Queued { call, reply, place: Arc::clone(&*self.place) });
         async {
             received.await.unwrap_or_else(|_| Err(Status::unavailable("the connection is closed")))
         }
@@ -153,7 +168,7 @@ async fn run<P: Protocol>(
             Err(_) => Some(Status::unavailable("the peer did not accept the stream in time")),
         };
         let Some(status) = status else { return };
-        for (_, reply) in sender.pending {
+        for (reply, _) in sender.pending.into_values() {
             // The caller may have been dropped.
             let _ = reply.send(Err(status.clone()));
         }
@@ -198,7 +213,7 @@ impl<P: Protocol> Waiting<P> {
 /// The sending side of an open stream.
 struct Sender<P: Protocol> {
     frames: mpsc::Sender<P::CallFrame>,
-    pending: HashMap<u64, oneshot::Sender<Result<P::Reply, Status>>>,
+    pending: HashMap<u64, Pending<P>>,
     next_id: u64,
 }
 
@@ -258,9 +273,9 @@ impl<P: Protocol> Sender<P> {
             if P::FRAME_BYTES_MAX < bytes && !calls.is_empty() {
                 break;
             }
-            let Some(Queued { call, reply }) = waiting.pop_front() else { break };
+            let Some(Queued { call, reply, place }) = waiting.pop_front() else { break };
             calls.push((self.next_id, call));
-            self.pending.insert(self.next_id, reply);
+            self.pending.insert(self.next_id, (reply, place));
             self.next_id += 1;
         }
         protocol.encode(calls)
@@ -268,7 +283,7 @@ impl<P: Protocol> Sender<P> {
 
     fn deliver(&mut self, protocol: &P, frame: P::ReplyFrame) {
         for (id, result) in protocol.decode(frame) {
-            if let Some(reply) = self.pending.remove(&id) {
+            if let Some((reply, _)) = self.pending.remove(&id) {
                 // The caller may have been dropped.
                 let _ = reply.send(result);
             }
@@ -461,7 +476,7 @@ mod tests {
     #[test]
     fn late_calls_get_only_the_room_that_the_others_leave() {
         let (calls, queue) = mpsc::unbounded_channel();
-        let multiplexer = Multiplexer::<Numbers> { calls };
+        let multiplexer = Multiplexer::<Numbers> { calls, place: Arc::default() };
         let mut waiting = Waiting { queue, timely: VecDeque::new(), late: VecDeque::new() };
         let mut sender = Sender { frames: mpsc::channel(1).0, pending: HashMap::new(), next_id: 0 };
         let _replies = [1, 3, 5, 2, 4, 6, 8].map(|it| multiplexer.send(it));
@@ -514,7 +529,7 @@ mod tests {
     #[tokio::test]
     async fn calls_complete_although_the_caller_does_not_read_the_replies() {
         let limits = ServeLimits { calls: 2, frame_bytes: 4 };
-        let completed = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
+        let completed = Arc::new(std::sync::atomic::AtomicUsize::new(0));
         let count = completed.clone();
         let start = move |(): ()| {
             let count = count.clone();

@@ -44,6 +44,8 @@ struct Calls {
     tracer: Tracer,
     /// Whether another node forwards its writes on this stream.
     is_from_node: bool,
+    /// Whether that node has decided which of them are sampled.
+    is_decided: bool,
 }
 
 impl KvApi {
@@ -54,9 +56,10 @@ impl KvApi {
         origin: Origin,
         CallOptions { caller, is_from_node, .. }: CallOptions,
         limit: ReplyLimit,
-        tracer: Tracer,
+        (tracer, is_decided): (Tracer, bool),
     ) -> BoxStream<'static, Result<pb::MultiplexResponse, Status>> {
-        let calls = Arc::new(Calls { api: self.clone(), origin, limit, tracer, is_from_node });
+        let calls =
+            Arc::new(Calls { api: self.clone(), origin, limit, tracer, is_from_node, is_decided });
         let start = move |request: pb::MultiplexRequest| {
             // The stream may be older than the current policy.
             let caller = calls.api.gateway.access().renew(&caller);
@@ -95,7 +98,8 @@ impl Calls {
         };
         let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
         let context = (!traceparent.is_empty()).then(|| traceparent.parse().ok()).flatten();
-        let (parent, tracer) = (Parent { context, is_decided: is_from_node }, self.tracer.clone());
+        let (parent, tracer) =
+            (Parent { context, is_decided: self.is_decided }, self.tracer.clone());
         macro_rules! run {
             ($method:ident, $request:ident, |$api:ident, $call:ident| $handle:expr) => {{
                 let path = concat!("/tombolo.v1.KvService/", stringify!($method));

@@ -337,3 +337,18 @@ impl Question for EndTurn {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn release_0_5_and_this_one_read_each_others_answers_about_a_turn() {
+        for has_claim in [false, true] {
+            let taken = Taken::decode(&has_claim.encode_to_vec()[..]).unwrap();
+            assert_eq!(taken, Taken { has_claim, is_blocked: false });
+            let blocked = Taken { has_claim, is_blocked: true }.encode_to_vec();
+            assert_eq!(bool::decode(&blocked[..]), Ok(has_claim));
+        }
+    }
+}

@@ -50,11 +50,13 @@ pub(super) struct Attempts<'a> {
     pub(super) call: &'a CallOptions,
     /// Whether a node that failed may have executed a write.
     maybe_applied: bool,
+    /// Whether this node has repeated the request itself without a pause.
+    pub(super) has_hurried: bool,
 }
 
 impl<'a> Attempts<'a> {
     pub(super) const fn new(routing: &'a Routing, call: &'a CallOptions) -> Self {
-        Self { routing, call, maybe_applied: false }
+        Self { routing, call, maybe_applied: false, has_hurried: false }
     }
 
     /// Runs `remote` with the client address of a node, until it ends or `given_up` resolves. Continues with
@@ -65,7 +67,7 @@ impl<'a> Attempts<'a> {
         remote: &mut impl FnMut(String, MetadataMap) -> R,
         given_up: impl Future<Output = Status>,
     ) -> ControlFlow<Result<T, Status>, Status> {
-        let may_retry = self.call.retry_safety != RetrySafety::Unsafe;
+        let may_retry = self.call.retry_safety.lets_node_repeat();
         let stage = tombolo_trace::enter(tombolo_trace::Stage::Forward);
         let result = tokio::select! {
             biased;

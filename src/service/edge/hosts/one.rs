@@ -116,6 +116,10 @@ impl Routing {
                     self.on_host(shard.id(), Route::Leader, call, remote).await,
                 );
             }
+            // This node may have been elected during the attempt. No further election would then end the pause.
+            if shard.is_leader() && !std::mem::replace(&mut attempts.has_hurried, true) {
+                return ControlFlow::Continue(());
+            }
             let leader = shard.leader().filter(|&leader| leader != self.topology().node);
             let node = leader.and_then(|leader| self.topology().node(leader));
             if let (Some(node), false) = (node, call.no_forward) {

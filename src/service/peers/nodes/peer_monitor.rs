@@ -27,7 +27,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{NamespaceId, NodeId, RegionId, clock_guard::ClockState, level};
-use tombolo_edge::{failure::failure_of, gateway::Gateway};
+use tombolo_edge::{admission::Admission, failure::failure_of, gateway::Gateway};
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
 use tombolo_shard::{
     Balancer, Clock, FitNodes,
@@ -61,6 +61,7 @@ const LEADERLESS_MAX: Duration = Duration::from_secs(5);
 pub struct PeerMonitor {
     gateway: Arc<Gateway>,
     nodes: Arc<Nodes>,
+    admission: Arc<Admission>,
     /// The nodes that are fit to lead, updated after each probe.
     fit: FitNodes,
     /// Nodes whose disks are nearly full: their free bytes.
@@ -96,6 +97,7 @@ impl PeerMonitor {
     /// this node creates has at most the release level `first_level`.
     pub fn new(
         nodes: Arc<Nodes>,
+        admission: Arc<Admission>,
         fit: FitNodes,
         balance_leaders: bool,
         election_timeout_min: Duration,
@@ -106,6 +108,7 @@ impl PeerMonitor {
         Self {
             gateway: Arc::clone(nodes.gateway()),
             nodes,
+            admission,
             fit,
             low_disks,
             silent,
@@ -135,6 +138,9 @@ impl PeerMonitor {
                 (it.majority_trip_us > 0 && !it.unfit_to_lead)
                     .then(|| Duration::from_micros(it.majority_trip_us))
             };
+            if self.admission.backlog().has_waiting() {
+                self.nodes.forget_trips();
+            }
             self.nodes.judge_trips(&results.iter().map(|(&id, it)| (id, trip_of(it))).collect());
             self.clock().set_non_voters(self.non_voters());
             let state = self.clock().state();

@@ -36,6 +36,11 @@ impl Trips {
         recent.truncate(PROBES);
     }
 
+    /// On an overloaded node, all probes are slow. It then neither counts as slow, nor makes another node look slow.
+    fn forget(&mut self) {
+        self.recent.clear();
+    }
+
     /// `others` are the nodes that respond, of `count` in all. Each has its own round trip to a majority, if it could lead.
     fn judge(&mut self, count: usize, others: &BTreeMap<NodeId, Option<Duration>>) {
         self.recent.retain(|node, _| others.contains_key(node));
@@ -58,6 +63,10 @@ impl Trips {
 impl Nodes {
     pub(crate) fn record_trip(&self, node: NodeId, trip: Duration) {
         self.trips.lock().record(node, trip);
+    }
+
+    pub(crate) fn forget_trips(&self) {
+        self.trips.lock().forget();
     }
 
     pub(crate) fn judge_trips(&self, others: &BTreeMap<NodeId, Option<Duration>>) {
@@ -90,6 +99,18 @@ mod tests {
             &nodes.into_iter().zip(reported.map(|ms| ms.map(Duration::from_millis))).collect(),
         );
         trips.slow.is_some()
+    }
+
+    #[test]
+    fn an_overloaded_node_is_not_slow_and_reports_no_round_trip() {
+        let mut trips = Trips::default();
+        for number in 0..3 * PROBES {
+            assert!(!round(&mut trips, [300, 300], [Some(1), Some(1)]));
+            assert_eq!(trips.majority, None);
+            if number % 5 == 0 {
+                trips.forget();
+            }
+        }
     }
 
     #[tokio::test(start_paused = true)]

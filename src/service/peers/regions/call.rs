@@ -114,7 +114,7 @@ impl RegionCalls {
         let last = leader.and_then(|leader| self.answered.lock().get(&leader).cloned());
         let alive = last.clone().filter(|(_, at)| at.elapsed() < ALIVE_TIME).map(|it| it.0);
         // After a message that cannot be repeated, a broken connection leaves the outcome unknown.
-        let pings_last = leader.is_some() && safety == RetrySafety::Unsafe;
+        let pings_last = leader.is_some() && !safety.lets_node_repeat();
         let regions = &self.gateway.topology().regions;
         let mut search = LeaderSearch::new(regions, peer, last.map(|it| it.0));
         let (mut error, mut may_have_run, mut unsplit) = (None, false, None);
@@ -169,7 +169,7 @@ impl RegionCalls {
             if !is_follower || error.is_none() {
                 error = Some(format!("{address}: {}", status.message()));
             }
-            if deadline <= Instant::now() || (may_have_run && safety == RetrySafety::Unsafe) {
+            if deadline <= Instant::now() || (may_have_run && !safety.lets_node_repeat()) {
                 break;
             }
         }

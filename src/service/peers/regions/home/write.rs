@@ -14,7 +14,7 @@ use tombolo_core::{
 use tombolo_edge::{
     convert::{decode_dot, encode_revision, write_dot},
     forward::RESPONSE_BYTES_MAX,
-    gateway::{CallOptions, Gateway, RetrySafety, halfway_to},
+    gateway::{CallOptions, Gateway, halfway_to},
     methods::{ForwardedRequest, Leader},
     reason::Reason,
     status::with_token,
@@ -134,7 +134,7 @@ impl RegionCalls {
                     return Err(refusal);
                 }
                 let is_large = message.encoded_len() >= UPLOAD_BYTES_MIN;
-                let upload = (is_large && message.retry_safety() == RetrySafety::Idempotent)
+                let upload = (is_large && message.retry_safety().has_request_id())
                     .then(|| self.uploads.begin(self.gateway.shards().tasks()));
                 let result = self
                     .send_write((shard, &recorded, key), home, call, message, upload.as_ref())
