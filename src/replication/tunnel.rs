@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream, duplex},
     net::{TcpStream, ToSocketAddrs},
-    sync::{Notify, mpsc},
+    sync::{Notify, mpsc, oneshot},
     time::{Instant, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
@@ -98,7 +98,20 @@ impl Detour for Route {
             position: position.map_or(u64::MAX, |position| position as u64),
             passed: Vec::new(),
         };
-        channels.detour(to)
+        let (tunnel, (mut opened, result)) = (channels.clone().detour(to)?, oneshot::channel());
+        let open = async move {
+            tokio::select! {
+                stream = tunnel => drop(opened.send(stream)),
+                () = opened.closed() => {}
+            }
+        };
+        // A channel keeps this future when its caller has gone, without polling it. In there, `channels` would keep
+        // themselves alive, and the store with them.
+        let Tunnels { shards, shutdown, .. } = channels.tunnels();
+        shards
+            .tasks()
+            .spawn_for_request("tunnel", shutdown.clone().run_until_cancelled_owned(open));
+        Some(result.map(|it| it.map_err(|_| io::Error::other("the node is stopping"))?).boxed())
     }
 }
 
