@@ -181,7 +181,7 @@ async fn fill(servers: &Servers, limit: Limit, count: u32) -> anyhow::Result<Box
     })
 }
 
-/// Watchers of prefixes that nobody writes.
+/// Watchers of prefixes that the load does not write.
 async fn watchers(client: &Client, count: u32) -> anyhow::Result<JoinSet<()>> {
     let open = async |number| {
         let mut events = client

@@ -1027,7 +1027,8 @@ impl Group {
     }
 }
 
-/// A lone voter needs no answer, so its first entry counts, too.
+/// Whether this is a new leader that no majority has answered yet. A lone voter needs no answer, so an applied entry of its
+/// own term counts, too.
 fn lacks_first_lease(raft: &RaftMetrics<TypeConfig>) -> bool {
     raft.state == ServerState::Leader
         && raft.last_quorum_acked.is_none()

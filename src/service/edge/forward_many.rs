@@ -28,6 +28,7 @@ use crate::{
 
 /// A larger write gets a call of its own, so that others do not wait behind it.
 const WRITE_BYTES_MAX: usize = 16 << 10;
+/// So does a write with more time, because the other node continues it until its deadline.
 const TIME_LEFT_MAX: Duration = Duration::from_secs(60);
 /// Further callers get calls of their own, until a stream has been idle for this time.
 const STREAMS_MAX: usize = 1024;
@@ -75,7 +76,6 @@ impl WriteStreams {
         metadata: &MetadataMap,
         call: &CallOptions,
     ) -> Option<Result<Bytes, Status>> {
-        // The other node continues until the deadline, also if the client has gone.
         if TIME_LEFT_MAX < call.time_left() {
             return None;
         }
