@@ -21,8 +21,9 @@ const THROUGHPUTS: [(&str, Target, f64); 6] = [
     (YCSB, Target::Library, 2.0),
 ];
 /// Of the successful puts under overload, against the highest rate.
-pub(crate) const OVERLOADED_RATE: Goal = Goal::AtLeast(0.8);
-pub(crate) const RECOVERY_SECONDS: Goal = Goal::AtMost(5.0);
+pub(crate) const OVERLOADED_RATES: [(Target, Goal); 2] =
+    [(Target::Tombolo, Goal::AtLeast(0.5)), (Target::Library, Goal::AtLeast(0.8))];
+pub(crate) const RECOVERY_SECONDS: Goal = Goal::AtMost(2.0);
 /// Of the CPU time with many namespaces, against few.
 pub(crate) const TENANTS: Goal = Goal::AtMost(2.0);
 /// Of the p99 during a split or a move, against before.

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::comparison::{CLIENTS, MANY_CLIENTS, on_new_cluster};
 use crate::goals::{self, Figure};
 use crate::open_loop::{OpenLoop, percentiles};
-use crate::run::{Load, Target};
+use crate::run::Load;
 use crate::servers::Servers;
 use crate::session::Session;
 use crate::{idle, report};
@@ -36,7 +36,7 @@ const ALL_FAILED: &str = "no call succeeded";
 pub(crate) async fn measure(session: &mut Session) -> anyhow::Result<(String, Vec<Figure>)> {
     let limit = session.environment.node_cpu.map(|it| format!(", {it} % CPU")).unwrap_or_default();
     let mut figures = Vec::new();
-    for target in [Target::Tombolo, Target::Library] {
+    for (target, rate_goal) in goals::OVERLOADED_RATES {
         let (load, mut rounds) = (session.puts(target, CLIENTS), Vec::new());
         for round in 1..=session.options.rounds {
             let work = async |session: &mut Session, servers: &Servers| {
@@ -46,7 +46,7 @@ pub(crate) async fn measure(session: &mut Session) -> anyhow::Result<(String, Ve
         }
         let rows = [
             ("offered puts / highest rate", None),
-            ("successful puts / highest rate", Some(goals::OVERLOADED_RATE)),
+            ("successful puts / highest rate", Some(rate_goal)),
             (
                 "seconds from the end of the load until latency is normal",
                 Some(goals::RECOVERY_SECONDS),

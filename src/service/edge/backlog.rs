@@ -5,7 +5,8 @@
 //! one round at most. A call that has started keeps no place, so one that waits for a disk or a region delays no other.
 //!
 //! Calls start in their order of arrival, until they are late. Then all newer ones go first, because under a lasting
-//! overload, each would otherwise start just before its caller gives up.
+//! overload, each would otherwise start just before its caller gives up. If newer ones keep coming, late calls are refused,
+//! so that they do not keep the node busy after the overload has ended.
 //!
 //! * `layer`: the calls of the client port and of the HTTP API. Those of `Multiplex` pass `Admission::run`.
 
@@ -39,6 +40,8 @@ const DRAIN_TIME_MAX: Duration = Duration::from_millis(200);
 /// A call is late after this part (1/n) of its time, and is refused when this part is left.
 const PATIENT_PART: u32 = 5;
 const LAST_PART: u32 = 4;
+/// Late calls are refused when timely ones have been waiting for so long without a break.
+const STANDING_MAX: Duration = Duration::from_secs(2);
 /// This part of the starts is kept for a node's own clients. Forwarded calls go first, because they have cost work already.
 const OWN_PART: usize = 4;
 
@@ -63,6 +66,8 @@ struct Queue {
     /// With the time at which each is late.
     timely: VecDeque<(Instant, End, Start)>,
     late: BTreeMap<End, Start>,
+    /// Since when `timely` has not been empty.
+    standing_since: Option<Instant>,
 }
 
 /// When a call is refused, and a number that makes it unique.
@@ -166,10 +171,15 @@ impl Queue {
         self.timely.len() + self.late.len()
     }
 
-    /// Sets the late calls aside, and refuses those that have too little time left.
+    /// Sets the late calls aside, and refuses those that have too little time left, or no prospect of a start.
     fn update(&mut self, now: Instant) {
         while let Some((_, end, start)) = self.timely.pop_front_if(|(late, ..)| *late <= now) {
             self.late.insert(end, start);
+        }
+        if self.timely.is_empty() {
+            self.standing_since = None;
+        } else if *self.standing_since.get_or_insert(now) + STANDING_MAX <= now {
+            self.late.clear();
         }
         while self.late.first_key_value().is_some_and(|((end, _), _)| *end <= now) {
             self.late.pop_first();
@@ -235,6 +245,21 @@ mod tests {
         calls.extend(enter(&backlog, 6, false));
         drop(enter(&backlog, 20, false));
         assert_eq!(after_round(&backlog, &mut calls), "rrwwssssssss");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lasting_overload_leaves_no_late_calls_but_a_burst_keeps_its_own() {
+        for (arrivals, left) in [(20, 1..=20), (0, 1400..=1500)] {
+            let backlog = busy(10_000);
+            let mut calls = enter(&backlog, 1500, false);
+            for _ in 0..6 {
+                calls.extend(enter(&backlog, arrivals, false));
+                tokio::time::advance(TIMEOUT / 10).await;
+                after_round(&backlog, &mut []);
+            }
+            let waiting = backlog.state.lock().waiting();
+            assert!(left.contains(&waiting), "{waiting}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
