@@ -414,6 +414,9 @@ pub struct GetResponse {
     pub merged: ::core::option::Option<Merged>,
     #[prost(message, optional, tag = "8")]
     pub merge_error: ::core::option::Option<MergeError>,
+    /// Set if only another region may write the key, and the read is not `global`. That region may have a newer value.
+    #[prost(bool, optional, tag = "9")]
+    pub outside_home: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BatchGetRequest {
@@ -460,6 +463,9 @@ pub struct KeyResult {
     /// fields are empty.
     #[prost(bool, tag = "8")]
     pub is_prefix: bool,
+    /// As in GetResponse. Only BatchGet sets it.
+    #[prost(bool, optional, tag = "9")]
+    pub outside_home: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScanRequest {
@@ -719,7 +725,7 @@ pub struct OperationResult {
 pub struct Check {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    #[prost(oneof = "check::Condition", tags = "2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "check::Condition", tags = "2, 3, 4, 5, 6, 7, 8")]
     pub condition: ::core::option::Option<check::Condition>,
 }
 /// Nested message and enum types in `Check`.
@@ -748,7 +754,22 @@ pub mod check {
         /// request id: a repetition fails its checks.
         #[prost(message, tag = "7")]
         ReplacesInPlace(super::Dot),
+        /// `key` is a prefix with a whole hash tag, and at most so many of its keys have a value. Together with a check
+        /// `context_current` for each key of a scan, it fails after any change of what the scan has returned. Needs release
+        /// level 5, and the rule `lww`, `siblings` or `json`.
+        #[prost(message, tag = "8")]
+        KeysAtMost(super::KeysAtMost),
     }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeysAtMost {
+    #[prost(uint32, tag = "1")]
+    pub count: u32,
+    /// As in ScanRequest, these restrict the keys of the prefix.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub start_key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub end_key: ::prost::bytes::Bytes,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Absent {}
@@ -802,8 +823,8 @@ pub struct Touch {}
 pub struct CommitRequest {
     #[prost(string, tag = "1")]
     pub namespace: ::prost::alloc::string::String,
-    /// At most 128 checks and writes in total. Their keys need one shard below release level 4, for bounded counters,
-    /// and with `replaces_in_place`.
+    /// At most 1,024 checks and 128 writes; below release level 5, 128 in total. Their keys need one shard below release
+    /// level 4, for bounded counters, and with `replaces_in_place`.
     #[prost(message, repeated, tag = "2")]
     pub checks: ::prost::alloc::vec::Vec<Check>,
     #[prost(message, repeated, tag = "3")]
@@ -840,6 +861,7 @@ pub struct CommitResponse {
     /// False if a check failed and nothing was written. Also false with `keep_waiting`.
     #[prost(bool, tag = "1")]
     pub committed: bool,
+    /// At most 128.
     #[prost(message, repeated, tag = "2")]
     pub failed_checks: ::prost::alloc::vec::Vec<FailedCheck>,
     #[prost(bytes = "bytes", tag = "3")]
@@ -1102,6 +1124,7 @@ pub mod kv_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Streams a range of keys in byte order, without deleted keys.
+        /// The request metadata `x-tombolo-start-timeout` is like `grpc-timeout`, but limits only the wait for the first response.
         pub async fn scan(
             &mut self,
             request: impl tonic::IntoRequest<super::ScanRequest>,
@@ -1348,6 +1371,7 @@ pub mod kv_service_server {
             + std::marker::Send
             + 'static;
         /// Streams a range of keys in byte order, without deleted keys.
+        /// The request metadata `x-tombolo-start-timeout` is like `grpc-timeout`, but limits only the wait for the first response.
         async fn scan(
             &self,
             request: tonic::Request<super::ScanRequest>,

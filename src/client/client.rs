@@ -14,7 +14,7 @@ use crate::keyspace::Keyspace;
 use crate::kv::{self, KvRequest, NodeConnection};
 use crate::patience::no_answer;
 use crate::regions::{Regions, Trip};
-use crate::retry::{Classification, Pauses, Safety, Verdict, classify};
+use crate::retry::{Classification, Pauses, Safety, Verdict, classify, may_stand};
 use crate::router::{REFRESH_INTERVAL, Route, Router, TOPOLOGY_AGE_MAX, Target};
 use crate::session::Session;
 use crate::trace::traceparent;
@@ -247,6 +247,14 @@ impl Client {
             .await
     }
 
+    /// Whether a request that was sent after `sent` and refused for its token would now have another one.
+    pub(crate) fn has_new_token(&self, status: &Status, sent: Instant) -> bool {
+        let token = self.inner.config.token.as_ref();
+        status.code() == Code::Unauthenticated
+            && !may_stand(status)
+            && token.is_some_and(|token| token.has_changed_since(sent.into_std()))
+    }
+
     fn check_size(&self, bytes: usize) -> Result<()> {
         let bytes_max = self.inner.config.max_message_bytes;
         if bytes > bytes_max {
@@ -324,6 +332,7 @@ impl Client {
         let is_large = kv::CALL_BYTES_MAX < bytes && plan.safety != Safety::NotIdempotent;
         // Those that have broken the connection for uploads. A full node still serves the other one.
         let mut full_nodes = Vec::new();
+        let mut has_new_token = false;
 
         let error = loop {
             let chosen = match trip.region(until).await {
@@ -399,6 +408,12 @@ impl Client {
                 // The transport enforces the deadline, too, and reports it as `CANCELLED`.
                 Verdict::GiveUp if status.code() == Code::Cancelled && Instant::now() >= until => {
                     break deadline_error(last_status, may_have_applied);
+                }
+                Verdict::GiveUp
+                    if !has_new_token && self.has_new_token(&status, until - plan.deadline) =>
+                {
+                    has_new_token = true;
+                    Duration::ZERO
                 }
                 Verdict::GiveUp => break final_error(&status, bytes, may_have_applied),
                 Verdict::Redirect(leader) => {

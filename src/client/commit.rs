@@ -6,9 +6,12 @@
 use crate::error::{Error, Result};
 use crate::keyspace::{CallOptions, call_options, data, write_options};
 use crate::mutate::Operations;
-use crate::types::{Dot, HybridTime, IntoBytes, Revision, Version, proto_duration, versions};
+use crate::types::{
+    Dot, HybridTime, IntoBytes, Revision, Version, key_bounds, proto_duration, versions,
+};
 use bytes::Bytes;
 use futures::future::{BoxFuture, TryFutureExt as _};
+use std::ops::RangeBounds;
 use std::time::{Duration, SystemTime};
 use tombolo_proto::v1;
 use tombolo_proto::v1::check::Condition;
@@ -83,6 +86,17 @@ impl Commit {
         self.check(key, Condition::ContextCurrent(context.into_bytes()))
     }
 
+    /// Requires that at most `count` keys with the prefix have a value, within `range`. The prefix needs a whole hash tag.
+    pub fn check_keys_at_most<K: IntoBytes + Clone>(
+        self,
+        prefix: impl IntoBytes,
+        range: impl RangeBounds<K>,
+        count: u32,
+    ) -> Self {
+        let (start_key, end_key) = key_bounds(range);
+        self.check(prefix, Condition::KeysAtMost(v1::KeysAtMost { count, start_key, end_key }))
+    }
+
     /// Stores a value.
     pub fn put(self, key: impl IntoBytes, value: impl IntoBytes) -> Self {
         self.write(key, Action::Put(data(value.into_bytes())), None)
@@ -143,7 +157,7 @@ impl Commit {
         Ok((CommitOutcome::from_reply(reply, &checked_keys)?, turn, waited))
     }
 
-    fn check(mut self, key: impl IntoBytes, condition: Condition) -> Self {
+    pub(crate) fn check(mut self, key: impl IntoBytes, condition: Condition) -> Self {
         self.request.checks.push(v1::Check { key: key.into_bytes(), condition: Some(condition) });
         self
     }

@@ -17,24 +17,18 @@ use tombolo_net::is_transport_error;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-/// A server gives these without looking up the request id, so they say nothing about an earlier attempt:
+/// A server gives these only after it has looked up the request id. Other refusals say nothing about an earlier attempt:
 /// the time, the node or the settings may have been different then.
-const EARLY_REFUSALS: [&str; 15] = [
-    "ACK_REGIONS_TOO_MANY",
-    "COUNTERS_WENT_BACK",
-    "MESSAGE_TOO_LARGE",
-    "NAMESPACE_NOT_FOUND",
-    "NOT_HOLDER",
-    "NOT_HOME",
-    "PERMISSION_DENIED",
-    "REGION_FENCED",
-    "SEEN_WRITES_LOST",
-    "SESSION_NOT_CAUGHT_UP",
-    "TTL_INVALID",
-    "UNAUTHENTICATED",
-    "UPGRADE_NEEDED",
-    "VALUE_TOO_LARGE",
-    "WRONG_REGION",
+const FINAL_REFUSALS: [&str; 9] = [
+    "CONFLICT_MOVED",
+    "COUNTER_INSUFFICIENT",
+    "COUNTER_OVERFLOW",
+    "NAMESPACE_EXISTS",
+    "QUOTA_EXCEEDED",
+    "REQUEST_ID_INVALID",
+    "SCHEMA_VIOLATION",
+    "TTL_NOT_ALLOWED",
+    "TYPE_MISMATCH",
 ];
 
 /// The status that a call ended with.
@@ -57,7 +51,7 @@ impl Detail {
 
     /// For a refusal: whether it also rules out that an earlier attempt in the same region was applied.
     fn is_final_answer(&self) -> bool {
-        self.reason.as_deref().is_some_and(|reason| !EARLY_REFUSALS.contains(&reason))
+        self.reason.as_deref().is_some_and(|reason| FINAL_REFUSALS.contains(&reason))
             && self.metadata.get("retry").is_none_or(|advice| advice == "never")
             && !self.metadata.contains_key("write")
     }

@@ -710,12 +710,12 @@ impl IntoFuture for Get {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        self.run(|read, _, _| Ok(read))
+        self.run(|read, _, _, _| Ok(read))
     }
 }
 
 /// Makes the result of a read from its versions and the fields `merged` and `merge_error`.
-type Finish<T> = fn(GetResult, Option<v1::Merged>, Option<v1::MergeError>) -> Result<T>;
+type Finish<T> = fn(GetResult, Option<v1::Merged>, Option<v1::MergeError>, bool) -> Result<T>;
 
 impl Get {
     /// Runs the get, and also returns what the namespace's merge function makes of several versions.
@@ -748,7 +748,7 @@ impl Get {
                 next_elements: reply.next_element_token,
                 settle_time: reply.settle_time.and_then(system_time),
             };
-            finish(read, reply.merged, reply.merge_error)
+            finish(read, reply.merged, reply.merge_error, reply.outside_home.is_some())
         })
     }
 }
@@ -808,7 +808,7 @@ impl IntoFuture for BatchGet {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        self.run(|read, _, _| Ok(read))
+        self.run(|read, _, _, _| Ok(read))
     }
 }
 
@@ -876,7 +876,9 @@ impl BatchGet {
                         next_elements: Bytes::new(),
                         settle_time: result.settle_time.and_then(system_time),
                     };
-                    results.insert(position, finish(got, result.merged, result.merge_error)?);
+                    let is_outside = result.outside_home.is_some();
+                    let found = finish(got, result.merged, result.merge_error, is_outside)?;
+                    results.insert(position, found);
                 }
             }
             Ok(results.into_values().collect())

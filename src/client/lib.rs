@@ -110,7 +110,7 @@ pub use tombolo_trace::{InvalidTraceparent, TraceContext};
 pub use tonic::{Code, Status, Streaming};
 pub use touch::{Touch, TouchOutcome};
 pub use trace::{TraceSource, in_trace};
-pub use transaction::{RunTransaction, Transaction};
+pub use transaction::{RunTransaction, Transaction, TransactionScan};
 pub use types::{
     Consistency, Dot, DotError, Entry, GetResult, HybridTime, IntoBytes, Revision, Value, Version,
     WriteOutcome,

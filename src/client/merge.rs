@@ -37,6 +37,8 @@ pub struct MergedResult {
     pub read: GetResult,
     /// `None` unless the key has several versions and the namespace has a merge function.
     pub merged: Option<Merged>,
+    /// Whether only another region may write the key, and may have a newer value.
+    pub(crate) is_outside_home: bool,
 }
 
 impl MergedResult {
@@ -44,6 +46,7 @@ impl MergedResult {
         read: GetResult,
         merged: Option<v1::Merged>,
         error: Option<v1::MergeError>,
+        is_outside_home: bool,
     ) -> Result<Self> {
         let merged = match merged.map(|it| (it.deleted, it.value.and_then(|value| value.kind))) {
             None => error.map(Merged::Failed),
@@ -51,7 +54,7 @@ impl MergedResult {
             Some((false, Some(v1::value::Kind::Data(data)))) => Some(Merged::Value(data)),
             Some((false, _)) => return Err(Error::protocol("a merged value without data")),
         };
-        Ok(Self { read, merged })
+        Ok(Self { read, merged, is_outside_home })
     }
 
     /// The key's only value, or the merged one. `None` if the key is absent, the function deletes it, or
@@ -71,6 +74,6 @@ impl MergedResult {
 
 impl From<GetResult> for MergedResult {
     fn from(read: GetResult) -> Self {
-        Self { read, merged: None }
+        Self { read, merged: None, is_outside_home: false }
     }
 }

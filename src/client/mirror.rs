@@ -119,7 +119,9 @@ impl StartMirror {
         when_ready(Contents::default(), stream).await
     }
 
-    fn into_mirror(self, (contents, stream): Ready) -> Mirror {
+    fn into_mirror(mut self, (contents, stream): Ready) -> Mirror {
+        // A later snapshot follows a restore, which may have lost what the session has seen.
+        self.watch = self.watch.without_session();
         let (sender, contents) = watch::channel(contents);
         let mirror = Mirror { contents, failure: Arc::default() };
         let failure = mirror.failure.clone();

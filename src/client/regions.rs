@@ -18,6 +18,7 @@ mod trip;
 use crate::client::Client;
 use crate::config::ClientConfig;
 use crate::error::{Error, Result};
+use crate::keyspace::Keyspace;
 use crate::router::{Expected, Router};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -196,6 +197,36 @@ impl Regions {
 }
 
 impl Client {
+    /// Returns a namespace, and creates it if it is missing. If it exists, one region is enough, so a program that calls
+    /// this at its start also starts while the catalog's home is down.
+    ///
+    /// # Errors
+    /// As [`create_namespace`](crate::Admin::create_namespace). The reason is `NAMESPACE_EXISTS` if it has another rule.
+    pub async fn ensure_namespace(&self, name: &str, rule: v1::Rule) -> Result<Keyspace> {
+        let regions = self.inner.regions.as_ref();
+        let read = async || match regions {
+            Some(regions) => regions.rule(name, Instant::now() + self.deadline(None)).await,
+            None => Ok(self.admin().get_namespace(name).await?.rule()),
+        };
+        let found = match read().await {
+            Err(Error::NotFound { .. }) => {
+                let mut members = regions.iter().flat_map(|regions| &regions.members);
+                let client = members.find(|it| !it.is_down()).map_or(self, |it| &it.client);
+                match client.admin().create_namespace(name, rule).await {
+                    Err(error) if error.reason() == Some("NAMESPACE_EXISTS") => read().await?,
+                    created => created?.rule(),
+                }
+            }
+            found => found?,
+        };
+        if found != rule {
+            let (found, rule) = (found.as_str_name(), rule.as_str_name());
+            let text = format!("namespace `{name}` exists with {found}, not {rule}");
+            return Err(Error::refused("NAMESPACE_EXISTS", text));
+        }
+        Ok(self.namespace(name))
+    }
+
     /// Returns a client that uses only one of the regions in [`ClientConfig::regions`], and shares
     /// the connections of this one. It sends keys without reading policies.
     ///

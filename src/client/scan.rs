@@ -326,9 +326,12 @@ impl Cursor {
                 Some((_, route)) => route.clone(),
                 None => client.route(&Target::AnyNode, None)?,
             };
-            let (address, started) = (&route.address, Instant::now());
-            let received =
-                patience.while_answering(router, &route, Box::pin(self.receive(&route, until)));
+            let (address, started, was_open) =
+                (&route.address, Instant::now(), self.stream.is_some());
+            let may_wait = !self.request.session_token.is_empty();
+            let wait_until = if may_wait { self.trip.wait_until(until) } else { until };
+            let received = Box::pin(self.receive(&route, wait_until));
+            let received = patience.while_answering(router, &route, received);
             let (status, is_silent) = match timeout_at(until, received).await {
                 Ok(Some(Ok(()))) => {
                     self.trip.succeeded();
@@ -352,6 +355,13 @@ impl Cursor {
                 continue;
             }
             let pause = match classify(&status, Safety::Idempotent).verdict {
+                // The token may also have ended while the stream was open.
+                Verdict::GiveUp
+                    if status.code() == Code::Unauthenticated
+                        && (client.has_new_token(&status, started) || was_open) =>
+                {
+                    Duration::ZERO
+                }
                 Verdict::GiveUp => {
                     let error = Err(Error::from_status(&status, false));
                     return self.call.handle_lost_writes(&self.request.session_token, error).await;
@@ -386,7 +396,11 @@ impl Cursor {
                     self.accept(reply);
                     return Ok(());
                 }
-                let request = stream_request(self.request.clone(), route);
+                let mut request = stream_request(self.request.clone(), route);
+                let left = until.saturating_duration_since(Instant::now()).as_millis();
+                if let Ok(left) = format!("{}m", left.min(99_999_999)).parse() {
+                    request.metadata_mut().insert(tombolo_net::START_TIMEOUT, left);
+                }
                 let mut kv = route.node.kv();
                 closed.insert((kv.scan(request).await?.into_inner(), route.clone()))
             }

@@ -21,7 +21,13 @@ pub struct Token(Arc<Source>);
 
 enum Source {
     Text(Option<MetadataValue<Ascii>>),
-    File { path: PathBuf, last: Mutex<Option<(Instant, MetadataValue<Ascii>)>> },
+    File { path: PathBuf, last: Mutex<Option<Content>> },
+}
+
+struct Content {
+    header: MetadataValue<Ascii>,
+    read_at: Instant,
+    changed_at: Option<Instant>,
 }
 
 impl Token {
@@ -29,7 +35,7 @@ impl Token {
         Self(Arc::new(Source::Text(header(text))))
     }
 
-    /// Reads the token from a file, and reads it again regularly, so that it can be replaced.
+    /// Reads the token from a file, and reads it again regularly and after a refusal, so that it can be replaced.
     pub fn from_file(path: impl Into<PathBuf>) -> Self {
         Self(Arc::new(Source::File { path: path.into(), last: Mutex::default() }))
     }
@@ -40,7 +46,7 @@ impl Token {
     /// If the file cannot be read, or the text is not a token.
     pub fn check(&self) -> Result<()> {
         match &*self.0 {
-            _ if self.current().is_some() => Ok(()),
+            _ if self.current(REREAD_INTERVAL).is_some() => Ok(()),
             Source::Text(_) => Err(Error::invalid(format!(
                 "this is not a token: expected the text that `ctl access token create` has printed \
                  ({PREFIX}...), not the name of a file"
@@ -61,19 +67,26 @@ impl Token {
 
     /// Adds the token to a request.
     pub fn add_to(&self, metadata: &mut MetadataMap) {
-        if let Some(value) = self.current() {
+        if let Some(value) = self.current(REREAD_INTERVAL) {
             metadata.insert("authorization", value);
         }
     }
 
-    fn current(&self) -> Option<MetadataValue<Ascii>> {
+    /// After a refusal: whether the file has another token now than at some moment since `time`.
+    pub(crate) fn has_changed_since(&self, time: Instant) -> bool {
+        let Source::File { last, .. } = &*self.0 else { return false };
+        self.current(Duration::ZERO);
+        last.lock().as_ref().is_some_and(|content| Some(time) <= content.changed_at)
+    }
+
+    fn current(&self, age_max: Duration) -> Option<MetadataValue<Ascii>> {
         let (path, last) = match &*self.0 {
             Source::Text(value) => return value.clone(),
             Source::File { path, last } => (path, last),
         };
         let mut last = last.lock();
-        let previous = last.as_ref().map(|(_, value)| value.clone());
-        if last.as_ref().is_some_and(|(read_at, _)| read_at.elapsed() < REREAD_INTERVAL) {
+        let previous = last.as_ref().map(|content| content.header.clone());
+        if last.as_ref().is_some_and(|content| content.read_at.elapsed() < age_max) {
             return previous;
         }
         let read = match read(path) {
@@ -84,9 +97,12 @@ impl Token {
             }
         };
         // While the file is being replaced, the last token is probably still valid.
-        let value = read.or(previous)?;
-        *last = Some((Instant::now(), value.clone()));
-        Some(value)
+        let (header, read_at) = (read.or(previous)?, Instant::now());
+        let changed_at = last
+            .as_ref()
+            .and_then(|old| if old.header == header { old.changed_at } else { Some(read_at) });
+        *last = Some(Content { header: header.clone(), read_at, changed_at });
+        Some(header)
     }
 }
 

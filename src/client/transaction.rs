@@ -6,15 +6,22 @@
 //!
 //! Plain writes take no turns, so a slow function could fail forever. If it only reads, its keys are therefore read and
 //! checked without it, and it then runs on that *snapshot*.
+//!
+//! * `reads`: what an attempt has read, and the checks for that.
 
+mod reads;
+
+use self::reads::Reads;
+pub use self::reads::TransactionScan;
+use crate::client::deadline_error;
 use crate::commit::Commit;
 use crate::error::{Error, Result};
 use crate::keyspace::Keyspace;
 use crate::merge::MergedResult;
 use crate::mutate::Operations;
-use crate::types::{Consistency, IntoBytes};
+use crate::types::IntoBytes;
 use bytes::Bytes;
-use futures::future::{BoxFuture, FutureExt as _, try_join_all};
+use futures::future::{BoxFuture, FutureExt as _};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,6 +36,8 @@ const PAUSE_FIRST: Duration = Duration::from_millis(3);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// A commit waits for its turn only while this much time is left, besides that for another attempt.
 const WAIT_MARGIN: Duration = Duration::from_millis(500);
+/// A commit is not sent with less time than this, or than a tenth of the transaction's. Its outcome would be unknown.
+const COMMIT_TIME_MIN: Duration = Duration::from_millis(100);
 
 type Function<'a, T, E> = dyn FnMut(Transaction) -> BoxFuture<'a, Result<T, E>> + Send + 'a;
 
@@ -52,8 +61,8 @@ pub struct Transaction {
 #[derive(Debug, Default)]
 struct State {
     /// Reads that were current at one moment.
-    snapshot: BTreeMap<Bytes, MergedResult>,
-    reads: BTreeMap<Bytes, MergedResult>,
+    snapshot: Reads,
+    reads: Reads,
     writes: BTreeMap<Bytes, Write>,
 }
 
@@ -68,8 +77,8 @@ impl Keyspace {
     /// Runs a function, and commits its writes if no key that it has read has changed. Otherwise it runs the
     /// function again, so that must have no other effects. An error of the function writes nothing.
     ///
-    /// It can use 128 reads and writes in total. Transactions that conflict take turns. At the deadline, repeated conflicts end with the reason
-    /// `CONFLICT_MOVED`.
+    /// It can read 1,024 keys, and write 128. Transactions that conflict take turns. At the deadline, repeated conflicts
+    /// end with the reason `CONFLICT_MOVED`.
     ///
     /// ```no_run
     /// # async fn example(keys: tombolo_client::Keyspace) -> tombolo_client::Result<()> {
@@ -111,21 +120,20 @@ impl<T, E: From<Error>> RunTransaction<'_, T, E> {
     }
 
     async fn run(mut self) -> Result<T, E> {
-        let until = Instant::now() + self.keys.client.deadline(self.deadline);
+        let deadline = self.keys.client.deadline(self.deadline);
+        let until = Instant::now() + deadline;
         let (mut pauses, mut attempts, mut turn) =
             (Backoff::new(PAUSE_FIRST, PAUSE_MAX), 0, Bytes::new());
-        let (mut snapshot, mut snapshot_keys) = (BTreeMap::new(), Vec::new());
+        let (mut snapshot, mut stale) = (Reads::default(), None);
         loop {
             let state = State { snapshot: std::mem::take(&mut snapshot), ..State::default() };
             let state = Arc::new(Mutex::new(state));
             let (attempt, begun) =
                 (Transaction { keys: self.keys.clone(), until, state }, Instant::now());
             // `None` if the attempt only takes a snapshot.
-            let result = match snapshot_keys.is_empty() {
-                true => Some((self.function)(attempt.clone()).await),
-                false => try_join_all(snapshot_keys.drain(..).map(|key: Bytes| attempt.read(key)))
-                    .await
-                    .map(|_| None)?,
+            let result = match stale.take() {
+                None => Some((self.function)(attempt.clone()).await),
+                Some(stale) => attempt.read_again(stale).await.map(|()| None)?,
             };
             let state = Arc::into_inner(attempt.state).ok_or_else(|| {
                 Error::invalid("a transaction must not outlive its function; nothing was written")
@@ -135,17 +143,18 @@ impl<T, E: From<Error>> RunTransaction<'_, T, E> {
                 state.writes.clear();
             }
             let only_reads = state.writes.is_empty();
-            // One read is current by itself, but only a commit passes the turn on.
-            let is_current = only_reads
-                && (state.reads.len() <= 1
-                    || state.reads.keys().all(|key| state.snapshot.contains_key(key)));
+            let is_current = only_reads && state.reads.are_current(&state.snapshot);
+            let has_time = Instant::now() + COMMIT_TIME_MIN.min(deadline / 10) < until;
+            if !is_current && !has_time {
+                let note = "the transaction has no time left for its commit; nothing was written";
+                return Err(deadline_error(None, false).with_note(note).into());
+            }
             let mut conflict = None;
-            if !is_current || !(turn.is_empty() || state.reads.is_empty()) {
+            // Only a commit passes the turn on.
+            if !is_current || (has_time && !turn.is_empty() && !state.reads.is_empty()) {
                 let commit =
                     self.keys.commit().ack_regions(if only_reads { 0 } else { self.ack_regions });
-                let commit = state.reads.values().fold(commit, |it, MergedResult { read, .. }| {
-                    it.check_context(read.key.clone(), read.context.clone())
-                });
+                let commit = state.reads.add_checks(commit);
                 let commit = state.writes.into_iter().fold(commit, add_write);
                 let duration_ms = begun.elapsed().as_millis().try_into().unwrap_or(u32::MAX);
                 let attempt = attempt_with(std::mem::take(&mut turn), duration_ms, until);
@@ -179,9 +188,7 @@ impl<T, E: From<Error>> RunTransaction<'_, T, E> {
                 );
                 return Err(Error::refused("CONFLICT_MOVED", text).into());
             }
-            if only_reads {
-                snapshot_keys.extend(state.reads.into_keys());
-            }
+            stale = only_reads.then_some(state.reads);
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;
             }
@@ -260,23 +267,7 @@ impl Transaction {
     /// # Errors
     /// As any read. Typed values are refused, because no check covers them.
     pub async fn read(&self, key: impl IntoBytes) -> Result<MergedResult> {
-        let key = key.into_bytes();
-        {
-            let State { snapshot, reads, .. } = &mut *self.state.lock();
-            if let Some(read) = reads.get(&key).or_else(|| snapshot.get(&key)).cloned() {
-                return Ok(reads.entry(key).or_insert(read).clone());
-            }
-        }
-        let get = self.keys.get(&key).consistency(Consistency::Linearizable);
-        let read =
-            get.deadline(self.until.saturating_duration_since(Instant::now())).merged().await?;
-        if read.read.typed().is_some() {
-            return Err(Error::refused(
-                "TYPE_MISMATCH",
-                "a transaction can mutate a typed value, but not read it",
-            ));
-        }
-        Ok(self.state.lock().reads.entry(key).or_insert(read).clone())
+        self.read_key(key.into_bytes(), false).await
     }
 
     /// Stores a value. It replaces an earlier write of the key in this attempt, and so do the other writes.

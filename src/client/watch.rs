@@ -18,12 +18,13 @@ use crate::patience::{Patience, no_answer};
 use crate::regions::{Purpose, Trip};
 use crate::retry::{Pauses, Safety, Verdict, classify};
 use crate::router::Target;
+use crate::scan::Scan;
 use crate::transit::Transit;
 use crate::types::{IntoBytes, key_bounds, proto_duration};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::RangeBounds;
+use std::ops::{Bound, RangeBounds};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -184,6 +185,37 @@ impl Watch {
         self
     }
 
+    pub(crate) fn without_session(mut self) -> Self {
+        self.call.session = None;
+        self
+    }
+
+    /// Makes a snapshot include what the session has seen.
+    async fn await_session(&mut self) -> Result<()> {
+        let Self { call, request, .. } = self;
+        if !matches!(request.start, Some(Start::Snapshot(_))) || call.read_token()?.is_empty() {
+            return Ok(());
+        }
+        request.linearizable = true;
+        let end = Some(request.end_key.clone()).filter(|end| !end.is_empty());
+        let end = end.map_or(Bound::Unbounded, Bound::Excluded);
+        let range = (Bound::Included(request.start_key.clone()), end);
+        let give_up_at = Instant::now() + self.give_up_after;
+        loop {
+            let scan = Scan::new(call.clone(), request.namespace.clone()).prefix(&request.prefix);
+            match scan.range(range.clone()).limit(1).keys_only().collect().await {
+                Err(error)
+                    if error.is_retryable()
+                        && error.reason() != Some("SESSION_NOT_CAUGHT_UP")
+                        && Instant::now() < give_up_at =>
+                {
+                    tokio::time::sleep(WORKING_AFTER).await;
+                }
+                result => return result.map(drop),
+            }
+        }
+    }
+
     /// Opens a stream through any node. The error names the node.
     async fn connect(
         &self,
@@ -227,9 +259,13 @@ impl Watch {
             failures: FailureStreak::default(),
             buffered: VecDeque::new(),
         };
-        let items = futures::stream::try_unfold(reader, |mut reader| async move {
-            Ok(Some((reader.next().await?, reader)))
-        });
+        let items =
+            futures::stream::try_unfold((reader, true), |(mut reader, is_first)| async move {
+                if is_first {
+                    Box::pin(reader.watch.await_session()).await?;
+                }
+                Ok(Some((reader.next().await?, (reader, false))))
+            });
         WatchStream { items: Box::pin(items), token, resets: BTreeMap::new() }
     }
 }
@@ -345,6 +381,7 @@ impl Reader {
             if self.connection.is_none() {
                 self.choose_region().await?;
             }
+            let opened = Instant::now();
             let (status, address) = match self.receive().await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
@@ -366,7 +403,7 @@ impl Reader {
                 Verdict::GiveUp if status.code() == Code::DeadlineExceeded => pauses.next(None),
                 // The token of the stream has expired or was revoked. The client may have a new one.
                 Verdict::GiveUp if status.code() == Code::Unauthenticated => {
-                    if !was_open {
+                    if !(self.region.has_new_token(&status, opened) || was_open) {
                         return Err(Error::from_status(&revoked.unwrap_or(status), false));
                     }
                     revoked = Some(status.clone());

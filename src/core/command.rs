@@ -6,6 +6,7 @@
 //! the command.
 
 mod extent;
+mod key_limit;
 mod maintain;
 mod policy;
 mod replicate;
@@ -18,6 +19,7 @@ use bytes::Bytes;
 
 pub use self::{
     extent::Extent,
+    key_limit::KeyLimit,
     maintain::{
         ChangeRoster, Close, Collect, Compare, Expire, LinkSetting, RemoveConflicts,
         RemoveReviewed, ReviewConflict, Settle, SettleMerged, StartOver, Trim,

@@ -218,6 +218,8 @@ pub struct Parts {
     by_attempt: BTreeMap<Attempt, Arc<Prepared>>,
     /// By users' keys. A lock covers all elements of a typed value.
     locks: BTreeMap<NamespaceId, BTreeMap<Bytes, Attempt>>,
+    /// Those that also lock ranges. Ranges may overlap, but none contains a key in `locks` of another attempt.
+    with_ranges: BTreeSet<Attempt>,
 }
 
 impl Parts {
@@ -242,11 +244,13 @@ impl Parts {
         let write = &prepared.part.write;
         let locks = write.keys().map(|key| (Bytes::copy_from_slice(key), attempt));
         self.locks.entry(write.namespace).or_default().extend(locks);
+        self.with_ranges.extend(write.ranges().next().map(|_| attempt));
         self.by_attempt.insert(attempt, Arc::new(prepared));
     }
 
     pub fn remove(&mut self, attempt: Attempt) -> Option<Prepared> {
         let prepared = self.by_attempt.remove(&attempt)?;
+        self.with_ranges.remove(&attempt);
         let write = &prepared.part.write;
         let locks = self.locks.entry(write.namespace).or_default();
         write.keys().for_each(|key| _ = locks.remove(key));
@@ -258,7 +262,11 @@ impl Parts {
 
     /// The attempt that has locked a user's key.
     pub fn holder_of(&self, namespace: NamespaceId, key: &[u8]) -> Option<Attempt> {
-        self.locks.get(&namespace)?.get(key).copied()
+        let has_key = |Prepared { part: Part { write, .. }, .. }: &Prepared| {
+            write.namespace == namespace && write.ranges().any(|range| range.contains(key))
+        };
+        let of_range = || self.with_ranges.iter().find(|&&it| self.get(it).is_some_and(has_key));
+        self.locks.get(&namespace)?.get(key).or_else(of_range).copied()
     }
 
     /// The attempt that a linearizable read of a key waits for: its decider may already show its part. A read that
@@ -268,10 +276,12 @@ impl Parts {
         self.holder_of(namespace, key).filter(|&it| self.get(it).is_some_and(writes))
     }
 
-    /// The first attempt that has locked a key of a write.
+    /// The first attempt that has locked a key of a write, or of one of its ranges.
     pub fn holder_of_any(&self, write: &Write) -> Option<Attempt> {
         let locks = self.locks.get(&write.namespace)?;
-        write.keys().find_map(|key| locks.get(key).copied())
+        let locked_from = |start: &Bytes| locks.range::<Bytes, _>(start..).next();
+        let of_keys = write.keys().find_map(|key| self.holder_of(write.namespace, key));
+        of_keys.or_else(|| write.ranges().find_map(|range| range.first_of(locked_from)).copied())
     }
 
     /// The attempt that has locked the value with this record.

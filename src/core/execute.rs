@@ -34,6 +34,7 @@ mod typed;
 mod unseen;
 mod write;
 
+pub(crate) use self::document::is_present_document;
 pub use self::{
     locks::obstacle_of,
     recheck::Recheck,

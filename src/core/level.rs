@@ -82,6 +82,8 @@ pub const TRIMMED_TIMES: u32 = FIFTH;
 pub const WHOLE_QUOTAS: u32 = FIFTH;
 /// Forwarded writes and read indexes share streams, and a short scan calls each host once.
 pub const SHARED_CALLS: u32 = FIFTH;
+/// A commit can check a range, and have [`crate::key::CHECKS_MAX`] checks.
+pub const RANGE_CHECKS: u32 = FIFTH;
 
 // These need it in all regions:
 

@@ -17,7 +17,7 @@ use tokio::{
 };
 use tombolo_core::{
     Command, HybridTime, MemberState, NamespaceId, Outcome, Record, Rule,
-    command::{Rejection, Write},
+    command::{KeyLimit, Rejection, Write},
     commit::{Attempt, Part, Parts, Step, StepOutcome, Vote},
     execute::obstacle_of,
 };
@@ -53,6 +53,19 @@ struct Waiters {
 struct Waiter {
     namespace: NamespaceId,
     keys: Vec<Bytes>,
+    ranges: Vec<KeyLimit>,
+}
+
+impl Waiter {
+    fn overlaps(&self, write: &Write) -> bool {
+        let awaits = |key: &[u8]| {
+            self.keys.iter().any(|awaited| awaited == key)
+                || self.ranges.iter().any(|range| range.contains(key))
+        };
+        self.namespace == write.namespace
+            && (write.keys().any(awaits)
+                || write.ranges().any(|range| self.keys.iter().any(|key| range.contains(key))))
+    }
 }
 
 /// A place in the [`Queue`], until it is dropped.
@@ -79,12 +92,12 @@ impl Turn<'_> {
 impl Queue {
     fn enter_for(&self, write: &Write) -> Place<'_> {
         let keys = write.keys().map(Bytes::copy_from_slice).collect();
-        let mut number = 0;
+        let (ranges, mut number) = (write.ranges().cloned().collect(), 0);
         // A new waiter ends no other wait, so it wakes none.
         self.waiters.send_if_modified(|it| {
             it.last_number += 1;
             number = it.last_number;
-            it.all.insert(number, Waiter { namespace: write.namespace, keys });
+            it.all.insert(number, Waiter { namespace: write.namespace, keys, ranges });
             false
         });
         Place(self, number)
@@ -106,10 +119,8 @@ impl Queue {
     /// Whether something waits for a key of a write, and has arrived before it.
     fn has_earlier(&self, write: &Write, place: Option<&Place<'_>>) -> bool {
         let waiters = self.waiters.borrow();
-        waiters.all.range(..place.map_or(u64::MAX, |it| it.1)).any(|(_, waiter)| {
-            waiter.namespace == write.namespace
-                && write.keys().any(|key| waiter.keys.iter().any(|awaited| awaited == key))
-        })
+        let mut earlier = waiters.all.range(..place.map_or(u64::MAX, |it| it.1));
+        earlier.any(|(_, waiter)| waiter.overlaps(write))
     }
 }
 

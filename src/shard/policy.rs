@@ -165,7 +165,7 @@ impl Shard {
         if !self.is_leader() {
             return Err(ShardError::NotLeader { shard: self.id(), leader: self.leader() });
         }
-        let verdict = match recorded.check_write(write.keys()) {
+        let verdict = match recorded.check_commit(write) {
             Ok(()) if self.topology().lacks_encryption_for(namespace) => Err(Refusal::Seeding),
             Ok(()) => self.leases().check_confirmed(&recorded, deadline).await,
             refused => refused,

@@ -329,6 +329,30 @@ impl PinnedRecords<'_> {
         }
         Ok(page)
     }
+
+    /// The record of a key, which may be a tombstone.
+    ///
+    /// # Errors
+    /// If it cannot be read.
+    pub fn record(&self, key: &[u8]) -> Result<Option<Record>, StorageError> {
+        self.records.record(&mut Keys::new(self.records.shard.id), key)
+    }
+
+    /// The first record in `from..to` that a [`scan`](Self::scan) would return.
+    ///
+    /// # Errors
+    /// If it cannot be read.
+    pub fn first(&self, from: &[u8], to: &[u8]) -> Result<Option<(Bytes, Record)>, StorageError> {
+        let (start, end) = (Bytes::copy_from_slice(from), Some(Bytes::copy_from_slice(to)));
+        let mut range = ScanRange { start, end, reverse: false };
+        loop {
+            let mut page = self.records.scan(&range, 1, usize::MAX)?;
+            match page.next.filter(|_| page.records.is_empty()) {
+                Some(next) => range.start = next,
+                None => return Ok(page.records.pop()),
+            }
+        }
+    }
 }
 
 impl ShardStore {

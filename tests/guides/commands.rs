@@ -3,8 +3,7 @@
 //!
 //! Every line of a `sh` block is a command. In a `console` block, commands begin with `$ `, and the
 //! other lines must appear in the output, with `...` for any text. Commands that set up a project
-//! are skipped; `cargo run` runs the tutorial's program, which is compiled into this test. The `python`
-//! blocks of a page are one program, which must print the comments after its calls of `print`.
+//! are skipped. The `python` blocks of a page are one program, which must print the comments after its calls of `print`.
 //!
 //! A reader's machine has nothing else to do, so the test replaces the pages' time limits with [`PATIENCE`].
 
@@ -52,39 +51,6 @@ fn with_own_ports(text: &str) -> String {
     (0..MAX_COUNT).fold(text.to_owned(), |text, offset| {
         text.replace(&format!(":{}", FIRST_PORT + offset), &format!(":{}", *BASE_PORT + offset))
     })
-}
-
-mod example {
-    include!("../../src/client/examples/first.rs");
-
-    pub(super) fn run() {
-        main().expect("the tutorial's program succeeds");
-    }
-
-    /// What the program imports: the library, with the test's ports and limit.
-    mod tombolo_client {
-        pub(super) use ::tombolo_client::{ClientConfig, Result};
-
-        use crate::guides::commands::{PATIENCE, with_own_ports};
-
-        pub(super) struct Client(::tombolo_client::Client);
-
-        impl Client {
-            pub(super) async fn connect(mut config: ClientConfig) -> Result<Self> {
-                config.endpoints.iter_mut().for_each(|it| *it = with_own_ports(it));
-                config.deadline = PATIENCE;
-                ::tombolo_client::Client::connect(config).await.map(Self)
-            }
-        }
-
-        impl std::ops::Deref for Client {
-            type Target = ::tombolo_client::Client;
-
-            fn deref(&self) -> &Self::Target {
-                &self.0
-            }
-        }
-    }
 }
 
 /// A command of a page, and the output that the page shows.
@@ -184,22 +150,16 @@ impl Reader {
             let command = command.split(" #").next().unwrap_or_default().trim();
             if command == "tombolo server" || command.starts_with("tombolo demo --") {
                 self.start(command);
-            } else if command == "cargo run" {
-                example::run();
-            } else if !command.starts_with("cargo ") && !command.starts_with("cd ") {
+            } else if command.ends_with("python first.py") {
+                self.run_python(text);
+            } else if !["cargo ", "cd ", "python3 -m venv", ".venv/bin/pip "]
+                .iter()
+                .any(|it| command.starts_with(it))
+            {
                 self.run(command, &step.shown);
             }
         }
     }
-}
-
-#[test]
-fn the_tutorial_shows_the_example() {
-    let (tutorial, example) = (read("docs/start.md"), read("src/client/examples/first.rs"));
-    let shown = Page::parse(&tutorial).blocks.into_iter().find(|block| block.language == "rust");
-    // Only this workspace forbids printing.
-    let program: Vec<_> = example.lines().filter(|line| !line.starts_with("#[allow(")).collect();
-    assert_eq!(shown.unwrap().lines, program);
 }
 
 mod slow {

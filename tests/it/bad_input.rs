@@ -178,6 +178,18 @@ async fn a_commit_across_shards_is_refused_and_names_two_keys() {
     assert_eq!(reason(&refused), Reason::CrossShardBatch);
     assert!(refused.message().contains("{a}1") && refused.message().contains("{b}1"), "{refused}");
 
+    let condition = Some(pb::check::Condition::Absent(pb::Absent {}));
+    let checks = vec![pb::Check { key: "k".into(), condition }; 1025];
+    let request = pb::CommitRequest { namespace: namespace.clone(), checks, ..Default::default() };
+    assert_eq!(reason(&kv.commit(request).await.unwrap_err()), Reason::BatchTooLarge);
+    for (ranges, count) in [(65, 0), (2, 513)] {
+        let limit = pb::KeysAtMost { count, ..Default::default() };
+        let condition = Some(pb::check::Condition::KeysAtMost(limit));
+        let checks = vec![pb::Check { key: "{a}".into(), condition }; ranges];
+        let request =
+            pb::CommitRequest { namespace: namespace.clone(), checks, ..Default::default() };
+        assert_eq!(reason(&kv.commit(request).await.unwrap_err()), Reason::BatchTooLarge);
+    }
     let many = vec![remove("k"); 129];
     let request = pb::CommitRequest { namespace, writes: many, ..Default::default() };
     assert_eq!(reason(&kv.commit(request).await.unwrap_err()), Reason::BatchTooLarge);

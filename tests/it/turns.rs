@@ -211,3 +211,32 @@ async fn a_commit_that_has_waited_gets_its_first_result_when_it_is_repeated() {
     }
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn bookings_in_two_shards_fill_a_range_exactly_and_a_scan_alone_writes_no_log_entry() {
+    let (cluster, keys) = start(3).await;
+    let book = async |guest: usize| {
+        let booking = keys.transaction(|tx| async move {
+            let taken = tx.scan("{room}/").await?.len();
+            if taken < 5 {
+                tx.put(format!("{{room}}/{guest}"), "booked");
+                tx.put(format!("invoice/{guest}"), taken.to_string());
+            }
+            Ok::<_, Error>(taken)
+        });
+        booking.deadline(DEADLINE).await.unwrap()
+    };
+    let mut taken = join_all((0..12).map(book)).await;
+    taken.sort_unstable();
+    assert_eq!(taken, [0, 1, 2, 3, 4, 5, 5, 5, 5, 5, 5, 5]);
+
+    // The verdicts of those commits are dropped in the background.
+    let mut fewest = f64::MAX;
+    for _ in 0..3 {
+        let before = entries(&cluster).await;
+        assert_eq!(book(99).await, 5);
+        fewest = fewest.min(entries(&cluster).await - before);
+    }
+    assert!(fewest < 1.0, "{fewest} entries");
+    cluster.stop().await;
+}

@@ -323,6 +323,7 @@ impl State {
         use v1::check::Condition;
         let versions = self.versions(namespace, &check.key, false);
         match check.condition.as_ref().expect("a condition") {
+            Condition::KeysAtMost(_) => unimplemented!("the fake checks no ranges"),
             Condition::Absent(_) => versions.is_empty(),
             Condition::Present(_) => !versions.is_empty(),
             Condition::DotEquals(dot) | Condition::ReplacesInPlace(dot) => {

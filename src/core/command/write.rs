@@ -4,7 +4,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::{
-    Extent, WRITE,
+    Extent, KeyLimit, WRITE,
     typed::{Mutation, RejectedMutation},
 };
 use crate::{
@@ -69,6 +69,8 @@ pub enum Condition {
     Unchanged(VersionVector, HybridTime),
     /// As `ContextCurrent`, for the register at this path of a map. Needs release level 3.
     FieldCurrent(VersionVector, Vec<Bytes>),
+    /// On the keys that begin with the check's key. Needs [`crate::level::RANGE_CHECKS`].
+    KeysAtMost(Box<KeyLimit>),
 }
 
 /// One write to one key.
@@ -167,6 +169,7 @@ variants!(Condition {
     12 = OnlySeen,
     13 = Unchanged(context, expired),
     14 = FieldCurrent(context, path),
+    15 = KeysAtMost(limit),
 });
 fields!(Operation { key, content, context });
 fields!(WriteResult { dot, time, conflict, context, sum });
@@ -182,8 +185,13 @@ impl Condition {
             | Self::Present
             | Self::DotEquals(_)
             | Self::DataEquals(_)
-            | Self::OnlySeen => None,
+            | Self::OnlySeen
+            | Self::KeysAtMost(_) => None,
         }
+    }
+
+    pub fn range(&self) -> Option<&KeyLimit> {
+        if let Self::KeysAtMost(limit) = self { Some(limit) } else { None }
     }
 
     /// Whether the condition holds for `record` at `now`. Duplicates are one value.
@@ -192,6 +200,8 @@ impl Condition {
         let (first, second) = (live.next(), live.next());
         match self {
             Self::OnlySeen => true,
+            // One record cannot tell.
+            Self::KeysAtMost(_) => false,
             Self::Absent => first.is_none(),
             Self::Present => first.is_some(),
             Self::DotEquals(dot) => {
@@ -224,7 +234,8 @@ impl Condition {
             | Self::DataEquals(_)
             | Self::ContextCurrent(_)
             | Self::Unchanged(..)
-            | Self::FieldCurrent(..) => false,
+            | Self::FieldCurrent(..)
+            | Self::KeysAtMost(_) => false,
         }
     }
 }
@@ -248,6 +259,11 @@ impl Write {
     /// The users' keys that it checks or writes.
     pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
         self.written_keys().chain(self.checks.iter().map(|it| &it.key)).map(|key| &key[..])
+    }
+
+    /// The ranges that it checks.
+    pub fn ranges(&self) -> impl Iterator<Item = &KeyLimit> {
+        self.checks.iter().filter_map(|check| check.condition.range())
     }
 
     /// The key of each operation and mutation, in the order of their results.
@@ -287,6 +303,7 @@ impl Write {
                 Condition::Present => part(2, &[]),
                 Condition::DotEquals(dot) => part(3, &encoded(dot)),
                 Condition::DataEquals(data) => part(4, data),
+                Condition::KeysAtMost(limit) => part(9, &encoded(limit)),
                 Condition::ContextCurrent(context)
                 | Condition::Unchanged(context, _)
                 | Condition::FieldCurrent(context, _) => part(8, &context.to_bytes()),

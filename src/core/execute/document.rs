@@ -222,6 +222,10 @@ fn write_node<S: ShardState>(
     plan.write(record, key, content, replacement)
 }
 
+pub(crate) fn is_present_document(root: &Record, now: HybridTime) -> bool {
+    !root.is_dead() && !has_expired(root, now)
+}
+
 /// Whether a check holds for a document. One dot does not identify a merged document.
 pub(super) fn holds<S: ShardState>(
     state: &S,
@@ -230,7 +234,7 @@ pub(super) fn holds<S: ShardState>(
     now: HybridTime,
 ) -> Result<bool, S::Error> {
     let root = state.record(namespace, &node_key(key, &[]))?.unwrap_or_default();
-    let is_present = !root.is_dead() && !has_expired(&root, now);
+    let is_present = is_present_document(&root, now);
     Ok(match condition {
         Condition::Absent => !is_present,
         Condition::Present => is_present,
@@ -243,7 +247,7 @@ pub(super) fn holds<S: ShardState>(
             let held = state.elements(namespace, &prefix, end.as_deref(), NODES_MAX)?;
             is_present && Nodes::of(&held).document().to_text() == *text
         }
-        Condition::DotEquals(_) | Condition::FieldCurrent(..) => false,
+        Condition::DotEquals(_) | Condition::FieldCurrent(..) | Condition::KeysAtMost(_) => false,
         Condition::OnlySeen => true,
     })
 }

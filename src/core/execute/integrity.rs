@@ -60,12 +60,12 @@ pub(super) fn forget<S: ShardState>(state: &mut S, namespace: NamespaceId, write
     }
 }
 
-/// Whether a write may depend on a lost record. The elements of a typed value are in any leaves. If the leaves are
-/// unknown, plain puts continue: at worst, they conflict with the value that is regained.
+/// Whether a write may depend on a lost record. The records of a typed value or a range are in any leaves. If the leaves
+/// are unknown, plain puts continue: at worst, they conflict with the value that is regained.
 pub(super) fn needs_lost_record<S: ShardState>(state: &S, write: &Write) -> bool {
     let integrity = state.integrity(write.namespace).filter(|_| !write.namespace.is_system());
     let Some(loss) = integrity.as_ref().and_then(|it| it.loss.as_ref()) else { return false };
-    if write.rule.is_typed() {
+    if write.rule.is_typed() || write.ranges().next().is_some() {
         true
     } else if loss.leaves.is_empty() {
         !write.checks.is_empty() || write.operations.iter().any(|it| !it.content.is_present())

@@ -304,3 +304,16 @@ pub(super) fn fold_in_values<'a, S: ShardState>(
     }
     Ok(())
 }
+
+/// Folds in the staged records with these keys.
+pub(super) fn fold_in_range<S: ShardState>(
+    state: &mut S,
+    namespace: NamespaceId,
+    keys: std::ops::Range<Vec<u8>>,
+) -> Result<(), S::Error> {
+    if keys.is_empty() || folding(state, namespace).is_none() {
+        return Ok(());
+    }
+    let staged = state.staged_keys(namespace, &keys.start, Some(&keys.end), usize::MAX)?;
+    fold_in(state, namespace, &staged)
+}

@@ -10,7 +10,7 @@ use super::{
     duplicates::result_of,
     format5,
     plan::{Plan, PlannedChange, Replacement, Scope},
-    repair::{fold_in, fold_in_values},
+    repair::{fold_in, fold_in_range, fold_in_values},
     seen,
     typed::{self, ELEMENT_BYTES_MAX},
     write_obstacle,
@@ -26,6 +26,7 @@ use crate::{
     element,
     hlc::HybridTime,
     id::Dot,
+    key::BATCH_OPERATIONS_MAX,
     ledger::Cause,
     record::{Content, Eviction, Record, Rule, Sibling},
     request::RequestKey,
@@ -122,7 +123,7 @@ pub(super) fn admit<S: ShardState>(
     if has_foreign_key() {
         return Ok(Err(Rejection::ForeignKey));
     }
-    if let Some(Err(refusal)) = policy.map(|it| it.check_write(write.keys())) {
+    if let Some(Err(refusal)) = policy.map(|it| it.check_commit(write)) {
         return Ok(Err(Rejection::Refused(refusal)));
     }
     if super::integrity::needs_lost_record(state, write) {
@@ -140,6 +141,9 @@ pub(super) fn admit<S: ShardState>(
 
 /// Folds in the staged records for the keys of a write.
 fn fold_in_keys<S: ShardState>(state: &mut S, write: &Write) -> Result<(), S::Error> {
+    for range in write.ranges() {
+        fold_in_range(state, write.namespace, range.records(write.rule))?;
+    }
     let operations = write.operations.iter().map(|it| &it.key);
     let keys = operations.chain(write.checks.iter().map(|it| &it.key));
     if write.rule.is_typed() {
@@ -214,7 +218,12 @@ pub(super) fn failed_checks<S: ShardState>(
 ) -> Result<Vec<FailedCheck>, S::Error> {
     let mut failed = Vec::new();
     for (index, check) in write.checks.iter().enumerate() {
-        let (holds, actual) = if write.rule == Rule::Json {
+        let (holds, actual) = if let Some(limit) = check.condition.range() {
+            let first = |from: &[u8], to: &[u8]| {
+                state.elements(write.namespace, from, Some(to), 1).map(|mut found| found.pop())
+            };
+            (limit.holds(write.rule, now, first)?, None)
+        } else if write.rule == Rule::Json {
             (document::holds(state, write.namespace, check, now)?, None)
         } else if let Condition::FieldCurrent(_, path) = &check.condition {
             let field = state.record(write.namespace, &node_key(&check.key, path))?;
@@ -232,6 +241,9 @@ pub(super) fn failed_checks<S: ShardState>(
         };
         if !holds {
             failed.push(FailedCheck { check: index, actual });
+            if failed.len() == BATCH_OPERATIONS_MAX {
+                break;
+            }
         }
     }
     Ok(failed)

@@ -10,6 +10,8 @@ use bytes::Bytes;
 
 use crate::{
     codec::{fields, scalar},
+    command::KeyLimit,
+    element::prefix_end,
     id::RegionId,
 };
 
@@ -107,6 +109,13 @@ impl Homes {
     pub fn of(&self, key: &[u8]) -> Option<RegionId> {
         let mut before = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).rev();
         before.find(|(prefix, _)| key.starts_with(prefix)).map(|(_, &region)| region)
+    }
+
+    /// The homes of the keys in a range. The home changes only where a prefix begins or ends.
+    pub fn within<'a>(&'a self, range: &'a KeyLimit) -> impl Iterator<Item = RegionId> + 'a {
+        let borders = self.0.keys().flat_map(|it| [Some(it.to_vec()), prefix_end(it)]).flatten();
+        let keys = borders.chain([range.start.to_vec()]).filter(|key| range.contains(key));
+        keys.filter_map(|key| self.of(&key))
     }
 
     /// The regions that are the home of some keys.

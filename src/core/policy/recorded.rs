@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use super::{Account, Epoch, NamespacePolicy, Stamp, Version};
 use crate::{
     codec::{fields, variants},
+    command::Write,
     id::{Actor, RegionId},
     vector::VersionVector,
 };
@@ -211,8 +212,21 @@ impl Recorded {
     /// # Errors
     /// See [`Refusal`].
     pub fn check_write<'a>(&self, keys: impl IntoIterator<Item = &'a [u8]>) -> Result<(), Refusal> {
+        self.check_homes(keys.into_iter().filter_map(|key| self.policy.writers.homes.of(key)))
+    }
+
+    /// As [`Self::check_write`], for the keys and ranges of a commit.
+    ///
+    /// # Errors
+    /// See [`Refusal`].
+    pub fn check_commit(&self, write: &Write) -> Result<(), Refusal> {
+        let homes = &self.policy.writers.homes;
+        let of_ranges = write.ranges().flat_map(|range| homes.within(range));
+        self.check_homes(write.keys().filter_map(|key| homes.of(key)).chain(of_ranges))
+    }
+
+    fn check_homes(&self, mut homes: impl Iterator<Item = RegionId>) -> Result<(), Refusal> {
         self.check_read()?;
-        let mut homes = keys.into_iter().filter_map(|key| self.policy.writers.homes.of(key));
         let home = homes.next();
         match home {
             Some(home) if homes.any(|other| other != home) => Err(Refusal::SeveralHomes),

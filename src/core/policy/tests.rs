@@ -110,6 +110,19 @@ fn the_longest_prefix_determines_the_home() {
 }
 
 #[test]
+fn a_range_has_the_homes_of_all_its_keys() {
+    let homes = homes(&[("", US), ("{r}/eu/", EU)]);
+    let within = |start: &'static str, end: &'static str| {
+        let range = crate::command::KeyLimit { start: start.into(), end: end.into(), count: 0 };
+        Vec::from_iter(BTreeSet::from_iter(homes.within(&range)))
+    };
+    assert_eq!(within("{r}/", "{r}0"), [US, EU]);
+    assert_eq!(within("{r}/eu/x", "{r}0"), [US, EU]);
+    assert_eq!(within("{r}/", "{r}/eu/"), [US]);
+    assert_eq!(within("{r}/eu/", "{r}/eu0"), [EU]);
+}
+
+#[test]
 fn a_write_needs_an_open_home_of_all_its_keys() {
     let mut recorded = Recorded::new(policy(1, &[US, EU]), actor(US), Stage::Holding);
     recorded.policy.writers.homes = homes(&[("", US), ("eu/", EU)]);

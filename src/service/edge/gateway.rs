@@ -177,6 +177,7 @@ impl Gateway {
         let metadata = request.metadata();
         let timeout = metadata
             .get("grpc-timeout")
+            .or_else(|| metadata.get(tombolo_net::START_TIMEOUT))
             .and_then(|value| value.to_str().ok())
             .and_then(parse_timeout);
         let caller = self.routing.access.caller(request.extensions());

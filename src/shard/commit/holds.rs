@@ -55,7 +55,10 @@ impl Scope {
             Self::Shard => true,
             Self::Namespace(id) => *id == write.namespace,
             Self::Keys(id, keys) => {
-                *id == write.namespace && write.keys().any(|key| keys.contains(key))
+                let from = |start: &Bytes| keys.range::<Bytes, _>(start..).next().zip(Some(()));
+                *id == write.namespace
+                    && (write.keys().any(|key| keys.contains(key))
+                        || write.ranges().any(|range| range.first_of(from).is_some()))
             }
         }
     }

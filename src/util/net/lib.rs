@@ -60,6 +60,9 @@ const CANCELLED_CALLS_MAX: usize = 1 << 14;
 /// them: the rest of an upload may arrive after its refusal. tonic does not limit them.
 const STRAY_FRAMES_MAX: usize = 1 << 16;
 
+/// Request metadata in the format of `grpc-timeout`. It limits only the wait before a stream's first response.
+pub const START_TIMEOUT: &str = "x-tombolo-start-timeout";
+
 /// A gRPC server with the transport settings that all ports of a node share.
 pub fn server() -> Server {
     Server::builder()

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tombolo_client::{
-    Client, ClientConfig, Entry, Error, Keyspace, Mirror, Scan, Security, Session, TlsFiles, Token,
-    TouchOutcome, Transaction,
+    Client, ClientConfig, Entry, Error, Keyspace, Mirror, RegionEndpoints, Scan, Security, Session,
+    TlsFiles, Token, TouchOutcome, Transaction, proto::Rule,
 };
 
 #[derive(Default, Deserialize)]
@@ -27,7 +27,12 @@ struct Request {
     mirror: u64,
     namespace: String,
     endpoints: Vec<String>,
+    regions: Vec<(String, Vec<String>)>,
     timeout_ms: u64,
+    token_file: Option<PathBuf>,
+    if_absent: bool,
+    pause_ms: u64,
+    meanwhile: Vec<(String, Option<String>)>,
     ca: Option<PathBuf>,
     server_name: Option<String>,
     token: Option<String>,
@@ -75,6 +80,11 @@ impl Driver {
             "connect" => {
                 self.clients.add(request.id, Box::pin(Client::connect(config(request)?)).await?)
             }
+            "ensure_namespace" => {
+                let client = self.clients.get(request.client)?;
+                Box::pin(client.ensure_namespace(&request.namespace, Rule::Counter)).await?;
+                Value::Null
+            }
             "session" => {
                 let token = URL_SAFE_NO_PAD.decode(request.saved.as_deref().unwrap_or_default())?;
                 self.sessions.add(request.id, Session::from_token(token))
@@ -116,6 +126,10 @@ async fn run_on_keys(keys: Keyspace, request: &Request) -> Result<Value> {
     let (key, ttl) = (bytes(&request.key)?, request.ttl_ms.map(Duration::from_millis));
     Ok(match request.call.as_str() {
         "get" => json!(keys.get(key).await?.value().map(|value| text(value))),
+        "put" if request.if_absent => {
+            let commit = keys.commit().check_absent(key.clone());
+            json!(commit.put(key, bytes(&request.value)?).await?.committed)
+        }
         "put" => {
             let mut put = keys.put(key, bytes(&request.value)?);
             if let Some(ttl) = ttl {
@@ -146,18 +160,59 @@ async fn run_on_keys(keys: Keyspace, request: &Request) -> Result<Value> {
             let page = Box::pin(scan.page()).await?;
             json!({ "entries": entries(&page.entries), "next": page.next })
         }
-        "transaction" => {
-            let changes = &request.changes;
-            json!(keys.transaction(move |attempt| change(attempt, changes.clone())).await?)
+        "sums" => {
+            let entries = Box::pin(scan(&keys, request)?.collect()).await?;
+            let sum = |entry: &Entry| match entry.versions[0].typed {
+                Some(tombolo_client::Value::Counter(sum)) => Some(sum.to_string()),
+                _ => None,
+            };
+            json!(Vec::from_iter(entries.iter().map(sum)))
+        }
+        "transaction" | "book" => {
+            let (keys, mut runs) = (&keys, 0);
+            let function = |attempt| {
+                runs += 1;
+                transact(keys, attempt, request, runs)
+            };
+            keys.transaction(function).await?
         }
         call => bail!("unknown call `{call}`"),
     })
 }
 
-async fn change(attempt: Transaction, changes: Vec<(String, i64)>) -> Result<Vec<i64>> {
+async fn transact(
+    keys: &Keyspace,
+    attempt: Transaction,
+    request: &Request,
+    runs: u32,
+) -> Result<Value> {
+    let result = match request.call.as_str() {
+        "book" => json!({ "found": Box::pin(book(&attempt, request)).await?, "runs": runs }),
+        _ => json!(change(&attempt, &request.changes).await?),
+    };
+    for (key, value) in request.meanwhile.iter().filter(|_| runs == 1) {
+        match value {
+            Some(value) => drop(keys.put(bytes(key)?, bytes(value)?).await?),
+            None => drop(keys.delete(bytes(key)?).await?),
+        }
+    }
+    tokio::time::sleep(Duration::from_millis(request.pause_ms)).await;
+    Ok(result)
+}
+
+async fn book(attempt: &Transaction, request: &Request) -> Result<Value> {
+    let scan = attempt.scan(bytes(&request.prefix)?).limit(request.limit.try_into()?);
+    let found = if request.reverse { scan.reverse() } else { scan }.await?;
+    if found.len() < request.amount.parse()? {
+        attempt.put(bytes(&request.key)?, "booked");
+    }
+    Ok(entries(&found))
+}
+
+async fn change(attempt: &Transaction, changes: &[(String, i64)]) -> Result<Vec<i64>> {
     let mut balances = Vec::new();
-    for (key, amount) in changes {
-        let key = bytes(&key)?;
+    for &(ref key, amount) in changes {
+        let key = bytes(key)?;
         let stored = Box::pin(attempt.get(key.clone())).await?;
         let balance = stored.map_or(Ok(0), |value| text(&value).parse::<i64>())?;
         if amount != 0 {
@@ -169,10 +224,12 @@ async fn change(attempt: Transaction, changes: Vec<(String, i64)>) -> Result<Vec
 }
 
 fn config(request: &Request) -> Result<ClientConfig> {
+    let token = request.token.as_deref().map(Token::new);
     let mut config = ClientConfig {
         endpoints: request.endpoints.clone(),
         deadline: Duration::from_millis(request.timeout_ms),
-        token: request.token.as_deref().map(Token::new),
+        regions: request.regions.iter().map(|(name, it)| RegionEndpoints::new(name, it)).collect(),
+        token: token.or_else(|| request.token_file.as_ref().map(Token::from_file)),
         ..Default::default()
     };
     if let Some(ca) = request.ca.clone() {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    command::{EraseDeleted, Extent, RecordPolicy, RequestResult, Settle, StartOver},
+    command::{EraseDeleted, Extent, KeyLimit, RecordPolicy, RequestResult, Settle, StartOver},
     commit::{Attempt, Part, Step, Verdict, Vote},
     document::{Document, Edit, Mode},
     level,
@@ -108,6 +108,63 @@ fn a_link_and_other_writes_wait_for_a_locked_key_under_every_rule() {
         let result = &us.requests[&ID];
         assert_eq!((result.executed_at, result.spread().unwrap().hashes.len()), (at(900), 1));
         assert_eq!(RequestResult::from_bytes(result.to_bytes()).as_ref(), Ok(result));
+    }
+}
+
+/// Checks the keys from `{r}b` up to `{r}x`.
+fn at_most(rule: Rule, count: u32, wall: u64) -> Write {
+    let limit = KeyLimit { start: "{r}b".into(), end: "{r}x".into(), count };
+    let check = Check { key: "{r}".into(), condition: Condition::KeysAtMost(Box::new(limit)) };
+    let write = Write { rule, checks: vec![check], ..write(1, wall, vec![]) };
+    let command = Command::from(write.clone());
+    assert_eq!(Command::from_bytes(command.to_bytes()), Ok(command));
+    write
+}
+
+#[test]
+fn a_range_counts_its_keys_that_have_a_value() {
+    let holds = |us: &mut MemoryState, write| {
+        matches!(run(us, write), Outcome::Write(Ok(WriteOutcome::Written(_))))
+    };
+    for rule in [Rule::Lww, Rule::Siblings, Rule::Json] {
+        let mut us = shard();
+        for key in ["{r}a", "{r}b", "{r}b\0", "{r}x"] {
+            written(run(&mut us, write_of(rule, 1, key)));
+        }
+        assert_eq!(
+            [1, 2].map(|it| holds(&mut us, at_most(rule, it, 20))),
+            [false, true],
+            "{rule:?}"
+        );
+    }
+    let mut us = shard();
+    let content = Content::Value { data: "v".into(), expire: Some(at(20)) };
+    let deletion = Operation { content: Content::Tombstone, ..put("{r}c", "") };
+    written(run(&mut us, write(1, 10, vec![Operation { content, ..put("{r}b", "") }, deletion])));
+    assert_eq!([19, 21].map(|it| holds(&mut us, at_most(Rule::Siblings, 0, it))), [false, true]);
+}
+
+#[test]
+fn a_prepared_range_and_the_keys_in_it_wait_for_each_other() {
+    for rule in [Rule::Lww, Rule::Json] {
+        let (mut us, mut eu) = (shard(), shard());
+        let finish = prepare(&mut us, &at_most(rule, 0, 10));
+        assert_eq!(beside(&mut us, write_of(rule, 1, "{r}new").into()), None, "{rule:?}");
+        written(beside(&mut us, write_of(rule, 1, "{r}x").into()).unwrap());
+        written(run(&mut eu, write_of(rule, 2, "{r}remote")));
+        let changes = eu.changes_above(NS, &VersionVector::new());
+        let (local, source) = (actor(1), actor(2));
+        let ingest = Ingest { namespace: NS, rule, local, source, time: at(60), changes };
+        let Some(Outcome::Ingest(pulled)) = beside(&mut us, ingest.into()) else { panic!() };
+        assert_eq!((pulled.applied, pulled.stopped), (0, Some(StopReason::Locked)), "{rule:?}");
+        vote(&mut us, finish);
+        written(beside(&mut us, write_of(rule, 1, "{r}new").into()).unwrap());
+
+        for (key, waits) in [("{r}new", true), ("{r}x", false)] {
+            let mut us = shard();
+            prepare(&mut us, &write_of(rule, 1, key));
+            assert_eq!(beside(&mut us, at_most(rule, 0, 10).into()).is_none(), waits, "{key}");
+        }
     }
 }
 

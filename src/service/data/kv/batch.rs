@@ -32,7 +32,7 @@ use tonic::Status;
 
 use super::{
     KvApi,
-    read::{TypedRead, route_of, with_size},
+    read::{TypedRead, outside_home, route_of, with_size},
 };
 use crate::values::{
     Scope,
@@ -194,7 +194,9 @@ impl KvApi {
                 .read_shard(&namespace, part, keys_only, &mut session, &mut merger, memory.clone())
                 .await?;
             for (result, &index) in found.into_iter().zip(&part.indexes) {
-                results[index] = check_size(result, &mut bytes)?;
+                let outside_home =
+                    outside_home(&part.shard, &namespace, &result.key, message.consistency);
+                results[index] = check_size(pb::KeyResult { outside_home, ..result }, &mut bytes)?;
             }
         }
         let session_token = self.gateway.session_token(session);

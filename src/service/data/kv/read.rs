@@ -38,6 +38,18 @@ pub(super) struct TypedRead {
     pub(super) frontier: VersionVector,
 }
 
+/// The field `outside_home` of a key's result. A home that is moving here may not have arrived yet.
+pub(super) fn outside_home(
+    shard: &Shard,
+    namespace: &Namespace,
+    key: &[u8],
+    consistency: Option<pb::ReadConsistency>,
+) -> Option<bool> {
+    let is_global = matches!(consistency.and_then(|it| it.level), Some(Level::Global(_)));
+    let policy = shard.policy(namespace.id).filter(|_| !is_global)?;
+    policy.check_write([key]).is_err().then_some(true)
+}
+
 impl KvApi {
     pub(super) fn get_key<'a>(
         &'a self,
@@ -96,7 +108,9 @@ impl KvApi {
             |memory| self.read_key(namespace, shard, message, session.clone(), deadline, memory);
         let (reply, memory) =
             ReadMemory::run(&self.gateway.memory().replies, deadline, read).await?;
-        Ok((pb::GetResponse { revision: Some(encode_revision(revision)), ..reply }, memory))
+        let outside_home = outside_home(shard, namespace, &message.key, message.consistency);
+        let revision = Some(encode_revision(revision));
+        Ok((pb::GetResponse { revision, outside_home, ..reply }, memory))
     }
 
     /// The response to a Get, without its revision.
@@ -166,6 +180,7 @@ impl KvApi {
             settle_time: result.settle_time,
             merged: result.merged,
             merge_error: result.merge_error,
+            outside_home: None,
         })
     }
 

@@ -20,6 +20,7 @@ use tombolo_core::{
     command::{Answer, FailedCheck, Write, WriteResult},
     commit::{Reply, coordinate},
     document::Refusal,
+    key::BATCH_OPERATIONS_MAX,
     policy,
     split::ShardMap,
     token::SessionToken,
@@ -54,7 +55,7 @@ impl Values {
         self.gateway.routing.require_leader(shard)?;
         let policy = shard.policy(write.namespace);
         // A part sees only the homes of its own keys.
-        if policy.as_ref().is_some_and(|it| it.check_write(write.keys()).is_err()) {
+        if policy.as_ref().is_some_and(|it| it.check_commit(write).is_err()) {
             self.may_refuse(shard, write, deadline).await?;
         }
         let write = &limit_deletions(write, true);
@@ -109,7 +110,7 @@ impl Values {
         };
         let question = ReadChecked {
             namespace: write.namespace.0,
-            keys: failed.iter().filter_map(key_of).collect(),
+            keys: failed.iter().filter_map(key_of).take(BATCH_OPERATIONS_MAX).collect(),
         };
         let shards = BTreeSet::from_iter(
             question.keys.values().map(|it| self.gateway.topology().shard_of(it)),
@@ -167,7 +168,7 @@ impl Values {
         response: &pb::CommitResponse,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let verdict = shard.policy(write.namespace).map(|it| it.check_write(write.keys()));
+        let verdict = shard.policy(write.namespace).map(|it| it.check_commit(write));
         let Some(Err(policy::Refusal::NotHome(home))) = verdict else { return Ok(()) };
         let (topology, session) =
             (self.gateway.topology(), self.gateway.session(&response.session_token)?);

@@ -69,6 +69,7 @@ impl Scope<'_> {
             Some(PbCondition::ContextCurrent(context)) => {
                 Condition::ContextCurrent(self.require_context(&key, context)?)
             }
+            Some(PbCondition::KeysAtMost(limit)) => self.decode_key_limit(&key, limit)?,
             Some(PbCondition::DotEquals(_) | PbCondition::ReplacesInPlace(_)) => {
                 let text = "a document of rule `json` has the fields of many writes, so a dot does \
                             not identify it; check its context instead";

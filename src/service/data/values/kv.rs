@@ -15,7 +15,7 @@ use tombolo_core::{
     access::Verb,
     catalog::Namespace,
     command::{FailedCheck, Write, WriteResult},
-    key::{BATCH_OPERATIONS_MAX, check_key},
+    key::{BATCH_OPERATIONS_MAX, CHECKS_MAX, RANGES_MAX, check_key},
     level,
     lock::LockWrite,
     token::{SessionToken, encode_context},
@@ -264,7 +264,7 @@ impl Values {
             }
             let namespace = self.gateway.namespace(namespace, verbs, call).await?;
             if let Keys::Commit(commit) = keys {
-                call.caller.count_batch(operation_count(commit)?);
+                call.caller.count_batch(operation_count(commit, self.gateway.topology())?);
             }
             let Some(shard) = shard else {
                 // The host checks the grants again, but it may not have access control yet.
@@ -574,11 +574,33 @@ fn first_key<'a>(commit: &'a pb::CommitRequest, topology: &Topology) -> Option<&
 }
 
 /// The number of a commit's checks and writes, if it is within the limits.
-fn operation_count(commit: &pb::CommitRequest) -> Result<usize, Status> {
-    match commit.checks.len() + commit.writes.len() {
+fn operation_count(commit: &pb::CommitRequest, topology: &Topology) -> Result<usize, Status> {
+    let (checks, writes) = (commit.checks.len(), commit.writes.len());
+    // Every replica counts these keys while it applies the commit.
+    let (ranges, counted) =
+        commit.checks.iter().fold((0, 0), |(ranges, keys), check| match &check.condition {
+            Some(pb::check::Condition::KeysAtMost(it)) => (ranges + 1, keys + it.count as usize),
+            _ => (ranges, keys),
+        });
+    if RANGES_MAX < ranges || CHECKS_MAX < counted {
+        let text = format!(
+            "the commit checks {ranges} ranges with {counted} keys; the limits are {RANGES_MAX} and {CHECKS_MAX}"
+        );
+        let max = if RANGES_MAX < ranges { RANGES_MAX } else { CHECKS_MAX };
+        return Err(Reason::BatchTooLarge.status(text, &[("max", max.to_string())]));
+    }
+    match checks + writes {
         0 => Err(Reason::RequestInvalid.status("the commit is empty", &[])),
         count @ 1..=BATCH_OPERATIONS_MAX => Ok(count),
-        count => Err(batch_too_large("checks and writes", count)),
+        count if topology.levels.of(topology.region) < level::RANGE_CHECKS => {
+            Err(batch_too_large("checks and writes", count))
+        }
+        _ if BATCH_OPERATIONS_MAX < writes => Err(batch_too_large("writes", writes)),
+        _ if CHECKS_MAX < checks => {
+            let text = format!("the request has {checks} checks; the limit is {CHECKS_MAX}");
+            Err(Reason::BatchTooLarge.status(text, &[("max", CHECKS_MAX.to_string())]))
+        }
+        count => Ok(count),
     }
 }
 

@@ -8,17 +8,18 @@ use bytes::Bytes;
 use tombolo_core::{
     Content, HybridTime, NamespaceId, Record, Rule, VersionVector,
     catalog::Namespace,
-    command::{Check, Condition, Operation},
-    key::check_key,
+    command::{Check, Condition, KeyLimit, Operation},
+    key::{KEY_BYTES_MAX, check_key},
+    key_hash::hash_tag,
     level,
     record::Sibling,
     token::{TokenKey, decode_context, decode_read_context, encode_context, encode_read_context},
 };
 use tombolo_edge::{
-    convert::{decode_dot, encode_dot, encode_version, timestamp},
+    convert::{decode_dot, encode_dot, encode_version, key_range, timestamp},
     gateway::Gateway,
     reason::Reason,
-    status::{key_error_status, token_error_status},
+    status::{key_error_status, quoted, token_error_status},
 };
 use tombolo_proto::v1 as pb;
 use tombolo_shard::catalog::Topology;
@@ -150,8 +151,37 @@ impl<'a> Scope<'a> {
             Some(PbCondition::ContextCurrent(context)) => {
                 self.decode_unchanged(&check.key, context)?
             }
+            Some(PbCondition::KeysAtMost(limit)) => self.decode_key_limit(&check.key, limit)?,
         };
         Ok(Check { key: self.decode_key(&check.key)?, condition })
+    }
+
+    pub(crate) fn decode_key_limit(
+        &self,
+        prefix: &Bytes,
+        pb::KeysAtMost { count, start_key, end_key }: &pb::KeysAtMost,
+    ) -> Result<Condition, Status> {
+        if hash_tag(prefix).len() == prefix.len() {
+            let text = format!(
+                "the prefix {} has no hash tag; a commit can check only the keys of one tag, such as those of `{{room7}}/`",
+                quoted(prefix)
+            );
+            return Err(Reason::RequestInvalid.status(text, &[]));
+        }
+        if self.topology.levels.of(self.topology.region) < level::RANGE_CHECKS {
+            let region = self.topology.local_name();
+            let text = format!(
+                "checking a range needs release level 5: run `tombolo ctl upgrade finish` in region `{region}`"
+            );
+            return Err(Reason::UpgradeNeeded.status(text, &[("regions", region)]));
+        }
+        // A prefix with `}` has an end.
+        let (start, end) = key_range(prefix, start_key, &Bytes::new())?;
+        // The first bound behind the longest key has one more byte.
+        let given = end_key.slice(..end_key.len().min(KEY_BYTES_MAX + 1));
+        let end = end.into_iter().chain(Some(given).filter(|it| !it.is_empty())).min();
+        let limit = KeyLimit { start, end: end.unwrap_or_default(), count: *count };
+        Ok(Condition::KeysAtMost(Box::new(limit)))
     }
 
     fn decode_unchanged(&self, key: &[u8], token: &Bytes) -> Result<Condition, Status> {

@@ -17,7 +17,11 @@ use bytes::Bytes;
 use prost::Message as _;
 use tokio::time::Instant;
 use tombolo_core::{
-    ShardId, command::FailedCheck, key::BATCH_OPERATIONS_MAX, key_hash::hash_of_key, level,
+    ShardId,
+    command::{FailedCheck, KeyLimit},
+    key::BATCH_OPERATIONS_MAX,
+    key_hash::hash_of_key,
+    level,
 };
 use tombolo_edge::{
     ask::{Question, ask_leaves},
@@ -91,7 +95,7 @@ impl Values {
         self.gateway.routing.require_leader(shard)?;
         let mut turn = Turn::new(self, prepared, attempt, call)?;
         // The turns are in the home.
-        if shard.policy(write.namespace).is_some_and(|it| it.check_write(write.keys()).is_err()) {
+        if shard.policy(write.namespace).is_some_and(|it| it.check_commit(write).is_err()) {
             return commit().await;
         }
         let mut response = None;
@@ -112,7 +116,7 @@ impl Values {
                 Prospect::NeedsLog => commit().await,
             };
             match result {
-                // One read is current by itself, so its client only passes the turn on.
+                // A single check needs no turn, because its client reads and checks it again at once.
                 Ok(failure) if !failure.committed && write.keys().count() > 1 => {
                     turn.ticket.failed = failure.failed_checks.iter().map(|it| it.check).collect();
                     response = Some(failure);
@@ -170,11 +174,15 @@ impl<'a> Turn<'a> {
         let attempt_time = if attempt.can_wait { attempt_time } else { attempt_time.min(WAIT_MAX) };
         // Not the hash of the tag, which many keys may share.
         let name = |key: &[u8]| xxh3_64_with_seed(key, write.namespace.0.into());
+        // A range has the name of its prefix. So those that add keys to a range that they have scanned take turns.
+        let is_written = |range: &KeyLimit| write.written_keys().any(|key| range.contains(key));
+        let ranges = write.checks.iter().filter(|it| it.condition.range().is_some_and(is_written));
+        let written = write.written_keys().chain(ranges.map(|check| &check.key));
         let question = TakeTurn {
             since: ticket.since,
             number: ticket.number,
             read: write.checks.iter().map(|it| name(&it.key)).collect(),
-            written: write.written_keys().map(|it| name(it)).collect(),
+            written: written.map(|key| name(key)).collect(),
             attempt_ms: if is_from_region { u32::MAX } else { attempt.duration_ms },
             asks_again: attempt.can_wait,
             ..Default::default()

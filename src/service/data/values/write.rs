@@ -216,7 +216,7 @@ impl Values {
         }
         // The home may have moved during the checks and that wait.
         let policy = shard.settled_policy(write.namespace, deadline).await;
-        let verdict = policy.map_or(Ok(()), |it| it.check_write(write.keys()));
+        let verdict = policy.map_or(Ok(()), |it| it.check_commit(write));
         verdict.map_err(|refusal| to_status(shard.refused(write.namespace, refusal)))?;
         Ok(true)
     }
