@@ -116,6 +116,12 @@ class Batch:
         """The key has not changed since the read that returned this context."""
         return self._check(key, context_current=encode.data(context, "a context"))
 
+    def check_keys_at_most(self, prefix: Data, count: int, *, start: Data = b"", end: Data | None = None) -> Batch:
+        """At most so many keys with the prefix have a value, from `start` up to `end`. It needs a whole hash tag."""
+        limit = kv_pb2.KeysAtMost(count=encode.integer(count, "count"))
+        prefix, limit.start_key, limit.end_key = encode.key_range(prefix, start, end)
+        return self._check(prefix, keys_at_most=limit)
+
     def put(
         self,
         key: Data,

@@ -28,7 +28,7 @@ _HTTP_CODES |= dict.fromkeys(["429", "502", "503", "504"], "UNAVAILABLE")
 _HTTP_REFUSALS = {"301", "302", "303", "307", "308", "400", "405", "411", "413", "414", "415", "431"}
 
 
-def _timeout_header(seconds: float) -> str:
+def timeout_header(seconds: float) -> str:
     """It may have eight digits."""
     return f"{max(math.ceil(seconds * 1000), 1)}m" if seconds < 99_999 else f"{int(min(seconds, 99_999_999))}S"
 
@@ -51,7 +51,7 @@ class Call:
         self._has_body = False
 
     def request_headers(self) -> list[tuple[str, str]]:
-        timeout = [] if self.timeout is None else [("grpc-timeout", _timeout_header(self.timeout))]
+        timeout = [] if self.timeout is None else [("grpc-timeout", timeout_header(self.timeout))]
         fixed = [("te", "trailers"), ("content-type", "application/grpc")]
         return [(":path", self.path), *timeout, *fixed, *self.metadata.items()]
 

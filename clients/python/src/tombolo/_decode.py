@@ -77,7 +77,8 @@ def version(message: types_pb2.Version, parts: Sequence[types_pb2.Value] = ()) -
     content, expire_time = _joined(parts) if parts else value(message.value), optional_time(message, "expire_time")
     has_elements = isinstance(content, set | dict)
     times = dict(it for part in parts or [message.value] for it in _expire_times(part)) if has_elements else {}
-    return Version(content, dot(message.dot), message.origin_region, time(message.write_time), expire_time, times)
+    written, overflows = time(message.write_time), message.value.saturated
+    return Version(content, dot(message.dot), message.origin_region, written, expire_time, times, overflows)
 
 
 def versions(messages: Iterable[types_pb2.Version]) -> tuple[Version, ...]:
@@ -92,7 +93,9 @@ def entry(key: bytes, message: kv_pb2.GetResponse | kv_pb2.KeyResult | conflict_
         error = message.merge_error
         failure = MergeFailure(name_of(types_pb2.MergeErrorReason, error.reason), error.message)
     settle_time = optional_time(message, "settle_time")
-    return Entry(key, versions(message.versions), message.context, settle_time, merged, failure)
+    is_outside = not isinstance(message, conflict_pb2.OpenConflict) and message.outside_home
+    found = versions(message.versions)
+    return Entry(key, found, message.context, settle_time, merged, failure, _is_outside_home=is_outside)
 
 
 def entry_of_pages(key: bytes, pages: Sequence[kv_pb2.GetResponse]) -> Entry:

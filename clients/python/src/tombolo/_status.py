@@ -68,24 +68,18 @@ REJECTIONS = {
     "SHARD_SPLIT",
     "SPLIT_PENDING",
 }
-# A server gives these without looking up the request id, so they say nothing about an earlier attempt: the time, the
-# node or the settings may have been different then.
-_EARLY_REFUSALS = {
-    "ACK_REGIONS_TOO_MANY",
-    "COUNTERS_WENT_BACK",
-    "MESSAGE_TOO_LARGE",
-    "NAMESPACE_NOT_FOUND",
-    "NOT_HOLDER",
-    "NOT_HOME",
-    "PERMISSION_DENIED",
-    "REGION_FENCED",
-    "SEEN_WRITES_LOST",
-    "SESSION_NOT_CAUGHT_UP",
-    "TTL_INVALID",
-    "UNAUTHENTICATED",
-    "UPGRADE_NEEDED",
-    "VALUE_TOO_LARGE",
-    "WRONG_REGION",
+# A server gives these only after it has looked up the request id. Other refusals say nothing about an earlier attempt:
+# the time, the node or the settings may have been different then.
+_FINAL_REFUSALS = {
+    "CONFLICT_MOVED",
+    "COUNTER_INSUFFICIENT",
+    "COUNTER_OVERFLOW",
+    "NAMESPACE_EXISTS",
+    "QUOTA_EXCEEDED",
+    "REQUEST_ID_INVALID",
+    "SCHEMA_VIOLATION",
+    "TTL_NOT_ALLOWED",
+    "TYPE_MISMATCH",
 }
 _UNKNOWN = "; whether the write was applied is unknown"
 _TRANSIENT = ("safe", "same_id")
@@ -165,8 +159,7 @@ def _is_transient(error: TomboloError) -> bool:
 
 def is_final_answer(error: TomboloError) -> bool:
     """Whether the error also tells the outcome of earlier attempts with its request id in the same region."""
-    is_refusal = isinstance(error, _REFUSALS) and not _is_transient(error)
-    return is_refusal and error.reason is not None and error.reason not in _EARLY_REFUSALS
+    return error.reason in _FINAL_REFUSALS and isinstance(error, _REFUSALS) and not _is_transient(error)
 
 
 def outcome_unknown(error: TomboloError) -> errors.OutcomeUnknownError:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Generic, Literal, NamedTuple, TypeAlias, TypedDict, TypeVar
 
-from .errors import SiblingsError, TomboloError, TypeMismatchError
+from .errors import InvalidArgumentError, SiblingsError, TomboloError, TypeMismatchError
 
 T = TypeVar("T")
 
@@ -78,6 +78,7 @@ class Version:
     expire_time: datetime | None
     expire_times: dict[tuple[str | bytes, ...], datetime] = field(default_factory=dict, hash=False)
     """The parts of a set or map that expire, each by the path of its field, and then the member of a set."""
+    _overflows: bool = field(default=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +122,7 @@ class Entry:
     merge_error: MergeFailure | None = None
     is_prefix: bool = False
     """In a scan with a `delimiter`: `key` stands for all keys that begin with it, and has no versions."""
+    _is_outside_home: bool = field(default=False, repr=False, compare=False)
 
     def __bool__(self) -> bool:
         return bool(self.versions) or self.is_prefix
@@ -139,6 +141,9 @@ class Entry:
             error = SiblingsError(f"the key has {len(self.versions)} concurrent values{cause}", reason="SIBLINGS")
             error.entry = self
             raise error
+        if self.versions and self.versions[0]._overflows:
+            message = f"the counter {self.key!r} exceeds 64 bits"
+            raise InvalidArgumentError(message, code="OUT_OF_RANGE", reason="COUNTER_OVERFLOW")
         return self.versions[0].value if self.versions else None
 
     def json(self, default: Any = None) -> Any:

@@ -12,16 +12,24 @@ from __future__ import annotations
 import json
 import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from .. import _decode as decode
 from .. import _encode as encode
 from .. import _status as status
 from .._batch import Batch, Operations
 from .._proto import kv_pb2
-from .._types import CommitResult, Data, Duration, Entry
-from ..errors import ConflictMovedError, InvalidArgumentError, OutcomeUnknownError, TomboloError, TypeMismatchError
+from .._types import CommitResult, Consistency, Data, Duration, Entry
+from ..errors import (
+    ConflictMovedError,
+    DeadlineExceededError,
+    InvalidArgumentError,
+    OutcomeUnknownError,
+    TomboloError,
+    TypeMismatchError,
+)
 from .calls import can_wait
 from .keys import Keys
 from .scope import Scope
@@ -31,18 +39,54 @@ T = TypeVar("T")
 # not pause at all.
 _PAUSE_FIRST = 0.003
 _PAUSE_MAX = 0.05
+# A commit is not sent with less time than this, or than a tenth of the transaction's. Its outcome would be unknown.
+_COMMIT_TIME_MIN = 0.1
+# Each key of a scan is a check of the commit.
+_SCAN_KEYS_MAX = 1000
+
+
+class _Query(NamedTuple):
+    prefix: bytes
+    start: bytes
+    end: bytes | None
+    limit: int | None
+    reverse: bool
+
+
+@dataclass
+class _Reads:
+    keys: dict[bytes, Entry] = field(default_factory=dict)
+    scans: dict[_Query, list[Entry]] = field(default_factory=dict)
+
+    def are_current(self, snapshot: _Reads) -> bool:
+        """Whether they need no check: they are from the snapshot, or they are one read in the key's home."""
+        is_alone = len(self.keys) + len(self.scans) == 1
+        return self.scans.keys() <= snapshot.scans.keys() and all(
+            key in snapshot.keys or (is_alone and not entry._is_outside_home) for key, entry in self.keys.items()
+        )
+
+    def checks(self) -> Batch:
+        batch, scanned = Batch(), (entry for entries in self.scans.values() for entry in entries)
+        for key, context in dict.fromkeys((entry.key, entry.context) for entry in (*self.keys.values(), *scanned)):
+            batch.check_context(key, context)
+        for (prefix, start, end, limit, reverse), entries in self.scans.items():
+            # Keys behind the limit do not matter.
+            if entries and len(entries) == limit:
+                start, end = (entries[-1].key, end) if reverse else (start, entries[-1].key + b"\0")
+            batch.check_keys_at_most(prefix, len(entries), start=start, end=end)
+        return batch
 
 
 class Transaction:
     """One attempt of a transaction. Its writes stay in the client until the function returns."""
 
-    def __init__(self, scope: Scope, until: float, turn: bytes, snapshot: Mapping[bytes, Entry] | None = None) -> None:
-        self._snapshot = snapshot or {}
+    def __init__(self, scope: Scope, until: float, turn: bytes, snapshot: _Reads | None = None) -> None:
+        self._snapshot = snapshot or _Reads()
         self._keys = Keys(scope)
         self._turn = turn
         self._begun = monotonic()
         self._until = until
-        self._reads: dict[bytes, Entry] = {}
+        self._reads = _Reads()
         self._writes: dict[bytes, kv_pb2.Write] = {}
         self._has_ended = self._only_reads = False
 
@@ -68,7 +112,47 @@ class Transaction:
     async def read(self, key: Data) -> Entry:
         """The stored versions of a key, without the writes of this attempt. A second read returns the same."""
         await self._fetch([encode.data(key)])
-        return self._reads[encode.data(key)]
+        return self._reads.keys[encode.data(key)]
+
+    async def scan(
+        self,
+        prefix: Data,
+        *,
+        start: Data = b"",
+        end: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> list[Entry]:
+        """Up to 1,000 keys with a prefix that has a whole hash tag, such as `{room7}/`.
+
+        The transaction conflicts with any change of them, and with a new key among them. With a `limit`, changes behind
+        the last key do not count. It fails if this attempt has already written in the range.
+        """
+        self._check_running()
+        prefix, start, end = encode.key_range(prefix, start, end)
+        query = _Query(prefix, start, end or None, limit, reverse)
+        for key in self._writes:
+            if key.startswith(prefix) and start <= key and (not end or key < end):
+                raise InvalidArgumentError(f"key {key!r} was written in this transaction; scan before")
+        return await self._scan(query, "linearizable")
+
+    async def _scan(self, query: _Query, level: Consistency) -> list[Entry]:
+        entries, limit = self._reads.scans.get(query, self._snapshot.scans.get(query)), query.limit
+        if entries is None:
+            found = self._keys.scan(
+                query.prefix,
+                start=query.start,
+                end=query.end,
+                limit=_SCAN_KEYS_MAX + 1 if limit is None else min(limit, _SCAN_KEYS_MAX + 1),
+                reverse=query.reverse,
+                consistency=level,
+                timeout=self._time_left(),
+            )
+            entries = [entry async for entry in found]  # noqa: C416, RUF100
+        if len(entries) > _SCAN_KEYS_MAX:
+            message = f"a transaction can scan at most {_SCAN_KEYS_MAX} keys; give a limit"
+            raise InvalidArgumentError(message, reason="BATCH_TOO_LARGE")
+        return [] if limit == 0 else list(self._reads.scans.setdefault(query, entries))
 
     def put(self, key: Data, value: Data, *, ttl: Duration | None = None) -> None:
         """Stores a value. It replaces an earlier write of the key in this attempt, and so does `delete`."""
@@ -100,23 +184,32 @@ class Transaction:
 
     def _value(self, key: bytes) -> bytes | None:
         if (write := self._writes.get(key)) is None:
-            value = self._reads[key].value
+            value = self._reads.keys[key].value
             return value if isinstance(value, bytes) else None
         if write.HasField("mutate"):
             raise InvalidArgumentError(f"key {key!r} was mutated in this transaction; read it before")
         return write.put.data if write.HasField("put") else None
 
-    async def _fetch(self, keys: list[bytes]) -> None:
+    async def _read_again(self, stale: _Reads) -> None:
+        """A region that lags would never get a snapshot of keys that change often, unless it asks their home."""
+        await self._fetch([key for key, entry in stale.keys.items() if entry._is_outside_home], "global")
+        await self._fetch(list(stale.keys))
+        for query in stale.scans:
+            first = await self._keys.read(query.prefix, consistency="local", timeout=self._time_left())
+            await self._scan(query, "global" if first._is_outside_home else "linearizable")
+
+    async def _fetch(self, keys: list[bytes], level: Consistency = "linearizable") -> None:
         self._check_running()
-        self._reads.update((key, self._snapshot[key]) for key in keys if key in self._snapshot)
-        if not (unread := [key for key in dict.fromkeys(keys) if key not in self._reads]):
+        known, snapshot = self._reads.keys, self._snapshot.keys
+        known.update((key, snapshot[key]) for key in keys if key in snapshot)
+        if not (unread := [key for key in dict.fromkeys(keys) if key not in known]):
             return
-        for entry in await self._keys.read_many(unread, consistency="linearizable", timeout=self._time_left()):
+        for entry in await self._keys.read_many(unread, consistency=level, timeout=self._time_left()):
             if not all(isinstance(value, bytes) for value in entry.values):
                 raise TypeMismatchError(
                     "a transaction can mutate a typed value, but not read it", reason="TYPE_MISMATCH"
                 )
-            self._reads.setdefault(entry.key, entry)
+            known.setdefault(entry.key, entry)
 
     def _check_running(self) -> None:
         if self._has_ended:
@@ -125,17 +218,19 @@ class Transaction:
     def _time_left(self) -> float:
         return max(self._until - monotonic(), 0.001)
 
-    async def _commit(self, writes: bool, ack_regions: int) -> CommitResult | None:
-        """`None` if nothing needs a check: one read is current by itself, but only a commit passes the turn on."""
+    async def _commit(self, writes: bool, ack_regions: int, time_min: float) -> CommitResult | None:
+        """`None` if nothing needs a check."""
         self._has_ended = True
-        batch = Batch()
+        batch = self._reads.checks()
         batch._writes = list(self._writes.values()) if writes else []
         self._only_reads = not batch._writes
-        is_current = self._only_reads and (len(self._reads) <= 1 or self._reads.keys() <= self._snapshot.keys())
-        if is_current and not (self._turn and self._reads):
+        is_current = self._only_reads and self._reads.are_current(self._snapshot)
+        has_time = monotonic() + time_min < self._until
+        # Only a commit passes the turn on.
+        if is_current and not (has_time and self._turn and batch._checks):
             return None
-        for key, entry in self._reads.items():
-            batch.check_context(key, entry.context)
+        if not has_time:
+            raise DeadlineExceededError("the transaction has no time left for its commit; nothing was written")
         attempt = kv_pb2.TransactionAttempt(turn=self._turn, duration_ms=int(1000 * (monotonic() - self._begun)))
         attempt.can_wait = can_wait(attempt, self._until)
         request = kv_pb2.CommitRequest(checks=batch._checks, writes=batch._writes, attempt=attempt)
@@ -157,29 +252,30 @@ class Transaction:
 
 async def run(scope: Scope, function: Callable[[Transaction], Awaitable[T]], timeout: float, ack_regions: int) -> T:
     until, attempts, turn = monotonic() + timeout, 0, b""
-    snapshot: dict[bytes, Entry] = {}
-    snapshot_keys: list[bytes] = []
+    time_min = min(_COMMIT_TIME_MIN, timeout / 10)
+    snapshot: _Reads | None = None
+    stale: _Reads | None = None
     while True:
-        attempt, snapshot = Transaction(scope, until, turn, snapshot), {}
-        if snapshot_keys:
-            await attempt._fetch(snapshot_keys)
-            outcome = await attempt._commit(False, 0)
+        attempt, snapshot = Transaction(scope, until, turn, snapshot), None
+        if stale:
+            await attempt._read_again(stale)
+            outcome = await attempt._commit(False, 0, time_min)
             if outcome is None or outcome:
-                snapshot, snapshot_keys, turn = attempt._reads, [], b""
+                snapshot, stale, turn = attempt._reads, None, b""
                 continue
         else:
             try:
                 result = await function(attempt)
             except Exception:
-                outcome = await attempt._commit(False, 0)
+                outcome = await attempt._commit(False, 0, time_min)
                 if outcome is None or outcome:
                     raise
             else:
-                outcome = await attempt._commit(True, ack_regions)
+                outcome = await attempt._commit(True, ack_regions, time_min)
                 if outcome is None or outcome:
                     return result
         turn, attempts = attempt._turn, attempts + 1
-        snapshot_keys = list(attempt._reads) if attempt._only_reads else []
+        stale = attempt._reads if attempt._only_reads else None
         pause = 0 if turn else min(_PAUSE_FIRST * attempts, _PAUSE_MAX) * random.uniform(0.5, 1)
         # A commit that runs into the deadline would have an unknown outcome.
         if until <= monotonic() + pause + 2 * (monotonic() - attempt._begun):

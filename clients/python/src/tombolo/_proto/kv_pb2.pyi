@@ -106,7 +106,7 @@ class GetRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., key: _Optional[bytes] = ..., consistency: _Optional[_Union[_types_pb2.ReadConsistency, _Mapping]] = ..., keys_only: _Optional[bool] = ..., session_token: _Optional[bytes] = ..., field_path: _Optional[_Iterable[str]] = ..., element_limit: _Optional[int] = ..., element_token: _Optional[bytes] = ..., only_elements: _Optional[_Iterable[bytes]] = ..., value_of: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ..., all_elements: _Optional[bool] = ...) -> None: ...
 
 class GetResponse(_message.Message):
-    __slots__ = ("versions", "context", "session_token", "revision", "next_element_token", "settle_time", "merged", "merge_error")
+    __slots__ = ("versions", "context", "session_token", "revision", "next_element_token", "settle_time", "merged", "merge_error", "outside_home")
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
     SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
@@ -115,6 +115,7 @@ class GetResponse(_message.Message):
     SETTLE_TIME_FIELD_NUMBER: _ClassVar[int]
     MERGED_FIELD_NUMBER: _ClassVar[int]
     MERGE_ERROR_FIELD_NUMBER: _ClassVar[int]
+    OUTSIDE_HOME_FIELD_NUMBER: _ClassVar[int]
     versions: _containers.RepeatedCompositeFieldContainer[_types_pb2.Version]
     context: bytes
     session_token: bytes
@@ -123,7 +124,8 @@ class GetResponse(_message.Message):
     settle_time: _timestamp_pb2.Timestamp
     merged: _types_pb2.Merged
     merge_error: _types_pb2.MergeError
-    def __init__(self, versions: _Optional[_Iterable[_Union[_types_pb2.Version, _Mapping]]] = ..., context: _Optional[bytes] = ..., session_token: _Optional[bytes] = ..., revision: _Optional[_Union[_types_pb2.Revision, _Mapping]] = ..., next_element_token: _Optional[bytes] = ..., settle_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., merged: _Optional[_Union[_types_pb2.Merged, _Mapping]] = ..., merge_error: _Optional[_Union[_types_pb2.MergeError, _Mapping]] = ...) -> None: ...
+    outside_home: bool
+    def __init__(self, versions: _Optional[_Iterable[_Union[_types_pb2.Version, _Mapping]]] = ..., context: _Optional[bytes] = ..., session_token: _Optional[bytes] = ..., revision: _Optional[_Union[_types_pb2.Revision, _Mapping]] = ..., next_element_token: _Optional[bytes] = ..., settle_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., merged: _Optional[_Union[_types_pb2.Merged, _Mapping]] = ..., merge_error: _Optional[_Union[_types_pb2.MergeError, _Mapping]] = ..., outside_home: _Optional[bool] = ...) -> None: ...
 
 class BatchGetRequest(_message.Message):
     __slots__ = ("namespace", "keys", "consistency", "keys_only", "session_token")
@@ -148,7 +150,7 @@ class BatchGetResponse(_message.Message):
     def __init__(self, results: _Optional[_Iterable[_Union[KeyResult, _Mapping]]] = ..., session_token: _Optional[bytes] = ...) -> None: ...
 
 class KeyResult(_message.Message):
-    __slots__ = ("key", "versions", "context", "partial", "settle_time", "merged", "merge_error", "is_prefix")
+    __slots__ = ("key", "versions", "context", "partial", "settle_time", "merged", "merge_error", "is_prefix", "outside_home")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
@@ -157,6 +159,7 @@ class KeyResult(_message.Message):
     MERGED_FIELD_NUMBER: _ClassVar[int]
     MERGE_ERROR_FIELD_NUMBER: _ClassVar[int]
     IS_PREFIX_FIELD_NUMBER: _ClassVar[int]
+    OUTSIDE_HOME_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     versions: _containers.RepeatedCompositeFieldContainer[_types_pb2.Version]
     context: bytes
@@ -165,7 +168,8 @@ class KeyResult(_message.Message):
     merged: _types_pb2.Merged
     merge_error: _types_pb2.MergeError
     is_prefix: bool
-    def __init__(self, key: _Optional[bytes] = ..., versions: _Optional[_Iterable[_Union[_types_pb2.Version, _Mapping]]] = ..., context: _Optional[bytes] = ..., partial: _Optional[bool] = ..., settle_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., merged: _Optional[_Union[_types_pb2.Merged, _Mapping]] = ..., merge_error: _Optional[_Union[_types_pb2.MergeError, _Mapping]] = ..., is_prefix: _Optional[bool] = ...) -> None: ...
+    outside_home: bool
+    def __init__(self, key: _Optional[bytes] = ..., versions: _Optional[_Iterable[_Union[_types_pb2.Version, _Mapping]]] = ..., context: _Optional[bytes] = ..., partial: _Optional[bool] = ..., settle_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., merged: _Optional[_Union[_types_pb2.Merged, _Mapping]] = ..., merge_error: _Optional[_Union[_types_pb2.MergeError, _Mapping]] = ..., is_prefix: _Optional[bool] = ..., outside_home: _Optional[bool] = ...) -> None: ...
 
 class ScanRequest(_message.Message):
     __slots__ = ("namespace", "start_key", "end_key", "prefix", "limit", "page_token", "consistency", "reverse", "keys_only", "session_token", "delimiter")
@@ -358,7 +362,7 @@ class OperationResult(_message.Message):
     def __init__(self, dot: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ..., sum: _Optional[int] = ..., conflict: _Optional[bool] = ...) -> None: ...
 
 class Check(_message.Message):
-    __slots__ = ("key", "absent", "dot_equals", "data_equals", "present", "context_current", "replaces_in_place")
+    __slots__ = ("key", "absent", "dot_equals", "data_equals", "present", "context_current", "replaces_in_place", "keys_at_most")
     KEY_FIELD_NUMBER: _ClassVar[int]
     ABSENT_FIELD_NUMBER: _ClassVar[int]
     DOT_EQUALS_FIELD_NUMBER: _ClassVar[int]
@@ -366,6 +370,7 @@ class Check(_message.Message):
     PRESENT_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_CURRENT_FIELD_NUMBER: _ClassVar[int]
     REPLACES_IN_PLACE_FIELD_NUMBER: _ClassVar[int]
+    KEYS_AT_MOST_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     absent: Absent
     dot_equals: _types_pb2.Dot
@@ -373,7 +378,18 @@ class Check(_message.Message):
     present: Present
     context_current: bytes
     replaces_in_place: _types_pb2.Dot
-    def __init__(self, key: _Optional[bytes] = ..., absent: _Optional[_Union[Absent, _Mapping]] = ..., dot_equals: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ..., data_equals: _Optional[bytes] = ..., present: _Optional[_Union[Present, _Mapping]] = ..., context_current: _Optional[bytes] = ..., replaces_in_place: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ...) -> None: ...
+    keys_at_most: KeysAtMost
+    def __init__(self, key: _Optional[bytes] = ..., absent: _Optional[_Union[Absent, _Mapping]] = ..., dot_equals: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ..., data_equals: _Optional[bytes] = ..., present: _Optional[_Union[Present, _Mapping]] = ..., context_current: _Optional[bytes] = ..., replaces_in_place: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ..., keys_at_most: _Optional[_Union[KeysAtMost, _Mapping]] = ...) -> None: ...
+
+class KeysAtMost(_message.Message):
+    __slots__ = ("count", "start_key", "end_key")
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    START_KEY_FIELD_NUMBER: _ClassVar[int]
+    END_KEY_FIELD_NUMBER: _ClassVar[int]
+    count: int
+    start_key: bytes
+    end_key: bytes
+    def __init__(self, count: _Optional[int] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ...) -> None: ...
 
 class Absent(_message.Message):
     __slots__ = ()

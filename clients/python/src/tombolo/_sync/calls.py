@@ -18,6 +18,7 @@ from google.protobuf.message import Message
 from .. import _status as status
 from .._admin import POLICY_LEVEL
 from .._budget import Repeats
+from .._call import timeout_header
 from .._config import log
 from .._methods import PING, SCAN, Method, Reply
 from .._patience import Patience
@@ -224,11 +225,17 @@ class Resumable(Generic[Reply]):
     def is_open(self) -> bool:
         return self._stream is not None
 
-    def open(self, until: float) -> None:
+    def open(self, until: float, *, may_wait: bool = False) -> None:
+        """With `may_wait`, the server may wait for a session before its first message, and is told for how long."""
         self._route = None
         self._router = self._trip.router(until)
         self._route = self._router.route()
-        self._stream = Stream(self._route.channel, self._method, self._request, self._route.metadata)
+        metadata = self._route.metadata
+        if may_wait:
+            metadata = metadata | {
+                "x-tombolo-start-timeout": timeout_header(self._trip.wait_until(until) - monotonic())
+            }
+        self._stream = Stream(self._route.channel, self._method, self._request, metadata)
 
     def read(self, until: float = math.inf, *, wait_max: float = math.inf, is_idle: bool = False) -> Reply | None:
         """The next message, or `None` at the end.

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from time import monotonic
@@ -22,7 +23,14 @@ from .._policy import Elsewhere, Homes, MoreSettings
 from .._proto import cluster_pb2, kv_pb2, namespace_pb2, overview_pb2, policy_pb2, watch_pb2
 from .._session import Session
 from .._types import Consistency, Data, Deletion, Duration, RequestId
-from ..errors import AlreadyExistsError, InvalidArgumentError, PreconditionError
+from ..errors import (
+    AlreadyExistsError,
+    InvalidArgumentError,
+    NotFoundError,
+    OutcomeUnknownError,
+    PreconditionError,
+    UnavailableError,
+)
 from .bulk import BulkWriter, write_all
 from .calls import Trip, call
 from .conflicts import Conflicts, read_history
@@ -337,11 +345,17 @@ class Client(Namespace):
         prefix of keys. It also takes the other `Settings` of a policy, such as `schema` and `default_ttl`.
 
         With `exist_ok`, a namespace may exist, but only with the same rule, hold, holders and homes, and with the other
-        settings that are given.
+        settings that are given. Then one region is enough, so a program also starts while the catalog's home is down.
         """
         refuses = None if elsewhere == "forward" else elsewhere
         basics = {"hold": hold, "holders": holders, "home": home, "elsewhere": refuses}
         definition = admin.definition(name, rule, {**basics, **settings})
+        if exist_ok:
+            # Only a creation needs the catalog's home.
+            with contextlib.suppress(NotFoundError):
+                return self._existing(definition, settings, region, timeout)
+        if region is None and (regions := self._scope.regions):
+            region = min(regions.names, key=regions.is_down)
         if definition.HasField("policy"):
             self._check_policy_support(region, definition.policy)
         request = namespace_pb2.CreateNamespaceRequest(
@@ -350,21 +364,35 @@ class Client(Namespace):
         try:
             trip = self._admin(region, timeout)
             reply = self._scope.once(trip, methods.CREATE_NAMESPACE, request, request_id, may_wait=True)
-            for warning in reply.plan.warnings:
-                log.warning("namespace %s: %s", name, warning)
-        except AlreadyExistsError as error:
+        except AlreadyExistsError:
             if not exist_ok:
                 raise
-            found = self.namespace(name).info()
-            differs = not admin.is_defined_as(found, definition)
-            differs |= definition.HasField("policy") and found.policy_version == 0
-            if not differs and any(it is not None for it in settings.values()):
-                # Only the server can compare a file with a hash.
-                policy = NamespacePolicy(replace(self._scope, namespace=name, router=self._router_of(region)))
-                differs = (policy.update(dry_run=True, timeout=timeout, **settings)).changed
-            if differs:
-                error.message += ", with another rule, hold or policy"
-                raise
+            return self._existing(definition, settings, region, timeout)
+        for warning in reply.plan.warnings:
+            log.warning("namespace %s: %s", name, warning)
+        return self.namespace(name)
+
+    def _existing(
+        self, definition: namespace_pb2.Namespace, settings: MoreSettings, region: str | None, timeout: Duration | None
+    ) -> Namespace:
+        """Raises unless the namespace exists with this definition."""
+        name = definition.name
+        scope = replace(self._scope, namespace=name, default_timeout=self._scope.timeout(timeout))
+        found = scope.info()
+        differs = not admin.is_defined_as(found, definition)
+        differs |= definition.HasField("policy") and found.policy_version == 0
+        if not differs and any(it is not None for it in settings.values()):
+            # Only the catalog's home can compare a file with a hash.
+            if region is None and scope.regions:
+                region = min(scope.regions.names, key=scope.regions.is_down)
+            try:
+                policy = NamespacePolicy(replace(scope, router=self._router_of(region)))
+                differs = (policy.update(dry_run=True, **settings)).changed
+            except (UnavailableError, OutcomeUnknownError) as error:
+                log.warning("namespace %s exists, but its settings could not be compared: %s", name, error)
+        if differs:
+            message = f"namespace `{name}` already exists, with another rule, hold or policy"
+            raise AlreadyExistsError(message, code="ALREADY_EXISTS", reason="NAMESPACE_EXISTS")
         return self.namespace(name)
 
     def _check_policy_support(self, region: str | None, wanted: policy_pb2.NamespacePolicy) -> None:

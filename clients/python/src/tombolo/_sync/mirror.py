@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import math
 import os
+from dataclasses import replace
 from time import monotonic
 from typing import Any
 
@@ -17,6 +18,7 @@ from .._proto import watch_pb2
 from .._types import Data, Duration, parse_json
 from ..errors import ClosedError, DeadlineExceededError, InvalidArgumentError, TypeMismatchError, UnavailableError
 from .io import Event
+from .reads import await_session
 from .scope import Scope
 from .watch import Watch
 
@@ -200,8 +202,11 @@ def open_mirror(scope: Scope, prefix: bytes, saved: str | None) -> Mirror:
     copy = Copy(scope.namespace, prefix)
     if saved is None:
         _check_rule(scope)
+        await_session(scope, prefix)
     else:
         copy.load(saved)
+    # A later snapshot follows a restore, which may have lost what the session has seen.
+    scope = replace(scope, session=None)
     follower = _Follower(scope, copy)
     try:
         if not follower.load():

@@ -75,7 +75,7 @@ def scan(scope: Scope, read: Read, request: kv_pb2.ScanRequest, limit: int | Non
     try:
         while limit != 0:
             request.limit = limit or 0
-            page = _next_page(stream, request, monotonic() + read.timeout)
+            page = _next_page(stream, request, monotonic() + read.timeout, read.may_wait)
             _check_delimiter(request, page)
             scope.observe(read.token, page)
             request.page_token = page.page_token
@@ -100,6 +100,14 @@ def read_page(scope: Scope, read: Read, request: kv_pb2.ScanRequest, limit: int)
     return Page(entries, to_text(request.page_token) or None)
 
 
+def await_session(scope: Scope, prefix: bytes, start: bytes = b"", end: bytes = b"") -> bool:
+    """Waits until a linearizable snapshot of a range would have what the session has seen. False without a session."""
+    read = scope.plan_read(consistency="causal")
+    if read.token:
+        read_page(scope, read, kv_pb2.ScanRequest(prefix=prefix, start_key=start, end_key=end, keys_only=True), 1)
+    return bool(read.token)
+
+
 def _check_delimiter(request: kv_pb2.ScanRequest, page: kv_pb2.ScanResponse) -> None:
     """An earlier server ignores the delimiter, and returns the keys that it should have cut."""
     keys = (result.key for result in page.results if not result.is_prefix)
@@ -109,18 +117,22 @@ def _check_delimiter(request: kv_pb2.ScanRequest, page: kv_pb2.ScanResponse) -> 
 
 
 def _next_page(
-    stream: Resumable[kv_pb2.ScanResponse], request: kv_pb2.ScanRequest, until: float
+    stream: Resumable[kv_pb2.ScanResponse], request: kv_pb2.ScanRequest, until: float, may_wait: bool
 ) -> kv_pb2.ScanResponse:
     while True:
-        if not stream.is_open:
-            stream.open(until)
+        if not (was_open := stream.is_open):
+            stream.open(until, may_wait=may_wait)
         try:
             page = stream.read(until)
             # An empty range may end without a page.
             if page is None and request.page_token:
                 raise UnavailableError("the server closed the scan before its end")
         except TomboloError as error:
-            stream.recover(error, until)
+            # The token of the stream has expired or was revoked. The client may have a new one.
+            if was_open and error.code == "UNAUTHENTICATED":
+                stream.close()
+            else:
+                stream.recover(error, until)
         else:
             stream.succeeded()
             return page or kv_pb2.ScanResponse()

@@ -21,6 +21,7 @@ from .._types import Duration
 from ..errors import ClosedError, TomboloError, UnavailableError
 from .calls import Resumable
 from .io import Job
+from .reads import await_session
 from .scope import Scope
 
 _WORKING_AFTER = 1.0
@@ -138,6 +139,17 @@ class Watch:
 
     def _receive(self) -> watch_pb2.WatchResponse | None:
         """`None` if the connection is broken and the consumer has stopped waiting, as when it was cancelled."""
+        request = self._request
+        if not self._is_started and request.HasField("snapshot"):
+            try:
+                request.linearizable |= await_session(self._scope, request.prefix, request.start_key, request.end_key)
+            except UnavailableError as error:
+                self._give_up_at = self._give_up_at or monotonic() + self._give_up_after
+                may_wait = self._scope.has_connected or self._give_up_after < math.inf
+                if error.reason == "SESSION_NOT_CAUGHT_UP" or not may_wait or monotonic() >= self._give_up_at:
+                    raise
+                self._runtime.sleep(_RETRY_PAUSE)
+                return None
         revoked: TomboloError | None = None
         while not self._is_closed:
             if not self._stream.is_open:
