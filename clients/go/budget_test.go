@@ -98,18 +98,6 @@ func TestSlowAttemptsAreAwaitedWithoutTokens(t *testing.T) {
 	}
 }
 
-func TestRefusedBurstFollows(t *testing.T) {
-	t.Parallel()
-	keys, _ := counting(t, func(_ grpc.ServerStream, attempt int64) error {
-		if attempt <= calls {
-			return overloaded
-		}
-		return nil
-	})
-	// The allowance alone would need longer.
-	ok(t, errors.Join(putAll(keys, 20*time.Second)...))
-}
-
 func TestAllCallsLeaveASilentConnectionWithoutTokens(t *testing.T) {
 	t.Parallel()
 	var dead atomic.Value

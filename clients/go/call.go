@@ -1,22 +1,29 @@
-// The attempts of calls and streams.
+// The attempts of a call.
 
 package tombolo
 
 import (
 	"context"
-	"io"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	pb "tombolo.example/tombolo/tombolov1"
 )
 
 // The limit of a call's first attempt. It doubles whenever an attempt reaches it, so that slow calls succeed.
 const firstPatience = 2 * time.Second
 
+// A write is not repeated with less time than this, or than a tenth of its timeout. Its outcome would be unknown.
+const minWriteTime = 100 * time.Millisecond
+
 // attempts is the state of one call, or of a stream since it last made progress.
 type attempts struct {
+	// Nil for a client of one region.
+	trip     *trip
 	nodes    *nodes
 	previous *node
 	patience time.Duration
@@ -26,13 +33,34 @@ type attempts struct {
 	err *Error
 }
 
-func (c *Client) newAttempts() attempts {
-	pauses := pauses{first: 20 * time.Millisecond, last: time.Second}
-	return attempts{nodes: c.nodes, patience: firstPatience, pauses: pauses, repeats: repeats{budget: &c.budget}}
+func (c *Client) newAttempts(request proto.Message) attempts {
+	return attempts{
+		trip: c.regions.newTrip(request), nodes: c.nodes, patience: c.firstPatience(),
+		pauses: pauses{first: 20 * time.Millisecond, last: time.Second}, repeats: repeats{budget: &c.budget},
+	}
+}
+
+func (c *Client) firstPatience() time.Duration {
+	if c.regions == nil {
+		return firstPatience
+	}
+	// Two attempts in one region leave time for another region.
+	return min(firstPatience, max(c.timeout/4, minSilence))
 }
 
 // acquire returns the connection for the next attempt, or nil if the call has ended with a.err.
 func (a *attempts) acquire(ctx context.Context) *connection {
+	if a.trip != nil && a.trip.current == nil {
+		region, err := a.trip.choose(ctx)
+		if err != nil && (a.err == nil || !err.retry) {
+			a.record(*err)
+		}
+		if region != nil {
+			a.nodes, a.previous = region.client.nodes, nil
+		} else if ctx.Err() == nil {
+			return nil
+		}
+	}
 	if err := ctx.Err(); err != nil {
 		if context.Cause(ctx) == context.DeadlineExceeded {
 			err = context.DeadlineExceeded
@@ -49,11 +77,7 @@ func (a *attempts) acquire(ctx context.Context) *connection {
 	return conn
 }
 
-// failed records an attempt, and pauses. It returns false if the call has ended with a.err.
-func (a *attempts) failed(ctx context.Context, f failure) bool {
-	if f.Reason == "" {
-		f.Message = a.previous.address + ": " + f.Message
-	}
+func (a *attempts) record(f failure) {
 	if a.err == nil {
 		a.err = f.Error
 	}
@@ -63,6 +87,20 @@ func (a *attempts) failed(ctx context.Context, f failure) bool {
 		a.err = f.Error
 	}
 	a.err.Outcome = outcome
+}
+
+// failed records an attempt, and pauses. It returns false if the call has ended with a.err.
+func (a *attempts) failed(ctx context.Context, f failure) bool {
+	if f.Reason == "" {
+		f.Message = a.previous.address + ": " + f.Message
+	}
+	a.record(f)
+	if f.retry && ctx.Err() == nil && (!f.waited || f.Reason == "" || f.Reason == "DEADLINE") {
+		a.nodes.markFailed(a.previous)
+	}
+	if a.trip != nil && a.trip.leaves(ctx, f, a.err.Outcome) {
+		return true
+	}
 	if !f.retry {
 		if f.waited {
 			a.err.cause = context.DeadlineExceeded
@@ -71,9 +109,6 @@ func (a *attempts) failed(ctx context.Context, f failure) bool {
 	}
 	if f.waited {
 		a.patience = min(2*a.patience, maxTimeout)
-	}
-	if ctx.Err() == nil && (!f.waited || f.Reason == "" || f.Reason == "DEADLINE") {
-		a.nodes.markFailed(a.previous)
 	}
 	sleep(ctx, f.delay+a.pauses.next())
 	return true
@@ -102,140 +137,86 @@ func (a *attempts) giveUp(cause error) {
 }
 
 // call sends a request until it succeeds, fails for good, or time runs out. The request must be safe to repeat.
-func (c *Client) call(ctx context.Context, method string, request, reply any) *Error {
+func (c *Client) call(ctx context.Context, method string, request, reply proto.Message) *Error {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	deadline, _ := ctx.Deadline()
-	for a := c.newAttempts(); ; {
+	commit, isCommit := reply.(*pb.CommitResponse)
+	minTime := min(minWriteTime, time.Until(deadline)/10)
+	for a := c.newAttempts(request); ; {
 		conn := a.acquire(ctx)
 		if conn == nil {
-			return a.err
+			return a.trip.conclude(a.err)
 		}
 		begun := time.Now()
-		attempt, end := a.supervise(ctx, conn)
-		sent, err := conn.invoke(attempt, method, request, reply)
-		cause := context.Cause(attempt)
-		end()
-		c.nodes.release(conn)
-		if err == nil {
-			conn.markReply()
-			a.repeats.succeeded()
-			// Within this call, which knows whether an earlier attempt may have been applied.
-			if keepsWaiting(request, reply, deadline) {
-				continue
-			}
+		f := a.attempt(ctx, conn, method, request, reply)
+		switch {
+		case f != nil:
+		// Within this call, which knows whether an earlier attempt may have been applied.
+		case keepsWaiting(request, reply, deadline):
+			continue
+		case isCommit && !commit.Committed && a.trip.isInDoubt():
+			message := "a check failed, perhaps because an earlier attempt in another region was applied"
+			return &Error{Code: codes.Unavailable, Message: message, Outcome: Unknown}
+		default:
 			return nil
-		}
-		if (cause == errSlow || cause == errSilent) && status.Code(err) == codes.Canceled {
-			err = status.Error(codes.DeadlineExceeded, "")
-		}
-		f := classify(err, sent)
-		if f.Reason != "" {
-			conn.markReply()
-		}
-		if f.isSilence() {
-			f.Message = "no answer"
-			if sent && cause != errSlow && conn.seemsDead(ctx, time.Since(begun)) {
-				c.nodes.markSilent(conn)
-			}
 		}
 		// A server may end a wait long before the deadline of the call.
 		f.retry = f.retry || f.waited && min(time.Since(begun), time.Until(deadline)) > firstPatience/2
-		if !a.failed(ctx, f) {
-			return a.err
+		if !a.failed(ctx, *f) {
+			return a.trip.conclude(a.err)
 		}
-		a.awaitToken(ctx, f)
+		if a.awaitToken(ctx, *f); isCommit && time.Until(deadline) < minTime {
+			<-ctx.Done()
+		}
 	}
 }
 
-// stream describes a server stream that can be resumed.
-type stream[Response any] struct {
-	method string
-	// request returns the request that continues after the responses so far.
-	request func() any
-	// receive returns false to end the stream.
-	receive func(*Response) bool
-	// isComplete reports whether the last response has arrived. It is nil for an endless stream.
-	isComplete func() bool
-	// An endless stream has a response this often, and outlasts any outage once a node has answered.
-	// In other streams, the client's timeout bounds the wait for each response.
-	heartbeat time.Duration
-}
-
-// run returns nil at the end of the stream, or when receive has ended it.
-func (s stream[Response]) run(ctx context.Context, c *Client) *Error {
-	ctx, cancel := context.WithCancelCause(ctx)
+// attempt sends a request once, and releases the connection.
+func (a *attempts) attempt(parent context.Context, conn *connection, method string, request, reply proto.Message) *failure {
+	defer a.nodes.release(conn)
+	deadline, _ := parent.Deadline()
+	if until := a.trip.waitUntil(deadline); until != deadline {
+		var cancel context.CancelFunc
+		parent, cancel = context.WithDeadline(parent, until)
+		defer cancel()
+	}
+	size, begun := int64(proto.Size(request)), time.Now()
+	isLarge := size > maxSharedBytes
+	if isLarge {
+		conn.uploading.Add(size)
+		defer conn.uploading.Add(-size)
+	}
+	ctx, cancel := context.WithCancelCause(parent)
 	defer cancel(nil)
-	timeout := time.AfterFunc(c.timeout, func() { cancel(context.DeadlineExceeded) })
-	defer timeout.Stop()
-	a := c.newAttempts()
-	for conn := a.acquire(ctx); conn != nil; conn = a.acquire(ctx) {
-		responses := 0
-		err := s.attempt(ctx, c.nodes, conn, a.patience, func(response *Response) bool {
-			timeout.Stop()
-			// A watch begins with a checkpoint even on a node that cannot serve it.
-			if responses++; responses > 1 || s.heartbeat == 0 {
-				a.err, a.pauses.current = nil, 0
-			}
-			more := s.receive(response)
-			if s.heartbeat == 0 {
-				a.repeats.succeeded()
-				timeout.Reset(c.timeout)
-			}
-			return more
-		})
-		if err == nil || s.heartbeat == 0 && (err == io.EOF || s.isComplete()) {
-			return nil
-		}
-		f := classify(err, true)
-		// The token of an open stream has expired or was revoked. The client may have a new one.
-		f.retry = f.retry || f.waited || responses > 0 && f.Code == codes.Unauthenticated
-		if responses > 1 {
-			a.patience = firstPatience
-		}
-		if !a.failed(ctx, f) {
-			break
-		}
-		if s.heartbeat == 0 {
-			a.awaitToken(ctx, f)
-		}
+	stop := a.supervise(ctx, cancel, conn, isLarge)
+	sent, err := conn.invoke(ctx, method, request, reply, isLarge)
+	if stop(); err != nil {
+		f := a.judge(parent, conn, err, context.Cause(ctx), sent, time.Since(begun))
+		return &f
 	}
-	return a.err
+	conn.markReply(reply)
+	if health, isCheck := reply.(*grpc_health_v1.HealthCheckResponse); isCheck && health.Status != grpc_health_v1.HealthCheckResponse_SERVING {
+		return &failure{Error: refused(codes.Unavailable, "NO_LEADER", "%s is not ready", conn.node.address), retry: true}
+	}
+	a.repeats.succeeded()
+	return nil
 }
 
-// attempt reads from one node. The time that receive takes does not count as silence.
-func (s stream[Response]) attempt(
-	parent context.Context, nodes *nodes, conn *connection, patience time.Duration, receive func(*Response) bool,
-) error {
-	defer nodes.release(conn)
-	ctx, cancel := context.WithCancel(parent)
-	defer cancel()
-	silence, since, due := time.AfterFunc(patience, cancel), time.Now(), time.Duration(0)
-	defer silence.Stop()
-	responses, err := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, s.method)
-	if err == nil {
-		// After io.EOF, RecvMsg has the cause.
-		if err = responses.SendMsg(s.request()); err == io.EOF {
-			err = nil
+// judge classifies the error of an attempt, and notes what it says about the connection.
+func (a *attempts) judge(ctx context.Context, conn *connection, err, cause error, sent bool, waited time.Duration) failure {
+	if (cause == errSlow || cause == errSilent) && status.Code(err) == codes.Canceled {
+		err = status.Error(codes.DeadlineExceeded, "")
+	}
+	f := classify(err, sent)
+	if f.Reason != "" {
+		conn.markReply(nil)
+	}
+	if f.isSilence() {
+		f.Message = "no answer"
+		if cause == errSilent && (sent || conn.node.hasOtherAddresses.Load()) || sent && cause != errSlow && conn.seemsDead(ctx, waited) {
+			a.nodes.markSilent(conn)
 		}
 	}
-	for err == nil {
-		response := new(Response)
-		if err = responses.RecvMsg(response); err == nil {
-			silence.Stop()
-			conn.markReply()
-			if !receive(response) {
-				return nil
-			}
-			since, due = time.Now(), s.heartbeat
-			silence.Reset(3*due + patience)
-		}
-	}
-	if ctx.Err() == nil {
-		return err
-	}
-	if responses != nil && conn.seemsDead(parent, time.Since(since)-due) {
-		nodes.markSilent(conn)
-	}
-	return status.Error(codes.DeadlineExceeded, "no answer")
+	return f
 }

@@ -241,6 +241,12 @@ func TestErrorsNameTheirCause(t *testing.T) {
 		"not a page token":       second(old.Page(ctx, Query{After: "?"})),
 		"Mirror.Save":            second(old.Mirror(ctx, MirrorOptions{Saved: []byte("{}")})),
 		"key is empty":           old.Put(ctx, "k", nil, IdempotencyKey("")),
+		"must be a JSON object":  old.Patch(ctx, "k", map[string]any(nil)),
+		"json.RawMessage":        old.Patch(ctx, "k", []byte(`{"a":1}`)),
+		"cannot have a TTL":      old.Delete(ctx, "k", TTL(time.Hour)),
+		"entry that was read":    old.Put(ctx, "k", nil, Replacing(Entry{})),
+		"would delete all keys":  second(old.DeletePrefix(ctx, "")),
+		"a name of its own":      second(Connect(Config{Regions: []Region{{Endpoints: []string{"localhost:1"}}}})),
 		"UTF-8":                  old.client.Namespace("\xff").Put(ctx, "k", nil),
 	} {
 		if err == nil || !strings.Contains(err.Error(), cause) || OutcomeOf(err) != NotApplied {

@@ -1,18 +1,22 @@
-// Package tombolo is a client for one region of a Tombolo cluster.
+// Package tombolo is a client for a Tombolo cluster.
 //
-// A [Client] retries failed calls on other nodes, and each write takes effect at most once. Keys are strings, which may
-// hold any bytes. Everything except a [Tx] is safe for concurrent use.
+// A [Client] retries failed calls on other nodes and in other regions, and each write takes effect at most once. Keys are
+// strings, which may hold any bytes. Everything except a [Tx] is safe for concurrent use.
 package tombolo
 
 import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"errors"
 	"net"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "tombolo.example/tombolo/tombolov1"
@@ -24,7 +28,7 @@ const (
 	maxTimeout = 10 * time.Minute
 )
 
-// Config says how to reach a region.
+// Config says how to reach a cluster.
 type Config struct {
 	// Endpoints are the HOST:PORT addresses of some nodes of one region, or of their load balancer.
 	Endpoints []string
@@ -40,11 +44,19 @@ type Config struct {
 	// SeparateCalls gives each request a gRPC call of its own, so that a proxy can balance and see them. Otherwise
 	// concurrent small requests share a stream, unless there are DialOptions or their context has gRPC metadata.
 	SeparateCalls bool
+	// Regions replaces Endpoints for a client that fails over between regions. It prefers the first.
+	Regions []Region
 }
 
-// Client has the connections to a region. A program needs only one.
+// Client has the connections to a cluster. A program needs only one.
 type Client struct {
-	nodes   *nodes
+	// Those of the first region.
+	nodes *nodes
+	// Nil without Config.Regions.
+	regions *regions
+	// The name of the region of nodes, once a lock has needed it.
+	regionName atomic.Pointer[string]
+
 	ids     requestIDs
 	budget  budget
 	timeout time.Duration
@@ -54,14 +66,39 @@ type Client struct {
 func Connect(config Config) (*Client, error) {
 	config.Token = strings.TrimSpace(config.Token)
 	switch {
-	case len(config.Endpoints) == 0:
-		return nil, invalid("Config.Endpoints is empty")
+	case len(config.Endpoints) > 0 && len(config.Regions) > 0:
+		return nil, invalid("Config.Regions cannot be combined with Config.Endpoints")
 	case config.Timeout < 0 || config.Timeout > maxTimeout:
 		return nil, invalid("Config.Timeout is %v, but must be between 0 and %v", config.Timeout, maxTimeout)
 	case strings.ContainsFunc(config.Token, func(r rune) bool { return r <= ' ' || r > '~' }):
 		return nil, invalid("Config.Token has characters that no token has")
 	}
-	for _, endpoint := range config.Endpoints {
+	config.Timeout = cmp.Or(config.Timeout, defaultTimeout)
+	if len(config.Regions) == 0 {
+		return connectRegion(config, config.Endpoints)
+	}
+	client := &Client{regions: &regions{timeout: config.Timeout, policies: map[string]*knownPolicy{}}, timeout: config.Timeout}
+	for _, listed := range config.Regions {
+		if _, err := client.Region(listed.Name); err == nil || listed.Name == "" {
+			client.Close()
+			return nil, invalid("Config.Regions needs a name of its own for each region, not %q", listed.Name)
+		}
+		own, err := connectRegion(config, listed.Endpoints)
+		if err != nil {
+			client.Close()
+			return nil, err
+		}
+		client.regions.all = append(client.regions.all, &region{name: listed.Name, client: own, avoided: map[string]time.Time{}})
+	}
+	client.nodes = client.regions.all[0].client.nodes
+	return client, nil
+}
+
+func connectRegion(config Config, endpoints []string) (*Client, error) {
+	if len(endpoints) == 0 {
+		return nil, invalid("Endpoints is empty")
+	}
+	for _, endpoint := range endpoints {
 		host, port, err := net.SplitHostPort(endpoint)
 		if err != nil || port == "" || strings.ContainsAny(endpoint, "/, ") {
 			return nil, invalid("the endpoint %q is not HOST:PORT", endpoint)
@@ -70,16 +107,45 @@ func Connect(config Config) (*Client, error) {
 			return nil, invalid("Config.Token needs Config.TLS, or the token would travel to %s unencrypted", endpoint)
 		}
 	}
-	nodes, err := newNodes(config)
+	nodes, err := newNodes(config, endpoints)
 	if err != nil {
 		return nil, err
 	}
-	return &Client{nodes: nodes, timeout: cmp.Or(config.Timeout, defaultTimeout)}, nil
+	return &Client{nodes: nodes, timeout: config.Timeout}, nil
 }
 
 // Close closes the connections. Running and later calls, watches and mirrors fail with [ErrClosed].
 func (c *Client) Close() error {
-	c.nodes.close()
+	if c.regions == nil {
+		c.nodes.close()
+		return nil
+	}
+	for _, region := range c.regions.all {
+		region.client.nodes.close()
+	}
+	return nil
+}
+
+// Ready returns nil as soon as a node of any region says that it can serve requests. It needs no grants. For a readiness
+// probe, give it a context that ends before the probe does.
+func (c *Client) Ready(ctx context.Context) (err error) {
+	if c.regions != nil {
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		answers := make(chan error, len(c.regions.all))
+		for _, region := range c.regions.all {
+			go func() { answers <- region.client.Ready(ctx) }()
+		}
+		for range c.regions.all {
+			if err = <-answers; err == nil {
+				break
+			}
+		}
+		return err
+	}
+	if err := c.call(ctx, pingMethod, &grpc_health_v1.HealthCheckRequest{}, &grpc_health_v1.HealthCheckResponse{}); err != nil {
+		return err.ofRead()
+	}
 	return nil
 }
 
@@ -109,6 +175,44 @@ func (c *Client) CreateNamespace(ctx context.Context, name string, rule Rule) er
 		return err.ofWrite(id)
 	}
 	return nil
+}
+
+// EnsureNamespace returns a handle for a namespace, and creates the namespace if it is missing. If it exists, one region is
+// enough, so a program also starts while the catalog's home is down. With another rule, the error is [ErrNamespaceExists].
+func (c *Client) EnsureNamespace(ctx context.Context, name string, rule Rule) (*Namespace, error) {
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	defer cancel()
+	n := c.Namespace(name)
+	found, err := n.rule(ctx, false)
+	if errors.Is(err, ErrNamespaceNotFound) {
+		if found, err = rule, c.CreateNamespace(ctx, name, rule); errors.Is(err, ErrNamespaceExists) {
+			found, err = n.rule(ctx, false)
+		}
+	}
+	if err == nil && found != cmp.Or(rule, RuleLWW) && found != rule {
+		err = refused(codes.AlreadyExists, ErrNamespaceExists, "the namespace %q has %v, not %v", name, found, rule)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return n, nil
+}
+
+// rule needs no majority of the catalog's shard if isLocal.
+func (n *Namespace) rule(ctx context.Context, isLocal bool) (Rule, error) {
+	request, reply := &pb.GetNamespaceRequest{Name: n.name, Local: isLocal}, &pb.GetNamespaceResponse{}
+	if regions := n.client.regions; regions != nil {
+		// Unlike a call, it does not wait for a region that is down before it asks the next.
+		if namespace, err := regions.refresh(ctx, n.name, nil); err == nil {
+			return namespace.Rule, nil
+		} else if !err.retry {
+			return 0, err.Error
+		}
+	}
+	if err := n.client.call(ctx, pb.NamespaceService_GetNamespace_FullMethodName, request, reply); err != nil {
+		return 0, err.ofRead()
+	}
+	return reply.Namespace.GetRule(), nil
 }
 
 // Namespace reads and writes the keys of one namespace. It is cheap to make, also for each web request.

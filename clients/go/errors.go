@@ -36,6 +36,8 @@ const (
 	ErrNamespaceNotFound   Reason = "NAMESPACE_NOT_FOUND"
 	ErrCounterInsufficient Reason = "COUNTER_INSUFFICIENT"
 	ErrConflictMoved       Reason = "CONFLICT_MOVED"
+	ErrLockHeld            Reason = "LOCK_HELD"
+	ErrLockLost            Reason = "LOCK_LOST"
 	ErrTypeMismatch        Reason = "TYPE_MISMATCH"
 	ErrSessionTokenInvalid Reason = "SESSION_TOKEN_INVALID"
 	ErrSeenWritesLost      Reason = "SEEN_WRITES_LOST"

@@ -11,8 +11,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
-
-	pb "tombolo.example/tombolo/tombolov1"
 )
 
 const (
@@ -73,14 +71,14 @@ type savedMirror struct {
 // wait: the mirror runs until [Mirror.Close].
 func (n *Namespace) Mirror(ctx context.Context, options MirrorOptions) (*Mirror, error) {
 	m := &Mirror{
-		namespace: n, prefix: options.Prefix, keys: map[string]mirrored{},
+		namespace: n.WithSession(nil).WithConsistency(n.snapshotLevel()), prefix: options.Prefix, keys: map[string]mirrored{},
 		ready: make(chan struct{}), done: make(chan struct{}), changed: make(chan struct{}),
 	}
 	var err error
 	if len(options.Saved) > 0 {
 		err = m.load(options.Saved)
-	} else {
-		err = n.checkMirrorable(ctx)
+	} else if err = n.checkMirrorable(ctx); err == nil {
+		err = n.awaitSession(ctx, WatchOptions{Prefix: options.Prefix})
 	}
 	if err != nil {
 		return nil, err
@@ -103,11 +101,11 @@ func (n *Namespace) Mirror(ctx context.Context, options MirrorOptions) (*Mirror,
 }
 
 func (n *Namespace) checkMirrorable(ctx context.Context) error {
-	request, reply := &pb.GetNamespaceRequest{Name: n.name, Local: true}, &pb.GetNamespaceResponse{}
-	if err := n.client.call(ctx, pb.NamespaceService_GetNamespace_FullMethodName, request, reply); err != nil {
-		return err.ofRead()
+	rule, err := n.rule(ctx, true)
+	if err != nil {
+		return err
 	}
-	if rule := reply.Namespace.GetRule(); rule != RuleLWW {
+	if rule != RuleLWW {
 		return refused(codes.FailedPrecondition, ErrTypeMismatch, "a mirror needs %v, but the namespace %q has %v", RuleLWW, n.name, rule)
 	}
 	return nil

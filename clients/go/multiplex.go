@@ -51,22 +51,26 @@ type sharedStream struct {
 }
 
 // invoke makes one attempt, and reports whether it may have reached the node.
-func (c *connection) invoke(ctx context.Context, method string, request, reply any) (sent bool, err error) {
+func (c *connection) invoke(ctx context.Context, method string, request, reply proto.Message, isLarge bool) (sent bool, err error) {
 	// A call that is alone saves little, and only a call of its own can be canceled on the node.
 	isAlone := c.shared.running.Add(1) == 1
 	defer c.shared.running.Add(-1)
-	if _, hasMetadata := metadata.FromOutgoingContext(ctx); !isAlone && !hasMetadata && !c.shared.isOff.Load() {
-		if isShared, err := c.invokeShared(ctx, request, reply.(proto.Message)); isShared {
+	if _, hasMetadata := metadata.FromOutgoingContext(ctx); !isAlone && !isLarge && !hasMetadata && !c.shared.isOff.Load() {
+		if isShared, err := c.invokeShared(ctx, request, reply); isShared {
 			return true, err
 		}
 	}
 	var to peer.Peer // Stays empty unless the request gets a stream.
-	err = c.Invoke(ctx, method, request, reply, grpc.Peer(&to))
+	channel := c.ClientConn
+	if isLarge {
+		channel = c.uploads
+	}
+	err = channel.Invoke(ctx, method, request, reply, grpc.Peer(&to))
 	return to.Addr != nil, err
 }
 
 // invokeShared returns false if the node has not got the request, which then needs a call of its own.
-func (c *connection) invokeShared(ctx context.Context, request any, reply proto.Message) (bool, error) {
+func (c *connection) invokeShared(ctx context.Context, request, reply proto.Message) (bool, error) {
 	deadline, _ := ctx.Deadline()
 	call := &pb.MultiplexedCall{Id: c.shared.lastID.Add(1), TimeoutMs: uint32(min(max(time.Until(deadline), time.Millisecond), maxTimeout).Milliseconds())}
 	switch request := request.(type) {
@@ -78,7 +82,7 @@ func (c *connection) invokeShared(ctx context.Context, request any, reply proto.
 		}
 		call.Request = &pb.MultiplexedCall_Commit{Commit: request}
 	}
-	if call.Request == nil || proto.Size(call) > maxSharedBytes || c.GetState() != connectivity.Ready {
+	if call.Request == nil || c.GetState() != connectivity.Ready {
 		return false, nil
 	}
 	encoded, err := proto.Marshal(&pb.MultiplexRequest{Calls: []*pb.MultiplexedCall{call}})

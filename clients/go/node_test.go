@@ -13,9 +13,13 @@ import (
 	"os"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"testing"
 	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/health/grpc_health_v1"
 )
 
 func setting(t *testing.T, name string) string {
@@ -278,4 +282,61 @@ func TestTLSAndTokens(t *testing.T) {
 	ok(t, keys.Put(ctx, "app/k", nil))
 	is(t, keys.Put(ctx, "other", nil), Reason("PERMISSION_DENIED"))
 	equal(t, keysOf(must(keys.Mirror(ctx, MirrorOptions{Prefix: "app/"}))), "app/k")
+}
+
+func TestLock(t *testing.T) {
+	keys := newNamespace(t, RuleLWW)
+	first := must(keys.Lock(ctx, "job", LockOptions{Holder: "ada"}))
+	_, err := keys.Lock(ctx, "job", LockOptions{NoWait: true})
+	is(t, err, ErrLockHeld)
+	equal(t, strings.Contains(err.Error(), "ada [ttl=30000ms]"), true)
+	short, cancel := context.WithTimeout(ctx, 300*time.Millisecond)
+	defer cancel()
+	_, err = keys.Lock(short, "job", LockOptions{})
+	is(t, err, context.DeadlineExceeded)
+
+	waiter := make(chan *Lock)
+	go func() { waiter <- must(keys.Lock(ctx, "job", LockOptions{TTL: 6 * time.Second})) }()
+	ok(t, first.Release(ctx))
+	second := <-waiter
+	equal(t, first.Context().Err(), context.Canceled)
+	equal(t, second.FencingNumber() > first.FencingNumber(), true)
+
+	taken := must(keys.Read(ctx, "job@us")).Versions[0].Dot.Seq
+	for must(keys.Read(ctx, "job@us")).Versions[0].Dot.Seq == taken {
+		time.Sleep(50 * time.Millisecond)
+	}
+	ok(t, keys.Delete(ctx, "job@us"))
+	<-second.Context().Done()
+	is(t, context.Cause(second.Context()), ErrLockLost)
+	is(t, second.Release(ctx), ErrLockLost)
+}
+
+func TestDeletePrefix(t *testing.T) {
+	for rule, count := range map[Rule]int{RuleLWW: deletionPageKeys + 10, RuleJSON: 10} {
+		t.Run(rule.String(), func(t *testing.T) {
+			keys, writes := newNamespace(t, rule), []Write{Put("b", []byte("1"))}
+			for number := range count {
+				writes = append(writes, Put(fmt.Sprint("a/", number), []byte("1")))
+			}
+			for batch := range slices.Chunk(writes, 100) {
+				must(keys.Commit(ctx, batch))
+			}
+			stale := must(keys.Read(ctx, "b"))
+			ok(t, keys.Put(ctx, "b", []byte("2")))
+			equal(t, must(keys.deleteSeen(ctx, rule, stale)), true)
+			equal(t, must(keys.DeletePrefix(ctx, "a/")), Deletion{Deleted: count})
+			equal(t, len(must(keys.Page(ctx, Query{})).Entries), 1)
+		})
+	}
+}
+
+func TestReady(t *testing.T) {
+	ok(t, newNamespace(t, RuleLWW).client.Ready(ctx))
+	starting := fake(t, func(stream grpc.ServerStream) error {
+		return stream.SendMsg(&grpc_health_v1.HealthCheckResponse{Status: grpc_health_v1.HealthCheckResponse_NOT_SERVING})
+	})
+	short, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	is(t, starting.client.Ready(short), context.DeadlineExceeded)
 }

@@ -1,4 +1,4 @@
-// Connections to the nodes, and the choice among them.
+// The nodes of a region, and the choice among them.
 
 package tombolo
 
@@ -6,6 +6,8 @@ import (
 	"context"
 	"math"
 	"math/rand/v2"
+	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -18,14 +20,8 @@ import (
 	"google.golang.org/grpc/keepalive"
 )
 
-const (
-	// How long other nodes are preferred to one that has failed.
-	avoidFor = 5 * time.Second
-	// A wait that times out earlier says nothing about its connection.
-	minSilence = 250 * time.Millisecond
-	// The same for a wait that the caller cancels. That may be the caller's own timeout of one second.
-	minCanceledSilence = 900 * time.Millisecond
-)
+// How long other nodes are preferred to one that has failed.
+const avoidFor = 5 * time.Second
 
 type nodes struct {
 	options []grpc.DialOption
@@ -42,34 +38,9 @@ type node struct {
 	address  string
 	current  *connection
 	failedAt time.Time
-}
-
-type connection struct {
-	*grpc.ClientConn
-	node      *node
-	users     int
-	repliedAt atomic.Pointer[time.Time]
-	isPinged  atomic.Bool
-	shared    sharedCalls
-}
-
-func (c *connection) markReply() {
-	now := time.Now()
-	c.repliedAt.Store(&now)
-}
-
-func (c *connection) hasRepliedWithin(age time.Duration) bool {
-	repliedAt := c.repliedAt.Load()
-	return repliedAt != nil && time.Since(*repliedAt) < age
-}
-
-// seemsDead judges a wait that has just ended without an answer. A healthy node answers before a deadline, but it cannot
-// foresee a cancellation.
-func (c *connection) seemsDead(ctx context.Context, waited time.Duration) bool {
-	if ctx.Err() != context.Canceled || context.Cause(ctx) == context.DeadlineExceeded {
-		return waited >= minSilence
-	}
-	return waited >= minCanceledSilence && !c.hasRepliedWithin(waited)
+	// Chooses among the addresses of its name.
+	dials             atomic.Int64
+	hasOtherAddresses atomic.Bool
 }
 
 type bearer string
@@ -97,8 +68,6 @@ func dialOptions(config Config) []grpc.DialOption {
 			Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 2, Jitter: 0.2, MaxDelay: time.Second},
 			MinConnectTimeout: 5 * time.Second,
 		}),
-		// Finds a dead connection even if every call gives up too early to tell.
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 10 * time.Second}),
 		// The servers limit their replies, but to more than gRPC's 4 MiB.
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)),
 	}
@@ -108,11 +77,11 @@ func dialOptions(config Config) []grpc.DialOption {
 	return append(options, config.DialOptions...)
 }
 
-func newNodes(config Config) (*nodes, error) {
+func newNodes(config Config, endpoints []string) (*nodes, error) {
 	n := &nodes{options: dialOptions(config), retired: map[*connection]bool{}}
 	// An interceptor would not see the calls in a stream.
 	n.hasSeparateCalls = config.SeparateCalls || len(config.DialOptions) > 0
-	for _, address := range config.Endpoints {
+	for _, address := range endpoints {
 		node := &node{address: address}
 		if err := n.dial(node); err != nil {
 			n.close()
@@ -125,12 +94,29 @@ func newNodes(config Config) (*nodes, error) {
 
 // dial gives the node a new connection. With "passthrough", each reconnection looks up the name again.
 func (n *nodes) dial(node *node) error {
-	conn, err := grpc.NewClient("passthrough:///"+node.address, n.options...)
-	if err == nil {
-		node.current = &connection{ClientConn: conn, node: node}
-		node.current.shared.isOff.Store(n.hasSeparateCalls)
+	conn, target := &connection{node: node}, "passthrough:///"+node.address
+	conn.shared.isOff.Store(n.hasSeparateCalls)
+	// Before the user's options, which may replace them.
+	own := []grpc.DialOption{
+		grpc.WithContextDialer(conn.dialMetered),
+		// Finds a dead connection even if every call gives up too early to tell.
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 10 * time.Second}),
 	}
-	return err
+	// A ping would wait behind the request, so an idle connection is closed instead.
+	ofUploads := []grpc.DialOption{
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return node.dialAddress(ctx, 0) }),
+		grpc.WithIdleTimeout(10 * time.Second),
+	}
+	var err error
+	if conn.ClientConn, err = grpc.NewClient(target, slices.Concat(own, n.options)...); err != nil {
+		return err
+	}
+	if conn.uploads, err = grpc.NewClient(target, slices.Concat(ofUploads, n.options)...); err != nil {
+		conn.ClientConn.Close()
+		return err
+	}
+	node.current = conn
+	return nil
 }
 
 // acquire returns the connection of the best node, or nil after close. A node that is connected beats one that is not,
@@ -165,6 +151,17 @@ func (n *nodes) acquire(previous *node) *connection {
 	}
 	best.users++
 	return best
+}
+
+// acquireAll returns the connection of each node.
+func (n *nodes) acquireAll() (all []*connection) {
+	n.mutex.Lock()
+	defer n.mutex.Unlock()
+	for _, node := range n.all {
+		node.current.users++
+		all = append(all, node.current)
+	}
+	return all
 }
 
 func (n *nodes) release(conn *connection) {

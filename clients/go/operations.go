@@ -16,6 +16,10 @@ func (o Operation) At(path ...string) Operation {
 	return Operation{moved}
 }
 
+func (o Operation) onlyRemoves() bool {
+	return o.proto.GetDelete() != nil || o.proto.GetSetRemove() != nil
+}
+
 func (o Operation) clone() *pb.Operation {
 	operation := &pb.Operation{}
 	proto.Merge(operation, o.proto)

@@ -10,8 +10,16 @@ import (
 type WriteOption func(*writeOptions)
 
 type writeOptions struct {
-	ttl     *time.Duration
-	context []byte
+	ttl         *time.Duration
+	context     []byte
+	isReplacing bool
+}
+
+func applied(options []WriteOption) (o writeOptions) {
+	for _, option := range options {
+		option(&o)
+	}
+	return o
 }
 
 // TTL makes a value or a document expire. A counter keeps the first deadline that it gets; in a set or a map, the
@@ -22,7 +30,7 @@ func TTL(ttl time.Duration) WriteOption {
 
 // Replacing makes a write replace only the versions that were read. The namespace's rule merges it with newer ones.
 func Replacing(entry Entry) WriteOption {
-	return func(o *writeOptions) { o.context = entry.Context }
+	return func(o *writeOptions) { o.context, o.isReplacing = entry.Context, true }
 }
 
 // Option changes a call that writes.

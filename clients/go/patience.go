@@ -17,26 +17,32 @@ const pingMethod = "/grpc.health.v1.Health/Check"
 
 var errSlow, errSilent = errors.New("the attempt is slow"), errors.New("the node is silent")
 
-// supervise returns the context of an attempt, which ends with errSlow or errSilent if the attempt is given up.
-// The function ends it, too. Only after that may the caller use a.repeats again.
-func (a *attempts) supervise(parent context.Context, conn *connection) (context.Context, func()) {
-	ctx, cancel := context.WithCancelCause(parent)
-	patience, ended := a.patience, make(chan struct{})
+// supervise cancels an attempt with errSlow or errSilent if it is given up. A large request gets the time that those in
+// flight may need. Only after the returned function may the caller use a.repeats again.
+func (a *attempts) supervise(ctx context.Context, cancel context.CancelCauseFunc, conn *connection, isLarge bool) (stop func()) {
+	interval, ended := a.patience/4, make(chan struct{})
+	var slowAfter time.Time
+	if isLarge {
+		slowAfter = time.Now().Add(time.Duration(conn.uploading.Load()) * uploadTimePerByte)
+	}
+	ctx, end := context.WithCancel(ctx)
 	// Few attempts last long enough to need a goroutine.
-	timer := time.AfterFunc(patience/4, func() {
+	timer := time.AfterFunc(interval, func() {
 		defer close(ended)
-		cancel(a.repeats.outwait(ctx, conn, patience/4))
+		if cause := a.repeats.outwait(ctx, conn, interval, slowAfter); cause != nil {
+			cancel(cause)
+		}
 	})
-	return ctx, func() {
-		if cancel(nil); !timer.Stop() {
+	return func() {
+		if end(); !timer.Stop() {
 			<-ended
 		}
 	}
 }
 
 // outwait pings the node of an attempt that has run for one interval, and returns why the attempt should end. Its limit
-// is four intervals. Without a token, it goes on for as long as its repeat would have.
-func (r *repeats) outwait(ctx context.Context, conn *connection, interval time.Duration) error {
+// is four intervals without a transfer. Without a token, it goes on for as long as its repeat would have.
+func (r *repeats) outwait(ctx context.Context, conn *connection, interval time.Duration, slowAfter time.Time) error {
 	for ticks, limit := 2, 4; ; ticks++ {
 		if !conn.hasRepliedWithin(interval/2) && conn.isPinged.CompareAndSwap(false, true) {
 			go conn.ping(ctx)
@@ -44,13 +50,16 @@ func (r *repeats) outwait(ctx context.Context, conn *connection, interval time.D
 		if sleep(ctx, interval); ctx.Err() != nil {
 			return nil
 		}
-		if ticks >= 4 && !conn.hasRepliedWithin(3*interval) {
+		switch {
+		case conn.isReceiving(3 * interval):
+			limit = ticks + 4
+		case ticks >= 4 && !conn.hasRepliedWithin(3*interval):
 			return errSilent
-		}
-		if ticks == limit {
-			if r.take() {
-				return errSlow
-			}
+		case time.Now().Before(slowAfter):
+			limit = ticks + 4
+		case ticks == limit && r.take():
+			return errSlow
+		case ticks == limit:
 			limit = 2*limit + 4
 		}
 	}
@@ -61,6 +70,6 @@ func (c *connection) ping(ctx context.Context) {
 	switch status.Code(c.Invoke(ctx, pingMethod, &emptypb.Empty{}, &emptypb.Empty{})) {
 	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled:
 	default:
-		c.markReply()
+		c.markReply(nil)
 	}
 }

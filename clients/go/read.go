@@ -24,10 +24,12 @@ type Entry struct {
 	IsPrefix bool
 
 	merged *pb.Merged
+	// Only another region may write the key, and may have a newer value.
+	isOutsideHome bool
 }
 
 func newEntry(r *pb.KeyResult) Entry {
-	return Entry{string(r.Key), r.Versions, r.Context, r.Partial, r.IsPrefix, r.Merged}
+	return Entry{string(r.Key), r.Versions, r.Context, r.Partial, r.IsPrefix, r.Merged, r.GetOutsideHome()}
 }
 
 // Exists reports whether the key has a value.
@@ -79,11 +81,14 @@ func decode(key string, data []byte, err error, target any) error {
 	return nil
 }
 
-// Counter returns the sum of a counter, which is 0 if the key is absent.
+// Counter returns the sum of a counter, which is 0 if the key is absent. It fails if regions have together exceeded 64 bits.
 func (e Entry) Counter() (int64, error) {
 	value, err := kindOf[*pb.Value_Counter](e, "a counter")
 	if errors.Is(err, ErrNotFound) {
 		return 0, nil
+	}
+	if value.GetSaturated() {
+		return 0, refused(codes.OutOfRange, "COUNTER_OVERFLOW", "the sum of the counter %q exceeds 64 bits", e.Key)
 	}
 	return value.GetCounter(), err
 }
@@ -112,7 +117,7 @@ func (n *Namespace) Read(ctx context.Context, key string) (Entry, error) {
 		return Entry{}, err.ofRead()
 	}
 	partial := len(reply.NextElementToken) > 0
-	return Entry{Key: key, Versions: reply.Versions, Context: reply.Context, Partial: partial, merged: reply.Merged}, nil
+	return Entry{key, reply.Versions, reply.Context, partial, false, reply.Merged, reply.GetOutsideHome()}, nil
 }
 
 // BatchGet returns the states of up to 128 keys, in their order.

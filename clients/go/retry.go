@@ -54,8 +54,8 @@ func classify(err error, sent bool) failure {
 		f.retry = f.Code == codes.Unavailable || f.delay > 0 || f.Reason == "DEADLINE" || f.Reason == "STORAGE_FAILED"
 		inDoubt = !isRefusal(f.Code) && f.Code != codes.ResourceExhausted && f.Code != codes.Aborted
 	default:
-		// The transport or a proxy.
-		f.retry = !isRefusal(f.Code)
+		// The transport or a proxy, or the source of the token.
+		f.retry = !isRefusal(f.Code) || f.Code == codes.Unauthenticated && !sent
 		inDoubt = f.retry && sent
 	}
 	switch {

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
 
 	pb "tombolo.example/tombolo/tombolov1"
 )
@@ -72,7 +73,7 @@ func (n *Namespace) scan(ctx context.Context, query Query, yield func(Entry) boo
 		return nil, failure
 	}
 	left, isComplete := uint64(query.Limit), false
-	request := func() any {
+	request := func() proto.Message {
 		return &pb.ScanRequest{
 			Namespace: n.name, Consistency: n.consistency.proto, SessionToken: pack(sent), PageToken: after, Limit: left,
 			Prefix: []byte(query.Prefix), StartKey: []byte(query.Start), EndKey: []byte(query.End),

@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
 
 	pb "tombolo.example/tombolo/tombolov1"
 )
@@ -131,10 +132,21 @@ func (n *Namespace) sessionFailed(ctx context.Context, sent []string, failure *E
 	}
 }
 
+type sessionReply interface {
+	proto.Message
+	GetSessionToken() []byte
+}
+
 // call sends a request in the namespace's session. token points to the request's field for it.
 func (n *Namespace) call(
-	ctx context.Context, method string, request any, token *[]byte, reply interface{ GetSessionToken() []byte },
+	ctx context.Context, method string, request proto.Message, token *[]byte, reply sessionReply,
 ) *Error {
+	if n.session != nil {
+		// It also covers the calls that join tokens.
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, n.client.timeout)
+		defer cancel()
+	}
 	sent, err := n.client.shrink(ctx, n.session, maxTokens)
 	if err != nil {
 		return err

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -160,5 +161,31 @@ func TestMirrorAnnouncesAnExpiryWithoutAnEvent(t *testing.T) {
 		if ok(t, err); len(values) == 1 && values["b"] != nil {
 			break
 		}
+	}
+}
+
+type flakyToken struct{ calls atomic.Int32 }
+
+func (*flakyToken) RequireTransportSecurity() bool { return false }
+
+func (f *flakyToken) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	if f.calls.Add(1)%2 == 1 {
+		return nil, errors.New("the token service is busy")
+	}
+	return nil, nil
+}
+
+func TestSourceOfTokensIsAskedAgain(t *testing.T) {
+	node := fake(t, func(stream grpc.ServerStream) error {
+		return stream.SendMsg(&pb.WatchResponse{ResumeToken: []byte("t")})
+	})
+	options := []grpc.DialOption{grpc.WithPerRPCCredentials(&flakyToken{})}
+	keys := connect(t, Config{Endpoints: []string{node.client.nodes.all[0].address}, DialOptions: options}).Namespace("default")
+	batches := 0
+	for _, err := range keys.Watch(ctx, WatchOptions{}) {
+		if ok(t, err); batches == 2 {
+			break
+		}
+		batches++
 	}
 }

@@ -19,10 +19,10 @@ import (
 type Tx struct {
 	ctx       context.Context
 	namespace *Namespace
-	reads     map[string]Entry
+	reads     reads
 	writes    map[string]Write
 	// Reads that were current at one moment.
-	snapshot map[string]Entry
+	snapshot reads
 	begun    time.Time
 }
 
@@ -42,6 +42,7 @@ func (n *Namespace) Transaction(ctx context.Context, function func(*Tx) error, o
 	ctx, cancel := context.WithTimeout(ctx, n.client.timeout)
 	defer cancel()
 	deadline, _ := ctx.Deadline()
+	minTime := min(minWriteTime, time.Until(deadline)/10)
 	if n.consistency != Global {
 		n = n.WithConsistency(Linearizable)
 	}
@@ -50,26 +51,31 @@ func (n *Namespace) Transaction(ctx context.Context, function func(*Tx) error, o
 	var turn []byte
 	// Plain writes take no turns, so a slow function could fail forever. If it only reads, its keys are therefore read
 	// and checked without it, and it then runs on that snapshot.
-	var snapshot, stale map[string]Entry
+	var snapshot reads
+	var stale *reads
 	for attempts := 0; ; {
-		tx := &Tx{ctx, n, map[string]Entry{}, map[string]Write{}, snapshot, time.Now()}
+		tx := &Tx{ctx, n, reads{map[string]Entry{}, map[Query][]Entry{}}, map[string]Write{}, snapshot, time.Now()}
 		var result error
 		if stale == nil {
 			result = function(tx)
-		} else if err := tx.readAgain(stale); err != nil {
+		} else if err := tx.readAgain(*stale); err != nil {
 			return err
 		}
 		if result != nil {
 			clear(tx.writes)
 		}
 		// An error of the function is checked too: it may stem from reads of different moments.
-		// One read is current by itself, but only a commit passes the turn on.
-		isCurrent := tx.isCurrent()
-		if isCurrent && (turn == nil || len(tx.reads) == 0) {
-			return result
+		isCurrent, hasTime := len(tx.writes) == 0 && tx.reads.areCurrent(snapshot), time.Until(deadline) > minTime
+		var err error
+		switch {
+		case !isCurrent && !hasTime:
+			message := "the transaction has no time left for its commit; nothing was written"
+			return &Error{Code: codes.DeadlineExceeded, Message: message, cause: context.DeadlineExceeded}
+		// Only a commit passes the turn on.
+		case !isCurrent || hasTime && turn != nil:
+			err = tx.commit(turn, o.ackRegions)
 		}
-		err := tx.commit(turn, o.ackRegions)
-		if err == nil && stale != nil {
+		if (err == nil || isCurrent) && stale != nil {
 			snapshot, stale, turn = tx.reads, nil, nil
 			continue
 		}
@@ -92,29 +98,11 @@ func (n *Namespace) Transaction(ctx context.Context, function func(*Tx) error, o
 				"the transaction has met a conflict in each of %d attempts, last at the key %q; nothing was written",
 				attempts, conflict.Failed[0].Key)
 		}
-		if snapshot, stale = nil, nil; len(tx.writes) == 0 {
-			stale = tx.reads
+		if snapshot, stale = (reads{}), nil; len(tx.writes) == 0 {
+			stale = &tx.reads
 		}
-		time.Sleep(pause)
+		sleep(ctx, pause)
 	}
-}
-
-// isCurrent reports whether the attempt needs no commit.
-func (tx *Tx) isCurrent() bool {
-	for key := range tx.reads {
-		if _, isInSnapshot := tx.snapshot[key]; !isInSnapshot && len(tx.reads) > 1 {
-			return false
-		}
-	}
-	return len(tx.writes) == 0
-}
-
-func (tx *Tx) readAgain(stale map[string]Entry) error {
-	entries, err := tx.namespace.BatchGet(tx.ctx, slices.Collect(maps.Keys(stale))...)
-	for _, entry := range entries {
-		tx.reads[entry.Key] = entry
-	}
-	return err
 }
 
 func (tx *Tx) commit(turn []byte, ackRegions uint32) error {
@@ -122,9 +110,7 @@ func (tx *Tx) commit(turn []byte, ackRegions uint32) error {
 	attempt := &pb.TransactionAttempt{DurationMs: uint32(time.Since(tx.begun).Milliseconds())}
 	setTurn(attempt, turn, deadline)
 	list := []Option{option(func(o *options) { o.attempt = attempt })}
-	for _, key := range slices.Sorted(maps.Keys(tx.reads)) {
-		list = append(list, IfUnchanged(tx.reads[key]))
-	}
+	list = append(list, tx.reads.checks()...)
 	var writes []Write
 	for _, key := range slices.Sorted(maps.Keys(tx.writes)) {
 		writes = append(writes, tx.writes[key])
@@ -150,27 +136,6 @@ func keepsWaiting(request, reply any, deadline time.Time) bool {
 	}
 	setTurn(commit.Attempt, response.Turn, deadline)
 	return true
-}
-
-// Read returns the stored state of a key, without the writes of this attempt. A second read returns the same.
-// It refuses typed values, because no check covers them.
-func (tx *Tx) Read(key string) (Entry, error) {
-	if entry, isRead := tx.reads[key]; isRead {
-		return entry, nil
-	}
-	if entry, isInSnapshot := tx.snapshot[key]; isInSnapshot {
-		tx.reads[key] = entry
-		return entry, nil
-	}
-	entry, err := tx.namespace.Read(tx.ctx, key)
-	if err != nil {
-		return Entry{}, err
-	}
-	if _, err := entry.Bytes(); errors.Is(err, ErrTypeMismatch) {
-		return Entry{}, refused(codes.FailedPrecondition, ErrTypeMismatch, "a transaction can mutate the typed value %q, but not read it", key)
-	}
-	tx.reads[key] = entry
-	return entry, nil
 }
 
 // Get returns the value that this attempt has written, or else the stored one. It fails with [ErrNotFound] if there is none.

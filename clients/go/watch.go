@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "tombolo.example/tombolo/tombolov1"
@@ -102,6 +103,26 @@ func (n *Namespace) Watch(ctx context.Context, options WatchOptions) iter.Seq2[B
 	}
 }
 
+// snapshotLevel is Linearizable, unless one node's data is enough.
+func (n *Namespace) snapshotLevel() Consistency {
+	if n.consistency == Local || n.consistency == Causal && n.session == nil {
+		return Local
+	}
+	return Linearizable
+}
+
+// awaitSession waits until a snapshot would have what the session has seen, and what a Global read needs.
+func (n *Namespace) awaitSession(ctx context.Context, options WatchOptions) error {
+	if n.consistency != Global {
+		if n.session == nil || n.consistency == Local {
+			return nil
+		}
+		n = n.WithConsistency(Causal)
+	}
+	_, err := n.Page(ctx, Query{Prefix: options.Prefix, Start: options.Start, End: options.End, KeysOnly: true, Limit: 1})
+	return err
+}
+
 func (n *Namespace) watch(ctx context.Context, options WatchOptions, yield func(Batch) bool) error {
 	after, err := tokenText.DecodeString(options.After)
 	if err != nil {
@@ -110,10 +131,15 @@ func (n *Namespace) watch(ctx context.Context, options WatchOptions, yield func(
 	if options.CheckpointInterval < 0 {
 		return invalid("WatchOptions.CheckpointInterval is negative")
 	}
+	if options.Snapshot && len(after) == 0 {
+		if err := n.awaitSession(ctx, options); err != nil {
+			return err
+		}
+	}
 	interval := cmp.Or(options.CheckpointInterval, 2*time.Second)
 	// The events since the last token. A new stream sends them again.
 	var pending []Event
-	request := func() any {
+	request := func() proto.Message {
 		pending = nil
 		request := &pb.WatchRequest{
 			Namespace: n.name, Prefix: []byte(options.Prefix), StartKey: []byte(options.Start), EndKey: []byte(options.End),
@@ -123,13 +149,13 @@ func (n *Namespace) watch(ctx context.Context, options WatchOptions, yield func(
 			request.Start = &pb.WatchRequest_ResumeToken{ResumeToken: after}
 		} else if options.Snapshot {
 			request.Start = &pb.WatchRequest_Snapshot{Snapshot: &pb.Snapshot{}}
-			request.Linearizable = n.consistency == Linearizable
+			request.Linearizable = n.snapshotLevel() == Linearizable
 		}
 		return request
 	}
 	receive := func(response *pb.WatchResponse) bool {
-		for _, proto := range response.Events {
-			if event, isKnown := newEvent(proto); isKnown {
+		for _, received := range response.Events {
+			if event, isKnown := newEvent(received); isKnown {
 				pending = append(pending, event)
 			}
 		}

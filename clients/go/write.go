@@ -1,6 +1,7 @@
 package tombolo
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -39,10 +40,7 @@ func Mutate(key string, operations []Operation, options ...WriteOption) Write {
 
 // proto applies the write's own options after those of its call. A TTL is ignored by whatever only removes data.
 func (w Write) proto(shared []WriteOption) *pb.Write {
-	var o writeOptions
-	for _, option := range slices.Concat(shared, w.options) {
-		option(&o)
-	}
+	o := applied(slices.Concat(shared, w.options))
 	write := &pb.Write{Key: []byte(w.key), Context: o.context}
 	switch {
 	case w.put != nil:
@@ -55,22 +53,45 @@ func (w Write) proto(shared []WriteOption) *pb.Write {
 	default:
 		mutation := &pb.Mutation{}
 		for _, operation := range w.operations {
-			operation := operation.clone()
-			if o.ttl != nil && operation.GetDelete() == nil && operation.GetSetRemove() == nil {
-				operation.Expiration = &pb.Operation_Ttl{Ttl: durationpb.New(*o.ttl)}
+			encoded := operation.clone()
+			if o.ttl != nil && !operation.onlyRemoves() {
+				encoded.Expiration = &pb.Operation_Ttl{Ttl: durationpb.New(*o.ttl)}
 			}
-			mutation.Operations = append(mutation.Operations, operation)
+			mutation.Operations = append(mutation.Operations, encoded)
 		}
 		write.Action = &pb.Write_Mutate{Mutate: mutation}
 	}
 	return write
 }
 
-// Commit applies up to 128 writes and checks atomically, and returns a result for each write. Checks are options, such as
+// checkOptions refuses an option that would have no effect.
+func checkOptions(writes []Write, shared []WriteOption) error {
+	// A list of operations may happen to have only removals.
+	canExpire := func(w Write) bool { return w.put != nil || len(w.operations) > 0 }
+	check := func(options []WriteOption, writes ...Write) error {
+		switch o := applied(options); {
+		case o.ttl != nil && len(writes) > 0 && !slices.ContainsFunc(writes, canExpire):
+			return invalid("the write of the key %q only removes data, so it cannot have a TTL", writes[0].key)
+		case o.isReplacing && len(o.context) == 0:
+			return refused(codes.InvalidArgument, "CONTEXT_INVALID", "Replacing needs an entry that was read")
+		}
+		return nil
+	}
+	err := check(shared, writes...)
+	for _, write := range writes {
+		err = cmp.Or(err, check(write.options, write))
+	}
+	return err
+}
+
+// Commit applies up to 128 writes atomically, and returns a result for each. Checks are options, such as
 // [IfAbsent]. A [WriteOption] here applies to all writes.
 func (n *Namespace) Commit(ctx context.Context, writes []Write, options ...Option) ([]*pb.WriteResult, error) {
 	o := collect(options)
 	request := &pb.CommitRequest{Namespace: n.name, Checks: o.checks, AckRegions: o.ackRegions, Attempt: o.attempt}
+	if err := checkOptions(writes, o.write); err != nil {
+		return nil, err
+	}
 	for _, write := range writes {
 		request.Writes = append(request.Writes, write.proto(o.write))
 	}
@@ -140,17 +161,23 @@ func (n *Namespace) Mutate(ctx context.Context, key string, operations []Operati
 	return n.write(ctx, Mutate(key, operations), options)
 }
 
-// Patch changes the fields of a document that the JSON form of patch has. A null removes its field.
+// Patch changes the fields of a document that the JSON form of patch has. A null removes its field. Pass text as a
+// [json.RawMessage].
 func (n *Namespace) Patch(ctx context.Context, key string, patch any, options ...Option) error {
 	data, err := encode(key, patch)
 	if err != nil {
 		return err
+	}
+	// Anything else would replace the whole document.
+	if data[0] != '{' {
+		return invalid("the patch for the key %q must be a JSON object, but this %T is %.20s; pass text as a json.RawMessage", key, patch, data)
 	}
 	return n.Mutate(ctx, key, []Operation{MergePatch(data)}, options...)
 }
 
 // Incr adds to a counter, and returns the new sum.
 func (n *Namespace) Incr(ctx context.Context, key string, amount int64, options ...Option) (int64, error) {
+	deadline := time.Now().Add(n.client.timeout)
 	results, err := n.Commit(ctx, []Write{Mutate(key, []Operation{Add(amount)})}, options...)
 	if err != nil {
 		return 0, err
@@ -159,6 +186,8 @@ func (n *Namespace) Incr(ctx context.Context, key string, amount int64, options 
 		return *results[0].Sum, nil
 	}
 	// The first execution of this request was in another region.
+	ctx, cancel := context.WithDeadline(ctx, deadline)
+	defer cancel()
 	sum, err := n.WithConsistency(Linearizable).Counter(ctx, key)
 	if err != nil {
 		message := fmt.Sprintf("the addition is applied, but its sum could not be read: %v", err)

@@ -4,7 +4,6 @@ package main
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"flag"
 	"fmt"
 	"log"
@@ -45,7 +44,8 @@ type service struct {
 
 // newService returns when the service has its settings.
 func newService(ctx context.Context, db *tombolo.Client) (*service, error) {
-	if err := db.CreateNamespace(ctx, "rates", tombolo.RuleCounter); err != nil && !errors.Is(err, tombolo.ErrNamespaceExists) {
+	rates, err := db.EnsureNamespace(ctx, "rates", tombolo.RuleCounter)
+	if err != nil {
 		return nil, err
 	}
 	config, err := db.Namespace("default").Mirror(ctx, tombolo.MirrorOptions{Prefix: prefix})
@@ -57,7 +57,7 @@ func newService(ctx context.Context, db *tombolo.Client) (*service, error) {
 		config.Close()
 		return nil, err
 	}
-	s := &service{config: config, rates: db.Namespace("rates"), now: time.Now}
+	s := &service{config: config, rates: rates, now: time.Now}
 	s.settings.Store(first)
 	return s, nil
 }
@@ -94,11 +94,19 @@ func (s *service) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 func main() {
+	var config tombolo.Config
 	endpoints := flag.String("endpoints", "localhost:7101", "nodes of one region, separated by commas")
+	flag.Func("region", "NAME=ENDPOINTS, once for each region, the nearest first; replaces -endpoints", func(text string) error {
+		name, nodes, _ := strings.Cut(text, "=")
+		config.Regions = append(config.Regions, tombolo.Region{Name: name, Endpoints: strings.Split(nodes, ",")})
+		return nil
+	})
 	listen := flag.String("listen", "localhost:8080", "the address of this service")
-	flag.Parse()
+	if flag.Parse(); config.Regions == nil {
+		config.Endpoints = strings.Split(*endpoints, ",")
+	}
 
-	db, err := tombolo.Connect(tombolo.Config{Endpoints: strings.Split(*endpoints, ",")})
+	db, err := tombolo.Connect(config)
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -16,8 +16,8 @@ import (
 
 // This is a compile-time assertion to ensure that this generated file
 // is compatible with the grpc package it is being compiled against.
-// Requires gRPC-Go v1.62.0 or later.
-const _ = grpc.SupportPackageIsVersion8
+// Requires gRPC-Go v1.32.0 or later.
+const _ = grpc.SupportPackageIsVersion7
 
 const (
 	KvService_Get_FullMethodName              = "/tombolo.v1.KvService/Get"
@@ -43,6 +43,7 @@ type KvServiceClient interface {
 	// Returns several keys. The keys of each shard come from one snapshot.
 	BatchGet(ctx context.Context, in *BatchGetRequest, opts ...grpc.CallOption) (*BatchGetResponse, error)
 	// Streams a range of keys in byte order, without deleted keys.
+	// The request metadata `x-tombolo-start-timeout` is like `grpc-timeout`, but limits only the wait for the first response.
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (KvService_ScanClient, error)
 	Put(ctx context.Context, in *PutRequest, opts ...grpc.CallOption) (*PutResponse, error)
 	// Deletes a key. The deletion of an absent key succeeds, and is replicated, too.
@@ -76,9 +77,8 @@ func NewKvServiceClient(cc grpc.ClientConnInterface) KvServiceClient {
 }
 
 func (c *kvServiceClient) Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*GetResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetResponse)
-	err := c.cc.Invoke(ctx, KvService_Get_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, KvService_Get_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -86,9 +86,8 @@ func (c *kvServiceClient) Get(ctx context.Context, in *GetRequest, opts ...grpc.
 }
 
 func (c *kvServiceClient) BatchGet(ctx context.Context, in *BatchGetRequest, opts ...grpc.CallOption) (*BatchGetResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(BatchGetResponse)
-	err := c.cc.Invoke(ctx, KvService_BatchGet_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, KvService_BatchGet_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -96,12 +95,11 @@ func (c *kvServiceClient) BatchGet(ctx context.Context, in *BatchGetRequest, opt
 }
 
 func (c *kvServiceClient) Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (KvService_ScanClient, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &KvService_ServiceDesc.Streams[0], KvService_Scan_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &KvService_ServiceDesc.Streams[0], KvService_Scan_FullMethodName, opts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &kvServiceScanClient{ClientStream: stream}
+	x := &kvServiceScanClient{stream}
 	if err := x.ClientStream.SendMsg(in); err != nil {
 		return nil, err
 	}
@@ -129,9 +127,8 @@ func (x *kvServiceScanClient) Recv() (*ScanResponse, error) {
 }
 
 func (c *kvServiceClient) Put(ctx context.Context, in *PutRequest, opts ...grpc.CallOption) (*PutResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PutResponse)
-	err := c.cc.Invoke(ctx, KvService_Put_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, KvService_Put_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -139,9 +136,8 @@ func (c *kvServiceClient) Put(ctx context.Context, in *PutRequest, opts ...grpc.
 }
 
 func (c *kvServiceClient) Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DeleteResponse)
-	err := c.cc.Invoke(ctx, KvService_Delete_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, KvService_Delete_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -149,9 +145,8 @@ func (c *kvServiceClient) Delete(ctx context.Context, in *DeleteRequest, opts ..
 }
 
 func (c *kvServiceClient) Mutate(ctx context.Context, in *MutateRequest, opts ...grpc.CallOption) (*MutateResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(MutateResponse)
-	err := c.cc.Invoke(ctx, KvService_Mutate_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, KvService_Mutate_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -159,9 +154,8 @@ func (c *kvServiceClient) Mutate(ctx context.Context, in *MutateRequest, opts ..
 }
 
 func (c *kvServiceClient) Commit(ctx context.Context, in *CommitRequest, opts ...grpc.CallOption) (*CommitResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(CommitResponse)
-	err := c.cc.Invoke(ctx, KvService_Commit_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, KvService_Commit_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -169,9 +163,8 @@ func (c *kvServiceClient) Commit(ctx context.Context, in *CommitRequest, opts ..
 }
 
 func (c *kvServiceClient) Touch(ctx context.Context, in *TouchRequest, opts ...grpc.CallOption) (*TouchResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(TouchResponse)
-	err := c.cc.Invoke(ctx, KvService_Touch_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, KvService_Touch_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -179,9 +172,8 @@ func (c *kvServiceClient) Touch(ctx context.Context, in *TouchRequest, opts ...g
 }
 
 func (c *kvServiceClient) AwaitReplication(ctx context.Context, in *AwaitReplicationRequest, opts ...grpc.CallOption) (*AwaitReplicationResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(AwaitReplicationResponse)
-	err := c.cc.Invoke(ctx, KvService_AwaitReplication_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, KvService_AwaitReplication_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -189,9 +181,8 @@ func (c *kvServiceClient) AwaitReplication(ctx context.Context, in *AwaitReplica
 }
 
 func (c *kvServiceClient) JoinSessions(ctx context.Context, in *JoinSessionsRequest, opts ...grpc.CallOption) (*JoinSessionsResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(JoinSessionsResponse)
-	err := c.cc.Invoke(ctx, KvService_JoinSessions_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, KvService_JoinSessions_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -199,12 +190,11 @@ func (c *kvServiceClient) JoinSessions(ctx context.Context, in *JoinSessionsRequ
 }
 
 func (c *kvServiceClient) Multiplex(ctx context.Context, opts ...grpc.CallOption) (KvService_MultiplexClient, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &KvService_ServiceDesc.Streams[1], KvService_Multiplex_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &KvService_ServiceDesc.Streams[1], KvService_Multiplex_FullMethodName, opts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &kvServiceMultiplexClient{ClientStream: stream}
+	x := &kvServiceMultiplexClient{stream}
 	return x, nil
 }
 
@@ -240,6 +230,7 @@ type KvServiceServer interface {
 	// Returns several keys. The keys of each shard come from one snapshot.
 	BatchGet(context.Context, *BatchGetRequest) (*BatchGetResponse, error)
 	// Streams a range of keys in byte order, without deleted keys.
+	// The request metadata `x-tombolo-start-timeout` is like `grpc-timeout`, but limits only the wait for the first response.
 	Scan(*ScanRequest, KvService_ScanServer) error
 	Put(context.Context, *PutRequest) (*PutResponse, error)
 	// Deletes a key. The deletion of an absent key succeeds, and is replicated, too.
@@ -356,7 +347,7 @@ func _KvService_Scan_Handler(srv interface{}, stream grpc.ServerStream) error {
 	if err := stream.RecvMsg(m); err != nil {
 		return err
 	}
-	return srv.(KvServiceServer).Scan(m, &kvServiceScanServer{ServerStream: stream})
+	return srv.(KvServiceServer).Scan(m, &kvServiceScanServer{stream})
 }
 
 type KvService_ScanServer interface {
@@ -499,7 +490,7 @@ func _KvService_JoinSessions_Handler(srv interface{}, ctx context.Context, dec f
 }
 
 func _KvService_Multiplex_Handler(srv interface{}, stream grpc.ServerStream) error {
-	return srv.(KvServiceServer).Multiplex(&kvServiceMultiplexServer{ServerStream: stream})
+	return srv.(KvServiceServer).Multiplex(&kvServiceMultiplexServer{stream})
 }
 
 type KvService_MultiplexServer interface {

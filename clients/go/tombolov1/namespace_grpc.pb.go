@@ -16,8 +16,8 @@ import (
 
 // This is a compile-time assertion to ensure that this generated file
 // is compatible with the grpc package it is being compiled against.
-// Requires gRPC-Go v1.62.0 or later.
-const _ = grpc.SupportPackageIsVersion8
+// Requires gRPC-Go v1.32.0 or later.
+const _ = grpc.SupportPackageIsVersion7
 
 const (
 	NamespaceService_CreateNamespace_FullMethodName    = "/tombolo.v1.NamespaceService/CreateNamespace"
@@ -77,9 +77,8 @@ func NewNamespaceServiceClient(cc grpc.ClientConnInterface) NamespaceServiceClie
 }
 
 func (c *namespaceServiceClient) CreateNamespace(ctx context.Context, in *CreateNamespaceRequest, opts ...grpc.CallOption) (*CreateNamespaceResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(CreateNamespaceResponse)
-	err := c.cc.Invoke(ctx, NamespaceService_CreateNamespace_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, NamespaceService_CreateNamespace_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -87,9 +86,8 @@ func (c *namespaceServiceClient) CreateNamespace(ctx context.Context, in *Create
 }
 
 func (c *namespaceServiceClient) GetNamespace(ctx context.Context, in *GetNamespaceRequest, opts ...grpc.CallOption) (*GetNamespaceResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetNamespaceResponse)
-	err := c.cc.Invoke(ctx, NamespaceService_GetNamespace_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, NamespaceService_GetNamespace_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -97,9 +95,8 @@ func (c *namespaceServiceClient) GetNamespace(ctx context.Context, in *GetNamesp
 }
 
 func (c *namespaceServiceClient) ListNamespaces(ctx context.Context, in *ListNamespacesRequest, opts ...grpc.CallOption) (*ListNamespacesResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListNamespacesResponse)
-	err := c.cc.Invoke(ctx, NamespaceService_ListNamespaces_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, NamespaceService_ListNamespaces_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -107,9 +104,8 @@ func (c *namespaceServiceClient) ListNamespaces(ctx context.Context, in *ListNam
 }
 
 func (c *namespaceServiceClient) ListNamespaceSizes(ctx context.Context, in *ListNamespaceSizesRequest, opts ...grpc.CallOption) (*ListNamespaceSizesResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListNamespaceSizesResponse)
-	err := c.cc.Invoke(ctx, NamespaceService_ListNamespaceSizes_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, NamespaceService_ListNamespaceSizes_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -117,9 +113,8 @@ func (c *namespaceServiceClient) ListNamespaceSizes(ctx context.Context, in *Lis
 }
 
 func (c *namespaceServiceClient) DeleteNamespace(ctx context.Context, in *DeleteNamespaceRequest, opts ...grpc.CallOption) (*DeleteNamespaceResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DeleteNamespaceResponse)
-	err := c.cc.Invoke(ctx, NamespaceService_DeleteNamespace_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, NamespaceService_DeleteNamespace_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -127,9 +122,8 @@ func (c *namespaceServiceClient) DeleteNamespace(ctx context.Context, in *Delete
 }
 
 func (c *namespaceServiceClient) UpdateNamespace(ctx context.Context, in *UpdateNamespaceRequest, opts ...grpc.CallOption) (*UpdateNamespaceResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(UpdateNamespaceResponse)
-	err := c.cc.Invoke(ctx, NamespaceService_UpdateNamespace_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, NamespaceService_UpdateNamespace_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -137,9 +131,8 @@ func (c *namespaceServiceClient) UpdateNamespace(ctx context.Context, in *Update
 }
 
 func (c *namespaceServiceClient) GetNamespaceStatus(ctx context.Context, in *GetNamespaceStatusRequest, opts ...grpc.CallOption) (*GetNamespaceStatusResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetNamespaceStatusResponse)
-	err := c.cc.Invoke(ctx, NamespaceService_GetNamespaceStatus_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, NamespaceService_GetNamespaceStatus_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -147,9 +140,8 @@ func (c *namespaceServiceClient) GetNamespaceStatus(ctx context.Context, in *Get
 }
 
 func (c *namespaceServiceClient) FailOver(ctx context.Context, in *FailOverRequest, opts ...grpc.CallOption) (*FailOverResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(FailOverResponse)
-	err := c.cc.Invoke(ctx, NamespaceService_FailOver_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, NamespaceService_FailOver_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -157,9 +149,8 @@ func (c *namespaceServiceClient) FailOver(ctx context.Context, in *FailOverReque
 }
 
 func (c *namespaceServiceClient) ListPolicyVersions(ctx context.Context, in *ListPolicyVersionsRequest, opts ...grpc.CallOption) (*ListPolicyVersionsResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListPolicyVersionsResponse)
-	err := c.cc.Invoke(ctx, NamespaceService_ListPolicyVersions_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, NamespaceService_ListPolicyVersions_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -167,9 +158,8 @@ func (c *namespaceServiceClient) ListPolicyVersions(ctx context.Context, in *Lis
 }
 
 func (c *namespaceServiceClient) GetAttachment(ctx context.Context, in *GetAttachmentRequest, opts ...grpc.CallOption) (*GetAttachmentResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetAttachmentResponse)
-	err := c.cc.Invoke(ctx, NamespaceService_GetAttachment_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, NamespaceService_GetAttachment_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -177,9 +167,8 @@ func (c *namespaceServiceClient) GetAttachment(ctx context.Context, in *GetAttac
 }
 
 func (c *namespaceServiceClient) GetSealingKeys(ctx context.Context, in *GetSealingKeysRequest, opts ...grpc.CallOption) (*GetSealingKeysResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetSealingKeysResponse)
-	err := c.cc.Invoke(ctx, NamespaceService_GetSealingKeys_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, NamespaceService_GetSealingKeys_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -187,9 +176,8 @@ func (c *namespaceServiceClient) GetSealingKeys(ctx context.Context, in *GetSeal
 }
 
 func (c *namespaceServiceClient) ReclaimRights(ctx context.Context, in *ReclaimRightsRequest, opts ...grpc.CallOption) (*ReclaimRightsResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReclaimRightsResponse)
-	err := c.cc.Invoke(ctx, NamespaceService_ReclaimRights_FullMethodName, in, out, cOpts...)
+	err := c.cc.Invoke(ctx, NamespaceService_ReclaimRights_FullMethodName, in, out, opts...)
 	if err != nil {
 		return nil, err
 	}

@@ -16,8 +16,8 @@ import (
 
 // This is a compile-time assertion to ensure that this generated file
 // is compatible with the grpc package it is being compiled against.
-// Requires gRPC-Go v1.62.0 or later.
-const _ = grpc.SupportPackageIsVersion8
+// Requires gRPC-Go v1.32.0 or later.
+const _ = grpc.SupportPackageIsVersion7
 
 const (
 	WatchService_Watch_FullMethodName = "/tombolo.v1.WatchService/Watch"
@@ -42,12 +42,11 @@ func NewWatchServiceClient(cc grpc.ClientConnInterface) WatchServiceClient {
 }
 
 func (c *watchServiceClient) Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (WatchService_WatchClient, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &WatchService_ServiceDesc.Streams[0], WatchService_Watch_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &WatchService_ServiceDesc.Streams[0], WatchService_Watch_FullMethodName, opts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &watchServiceWatchClient{ClientStream: stream}
+	x := &watchServiceWatchClient{stream}
 	if err := x.ClientStream.SendMsg(in); err != nil {
 		return nil, err
 	}
@@ -110,7 +109,7 @@ func _WatchService_Watch_Handler(srv interface{}, stream grpc.ServerStream) erro
 	if err := stream.RecvMsg(m); err != nil {
 		return err
 	}
-	return srv.(WatchServiceServer).Watch(m, &watchServiceWatchServer{ServerStream: stream})
+	return srv.(WatchServiceServer).Watch(m, &watchServiceWatchServer{stream})
 }
 
 type WatchService_WatchServer interface {

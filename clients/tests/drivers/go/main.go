@@ -15,6 +15,8 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"tombolo.example/tombolo"
 )
 
@@ -34,6 +36,11 @@ type request struct {
 	Limit                       int
 	After, Saved                string
 	Changes                     []change
+	Regions                     []region
+	TokenFile                   tokenFile     `json:"token_file"`
+	IfAbsent                    bool          `json:"if_absent"`
+	PauseMs                     time.Duration `json:"pause_ms"`
+	Meanwhile                   [][2]*string
 }
 
 // change is a key and an amount.
@@ -44,6 +51,21 @@ type change struct {
 
 func (c *change) UnmarshalJSON(pair []byte) error {
 	return json.Unmarshal(pair, &[]any{&c.key, &c.amount})
+}
+
+type region tombolo.Region
+
+func (r *region) UnmarshalJSON(pair []byte) error {
+	return json.Unmarshal(pair, &[]any{&r.Name, &r.Endpoints})
+}
+
+type tokenFile string
+
+func (tokenFile) RequireTransportSecurity() bool { return false }
+
+func (f tokenFile) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	token, err := os.ReadFile(string(f))
+	return map[string]string{"authorization": "Bearer " + string(token)}, err
 }
 
 // binary is a string of any bytes. In JSON, each byte is one character.
@@ -81,6 +103,12 @@ func handle[T any](id int) *T {
 
 func connect(r request) (*tombolo.Client, error) {
 	config := tombolo.Config{Endpoints: r.Endpoints, Token: r.Token, Timeout: r.TimeoutMs * time.Millisecond}
+	for _, listed := range r.Regions {
+		config.Regions = append(config.Regions, tombolo.Region(listed))
+	}
+	if r.TokenFile != "" {
+		config.DialOptions = []grpc.DialOption{grpc.WithPerRPCCredentials(r.TokenFile)}
+	}
 	if r.CA != "" {
 		pem, err := os.ReadFile(r.CA)
 		if err != nil {
@@ -97,6 +125,9 @@ func run(ctx context.Context, r request) (any, error) {
 	case "connect":
 		client, err := connect(r)
 		return add(r, client, err)
+	case "ensure_namespace":
+		_, err := handle[tombolo.Client](r.Client).EnsureNamespace(ctx, r.Namespace, tombolo.RuleCounter)
+		return nil, err
 	case "session":
 		session, err := tombolo.ParseSession(r.Saved)
 		return add(r, session, err)
@@ -141,6 +172,13 @@ func runOnKeys(ctx context.Context, keys *tombolo.Namespace, r request) (any, er
 		}
 		return binary(value), err
 	case "put":
+		if r.IfAbsent {
+			err := keys.Put(ctx, key, []byte(r.Value), tombolo.IfAbsent(key))
+			if errors.Is(err, tombolo.ErrCheckFailed) {
+				return false, nil
+			}
+			return true, err
+		}
 		return nil, keys.Put(ctx, key, []byte(r.Value), options...)
 	case "delete":
 		return nil, keys.Delete(ctx, key)
@@ -168,13 +206,31 @@ func runOnKeys(ctx context.Context, keys *tombolo.Namespace, r request) (any, er
 		}
 		entries, err := pairs(page.Entries)
 		return map[string]any{"entries": entries, "next": nullIfEmpty(page.Next)}, err
-	case "transaction":
-		var balances []int
+	case "sums":
+		page, err := keys.Page(ctx, query)
+		sums := make([]any, len(page.Entries))
+		for i, entry := range page.Entries {
+			if sum, err := entry.Counter(); err == nil {
+				sums[i] = fmt.Sprint(sum)
+			}
+		}
+		return sums, err
+	case "transaction", "book":
+		var result any
+		runs := 0
 		err := keys.Transaction(ctx, func(tx *tombolo.Tx) (err error) {
-			balances, err = apply(tx, r.Changes)
+			if runs++; r.Call == "book" {
+				result, err = book(tx, r, query, runs)
+			} else {
+				result, err = apply(tx, r.Changes)
+			}
+			if err == nil && runs == 1 {
+				err = disturb(ctx, keys, r.Meanwhile)
+			}
+			time.Sleep(r.PauseMs * time.Millisecond)
 			return err
 		})
-		return balances, err
+		return result, err
 	case "mirror":
 		options := tombolo.MirrorOptions{Prefix: string(r.Prefix)}
 		if r.Saved != "" {
@@ -184,6 +240,29 @@ func runOnKeys(ctx context.Context, keys *tombolo.Namespace, r request) (any, er
 		return add(r, mirror, err)
 	}
 	return nil, fmt.Errorf("unknown call %q", r.Call)
+}
+
+func book(tx *tombolo.Tx, r request, query tombolo.Query, runs int) (any, error) {
+	entries, err := tx.Scan(query)
+	if err != nil {
+		return nil, err
+	}
+	if int64(len(entries)) < r.Amount {
+		tx.Put(string(r.Key), []byte("booked"))
+	}
+	found, err := pairs(entries)
+	return map[string]any{"found": found, "runs": runs}, err
+}
+
+func disturb(ctx context.Context, keys *tombolo.Namespace, writes [][2]*string) (err error) {
+	for _, write := range writes {
+		if write[1] == nil {
+			err = errors.Join(err, keys.Delete(ctx, *write[0]))
+		} else {
+			err = errors.Join(err, keys.Put(ctx, *write[0], []byte(*write[1])))
+		}
+	}
+	return err
 }
 
 func apply(tx *tombolo.Tx, changes []change) ([]int, error) {
