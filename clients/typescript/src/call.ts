@@ -6,15 +6,16 @@
  * - Once an attempt may have been applied, no later refusal makes the outcome `not-applied`.
  */
 
-import { setTimeout as sleep } from 'node:timers/promises';
-
 import { type Repeats, RetryBudget } from './budget.js';
 import { amended, hasReason, invalid, type Outcome, TomboloError } from './error.js';
 import { Failure, ofException } from './failure.js';
-import { type ConnectOptions, Nodes, type Request } from './nodes.js';
+import type { Nodes, Request } from './nodes.js';
 import { supervise } from './patience.js';
+import type { Regions } from './regions.js';
 import { encodeRequestId } from './request-id.js';
 import { type Session, tokenSet } from './session.js';
+import { backoff, pause } from './time.js';
+import { type Purpose, Trip } from './trip.js';
 import { duration } from './wire.js';
 
 export interface CallOptions {
@@ -25,10 +26,14 @@ export interface CallOptions {
 }
 
 export interface Call extends Request {
-  /** Set for a write. It needs an id, unless a repeat does no harm. In doubt, an earlier call may have applied it. */
-  write?: { id?: string; isInDoubt?: boolean };
+  /**
+   * Set for a write. It needs an id, unless a repeat does no harm. In doubt, an earlier call may have applied it. If it is
+   * forgotten, the node keeps no result for its id.
+   */
+  write?: { id?: string; isInDoubt?: boolean; isForgotten?: boolean };
   /** Whether a reply asks for the request again, within this call. */
   goesOn?: ((reply: unknown) => boolean) | undefined;
+  purpose?: Purpose;
 }
 
 interface Attempt {
@@ -50,24 +55,30 @@ const MARGIN_MS = 250;
 /** These reasons are final at the deadline of the call, but not if a node ends its wait earlier. */
 const WAITS = ['ACK_REGIONS_PENDING', 'KEY_BUSY', 'SESSION_NOT_CAUGHT_UP'];
 
-/** A random pause that grows with the number of failures. */
-export function backoff(failures: number, first = 20, longest = 1000): number {
-  return (Math.min(longest, first * 2 ** failures) * (1 + Math.random())) / 2;
-}
+/** How long a request keeps others from starting. One that waits for other regions would do so for nothing. */
+const [SLOT_MS, WAITING_SLOT_MS] = [1000, 50];
 
-/** Ends early if the signal aborts. */
-export async function pause(milliseconds: number, signal: AbortSignal | undefined): Promise<void> {
-  await sleep(milliseconds, undefined, signal ? { signal } : {}).catch(() => undefined);
+function queuedTooLong(): TomboloError {
+  const message = 'the call has waited in the client until its timeout, behind too many others';
+  return new TomboloError({ code: 'RESOURCE_EXHAUSTED', reason: 'OVERLOADED', message });
 }
 
 export class Caller {
-  readonly nodes: Nodes;
   readonly #timeout: number;
   readonly #retryBudget = new RetryBudget();
 
-  constructor(options: ConnectOptions) {
-    this.nodes = new Nodes(options);
-    this.#timeout = this.timeout({ timeout: options.timeout ?? 10_000 });
+  /** With `regions`, `nodes` are those of the first. */
+  constructor(
+    readonly nodes: Nodes,
+    timeout: number,
+    readonly regions?: Regions,
+  ) {
+    this.#timeout = this.timeout({ timeout });
+  }
+
+  /** Absent for a client of one region. */
+  trip(purpose: Purpose): Trip | undefined {
+    return this.regions && new Trip(this.regions, purpose);
   }
 
   timeout({ timeout = this.#timeout }: CallOptions): number {
@@ -112,13 +123,17 @@ export class Caller {
     }
   }
 
-  async #repeat<T>({ write, goesOn, ...request }: Call, options: CallOptions): Promise<T> {
+  async #repeat<T>({ write, goesOn, purpose = {}, ...request }: Call, options: CallOptions): Promise<T> {
     const { signal } = options;
     const timeout = this.timeout(options);
     const until = performance.now() + timeout;
     if (write?.id !== undefined) request.body = { ...request.body, requestId: encodeRequestId(write.id) };
     // With a short timeout, too, a silent node or a dead connection leaves time for another attempt.
-    let patience = Math.min(ATTEMPT_MS, Math.max(timeout / 2, ATTEMPT_MIN_MS));
+    const trip = this.trip(purpose);
+    let patience = Math.min(ATTEMPT_MS, Math.max(timeout / (trip ? 4 : 2), ATTEMPT_MIN_MS));
+    // An attempt with less time would only turn a clear refusal into an unknown outcome.
+    const lastStart = until - Math.min(ATTEMPT_MIN_MS, timeout / 4);
+    const slotMs = (request.body as { ackRegions?: number } | undefined)?.ackRegions ? WAITING_SLOT_MS : SLOT_MS;
     const repeats = this.#retryBudget.repeats();
     let outcome: Outcome = write?.isInDoubt ? 'unknown' : 'not-applied';
     let confirmation: TomboloError | undefined;
@@ -127,62 +142,80 @@ export class Caller {
     const final = (last: TomboloError): TomboloError => {
       const error = confirmation ?? last;
       const message = error.message + (outcome === 'unknown' ? '; the write may have been applied' : '');
-      return amended(error, { outcome, message, requestId: write?.id });
+      const whole = amended(error, { outcome, message, requestId: write?.id });
+      return trip?.conclude(whole) ?? whole;
     };
+    const cancelled = (cause: unknown): unknown =>
+      outcome === 'not-applied' ? cause : final(new TomboloError({ code: 'CANCELLED', reason: '', message: String(cause), cause }));
 
     for (let failures = 0; ; failures++) {
-      const [node, begun] = [this.nodes.current(), performance.now()];
+      const nodes = (await trip?.nodes({ until: lastStart, signal })) ?? this.nodes;
+      const release = nodes instanceof TomboloError ? undefined : await nodes.slots.take(slotMs, lastStart, signal);
+      if (nodes instanceof TomboloError || !release) {
+        if (signal?.aborted) throw cancelled(signal.reason);
+        throw final(nodes instanceof TomboloError ? nodes : (answer ?? queuedTooLong()));
+      }
+      if (trip?.turnsAway()) {
+        release();
+        continue;
+      }
+      const [node, begun] = [nodes.current(), performance.now()];
+      const waitUntil = trip?.waitUntil(until) ?? until;
       const isLast = until - begun < 1.5 * patience;
       const limit = isLast ? until - begun : patience;
       let failure: Failure;
       try {
-        const reply = await this.#attempt<T>(node, request, { until, limit: isLast ? undefined : limit, repeats, signal });
+        const attempt = { until: waitUntil, limit: isLast ? undefined : limit, repeats, signal };
+        const reply = await this.#attempt<T>(nodes, node, request, attempt).finally(release);
         if (goesOn?.(reply)) continue;
-        return reply;
+        const isInDoubt = write?.isForgotten ? outcome === 'unknown' : trip?.isInDoubt;
+        if ((reply as { committed?: boolean }).committed !== false || !isInDoubt) return reply;
+        const message = 'a check has failed, perhaps because an earlier attempt was applied';
+        failure = new Failure(new TomboloError({ code: 'UNAVAILABLE', reason: '', message, outcome: 'unknown' }), false);
       } catch (cause) {
         // The signal has aborted before the attempt, or the token is malformed.
-        if (!(cause instanceof Failure)) {
-          if (outcome === 'not-applied') throw cause;
-          throw final(new TomboloError({ code: 'CANCELLED', reason: '', message: String(cause), cause }));
-        }
+        if (!(cause instanceof Failure)) throw cancelled(cause);
         failure = cause;
       }
       const { error } = failure;
       if (write && error.outcome === 'committed') [outcome, confirmation] = ['committed', error];
       if (write && error.outcome === 'unknown' && !confirmation) outcome = 'unknown';
-      if (signal?.aborted) {
-        if ((signal.reason as Partial<Error> | null)?.name === 'TimeoutError') this.nodes.leave(node);
-        continue;
-      }
+      // Only a signal that ends a wait for an answer says something about the node.
+      const isTimeout = (signal?.reason as Partial<Error> | null | undefined)?.name === 'TimeoutError';
+      if (signal?.aborted && !isTimeout) throw cancelled(signal.reason);
+      if (failure.isTransient) nodes.leave(node);
+      const hasLeft = await trip?.leaves(failure, outcome !== 'not-applied', { until, signal });
+      if (signal?.aborted) throw cancelled(signal.reason);
+      if (hasLeft && performance.now() < lastStart) continue;
       const hasWaited = performance.now() - begun > limit / 2;
       if (!failure.isTransient && !(hasWaited && WAITS.includes(error.reason))) throw final(error);
       if (error.reason) answer = error;
-      this.nodes.leave(node);
+      nodes.leave(node);
       if (hasWaited) patience *= 2;
       const isAtDeadline = isLast || (error.reason !== '' && until - performance.now() < 2 * MARGIN_MS);
       if (isAtDeadline && hasWaited) throw final(answer ?? error);
       const lacksRoom = error.code === 'RESOURCE_EXHAUSTED';
       let delay = hasWaited ? 0 : backoff(failures, lacksRoom ? 250 : 20);
       do {
-        // An attempt with less time would only turn a clear refusal into an unknown outcome.
-        if (performance.now() + delay + Math.min(ATTEMPT_MIN_MS, timeout / 4) > until) throw final(answer ?? error);
+        if (performance.now() + delay > lastStart) throw final(answer ?? error);
         await pause(delay, signal);
         delay = backoff(Infinity);
       } while (lacksRoom && !signal?.aborted && !repeats.take());
     }
   }
 
-  async #attempt<T>(node: string, request: Request, { until, limit, repeats, signal }: Attempt): Promise<T> {
+  async #attempt<T>(nodes: Nodes, node: string, request: Request, { until, limit, repeats, signal }: Attempt): Promise<T> {
     const left = until - performance.now();
     const timeout = duration(Math.max(1, left - Math.min(MARGIN_MS, left / 5)), 'timeout');
     const query = { ...request.query, timeout };
     let reply: unknown;
     const controller = new AbortController();
-    const end = limit === undefined ? undefined : supervise(this.nodes, node, limit, repeats, controller);
+    const supervisor = limit === undefined ? undefined : supervise(nodes, node, { limit, repeats, body: request.body }, controller);
+    const patience = (): number => until - performance.now();
     try {
-      for await (reply of this.nodes.send(node, { ...request, query }, () => left, signal, controller));
+      for await (reply of nodes.send(node, { ...request, query }, patience, signal, controller, supervisor?.noteData));
     } finally {
-      end?.();
+      supervisor?.end();
     }
     if (typeof reply !== 'object' || !reply) throw ofException(node, new Error('the reply is empty'));
     repeats.succeeded();

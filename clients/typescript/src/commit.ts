@@ -1,5 +1,6 @@
 /** The parts of a commit, and their JSON. */
 
+import { type Data, expectFields, list, toData, toPatch } from './arguments.js';
 import { Entry } from './entry.js';
 import { invalid } from './error.js';
 import * as wire from './wire.js';
@@ -25,7 +26,7 @@ export type Operation = (
 };
 
 export type Write = { key: Bytes; context?: string | undefined } & (
-  { put: Bytes; ttl?: number | undefined } | { delete: true } | { mutate: readonly Operation[] }
+  { put: Data; ttl?: number | undefined } | { delete: true } | { mutate: readonly Operation[] }
 );
 
 export type Check = { key: Bytes } & (
@@ -34,6 +35,10 @@ export type Check = { key: Bytes } & (
   | { equals: Bytes }
   /** The key has not changed since the read that returned this context. */
   | { context: string }
+  /** The key has only the version with this dot, and its write takes that version's place in the order of `lww`. */
+  | { replacesInPlace: string }
+  /** `key` is a prefix with a whole hash tag, and at most so many of its keys from `start` to `end` have a value. */
+  | { keysAtMost: number; start?: Bytes | undefined; end?: Bytes | undefined }
 );
 
 export interface Commit {
@@ -81,8 +86,8 @@ function integer(amount: number | bigint): string {
   return String(amount);
 }
 
-function elements(list: readonly Bytes[]): object {
-  return { elementsBase64: list.map((it) => base64(it, 'element')) };
+function elements(members: readonly Bytes[]): object {
+  return { elementsBase64: list(members, 'elements').map((it) => base64(it, 'element')) };
 }
 
 function encodeAction(it: Operation): object {
@@ -96,9 +101,7 @@ function encodeAction(it: Operation): object {
   if ('max' in it) return { maximumBase64: base64(it.max, 'max') };
   if ('min' in it) return { minimumBase64: base64(it.min, 'min') };
   if ('delete' in it) return { delete: yes(it.delete, 'delete') };
-  // A merge patch that is no object replaces the whole document.
-  if (typeof it.patch !== 'object') throw invalid(`a patch must be an object, not ${typeof it.patch}`);
-  return { mergePatch: JSON.stringify(it.patch) };
+  return { mergePatch: toPatch(it.patch) };
 }
 
 function encodeOperation(it: Operation): object {
@@ -109,21 +112,30 @@ function encodeWrite(it: Write): object {
   expectOne(it, 'a write', ['put', 'delete', 'mutate'], ['key', 'context', ...('put' in it ? ['ttl'] : [])]);
   const target = { keyBase64: base64(it.key, 'key'), context: it.context };
   if ('delete' in it) return { ...target, delete: yes(it.delete, 'delete') };
-  if ('mutate' in it) return { ...target, mutate: { operations: it.mutate.map(encodeOperation) } };
-  return { ...target, put: { dataBase64: base64(it.put, 'value') }, ttl: optional(it.ttl, duration, 'ttl') };
+  if ('mutate' in it) return { ...target, mutate: { operations: list(it.mutate, 'operations').map(encodeOperation) } };
+  return { ...target, put: { dataBase64: toData(it.put, 'value').toString('base64url') }, ttl: optional(it.ttl, duration, 'ttl') };
 }
 
 function encodeCheck(it: Check): object {
-  expectOne(it, 'a check', ['absent', 'present', 'equals', 'context'], ['key']);
+  const conditions = ['absent', 'present', 'equals', 'context', 'replacesInPlace', 'keysAtMost'];
+  expectOne(it, 'a check', conditions, ['key', ...('keysAtMost' in it ? ['start', 'end'] : [])]);
   const keyBase64 = base64(it.key, 'key');
+  if ('keysAtMost' in it) return { keyBase64, keysAtMost: { ...wire.encodeRange(it), count: it.keysAtMost } };
+  if ('replacesInPlace' in it) {
+    const [, region, incarnation, seq] = /^(\d+)\.(\d+):(\d+)$/.exec(it.replacesInPlace) ?? [];
+    if (!seq) throw invalid('`replacesInPlace` must be the `dot` of a version');
+    return { keyBase64, replacesInPlace: { region, incarnation, seq } };
+  }
   if ('absent' in it) return { keyBase64, absent: yes(it.absent, 'absent') };
   if ('present' in it) return { keyBase64, present: yes(it.present, 'present') };
   if ('equals' in it) return { keyBase64, dataEqualsBase64: base64(it.equals, 'equals') };
   return { keyBase64, contextCurrent: it.context };
 }
 
-export function encodeCommit({ checks = [], writes = [] }: Commit): object {
-  return { checks: checks.map(encodeCheck), writes: writes.map(encodeWrite) };
+export function encodeCommit(commit: Commit): object {
+  expectFields(commit, 'a commit', ['checks', 'writes']);
+  const { checks = [], writes = [] } = commit;
+  return { checks: list(checks, 'checks').map(encodeCheck), writes: list(writes, 'writes').map(encodeWrite) };
 }
 
 export function decodeCommit({ checks = [] }: Commit, reply: wire.CommitResponse): CommitResult {

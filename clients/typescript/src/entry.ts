@@ -93,9 +93,10 @@ export class Entry extends Value {
   readonly context: string;
   /** In a scan with a delimiter: the entry has no value, and stands for all keys that begin with `key`. */
   readonly isPrefix: boolean;
+  readonly #isOutsideHome: boolean;
 
   /** @internal */
-  constructor({ key, keyBase64, versions, context, merged, isPrefix }: wire.KeyResult) {
+  constructor({ key, keyBase64, versions, context, merged, isPrefix, outsideHome }: wire.KeyResult) {
     super(() => {
       if (merged) return merged.value;
       if (versions.length <= 1) return versions[0]?.value;
@@ -107,5 +108,14 @@ export class Entry extends Value {
     this.versions = versions.map((it) => new Version(it));
     this.context = wire.urlSafe(context);
     this.isPrefix = isPrefix ?? false;
+    this.#isOutsideHome = outsideHome ?? false;
+  }
+
+  /**
+   * Whether only another region may write the key, and may have a newer value.
+   * @internal
+   */
+  get isOutsideHome(): boolean {
+    return this.#isOutsideHome;
   }
 }

@@ -43,6 +43,11 @@ function outcomeOf({ code, reason, details = {} }: ErrorFields): Outcome {
   return details.retry === 'safe' || REFUSALS.has(code) ? 'not-applied' : 'unknown';
 }
 
+/** Whether a later call may succeed. */
+export function isTransient({ code }: TomboloError): boolean {
+  return code === 'RESOURCE_EXHAUSTED' || !REFUSALS.has(code);
+}
+
 /** An error object of a node. */
 export function ofError(fields: ErrorFields): Failure {
   const { code, reason, details = {} } = fields;
@@ -51,9 +56,9 @@ export function ofError(fields: ErrorFields): Failure {
     reason === 'ROUTE_NOT_FOUND' || (reason === 'REQUEST_INVALID' && message.includes('no such field'));
   if (isUnknownToNode && details.retry === undefined) return new Failure(tooOld(message), false);
   if (reason === 'HTTP_OFF' || reason === 'HTTP_READ_ONLY') message += '; this client needs `api.http = "full"`';
-  const isTransient =
+  const mayRecover =
     details.retry === undefined ? !reason || TRANSIENT.has(code) || TRANSIENT.has(reason) : details.retry !== 'never';
-  return new Failure(new TomboloError({ code, reason, message, details, outcome: outcomeOf(fields) }), isTransient);
+  return new Failure(new TomboloError({ code, reason, message, details, outcome: outcomeOf(fields) }), mayRecover);
 }
 
 /** A response with another status than 200, from a node or a proxy. */

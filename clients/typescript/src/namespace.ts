@@ -1,69 +1,28 @@
 /** The calls for the keys of one namespace. Writes are commits and reads are batches, so keys travel in the body. */
 
+import { type Data, list } from './arguments.js';
 import { type Call, type Caller, type CallOptions, TIMEOUT_MAX_MS } from './call.js';
-import type { Commit, CommitResult, Operation, Write, WriteResult } from './commit.js';
+import type { Check, Commit, CommitResult, Operation, Write, WriteResult } from './commit.js';
 import { decodeCommit, encodeCommit } from './commit.js';
 import { Entry } from './entry.js';
 import { amended, hasReason, invalid, refused, TomboloError, tooOld } from './error.js';
+import { isTransient } from './failure.js';
 import { Mirror, type MirrorOptions } from './mirror.js';
+import type { CommitOptions, Consistency, ExpiringWriteOptions, ReadOptions, ReplicationOptions } from './options.js';
+import { expectOptions, type ScanOptions, type TouchOptions, type WriteOptions } from './options.js';
 import { newRequestId, requestIdOf } from './request-id.js';
 import type { Session } from './session.js';
 import { type Attempt, type Store, transact, type Transaction } from './transaction.js';
+import type { Purpose } from './trip.js';
 import { type Batch, batches, watch, type WatchEvent, type WatchOptions } from './watch.js';
 import * as wire from './wire.js';
 import { base64, type Bytes, duration, optional } from './wire.js';
-
-/** See docs/concepts/consistency.md. `maxStaleness` is in milliseconds. */
-export type Consistency = 'linearizable' | 'causal' | 'local' | 'global' | { maxStaleness: number };
-
-export interface ReadOptions extends CallOptions {
-  /** `linearizable` by default, also in a session. */
-  consistency?: Consistency | undefined;
-  keysOnly?: boolean | undefined;
-}
-
-export interface ScanOptions extends ReadOptions, wire.Range {
-  reverse?: boolean | undefined;
-  /** The most entries to return. By default, a page has 100, and a scan has all. */
-  limit?: number | undefined;
-  /** Lists one level: all keys that have the same text between `prefix` and this delimiter become one entry. */
-  delimiter?: Bytes | undefined;
-  /** The `next` of a page with the same options. */
-  after?: string | undefined;
-}
 
 export interface Page {
   /** Fewer than `limit` at the end, or if they have about 4 MiB. */
   entries: Entry[];
   /** Text for a link to the next page. Absent at the end. */
   next: string | undefined;
-}
-
-export interface ReplicationOptions extends CallOptions {
-  /** Waits until this many other regions have the write. */
-  ackRegions?: number | undefined;
-}
-
-export interface CommitOptions extends ReplicationOptions {
-  /** Any text. For ten minutes, equal calls with the same text and the same first key take effect once. */
-  idempotencyKey?: string | undefined;
-  /** Repeats the write whose error has this `requestId`. If the repeat is refused, the outcome stays `unknown`. */
-  requestId?: string | undefined;
-}
-
-export interface WriteOptions extends CommitOptions {
-  /** The write replaces only the versions that the entry with this context had. It is no condition. */
-  context?: string | undefined;
-}
-
-export interface ExpiringWriteOptions extends WriteOptions {
-  /** The time to live, in milliseconds. */
-  ttl?: number | undefined;
-}
-
-export interface TouchOptions extends ReplicationOptions {
-  /** Accepts that the touch may undo another region's deletion, under the rules `siblings` and `json`. */
-  force?: boolean | undefined;
 }
 
 const SCAN_PAGE_KEYS = 1000;
@@ -78,6 +37,15 @@ function expectCut(entries: Entry[], prefix: Bytes, delimiter: Bytes): void {
   if (bytes.length > 0 && entries.some((it) => !it.isPrefix && it.keyBytes.includes(bytes, start))) {
     throw tooOld('a node has ignored the delimiter');
   }
+}
+
+function conditionsOf(key: Bytes, { ifAbsent, ifPresent, ifEquals, ifUnchanged }: WriteOptions): Check[] {
+  const checks: Check[] = [];
+  if (ifAbsent) checks.push({ key, absent: true });
+  if (ifPresent) checks.push({ key, present: true });
+  if (ifEquals !== undefined) checks.push({ key, equals: ifEquals });
+  if (ifUnchanged !== undefined) checks.push({ key, context: ifUnchanged });
+  return checks;
 }
 
 export class Namespace {
@@ -101,6 +69,7 @@ export class Namespace {
 
   /** The same namespace, with all reads and writes in this session. */
   withSession(session: Session): Namespace {
+    if (typeof session === 'string') throw invalid('`withSession` takes a Session; use `Session.from(token)`');
     return new Namespace(this.#caller, this.name, session);
   }
 
@@ -111,33 +80,41 @@ export class Namespace {
 
   /** Gets up to 128 keys. */
   async getMany(keys: readonly Bytes[], options: ReadOptions = {}): Promise<(Entry | undefined)[]> {
-    if (keys.length === 0) return [];
+    expectOptions(options, 'read');
+    if (list(keys, 'keys').length === 0) return [];
     return (await this.#batchGet(keys, options)).map((it) => new Entry(it)).map((it) => (it.exists ? it : undefined));
   }
 
   /** Like `get`, but an absent key has an entry, too, with the context of its absence. */
   async read(key: Bytes, options: ReadOptions = {}): Promise<Entry> {
+    expectOptions(options, 'read');
     const [result] = (await this.#batchGet([key], options)) as [wire.KeyResult];
     return new Entry(result);
   }
 
-  async put(key: Bytes, value: Bytes, options: ExpiringWriteOptions = {}): Promise<WriteResult> {
+  /** An object or an array is stored as JSON. */
+  async put(key: Bytes, value: Data, options: ExpiringWriteOptions = {}): Promise<WriteResult> {
+    expectOptions(options, 'write');
     return this.#write({ key, put: value, ttl: options.ttl }, options);
   }
 
   /** Also succeeds if the key is absent. */
   async delete(key: Bytes, options: WriteOptions = {}): Promise<WriteResult> {
+    expectOptions(options, 'delete');
     return this.#write({ key, delete: true }, options);
   }
 
   /** Changes some fields of a document, with a JSON merge patch: `null` removes a field. */
   async patch(key: Bytes, patch: object, options: ExpiringWriteOptions = {}): Promise<WriteResult> {
-    return this.mutate(key, [{ patch, ttl: options.ttl }], options);
+    return this.mutate(key, [{ patch }], options);
   }
 
-  /** Applies operations to a typed value, atomically. */
-  async mutate(key: Bytes, operations: readonly Operation[], options: WriteOptions = {}): Promise<WriteResult> {
-    return this.#write({ key, mutate: operations }, options);
+  /** Applies operations to a typed value, atomically. `ttl` is for those that have none, and that remove nothing. */
+  async mutate(key: Bytes, operations: readonly Operation[], options: ExpiringWriteOptions = {}): Promise<WriteResult> {
+    expectOptions(options, 'write');
+    const { ttl } = options;
+    const withTtl = (it: Operation): Operation => ('delete' in it || 'removeElements' in it ? it : { ...it, ttl: it.ttl ?? ttl });
+    return this.#write({ key, mutate: list(operations, 'operations').map(withTtl) }, options);
   }
 
   /** Adds `by`, or 1, to a counter, and returns its sum. The counter keeps the deadline of its first `ttl`. */
@@ -145,8 +122,9 @@ export class Namespace {
     key: Bytes,
     options: CommitOptions & { by?: number | bigint; ttl?: number | undefined } = {},
   ): Promise<bigint> {
+    expectOptions(options, 'incr');
     const rest = this.#caller.budget(options);
-    const { sum } = await this.mutate(key, [{ add: options.by ?? 1, ttl: options.ttl }], options);
+    const { sum } = await this.#write({ key, mutate: [{ add: options.by ?? 1, ttl: options.ttl }] }, options);
     try {
       return sum ?? (await this.get(key, rest()))?.counter ?? 0n;
     } catch (cause) {
@@ -160,13 +138,15 @@ export class Namespace {
 
   /** Lets a value or a counter expire `ttl` milliseconds from now. False if the key has no value, or several. */
   async touch(key: Bytes, ttl: number, options: TouchOptions = {}): Promise<boolean> {
+    expectOptions(options, 'touch');
     const { force, ackRegions } = options;
     const body = { keyBase64: base64(key, 'key'), ttl: duration(ttl, 'ttl'), force, ackRegions };
-    return (await this.#call<{ touched: boolean }>(':touch', { body, write: {} }, options)).touched;
+    return (await this.#call<{ touched: boolean }>(':touch', { body, write: {}, purpose: { key, write: 'plain' } }, options)).touched;
   }
 
   /** Applies all writes atomically, if all checks hold. A failed check is no error. */
   async commit(commit: Commit, options: CommitOptions = {}): Promise<CommitResult> {
+    expectOptions(options, 'commit');
     return decodeCommit(commit, await this.#commit(commit, options));
   }
 
@@ -182,15 +162,19 @@ export class Namespace {
     if (idempotencyKey !== undefined || requestId !== undefined) {
       throw invalid('a transaction takes neither `idempotencyKey` nor `requestId`; let it recognize its own result');
     }
+    expectOptions(options, 'transaction');
     const rest = this.#caller.budget(options);
+    const level = (isGlobal: boolean): 'global' | undefined =>
+      isGlobal || (options as ReadOptions).consistency === 'global' ? 'global' : undefined;
     const store: Store = {
-      read: async (key) => {
-        const [result] = (await this.#batchGet([key], rest())) as [wire.KeyResult];
+      read: async (key, isGlobal) => {
+        const [result] = (await this.#batchGet([key], { ...rest(), consistency: level(isGlobal) })) as [wire.KeyResult];
         if (result.versions.some(({ value }) => (value?.data ?? value?.dataBase64) === undefined)) {
           throw refused('TYPE_MISMATCH', 'a transaction can mutate a typed value, but not read it');
         }
         return new Entry(result);
       },
+      page: (range, isGlobal) => this.page({ ...range, ...rest(), consistency: level(isGlobal) }),
       commit: (commit, attempt) =>
         this.#commit(commit, { ...rest(), ackRegions: commit.writes?.length ? options.ackRegions : 0 }, attempt),
     };
@@ -199,6 +183,7 @@ export class Namespace {
 
   /** One page of a range, in byte order. */
   async page(options: ScanOptions = {}): Promise<Page> {
+    expectOptions(options, 'scan');
     const { prefix = '', delimiter, reverse, keysOnly, limit = 100, after } = options;
     if (!Number.isSafeInteger(limit) || limit < 1) throw invalid(`\`limit\` must be a positive integer, not ${limit}`);
     const rest = this.#caller.budget(options);
@@ -211,7 +196,7 @@ export class Namespace {
       keysOnly,
       limit,
     };
-    const reply = await this.#call<{ results: wire.KeyResult[]; pageToken: string }>('', { query }, options);
+    const reply = await this.#call<{ results: wire.KeyResult[]; pageToken: string }>('', { query, purpose: this.#toRead(prefix, options) }, options);
     const entries = (await this.#complete(reply.results, options, rest)).map((it) => new Entry(it));
     expectCut(entries, prefix, delimiter ?? '');
     return {
@@ -222,6 +207,7 @@ export class Namespace {
 
   /** All entries of a range. It reads page by page, and the timeout is for each page. */
   async *scan(options: ScanOptions = {}): AsyncGenerator<Entry, void> {
+    expectOptions(options, 'scan');
     let { after, limit = Infinity } = options;
     do {
       const { entries, next } = await this.page({ ...options, after, limit: Math.min(limit, SCAN_PAGE_KEYS) });
@@ -232,49 +218,71 @@ export class Namespace {
 
   /** The changes of a range, each at least once. It starts when the loop does, and its first event is a checkpoint. */
   watch(options: WatchOptions = {}): AsyncGenerator<WatchEvent, void> {
-    return watch(this.#caller, this.name, options);
+    expectOptions(options, 'watch');
+    return watch(this.#batches(options));
   }
 
   /** A local copy of a prefix that follows all changes. It resolves when the copy is complete. Needs the rule `lww`. */
   async mirror(options: MirrorOptions = {}): Promise<Mirror> {
+    expectOptions(options, 'mirror');
     return Mirror.open((start) => this.#lwwBatches(start), this.name, options);
   }
 
   /** @internal */
   async rule(options: CallOptions): Promise<string> {
-    const reply = await this.#caller.call<{ namespace: { rule: string } }>(
-      { path: `/v1/namespaces/${this.name}` },
-      options,
-    );
-    return reply.namespace.rule.replace('RULE_', '').toLowerCase();
+    const rest = this.#caller.budget(options);
+    // Unlike a call, it does not wait for a region that is down before it asks the next.
+    const limits = { until: performance.now() + rest().timeout, signal: options.signal };
+    let found = await this.#caller.regions?.refresh(this.name, limits);
+    if (found instanceof TomboloError && !isTransient(found)) throw found;
+    if (!found || found instanceof TomboloError) {
+      found = (await this.#caller.call<{ namespace: wire.Namespace }>({ path: `/v1/namespaces/${this.name}` }, rest())).namespace;
+    }
+    return found.rule.replace('RULE_', '').toLowerCase();
   }
 
   async *#lwwBatches(options: WatchOptions): AsyncGenerator<Batch> {
     const timeout = options.giveUpAfter === undefined ? undefined : TIMEOUT_MAX_MS;
     const rule = options.snapshot ? await this.rule({ signal: options.signal, timeout }) : 'lww';
     if (rule !== 'lww') throw refused('TYPE_MISMATCH', `a mirror needs the rule lww, but \`${this.name}\` has ${rule}`);
+    // A mirror that starts over has long outlived the request of its session.
+    yield* timeout === undefined ? this.#batches(options) : batches(this.#caller, this.name, options);
+  }
+
+  /** A snapshot has what the session has seen. */
+  async *#batches(options: WatchOptions): AsyncGenerator<Batch> {
+    const { prefix, start, end, snapshot, after, signal } = options;
+    if (snapshot && !after && this.session?.token) {
+      await this.page({ prefix, start, end, signal, limit: 1, keysOnly: true, consistency: 'causal' });
+    }
     yield* batches(this.#caller, this.name, options);
   }
 
+  #toRead(key: Bytes | undefined, { consistency = 'linearizable' }: ReadOptions): Purpose {
+    const isLatest = consistency === 'linearizable' || consistency === 'global';
+    return isLatest ? { key } : { mayWaitElsewhere: Boolean(this.session?.tokens.length) };
+  }
+
   #call<T>(suffix: string, call: Omit<Call, 'path'>, options: CallOptions): Promise<T> {
-    return this.#caller.call({ ...call, path: `/v1/kv/${this.name}${suffix}` }, options, this.session);
+    const purpose = { ...call.purpose, namespace: this.name };
+    return this.#caller.call({ ...call, purpose, path: `/v1/kv/${this.name}${suffix}` }, options, this.session);
   }
 
   async #batchGet(keys: readonly Bytes[], options: ReadOptions): Promise<wire.KeyResult[]> {
     const rest = this.#caller.budget(options);
     const body = { keysBase64: keys.map((it) => base64(it, 'key')), keysOnly: options.keysOnly };
     const query = { consistency: encodeConsistency(options.consistency) };
-    const { results } = await this.#call<{ results: wire.KeyResult[] }>(':batchGet', { body, query }, options);
+    const { results } = await this.#call<{ results: wire.KeyResult[] }>(':batchGet', { body, query, purpose: this.#toRead(keys[0], options) }, options);
     return this.#complete(results, options, rest);
   }
 
   /** Reads the sets and maps again of which a batch or a scan has returned only a part. */
   async #complete(results: wire.KeyResult[], options: ReadOptions, rest: () => CallOptions): Promise<wire.KeyResult[]> {
     for (const result of results.filter((it) => it.partial)) {
-      const key = wire.decode(result.key, result.keyBase64).toString('base64url');
+      const key = wire.decode(result.key, result.keyBase64);
       const query = { allElements: true, consistency: encodeConsistency(options.consistency) };
       try {
-        const whole = await this.#call<wire.KeyResult & { nextElementToken?: string }>(`/=${key}`, { query }, rest());
+        const whole = await this.#call<wire.KeyResult & { nextElementToken?: string }>(`/=${key.toString('base64url')}`, { query, purpose: this.#toRead(key, options) }, rest());
         if (whole.nextElementToken) throw refused('TOO_MANY_ELEMENTS', 'the elements of a value exceed 64 MiB');
         [result.versions, result.context] = [whole.versions, whole.context];
       } catch (error) {
@@ -286,8 +294,10 @@ export class Namespace {
   }
 
   async #write(write: Write, options: WriteOptions): Promise<WriteResult> {
-    const { results } = await this.commit({ writes: [{ ...write, context: options.context }] }, options);
-    return (results as [WriteResult])[0];
+    const commit = { checks: conditionsOf(write.key, options), writes: [{ ...write, context: options.context }] };
+    const [result] = decodeCommit(commit, await this.#commit(commit, options)).results;
+    if (!result) throw refused('CONDITION_FAILED', `the condition on key \`${String(write.key)}\` does not hold`);
+    return result;
   }
 
   async #commit(commit: Commit, options: CommitOptions, attempt?: Attempt): Promise<wire.CommitResponse> {
@@ -299,7 +309,8 @@ export class Namespace {
     const firstKey = (commit.writes?.[0] ?? commit.checks?.[0])?.key ?? '';
     const id =
       idempotencyKey === undefined ? (requestId ?? newRequestId()) : requestIdOf(this.name, firstKey, idempotencyKey);
-    const write = { id, isInDoubt: requestId !== undefined };
-    return this.#call(':commit', { body, write, goesOn: attempt?.goesOn }, options);
+    const write = { id, isInDoubt: requestId !== undefined, isForgotten: commit.checks?.some((it) => 'replacesInPlace' in it) ?? false };
+    const purpose = { key: firstKey, write: commit.checks?.length ? 'conditional' : 'plain' } as const;
+    return this.#call(':commit', { body, write, purpose, goesOn: attempt?.goesOn }, options);
   }
 }

@@ -1,12 +1,14 @@
 /** Chooses a node, and sends it one request. Not here: retries (`call`, `watch`). */
 
+import { lookup } from 'node:dns/promises';
 import { once, setMaxListeners } from 'node:events';
 import { buffer } from 'node:stream/consumers';
 import { setImmediate } from 'node:timers/promises';
 
 import { invalid } from './error.js';
 import { Failure, ofException, ofResponse, ofSilence, ofToken } from './failure.js';
-import { type Fetch, fetchWith, type TlsOptions } from './tls.js';
+import { Slots } from './slots.js';
+import { type Fetch, fetchWith, type TlsOptions } from './transport.js';
 
 export interface ConnectOptions {
   /** The HTTP addresses of nodes of one region, or of their load balancer: `host:7104`, or `https://host:7104`. */
@@ -18,6 +20,18 @@ export interface ConnectOptions {
   timeout?: number | undefined;
   /** Replaces the global `fetch`. It must not repeat requests. */
   fetch?: Fetch | undefined;
+}
+
+/** For a client that fails over between regions. */
+export interface RegionsOptions extends Omit<ConnectOptions, 'endpoints'> {
+  /** The `endpoints` of each region by its name, in the order of preference. */
+  regions: Readonly<Record<string, string | readonly string[] | RegionOptions>>;
+}
+
+export interface RegionOptions {
+  endpoints: string | readonly string[];
+  /** Replaces `tls.serverName` for this region. */
+  serverName?: string | undefined;
 }
 
 export type Query = Record<string, string | number | boolean | undefined>;
@@ -55,9 +69,13 @@ function parseEndpoint(text: string, { tls, token }: ConnectOptions): string {
  * be dead, too, and cost another timeout.
  */
 export class Nodes {
-  readonly #urls: string[];
+  readonly slots = new Slots();
+  readonly urls: readonly string[];
+  /** The bytes of the requests in flight. */
+  sending = 0;
   readonly #token: ConnectOptions['token'];
-  readonly #fetch: Fetch;
+  /** Absent while the global one is good enough. */
+  #ownFetch: Fetch | undefined;
   readonly #answeredAt = new Map<string, number>();
   readonly #pinged = new Set<string>();
   #index: number;
@@ -68,24 +86,34 @@ export class Nodes {
     const texts = typeof endpoints === 'string' ? endpoints.split(',') : endpoints;
     if (texts.length === 0) throw invalid('`endpoints` is empty');
     if (tls && options.fetch) throw invalid('`tls` cannot be combined with `fetch`');
-    this.#urls = [...new Set(texts.map((it) => parseEndpoint(it.trim(), options)))];
+    this.urls = [...new Set(texts.map((it) => parseEndpoint(it.trim(), options)))];
     this.#token = token;
-    this.#fetch = options.fetch ?? (tls ? fetchWith(tls) : (url, init) => fetch(url, init));
-    this.#index = Math.floor(Math.random() * this.#urls.length);
+    this.#ownFetch = options.fetch ?? (tls && fetchWith(tls));
+    this.#index = Math.floor(Math.random() * this.urls.length);
   }
 
   current(): string {
     if (performance.now() - this.#since > STAY_MS) this.#advance();
-    return this.#urls[this.#index] ?? '';
+    return this.urls[this.#index] ?? '';
   }
 
   /** Concurrent calls that fail at one node move the client only once. */
   leave(node: string): void {
-    if (node === this.#urls[this.#index]) this.#advance();
+    if (node === this.urls[this.#index]) this.#advance();
+  }
+
+  #fetch(...request: Parameters<Fetch>): ReturnType<Fetch> {
+    return (this.#ownFetch ?? fetch)(...request);
+  }
+
+  /** The global `fetch` would always connect to the first address of a silent node's name. */
+  async #useOtherAddress(node: string): Promise<void> {
+    const [first, other] = await lookup(new URL(node).hostname, { all: true }).catch(() => []);
+    if (first && other) this.#ownFetch ??= fetchWith({}, [first.address]);
   }
 
   #advance(): void {
-    this.#index = (this.#index + 1) % this.#urls.length;
+    this.#index = (this.#index + 1) % this.urls.length;
     this.#since = performance.now();
   }
 
@@ -117,7 +145,7 @@ export class Nodes {
 
   /**
    * The lines of a node's reply, as JSON. Throws a `Failure` if the node is silent for `patience()` milliseconds while
-   * the caller waits, or if `signal` or `controller` aborts. That closes the connection.
+   * the caller waits, or if `signal` or `controller` aborts. That closes the connection. `onData` sees each part arrive.
    */
   async *send(
     node: string,
@@ -125,6 +153,7 @@ export class Nodes {
     patience: () => number,
     signal?: AbortSignal,
     controller = new AbortController(),
+    onData?: () => void,
   ): AsyncGenerator {
     const body = request.body ? JSON.stringify(request.body) : null;
     signal?.throwIfAborted();
@@ -137,6 +166,12 @@ export class Nodes {
     let timer = setTimeout(abort, patience());
     let isComplete = false;
     let headers: Record<string, string> | undefined;
+    const noteData = (): void => {
+      clearTimeout(timer);
+      timer = setTimeout(abort, patience());
+      onData?.();
+    };
+    this.sending += body?.length ?? 0;
     try {
       headers = await this.#headers(controller.signal);
       const init = {
@@ -149,7 +184,7 @@ export class Nodes {
       const response = await this.#fetch(node + request.path + queryText(request.query), init);
       this.#noteAnswer(node, response.status);
       let refusal = '';
-      for await (const line of lines(response.body ?? [])) {
+      for await (const line of lines(response.body ?? [], noteData)) {
         if (response.status !== 200) {
           refusal += line;
           continue;
@@ -163,11 +198,13 @@ export class Nodes {
     } catch (error) {
       if (error instanceof Failure || !headers) throw error;
       if (!controller.signal.aborted) throw ofException(node, error);
+      if (!this.#ownFetch && !signal?.aborted) void this.#useOtherAddress(node);
       // `fetch` takes the first free place in its pool. Once this connection has closed, that is a new connection in
       // its place, and not an idle one that may be dead, too.
       for (let turn = 0; turn < TURNS_TO_CLOSE; turn++) await setImmediate();
       throw ofSilence(node);
     } finally {
+      this.sending -= body?.length ?? 0;
       clearTimeout(timer);
       signal?.removeEventListener('abort', abort);
       if (!isComplete) abort();
@@ -199,10 +236,11 @@ function queryText(query: Query = {}): string {
   return `?${pairs.map(([name, value]) => `${name}=${encodeURIComponent(String(value))}`).join('&')}`;
 }
 
-async function* lines(chunks: AsyncIterable<Uint8Array> | Uint8Array[]): AsyncGenerator<string> {
+async function* lines(chunks: AsyncIterable<Uint8Array> | Uint8Array[], onData: () => void): AsyncGenerator<string> {
   const decoder = new TextDecoder();
   let line = '';
   for await (const chunk of chunks) {
+    onData();
     const [first = '', ...others] = decoder.decode(chunk, { stream: true }).split('\n');
     line += first;
     for (const next of others) {

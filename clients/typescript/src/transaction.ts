@@ -9,14 +9,19 @@
  * checked without it, and it then runs on that snapshot.
  */
 
-import { backoff, type CallOptions, pause } from './call.js';
-import type { Check, Commit, Operation, Write } from './commit.js';
+import { type Data, expectFields, list, toData } from './arguments.js';
+import type { CallOptions } from './call.js';
+import type { Commit, Operation, Write } from './commit.js';
 import { type Entry, Value } from './entry.js';
 import { amended, hasReason, invalid, TomboloError } from './error.js';
+import { backoff, pause, within } from './time.js';
+import { isWithin, Reads, type Source, type TransactionScanOptions } from './transaction-reads.js';
 import { base64, type Bytes, type CommitResponse, toBuffer } from './wire.js';
 
 /** A commit waits for its turn only while this many milliseconds are left, besides those for another attempt. */
 const WAIT_MARGIN = 500;
+/** A commit is not sent with fewer milliseconds, or with less than a tenth of the timeout. Its outcome would be unknown. */
+const COMMIT_MIN = 100;
 
 export interface Attempt {
   /** The field `attempt` of the next request. */
@@ -26,23 +31,19 @@ export interface Attempt {
 }
 
 /** What a transaction needs of its namespace. */
-export interface Store {
-  read(key: Bytes): Promise<Entry>;
+export interface Store extends Source {
   commit(commit: Commit, attempt: Attempt): Promise<CommitResponse>;
 }
 
 /** One attempt. Its writes stay in the client until the function returns. */
 export class Transaction {
-  readonly #store: Store;
-  readonly #snapshot: ReadonlyMap<string, Entry>;
-  readonly #reads = new Map<string, Entry>();
+  readonly #reads: Reads;
   readonly #writes = new Map<string, Write>();
   #hasEnded = false;
 
   /** @internal */
-  constructor(store: Store, snapshot: ReadonlyMap<string, Entry>) {
-    this.#store = store;
-    this.#snapshot = snapshot;
+  constructor(reads: Reads) {
+    this.#reads = reads;
   }
 
   /** The value that this attempt has written, or else the stored one. */
@@ -53,22 +54,32 @@ export class Transaction {
       return entry.exists ? entry : undefined;
     }
     if ('mutate' in write) throw invalid('a transaction must read a key before it mutates the key');
-    return 'put' in write ? new Value(() => ({ dataBase64: base64(write.put, 'value') })) : undefined;
+    return 'put' in write ? new Value(() => ({ dataBase64: toData(write.put, 'value').toString('base64') })) : undefined;
   }
 
   /** The stored entry, without the writes of this attempt. A second read returns the same. */
   async read(key: Bytes): Promise<Entry> {
-    const name = this.#name(key);
-    const entry = this.#reads.get(name) ?? this.#snapshot.get(name) ?? (await this.#store.read(key));
-    // A concurrent read of the key may have ended first.
-    const first = this.#reads.get(name) ?? entry;
-    this.#reads.set(name, first);
-    return first;
+    this.#expectRunning();
+    return this.#reads.key(key);
   }
 
-  /** Replaces an earlier write of the key in this attempt, as `delete` does. */
-  put(key: Bytes, value: Bytes, { ttl }: { ttl?: number | undefined } = {}): void {
-    this.#writes.set(this.#name(key), { key: toBuffer(key, 'key'), put: toBuffer(value, 'value'), ttl });
+  /**
+   * Up to 1,000 keys of a range within a hash tag. The transaction conflicts with any change of them, and with a new key
+   * among them. It fails if this attempt has already written in the range.
+   */
+  async scan(options: TransactionScanOptions): Promise<Entry[]> {
+    this.#expectRunning();
+    const written = [...this.#writes.values()].map(({ key }) => toBuffer(key, 'key'));
+    const entries = await this.#reads.range(options);
+    const key = written.find((it) => isWithin(it, options));
+    if (key) throw invalid(`key \`${key.toString()}\` was written in this transaction; scan before`);
+    return entries;
+  }
+
+  /** Replaces an earlier write of the key in this attempt, as `delete` does. An object or an array is stored as JSON. */
+  put(key: Bytes, value: Data, options: { ttl?: number | undefined } = {}): void {
+    expectFields(options, 'the argument `options`', ['ttl']);
+    this.#writes.set(this.#name(key), { key: toBuffer(key, 'key'), put: toData(value, 'value'), ttl: options.ttl });
   }
 
   delete(key: Bytes): void {
@@ -80,18 +91,21 @@ export class Transaction {
     const name = this.#name(key);
     const earlier = this.#writes.get(name) ?? { mutate: [] };
     if (!('mutate' in earlier)) throw invalid('a transaction cannot mutate a key that it has put or deleted');
-    this.#writes.set(name, { key: toBuffer(key, 'key'), mutate: [...earlier.mutate, ...operations] });
+    this.#writes.set(name, { key: toBuffer(key, 'key'), mutate: [...earlier.mutate, ...list(operations, 'operations')] });
   }
 
   /** @internal */
-  end(): { reads: Map<string, Entry>; checks: Check[]; writes: Write[] } {
+  end(): Write[] {
     this.#hasEnded = true;
-    const checks = [...this.#reads.values()].map(({ keyBytes, context }) => ({ key: keyBytes, context }));
-    return { reads: this.#reads, checks, writes: [...this.#writes.values()] };
+    return [...this.#writes.values()];
+  }
+
+  #expectRunning(): void {
+    if (this.#hasEnded) throw invalid('the function of this transaction has returned; is an `await` missing?');
   }
 
   #name(key: Bytes): string {
-    if (this.#hasEnded) throw invalid('the function of this transaction has returned; is an `await` missing?');
+    this.#expectRunning();
     return base64(key, 'key');
   }
 }
@@ -101,25 +115,30 @@ export async function transact<T>(
   body: (transaction: Transaction) => T | Promise<T>,
   rest: () => CallOptions & { timeout: number },
 ): Promise<T> {
-  let [turn, conflicts, snapshot, snapshotKeys] = ['', 0, new Map<string, Entry>(), [] as Bytes[]];
+  const [{ signal }, commitMin] = [rest(), Math.min(COMMIT_MIN, rest().timeout / 10)];
+  let [turn, conflicts] = ['', 0];
+  let snapshot: Reads | undefined;
+  let stale: Reads | undefined;
   for (;;) {
-    rest().signal?.throwIfAborted();
-    const [transaction, begun] = [new Transaction(store, snapshot), performance.now()];
-    await Promise.all(snapshotKeys.map((key) => transaction.read(key)));
-    const result = snapshotKeys.length > 0 ? undefined : (async () => body(transaction))();
-    const [{ status }] = await Promise.allSettled([result]);
-    const { reads, checks, writes: wanted } = transaction.end();
-    const writes = status === 'fulfilled' ? wanted : [];
-    // One read is current by itself, but only a commit passes the turn on.
-    const isCurrent = writes.length === 0 && (reads.size <= 1 || [...reads.keys()].every((it) => snapshot.has(it)));
-    if (result && isCurrent && (!turn || checks.length === 0)) return result;
-
-    if (!isCurrent && rest().timeout <= 1) {
-      throw new TomboloError({
-        code: 'DEADLINE_EXCEEDED',
-        reason: 'DEADLINE',
-        message: 'the function of the transaction has used up the timeout',
-      });
+    signal?.throwIfAborted();
+    const [reads, begun] = [new Reads(store, snapshot), performance.now()];
+    const transaction = new Transaction(reads);
+    if (stale) await reads.again(stale);
+    const result = stale ? undefined : (async () => body(transaction))();
+    const [settled] = (await within(Promise.allSettled([result]), Infinity, signal)) ?? [];
+    const wanted = transaction.end();
+    signal?.throwIfAborted();
+    const [{ checks }, writes] = [reads, settled?.status === 'fulfilled' ? wanted : []];
+    const [isCurrent, hasTime] = [writes.length === 0 && reads.areCurrent, rest().timeout > Math.max(1, commitMin)];
+    // Only a commit passes the turn on.
+    if (isCurrent && !(hasTime && turn && checks.length > 0)) {
+      if (result) return result;
+      [snapshot, stale] = [reads, undefined];
+      continue;
+    }
+    if (!hasTime) {
+      const message = 'the transaction has no time left for its commit; nothing was written';
+      throw new TomboloError({ code: 'DEADLINE_EXCEEDED', reason: 'DEADLINE', message });
     }
     let reply: CommitResponse;
     let time: number;
@@ -132,20 +151,20 @@ export async function transact<T>(
     turn = reply.turn ?? '';
     if (isCurrent || reply.committed) {
       if (result) return result;
-      [snapshot, snapshotKeys] = [reads, []];
+      [snapshot, stale] = [reads, undefined];
       continue;
     }
 
     const delay = turn ? 0 : backoff(conflicts, 3, 50);
     conflicts++;
-    [snapshot, snapshotKeys] = [new Map<string, Entry>(), writes.length === 0 ? checks.map(({ key }) => key) : []];
+    [snapshot, stale] = [undefined, writes.length === 0 ? reads : undefined];
     // A commit that runs into the deadline would have an unknown outcome.
     if (rest().timeout <= delay + 2 * time) {
       const key = String(checks[reply.failedChecks[0]?.check ?? 0]?.key);
       const message = `the transaction has met a conflict in each of ${conflicts} attempts, last at key \`${key}\``;
       throw new TomboloError({ code: 'ABORTED', reason: 'CONFLICT_MOVED', message });
     }
-    if (delay > 0) await pause(delay, rest().signal);
+    if (delay > 0) await pause(delay, signal);
   }
 }
 

@@ -1,9 +1,10 @@
 /** The change feed. A stream that breaks continues from its last token, through any node. */
 
-import { ATTEMPT_MS, backoff, type Caller, pause } from './call.js';
+import { ATTEMPT_MS, type Caller } from './call.js';
 import { Version } from './entry.js';
-import { amended, type ErrorFields, invalid } from './error.js';
+import { amended, type ErrorFields, invalid, TomboloError } from './error.js';
 import { Failure, ofError, ofException } from './failure.js';
+import { backoff, pause } from './time.js';
 import * as wire from './wire.js';
 
 export interface WatchOptions extends wire.Range {
@@ -77,20 +78,19 @@ export async function* batches(caller: Caller, namespace: string, options: Watch
   const query = { ...wire.encodeRange(options), checkpointInterval: interval, continueAtSplits: true };
   let token = options.after ?? '';
   let until = performance.now() + (giveUpAfter ?? caller.timeout({}));
+  const trip = caller.trip({ namespace });
 
   for (let failures = 0; ; failures++) {
-    const node = caller.nodes.current();
+    const nodes = (await trip?.nodes({ until, signal })) ?? caller.nodes;
+    signal?.throwIfAborted();
+    if (nodes instanceof TomboloError) throw amended(nodes, { outcome: 'not-applied' });
+    const node = nodes.current();
     const start = token ? { resumeToken: token } : options.snapshot ? { snapshot: true, linearizable: true } : {};
     let patience = Math.min(ATTEMPT_MS * 2 ** failures, START_MAX_MS, until - performance.now());
     let events: wire.WatchEvent[] = [];
     let openedAt: number | undefined;
     try {
-      for await (const line of caller.nodes.send(
-        node,
-        { path, query: { ...query, ...start } },
-        () => patience,
-        signal,
-      )) {
+      for await (const line of nodes.send(node, { path, query: { ...query, ...start } }, () => patience, signal)) {
         const response = line as { error?: ErrorFields; resumeToken: string; events: wire.WatchEvent[] };
         if (response.error) throw ofError(response.error);
         patience = 3 * checkpointInterval + ATTEMPT_MS;
@@ -109,9 +109,11 @@ export async function* batches(caller: Caller, namespace: string, options: Watch
       if (openedAt !== undefined && giveUpAfter === undefined) until = Infinity;
       if (openedAt !== undefined && performance.now() - openedAt > WORKING_AFTER_MS) {
         [failures, until] = [0, performance.now() + (giveUpAfter ?? Infinity)];
+        trip?.succeeded();
       }
       const delay = backoff(failures);
-      if (failure.isTransient) caller.nodes.leave(node);
+      if (failure.isTransient) nodes.leave(node);
+      if ((await trip?.leaves(failure, false, { until, signal })) && performance.now() < until) continue;
       // The token of an open stream has expired, but the next request may have its successor.
       const mayRecover = failure.isTransient || (openedAt !== undefined && failure.error.reason === 'UNAUTHENTICATED');
       if (!mayRecover || performance.now() + delay >= until) {
@@ -160,12 +162,8 @@ function decodeEvent(event: wire.WatchEvent, token: string | undefined): WatchEv
   return { type: 'checkpoint', ...position, shardsWaiting: checkpoint?.shardsWaiting ?? 0 };
 }
 
-export async function* watch(
-  caller: Caller,
-  namespace: string,
-  options: WatchOptions,
-): AsyncGenerator<WatchEvent, void> {
-  for await (const { events, token } of batches(caller, namespace, options)) {
+export async function* watch(feed: AsyncIterable<Batch>): AsyncGenerator<WatchEvent, void> {
+  for await (const { events, token } of feed) {
     for (const [index, event] of events.entries()) {
       yield decodeEvent(event, index === events.length - 1 ? token : undefined);
     }

@@ -1,5 +1,7 @@
 /** The JSON of the server's replies, as far as the client reads it, and the encoding of arguments. */
 
+import { isUint8Array } from 'node:util/types';
+
 import { invalid } from './error.js';
 
 /** A key or a value. A string stands for its UTF-8. */
@@ -39,6 +41,7 @@ export interface KeyResult extends Keyed {
   context: string;
   partial?: boolean;
   isPrefix?: boolean;
+  outsideHome?: boolean;
   merged?: { value?: Value; deleted: boolean };
 }
 
@@ -49,6 +52,16 @@ export interface CommitResponse {
   turn?: string;
   keepWaiting?: boolean;
   waitedMs?: number;
+}
+
+export interface Namespace {
+  id: number;
+  rule: string;
+  policyVersion?: string;
+  policy?: {
+    regions?: { all: boolean; names: string[] };
+    writes?: { homes: { region: string; prefix?: string; prefixBase64?: string }[]; elsewhere: string };
+  };
 }
 
 export interface Element {
@@ -70,7 +83,7 @@ export interface WatchEvent {
 }
 
 export function toBuffer(bytes: Bytes, name: string): Buffer {
-  if (bytes instanceof Uint8Array) return Buffer.from(bytes);
+  if (isUint8Array(bytes)) return Buffer.from(bytes);
   if (typeof bytes !== 'string') throw invalid(`\`${name}\` must be a string or a Uint8Array, not ${typeof bytes}`);
   // Different strings would become the same bytes.
   if (!bytes.isWellFormed()) throw invalid(`\`${name}\` has half of a surrogate pair, which UTF-8 cannot encode`);

@@ -60,6 +60,8 @@ function expectUsable(name: string, source: string): void {
   ];
   run(app, join(TOOLS, '.bin/tsc'), ...options, 'main.ts');
   assert.equal(run(app, process.execPath, 'main.js'), `${name}\n`);
+  // As Jest loads it. Later releases of Node.js could require an ES module, but Jest cannot.
+  assert.match(run(app, process.execPath, '-p', "require('tombolo').connect && require.resolve('tombolo')"), /cjs/);
   assert.ok(['LICENSE', 'README.md'].every((it) => existsSync(join(app, 'node_modules/tombolo', it))));
   const lock = JSON.parse(readFileSync(join(app, 'package-lock.json'), 'utf8')) as { packages: object };
   assert.deepEqual(Object.keys(lock.packages), ['', 'node_modules/tombolo']);

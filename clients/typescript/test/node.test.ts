@@ -6,11 +6,13 @@ import { readFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { join } from 'node:path';
 import { test } from 'node:test';
+import { promisify } from 'node:util';
 
 import { connect, type Fetch, Session } from 'tombolo';
 
 import { createApp } from '../example/app.js';
 import { RateLimitStore } from '../example/rate-limit-store.js';
+import { SessionStore } from '../example/session-store.js';
 import { collect, eventually, expectShownOutput, listen, PATIENCE, ROOT, startNode, times } from './support.js';
 
 const node = await startNode(0);
@@ -232,6 +234,36 @@ for (const path of ['docs/develop/typescript.md', 'docs/reference/typescript.md'
     await expectShownOutput(blocks.join(''), node);
   });
 }
+
+test('a put takes an object and a condition, and a namespace takes a policy', async () => {
+  const limited = await db.createNamespace('limited', { policy: { quota: { keys: 1000 }, defaultTtl: '1h' } });
+  const { context } = await limited.put('ada', { age: 36 }, { ifAbsent: true });
+  const refusal = { reason: 'CONDITION_FAILED', outcome: 'not-applied' };
+  await assert.rejects(limited.put('ada', {}, { ifAbsent: true }), refusal);
+  await limited.put('ada', [37], { ifUnchanged: context, ifPresent: true });
+  await assert.rejects(limited.delete('ada', { ifEquals: '[36]' }), refusal);
+  const ada = await limited.get('ada');
+  assert.deepEqual([ada?.json(), ada?.versions[0]?.expireTime instanceof Date], [[37], true]);
+  // @ts-expect-error: policies are typed.
+  await assert.rejects(db.createNamespace('typo', { policy: { qouta: {} } }), /qouta/);
+
+  const hits = await db.createNamespace('expiring', { rule: 'counter' });
+  await hits.mutate('home', [{ add: 1 }], { ttl: 3600_000 });
+  assert.ok((await hits.get('home'))?.versions[0]?.expireTime);
+});
+
+test('the session store keeps a cookie of the browser session, and a logout after an early save', async () => {
+  const logins = await db.createNamespace('early');
+  const store = new SessionStore(logins);
+  const [set, destroy] = [promisify(store.set.bind(store)), promisify(store.destroy.bind(store))];
+  const session = { user: 'ada', cookie: { maxAge: false } } as never;
+  await set('id', session);
+  await set('id', session);
+  assert.ok(Number((await logins.get('id'))?.versions[0]?.expireTime) > Date.now() + 3600_000);
+  await destroy('id');
+  await set('id', session);
+  assert.equal(await logins.get('id'), undefined);
+});
 
 test('two Express servers share logins and one exact limit', async (t) => {
   // All requests are in one window.

@@ -266,7 +266,21 @@ test('a transaction waits with one request id, and without `canWait` at a node o
 
 test('bad arguments are refused before anything is sent', async (t) => {
   const { keys, received } = await keysOf(t, committed);
-  await assert.rejects(keys.put('k', {} as never), /`value` must be a string or a Uint8Array/);
+  await assert.rejects(keys.put('k', 5 as never), /`value` must be a string, a Uint8Array/);
+  await assert.rejects(keys.put('k', { tags: new Set() }), /cannot hold the set in `tags`/);
+  await assert.rejects(keys.put('k', 'v', 500 as never), /must be an object, not number/);
+  await assert.rejects(keys.put('k', 'v', { ifAbsent: 'false' as never }), /true or false/);
+  await assert.rejects(keys.put('k', 'v', { expires: 5 } as never), /has no `expires`/);
+  await assert.rejects(keys.delete('k', { ttl: 5 } as never), /has no `ttl`/);
+  await assert.rejects(keys.incr('k', 5 as never), /must be an object/);
+  await assert.rejects(keys.getMany('k' as never), /must be an array/);
+  await assert.rejects(keys.scan('tmp/' as never).next(), /must be an object, not string/);
+  await assert.rejects(keys.mirror('app/' as never), /must be an object/);
+  await assert.rejects(keys.commit({ check: [], writes: [] } as never), /has no `check`/);
+  await assert.rejects(keys.patch('k', { age: NaN }), /cannot hold the number in `age`/);
+  for (const patch of [null, [], new Date(), Buffer.from('{}')]) {
+    await assert.rejects(keys.patch('k', patch as never), /a patch must be an object/);
+  }
   await assert.rejects(keys.put('\ud800', 'v'), /surrogate/);
   await assert.rejects(keys.put('k', 'v', { ttl: NaN }), /`ttl` must be a positive number/);
   await assert.rejects(keys.put('k', 'v', { timeout: 600_001 }), /ten minutes/);
@@ -283,6 +297,8 @@ test('bad arguments are refused before anything is sent', async (t) => {
   assert.equal(received.length, 0);
 
   assert.throws(() => connect({ endpoints: [] }), /is empty/);
+  assert.throws(() => connect({ endpoints: 'localhost:1', timeoutMs: 5 } as never), /has no `timeoutMs`/);
+  assert.throws(() => connect({ regions: ['localhost:1'] as never }), /by its name/);
   assert.throws(() => connect({ endpoints: 'db.invalid:7104', token: 't' }), /unencrypted/);
   assert.throws(() => connect({ endpoints: 'localhost:7104', tls: { ca: 'ca.crt' } }), /not its name/);
   assert.throws(() => connect({ endpoints: 'localhost:7104' }).namespace('../users'), { reason: 'NAMESPACE_INVALID' });

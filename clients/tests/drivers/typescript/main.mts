@@ -2,6 +2,7 @@
 
 import { readFileSync } from 'node:fs';
 import { createInterface } from 'node:readline';
+import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { Client, Entry, Mirror, Namespace, Transaction } from '../../../typescript/src/index.js';
 import { connect, Session, TomboloError } from '../../../typescript/src/index.js';
@@ -15,7 +16,12 @@ interface Request {
   mirror: number;
   namespace: string;
   endpoints: string[];
+  regions?: [name: string, endpoints: string[]][];
   timeout_ms: number;
+  token_file?: string;
+  if_absent?: boolean;
+  pause_ms?: number;
+  meanwhile?: [key: string, value: string | null][];
   ca?: string;
   server_name?: string;
   token?: string;
@@ -65,13 +71,41 @@ async function change(attempt: Transaction, changes: Request['changes']): Promis
   return balances;
 }
 
+async function transact(keys: Namespace, attempt: Transaction, request: Request, runs: number): Promise<unknown> {
+  let result: unknown;
+  if (request.call === 'book') {
+    const found = await attempt.scan({ prefix: bytes(request.prefix), limit: request.limit, reverse: request.reverse });
+    if (found.length < Number(request.amount)) attempt.put(bytes(request.key), 'booked');
+    result = { found: found.map(pair), runs };
+  } else {
+    result = await change(attempt, request.changes);
+  }
+  for (const [key, value] of runs === 1 ? (request.meanwhile ?? []) : []) {
+    await (value === null ? keys.delete(key) : keys.put(key, value));
+  }
+  return sleep(request.pause_ms ?? 0, result);
+}
+
+function sumOf(entry: Entry): string | null {
+  try {
+    return String(entry.counter);
+  } catch {
+    return null;
+  }
+}
+
 async function run(request: Request): Promise<unknown> {
-  const { id, endpoints, token, ca, session } = request;
+  const { id, endpoints, regions, token_file: file, ca, session } = request;
   switch (request.call) {
     case 'connect': {
       const tls = ca === undefined ? undefined : { ca: readFileSync(ca), serverName: request.server_name };
-      return clients.add(id, connect({ endpoints, token, tls, timeout: request.timeout_ms }));
+      const token = file === undefined ? request.token : () => readFileSync(file, 'utf8');
+      const places = regions ? { regions: Object.fromEntries(regions) } : { endpoints };
+      return clients.add(id, connect({ ...places, token, tls, timeout: request.timeout_ms }));
     }
+    case 'ensure_namespace':
+      await clients.get(request.client).createNamespace(request.namespace, { rule: 'counter', ifAbsent: true });
+      return null;
     case 'session':
       return sessions.add(id, Session.from(request.saved));
     case 'save_session':
@@ -101,8 +135,13 @@ async function runOnKeys(keys: Namespace, request: Request): Promise<unknown> {
       return entry ? text(entry.bytes) : null;
     }
     case 'put':
-      await keys.put(key, bytes(request.value), { ttl });
-      return null;
+      try {
+        await keys.put(key, bytes(request.value), { ttl, ifAbsent: request.if_absent });
+        return request.if_absent ?? null;
+      } catch (error) {
+        if (error instanceof TomboloError && error.reason === 'CONDITION_FAILED' && request.if_absent) return false;
+        throw error;
+      }
     case 'delete':
       await keys.delete(key);
       return null;
@@ -121,8 +160,13 @@ async function runOnKeys(keys: Namespace, request: Request): Promise<unknown> {
       const { entries, next } = await keys.page(range);
       return { entries: entries.map(pair), next: next ?? null };
     }
+    case 'sums':
+      return (await keys.page(range)).entries.map(sumOf);
     case 'transaction':
-      return keys.transaction((attempt) => change(attempt, request.changes));
+    case 'book': {
+      let runs = 0;
+      return keys.transaction((attempt) => transact(keys, attempt, request, ++runs));
+    }
     case 'mirror':
       return mirrors.add(request.id, await keys.mirror({ prefix, saved }));
   }

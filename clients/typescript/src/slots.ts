@@ -1,0 +1,42 @@
+/** Limits the concurrent requests to a region. Each needs a connection, which costs far more than a short wait. */
+
+import { within } from './time.js';
+
+const SLOTS = 64;
+
+export class Slots {
+  #free = SLOTS;
+  /** In order of arrival. */
+  readonly #waiting = new Set<() => void>();
+
+  /**
+   * Waits for a slot, and returns the function that gives it back. That happens by itself after `holdMs`, so that slow
+   * requests do not stop the others. Returns nothing at `until`, or if the signal aborts.
+   */
+  async take(holdMs: number, until: number, signal: AbortSignal | undefined): Promise<(() => void) | undefined> {
+    if (this.#free > 0) {
+      this.#free--;
+    } else {
+      let start = (): void => undefined;
+      const started = new Promise<true>((resolve) => {
+        start = () => {
+          resolve(true);
+        };
+      });
+      this.#waiting.add(start);
+      // A slot that has arrived in the last moment must not be lost.
+      if (!(await within(started, until, signal)) && this.#waiting.delete(start)) return undefined;
+    }
+    let isHeld = true;
+    const release = (): void => {
+      if (!isHeld) return;
+      isHeld = false;
+      clearTimeout(timer);
+      const [next] = this.#waiting;
+      if (next && this.#waiting.delete(next)) next();
+      else this.#free++;
+    };
+    const timer = setTimeout(release, holdMs);
+    return release;
+  }
+}
