@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import tombolo
-from driver import COMMANDS, Driver, start_driver
+from driver import COMMANDS, Driver, Handle, start_driver
 from node import Node
 from proxy import Proxy
 from support import PATIENCE, Demo, start_demo
@@ -53,6 +53,13 @@ def demo() -> Iterator[Demo]:
         yield demo
 
 
+@pytest.fixture(scope="module")
+def small_demo() -> Iterator[Demo]:
+    """The regions `us` and `eu` of one node each."""
+    with tempfile.TemporaryDirectory() as directory, start_demo(Path(directory), 1) as demo:
+        yield demo
+
+
 @pytest.fixture(scope="session")
 def node() -> Iterator[Node]:
     """It has the namespace `counters`. Clients reach it only if something listens at its `endpoints`."""
@@ -67,6 +74,11 @@ def proxy(node: Node) -> Iterator[Proxy]:
     proxy = Proxy()
     with proxy.listening(node.port, node.http_port):
         yield proxy
+
+
+@pytest.fixture
+def db(driver: Driver, node: Node, proxy: Proxy) -> Handle:
+    return driver.connect(node.endpoints)
 
 
 @pytest.fixture

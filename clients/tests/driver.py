@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from support import ENVIRONMENT, PATIENCE, ROOT, eventually
 
 Result = TypeVar("Result")
+Nodes = Sequence[str] | Mapping[str, Sequence[str]]
 # For histories that a slow machine can spoil, and that a client with a fault never passes.
 TRIALS = 5
 # scripts/lib/test-clients builds two of the drivers here.
@@ -26,6 +27,11 @@ COMMANDS: dict[str, list[str | Path]] = {
     "typescript": ["node", BUILT / "tests/drivers/typescript/main.mjs"],
     "go": [BUILT / "go"],
 }
+
+
+def http_address(node: str) -> str:
+    host, port = node.split(":")
+    return f"{host}:{int(port) + 3}"
 
 
 class CallError(Exception):
@@ -70,18 +76,23 @@ class Driver:
             for pending in list(self._pending.values()):
                 pending.set_exception(RuntimeError(f"the driver for {self.language} has ended"))
 
-    def connect(self, nodes: Iterable[str], *, timeout: int = PATIENCE, **security: str) -> "Handle":
-        """`nodes` are gRPC addresses. A client that speaks HTTP gets the HTTP ports of these nodes."""
-        if self.language == "typescript":
-            scheme = "https" if security else "http"
-            addresses = (node.split(":") for node in nodes)
-            nodes = [f"{scheme}://{host}:{int(port) + 3}" for host, port in addresses]
-        client = Handle(self, {}).open("connect", endpoints=list(nodes), timeout_ms=timeout * 1000, **security)
+    def connect(self, nodes: Nodes, *, timeout: float = PATIENCE, **security: str) -> "Handle":
+        """`nodes` are gRPC addresses, perhaps by region. A client that speaks HTTP gets their HTTP ports."""
+
+        def endpoints(addresses: Iterable[str]) -> list[str]:
+            if self.language != "typescript":
+                return list(addresses)
+            return [f"{'https' if 'ca' in security else 'http'}://{http_address(it)}" for it in addresses]
+
+        places: dict[str, Any] = {"endpoints": endpoints(nodes)} if not isinstance(nodes, Mapping) else {}
+        if isinstance(nodes, Mapping):
+            places["regions"] = [[name, endpoints(addresses)] for name, addresses in nodes.items()]
+        client = Handle(self, {}).open("connect", **places, timeout_ms=int(timeout * 1000), **security)
         return client.namespace("default")
 
-    def connect_hastily(self, nodes: Iterable[str]) -> "Handle":
-        """A client whose calls have one second. On a busy machine, that can be too short to connect."""
-        handle: Handle = eventually(lambda: attempt(lambda: self.connect(nodes, timeout=1)))
+    def connect_hastily(self, nodes: Nodes, timeout: float = 1) -> "Handle":
+        """A client whose calls have little time. On a busy machine, that can be too short to connect."""
+        handle: Handle = eventually(lambda: attempt(lambda: self.connect(nodes, timeout=timeout)))
         return handle
 
 
@@ -132,10 +143,11 @@ def failure(reply: Future[Any]) -> CallError:
 
 
 @contextlib.contextmanager
-def start_driver(language: str) -> Iterator[Driver]:
+def start_driver(language: str, wrapper: Sequence[str] = ()) -> Iterator[Driver]:
     environment = ENVIRONMENT | {"PYTHONPATH": str(ROOT / "clients" / "python" / "src")}
     pipe = subprocess.PIPE
-    with subprocess.Popen(COMMANDS[language], stdin=pipe, stdout=pipe, env=environment, encoding="utf-8") as process:
+    command = [*wrapper, *COMMANDS[language]]
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=environment, encoding="utf-8") as process:
         driver = Driver(language, process)
         receiver = threading.Thread(target=driver.receive)
         receiver.start()

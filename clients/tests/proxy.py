@@ -21,10 +21,14 @@ class _Connection:
 
 
 class Proxy:
-    """Carries ports of `HOST` to the same ports of 127.0.0.1."""
+    """Carries ports of another loopback address to the same ports of 127.0.0.1."""
 
     def __init__(self) -> None:
-        self.lost_bytes = 0
+        self.lost_bytes = self.carried_bytes = self.accepted = 0
+        self.bytes_per_second = math.inf
+        """Of each connection and direction."""
+        self.is_frozen = False
+        """New connections are accepted, but carry nothing."""
         self._connections: set[_Connection] = set()
         self._allowance = math.inf
 
@@ -69,10 +73,17 @@ class Proxy:
     async def _serve(self, requests: asyncio.StreamReader, near: asyncio.StreamWriter) -> None:
         with contextlib.closing(near), contextlib.suppress(OSError):
             replies, far = await asyncio.open_connection("127.0.0.1", near.get_extra_info("sockname")[1])
-            connection = _Connection(near, far, self._allowance)
+            connection = _Connection(near, far, self._allowance, self.is_frozen, self.is_frozen)
+            self.accepted += 1
             self._connections.add(connection)
             await asyncio.gather(self._carry_requests(connection, requests), self._carry_replies(connection, replies))
             self._connections.remove(connection)
+
+    async def _pass(self, data: bytes, target: asyncio.StreamWriter) -> None:
+        if self.bytes_per_second < math.inf:
+            await asyncio.sleep(len(data) / self.bytes_per_second)
+        self.carried_bytes += len(data)
+        target.write(data)
 
     async def _carry_requests(self, connection: _Connection, source: asyncio.StreamReader) -> None:
         with contextlib.closing(connection.far), contextlib.suppress(OSError):
@@ -80,7 +91,7 @@ class Proxy:
                 if connection.loses_requests:
                     self.lost_bytes += len(data)
                 else:
-                    connection.far.write(data)
+                    await self._pass(data, connection.far)
 
     async def _carry_replies(self, connection: _Connection, source: asyncio.StreamReader) -> None:
         with contextlib.suppress(OSError):
@@ -91,18 +102,18 @@ class Proxy:
                 if connection.loses_replies:
                     self.lost_bytes += len(data)
                 else:
-                    connection.near.write(data)
+                    await self._pass(data, connection.near)
         if not connection.loses_replies:
             connection.near.close()
 
     @contextlib.contextmanager
-    def listening(self, *ports: int) -> Iterator[None]:
+    def listening(self, *ports: int, host: str = HOST) -> Iterator[None]:
         async def stop(servers: list[asyncio.Server]) -> None:
             for server in servers:
                 server.close()
             await self._cut()
 
-        servers = [run(asyncio.start_server(self._serve, HOST, port)) for port in ports]
+        servers = [run(asyncio.start_server(self._serve, host, port, backlog=1024)) for port in ports]
         try:
             yield
         finally:

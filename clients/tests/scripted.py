@@ -124,6 +124,8 @@ def _abort(context: Any, failure: Failure) -> None:
 
 
 class _HttpServer(ThreadingHTTPServer):
+    request_queue_size = 256
+
     def __init__(self, node: ScriptedNode) -> None:
         super().__init__(("127.0.0.1", node.port + 3), _HttpHandler)
         self.node = node

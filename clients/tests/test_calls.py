@@ -1,6 +1,7 @@
 """What the calls return, also through nginx and with TLS."""
 
 import itertools
+import json
 import re
 import socket
 import subprocess
@@ -28,11 +29,6 @@ http {{
     server {{ listen {host}:{http}; location / {{ proxy_pass http://127.0.0.1:{http}/; }} }}
 }}
 """
-
-
-@pytest.fixture
-def db(driver: Driver, node: Node, proxy: object) -> Handle:
-    return driver.connect(node.endpoints)
 
 
 def pages(db: Handle, **range_: object) -> Iterator[list[list[str | None]]]:
@@ -177,3 +173,22 @@ def test_tls_and_tokens(driver: Driver, secure: tuple[Demo, str], key: str) -> N
     assert (error.reason, error.outcome) == ("PERMISSION_DENIED", "not_applied")
     with pytest.raises(CallError, match="UNAUTHENTICATED"):
         connect("tbl1_wrong")("get", key=name)
+
+
+def test_a_mirror_and_a_call_continue_with_a_rotated_token(
+    drivers: list[Driver], secure: tuple[Demo, str], key: str, tmp_path: Path
+) -> None:
+    demo, file, name = secure[0], tmp_path / "token", f"app/{key}"
+    tls = demo.tls("us")
+    file.write_text(demo.token(key, "read:default:app/", "write:default:app/").strip())
+    (old,) = (it for it in json.loads(demo.ctl("access", "token", "list", "-o", "json"))["tokens"] if it["user"] == key)
+    security = {"ca": str(tls.ca), "server_name": tls.server_name, "token_file": str(file)}
+    mirrors = [driver.connect(demo.regions["us"], **security).open("mirror", prefix=name) for driver in drivers]
+    clients = [driver.connect(demo.regions["us"], **security) for driver in drivers]
+    each(clients, lambda db: db("get", key=name))
+
+    (tmp_path / "next").write_text(demo.ctl("access", "token", "create", key, "-o", "raw").strip())
+    (tmp_path / "next").replace(file)
+    demo.ctl("access", "token", "revoke", old["id"])
+    each(clients, lambda db: db("put", key=name, value="v"))
+    each(mirrors, lambda mirror: eventually(lambda: mirror("mirror_entries") == [[name, "v"]]))

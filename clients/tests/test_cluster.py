@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import tombolo
-from driver import Driver, Handle, each, failure, wait
+from driver import Driver, Handle, attempt, each, failure, wait
 from support import PATIENCE, Demo, eventually
 
 ROUNDS = 4 if "TOMBOLO_FULL_SIZE" in os.environ else 1
@@ -155,3 +155,28 @@ def test_a_touch_does_not_undo_a_logout_in_another_region(demo: Demo, drivers: l
         session.await_replication(1)
     eventually(lambda: us[0]("scan", prefix=key) == [])
     assert eu[0]("scan", prefix=key) == []
+
+
+def test_calls_with_short_timeouts_leave_a_frozen_node(demo: Demo, drivers: list[Driver], key: str) -> None:
+    """A client that stays with the node, or keeps returning to it, never has so many successes in a row."""
+    clients = [driver.connect_hastily(demo.regions["us"], timeout=0.2) for driver in drivers]
+
+    def works(db: Handle) -> bool:
+        return all(attempt(lambda: db("scan", prefix=f"{{{key}}}") == []) for _ in range(30))
+
+    each(clients, lambda db: eventually(lambda: works(db)))
+    for node in ("us-2", "us-3"):
+        with demo.paused(node):
+            each(clients, lambda db: eventually(lambda: works(db)))
+
+
+def test_clients_leave_a_region_that_has_lost_its_majority(demo: Demo, drivers: list[Driver], key: str) -> None:
+    def puts(db: Handle) -> bool:
+        return attempt(lambda: [db("put", key=key)]) is not None
+
+    clients = [driver.connect(demo.regions) for driver in drivers]
+    hasty = [driver.connect_hastily(demo.regions, 3) for driver in drivers]
+    each(clients + hasty, lambda db: eventually(lambda: puts(db)))
+    with demo.killed("us-1", "us-2"):
+        each(clients, lambda db: db("put", key=f"{key}/{db.language}", value="after"))
+        each(hasty, lambda db: eventually(lambda: puts(db)))

@@ -1,12 +1,13 @@
 """What clients make of each error that a server can send."""
 
 import re
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 import pytest
 
-from driver import TRIALS, CallError, Driver, Handle, failure
+from driver import TRIALS, CallError, Driver, Handle, failure, wait
 from scripted import SILENCE, Failure, ScriptedNode
 from support import ROOT
 
@@ -51,7 +52,8 @@ LATER = [
 ]
 ROWS = [*TABLE.values(), *LATER]
 # A server gives these without looking up the request id, so they say nothing about an earlier attempt.
-REFUSALS = ["DISK_FULL", "NOT_HOLDER", "PERMISSION_DENIED", "REGION_FENCED", "SESSION_NOT_CAUGHT_UP"]
+REFUSALS = ["BATCH_TOO_LARGE", "CROSS_SHARD_BATCH", "DISK_FULL", "NOT_HOLDER", "PERMISSION_DENIED", "REGION_FENCED"]
+REFUSALS += ["SESSION_NOT_CAUGHT_UP"]
 
 
 @dataclass(frozen=True)
@@ -151,3 +153,19 @@ def test_a_refusal_after_an_unanswered_attempt_is_unknown(drivers: list[Driver],
             replies[key] = db.send("put", key=key)
     assert {key: failure(reply).outcome for key, reply in replies.items()} == dict.fromkeys(replies, "unknown")
     assert {key: len(set(ids)) for key, ids in scripted.request_ids.items()} == dict.fromkeys(replies, 1)
+
+
+def test_a_refused_burst_follows_when_the_node_has_room(driver: Driver, scripted: ScriptedNode) -> None:
+    """It has twice as many calls as the retry budget has tokens."""
+    db, keys = driver.connect(scripted.endpoints), [str(number) for number in range(200)]
+    scripted.scripts = dict.fromkeys(keys, (TABLE["OVERLOADED"].of_write(),))
+    assert [wait(reply) for reply in [db.send("put", key=key) for key in keys]] == [None] * len(keys)
+
+
+def test_refused_calls_are_repeated_only_within_the_budget(driver: Driver, scripted: ScriptedNode) -> None:
+    db, keys = driver.connect_hastily(scripted.endpoints, timeout=3), [str(number) for number in range(100)]
+    scripted.scripts, begun = dict.fromkeys(keys, (TABLE["OVERLOADED"].of_write(),) * 1000), time.monotonic()
+    errors = [failure(reply) for reply in [db.send("put", key=key) for key in keys]]
+    repeats = sum(map(len, scripted.request_ids.values())) - len(keys)
+    assert repeats <= 100 + 10 * (time.monotonic() - begun)
+    assert "OVERLOADED" in {error.reason for error in errors}

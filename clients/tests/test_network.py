@@ -1,8 +1,13 @@
-"""Histories in which the network loses replies or whole connections."""
+"""Histories in which the network is slow, or loses replies or whole connections."""
 
+import contextlib
+import subprocess
 from functools import partial
+from pathlib import Path
 
-from driver import TRIALS, Driver, Handle, attempt, each, wait
+import pytest
+
+from driver import TRIALS, Driver, Handle, attempt, each, failure, start_driver, wait
 from node import Node
 from proxy import Proxy
 from support import eventually
@@ -51,3 +56,52 @@ def test_a_dead_connection_fails_at_most_one_call(drivers: list[Driver], node: N
             break
     assert [db.language for db in suspects] == []
     assert proxy.lost_bytes > 0
+
+
+def test_a_write_without_a_connection_has_no_effect(drivers: list[Driver], node: Node, key: str) -> None:
+    with Proxy().listening(node.port, node.http_port):
+        clients = [driver.connect_hastily(node.endpoints) for driver in drivers]
+    # A client may not know yet that the connection of its first call is closed.
+    each(clients, lambda db: failure(db.send("get", key=key)))
+    assert set(each(clients, lambda db: failure(db.send("put", key=key)).outcome)) == {"not_applied"}
+
+
+def test_a_burst_shares_a_few_connections(db: Handle, proxy: Proxy, key: str) -> None:
+    for reply in [db.send("put", key=f"{key}/{number}") for number in range(2000)]:
+        wait(reply)
+    assert proxy.accepted < 500
+
+
+@pytest.mark.parametrize("call", ["put", "get", "scan", "mirror"])
+def test_a_large_value_crosses_a_slow_link_once(
+    drivers: list[Driver], node: Node, proxy: Proxy, key: str, call: str
+) -> None:
+    """A transfer takes five seconds, which is more than the first attempt of a call has."""
+    value = "v" * 500_000
+    node.write({key: value})
+    clients = [driver.connect(node.endpoints) for driver in drivers]
+    proxy.bytes_per_second = 100_000
+    each(clients, lambda db: db(call, key=key, prefix=key, value=value if call == "put" else ""))
+    # TypeScript sends base64.
+    assert len(clients) <= proxy.carried_bytes / len(value) < len(clients) + 0.7
+
+
+def test_a_name_leads_to_the_address_that_answers(
+    pytestconfig: pytest.Config, node: Node, proxy: Proxy, key: str, tmp_path: Path
+) -> None:
+    """Every resolver puts the frozen address first."""
+    (hosts := tmp_path / "hosts").write_text("127.0.0.10 nodes.test\n127.0.0.20 nodes.test\n")
+    wrapper = ["unshare", "-rm", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"', str(hosts)]
+    if subprocess.run(["env", *wrapper, "true"], capture_output=True).returncode != 0:
+        pytest.skip("needs a mount namespace for /etc/hosts")
+    frozen, working = Proxy(), Proxy()
+    frozen.is_frozen = True
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(frozen.listening(node.port, node.http_port, host="127.0.0.10"))
+        stack.enter_context(working.listening(node.port, node.http_port, host="127.0.0.20"))
+        drivers = [stack.enter_context(start_driver(it, wrapper)) for it in pytestconfig.option.languages.split(",")]
+        each(
+            [Handle(it, {}) for it in drivers],
+            lambda it: it.driver.connect([f"nodes.test:{node.port}"])("put", key=key),
+        )
+    assert frozen.accepted >= len(drivers)

@@ -1,9 +1,11 @@
 """The driver of the Python client. ../../README.md defines its protocol."""
 
+import itertools
 import json
 import sys
 import threading
-from collections.abc import Iterable
+import time
+from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
 
@@ -36,8 +38,36 @@ def add(request: Request, handle: object) -> object:
 def connect(request: Request) -> tombolo.Client:
     tls = tombolo.TLS(request["ca"], server_name=request["server_name"]) if "ca" in request else None
     return tombolo.Client(
-        request["endpoints"], tls=tls, token=request.get("token"), timeout=request["timeout_ms"] / 1000
+        request.get("endpoints"),
+        regions=dict(request["regions"]) if "regions" in request else None,
+        tls=tls,
+        token=request.get("token"),
+        token_file=request.get("token_file"),
+        timeout=request["timeout_ms"] / 1000,
     )
+
+
+def transact(keys: tombolo.Namespace, request: Request, runs: Iterator[int], attempt: tombolo.Transaction) -> object:
+    result: object
+    run = next(runs)
+    if request["call"] == "book":
+        found = attempt.scan(data(request, "prefix"), limit=request.get("limit"), reverse=request.get("reverse", False))
+        if len(found) < int(request["amount"]):
+            attempt.put(data(request, "key"), "booked")
+        result = {"found": entries(found), "runs": run}
+    else:
+        result = change(request["changes"], attempt)
+    for key, value in request.get("meanwhile", []) if run == 1 else []:
+        _ = keys.delete(key) if value is None else keys.put(key, value)
+    time.sleep(request.get("pause_ms", 0) / 1000)
+    return result
+
+
+def sum_of(entry: tombolo.Entry) -> str | None:
+    try:
+        return str(entry.value)
+    except tombolo.InvalidArgumentError:
+        return None
 
 
 def change(changes: list[tuple[str, int]], attempt: tombolo.Transaction) -> list[int]:
@@ -54,6 +84,9 @@ def run(request: Request) -> object:
     match request["call"]:
         case "connect":
             return add(request, connect(request))
+        case "ensure_namespace":
+            handles[request["client"]].create_namespace(request["namespace"], "counter", exist_ok=True)
+            return None
         case "session":
             return add(request, tombolo.Session.from_text(request.get("saved", "")))
         case "save_session":
@@ -74,6 +107,8 @@ def run_on_keys(keys: tombolo.Namespace, request: Request) -> object:
     match request["call"]:
         case "get":
             return text(keys.get(key))
+        case "put" if request.get("if_absent"):
+            return keys.put_if_absent(key, data(request, "value"))
         case "put":
             keys.put(key, data(request, "value"), ttl=ttl or None)
         case "delete":
@@ -90,8 +125,10 @@ def run_on_keys(keys: tombolo.Namespace, request: Request) -> object:
             limit, after = request["limit"], request.get("after")
             page = keys.page(prefix, delimiter=delimiter, reverse=reverse, limit=limit, after=after)
             return {"entries": entries(page.entries), "next": page.next}
-        case "transaction":
-            return keys.transaction(partial(change, request["changes"]))
+        case "sums":
+            return [sum_of(entry) for entry in keys.scan(prefix)]
+        case "transaction" | "book":
+            return keys.transaction(partial(transact, keys, request, itertools.count(1)))
         case "mirror":
             return add(request, keys.mirror(prefix, saved=request.get("saved")))
         case call:
