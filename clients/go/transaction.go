@@ -91,9 +91,10 @@ func (n *Namespace) Transaction(ctx context.Context, function func(*Tx) error, o
 		if turn = conflict.reply.Turn; turn == nil {
 			pause = pauses.next()
 		}
-		// A commit that runs into the deadline would have an unknown outcome.
+		// A commit that runs into the deadline would have an unknown outcome. A first snapshot may be much faster than the function.
 		waited := time.Duration(conflict.reply.WaitedMs) * time.Millisecond
-		if time.Until(deadline) <= pause+2*(time.Since(tx.begun)-waited) {
+		isFirstSnapshot := len(tx.writes) == 0 && attempts == 1
+		if !isFirstSnapshot && time.Until(deadline) <= pause+2*(time.Since(tx.begun)-waited) {
 			return refused(codes.Aborted, ErrConflictMoved,
 				"the transaction has met a conflict in each of %d attempts, last at the key %q; nothing was written",
 				attempts, conflict.Failed[0].Key)

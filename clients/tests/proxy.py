@@ -109,6 +109,11 @@ class Proxy:
     @contextlib.contextmanager
     def listening(self, *ports: int, host: str = HOST) -> Iterator[None]:
         async def stop(servers: list[asyncio.Server]) -> None:
+            # asyncio leaks a connection that it has accepted in the last moment before a close.
+            for server in servers:
+                asyncio.get_running_loop().remove_reader(server.sockets[0])
+            for _ in range(3):
+                await asyncio.sleep(0)
             for server in servers:
                 server.close()
             await self._cut()

@@ -1,4 +1,4 @@
-"""The examples for Express and Go, which have no code for the loss of a region, and the manual's tests of applications."""
+"""The examples for Express and Go, which have no code for the loss of a region, and the manual's own tests."""
 
 import contextlib
 import http.client

@@ -2,7 +2,7 @@
 
 import pytest
 
-from driver import Driver, Handle, failure, wait
+from driver import Driver, Handle, each, failure, wait
 from node import Node
 
 
@@ -64,6 +64,18 @@ def test_a_transaction_reads_and_writes_100_keys(db: Handle, key: str) -> None:
     assert db("transaction", changes=changes, meanwhile=[[f"{key}/99", "5"]]) == [0] * 99 + [5]
     only_reads = [[f"{key}/{number}", 0] for number in range(200)]
     assert db("transaction", changes=only_reads, meanwhile=[[f"{key}/0", "2"]]) == [2, *[1] * 98, 6, *[0] * 100]
+
+
+@pytest.mark.usefixtures("proxy")
+def test_a_slow_report_finishes_on_a_snapshot(drivers: list[Driver], node: Node, key: str) -> None:
+    """After the first run, the time left is less than two such runs."""
+
+    def report(db: Handle) -> None:
+        names = [f"{key}/{db.language}/{it}" for it in "ab"]
+        changes, meanwhile = [[name, 0] for name in names], [[names[0], "1"]]
+        assert db("transaction", changes=changes, meanwhile=meanwhile, pause_ms=6000) == [1, 0]
+
+    each([driver.connect_hastily(node.endpoints, 17) for driver in drivers], report)
 
 
 @pytest.mark.usefixtures("proxy")

@@ -179,7 +179,9 @@ impl<T, E: From<Error>> RunTransaction<'_, T, E> {
             attempts += 1;
             let pause = if turn.is_empty() { pauses.next_pause() } else { Duration::ZERO };
             // A commit that runs into the deadline would have an unknown outcome.
-            if until <= Instant::now() + pause + 2 * begun.elapsed().saturating_sub(waited) {
+            // A first snapshot may be much faster than the function.
+            let times = if only_reads && attempts == 1 { 0 } else { 2 };
+            if until <= Instant::now() + pause + times * begun.elapsed().saturating_sub(waited) {
                 let changed =
                     outcome.failed.into_iter().next().map(|it| it.key).unwrap_or_default();
                 let text = format!(

@@ -110,9 +110,13 @@ export class Namespace {
   }
 
   /** Applies operations to a typed value, atomically. `ttl` is for those that have none, and that remove nothing. */
-  async mutate(key: Bytes, operations: readonly Operation[], options: ExpiringWriteOptions = {}): Promise<WriteResult> {
+  async mutate(
+    key: Bytes,
+    operations: readonly Operation[],
+    options: WriteOptions | ExpiringWriteOptions = {},
+  ): Promise<WriteResult> {
     expectOptions(options, 'write');
-    const { ttl } = options;
+    const ttl = 'ttl' in options ? options.ttl : undefined;
     const withTtl = (it: Operation): Operation => ('delete' in it || 'removeElements' in it ? it : { ...it, ttl: it.ttl ?? ttl });
     return this.#write({ key, mutate: list(operations, 'operations').map(withTtl) }, options);
   }

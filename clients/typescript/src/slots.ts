@@ -6,12 +6,16 @@ const SLOTS = 64;
 
 export class Slots {
   #free = SLOTS;
+  /** The numbers of the slots that were taken and given back, and the position of the youngest one that was given back. */
+  #taken = 0;
+  #returned = 0;
+  #youngest = 0;
   /** In order of arrival. */
   readonly #waiting = new Set<() => void>();
 
   /**
-   * Waits for a slot, and returns the function that gives it back. That happens by itself after `holdMs`, so that slow
-   * requests do not stop the others. Returns nothing at `until`, or if the signal aborts.
+   * Waits for a slot, and returns the function that gives it back. So that slow requests do not stop the others, that
+   * happens by itself after `holdMs`, unless all requests merely take long. Returns nothing at `until`, or if the signal aborts.
    */
   async take(holdMs: number, until: number, signal: AbortSignal | undefined): Promise<(() => void) | undefined> {
     if (this.#free > 0) {
@@ -27,7 +31,8 @@ export class Slots {
       // A slot that has arrived in the last moment must not be lost.
       if (!(await within(started, until, signal)) && this.#waiting.delete(start)) return undefined;
     }
-    let isHeld = true;
+    const position = ++this.#taken;
+    let [isHeld, returned] = [true, this.#returned];
     const release = (): void => {
       if (!isHeld) return;
       isHeld = false;
@@ -36,7 +41,16 @@ export class Slots {
       if (next && this.#waiting.delete(next)) next();
       else this.#free++;
     };
-    const timer = setTimeout(release, holdMs);
-    return release;
+    const timer: NodeJS.Timeout = setTimeout(() => {
+      const [areAllStuck, isOvertaken] = [returned === this.#returned, position + 2 * SLOTS < this.#youngest];
+      returned = this.#returned;
+      if (areAllStuck || isOvertaken) release();
+      else timer.refresh();
+    }, holdMs);
+    return () => {
+      this.#returned++;
+      this.#youngest = Math.max(this.#youngest, position);
+      release();
+    };
   }
 }

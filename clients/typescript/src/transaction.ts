@@ -158,8 +158,8 @@ export async function transact<T>(
     const delay = turn ? 0 : backoff(conflicts, 3, 50);
     conflicts++;
     [snapshot, stale] = [undefined, writes.length === 0 ? reads : undefined];
-    // A commit that runs into the deadline would have an unknown outcome.
-    if (rest().timeout <= delay + 2 * time) {
+    // A commit that runs into the deadline would have an unknown outcome. A first snapshot may be much faster than the function.
+    if (rest().timeout <= delay + (stale && conflicts === 1 ? 0 : 2 * time)) {
       const key = String(checks[reply.failedChecks[0]?.check ?? 0]?.key);
       const message = `the transaction has met a conflict in each of ${conflicts} attempts, last at key \`${key}\``;
       throw new TomboloError({ code: 'ABORTED', reason: 'CONFLICT_MOVED', message });

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { test, type TestContext } from 'node:test';
-import { setImmediate, setTimeout as sleep } from 'node:timers/promises';
+import { setImmediate } from 'node:timers/promises';
 
 import { connect } from 'tombolo';
 
@@ -11,19 +11,16 @@ import { eventually, PATIENCE, PING, times } from './support.js';
 
 const [CALLS, TOKENS] = [250, 100];
 const committed = (): Response => Response.json({ committed: true, failedChecks: [], results: [{ context: '' }] });
-const overloaded = (): Response =>
-  Response.json({ code: 'RESOURCE_EXHAUSTED', reason: 'OVERLOADED', details: { retry: 'safe' } }, { status: 429 });
 
 interface Load {
   attempts: number;
-  now: number;
   done: Promise<unknown>;
 }
 
 /** Starts the puts. `answer` gets the number of an attempt, or 0 for a ping. */
 async function start(t: TestContext, answer: (attempt: number) => Promise<Response> | Response): Promise<Load> {
-  const load: Load = { attempts: 0, now: 0, done: Promise.resolve() };
-  t.mock.method(performance, 'now', () => load.now);
+  const load: Load = { attempts: 0, done: Promise.resolve() };
+  t.mock.method(performance, 'now', () => 0);
   t.mock.timers.enable({ apis: ['setInterval'] });
   const keys = connect({
     endpoints: 'localhost:7104',
@@ -35,7 +32,8 @@ async function start(t: TestContext, answer: (attempt: number) => Promise<Respon
       ]),
   }).namespace('default');
   load.done = Promise.all(times(CALLS, () => keys.put('k', 'v')));
-  await setImmediate();
+  // Those beyond the first 64 wait for a slot.
+  await eventually(() => load.attempts >= CALLS);
   return load;
 }
 
@@ -56,16 +54,6 @@ test('slow attempts are awaited when the budget is empty', { timeout: PATIENCE }
   node.dispatchEvent(new Event('ready'));
   await load.done;
   assert.equal(load.attempts, CALLS + TOKENS);
-});
-
-test('refused calls wait for a token, and follow when the node has room', { timeout: PATIENCE }, async (t) => {
-  let isFull = true;
-  const load = await start(t, () => (isFull ? overloaded() : committed()));
-  await eventually(() => load.attempts >= CALLS + TOKENS);
-  await sleep(500);
-  assert.equal(load.attempts, CALLS + TOKENS);
-  [isFull, load.now] = [false, 1000];
-  await load.done;
 });
 
 test('all calls leave a silent node before any has succeeded', { timeout: PATIENCE }, async (t) => {

@@ -256,7 +256,7 @@ test('the session store keeps a cookie of the browser session, and a logout afte
   const logins = await db.createNamespace('early');
   const store = new SessionStore(logins);
   const [set, destroy] = [promisify(store.set.bind(store)), promisify(store.destroy.bind(store))];
-  const session = { user: 'ada', cookie: { maxAge: false } } as never;
+  const session = { user: 'ada', cookie: { maxAge: false } } as unknown as Parameters<typeof set>[1];
   await set('id', session);
   await set('id', session);
   assert.ok(Number((await logins.get('id'))?.versions[0]?.expireTime) > Date.now() + 3600_000);

@@ -278,7 +278,9 @@ async def run(scope: Scope, function: Callable[[Transaction], Awaitable[T]], tim
         stale = attempt._reads if attempt._only_reads else None
         pause = 0 if turn else min(_PAUSE_FIRST * attempts, _PAUSE_MAX) * random.uniform(0.5, 1)
         # A commit that runs into the deadline would have an unknown outcome.
-        if until <= monotonic() + pause + 2 * (monotonic() - attempt._begun):
+        # A first snapshot may be much faster than the function.
+        needed = 0 if stale and attempts == 1 else 2 * (monotonic() - attempt._begun)
+        if until <= monotonic() + pause + needed:
             key = next(iter(outcome.failed.values())).key
             message = f"the transaction has met a conflict in each of {attempts} attempts, last at key {key!r}"
             raise ConflictMovedError(f"{message}; nothing was written", reason="CONFLICT_MOVED")

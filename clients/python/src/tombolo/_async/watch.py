@@ -141,7 +141,9 @@ class Watch:
         request = self._request
         if not self._is_started and request.HasField("snapshot"):
             try:
-                request.linearizable |= await await_session(self._scope, request.prefix, request.start_key, request.end_key)
+                request.linearizable |= await await_session(
+                    self._scope, request.prefix, request.start_key, request.end_key
+                )
             except UnavailableError as error:
                 self._give_up_at = self._give_up_at or monotonic() + self._give_up_after
                 may_wait = self._scope.has_connected or self._give_up_after < math.inf
