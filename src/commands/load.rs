@@ -11,13 +11,14 @@
 //!   writer before it saves the count.
 //! * Nothing is written before the options, the format and the resume file are checked.
 //!
-//! Modules: `source` unpacks and decodes the input, `input` chooses its format; `json`, `tsv` and
+//! Modules: `source` unpacks and decodes the input, `input` chooses its format; `json`, `export`, `tsv` and
 //! `table` (with `rows`, `layout` and `readings`) read the formats into a `sink`; `key` finds the key
 //! of a malformed record; `change` turns records into writes.
 //!
 //! Not here: batches and retries (`tombolo-client`).
 
 mod change;
+mod export;
 mod input;
 mod json;
 mod key;
@@ -65,13 +66,14 @@ const RATE_SLACK: Duration = Duration::from_millis(10);
 const RATE_MIN: f64 = 0.00001;
 const RESUME_SUFFIX: &str = ".tombolo-load";
 
-/// Writes the records of a JSON, CSV or TSV file
+/// Writes the records of a JSON, CSV or TSV file, or another database's export
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   tombolo load users.jsonl
   tombolo load users.jsonl --resume
   tombolo load users.csv.gz --key-column email
+  tombolo load orders.json.gz --format dynamodb --key-field customer --key-field id
   etcdctl get --prefix / -w json | tombolo load -")]
 pub struct Load {
     /// Input file; - for standard input

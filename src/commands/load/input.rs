@@ -7,11 +7,12 @@ use super::options::{InputOptions, LoadFormat};
 use super::resume::{Digest, SavedProgress};
 use super::sink::{Sink, Stop};
 use super::source::Source;
-use super::{json, key, table, tsv};
+use super::{export, json, key, table, tsv};
 use crate::exit::Failure;
 use crate::lines::{FileType, LineFormat, Record};
 use bytes::Bytes;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,9 +23,18 @@ use tombolo_core::Rule;
 use tombolo_text::printable;
 
 const TSV_AS_CSV: &str = "no column is called `key`, so this line is loaded as a record; if it is a header, use --key-column";
+const NO_ITEMS: &str = "--key-field and the options for expiries are for JSON and for --format cqlsh; \
+                        in other CSV, use --key-column";
+pub(super) const ION: &str =
+    "this is Amazon Ion; export the table as DynamoDB JSON, and use --format dynamodb";
+const REPEATED_KEY: &str =
+    "an earlier row has the same key, and its value is replaced; is the key the right one?";
 const HAS_NUL: &str = "the first line contains a NUL byte, so the file is probably UTF-16 without a \
                        byte order mark; convert it, as with `iconv -f utf-16le -t utf-8`, or load \
                        its bytes as they are with --format tsv";
+
+/// A repeated key is noticed among at least so many recent keys. They fill a table of 2^20 hashes.
+const SEEN_KEYS: usize = 900_000;
 
 pub(super) enum Message {
     /// A line for standard error.
@@ -61,6 +71,9 @@ pub(super) struct Reader {
 
 enum Format {
     Json,
+    /// JSON whose objects are the values.
+    Items,
+    Cqlsh,
     Tsv,
     /// `None` for an empty file.
     Table(Option<Box<Layout>>),
@@ -79,6 +92,7 @@ impl Reader {
                     warnings: BTreeMap::new(),
                     records: 0,
                     replaced: BTreeSet::new(),
+                    seen: [(); 2].map(|()| HashSet::new()),
                     digest: Digest::default(),
                 };
                 let result = self.read(&mut source, &mut sink);
@@ -101,9 +115,11 @@ impl Reader {
         match self.detect(source, sink)? {
             Format::Json | Format::Tsv if options.require_csv() => {
                 let text = "--key-column, --value-column, --whole-row, --delimiter and --quotes are \
-                            for CSV; reshape JSON with jq, as in jq -c '{key: .id, value: .}'";
+                            for CSV; in JSON, name the key with --key-field";
                 return Err(Stop::Usage(text.to_owned()));
             }
+            Format::Items => export::read(source, options, sink)?,
+            Format::Cqlsh => export::cqlsh::read(source, options, sink)?,
             Format::Json => json::read(source, sink)?,
             Format::Tsv => tsv::read(source, options, sink)
                 .map_err(|stop| stop.with_key(|| key::of_tsv(&source.record)))?,
@@ -124,7 +140,22 @@ impl Reader {
         let (options, line) = (&self.options, source.first_line()?);
         let (named, has_tab) = (FileType::of(&self.file).format, line.contains(&b'\t'));
         let is_csv = match options.format {
+            LoadFormat::Dynamodb
+            | LoadFormat::Mongodb
+            | LoadFormat::Consul
+            | LoadFormat::Couchdb => {
+                return Ok(Format::Items);
+            }
+            LoadFormat::Cqlsh => return Ok(Format::Cqlsh),
+            LoadFormat::Jsonl if options.require_items() => return Ok(Format::Items),
+            LoadFormat::Auto if options.require_items() && json::begins_json(&line) => {
+                return Ok(Format::Items);
+            }
+            _ if options.require_items() => return Err(Stop::Usage(NO_ITEMS.to_owned())),
             LoadFormat::Jsonl => return Ok(Format::Json),
+            LoadFormat::Auto if line.starts_with(b"$ion_1_0") && !has_tab => {
+                return Err(Stop::Usage(ION.to_owned()));
+            }
             LoadFormat::Tsv => return Ok(Format::Tsv),
             LoadFormat::Csv => true,
             // Only zeros are not UTF-16, and no format accepts them.
@@ -176,6 +207,8 @@ struct Sender<'a> {
     digest: Digest,
     /// The keys of those records, if keys are replaced.
     replaced: BTreeSet<Vec<u8>>,
+    /// The hashes of the latest keys, and of those before them.
+    seen: [HashSet<u64>; 2],
 }
 
 /// The lines to which a warning applies.
@@ -196,6 +229,16 @@ impl Sender<'_> {
         Ok(())
     }
 
+    fn has_seen(&mut self, key: &[u8]) -> bool {
+        let ([latest, earlier], hash) =
+            (&mut self.seen, BuildHasherDefault::<DefaultHasher>::new().hash_one(key));
+        if latest.len() == SEEN_KEYS {
+            std::mem::swap(latest, earlier);
+            latest.clear();
+        }
+        !latest.insert(hash) || earlier.contains(&hash)
+    }
+
     fn send(&self, message: Message) -> Result<(), Stop> {
         self.reader.sender.blocking_send(message).map_err(|_| Stop::Closed)
     }
@@ -212,6 +255,11 @@ impl Sink for Sender<'_> {
         self.records += 1;
         self.digest.add(&record);
         let is_first = self.reader.replaces && self.replaced.insert(record.key.to_vec());
+        // The elements of a set or a map share their key.
+        let is_element = record.kind.is_some()
+            || !record.field.is_empty()
+            || self.reader.rule == Some(Rule::Set);
+        let is_repeated = !is_element && self.has_seen(&record.key);
         if self.records <= loaded.records {
             let differs = |digest: &String| *digest != self.digest.text();
             let has_changed = self.records == loaded.records && loaded.digest.iter().any(differs);
@@ -220,6 +268,9 @@ impl Sink for Sender<'_> {
         let (key, bytes) = (record.key.clone(), record.key.len() + record.value.len());
         let offset = self.offset.load(Ordering::Relaxed);
         let change = Change::of(record, self.reader.rule)?;
+        if is_repeated {
+            self.warn(line, REPEATED_KEY)?;
+        }
         if is_first {
             // Apart from the record, which may have expired. Only a deletion alone can remove a very large value.
             let position = Position { key: key.clone(), line, offset, bytes: 0, digest: None };

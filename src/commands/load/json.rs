@@ -3,9 +3,9 @@
 //! Only one record is in memory: this module reads the brackets and commas around the records, and
 //! `serde_json` reads each of them.
 
-use super::key;
 use super::sink::{Sink, Stop};
 use super::source::Source;
+use super::{export, key};
 use crate::lines::{JsonLine, Record, problem_of};
 use crate::output::unbase64;
 use serde::Deserialize;
@@ -15,6 +15,8 @@ use std::io::BufRead;
 /// The fields of etcd's reply to a range request.
 const ETCD_FIELDS: [&[u8]; 4] = [b"\"header\"", b"\"kvs\"", b"\"more\"", b"\"count\""];
 const ETCD_LEASE: &str = "a key has a lease, whose end the file does not tell; it will not expire";
+const OBJECT_KEY: &str = "the key is an object, and is loaded as its JSON text; for an export of \
+                          DynamoDB or MongoDB, use --format dynamodb or --format mongodb";
 const ETCD_MORE: &str = "etcd had more keys than the file holds; export them without --limit";
 
 /// A key of etcd, in base64. An empty value is left out.
@@ -66,7 +68,13 @@ fn read_record(source: &mut Source, sink: &mut dyn Sink) -> Result<(), Stop> {
         return Err("expected a JSON object with `key` and `value`".to_owned().into());
     }
     parse::<JsonLine>(source)
-        .and_then(|line| sink.record(source.record_line, line.into_record()?))
+        .and_then(|line| {
+            let record = line.into_record()?;
+            if record.key.starts_with(b"{\"") && key::is_object(&source.record) {
+                sink.warn(source.record_line, OBJECT_KEY)?;
+            }
+            sink.record(source.record_line, record)
+        })
         .map_err(|stop| stop.with_key(|| key::of_json(&source.text_from_record())))
 }
 
@@ -83,14 +91,10 @@ fn read_etcd(source: &mut Source, sink: &mut dyn Sink) -> Result<(), Stop> {
                 read_etcd_key(source, sink)
                     .map_err(|stop| stop.with_key(|| key::of_etcd(&source.text_from_record())))
             }),
-            ("header", Some(b'{')) | ("count", Some(b'"')) => parse::<IgnoredAny>(source).map(drop),
-            ("more" | "count", first) => {
-                // `serde_json` would also consume the byte after a number.
-                while source.peek_byte()?.is_some_and(|byte| byte.is_ascii_alphanumeric()) {
-                    source.consume(1);
-                }
-                if first == Some(b't') { sink.warn(source.line, ETCD_MORE) } else { Ok(()) }
+            ("more", Some(b't')) => {
+                sink.warn(source.line, ETCD_MORE).and_then(|()| skip_value(source))
             }
+            ("header" | "more" | "count", _) => skip_value(source),
             _ => Err(format!("the output of `etcdctl get` has no field `{name}`").into()),
         }
     })
@@ -106,7 +110,7 @@ fn read_etcd_key(source: &mut Source, sink: &mut dyn Sink) -> Result<(), Stop> {
 }
 
 /// Reads the items between two brackets.
-fn read_list(
+pub(super) fn read_list(
     source: &mut Source,
     [open, close]: [u8; 2],
     mut read_item: impl FnMut(&mut Source) -> Result<(), Stop>,
@@ -127,7 +131,7 @@ fn read_list(
 }
 
 /// Skips white space and byte order marks, starts a record, and returns its first byte.
-fn next_token(source: &mut Source) -> Result<Option<u8>, Stop> {
+pub(super) fn next_token(source: &mut Source) -> Result<Option<u8>, Stop> {
     source.begin_record();
     loop {
         if source.peek_byte()?.is_some_and(|byte| byte.is_ascii_whitespace()) {
@@ -140,7 +144,7 @@ fn next_token(source: &mut Source) -> Result<Option<u8>, Stop> {
     Ok(source.peek_byte()?)
 }
 
-fn expect(source: &mut Source, expected: u8) -> Result<(), Stop> {
+pub(super) fn expect(source: &mut Source, expected: u8) -> Result<(), Stop> {
     let found = next_token(source)?;
     if found == Some(expected) {
         source.consume(1);
@@ -150,16 +154,46 @@ fn expect(source: &mut Source, expected: u8) -> Result<(), Stop> {
     Err(format!("expected `{}`{place}", char::from(expected)).into())
 }
 
+pub(super) fn skip_value(source: &mut Source) -> Result<(), Stop> {
+    if matches!(next_token(source)?, Some(b'{' | b'[' | b'"')) {
+        return parse::<IgnoredAny>(source).map(drop);
+    }
+    // `serde_json` would also consume the byte after a number.
+    while source.peek_byte()?.is_some_and(|byte| byte.is_ascii_alphanumeric()) {
+        source.consume(1);
+    }
+    Ok(())
+}
+
 /// Parses an object or a string, and reads nothing after it.
-fn parse<T: DeserializeOwned>(source: &mut Source) -> Result<T, Stop> {
-    let parsed = T::deserialize(&mut serde_json::Deserializer::from_reader(source));
+pub(super) fn parse<T: DeserializeOwned>(source: &mut Source) -> Result<T, Stop> {
+    let parsed = T::deserialize(&mut serde_json::Deserializer::from_reader(&mut *source));
     parsed.map_err(|error| match problem_of(&error) {
         problem if problem.contains("invalid unicode code point") => {
             "the record is not UTF-8; save the file as UTF-8".to_owned().into()
         }
         problem if problem.starts_with("unknown field") => {
-            format!("{problem}; to load whole objects, use jq -c '{{key: .id, value: .}}'").into()
+            // The fields that tell the format may be in later lines.
+            source.peek(|head| head.contains(&b'}')).ok();
+            let advice = export::recognize(&source.text_from_record());
+            let otherwise = "to load whole objects, name their key with --key-field";
+            format!("{problem}; {}", advice.as_deref().unwrap_or(otherwise)).into()
         }
-        problem => problem.into(),
+        problem => match stray_constant(source) {
+            Some(name) => format!(
+                "`{name}` is not JSON; write null or a string instead, and let Python refuse it with allow_nan=False"
+            ),
+            None => problem,
+        }
+        .into(),
     })
+}
+
+/// The constant of Python or JavaScript at whose first letter the parser has stopped.
+fn stray_constant(source: &mut Source) -> Option<&'static str> {
+    let first = *source.record.last()?;
+    let rest = source.peek(|head| 7 <= head.len()).ok()?;
+    ["NaN", "Infinity"]
+        .into_iter()
+        .find(|it| it.as_bytes()[0] == first && rest.starts_with(&it.as_bytes()[1..]))
 }

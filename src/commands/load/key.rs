@@ -20,6 +20,10 @@ pub(super) fn of_json(text: &[u8]) -> Option<Vec<u8>> {
     member(text, b"key").map(String::into_bytes).or_else(|| decoded(text, b"key_b64"))
 }
 
+pub(super) fn is_object(text: &[u8]) -> bool {
+    raw_member(text, b"key").is_some_and(|raw| raw.starts_with('{'))
+}
+
 pub(super) fn of_etcd(text: &[u8]) -> Option<Vec<u8>> {
     decoded(text, b"key")
 }
@@ -29,8 +33,13 @@ fn decoded(text: &[u8], name: &[u8]) -> Option<Vec<u8>> {
     Some(unbase64(&encoded).map_or_else(|_| encoded.clone().into_bytes(), Vec::from))
 }
 
-/// The text of a member of the outermost object. A parser would stop at an error before it.
 fn member(text: &[u8], name: &[u8]) -> Option<String> {
+    let raw = raw_member(text, name)?;
+    serde_json::from_str(raw).unwrap_or_else(|_| Some(raw.to_owned()))
+}
+
+/// The text of a member of the outermost object. A parser would stop at an error before it.
+fn raw_member<'a>(text: &'a [u8], name: &[u8]) -> Option<&'a str> {
     let (mut rest, mut depth) = (text.strip_prefix(b"{")?, 1_usize);
     while depth > 0 {
         let first;
@@ -45,8 +54,7 @@ fn member(text: &[u8], name: &[u8]) -> Option<String> {
                     rest.strip_prefix(b":").filter(|_| depth == 1 && string == name)
                 {
                     let mut parser = serde_json::Deserializer::from_slice(value);
-                    let raw = <&RawValue>::deserialize(&mut parser).ok()?.get();
-                    return serde_json::from_str(raw).unwrap_or_else(|_| Some(raw.to_owned()));
+                    return <&RawValue>::deserialize(&mut parser).ok().map(RawValue::get);
                 }
             }
             _ => {}

@@ -282,7 +282,7 @@ fn median(numbers: impl Iterator<Item = usize>) -> usize {
     numbers.get(numbers.len() / 2).copied().unwrap_or(0)
 }
 
-fn show<'a>(cells: impl Iterator<Item = &'a str>) -> String {
+pub(super) fn show<'a>(cells: impl Iterator<Item = &'a str>) -> String {
     let all = cells.map(|cell| format!("`{cell}`")).collect::<Vec<_>>().join(", ");
     match all.char_indices().nth(SHOWN_MAX) {
         Some((end, _)) => format!("{}…", &all[..end]),

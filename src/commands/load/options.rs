@@ -1,6 +1,8 @@
 //! The options that say how the input of a load is read.
 
 use super::layout::DELIMITERS;
+use clap::builder::NonEmptyStringValueParser;
+use std::time::Duration;
 
 /// The values of `--format`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -10,6 +12,12 @@ pub enum LoadFormat {
     Jsonl,
     Tsv,
     Csv,
+    Dynamodb,
+    Cqlsh,
+    #[value(alias = "mongoexport")]
+    Mongodb,
+    Consul,
+    Couchdb,
 }
 
 /// The values of `--quotes`.
@@ -52,9 +60,33 @@ pub struct InputOptions {
     /// CSV: comma, semicolon, tab, or another character [default: detected]
     #[arg(long, value_name = "CHARACTER", value_parser = parse_delimiter, help_heading = "Tables")]
     pub delimiter: Option<u8>,
+    /// The field with the key; repeat it for a key of several fields. The value is the whole item
+    #[arg(long, value_name = "NAME", help_heading = "Exports")]
+    pub key_field: Vec<String>,
+    /// What stands between the fields of a key [default: /]
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new(), help_heading = "Exports")]
+    pub key_separator: Option<String>,
+    /// The field with the time at which an item expires
+    #[arg(long, value_name = "NAME", help_heading = "Exports")]
+    pub expires_field: Option<String>,
+    /// Items expire so long after --expires-field, or else after they are loaded
+    #[arg(long, value_name = "DURATION", value_parser = tombolo_text::parse_duration, help_heading = "Exports")]
+    pub expires_after: Option<Duration>,
+    /// The field with the seconds that an item has left; 0 means no expiry
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["expires_field", "expires_after"], help_heading = "Exports")]
+    pub ttl_field: Option<String>,
 }
 
 impl InputOptions {
+    /// Whether an option is given that only whole items have.
+    pub(super) const fn require_items(&self) -> bool {
+        !self.key_field.is_empty()
+            || self.key_separator.is_some()
+            || self.expires_field.is_some()
+            || self.expires_after.is_some()
+            || self.ttl_field.is_some()
+    }
+
     /// Whether an option is given that only CSV has.
     pub(super) const fn require_csv(&self) -> bool {
         self.key_column.is_some()

@@ -114,7 +114,7 @@ impl CheckedRows<'_> {
             (State::Closed | State::Trailing, b' ') => (State::Trailing, None),
             (State::Closed | State::Trailing, _) => {
                 let problem = "text follows a closing quote; a quote inside quotes is written \"\"";
-                return Err(bad_quote(problem));
+                return Err(self.bad_quote(problem));
             }
             (State::RowStart | State::CellStart | State::Unquoted, _) => {
                 (State::Unquoted, Some(byte))
@@ -123,10 +123,14 @@ impl CheckedRows<'_> {
         self.state = state;
         Ok(passed)
     }
-}
 
-fn bad_quote(problem: &str) -> io::Error {
-    io::Error::other(format!("{problem}; if quotes are data in this file, use --quotes no"))
+    fn bad_quote(&self, problem: &str) -> io::Error {
+        let cqlsh = "for an export of cqlsh, which writes \\\", use --format cqlsh; ";
+        let cqlsh = if self.source.record.windows(2).any(|it| it == b"\\\"") { cqlsh } else { "" };
+        io::Error::other(format!(
+            "{problem}; {cqlsh}if quotes are data in this file, use --quotes no"
+        ))
+    }
 }
 
 impl Read for CheckedRows<'_> {
@@ -138,7 +142,7 @@ impl Read for CheckedRows<'_> {
             }
             let Some(byte) = self.source.peek_byte()? else {
                 if self.state == State::Quoted {
-                    return Err(bad_quote("a quote is not closed"));
+                    return Err(self.bad_quote("a quote is not closed"));
                 }
                 break;
             };

@@ -9,15 +9,11 @@ use super::source::{MARK, Source};
 use crate::lines::{Record, read_row, unescape};
 use bytes::Bytes;
 use csv::StringRecord;
-use std::collections::HashSet;
-use std::hash::{BuildHasher, RandomState};
 use std::io::BufRead;
 
-/// The number of leading keys among which repeated ones are noticed.
-const KEYS_MAX: usize = 1 << 20;
-
 pub(super) const REPEATED_HEADER: &str = "the header is repeated, and skipped";
-const REPEATED_KEY: &str = "an earlier row has the same key; is the key column the right one?";
+const CQLSH: &str = "backslashes are loaded as data; for an export of cqlsh, use --format cqlsh; \
+                     --literal confirms this reading";
 const SHORT_ROW: &str = "the row has fewer cells than the header; the missing ones count as empty";
 pub(super) const PADDED_KEY: &str = "the key begins or ends with white space, which is loaded, too";
 pub(super) const MARKED_KEY: &str = "the key begins with a byte order mark, which is loaded, too";
@@ -54,7 +50,9 @@ pub(super) fn read(
     // A header with both `key` and `value` is not a title.
     let is_doubtful = layout.header.is_some() && !matches!(layout.values, Values::Dump(_));
     let names_key = |cell: &str| is_named(cell, &layout.names[layout.key]);
-    let (hasher, mut keys) = (RandomState::new(), HashSet::new());
+    let is_dump = matches!(layout.values, Values::Dump([.., Some(_), _]));
+    let guesses_escapes = !(options.literal || options.escapes || is_dump);
+    let mut records = 0;
     while let Some(row) = rows.next()? {
         if layout.header.as_ref().is_some_and(|header| repeats(&row, header)) {
             sink.warn(rows.record_line(), REPEATED_HEADER)?;
@@ -63,15 +61,23 @@ pub(super) fn read(
         readings::check((rows.source(), &row), layout.dialect, options, sink)?;
         let row = if options.escapes { unescaped(&row)? } else { row };
         let record = record_of(&row, layout)?;
-        // The elements of a typed value share their key.
-        let is_tracked = record.kind.is_none() && keys.len() < KEYS_MAX;
+        let has = |pair: [u8; 2]| rows.source().record.windows(2).any(|it| it == pair);
+        // With tabs, `readings` warns of the others. An old cqlsh puts them in quotes.
+        let escapes: &[u8] = match (layout.dialect.delimiter, rows.source().record.contains(&b'"'))
+        {
+            (b'\t', _) => b"\"",
+            (_, true) => b"\"\\nrtx",
+            (_, false) => b"\\",
+        };
+        let may_be_cqlsh =
+            guesses_escapes && escapes.iter().any(|&it| has([b'\\', it])) && !has(*b"\"\"");
         let is_totals = |name: &&str| record.key.eq_ignore_ascii_case(name.as_bytes());
         let may_be_header = row.get(layout.key).is_some_and(names_key)
-            || (keys.len() < TITLE_ROWS_MAX && row.iter().any(names_key));
+            || (records < TITLE_ROWS_MAX && row.iter().any(names_key));
         let suspicions = [
             (is_doubtful && may_be_header, SECOND_HEADER),
             (record.key.starts_with(MARK.as_bytes()), MARKED_KEY),
-            (is_tracked && !keys.insert(hasher.hash_one(&record.key)), REPEATED_KEY),
+            (may_be_cqlsh, CQLSH),
             (row.len() < layout.names.len(), SHORT_ROW),
             (record.key.trim_ascii().len() < record.key.len(), PADDED_KEY),
             (["total", "totals", "grand total"].iter().any(is_totals), TOTALS),
@@ -80,6 +86,7 @@ pub(super) fn read(
             sink.warn(rows.record_line(), warning)?;
         }
         sink.record(rows.record_line(), record)?;
+        records += 1;
     }
     Ok(())
 }

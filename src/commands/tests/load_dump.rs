@@ -1,5 +1,6 @@
 //! Load and dump: any bytes, any size, interruption and resumption.
 
+mod exports;
 mod files;
 mod inputs;
 

@@ -23,7 +23,11 @@ async fn load(command: &str, content: impl AsRef<[u8]>) -> (CommandOutput, Vec<(
 }
 
 /// Returns standard error.
-async fn loads(command: &str, content: impl AsRef<[u8]>, expected: &[(&str, &str)]) -> String {
+pub(super) async fn loads(
+    command: &str,
+    content: impl AsRef<[u8]>,
+    expected: &[(&str, &str)],
+) -> String {
     let (output, values) = load(command, content).await;
     assert_eq!(output.exit, Exit::Ok, "{command}: {}", output.err);
     let values: Vec<_> = values.iter().map(|(key, value)| (&key[..], &value[..])).collect();
@@ -32,7 +36,12 @@ async fn loads(command: &str, content: impl AsRef<[u8]>, expected: &[(&str, &str
 }
 
 /// Returns standard error.
-async fn refuses(command: &str, content: impl AsRef<[u8]>, loaded: usize, cause: &str) -> String {
+pub(super) async fn refuses(
+    command: &str,
+    content: impl AsRef<[u8]>,
+    loaded: usize,
+    cause: &str,
+) -> String {
     let (output, values) = load(command, content).await;
     assert!(output.exit != Exit::Ok && output.err.contains(cause), "{command}: {}", output.err);
     assert_eq!(values.len(), loaded, "{command}: {values:?}");
