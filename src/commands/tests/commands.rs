@@ -853,7 +853,7 @@ fn help_texts_match_their_snapshots() {
       sink               Delivers the changes and conflicts of a namespace to Kafka or a webhook
       commit             Writes several keys atomically, if all checks hold
       await-replication  Waits until other regions have applied everything that a session has seen
-      load               Writes the records of a JSON, CSV or TSV file
+      load               Writes the records of a JSON, CSV or TSV file, or another database's export
       dump               Writes all records, one per line, sorted by key
       backup             Creates, verifies and restores backups
       ctl                Administers a cluster
@@ -915,7 +915,7 @@ fn help_texts_match_their_snapshots() {
                                      [possible values: utf8, hex, base64]
     "#);
     assert_snapshot!(help("load"), @r#"
-    Writes the records of a JSON, CSV or TSV file
+    Writes the records of a JSON, CSV or TSV file, or another database's export
 
     Usage: tombolo load [OPTIONS] <FILE>
 

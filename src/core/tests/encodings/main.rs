@@ -421,6 +421,8 @@ fn samples() -> Vec<Sample> {
         std::collections::BTreeMap::from([(Dot { actor: US, seq: 7 }, HybridTime::from_bits(9))]);
     let trimmed = (AnnexEntry::TrimmedTimes(times.clone()), AnnexChange::NoteTrimmedTimes(times));
     samples.push(third::sample_at(5, "trimmed times", &trimmed));
+    let limit = tombolo_core::command::KeyLimit { start: data("a"), end: data("b"), count: 300 };
+    samples.push(third::sample_at(5, "range check", &Condition::KeysAtMost(Box::new(limit))));
     samples
 }
 
