@@ -80,6 +80,12 @@ pub struct RunSink {
     /// Topic of conflicts, and of notices of snapshots [default: TOPIC.notices]
     #[arg(long, value_name = "NAME", conflicts_with = "webhook", help_heading = "Kafka")]
     notice_topic: Option<String>,
+    /// Give keys and events a schema, which Kafka Connect and Debezium's transformations need
+    #[arg(long, conflicts_with = "webhook", help_heading = "Kafka")]
+    schemas: bool,
+    /// Move keys to partitions that were added to the topic, although a replay is then inexact
+    #[arg(long, conflicts_with = "webhook", help_heading = "Kafka")]
+    use_added_partitions: bool,
     /// Compress records
     #[arg(long, conflicts_with = "webhook", help_heading = "Kafka")]
     gzip: bool,
@@ -314,6 +320,8 @@ impl RunSink {
             notice_topic: self.notice_topic.clone().unwrap_or_else(|| format!("{topic}.notices")),
             topic,
             dead_letter_topic: self.dead_letter_topic.clone(),
+            has_schemas: self.schemas,
+            uses_added_partitions: self.use_added_partitions,
             gzip: self.gzip,
             tls: (self.kafka_tls || tls != TlsOptions::default()).then_some(tls),
             sasl,
@@ -327,9 +335,11 @@ impl From<Error> for Failure {
             Error::Options(text) => Self::Usage(text),
             Error::Connect(error) => Self::of_connecting(error),
             Error::Database(error) => Self::Remote(error),
-            Error::Refused(_) | Error::Event { .. } | Error::LeaseLost(_) | Error::Other(_) => {
-                Self::Other(error.to_string())
-            }
+            Error::Refused(_)
+            | Error::Event { .. }
+            | Error::LeaseLost(_)
+            | Error::EventsLost(_)
+            | Error::Other(_) => Self::Other(error.to_string()),
         }
     }
 }
@@ -378,6 +388,12 @@ async fn status(args: &SinkStatus, io: &mut Io) -> Result<Exit, Failure> {
                 sinks.iter().map(status_row),
                 &["REFUSED", "ERROR"],
             )?;
+            for sink in &sinks {
+                for warning in &sink.report.warnings {
+                    let line = format!("warning: sink {}: {warning}", sink.name);
+                    writeln!(io.err, "{}", printable(&line))?;
+                }
+            }
         }
     }
     Ok(Exit::Ok)

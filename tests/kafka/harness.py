@@ -1,106 +1,108 @@
-"""Sinks and consumers for the checks. The arguments come from scripts/lib/test-kafka, which starts the servers."""
+"""Runs the program, sinks and certificates for the tests."""
 
 import contextlib
 import json
 import os
-import ssl
 import subprocess
-import sys
+import tempfile
 import time
-from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
-TOMBOLO, WORK, BROKERS, SINGLE_BROKER = sys.argv[1], Path(sys.argv[2]), sys.argv[3], sys.argv[4]
+import pytest
+
+TOMBOLO, BASE_PORT = os.environ["TOMBOLO_BIN"], int(os.environ["TOMBOLO_BASE_PORT"])
 TIMEOUT = 120
 USER, PASSWORD = "sink", "hunter2"
-# An intermediate authority has signed the certificate.
+DIRECTORY = tempfile.TemporaryDirectory()
+WORK = Path(DIRECTORY.name)
+LOG = WORK / "sink.log"
+# An intermediate authority has signed the certificate, which both the receiver and the sink use.
 ROOT, AUTHORITY, CERTIFICATE = (WORK / f"{name}.crt" for name in ("root", "authority", "receiver"))
-KEY, LOG = WORK / "receiver.key", WORK / "sink.log"
+KEY = WORK / "receiver.key"
 IDENTITY = ["--receiver-cert", CERTIFICATE, "--receiver-key", KEY]
 TLS_OPTIONS = ["--receiver-ca", AUTHORITY, *IDENTITY]
 
+slow = pytest.mark.skipif("TOMBOLO_FULL_SIZE" not in os.environ, reason="it runs only at the full size")
 
-def run(*command: str | Path, data: bytes = b"") -> str:
+
+def run(*command, data=b""):
     done = subprocess.run(command, input=data, capture_output=True, timeout=TIMEOUT, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout.decode()
 
 
-def load(values: dict[str, str]) -> None:
+def file(name, content):
+    (WORK / name).write_bytes(content)
+    return WORK / name
+
+
+def certificate(name, issuer=None, *options):
+    signer = ["-CA", WORK / f"{issuer}.crt", "-CAkey", WORK / f"{issuer}.key"] if issuer else []
+    files = ["-keyout", WORK / f"{name}.key", "-out", WORK / f"{name}.crt"]
+    key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
+    run("openssl", "req", "-x509", *key, "-days", "1", "-subj", f"/CN={name}", *signer, *files, *options)
+
+
+def plain_identity(days):
+    """Writes a certificate of version 1, as `openssl x509 -req` of OpenSSL 3.0 does. Returns a sink's options."""
+    key, request, signed = (WORK / f"plain.{it}" for it in ("key", "csr", "crt"))
+    run("openssl", "req", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=plain", "-keyout", key, "-out", request)
+    signer = ["-CA", ROOT, "-CAkey", WORK / "root.key"]
+    run("openssl", "x509", "-req", "-in", request, *signer, "-days", str(days), "-out", signed)
+    return ["--receiver-ca", AUTHORITY, "--receiver-cert", signed, "--receiver-key", key]
+
+
+def load(values, *options):
     lines = "".join(json.dumps({"key": key, "value": value}) + "\n" for key, value in values.items())
-    run(TOMBOLO, "load", "-", "--format", "jsonl", data=lines.encode())
+    run(TOMBOLO, "load", "-", "--format", "jsonl", *options, data=lines.encode())
 
 
-def status(name: str) -> Any:
+def status(name):
     return json.loads(run(TOMBOLO, "sink", "status", name, "-o", "jsonl"))
 
 
-def wait_until(description: str, condition: Callable[[], object]) -> None:
+def wait_until(description, condition, log=LOG):
     deadline = time.monotonic() + TIMEOUT
     while not condition():
-        assert time.monotonic() < deadline, f"timed out: {description}\n{LOG.read_text()}"
+        assert time.monotonic() < deadline, f"timed out: {description}\n{log.read_text()[-5000:]}"
         time.sleep(0.1)
 
 
-def wait_for_log(text: str) -> None:
-    wait_until(text, lambda: text in LOG.read_text())
-
-
-def records(brokers: str, topic: str) -> list[Any]:
-    return [json.loads(line) for line in run("kcat", "-C", "-b", brokers, "-t", topic, "-e", "-q", "-J").splitlines()]
-
-
-def create_topics(brokers: str, topic: str) -> None:
-    for name in (topic, f"{topic}.notices"):
-        run("kcat", "-L", "-b", brokers, "-t", name)
+def wait_for_log(text, count=1):
+    wait_until(text, lambda: LOG.read_text().count(text) >= count)
 
 
 @contextlib.contextmanager
-def start(name: str, *options: str | Path) -> Iterator[subprocess.Popen[bytes]]:
-    with LOG.open("w") as log:
-        process = subprocess.Popen([TOMBOLO, "sink", "run", name, "--instance", "a", *options], stderr=log)
+def process(log, *command):
+    with log.open("w") as output:
+        started = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
     try:
-        yield process
-        assert PASSWORD not in LOG.read_text()
+        yield started
     finally:
-        process.kill()
-        process.wait()
+        started.kill()
+        started.wait()
 
 
 @contextlib.contextmanager
-def sink(name: str, *options: str | Path) -> Iterator[None]:
-    """Runs a sink, from the end of its snapshot on."""
-    with start(name, *options) as process:
-        wait_until("the snapshot", lambda: "snapshot is delivered" in LOG.read_text() or process.poll() is not None)
-        assert process.poll() is None, LOG.read_text()
+def start(name, *options):
+    with process(LOG, TOMBOLO, "sink", "run", name, "--instance", "a", *options) as started:
+        yield started
+        assert PASSWORD not in LOG.read_text()
+
+
+@contextlib.contextmanager
+def sink(name, *options):
+    """Runs a sink, from the end of its snapshot on, or from its stored position."""
+    with start(name, *options) as started:
+        texts = ("snapshot is delivered", "with the stored position")
+        wait_until("the snapshot", lambda: any(it in LOG.read_text() for it in texts) or started.poll() is not None)
+        assert started.poll() is None, LOG.read_text()
         yield
-        process.terminate()
-        assert process.wait(TIMEOUT) == 0, LOG.read_text()
+        started.terminate()
+        assert started.wait(TIMEOUT) == 0, LOG.read_text()
 
 
-def fails(text: str, name: str, *options: str | Path) -> None:
-    with start(name, *options) as process:
-        assert process.wait(TIMEOUT) == 1, LOG.read_text()
+def fails(text, name, *options):
+    with start(name, *options) as started:
+        assert started.wait(TIMEOUT) == 1, LOG.read_text()
         assert text in LOG.read_text(), LOG.read_text()
-
-
-def server_tls() -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(CERTIFICATE, KEY)
-    context.load_verify_locations(ROOT)
-    context.verify_mode = ssl.CERT_REQUIRED
-    return context
-
-
-def slow(check: Callable[[], None]) -> Callable[[], None] | None:
-    """Marks a check that moves large values or waits for limits. It runs only at full size."""
-    return check if "TOMBOLO_FULL_SIZE" in os.environ else None
-
-
-def run_checks(names: dict[str, Any]) -> None:
-    """Runs the functions `check_*`, or those whose name contains the last argument."""
-    for name, check in names.items():
-        if name.startswith("check_") and sys.argv[5] in name and check is not None:
-            check()
-            print(f"kafka: {name} passed", flush=True)

@@ -11,7 +11,9 @@ use tokio::sync::mpsc;
 
 pub(crate) use sender::Sender;
 
-use crate::{Result, feed::Part, lease::Lease, monitor::Monitor, position::Position, run::Stop};
+use crate::{
+    Error, Result, feed::Part, lease::Lease, monitor::Monitor, position::Position, run::Stop,
+};
 
 /// The size of a batch; a single event may be larger.
 pub(crate) const BATCH_BYTES: usize = 1 << 20;
@@ -43,21 +45,44 @@ impl Delivery<'_> {
             {
                 part.append(next);
             }
-            Box::pin(self.deliver(part)).await?;
+            let result = Box::pin(self.deliver(&mut part)).await;
+            if let Err(Error::EventsLost(_)) = result {
+                *self.lease.position.lock() =
+                    Position { topic: None, ..part.position.start_over() };
+                self.lease.save().await?;
+                self.monitor.update(|it| it.resets += 1);
+            }
+            result?;
         }
     }
 
-    async fn deliver(&mut self, part: Part) -> Result<()> {
+    /// Checks the receiver. An idle sink does not wait for it, because the lag of later writes would not show.
+    async fn check(&mut self, is_idle: bool) -> Result<()> {
+        while !self.sender.check().await? && !is_idle {}
+        let topic = self.sender.topic();
+        let name = topic.as_ref().map(|it| it.name.clone());
+        let stored = std::mem::replace(&mut self.lease.position.lock().topic, topic);
+        // After a crash, the sink must not take its own records for those of another.
+        if stored.map(|it| it.name) != name {
+            self.lease.save().await?;
+        }
+        Ok(())
+    }
+
+    async fn deliver(&mut self, part: &mut Part) -> Result<()> {
         self.monitor.update(|it| it.pending_since_ms = part.oldest_ms);
+        self.check(part.events.is_empty()).await?;
         if !part.snapshot_keys.is_empty() {
-            for (shard, key) in part.snapshot_keys {
+            for (shard, key) in part.snapshot_keys.drain(..) {
                 self.lease.position.lock().shard(shard).ahead.insert(key);
             }
             self.lease.save().await?;
         }
-        self.sender.send(part.events).await?;
+        self.sender.send(std::mem::take(&mut part.events)).await?;
         let shards_in_snapshot = part.position.shards_in_snapshot();
-        *self.lease.position.lock() = Position { skipped: self.sender.skipped(), ..part.position };
+        let (skipped, topic) = (self.sender.skipped(), self.sender.topic());
+        *self.lease.position.lock() =
+            Position { skipped, topic, ..std::mem::take(&mut part.position) };
         self.monitor.update(|it| {
             if part.oldest_ms.is_some() {
                 it.report.lag_ms = it.lag_ms();

@@ -32,6 +32,8 @@ pub(crate) struct Event {
 pub(crate) enum Kind {
     /// A change that leaves a value.
     Value,
+    /// A change that has only one element of a large typed value.
+    Element,
     Deletion,
     /// A conflict, or the start or end of a snapshot.
     Notice,
@@ -273,6 +275,11 @@ impl Encoder {
 
     fn complete(&mut self, place: Place, draft: Draft<'_>) -> Event {
         let Draft { id, key, origin, after, write, is_snapshot, replaced } = draft;
+        let kind = match &after {
+            Some(row) if row.omitted => Kind::Element,
+            Some(_) => Kind::Value,
+            None => Kind::Deletion,
+        };
         let after = after.as_ref().map(raw);
         let last = self.sent.as_mut().and_then(|sent| sent.replace(place, key, after.as_deref()));
         let op = match (&last, replaced) {
@@ -296,7 +303,8 @@ impl Encoder {
         };
         // In Debezium, a deletion is never a part of a snapshot.
         let (source, ts_ms) = (self.source(place, origin, op == "r"), now_ms());
-        encode(key, Envelope { id, r#type: "change", op, before, after, write, source, ts_ms })
+        let envelope = Envelope { id, r#type: "change", op, before, after, write, source, ts_ms };
+        Event { kind, key: json(&Key::of(key)), json: json(&envelope), id: envelope.id }
     }
 
     pub(crate) fn conflict(&self, place: Place, change: &Change) -> Event {
@@ -383,11 +391,6 @@ impl<'a> Draft<'a> {
 
 fn raw(row: &Row<'_>) -> Box<RawValue> {
     to_raw_value(row).expect("rows have only text as the names of members")
-}
-
-fn encode(key: &[u8], envelope: Envelope<'_>) -> Event {
-    let kind = if envelope.after.is_some() { Kind::Value } else { Kind::Deletion };
-    Event { kind, key: json(&Key::of(key)), json: json(&envelope), id: envelope.id }
 }
 
 fn notice(

@@ -89,6 +89,9 @@ pub enum Error {
     /// The lease has expired, or another process has it. The sink then waits for it again.
     #[error("{0}")]
     LeaseLost(String),
+    /// The receiver no longer has events that it has acknowledged. The sink then starts over.
+    #[error("{0}, so all shards get a new snapshot; consumers may have missed changes")]
+    EventsLost(String),
     #[error("{0}")]
     Other(String),
 }

@@ -67,6 +67,16 @@ impl Monitor {
         });
     }
 
+    /// Replaces the warnings of the report, and logs the new ones.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn warn(&self, warnings: Vec<String>) {
+        let known = &mut self.progress.lock().report.warnings;
+        for warning in warnings.iter().filter(|it| !known.contains(it)) {
+            self.log(format!("warning: {warning}"));
+        }
+        *known = warnings;
+    }
+
     pub(crate) fn succeeded(&self) {
         if self.progress.lock().report.error.take().is_some() {
             self.log("delivery works again".to_owned());

@@ -73,6 +73,22 @@ pub(crate) struct Position {
     /// The generation with which a snapshot of all shards has begun, until it ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) first_generation: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) topic: Option<Topic>,
+}
+
+/// What a sink has written to its topic of changes in Kafka.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Topic {
+    pub(crate) name: String,
+    /// For each partition that the sink uses, the offset after the last acknowledged record.
+    pub(crate) ends: Vec<i64>,
+    pub(crate) has_schemas: bool,
+    /// Whether some record has only one element of its key.
+    pub(crate) has_elements: bool,
+    /// Why a replay may not end with the namespace's contents, whatever the topic's settings are.
+    pub(crate) flaws: BTreeSet<String>,
 }
 
 /// What a token does not tell about a shard.
@@ -117,13 +133,16 @@ impl Position {
             shards: shards.map(|it| (it, shard.clone())).collect(),
             skipped: 0,
             first_generation: Some(generation),
+            topic: None,
         }
     }
 
     /// The start of a snapshot that replaces everything up to this position.
     pub(crate) fn start_over(&self) -> Self {
         let generation = self.shards.values().map(|it| it.generation).max().unwrap_or(0);
-        Self::before_snapshots(self.shards.keys().copied(), generation.saturating_add(1))
+        let start =
+            Self::before_snapshots(self.shards.keys().copied(), generation.saturating_add(1));
+        Self { topic: self.topic.clone(), ..start }
     }
 
     /// A token has a key of each unfinished snapshot.

@@ -1,5 +1,6 @@
 //! The systems to which a sink delivers. Each makes one attempt; `delivery` retries.
 
+mod files;
 mod kafka;
 mod tls;
 mod webhook;
@@ -12,7 +13,12 @@ pub use kafka::{KafkaOptions, Sasl, SaslMechanism};
 pub use tls::TlsOptions;
 pub use webhook::{EVENT_TYPES, WebhookFormat, WebhookOptions};
 
-use crate::{Error, Result, event::Event, monitor::Monitor};
+use crate::{
+    Error, Result,
+    event::Event,
+    monitor::Monitor,
+    position::{Position, Topic},
+};
 
 /// Kafka or a webhook. Displayed without secrets.
 pub struct Receiver(Kind);
@@ -22,7 +28,7 @@ enum Kind {
     Webhook(Box<webhook::Webhook>),
 }
 
-/// The events of one attempt.
+/// The events of one attempt. Without events, the attempt only checks the receiver, if that is due.
 pub(crate) struct Batch<'a> {
     pub(crate) events: &'a [Event],
     /// If they are dead letters, why they were refused.
@@ -51,6 +57,9 @@ pub(crate) enum Failure {
     Refused(String),
     /// No event would be accepted.
     Permanent(String),
+    /// The receiver no longer has events that it has acknowledged.
+    #[cfg_attr(not(feature = "kafka"), expect(dead_code, reason = "only Kafka tells"))]
+    Lost(String),
 }
 
 /// Whether a batch has failed because it was too much work for the receiver.
@@ -92,10 +101,26 @@ impl Receiver {
     ) -> Result<(), Failure> {
         match &mut self.0 {
             Kind::Kafka(kafka) => Box::pin(kafka.send(batch, monitor)).await?,
-            Kind::Webhook(webhook) => Box::pin(webhook.send(batch.events)).await?,
+            Kind::Webhook(_) if batch.events.is_empty() => {}
+            Kind::Webhook(webhook) => Box::pin(webhook.send(batch.events, monitor)).await?,
         }
         batch.acknowledged.fill(true);
         Ok(())
+    }
+
+    /// The next events follow this position.
+    pub(crate) fn resume(&mut self, position: &Position) {
+        if let Kind::Kafka(kafka) = &mut self.0 {
+            kafka.resume(position);
+        }
+    }
+
+    /// What the position is to keep about the receiver.
+    pub(crate) fn topic(&self) -> Option<Topic> {
+        match &self.0 {
+            Kind::Kafka(kafka) => kafka.topic(),
+            Kind::Webhook(_) => None,
+        }
     }
 
     fn as_webhook(&self) -> Option<&webhook::Webhook> {
@@ -110,7 +135,7 @@ impl Receiver {
     }
 
     pub(crate) fn takes_batches(&self) -> bool {
-        self.as_webhook().is_none_or(|it| it.format == WebhookFormat::Batch)
+        self.as_webhook().is_none_or(|it| it.options.format == WebhookFormat::Batch)
     }
 
     pub(crate) fn takes_dead_letters(&self) -> bool {
@@ -119,7 +144,7 @@ impl Receiver {
 
     /// The time limit of an attempt, if the operator chooses it.
     pub(crate) fn timeout(&self) -> Option<Duration> {
-        self.as_webhook().map(|it| it.timeout)
+        self.as_webhook().map(|it| it.options.timeout)
     }
 
     /// About options that work, but are unwise.

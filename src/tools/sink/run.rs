@@ -100,8 +100,9 @@ impl Sink {
         }
         let (stop, regions) = (stop.shared(), one_for_each_region(config));
         let (mut backoff, mut has_connected, mut refusals) = (BACKOFF, false, 0);
-        for (attempt, config) in regions.iter().cycle().enumerate() {
-            let started = Instant::now();
+        let mut attempt = 0;
+        loop {
+            let (config, started) = (&regions[attempt % regions.len()], Instant::now());
             let Err(error) = Box::pin(self.run_in(config.clone(), &stop)).await else { break };
             has_connected |= !matches!(error, Error::Connect(_));
             let is_refusal =
@@ -111,6 +112,8 @@ impl Sink {
             if is_hopeless || !is_transient(&error) {
                 return Err(error);
             }
+            // The region is not the cause of this one.
+            attempt += usize::from(!matches!(error, Error::EventsLost(_)));
             if WORKING_AFTER <= started.elapsed() {
                 backoff = BACKOFF;
             }
@@ -172,7 +175,7 @@ impl Sink {
         let mut feeds = JoinSet::new();
         feeds.spawn(feed.run());
         let result = {
-            let sender = Sender::new(receiver, monitor, options, lease.position.lock().skipped);
+            let sender = Sender::new(receiver, monitor, options, &lease.position.lock());
             let delivery = Delivery { sender, lease: &lease, monitor };
             let delivery = pin!(delivery.run(parts, stop.clone()));
             tokio::select! {
@@ -248,7 +251,7 @@ fn one_for_each_region(config: ClientConfig) -> Vec<ClientConfig> {
 /// Whether the sink may work later, or in another region.
 fn is_transient(error: &Error) -> bool {
     match error {
-        Error::LeaseLost(_) => true,
+        Error::LeaseLost(_) | Error::EventsLost(_) => true,
         Error::Connect(error) | Error::Database(error) => {
             error.is_retryable()
                 || matches!(error, ClientError::Precondition { .. } | ClientError::Internal { .. })

@@ -30,6 +30,8 @@ pub struct Report {
     pub shards_waiting: u64,
     /// Why the last attempt has failed, unless a later one has succeeded.
     pub error: Option<String>,
+    /// What keeps the topics in Kafka from being an exact copy.
+    pub warnings: Vec<String>,
 }
 
 /// What a sink is doing.

@@ -14,6 +14,7 @@ use crate::{
     BACKOFF, Error, Options, Receiver, Result,
     event::Event,
     monitor::Monitor,
+    position::{Position, Topic},
     receiver::{Batch, Failure, Overload},
     refusal::{self, RefusalOptions},
 };
@@ -56,8 +57,10 @@ impl<'a> Sender<'a> {
         receiver: &'a mut Receiver,
         monitor: &'a Monitor,
         options: &'a Options,
-        skipped: u64,
+        position: &Position,
     ) -> Self {
+        receiver.resume(position);
+        let skipped = position.skipped;
         let size = BatchSize::new(if receiver.takes_batches() { options.batch_size } else { 1 });
         monitor.update(|it| it.batch_size = size.events() as u64);
         let (held, options) = (options.with_before.then(Held::default), &options.refusals);
@@ -67,6 +70,15 @@ impl<'a> Sender<'a> {
     /// How many refused events in a row were skipped.
     pub(super) const fn skipped(&self) -> u64 {
         self.skipped
+    }
+
+    pub(super) fn topic(&self) -> Option<Topic> {
+        self.receiver.topic()
+    }
+
+    /// Makes one attempt to check the receiver, if that is due. Returns whether the receiver is ready.
+    pub(super) async fn check(&mut self) -> Result<bool> {
+        Ok(matches!(self.attempt(&mut Batch::new(&[], None)).await?, Outcome::Accepted))
     }
 
     /// The current maximum number of events in a batch.
@@ -220,6 +232,7 @@ impl<'a> Sender<'a> {
             Err(Failure::Permanent(cause)) => {
                 return Err(Error::Refused(format!("{}: {cause}", self.receiver)));
             }
+            Err(Failure::Lost(cause)) => return Err(Error::EventsLost(cause)),
             Err(Failure::Transient { cause, retry_after, overload }) => {
                 self.suspicions += u32::from(overload == Overload::Possible);
                 let is_suspect = overload == Overload::Likely

@@ -100,7 +100,7 @@ pub(super) struct Row<'a> {
     siblings: Vec<Sibling<'a>>,
     /// Whether a typed value is omitted because of its size.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    omitted: bool,
+    pub(super) omitted: bool,
 }
 
 #[derive(Serialize)]

@@ -6,6 +6,16 @@ mod client;
 mod config;
 #[cfg_attr(not(feature = "kafka"), path = "kafka/absent.rs")]
 mod producer;
+#[cfg(feature = "kafka")]
+mod record;
+#[cfg(feature = "kafka")]
+mod replay;
+#[cfg(feature = "kafka")]
+mod schema;
+#[cfg(feature = "kafka")]
+mod supervisor;
+#[cfg(feature = "kafka")]
+mod trouble;
 
 use std::path::PathBuf;
 
@@ -26,6 +36,10 @@ pub struct KafkaOptions {
     pub notice_topic: String,
     /// The topic of events that the other two refuse.
     pub dead_letter_topic: Option<String>,
+    /// Whether keys and events have schemas, as Kafka Connect's `JsonConverter` expects by default.
+    pub has_schemas: bool,
+    /// Whether keys move to partitions that were added to the topic of changes.
+    pub uses_added_partitions: bool,
     pub gzip: bool,
     pub tls: Option<TlsOptions>,
     pub sasl: Option<Sasl>,

@@ -5,14 +5,17 @@ use std::{
     sync::Arc,
 };
 
+use chrono::DateTime;
 use rustls::{
     ClientConfig, RootCertStore,
+    crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    sign::{CertifiedKey, SingleCertAndKey},
 };
 use rustls_platform_verifier::BuilderVerifierExt;
 
 use super::read_file;
-use crate::{Error, Result};
+use crate::{Error, Result, now_ms};
 
 /// Files in PEM.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,13 +26,30 @@ pub struct TlsOptions {
     pub identity: Option<(PathBuf, PathBuf)>,
 }
 
+/// When the sink's certificate expires, in seconds since the Unix epoch.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Expiry(Option<i64>);
+
+impl Expiry {
+    /// A receiver does not say why it refuses a certificate.
+    pub(super) fn explain(self, cause: String) -> String {
+        let has_passed = |&seconds: &i64| seconds.max(0).unsigned_abs() < now_ms() / 1000;
+        match self.0.filter(has_passed).and_then(|it| DateTime::from_timestamp(it, 0)) {
+            Some(time) => format!("{cause}; the certificate of --receiver-cert expired at {time}"),
+            None => cause,
+        }
+    }
+}
+
 impl TlsOptions {
-    pub(super) fn config(&self) -> Result<ClientConfig> {
-        let invalid =
-            |option: &str, error: rustls::Error| Error::Options(format!("{option}: {error}"));
+    pub(super) fn files(&self) -> impl Iterator<Item = &PathBuf> {
+        self.ca.iter().chain(self.identity.iter().flat_map(|(certificate, key)| [certificate, key]))
+    }
+
+    pub(super) fn config(&self) -> Result<(ClientConfig, Expiry)> {
         // rustls panics if it has to choose among several providers.
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider)
+        let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
             .map_err(|error| invalid("TLS", error))?;
         let builder = match &self.ca {
@@ -45,18 +65,45 @@ impl TlsOptions {
                 .map_err(|error| invalid("without --receiver-ca", error))?,
         };
         let Some((certificate, key)) = &self.identity else {
-            return Ok(builder.with_no_client_auth());
+            return Ok((builder.with_no_client_auth(), Expiry::default()));
         };
-        let key = PrivateKeyDer::from_pem_slice(read_file("--receiver-key", key)?.as_bytes())
-            .map_err(|_| {
-                Error::Options("the file of --receiver-key has no key in PEM".to_owned())
-            })?;
-        builder
-            .with_client_auth_cert(certificates("--receiver-cert", certificate)?, key)
-            .map_err(|error| invalid("--receiver-cert and --receiver-key", error))
+        let (identity, expiry) = identity(certificate, key, &provider)?;
+        Ok((builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))), expiry))
     }
 }
 
+/// rustls's own check refuses certificates of version 1, which `openssl x509 -req` makes, and many receivers accept.
+fn identity(
+    certificate: &Path,
+    key: &Path,
+    provider: &CryptoProvider,
+) -> Result<(CertifiedKey, Expiry)> {
+    let text = read_file("--receiver-key", key)?;
+    let key = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| {
+        let problem = match text.contains("ENCRYPTED") {
+            true => "is encrypted; decrypt it with `openssl pkey`",
+            false => "has no key in PEM",
+        };
+        Error::Options(format!("the file of --receiver-key {problem}"))
+    })?;
+    let key = provider.key_provider.load_private_key(key);
+    let key = key.map_err(|error| invalid("--receiver-key", error))?;
+    let chain = certificates("--receiver-cert", certificate)?;
+    let (_, own) = x509_parser::parse_x509_certificate(&chain[0])
+        .map_err(|error| invalid("--receiver-cert", error))?;
+    if key.public_key().is_some_and(|it| it.as_ref() != own.public_key().raw) {
+        let problem = "the key does not belong to the first certificate";
+        return Err(invalid("--receiver-cert and --receiver-key", problem));
+    }
+    let expiry = Expiry(Some(own.validity().not_after.timestamp()));
+    Ok((CertifiedKey::new(chain, key), expiry))
+}
+
+fn invalid(option: &str, error: impl std::fmt::Display) -> Error {
+    Error::Options(format!("{option}: {error}"))
+}
+
+/// At least one.
 pub(super) fn certificates(option: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>> {
     let text = read_file(option, path)?;
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();

@@ -24,8 +24,8 @@ use self::{
     message::{Message, may_be_of},
     signature::{Key, sign},
 };
-use super::{Failure, Overload, TlsOptions, read_file, read_secret};
-use crate::{Error, Result, event::Event, now_ms};
+use super::{Failure, Overload, TlsOptions, files::Files, read_file, read_secret, tls::Expiry};
+use crate::{Error, Result, event::Event, monitor::Monitor, now_ms};
 
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 /// A 503 that takes less time means an outage, and not the timeout of a handler.
@@ -71,9 +71,9 @@ pub(super) struct Webhook {
     client: Client,
     url: Url,
     keys: Vec<Key>,
-    types: Vec<String>,
-    pub(super) format: WebhookFormat,
-    pub(super) timeout: Duration,
+    files: Files,
+    expiry: Expiry,
+    pub(super) options: WebhookOptions,
 }
 
 impl Webhook {
@@ -88,6 +88,8 @@ impl Webhook {
         if options.timeout.is_zero() {
             return Err(invalid("--webhook-timeout must be above zero"));
         }
+        let secrets = options.headers_file.iter().chain(&options.secret_files);
+        let files = Files::new(secrets.chain(options.tls.files()));
         let headers = match &options.headers_file {
             Some(path) => parse_headers(&read_file("--webhook-headers-file", path)?)?,
             None => HeaderMap::new(),
@@ -99,8 +101,11 @@ impl Webhook {
             .default_headers(headers)
             .redirect(Policy::none())
             .timeout(options.timeout);
+        let mut expiry = Expiry::default();
         builder = if url.scheme() == "https" {
-            builder.tls_backend_preconfigured(options.tls.config()?)
+            let config;
+            (config, expiry) = options.tls.config()?;
+            builder.tls_backend_preconfigured(config)
         } else if options.tls == TlsOptions::default() {
             // Works on a system without certificates.
             builder.tls_certs_only([])
@@ -111,8 +116,7 @@ impl Webhook {
             builder = builder.no_proxy();
         }
         let client = builder.build().map_err(|error| Error::Options(describe(error)))?;
-        let (types, format, timeout) = (options.types.clone(), options.format, options.timeout);
-        Ok(Self { client, url, keys, types, format, timeout })
+        Ok(Self { client, url, keys, files, expiry, options: options.clone() })
     }
 
     pub(super) fn origin(&self) -> String {
@@ -122,7 +126,7 @@ impl Webhook {
     pub(super) fn warning(&self) -> Option<&'static str> {
         if !self.keys.iter().all(Key::is_standard) {
             Some("Standard Webhooks expects a secret of 24 to 64 bytes, in base64 after whsec_")
-        } else if self.keys.is_empty() && self.format == WebhookFormat::Standard {
+        } else if self.keys.is_empty() && self.options.format == WebhookFormat::Standard {
             Some("requests are not signed; add --webhook-secret-file")
         } else {
             None
@@ -130,11 +134,18 @@ impl Webhook {
     }
 
     pub(super) fn wants(&self, event: &Event) -> bool {
-        self.types.is_empty() || may_be_of(event, &self.types)
+        self.options.types.is_empty() || may_be_of(event, &self.options.types)
     }
 
-    pub(super) async fn send(&self, events: &[Event]) -> Result<(), Failure> {
-        let Message { id, body } = match (self.format, events) {
+    pub(super) async fn send(
+        &mut self,
+        events: &[Event],
+        monitor: &Monitor,
+    ) -> Result<(), Failure> {
+        if let Some(renewed) = self.files.renew(monitor, || Self::new(&self.options)) {
+            *self = renewed;
+        }
+        let Message { id, body } = match (self.options.format, events) {
             (WebhookFormat::Standard, [event]) => Message::standard(event),
             _ => Message::array(events),
         };
@@ -147,7 +158,7 @@ impl Webhook {
             request = request.header("webhook-signature", sign(&self.keys, &id, time, &body));
         }
         let response = request.body(body).send().await;
-        let response = response.map_err(classify)?;
+        let response = response.map_err(|error| classify(error, self.expiry))?;
         let status = response.status();
         let retry_after = response.headers().get(header::RETRY_AFTER);
         let retry_after = retry_after.and_then(|it| parse_retry_after(it.to_str().ok()?, now_ms()));
@@ -178,19 +189,20 @@ impl Webhook {
             503 if time < SLOW_ANSWER => Overload::Unlikely,
             // Servers also answer so when they have ended a slow handler.
             500..600 => Overload::Possible,
-            _ if self.format == WebhookFormat::Standard => Overload::Unlikely,
+            _ if self.options.format == WebhookFormat::Standard => Overload::Unlikely,
             _ => return Failure::Permanent(cause),
         };
         Failure::Transient { cause, retry_after, overload }
     }
 }
 
-fn classify(error: reqwest::Error) -> Failure {
-    if error.is_connect() {
-        return Failure::transient(describe(error));
-    }
-    let overload = if error.is_timeout() { Overload::Likely } else { Overload::Possible };
-    Failure::Transient { cause: describe(error), retry_after: None, overload }
+fn classify(error: reqwest::Error, expiry: Expiry) -> Failure {
+    let overload = match (error.is_connect(), error.is_timeout()) {
+        (true, _) => Overload::Unlikely,
+        (_, true) => Overload::Likely,
+        _ => Overload::Possible,
+    };
+    Failure::Transient { cause: expiry.explain(describe(error)), retry_after: None, overload }
 }
 
 /// Reads a short response, so that its connection can be used again.

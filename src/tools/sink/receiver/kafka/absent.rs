@@ -4,6 +4,7 @@ use super::KafkaOptions;
 use crate::{
     Error, Result,
     monitor::Monitor,
+    position::{Position, Topic},
     receiver::{Batch, Failure},
 };
 
@@ -19,6 +20,14 @@ impl Kafka {
     }
 
     pub(crate) fn options(&self) -> &KafkaOptions {
+        match *self {}
+    }
+
+    pub(crate) fn resume(&mut self, _: &Position) {
+        match *self {}
+    }
+
+    pub(crate) fn topic(&self) -> Option<Topic> {
         match *self {}
     }
 

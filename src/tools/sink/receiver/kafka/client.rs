@@ -1,56 +1,99 @@
-//! One producer of librdkafka, with a connection to each broker, and the meaning of its errors.
+//! One producer of librdkafka, with a connection to each broker.
 
 use std::{
-    sync::atomic::{AtomicBool, Ordering},
+    collections::HashMap,
+    sync::atomic::Ordering,
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
 use rdkafka::{
-    ClientContext,
-    config::RDKafkaLogLevel,
-    error::{KafkaError, RDKafkaErrorCode as Code},
+    admin::{AdminClient, AdminOptions, ResourceSpecifier},
+    client::DefaultClientContext,
+    error::{KafkaResult, RDKafkaErrorCode as Code},
     message::{Header, OwnedHeaders},
-    producer::{
-        BaseRecord, DeliveryResult, Producer, ProducerContext, PurgeConfig, ThreadedProducer,
-    },
+    producer::{BaseRecord, Producer, PurgeConfig, ThreadedProducer},
 };
 use tokio::{sync::oneshot, task::spawn_blocking};
 
-use super::config::Config;
-use crate::receiver::{Failure, Overload};
+use super::{
+    config::Config,
+    record::Record,
+    trouble::{Context, Outcome, classify},
+};
+use crate::receiver::Failure;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+const QUESTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// For this long after an acknowledgement, a partition is taken to know the producer. Brokers forget one after
+/// `producer.id.expiration.ms`, which is a day by default, or with its last record.
+const KNOWN_FOR: Duration = Duration::from_secs(5);
+
+/// The settings of a topic, by name.
+pub(super) type Settings = HashMap<String, String>;
 
 /// Dropping it discards the records that are not sent yet.
-pub(super) struct Client(Option<ThreadedProducer<Context>>);
-
-/// What the library's threads have reported.
-#[derive(Default)]
-struct Context {
-    trouble: Mutex<Option<Failure>>,
-    lacks_idempotence: AtomicBool,
+pub(super) struct Client {
+    producer: Option<ThreadedProducer<Context>>,
+    is_idempotent: bool,
+    /// When each topic and partition has last acknowledged a record.
+    acknowledged: HashMap<String, HashMap<i32, Instant>>,
 }
 
 impl Client {
-    pub(super) fn start(config: &Config, is_idempotent: bool) -> Result<Self, Failure> {
-        let producer = config.start(is_idempotent, Context::default());
-        Ok(Self(Some(producer.map_err(Failure::Permanent)?)))
+    pub(super) fn start(
+        config: &Config,
+        is_idempotent: bool,
+        context: Context,
+    ) -> Result<Self, Failure> {
+        let producer = config.start(is_idempotent, context).map_err(Failure::Permanent)?;
+        Ok(Self { producer: Some(producer), is_idempotent, acknowledged: HashMap::new() })
     }
 
     fn producer(&self) -> &ThreadedProducer<Context> {
-        self.0.as_ref().expect("only `drop` takes it")
+        self.producer.as_ref().expect("only `drop` takes it")
     }
 
-    /// The topics that the user may see.
-    pub(super) async fn topics(&self) -> Result<Vec<String>, Failure> {
+    /// Whether each partition of a topic has a leader.
+    pub(super) async fn leaders(&self, topic: &str) -> Result<Vec<bool>, Failure> {
+        let name = topic.to_owned();
+        let (error, leaders): (_, Vec<_>) = self
+            .ask(move |client| {
+                let found = client.fetch_metadata(Some(&name), QUESTION_TIMEOUT)?;
+                let partitions = found.topics().iter().flat_map(|it| it.partitions());
+                let error = found.topics().iter().find_map(|it| it.error()).map(Code::from);
+                Ok((error, partitions.map(|it| it.leader() >= 0).collect()))
+            })
+            .await?;
+        match error {
+            None if !leaders.is_empty() => Ok(leaders),
+            None | Some(Code::UnknownTopicOrPartition) => {
+                Err(Failure::Permanent(format!("the topic {topic} does not exist")))
+            }
+            Some(Code::TopicAuthorizationFailed) => Err(Failure::Permanent(format!(
+                "the topic {topic} does not exist, or this user may not see it"
+            ))),
+            Some(code) => Err(Failure::transient(format!("the topic {topic}: {code}"))),
+        }
+    }
+
+    /// The first offset that a partition still has, and the one after its last record.
+    pub(super) async fn offsets(
+        &self,
+        topic: &str,
+        partition: usize,
+    ) -> Result<(i64, i64), Failure> {
+        let (topic, partition) = (topic.to_owned(), partition.try_into().unwrap_or(i32::MAX));
+        self.ask(move |client| client.fetch_watermarks(&topic, partition, QUESTION_TIMEOUT)).await
+    }
+
+    async fn ask<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&rdkafka::client::Client<Context>) -> KafkaResult<T> + Send + 'static,
+    ) -> Result<T, Failure> {
         let producer = self.producer().clone();
-        let fetch = move || match producer.client().fetch_metadata(None, CONNECT_TIMEOUT) {
-            Ok(found) => Ok(found.topics().iter().map(|it| it.name().to_owned()).collect()),
-            Err(error) => Err(Failure::transient(error.to_string())),
-        };
-        spawn_blocking(fetch).await.map_err(|error| Failure::transient(error.to_string()))?
+        let answer = spawn_blocking(move || call(producer.client())).await;
+        let answer = answer.map_err(|error| Failure::transient(error.to_string()))?;
+        answer.map_err(|error| Failure::transient(format!("Kafka does not answer: {error}")))
     }
 
     /// Queues a record, and returns the future of its acknowledgement.
@@ -58,25 +101,36 @@ impl Client {
     /// The record has the current time. With that of the write, Kafka would soon delete those of old keys.
     pub(super) fn produce(
         &self,
-        topic: &str,
-        key: &[u8],
-        value: Option<&[u8]>,
-        headers: &[(&str, &str)],
-    ) -> Result<impl Future<Output = Result<(), Failure>> + use<>, Failure> {
-        let headers = headers.iter().fold(OwnedHeaders::new(), |all, &(key, value)| {
+        record: &Record<'_>,
+        partition: i32,
+    ) -> Result<impl Future<Output = Outcome> + use<>, Failure> {
+        let headers = record.headers().fold(OwnedHeaders::new(), |all, (key, value)| {
             all.insert(Header { key, value: Some(value) })
         });
         let (sender, outcome) = oneshot::channel();
-        let mut record =
-            BaseRecord::with_opaque_to(topic, Box::new(sender)).key(key).headers(headers);
-        record.payload = value;
-        self.producer().send(record).map_err(|(error, _)| classify(&error))?;
+        let mut queued = BaseRecord::with_opaque_to(record.topic, Box::new(sender))
+            .partition(partition)
+            .key(&*record.key)
+            .headers(headers);
+        queued.payload = record.value.as_deref();
+        self.producer().send(queued).map_err(|(error, _)| classify(&error, record.topic))?;
         Ok(async {
             outcome.await.unwrap_or_else(|_| Err(Failure::transient("the producer has ended")))
         })
     }
 
-    /// The latest failure of a connection since the last call. The library connects again by itself.
+    pub(super) fn note_acknowledgement(&mut self, topic: &str, partition: i32) {
+        self.acknowledged.entry(topic.to_owned()).or_default().insert(partition, Instant::now());
+    }
+
+    /// Whether a partition refuses the requests behind one that it has refused. It tells that by their sequence
+    /// numbers, but accepts any number from a producer that it does not know.
+    pub(super) fn keeps_order(&self, topic: &str, partition: i32) -> bool {
+        let time = self.acknowledged.get(topic).and_then(|it| it.get(&partition));
+        self.is_idempotent && time.is_some_and(|it| it.elapsed() < KNOWN_FOR)
+    }
+
+    /// The latest failure of a connection or a request since the last call.
     pub(super) fn take_trouble(&self) -> Option<Failure> {
         self.producer().context().trouble.lock().take()
     }
@@ -86,19 +140,20 @@ impl Client {
         self.producer().client().fatal_error().map(|(_, text)| text)
     }
 
-    /// Whether a broker has no idempotent writes, or does not grant them to this user.
+    /// Whether it needs idempotent writes, which a broker lacks, or does not grant to this user.
     pub(super) fn lacks_idempotence(&self) -> bool {
-        self.producer().context().lacks_idempotence.load(Ordering::Relaxed)
-            || matches!(
-                self.producer().client().fatal_error(),
-                Some((Code::ClusterAuthorizationFailed | Code::UnsupportedFeature, _))
-            )
+        let is_denied = matches!(
+            self.producer().client().fatal_error(),
+            Some((Code::ClusterAuthorizationFailed | Code::UnsupportedFeature, _))
+        );
+        let is_absent = self.producer().context().lacks_idempotence.load(Ordering::Relaxed);
+        self.is_idempotent && (is_denied || is_absent)
     }
 }
 
 impl Drop for Client {
     fn drop(&mut self) {
-        if let Some(producer) = self.0.take() {
+        if let Some(producer) = self.producer.take() {
             producer.purge(PurgeConfig::default().queue().inflight().non_blocking());
             // This waits for the library's threads, which may wait for a name server.
             thread::spawn(move || drop(producer));
@@ -106,54 +161,16 @@ impl Drop for Client {
     }
 }
 
-impl ClientContext for Context {
-    fn log(&self, _: RDKafkaLogLevel, _: &str, line: &str) {
-        if line.ends_with("Disabling feature IdempotentProducer") {
-            self.lacks_idempotence.store(true, Ordering::Relaxed);
-        }
-    }
-
-    fn error(&self, error: KafkaError, reason: &str) {
-        // A connection that breaks during the login has the same code as a wrong password.
-        let is_broken = reason.contains("Local: ") || reason.contains("Disconnected");
-        let mut trouble = self.trouble.lock();
-        match error.rdkafka_error_code() {
-            Some(Code::Authentication) if !is_broken => {
-                *trouble = Some(Failure::Permanent(format!("the login has failed: {reason}")));
-            }
-            // `fatal_error` or an earlier error has the cause.
-            Some(Code::Fatal | Code::AllBrokersDown) => {}
-            _ if matches!(*trouble, Some(Failure::Permanent(_))) => {}
-            _ => *trouble = Some(Failure::transient(reason)),
-        }
-    }
-}
-
-impl ProducerContext for Context {
-    type DeliveryOpaque = Box<oneshot::Sender<Result<(), Failure>>>;
-
-    fn delivery(&self, result: &DeliveryResult<'_>, sender: Self::DeliveryOpaque) {
-        sender.send(result.as_ref().map(|_| ()).map_err(|(error, _)| classify(error))).ok();
-    }
-}
-
-fn classify(error: &KafkaError) -> Failure {
-    let Some(code) = error.rdkafka_error_code() else {
-        return Failure::transient(error.to_string());
-    };
-    let cause = code.to_string();
-    match code {
-        Code::MessageSizeTooLarge | Code::MessageBatchTooLarge => Failure::TooLarge,
-        Code::InvalidRecord | Code::PolicyViolation => Failure::Refused(cause),
-        Code::TopicAuthorizationFailed
-        | Code::ClusterAuthorizationFailed
-        | Code::InvalidTopic
-        | Code::InvalidTimestamp
-        | Code::InvalidRequiredAcks
-        | Code::UnsupportedForMessageFormat => Failure::Permanent(cause),
-        Code::MessageTimedOut => {
-            Failure::Transient { cause, retry_after: None, overload: Overload::Likely }
-        }
-        _ => Failure::transient(cause),
-    }
+/// Asks over a connection of its own, because a producer cannot. A topic has no settings if the user may not read them.
+pub(super) async fn settings(config: &Config, topics: [&str; 2]) -> Option<[Settings; 2]> {
+    let admin: AdminClient<_> = config.start(false, DefaultClientContext).ok()?;
+    let options = AdminOptions::new().request_timeout(Some(QUESTION_TIMEOUT));
+    let topics = topics.map(ResourceSpecifier::Topic);
+    let asked = admin.describe_configs(&topics, &options);
+    let found = asked.await;
+    thread::spawn(move || drop(admin));
+    let settings = found.ok()?.into_iter().flatten().map(|topic| {
+        topic.entries.into_iter().filter_map(|it| Some((it.name, it.value?))).collect()
+    });
+    Vec::from_iter(settings).try_into().ok()
 }

@@ -3,24 +3,26 @@
 use std::{io::Write, os::fd::AsRawFd, thread};
 
 use rdkafka::{
-    ClientConfig,
-    config::RDKafkaLogLevel,
+    ClientConfig, ClientContext,
+    config::{FromClientConfigAndContext, RDKafkaLogLevel},
     error::KafkaError,
-    producer::{ProducerContext, ThreadedProducer},
 };
 use tombolo_json::base64;
 
 use super::{KafkaOptions, SaslMechanism};
 use crate::{
     Result,
-    receiver::{read_file, read_secret, tls::certificates},
+    receiver::{
+        read_file, read_secret,
+        tls::{Expiry, certificates},
+    },
 };
 
 const FIXED: [(&str, &str); 10] = [
     ("client.id", "tombolo-sink"),
     ("acks", "all"),
-    // As Kafka's Java producer.
-    ("partitioner", "murmur2"),
+    // The end of a partition must not depend on the transactions of other producers.
+    ("isolation.level", "read_uncommitted"),
     ("allow.auto.create.topics", "false"),
     // Half of a broker's default limit. A single record may be larger.
     ("batch.size", "524288"),
@@ -30,8 +32,8 @@ const FIXED: [(&str, &str); 10] = [
     ("message.timeout.ms", "300000"),
     ("socket.keepalive.enable", "true"),
     ("enable.metrics.push", "false"),
-    // Only this log tells that a broker lacks idempotence.
-    ("debug", "feature"),
+    // Only this log tells that a broker lacks idempotence, and why the library repeats a request.
+    ("debug", "feature,msg"),
 ];
 
 /// OpenSSL's suffix of a certificate that is trusted for servers, in DER. Without it, OpenSSL trusts only
@@ -42,12 +44,14 @@ pub(super) struct Config {
     settings: ClientConfig,
     /// In PEM, with TLS.
     authorities: Option<String>,
+    pub(super) expiry: Expiry,
 }
 
 impl Config {
     /// Reads the files that the options name.
     pub(super) fn read(options: &KafkaOptions) -> Result<Self> {
         let (mut settings, mut authorities) = (ClientConfig::new(), None);
+        let mut expiry = Expiry::default();
         for (name, value) in FIXED {
             settings.set(name, value);
         }
@@ -75,7 +79,7 @@ impl Config {
         }
         if let Some(tls) = &options.tls {
             // Its errors name the option, unlike OpenSSL's.
-            tls.config()?;
+            (_, expiry) = tls.config()?;
             let trusted = match &tls.ca {
                 Some(path) => certificates("--receiver-ca", path)?,
                 None => rustls_native_certs::load_native_certs().certs,
@@ -90,18 +94,18 @@ impl Config {
                 settings.set("ssl.certificate.pem", chain).set("ssl.key.pem", key);
             }
         }
-        Ok(Self { settings, authorities })
+        Ok(Self { settings, authorities, expiry })
     }
 
-    /// Starts a producer, which connects in the background.
-    pub(super) fn start<C: ProducerContext>(
+    /// Starts a client, which connects in the background.
+    pub(super) fn start<C: ClientContext, T: FromClientConfigAndContext<C>>(
         &self,
         is_idempotent: bool,
         context: C,
-    ) -> Result<ThreadedProducer<C>, String> {
+    ) -> Result<T, String> {
         let mut settings = self.settings.clone();
         if is_idempotent {
-            // No record overtakes one that the broker has refused.
+            // After a refusal, the library does not send the records behind it again.
             settings.set("enable.idempotence", "true").set("enable.gapless.guarantee", "true");
         } else {
             settings.set("max.in.flight", "1");

@@ -1,50 +1,76 @@
-//! Turns batches into records, and waits until all in-sync replicas have them.
+//! Sends the records of batches, and waits until all in-sync replicas have them.
 //!
 //! An attempt owns the client. If it fails or is cancelled, as when the lease ends, the client is dropped
 //! with its queue, so that no record follows those of the next attempt or process.
 
-use std::{collections::HashSet, ops::Range, time::Duration};
-
-use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
-use tokio::time::{Instant, sleep};
-
-use super::{KafkaOptions, client::Client, config::Config};
-use crate::{
-    Result,
-    event::{Event, Kind},
-    monitor::Monitor,
-    receiver::{Batch, Failure},
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
 };
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How often a silent wait is reported.
-const REPORT_INTERVAL: Duration = Duration::from_secs(30);
-/// How long a failed producer waits for the answers to its last requests.
-const DRAIN_TIME: Duration = Duration::from_secs(5);
+use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
+use tokio::time::Instant;
+
+use super::{
+    KafkaOptions,
+    client::{Client, settings},
+    config::Config,
+    record::Record,
+    replay::Replay,
+    supervisor::Supervisor,
+    trouble::Context,
+};
+use crate::{
+    Result,
+    event::Kind,
+    monitor::Monitor,
+    position::{Position, Topic},
+    receiver::{Batch, Failure, files::Files},
+};
+
 /// After this time, a size that was too large is tried again, because the limit may have been raised.
 const LIMIT_MEMORY: Duration = Duration::from_secs(60);
+/// How often the partitions of the topics are checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How often their settings are read, which takes a new connection.
+const SETTINGS_INTERVAL: Duration = Duration::from_secs(300);
 
 pub(crate) struct Kafka {
-    options: KafkaOptions,
+    options: Arc<KafkaOptions>,
+    files: Files,
     config: Config,
     client: Option<Client>,
     is_idempotent: bool,
-    /// Once the topics were found, their absence is taken for a restart of the brokers.
+    /// What has worked once is taken to fail only for a while: brokers restart, and operators change grants.
     has_connected: bool,
+    has_delivered: bool,
     /// The size of the last change that was too large, and when. Each refusal costs new connections.
     too_large: Option<(usize, Instant)>,
+    replay: Replay,
+    /// How many partitions the sink uses of each topic.
+    partitions: HashMap<String, usize>,
+    next_check: Instant,
+    next_settings: Instant,
 }
 
 impl Kafka {
     pub(crate) fn new(options: KafkaOptions) -> Result<Self> {
-        let config = Config::read(&options)?;
+        let password = options.sasl.iter().map(|it| &it.password_file);
+        let files = Files::new(options.tls.iter().flat_map(|it| it.files()).chain(password));
         Ok(Self {
-            options,
-            config,
+            config: Config::read(&options)?,
+            options: Arc::new(options),
+            files,
             client: None,
             is_idempotent: true,
             has_connected: false,
+            has_delivered: false,
             too_large: None,
+            replay: Replay::default(),
+            partitions: HashMap::new(),
+            next_check: Instant::now(),
+            next_settings: Instant::now(),
         })
     }
 
@@ -52,34 +78,60 @@ impl Kafka {
         &self.options
     }
 
+    pub(crate) fn resume(&mut self, position: &Position) {
+        self.replay.resume(position);
+        (self.next_check, self.next_settings) = (Instant::now(), Instant::now());
+    }
+
+    pub(crate) fn topic(&self) -> Option<Topic> {
+        self.replay.topic.clone()
+    }
+
     pub(crate) async fn send(
         &mut self,
         batch: &mut Batch<'_>,
         monitor: &Monitor,
     ) -> Result<(), Failure> {
+        let options = self.options.clone();
+        let records = Record::all(batch.events, batch.refusal, &options);
         // The limit applies after compression.
-        let size = match batch.events {
-            [event] if !self.options.gzip && self.topic(batch, event) == self.options.topic => {
-                Some(event.bytes())
-            }
-            _ => None,
-        };
+        let size = (records.first())
+            .filter(|it| batch.events.len() == 1 && !options.gzip && it.topic == options.topic)
+            .map(|it| it.key.len() + it.value.as_ref().map_or(0, |value| value.len()));
         if let Some((size, (limit, since))) = size.zip(self.too_large)
             && limit <= size
             && since.elapsed() < LIMIT_MEMORY
         {
             return Err(Failure::TooLarge);
         }
-        let is_new = self.client.is_none();
-        let client = match self.client.take() {
-            Some(client) => client,
-            None => Client::start(&self.config, self.is_idempotent)?,
+        if let Some(config) = self.files.renew(monitor, || Config::read(&options)) {
+            (self.config, self.client) = (config, None);
+        }
+        let mut client = match self.client.take() {
+            Some(client) => {
+                // Brokers close idle connections.
+                client.take_trouble();
+                client
+            }
+            None => {
+                self.next_check = Instant::now();
+                Client::start(&self.config, self.is_idempotent, Context::new(&options))
+                    .map_err(|it| temporary_if(self.has_connected, it))?
+            }
         };
-        let result = self.attempt(&client, is_new, batch, monitor).await;
+        let result = async {
+            let has_connected = self.has_connected;
+            self.check(&client, monitor).await.map_err(|it| temporary_if(has_connected, it))?;
+            let has_delivered = self.has_delivered;
+            let produced = self.produce(&mut client, &records, &mut batch.acknowledged, monitor);
+            produced.await.map_err(|it| temporary_if(has_delivered, it))
+        };
+        let result = result.await;
         match (&result, size) {
             (Ok(()), _) => self.client = Some(client),
             (Err(Failure::TooLarge), Some(size)) => self.too_large = Some((size, Instant::now())),
-            (Err(_), _) if self.is_idempotent && client.lacks_idempotence() => {
+            (Err(Failure::Lost(_)), _) => {}
+            (Err(_), _) if client.lacks_idempotence() => {
                 self.is_idempotent = false;
                 return Err(Failure::transient(
                     "Kafka does not allow idempotent writes, so retries may repeat records from now on",
@@ -90,133 +142,151 @@ impl Kafka {
         result
     }
 
-    async fn attempt(
-        &mut self,
-        client: &Client,
-        is_new: bool,
-        batch: &mut Batch<'_>,
-        monitor: &Monitor,
-    ) -> Result<(), Failure> {
-        if is_new {
-            let topics = tokio::select! {
-                topics = client.topics() => topics,
-                failure = self.supervise(client, monitor) => return Err(failure),
-            };
-            // The reported failure of a connection says more than the timeout.
-            let topics =
-                topics.map_err(|it| monitor.report().error.map_or(it, Failure::transient))?;
-            self.check_topics(&topics)?;
-        } else {
-            // Brokers close idle connections.
-            client.take_trouble();
+    /// Checks the topics, if that is due.
+    async fn check(&mut self, client: &Client, monitor: &Monitor) -> Result<(), Failure> {
+        if self.next_check > Instant::now() {
+            return Ok(());
         }
-        // The end of a snapshot is the last event of its batch, and must not overtake the changes.
-        let count = batch.events.len();
-        let is_notice = batch.events.last().is_some_and(|it| it.kind == Kind::Notice);
-        let split = count - usize::from(is_notice);
-        self.produce(client, batch, 0..split, monitor).await?;
-        self.produce(client, batch, split..count, monitor).await
-    }
-
-    fn check_topics(&mut self, found: &[String]) -> Result<(), Failure> {
-        if let Some(topic) = self.options.topics().find(|it| !found.contains(it)) {
-            let cause = format!("the topic {topic} does not exist, or this user may not see it");
-            return Err(match self.has_connected {
-                true => Failure::transient(cause),
-                false => Failure::Permanent(cause),
-            });
+        let Self { options, files, config, replay, partitions, .. } = self;
+        let check = async {
+            for topic in options.topics() {
+                let leaders = client.leaders(topic).await?;
+                let count = match *topic == options.topic {
+                    true => replay.check(client, options, &leaders).await?,
+                    false => leaders.len(),
+                };
+                partitions.insert(topic.clone(), count);
+            }
+            Ok(())
+        };
+        let mut supervisor = Supervisor::new(client, options, files, config, monitor);
+        let checked = tokio::select! {
+            checked = check => checked,
+            failure = supervisor.run() => Err(failure),
+        };
+        checked.map_err(|it| supervisor.explain(it))?;
+        if self.next_settings <= Instant::now() {
+            if let Some(found) = settings(config, [&options.topic, &options.notice_topic]).await {
+                replay.settings = found;
+            }
+            self.next_settings = Instant::now() + SETTINGS_INTERVAL;
         }
-        self.has_connected = true;
+        (self.has_connected, self.next_check) = (true, Instant::now() + CHECK_INTERVAL);
+        monitor.warn(replay.warnings(options));
         Ok(())
     }
 
-    fn topic(&self, batch: &Batch<'_>, event: &Event) -> &str {
-        match &self.options.dead_letter_topic {
-            Some(topic) if batch.refusal.is_some() => topic,
-            _ if event.kind == Kind::Notice => &self.options.notice_topic,
-            _ => &self.options.topic,
-        }
-    }
-
+    /// Sends the records in rounds, so that none can overtake a refused one of its key.
     async fn produce(
-        &self,
-        client: &Client,
-        batch: &mut Batch<'_>,
-        range: Range<usize>,
+        &mut self,
+        client: &mut Client,
+        records: &[Record<'_>],
+        acknowledged: &mut [bool],
         monitor: &Monitor,
     ) -> Result<(), Failure> {
-        let events = &batch.events[range.clone()];
-        // A tombstone follows a deletion.
-        let records =
-            |it: &Event| 1 + usize::from(it.kind == Kind::Deletion && batch.refusal.is_none());
-        let mut missing: Vec<_> = events.iter().map(records).collect();
+        let partitions = records.iter().map(|it| it.partition(self.partitions[it.topic]));
+        let records = Vec::from_iter(records.iter().zip(partitions));
+        let (mut offsets, mut result) = (Vec::new(), Ok(()));
+        while result.is_ok() && offsets.len() < records.len() {
+            let rest = &records[offsets.len()..];
+            let round = &rest[..round_size(rest, client)];
+            let stored;
+            (stored, result) = self.round(client, round, monitor).await;
+            self.note(client, round, &stored, monitor)?;
+            offsets.extend(stored);
+        }
+        // What follows a failed record of the same key is sent again, so that the key ends with its last event.
+        let mut failed_keys = HashSet::new();
+        for (index, (record, _)) in records.iter().enumerate() {
+            if offsets.get(index).is_none_or(Option::is_none) {
+                failed_keys.insert(&record.key);
+            }
+            acknowledged[record.index] = !failed_keys.contains(&record.key);
+        }
+        result
+    }
+
+    /// Returns the offset of each record that was acknowledged.
+    async fn round(
+        &self,
+        client: &Client,
+        records: &[(&Record<'_>, i32)],
+        monitor: &Monitor,
+    ) -> (Vec<Option<i64>>, Result<(), Failure>) {
+        let mut offsets = vec![None; records.len()];
         let (mut outcomes, mut failures) = (FuturesUnordered::new(), Vec::new());
-        'queue: for (index, event) in events.iter().enumerate() {
-            let mut headers = vec![("id", event.id.as_str())];
-            headers.extend(batch.refusal.map(|it| ("reason", it)));
-            for value in [Some(&event.json[..]), None].into_iter().take(missing[index]) {
-                match client.produce(self.topic(batch, event), &event.key, value, &headers) {
-                    Ok(outcome) => outcomes.push(outcome.map(move |it| (index, it))),
-                    Err(failure) => {
-                        failures.push(failure);
-                        break 'queue;
-                    }
+        for (index, &(record, partition)) in records.iter().enumerate() {
+            match client.produce(record, partition) {
+                Ok(outcome) => outcomes.push(outcome.map(move |it| (index, it))),
+                Err(failure) => {
+                    failures.push(failure);
+                    break;
                 }
             }
         }
         let collect = async {
             while let Some((index, outcome)) = outcomes.next().await {
                 match outcome {
-                    Ok(()) => missing[index] -= 1,
+                    Ok(offset) => offsets[index] = Some(offset),
                     Err(failure) => failures.push(failure),
                 }
             }
         };
+        let mut supervisor =
+            Supervisor::new(client, &self.options, &self.files, &self.config, monitor);
         tokio::select! {
             () = collect => {}
-            failure = self.supervise(client, monitor) => failures.push(failure),
-        }
-        // What follows a failed event of the same key is sent again, so that the key ends with its last event.
-        let mut failed_keys = HashSet::new();
-        for ((event, missing), index) in events.iter().zip(missing).zip(range) {
-            if missing > 0 {
-                failed_keys.insert(&event.key);
-            }
-            batch.acknowledged[index] = !failed_keys.contains(&event.key);
+            failure = supervisor.run() => failures.push(failure),
         }
         // A refusal also fails the records behind it, with another error.
         let first = failures.into_iter().min_by_key(|it| matches!(it, Failure::Transient { .. }));
-        match first {
-            None => Ok(()),
-            Some(failure @ Failure::Transient { .. }) => {
-                Err(client.fatal_error().map_or(failure, Failure::transient))
-            }
-            Some(failure) => Err(failure),
-        }
+        (offsets, first.map_or(Ok(()), |it| Err(supervisor.explain(it))))
     }
 
-    /// Reports the failures that the library retries, and returns one that ends the attempt.
-    async fn supervise(&self, client: &Client, monitor: &Monitor) -> Failure {
-        let (started, mut reported) = (Instant::now(), Instant::now());
-        loop {
-            sleep(POLL_INTERVAL).await;
-            if self.is_idempotent && client.lacks_idempotence() {
-                return Failure::transient("Kafka does not allow idempotent writes");
+    fn note(
+        &mut self,
+        client: &mut Client,
+        records: &[(&Record<'_>, i32)],
+        offsets: &[Option<i64>],
+        monitor: &Monitor,
+    ) -> Result<(), Failure> {
+        let (mut changes, mut has_elements, mut places) = (Vec::new(), false, HashSet::new());
+        for (&(record, partition), offset) in records.iter().zip(offsets) {
+            let Some(offset) = *offset else { continue };
+            if places.insert((record.topic, partition)) {
+                client.note_acknowledgement(record.topic, partition);
             }
-            if let Some(cause) = client.fatal_error() {
-                sleep(DRAIN_TIME).await;
-                return Failure::transient(cause);
+            if record.topic == self.options.topic {
+                changes.push((partition, offset));
+                has_elements |= record.event.kind == Kind::Element;
             }
-            let cause = match client.take_trouble() {
-                Some(Failure::Transient { cause, .. }) => cause,
-                Some(failure) => return failure,
-                None if reported.elapsed() < REPORT_INTERVAL => continue,
-                None => {
-                    format!("Kafka has not acknowledged the batch in {:.0?}", started.elapsed())
-                }
-            };
-            monitor.failed(cause, "still trying");
-            reported = Instant::now();
         }
+        self.has_delivered |= !changes.is_empty();
+        self.replay.advance(&changes, has_elements)?;
+        if has_elements {
+            monitor.warn(self.replay.warnings(&self.options));
+        }
+        Ok(())
+    }
+}
+
+/// How many of the first records may be sent without waiting for each other; at least one.
+fn round_size(records: &[(&Record<'_>, i32)], client: &Client) -> usize {
+    // The end of a snapshot is the last event of its batch, and must not overtake the changes.
+    let records = match records {
+        [rest @ .., (last, _)] if !rest.is_empty() && last.event.kind == Kind::Notice => rest,
+        _ => records,
+    };
+    let mut keys = HashSet::new();
+    let repeated = records.iter().position(|&(record, partition)| {
+        !keys.insert((record.topic, &record.key)) && !client.keeps_order(record.topic, partition)
+    });
+    repeated.unwrap_or(records.len())
+}
+
+fn temporary_if(has_worked: bool, failure: Failure) -> Failure {
+    match failure {
+        Failure::Permanent(cause) if has_worked => Failure::transient(cause),
+        failure => failure,
     }
 }

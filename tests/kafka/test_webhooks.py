@@ -3,15 +3,32 @@
 import base64
 import http.server
 import json
+import ssl
 import threading
 import time
 from datetime import datetime
-from pathlib import Path
 from typing import NamedTuple
 
 from standardwebhooks import Webhook
 
-from harness import LOG, TLS_OPTIONS, TOMBOLO, WORK, fails, run, run_checks, server_tls, sink, slow, start, wait_until
+from harness import (
+    CERTIFICATE,
+    KEY,
+    LOG,
+    ROOT,
+    TLS_OPTIONS,
+    TOMBOLO,
+    WORK,
+    fails,
+    file,
+    plain_identity,
+    run,
+    sink,
+    slow,
+    start,
+    wait_for_log,
+    wait_until,
+)
 
 
 class Request(NamedTuple):
@@ -39,7 +56,11 @@ class Handler(http.server.BaseHTTPRequestHandler):
 class Receiver(http.server.HTTPServer):
     def __init__(self, *answers: int) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
-        self.socket = server_tls().wrap_socket(self.socket, server_side=True)
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        tls.load_cert_chain(CERTIFICATE, KEY)
+        tls.load_verify_locations(ROOT)
+        tls.verify_mode = ssl.CERT_REQUIRED
+        self.socket = tls.wrap_socket(self.socket, server_side=True)
         self.answers = list(answers)
         self.requests: list[Request] = []
         self.options = ["--webhook", f"https://127.0.0.1:{self.server_port}/", *TLS_OPTIONS]
@@ -51,12 +72,7 @@ class Receiver(http.server.HTTPServer):
         return secret
 
 
-def file(name: str, content: bytes) -> Path:
-    (WORK / name).write_bytes(content)
-    return WORK / name
-
-
-def check_webhook_signatures_and_retries() -> None:
+def test_webhook_signatures_and_retries() -> None:
     receiver, private, public = Receiver(429), WORK / "private.der", WORK / "public.der"
     secrets = [receiver.sign_with("whsec_", bytes(range(size))) for size in (24, 64)]
     run("openssl", "genpkey", "-algorithm", "ed25519", "-outform", "DER", "-out", private)
@@ -80,7 +96,7 @@ def check_webhook_signatures_and_retries() -> None:
         run("openssl", "pkeyutl", "-verify", "-rawin", "-pubin", "-keyform", "DER", "-inkey", public, *files)
 
 
-def check_webhook_in_the_standard_format() -> None:
+def test_webhook_in_the_standard_format() -> None:
     receiver = Receiver(404)
     verifier = Webhook(receiver.sign_with("whsec_", bytes(32)))
     types = ["snapshot.started", "key.read", "key.created", "key.updated", "key.deleted"]
@@ -104,7 +120,7 @@ def check_webhook_in_the_standard_format() -> None:
 
 
 @slow
-def check_webhook_that_refuses_a_size_without_reading() -> None:
+def test_webhook_that_refuses_a_size_without_reading() -> None:
     receiver = Receiver()
     run(TOMBOLO, "put", "huge", "-", data=b"\1" * (1 << 20))
     with sink("huge", "--prefix", "huge", *receiver.options):
@@ -112,4 +128,14 @@ def check_webhook_that_refuses_a_size_without_reading() -> None:
         assert {"key": "huge", "value_text": "__debezium_unavailable_value", "omitted": True} in rows, rows
 
 
-run_checks(globals())
+def test_webhook_with_a_renewed_certificate_and_secret() -> None:
+    receiver = Receiver()
+    receiver.options[2:] = plain_identity(days=-1)
+    receiver.sign_with("whsec_", bytes(32))
+    renewed = "whsec_" + base64.b64encode(bytes(range(32))).decode()
+    with start("renewed", "--prefix", "renewed", *receiver.options):
+        wait_for_log("the certificate of --receiver-cert expired at")
+        receiver.options[-1].write_text(renewed)
+        plain_identity(days=1)
+        wait_for_log("the snapshot is delivered")
+    assert all(Webhook(renewed).verify(it.body, it.headers) for it in receiver.requests)

@@ -1,0 +1,155 @@
+"""A consumer that replays a topic ends with the namespace's contents, or the sink says why it cannot."""
+
+import shutil
+
+import pytest
+from confluent_kafka import admin
+
+from brokers import COMPACTED, PLAIN, ask, configure, create_topic, keys, partitions, records, replay, second_broker
+from harness import LOG, TOMBOLO, WORK, load, run, sink, slow, start, status, wait_for_log, wait_until
+
+VALUES = {f"key-{number}": "v" for number in range(20)}
+
+
+def warnings(feed):
+    return "\n".join(status(feed.name)["warnings"])
+
+
+def wait_for_warning(feed, text):
+    wait_until(text, lambda: text in warnings(feed))
+    assert text in LOG.read_text()
+
+
+def recreate(topic, count):
+    ask("delete_topics", topic)
+    wait_until("the deletion", lambda: not partitions(topic))
+    create_topic(topic, count)
+
+
+@pytest.mark.parametrize("moment", ["stopped", pytest.param("idle", marks=slow), "busy"])
+def test_a_topic_that_is_created_again_gets_a_snapshot(feed, moment):
+    options, expected = feed.create(), dict(VALUES)
+    load(VALUES)
+    with sink(*options):
+        if moment != "stopped":
+            recreate(feed.name, 4)
+            if moment == "busy":
+                expected["late"] = "v"
+                load(expected)
+            wait_for_log("the snapshot is delivered", 2)
+    if moment == "stopped":
+        recreate(feed.name, 2)
+        with sink(*options):
+            wait_for_log("the snapshot is delivered")
+    assert "was created again" in LOG.read_text()
+    assert replay(feed.name) == expected
+    assert moment == "busy" or warnings(feed) == ""
+
+
+def test_another_topic_and_an_old_topic_are_warned_of(feed):
+    options = feed.create()
+    load(VALUES)
+    with sink(*options):
+        pass
+    create_topic("other")
+    with sink(feed.name, "--kafka", PLAIN, "--topic", "other", "--notice-topic", f"{feed.name}.notices"):
+        load({"late": "v"})
+        wait_for_warning(feed, "it lacks the keys")
+        wait_until("the change", lambda: keys("other") == ["late"])
+    run(TOMBOLO, "delete", feed.name, "-n", "sinks")
+    with sink(*options):
+        wait_for_warning(feed, "records from before the snapshot")
+    with sink(*options, "--schemas"):
+        wait_for_warning(feed, "only some of its records have schemas")
+    assert "records from before the snapshot" in warnings(feed)
+
+
+def test_added_partitions_move_no_key_unless_asked(feed):
+    options = feed.create(count=2)
+    load(VALUES)
+    with sink(*options):
+        ask("create_partitions", admin.NewPartitions(feed.name, 7))
+        wait_until("the partitions", lambda: len(partitions(feed.name)) == 7)
+    with sink(*options):
+        run(TOMBOLO, "delete", "--prefix", "key-")
+        wait_until("the deletions", lambda: len(records(feed.name)) == 3 * len(VALUES))
+        assert replay(feed.name) == {}
+        wait_for_warning(feed, "uses only the first 2")
+    with sink(*options, "--use-added-partitions"):
+        load(VALUES)
+        wait_until("the keys", lambda: len(records(feed.name)) == 4 * len(VALUES))
+        wait_for_warning(feed, "keys have moved")
+    assert max(it.partition() for it in records(feed.name)) > 1
+
+
+def test_retention_and_compaction_are_warned_of(feed):
+    options = feed.create("set", settings={})
+    run(TOMBOLO, "mutate", "small", "insert=a")
+    with sink(*options):
+        wait_for_warning(feed, "retention.ms deletes")
+    for topic in (feed.name, f"{feed.name}.notices"):
+        configure(topic, "cleanup.policy", "compact")
+    with sink(*options):
+        wait_for_warning(feed, "compaction drops notices")
+        assert "replay" not in warnings(feed)
+        for first in range(0, 300, 50):
+            run(TOMBOLO, "mutate", "large", *(f"insert={it}" for it in range(first, first + 50)))
+        wait_for_warning(feed, "compaction keeps only one element")
+
+
+@slow
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"compression.type": "zstd"},
+        {"compression.type": "lz4", "message.timestamp.type": "LogAppendTime"},
+        {"max.message.bytes": "5000"},
+        {"segment.bytes": "1048576", "max.message.bytes": "10000000"},
+        {"flush.messages": "1", "delete.retention.ms": "0"},
+    ],
+    ids=lambda it: next(iter(it.values())),
+)
+def test_a_compacted_topic_is_exact_with(feed, settings):
+    eager = {"segment.ms": "200", "min.cleanable.dirty.ratio": "0.001"}
+    options, written = feed.create(count=1, settings={**COMPACTED, **eager, **settings}), 0
+
+    def is_compacted():
+        nonlocal written
+        load(dict.fromkeys(VALUES, str(written)))
+        written += len(VALUES)
+        wait_until("the changes", lambda: replay(feed.name) == dict.fromkeys(VALUES, str(written - len(VALUES))))
+        return len(records(feed.name)) < written
+
+    load({"gone": "v"})
+    with sink(*options):
+        run(TOMBOLO, "delete", "gone")
+        wait_until("a compaction", is_compacted)
+    assert warnings(feed) == ""
+    assert "snapshot" not in LOG.read_text().split("the snapshot is delivered")[1].replace("in a snapshot", "")
+
+
+@slow
+def test_a_broker_that_stops_and_loses_its_disk(feed):
+    with second_broker() as second:
+        options = feed.create(count=1, replicas=[2])
+        create_topic("mirrored", 1, {**COMPACTED, "min.insync.replicas": "2"}, [1, 2])
+        load(VALUES)
+        with sink(*options):
+            second.terminate()
+            second.wait()
+    mirrored = ["mirrored", "--kafka", PLAIN, "--topic", "mirrored", "--notice-topic", f"{feed.name}.notices"]
+    with start(*mirrored):
+        wait_for_log("partition 0 of the topic mirrored: Not enough in-sync replicas")
+        wait_until("the status", lambda: "min.insync.replicas" in (status("mirrored")["error"] or ""))
+        with second_broker() as second:
+            wait_for_log("the snapshot is delivered")
+            second.terminate()
+            second.wait()
+    with sink(*options):
+        load({"late": "v"})
+        wait_for_log(f"partition 0 of the topic {feed.name} has no leader")
+        shutil.rmtree(WORK / "second/data" / f"{feed.name}-0")
+        with second_broker():
+            wait_for_log("has lost records")
+            wait_for_log("the snapshot is delivered")
+            assert replay(feed.name) == {**VALUES, "late": "v"}
