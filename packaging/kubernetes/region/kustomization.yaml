@@ -1,4 +1,4 @@
-# One region of three nodes: see docs/operate/kubernetes.md.
+# One region of three nodes. New regions use the Helm chart, and docs/operate/kubernetes-migrate.md moves this one to it.
 namespace: tombolo
 resources: [namespace.yaml, services.yaml, statefulset.yaml, backup.yaml]
 # To encrypt the files, add ../encryption before the first start.

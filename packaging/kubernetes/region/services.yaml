@@ -11,6 +11,8 @@ spec:
       port: 7101
     - name: raft
       port: 7102
+    - name: http
+      port: 7104
 ---
 # Gives each pod a name of its own, such as tombolo-0.tombolo-nodes.tombolo.svc.
 apiVersion: v1

@@ -60,6 +60,9 @@ spec:
             # An empty volume joins the region through any node that is ready. Others ignore this.
             - name: TOMBOLO__JOIN_AT
               value: tombolo.tombolo.svc:7102
+            # The names of the Service, under which applications call the HTTP API.
+            - name: TOMBOLO__API__HTTP_HOSTS
+              value: '["tombolo", "tombolo.tombolo", "tombolo.tombolo.svc", "tombolo.tombolo.svc.cluster.local"]'
             # Time for load balancers to notice that the pod is stopping.
             - name: TOMBOLO__DRAIN__INITIAL_WAIT
               value: 5s

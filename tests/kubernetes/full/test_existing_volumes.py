@@ -1,0 +1,87 @@
+"""The chart on data that it has not created: that of packaging/kubernetes, and a copy of another region's volumes."""
+
+import shutil
+
+import pytest
+
+from reader import INSTALL
+from support import ROOT, wait_until
+
+MANIFESTS = ROOT / "packaging/kubernetes"
+
+
+@pytest.fixture
+def released(new_reader):
+    """A reader who has prepared the first start with the manifests."""
+    reader = new_reader(us="tombolo")
+    reader.run("""
+        tombolo cert create --cluster shop --region main:3 --user admin
+        (umask 077; head -c 32 /dev/urandom | base64 > cluster.key)
+        kubectl -n tombolo create secret generic tombolo-certs --from-file=certs --from-file=cluster.key
+    """)
+    yield reader
+    reader.run("kubectl delete namespace tombolo")
+
+
+def apply(reader, folder, stateful_set):
+    """The 48 shards of the zones would overload a small machine."""
+    reader.run(f"""
+        kubectl kustomize {MANIFESTS / folder} | sed 's/value: "48"/value: "6"/' | kubectl apply -f -
+        kubectl -n tombolo rollout status statefulset/{stateful_set}
+    """)
+
+
+def assert_has_moved(reader):
+    reader.follow("kubernetes-migrate", "Clean up")
+    assert sorted(reader.pods("us")) == ["tombolo-0", "tombolo-1", "tombolo-2"]
+    assert "admin.user" not in reader.run("kubectl -n tombolo get pods,secrets,configmaps -o yaml")
+    reader.assert_healthy()
+
+
+def test_the_chart_takes_over_the_volumes_of_the_manifests(released):
+    apply(released, "first-start", "tombolo")
+    apply(released, "region", "tombolo")
+    released.connect("main")
+    volumes = set(released.kubelet.provide_volumes().values())
+    released.follow("kubernetes-migrate", "Describe the region")
+    with released.keeping_a_majority("us"):
+        released.follow("kubernetes-migrate", "Hand the region over")
+    assert_has_moved(released)
+    assert set(released.kubelet.provide_volumes().values()) == volumes
+
+
+def test_the_chart_replaces_the_nodes_of_the_manifests_for_zones(released):
+    apply(released, "zones/first-start", "tombolo-a")
+    for zone in "bca":
+        apply(released, f"zones/{zone}", f"tombolo-{zone}")
+    released.connect("main")
+    released.run("tombolo cert create --region main:4-6")
+    released.follow("kubernetes-migrate", "Describe the region")
+    released.set_values({"zones": {"hasFeatureGate": True}})
+    released.replacements["shards: 48"] = "shards: 6"
+    released.follow("kubernetes-migrate", "Regions with zones")
+    wait_until("the old pods have ended", lambda: len(released.pods("us")) == 3)
+    assert_has_moved(released)
+
+
+def test_a_copy_of_the_volumes_is_detached_in_another_namespace(new_reader):
+    reader = new_reader("us", "staging")
+    reader.describe()
+    reader.install()
+    reader.follow("kubernetes", "Uninstall")
+    wait_until("the pods have ended", lambda: not reader.pods("us"))
+    original, staging = reader.namespaces["us"], reader.namespaces["staging"]
+    for claim in reader.api.items(f"namespaces/{original}/persistentvolumeclaims"):
+        spec = {key: claim["spec"][key] for key in ("accessModes", "resources")}
+        copy = {"metadata": {"name": claim["metadata"]["name"]}, "spec": spec}
+        copy = reader.api.call("POST", f"namespaces/{staging}/persistentvolumeclaims", copy)
+        source, target = (reader.kubelet.folder / it["metadata"]["uid"] for it in (claim, copy))
+        wait_until("the volume exists", target.exists)
+        shutil.copytree(source, target, dirs_exist_ok=True)
+    reader.run(
+        f"kubectl -n {original} get secret tombolo-keys -o yaml | sed s/{original}/{staging}/ | kubectl create -f -"
+    )
+    reader.run(f"{INSTALL} --kube-context staging --set settings.detach_as=staging --wait")
+    reader.forward("staging", 7151, 7101)
+    assert reader.run("tombolo get hello -o raw --context us -e 127.0.0.1:7151").strip() == "world"
+    assert "staging" in reader.run("tombolo ctl status --context us -e 127.0.0.1:7151")
