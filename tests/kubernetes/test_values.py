@@ -80,7 +80,7 @@ def test_wrong_values_are_named(change, message):
 
 def test_settings_reach_the_server_and_a_region_overrides_them(tmp_path):
     settings = {"watch": {"history_bytes": 268435456}, "raft.lease_reads": True, "drain": {"initial_wait": "1s"}}
-    own = {"settings": {"raft.lease_reads": False}}
+    own = {"settings": {"raft": {"lease_reads": False}}}
     files = render(settings=settings, regions={"us": own})["ConfigMap", "tombolo-config"]["data"]
     assert sorted(files) == [f"tombolo-{index}.join.toml" for index in range(3)]
     for name, text in files.items():
@@ -108,3 +108,5 @@ def test_the_alerts_and_dashboards_are_those_of_the_package():
     assert objects["PrometheusRule", "tombolo"]["spec"] == yaml.safe_load((folder / "alerts.yml").read_text())
     dashboards = {f"tombolo-{file.name}": file.read_text() for file in (folder / "dashboards").iterdir()}
     assert objects["ConfigMap", "tombolo-dashboards"]["data"] == dashboards
+    own = {"monitoring": {"rules": False}}
+    assert ("PrometheusRule", "tombolo") not in render(monitoring={"enabled": True}, regions={"us": own})

@@ -55,8 +55,8 @@ def test_pods_restart_in_turn_and_data_outlasts_the_release(new_reader):
 
     # The server refuses this setting, so the last pod fails. The others keep running until it is corrected.
     with reader.keeping_a_majority("us"):
-        reader.refusal(f"{UPGRADE} --set settings.shard=1 --wait --timeout 25s")
-        assert "did you mean `shards`" in reader.log("us", "tombolo-2")
+        reader.refusal(f"{UPGRADE} --set settings.shard=1 --wait --timeout 5s")
+        wait_until("the pod says why", lambda: "did you mean `shards`" in reader.log("us", "tombolo-2"))
         reader.apply()
 
     before = reader.pod_ids("us")

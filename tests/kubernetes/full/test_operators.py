@@ -69,7 +69,7 @@ def test_cert_manager_supplies_nodes_and_backups(new_reader):
             --cert=<(openssl x509 -in certs/authority/users.pem) --key=<(openssl pkey -in certs/authority/users.pem)
         kubectl --context us get issuer tombolo -o yaml | sed 's/ame: tombolo/ame: users/' | kubectl create -f -
     """)
-    backup = {"destination": "s3://bucket/tombolo", "encryptTo": ["age1example"], "serviceAccountName": "default"}
+    backup = {"destination": "/to", "volumeClaim": "to", "encryptTo": ["age1example"], "serviceAccountName": "default"}
     reader.set_values({"backup": backup, "certManager": {"backupIssuerRef": {"name": "users"}}})
     pods, served = reader.pod_ids("us"), reader.run("tombolo cert show 127.0.0.1:7111 -o raw")
     reader.apply()

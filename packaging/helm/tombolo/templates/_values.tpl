@@ -27,13 +27,15 @@ The values of this release's region, and what follows from them. The other templ
 {{- $_ := set $v "namespace" .Release.Namespace }}
 {{- $_ := set $v "version" ($v.image.tag | default .Chart.AppVersion) }}
 
-{{- /* Settings can be nested, or have dots in their keys. */}}
+{{- /* Settings can be nested, or have dots in their keys. The region's own settings win in either form. */}}
 {{- $settings := dict }}
-{{- range $key, $value := $v.settings }}
-  {{- if kindIs "map" $value }}
-    {{- range $inner, $value := $value }}{{ $_ := set $settings (printf "%s.%s" $key $inner) $value }}{{ end }}
-  {{- else }}
-    {{- $_ := set $settings $key $value }}
+{{- range list .Values (get .Values.regions .Values.region) }}
+  {{- range $key, $value := .settings }}
+    {{- if kindIs "map" $value }}
+      {{- range $inner, $value := $value }}{{ $_ := set $settings (printf "%s.%s" $key $inner) $value }}{{ end }}
+    {{- else }}
+      {{- $_ := set $settings $key $value }}
+    {{- end }}
   {{- end }}
 {{- end }}
 {{- $_ := set $v "settings" $settings }}
