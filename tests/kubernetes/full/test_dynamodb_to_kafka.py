@@ -67,6 +67,9 @@ def test_an_export_that_one_region_loads_is_in_the_topic_that_the_other_feeds(ne
         assert len(items) == len(events)
         return items
 
+    def status():
+        return json.loads(reader.run("tombolo sink status --context eu"))
+
     log = tmp_path / "kafka.log"
     with background(log, ROOT / "tests/kafka/broker", tmp_path / "kafka", BROKER.split(":")[1]) as broker_runs:
         wait_until("Kafka runs", lambda: broker_runs() and "Kafka Server started" in log.read_text())
@@ -75,6 +78,6 @@ def test_an_export_that_one_region_loads_is_in_the_topic_that_the_other_feeds(ne
         with background(tmp_path / "sink.log", *command, cwd=reader.home, env=reader.environment) as sink_runs:
             reader.run(load)
             wait_until("the topic is complete", lambda: sink_runs() and len(topic_items()) >= len(items))
+            wait_until("the sink has caught up", lambda: (status()["state"], status()["lagMs"]) == ("streaming", 0))
+            assert (status()["region"], status()["warnings"]) == ("eu", [])
             assert topic_items() == items
-            status = "tombolo sink status --context eu"
-            wait_until("the sink streams from eu", lambda: re.search(r"streaming +\S+ +eu ", reader.run(status)))

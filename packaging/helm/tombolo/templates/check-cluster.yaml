@@ -47,7 +47,7 @@ only if Helm has no connection, as in `helm template`, or has yet to create the 
       {{- if and (eq .type "Ready") (eq .status "True") }}{{ $ready = append $ready $pod }}{{ end }}
     {{- end }}
     {{- if and (has $pod $ready) (not (has $pod $v.pods)) }}
-      {{- fail (printf "nodes: the node in %s still serves; remove it first with `tombolo ctl node remove NUMBER --wait`" $pod) }}
+      {{- fail (printf "nodes: the node in %s still serves; remove it first with `tombolo ctl node remove NUMBER --wait`, and wait until the pod is no longer ready" $pod) }}
     {{- else if and (not (has $pod $ready)) (has $pod $v.pods) }}
       {{- $down = append $down $pod }}
     {{- end }}
