@@ -1,6 +1,7 @@
 """Apache Kafka with a listener for each way to connect, and its topics."""
 
 import contextlib
+import itertools
 import json
 import os
 from pathlib import Path
@@ -16,6 +17,7 @@ CLIENT = {"bootstrap.servers": PLAIN, "log_level": 0}
 COMPACTED = {"cleanup.policy": "compact"}
 MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
 JAVA = ["java", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
+MARKERS = itertools.count()
 JARS = os.environ["KAFKA_JARS"]
 
 
@@ -73,6 +75,12 @@ def set_password(user, password):
     for mechanism in (admin.ScramMechanism.SCRAM_SHA_256, admin.ScramMechanism.SCRAM_SHA_512):
         credential = admin.ScramCredentialInfo(mechanism, 4096)
         ask("alter_user_scram_credentials", admin.UserScramCredentialUpsertion(user, credential, password.encode()))
+    settle()
+
+
+def settle():
+    """Waits until the broker has applied what the controller has accepted, which it does in order."""
+    create_topic(f"marker-{next(MARKERS)}", 1)
 
 
 def login(address, mechanism="plain", user=USER, password=PASSWORD):
@@ -94,6 +102,7 @@ def create_topic(topic, count=4, settings=COMPACTED, replicas=(1,)):
 def configure(topic, name, value):
     entry = admin.ConfigEntry(name, value, incremental_operation=admin.AlterConfigOpType.SET)
     ask("incremental_alter_configs", admin.ConfigResource("topic", topic, incremental_configs=[entry]))
+    settle()
 
 
 def records(topic):

@@ -18,6 +18,7 @@ from brokers import (
     keys,
     login,
     set_password,
+    settle,
 )
 from harness import (
     AUTHORITY,
@@ -124,12 +125,15 @@ def test_a_grant_that_is_withdrawn_for_a_while(feed):
     load({"early": "v"})
     options, write = feed.to(*login(TLS_LOGIN), *TLS_OPTIONS), admin.AclOperation.WRITE
     ask("create_acls", grant(feed.name, admin.AclOperation.DESCRIBE))
+    settle()
     fails("this user may not write to the topic", *options)
     ask("create_acls", grant(feed.name, write))
+    settle()
     with sink(*options):
         wait_for_log("allow this user DescribeConfigs")
         wait_for_log("the snapshot is delivered")
         ask("delete_acls", grant(feed.name, write, admin.AclBindingFilter))
+        settle()
         load({"late": "v"})
         wait_for_log("this user may not write to the topic")
         ask("create_acls", grant(feed.name, write))

@@ -53,7 +53,13 @@ def test_no_change_overtakes_a_refused_one(feed, front, idempotence):
         run(TOMBOLO, "put", "report", json.dumps({"version": version, "text": "x" * 100_000}))
     with sink(*options):
         wait_until("all changes", lambda: len(events(feed.name)) >= 5)
-    assert [it["after"]["value"]["version"] for it in events(feed.name)] == [0, 1, 2, 3, 4]
+        # A partition that has just acknowledged a record gets the changes of a key without waiting.
+        versions = (json.dumps({"version": it, "text": "x" * 100_000}) for it in range(5, 12))
+        lines = "".join(json.dumps({"key": "report", "value": it}) + "\n" for it in versions)
+        run(TOMBOLO, "load", "-", "--format", "jsonl", data=lines.encode())
+        last = json.loads(run(TOMBOLO, "get", "report", "-o", "raw"))
+        wait_until("the last change", lambda: events(feed.name)[-1]["after"]["value"] == last)
+    assert [it["after"]["value"]["version"] for it in events(feed.name)] == list(range(12))
 
 
 @slow
@@ -105,3 +111,4 @@ def test_dead_letters(feed):
     assert event["after"] == {"key": "bad", "value_text": "x" * 30_000}
     assert [name for name, _ in letter.headers()] == ["id", "reason"]
     assert status(feed.name)["deadLetters"] == 1
+    assert "stored as dead letters" in status(feed.name)["warnings"][0]

@@ -1,12 +1,26 @@
 """A consumer that replays a topic ends with the namespace's contents, or the sink says why it cannot."""
 
+import json
 import shutil
 
 import pytest
-from confluent_kafka import admin
+from confluent_kafka import TopicPartition, admin
 
-from brokers import COMPACTED, PLAIN, ask, configure, create_topic, keys, partitions, records, replay, second_broker
-from harness import LOG, TOMBOLO, WORK, load, run, sink, slow, start, status, wait_for_log, wait_until
+from brokers import (
+    COMPACTED,
+    PLAIN,
+    SECOND,
+    ask,
+    configure,
+    create_topic,
+    events,
+    keys,
+    partitions,
+    records,
+    replay,
+    second_broker,
+)
+from harness import LOG, TOMBOLO, WORK, load, process, run, sink, slow, start, status, wait_for_log, wait_until
 
 VALUES = {f"key-{number}": "v" for number in range(20)}
 
@@ -44,6 +58,81 @@ def test_a_topic_that_is_created_again_gets_a_snapshot(feed, moment):
     assert "was created again" in LOG.read_text()
     assert replay(feed.name) == expected
     assert moment == "busy" or warnings(feed) == ""
+
+
+def edit_position(feed, change):
+    stored = json.loads(run(TOMBOLO, "get", "-n", "sinks", feed.name, "-o", "raw"))
+    change(stored["position"])
+    run(TOMBOLO, "put", "-n", "sinks", feed.name, json.dumps(stored))
+
+
+def test_a_partition_that_loses_records_moves_no_key(feed):
+    options = feed.create(count=2)
+    load(VALUES)
+    with sink(*options):
+        ask("create_partitions", admin.NewPartitions(feed.name, 7))
+        wait_until("the partitions", lambda: len(partitions(feed.name)) == 7)
+    edit_position(feed, lambda it: it["topic"].update(ends=[1000, 1000]))
+    with sink(*options):
+        wait_for_log("the snapshot is delivered")
+        wait_for_warning(feed, "records from before the snapshot")
+    assert [it.partition() < 2 for it in records(feed.name)] == [True] * 2 * len(VALUES)
+
+
+def test_a_position_of_an_earlier_release_and_a_crash_are_no_flaws(feed):
+    options = feed.create()
+    load(VALUES)
+    with sink(*options):
+        pass
+    edit_position(feed, lambda it: it.pop("topic"))
+    for value in "abc":
+        with start(*options):
+            load(dict.fromkeys(VALUES, value))
+            wait_until("a change", lambda value=value: value in replay(feed.name).values())
+    with sink(*options):
+        load(dict.fromkeys(VALUES, "last"))
+        wait_until("all changes", lambda: replay(feed.name) == dict.fromkeys(VALUES, "last"))
+    assert warnings(feed) == ""
+    assert [it["type"] for it in events(f"{feed.name}.notices")].count("snapshot_started") == 1
+    edit_position(feed, lambda it: it.pop("topic"))
+    with sink(*options, "--schemas"):
+        wait_for_warning(feed, "only some of its records have schemas")
+
+
+def test_deleted_records_and_missed_changes_are_warned_of(feed):
+    options = feed.create(count=1, settings={"retention.ms": "-1", "max.message.bytes": "20000"})
+    load({"large": "x" * 30_000, **VALUES})
+    with sink(*options):
+        wait_for_warning(feed, "sent without their values")
+    ask("delete_records", TopicPartition(feed.name, 0, 1))
+    with sink(*options):
+        wait_for_warning(feed, "has deleted the oldest records")
+    # The stored warnings do not wait for Kafka.
+    with start(*feed.to("--kafka", SECOND)):
+        wait_for_log("sent without their values")
+
+
+@slow
+def test_a_new_snapshot_of_a_shard_is_warned_of(feed):
+    options = feed.create()
+    load(VALUES)
+    with sink(*options):
+        pass
+    token = json.loads(run(TOMBOLO, "get", "-n", "sinks", feed.name, "-o", "raw"))["position"]["token"]
+    # More than the change log keeps.
+    for _ in range(15):
+        run(TOMBOLO, "put", "filler", "-", data=b"x" * 800_000)
+
+    def is_trimmed():
+        log = WORK / "watch.log"
+        with process(log, TOMBOLO, "watch", "--from-token", token, "-o", "jsonl"):
+            wait_until("an event", log.read_text, log)
+        assert "shard" in log.read_text(), log.read_text()
+        return "HISTORY_GONE" in log.read_text()
+
+    wait_until("a trimmed log", is_trimmed)
+    with sink(*options):
+        wait_for_warning(feed, "a new snapshot may have missed deletions")
 
 
 def test_another_topic_and_an_old_topic_are_warned_of(feed):

@@ -139,3 +139,17 @@ def test_webhook_with_a_renewed_certificate_and_secret() -> None:
         plain_identity(days=1)
         wait_for_log("the snapshot is delivered")
     assert all(Webhook(renewed).verify(it.body, it.headers) for it in receiver.requests)
+
+
+def test_webhook_whose_credentials_fail_for_a_while() -> None:
+    receiver, headers = Receiver(), file("headers", b"Authorization: first")
+    with sink("rotated", "--prefix", "rotated", *receiver.options, "--webhook-headers-file", headers):
+        headers.write_text("")
+        receiver.answers += [401, 403]
+        run(TOMBOLO, "put", "rotated-1", "v")
+        wait_for_log("delivery works again")
+        headers.write_text("Authorization: second")
+        run(TOMBOLO, "put", "rotated-2", "v")
+        wait_until("the second key", lambda: b"rotated-2" in receiver.requests[-1].body)
+    *earlier, last = (it.headers.get("authorization") for it in receiver.requests)
+    assert (set(earlier), last) == ({"first"}, "second")

@@ -12,7 +12,12 @@ use tokio::sync::mpsc;
 pub(crate) use sender::Sender;
 
 use crate::{
-    Error, Result, feed::Part, lease::Lease, monitor::Monitor, position::Position, run::Stop,
+    Error, Result,
+    feed::Part,
+    lease::Lease,
+    monitor::Monitor,
+    position::{Position, Topic},
+    run::Stop,
 };
 
 /// The size of a batch; a single event may be larger.
@@ -48,7 +53,7 @@ impl Delivery<'_> {
             let result = Box::pin(self.deliver(&mut part)).await;
             if let Err(Error::EventsLost(_)) = result {
                 *self.lease.position.lock() =
-                    Position { topic: None, ..part.position.start_over() };
+                    Position { topic: self.sender.topic(), ..part.position.start_over() };
                 self.lease.save().await?;
                 self.monitor.update(|it| it.resets += 1);
             }
@@ -60,10 +65,11 @@ impl Delivery<'_> {
     async fn check(&mut self, is_idle: bool) -> Result<()> {
         while !self.sender.check().await? && !is_idle {}
         let topic = self.sender.topic();
-        let name = topic.as_ref().map(|it| it.name.clone());
+        let identity = |it: Topic| (it.name, it.is_lost);
+        let current = topic.clone().map(identity);
         let stored = std::mem::replace(&mut self.lease.position.lock().topic, topic);
         // After a crash, the sink must not take its own records for those of another.
-        if stored.map(|it| it.name) != name {
+        if stored.map(identity) != current {
             self.lease.save().await?;
         }
         Ok(())
@@ -72,6 +78,9 @@ impl Delivery<'_> {
     async fn deliver(&mut self, part: &mut Part) -> Result<()> {
         self.monitor.update(|it| it.pending_since_ms = part.oldest_ms);
         self.check(part.events.is_empty()).await?;
+        if part.misses_deletions {
+            self.sender.note_flaw(Topic::MISSED_DELETIONS);
+        }
         if !part.snapshot_keys.is_empty() {
             for (shard, key) in part.snapshot_keys.drain(..) {
                 self.lease.position.lock().shard(shard).ahead.insert(key);

@@ -62,6 +62,8 @@ pub(crate) struct Part {
     /// Whether the last event completes the snapshot of a shard. Later events do not have their keys
     /// stored, so they wait until this position is.
     pub(crate) completes_snapshot: bool,
+    /// Whether a shard gets a new snapshot, which does not tell what was deleted before it.
+    pub(crate) misses_deletions: bool,
     /// The time of the oldest change.
     pub(crate) oldest_ms: Option<u64>,
     /// Whether the region has had nothing to send.
@@ -81,6 +83,7 @@ impl Part {
         self.oldest_ms = self.oldest_ms.into_iter().chain(next.oldest_ms).min();
         (self.position, self.is_idle) = (next.position, next.is_idle);
         self.completes_snapshot = next.completes_snapshot;
+        self.misses_deletions |= next.misses_deletions;
         self.bytes += next.bytes;
         self.key_bytes += next.key_bytes;
     }

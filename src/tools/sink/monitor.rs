@@ -147,6 +147,9 @@ impl Collector for Monitor {
             .counter("tombolo_sink_dead_letters_total", "Events stored as dead letters", |it| {
                 it.report.dead_letters
             })?
+            .gauge("tombolo_sink_warnings", "Current warnings about Kafka's topics", |it| {
+                it.report.warnings.len() as u64
+            })?
             .gauge("tombolo_sink_batch_size", "Current limit of events in a batch", |it| {
                 it.batch_size
             })?

@@ -84,11 +84,21 @@ pub(crate) struct Topic {
     pub(crate) name: String,
     /// For each partition that the sink uses, the offset after the last acknowledged record.
     pub(crate) ends: Vec<i64>,
+    /// Where the sink's records begin in each partition; at 0 in those that are not listed.
+    pub(crate) starts: Vec<i64>,
+    /// Whether records were lost, so that the offsets no longer hold.
+    pub(crate) is_lost: bool,
     pub(crate) has_schemas: bool,
     /// Whether some record has only one element of its key.
     pub(crate) has_elements: bool,
     /// Why a replay may not end with the namespace's contents, whatever the topic's settings are.
     pub(crate) flaws: BTreeSet<String>,
+}
+
+impl Topic {
+    pub(crate) const MISSED_DELETIONS: &str = "a new snapshot may have missed deletions";
+    pub(crate) const MISSED_CHANGES: &str =
+        "some changes were skipped, stored as dead letters, or sent without their values";
 }
 
 /// What a token does not tell about a shard.

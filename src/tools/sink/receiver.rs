@@ -109,9 +109,16 @@ impl Receiver {
     }
 
     /// The next events follow this position.
-    pub(crate) fn resume(&mut self, position: &Position) {
+    pub(crate) fn resume(&mut self, position: &Position, monitor: &Monitor) {
         if let Kind::Kafka(kafka) = &mut self.0 {
-            kafka.resume(position);
+            kafka.resume(position, monitor);
+        }
+    }
+
+    /// Remembers why a replay of the topic may be inexact.
+    pub(crate) fn note_flaw(&mut self, flaw: &str, monitor: &Monitor) {
+        if let Kind::Kafka(kafka) = &mut self.0 {
+            kafka.note_flaw(flaw, monitor);
         }
     }
 
@@ -140,6 +147,10 @@ impl Receiver {
 
     pub(crate) fn takes_dead_letters(&self) -> bool {
         matches!(&self.0, Kind::Kafka(kafka) if kafka.options().dead_letter_topic.is_some())
+    }
+
+    pub(crate) fn takes_schemas(&self) -> bool {
+        matches!(&self.0, Kind::Kafka(kafka) if kafka.options().has_schemas)
     }
 
     /// The time limit of an attempt, if the operator chooses it.

@@ -24,7 +24,7 @@ use tombolo_json::{base64, unbase64};
 use crate::{
     Error, Options, Result,
     monitor::Monitor,
-    position::{Position, Stored},
+    position::{Position, Stored, Topic},
 };
 
 /// How often a sink asks for the keys of holders that are new, or did not answer.
@@ -134,7 +134,11 @@ impl Sealer {
                     .to_owned(),
             );
             monitor.update(|it| it.resets += 1);
-            stored.position
+            let mut position = stored.position;
+            if let Some(topic) = &mut position.topic {
+                topic.flaws.insert(Topic::MISSED_DELETIONS.to_owned());
+            }
+            position
         })
     }
 }

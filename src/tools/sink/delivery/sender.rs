@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     BACKOFF, Error, Options, Receiver, Result,
-    event::Event,
+    event::{Event, Kind},
     monitor::Monitor,
     position::{Position, Topic},
     receiver::{Batch, Failure, Overload},
@@ -59,7 +59,7 @@ impl<'a> Sender<'a> {
         options: &'a Options,
         position: &Position,
     ) -> Self {
-        receiver.resume(position);
+        receiver.resume(position, monitor);
         let skipped = position.skipped;
         let size = BatchSize::new(if receiver.takes_batches() { options.batch_size } else { 1 });
         monitor.update(|it| it.batch_size = size.events() as u64);
@@ -74,6 +74,10 @@ impl<'a> Sender<'a> {
 
     pub(super) fn topic(&self) -> Option<Topic> {
         self.receiver.topic()
+    }
+
+    pub(super) fn note_flaw(&mut self, flaw: &str) {
+        self.receiver.note_flaw(flaw, self.monitor);
     }
 
     /// Makes one attempt to check the receiver, if that is due. Returns whether the receiver is ready.
@@ -140,6 +144,9 @@ impl<'a> Sender<'a> {
                 }
             }
         };
+        if event.kind != Kind::Notice {
+            self.note_flaw(Topic::MISSED_CHANGES);
+        }
         if let Some(held) = &mut self.held {
             held.note(&event, member, queue);
         }
@@ -148,7 +155,8 @@ impl<'a> Sender<'a> {
 
     /// Sends an event, shortened if necessary.
     async fn send_one(&mut self, event: &Event, refusal: Option<&str>) -> Result<Fate> {
-        let too_large = || format!("it is too large, with {} bytes", event.bytes());
+        let schema = if self.receiver.takes_schemas() { " and its schema" } else { "" };
+        let too_large = || format!("it is too large, with {} bytes{schema}", event.bytes());
         let mut shorter: Option<(Event, String)> = None;
         // Each form is smaller than the previous one, so this ends.
         loop {

@@ -225,6 +225,7 @@ impl Feed {
                  have missed deletions{remedy}"
             ));
             self.monitor.update(|it| it.resets += 1);
+            self.part.misses_deletions = true;
         }
         self.inherit(shard);
         self.position.shard(shard).reset(now_ms());

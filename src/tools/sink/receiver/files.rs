@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::MetadataExt, path::PathBuf};
 
-use crate::{Result, monitor::Monitor};
+use crate::{Error, Result, monitor::Monitor};
 
 pub(super) struct Files {
     paths: Vec<PathBuf>,
@@ -33,8 +33,13 @@ impl Files {
         if !self.have_changed() {
             return None;
         }
-        self.stamps = stamps(&self.paths);
-        let renewed = read();
+        let earlier = std::mem::replace(&mut self.stamps, stamps(&self.paths));
+        let is_empty = |stamp: &Option<Stamp>| stamp.is_some_and(|(_, size, ..)| size == 0);
+        // A shell empties a file before the command that fills it runs.
+        let renewed = match earlier.iter().zip(&self.stamps).any(|(a, b)| a != b && is_empty(b)) {
+            true => Err(Error::Options("one of the files is empty".to_owned())),
+            false => read(),
+        };
         monitor.log(match &renewed {
             Ok(_) => "using the renewed certificates and secrets".to_owned(),
             Err(error) => format!("warning: keeping the earlier certificates and secrets: {error}"),

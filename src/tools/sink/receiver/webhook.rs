@@ -73,6 +73,8 @@ pub(super) struct Webhook {
     keys: Vec<Key>,
     files: Files,
     expiry: Expiry,
+    /// Credentials that have worked are taken to fail only until they are renewed.
+    has_delivered: bool,
     pub(super) options: WebhookOptions,
 }
 
@@ -116,7 +118,15 @@ impl Webhook {
             builder = builder.no_proxy();
         }
         let client = builder.build().map_err(|error| Error::Options(describe(error)))?;
-        Ok(Self { client, url, keys, files, expiry, options: options.clone() })
+        Ok(Self {
+            client,
+            url,
+            keys,
+            files,
+            expiry,
+            has_delivered: false,
+            options: options.clone(),
+        })
     }
 
     pub(super) fn origin(&self) -> String {
@@ -143,7 +153,7 @@ impl Webhook {
         monitor: &Monitor,
     ) -> Result<(), Failure> {
         if let Some(renewed) = self.files.renew(monitor, || Self::new(&self.options)) {
-            *self = renewed;
+            *self = Self { has_delivered: self.has_delivered, ..renewed };
         }
         let Message { id, body } = match (self.options.format, events) {
             (WebhookFormat::Standard, [event]) => Message::standard(event),
@@ -164,6 +174,7 @@ impl Webhook {
         let retry_after = retry_after.and_then(|it| parse_retry_after(it.to_str().ok()?, now_ms()));
         drain(response).await;
         if status.is_success() {
+            self.has_delivered = true;
             Ok(())
         } else {
             Err(self.failure(status, retry_after, started.elapsed()))
@@ -186,6 +197,7 @@ impl Webhook {
             410 => return Failure::Permanent(cause),
             408 | 504 => Overload::Likely,
             425 | 429 => Overload::Unlikely,
+            401 | 403 if self.has_delivered => Overload::Unlikely,
             503 if time < SLOW_ANSWER => Overload::Unlikely,
             // Servers also answer so when they have ended a slow handler.
             500..600 => Overload::Possible,

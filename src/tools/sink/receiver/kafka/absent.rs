@@ -23,7 +23,11 @@ impl Kafka {
         match *self {}
     }
 
-    pub(crate) fn resume(&mut self, _: &Position) {
+    pub(crate) fn resume(&mut self, _: &Position, _: &Monitor) {
+        match *self {}
+    }
+
+    pub(crate) fn note_flaw(&mut self, _: &str, _: &Monitor) {
         match *self {}
     }
 

@@ -14,12 +14,15 @@ use rdkafka::{
     message::{Header, OwnedHeaders},
     producer::{BaseRecord, Producer, PurgeConfig, ThreadedProducer},
 };
-use tokio::{sync::oneshot, task::spawn_blocking};
+use tokio::{
+    sync::oneshot,
+    task::{JoinHandle, spawn_blocking},
+};
 
 use super::{
     config::Config,
     record::Record,
-    trouble::{Context, Outcome, classify},
+    trouble::{Context, Outcome, classify, explain},
 };
 use crate::receiver::Failure;
 
@@ -57,7 +60,7 @@ impl Client {
     pub(super) async fn leaders(&self, topic: &str) -> Result<Vec<bool>, Failure> {
         let name = topic.to_owned();
         let (error, leaders): (_, Vec<_>) = self
-            .ask(move |client| {
+            .ask(topic, move |client| {
                 let found = client.fetch_metadata(Some(&name), QUESTION_TIMEOUT)?;
                 let partitions = found.topics().iter().flat_map(|it| it.partitions());
                 let error = found.topics().iter().find_map(|it| it.error()).map(Code::from);
@@ -82,18 +85,25 @@ impl Client {
         topic: &str,
         partition: usize,
     ) -> Result<(i64, i64), Failure> {
-        let (topic, partition) = (topic.to_owned(), partition.try_into().unwrap_or(i32::MAX));
-        self.ask(move |client| client.fetch_watermarks(&topic, partition, QUESTION_TIMEOUT)).await
+        let (name, partition) = (topic.to_owned(), partition.try_into().unwrap_or(i32::MAX));
+        self.ask(topic, move |it| it.fetch_watermarks(&name, partition, QUESTION_TIMEOUT)).await
     }
 
     async fn ask<T: Send + 'static>(
         &self,
+        topic: &str,
         call: impl FnOnce(&rdkafka::client::Client<Context>) -> KafkaResult<T> + Send + 'static,
     ) -> Result<T, Failure> {
         let producer = self.producer().clone();
         let answer = spawn_blocking(move || call(producer.client())).await;
         let answer = answer.map_err(|error| Failure::transient(error.to_string()))?;
-        answer.map_err(|error| Failure::transient(format!("Kafka does not answer: {error}")))
+        answer.map_err(|error| {
+            // The library's own codes are negative.
+            Failure::transient(match error.rdkafka_error_code().filter(|&it| it as i32 > 0) {
+                Some(code) => explain(&format!("the topic {topic}: {code}")),
+                None => format!("Kafka does not answer: {error}"),
+            })
+        })
     }
 
     /// Queues a record, and returns the future of its acknowledgement.
@@ -162,15 +172,21 @@ impl Drop for Client {
 }
 
 /// Asks over a connection of its own, because a producer cannot. A topic has no settings if the user may not read them.
-pub(super) async fn settings(config: &Config, topics: [&str; 2]) -> Option<[Settings; 2]> {
-    let admin: AdminClient<_> = config.start(false, DefaultClientContext).ok()?;
-    let options = AdminOptions::new().request_timeout(Some(QUESTION_TIMEOUT));
-    let topics = topics.map(ResourceSpecifier::Topic);
-    let asked = admin.describe_configs(&topics, &options);
-    let found = asked.await;
-    thread::spawn(move || drop(admin));
-    let settings = found.ok()?.into_iter().flatten().map(|topic| {
-        topic.entries.into_iter().filter_map(|it| Some((it.name, it.value?))).collect()
-    });
-    Vec::from_iter(settings).try_into().ok()
+pub(super) fn read_settings(
+    config: &Config,
+    topics: [&str; 2],
+) -> JoinHandle<Result<[Settings; 2], String>> {
+    let admin: Result<AdminClient<_>, _> = config.start(false, DefaultClientContext);
+    let topics = topics.map(str::to_owned);
+    tokio::spawn(async move {
+        let admin = admin?;
+        let options = AdminOptions::new().request_timeout(Some(QUESTION_TIMEOUT));
+        let topics = topics.each_ref().map(|it| ResourceSpecifier::Topic(it));
+        let found = admin.describe_configs(&topics, &options).await;
+        thread::spawn(move || drop(admin));
+        let settings = found.map_err(|it| it.to_string())?.into_iter().flatten().map(|topic| {
+            topic.entries.into_iter().filter_map(|it| Some((it.name, it.value?))).collect()
+        });
+        Vec::from_iter(settings).try_into().map_err(|_| "the answer lacks a topic".to_owned())
+    })
 }

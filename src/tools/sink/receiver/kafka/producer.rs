@@ -10,11 +10,14 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
-use tokio::time::Instant;
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, timeout},
+};
 
 use super::{
     KafkaOptions,
-    client::{Client, settings},
+    client::{Client, Settings, read_settings},
     config::Config,
     record::Record,
     replay::Replay,
@@ -35,6 +38,8 @@ const LIMIT_MEMORY: Duration = Duration::from_secs(60);
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How often their settings are read, which takes a new connection.
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(300);
+/// How long events wait for the settings. A later check takes a slower answer.
+const SETTINGS_WAIT: Duration = Duration::from_millis(500);
 
 pub(crate) struct Kafka {
     options: Arc<KafkaOptions>,
@@ -52,6 +57,7 @@ pub(crate) struct Kafka {
     partitions: HashMap<String, usize>,
     next_check: Instant,
     next_settings: Instant,
+    reading: Option<JoinHandle<Result<[Settings; 2], String>>>,
 }
 
 impl Kafka {
@@ -71,6 +77,7 @@ impl Kafka {
             partitions: HashMap::new(),
             next_check: Instant::now(),
             next_settings: Instant::now(),
+            reading: None,
         })
     }
 
@@ -78,9 +85,16 @@ impl Kafka {
         &self.options
     }
 
-    pub(crate) fn resume(&mut self, position: &Position) {
+    pub(crate) fn resume(&mut self, position: &Position, monitor: &Monitor) {
         self.replay.resume(position);
         (self.next_check, self.next_settings) = (Instant::now(), Instant::now());
+        monitor.warn(self.replay.warnings(&self.options));
+    }
+
+    pub(crate) fn note_flaw(&mut self, flaw: &str, monitor: &Monitor) {
+        if self.replay.topic.as_mut().is_some_and(|it| it.flaws.insert(flaw.to_owned())) {
+            monitor.warn(self.replay.warnings(&self.options));
+        }
     }
 
     pub(crate) fn topic(&self) -> Option<Topic> {
@@ -165,15 +179,28 @@ impl Kafka {
             failure = supervisor.run() => Err(failure),
         };
         checked.map_err(|it| supervisor.explain(it))?;
-        if self.next_settings <= Instant::now() {
-            if let Some(found) = settings(config, [&options.topic, &options.notice_topic]).await {
-                replay.settings = found;
-            }
+        self.check_settings().await;
+        (self.has_connected, self.next_check) = (true, Instant::now() + CHECK_INTERVAL);
+        monitor.warn(self.replay.warnings(&self.options));
+        Ok(())
+    }
+
+    async fn check_settings(&mut self) {
+        if self.next_settings > Instant::now() {
+            return;
+        }
+        let topics = [&self.options.topic[..], &self.options.notice_topic];
+        let reading = self.reading.get_or_insert_with(|| read_settings(&self.config, topics));
+        let Ok(found) = timeout(SETTINGS_WAIT, reading).await else { return };
+        self.reading = None;
+        let found = found.unwrap_or_else(|error| Err(error.to_string()));
+        if found.is_ok() {
             self.next_settings = Instant::now() + SETTINGS_INTERVAL;
         }
-        (self.has_connected, self.next_check) = (true, Instant::now() + CHECK_INTERVAL);
-        monitor.warn(replay.warnings(options));
-        Ok(())
+        // One failure does not withdraw what is known.
+        if found.is_ok() || !matches!(self.replay.settings, Some(Ok(_))) {
+            self.replay.settings = Some(found);
+        }
     }
 
     /// Sends the records in rounds, so that none can overtake a refused one of its key.
@@ -236,7 +263,8 @@ impl Kafka {
             Supervisor::new(client, &self.options, &self.files, &self.config, monitor);
         tokio::select! {
             () = collect => {}
-            failure = supervisor.run() => failures.push(failure),
+            // The login has worked for the check.
+            failure = supervisor.run() => failures.push(temporary_if(true, failure)),
         }
         // A refusal also fails the records behind it, with another error.
         let first = failures.into_iter().min_by_key(|it| matches!(it, Failure::Transient { .. }));
@@ -279,7 +307,10 @@ fn round_size(records: &[(&Record<'_>, i32)], client: &Client) -> usize {
     };
     let mut keys = HashSet::new();
     let repeated = records.iter().position(|&(record, partition)| {
-        !keys.insert((record.topic, &record.key)) && !client.keeps_order(record.topic, partition)
+        // A tombstone may overtake its own deletion.
+        !keys.insert((record.topic, &record.key))
+            && record.value.is_some()
+            && !client.keeps_order(record.topic, partition)
     });
     repeated.unwrap_or(records.len())
 }

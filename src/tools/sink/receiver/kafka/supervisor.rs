@@ -65,8 +65,9 @@ impl<'a> Supervisor<'a> {
                 Some(failure) => return failure,
                 None => {}
             }
-            if self.cause.is_some() && self.files.have_changed() {
-                return Failure::transient("the files of certificates or secrets have changed");
+            // The next attempt reads the renewed files.
+            if let Some(cause) = self.cause.as_ref().filter(|_| self.files.have_changed()) {
+                return Failure::transient(cause);
             }
             if since.elapsed() >= REPORT_INTERVAL {
                 // The library repeats a failure of a connection only twice a minute.

@@ -16,8 +16,9 @@ use crate::receiver::{Failure, Overload};
 
 const NO_TLS: &str = "if the broker expects TLS, add --kafka-tls";
 const NO_IDENTITY: &str = "the broker expects a --receiver-cert from an authority that it trusts";
+const NO_REPLICAS: &str = "start the missing brokers, or see min.insync.replicas";
 /// A part of the library's text, where its advice about its own settings begins, and the advice that replaces that.
-const ADVICE: [(&str, &str, &str); 9] = [
+const ADVICE: [(&str, &str, &str); 10] = [
     // TLS's alert, read as the size of a response.
     ("Invalid response size", ": increase receive", NO_TLS),
     ("PLAINTEXT broker listener?", ": connecting to a", "check that this port has TLS"),
@@ -30,7 +31,8 @@ const ADVICE: [(&str, &str, &str); 9] = [
     ("alert bad certificate", ": client SSL auth", NO_IDENTITY),
     ("alert certificate", ": client SSL auth", NO_IDENTITY),
     ("Failed to resolve", " (after ", "check --kafka, and the broker's advertised.listeners"),
-    ("in-sync replicas", " (actions ", "start the missing brokers, or see min.insync.replicas"),
+    ("in-sync replicas", " (actions ", NO_REPLICAS),
+    ("high watermark is not caught up", " (actions ", NO_REPLICAS),
     // A record also grows too old while it waits for a broker.
     (
         "Invalid timestamp",
