@@ -932,7 +932,7 @@ fn help_texts_match_their_snapshots() {
           --concurrency <N>     Maximum number of records in flight; a low one slows the load
           --format <FORMAT>     auto decides by the file's name and content; jsonl also reads arrays,
                                 and etcdctl's JSON [default: auto] [possible values: auto, jsonl, tsv,
-                                csv]
+                                csv, dynamodb, cqlsh, mongodb, consul, couchdb]
       -h, --help                Print help (see more with '--help')
 
     Tables:
@@ -948,6 +948,16 @@ fn help_texts_match_their_snapshots() {
                                    the whole row]
           --whole-row              CSV: the value is the whole row, as a JSON object
           --delimiter <CHARACTER>  CSV: comma, semicolon, tab, or another character [default: detected]
+
+    Exports:
+          --key-field <NAME>          The field with the key; repeat it for a key of several fields. The
+                                      value is the whole item
+          --key-separator <TEXT>      What stands between the fields of a key [default: /]
+          --expires-field <NAME>      The field with the time at which an item expires
+          --expires-after <DURATION>  Items expire so long after --expires-field, or else after they are
+                                      loaded
+          --ttl-field <NAME>          The field with the seconds that an item has left; 0 means no
+                                      expiry
 
     Connection:
       -e, --endpoint <ADDRESS>  Nodes of one region, as host:port; repeat or separate by commas. For
