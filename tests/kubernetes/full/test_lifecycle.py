@@ -6,6 +6,9 @@ from network import is_ready
 from reader import INSTALL, UPGRADE
 from support import wait_until
 
+# kubectl can wait forever for an object that is created again at once under the same name.
+NO_WAIT = "--wait=false"
+
 
 def assert_replicates(reader, source, target):
     # Enough keys for every shard.
@@ -78,8 +81,9 @@ def test_lost_volumes_never_start_a_second_region(new_reader):
     # The rollback brings back the release that was allowed to create the region.
     reader.apply()
     reader.run("helm rollback tombolo 1 --kube-context us --wait")
-    logged = len(reader.log("us", "tombolo-0"))
-    reader.run("kubectl --context us delete pvc,pod --selector app=tombolo")
+    logged, before = len(reader.log("us", "tombolo-0")), reader.pod_ids("us")
+    reader.run(f"kubectl --context us delete pvc,pod --selector app=tombolo {NO_WAIT}")
+    wait_until("all pods are new", lambda: len(reader.pod_ids("us") - before) == 3)
     wait_until("node 1 tries to join", lambda: "cannot join yet" in reader.log("us", "tombolo-0")[logged:])
     assert not any(map(is_ready, reader.pods("us").values()))
 
@@ -99,9 +103,10 @@ def test_nodes_are_added_removed_and_replaced(new_reader):
     reader.follow("kubernetes-nodes", "Remove nodes")
     assert reader.pod_ids("us") == first
 
-    reader.run("kubectl --context us delete pvc/data-tombolo-0 pod/tombolo-0")
+    reader.run(f"kubectl --context us delete pvc/data-tombolo-0 pod/tombolo-0 {NO_WAIT}")
     wait_until("the number is refused", lambda: "was used before" in reader.log("us", "tombolo-0"))
     assert "tombolo-0 is not ready" in reader.refusal(f"{UPGRADE} --set settings.log.filter=info")
+    reader.replacements["delete pod tombolo-0"] = f"delete pod tombolo-0 {NO_WAIT}"
     reader.follow("kubernetes-nodes", "Replace a lost volume")
     assert len(reader.pod_ids("us") & first) == 2
     assert_replicates(reader, "us", "eu")
