@@ -363,10 +363,7 @@ fn run_server(args: &ServerArgs) -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return fail(&one_line(&error), ExitCode::FAILURE),
     };
-    let result = runtime.block_on(async {
-        let config = assign(args, loaded).await?;
-        node::run(config, telemetry).await
-    });
+    let result = runtime.block_on(node::run(assign(args, loaded), telemetry));
     // Tasks that outlive the drain timeout must not keep the process alive. Others end first, so
     // that the reason of a failure is the last line of the log.
     runtime.shutdown_timeout(STOP_TIMEOUT);

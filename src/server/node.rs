@@ -46,14 +46,22 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for the exit of the process after a part of the node failed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs a node until a signal or a fault stops it.
+/// Runs a node until a signal or a fault stops it. `config` may wait, as for a region to join.
 ///
 /// # Errors
 /// The message states the problem, its place and the remedy.
-pub async fn run(config: Config, telemetry: Telemetry) -> anyhow::Result<()> {
+pub async fn run(
+    config: impl Future<Output = anyhow::Result<Config>>,
+    telemetry: Telemetry,
+) -> anyhow::Result<()> {
+    // The first process of a container ignores the signals for which it has no handler.
     let mut signals = Signals::new()?;
     // Installed first, because without it the signal would stop the process, also during the start.
     let hangups = signal(SignalKind::hangup()).context("listening for SIGHUP")?;
+    let config = tokio::select! {
+        config = config => config?,
+        () = signals.next() => return Ok(()),
+    };
     let set_filter =
         move |directives: &str| telemetry.set_filter(directives).map_err(|error| error.to_string());
     let node = tokio::select! {

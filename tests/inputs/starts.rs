@@ -42,6 +42,15 @@ fn a_node_that_joins_with_another_number_of_shards_can_be_corrected() {
     home.run(&format!("put k v -e {second} --timeout 60s")).succeeds();
 }
 
+/// Without a handler, the first process of a container would ignore the signal.
+#[tokio::test]
+async fn a_node_that_waits_to_join_handles_sigterm() {
+    let (home, own, absent) = (Home::new(), server_ports(), server_ports());
+    let mut node = home.command(&format!("server --listen {own} --join {absent}")).spawn();
+    node.run_until("it waits", |it| it.output().contains("cannot join yet"));
+    node.end_with(rustix::process::Signal::TERM).await.succeeds();
+}
+
 #[test]
 fn a_demo_that_is_refused_writes_nothing() {
     let (home, port) = (Home::new(), demo_ports());
