@@ -148,6 +148,9 @@ def test_webhook_whose_credentials_fail_for_a_while() -> None:
         receiver.answers += [401, 403]
         run(TOMBOLO, "put", "rotated-1", "v")
         wait_for_log("delivery works again")
+        KEY.touch()
+        run(TOMBOLO, "put", "rotated-1", "again")
+        wait_until("the change", lambda: b"again" in receiver.requests[-1].body)
         headers.write_text("Authorization: second")
         run(TOMBOLO, "put", "rotated-2", "v")
         wait_until("the second key", lambda: b"rotated-2" in receiver.requests[-1].body)

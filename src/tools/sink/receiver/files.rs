@@ -7,6 +7,8 @@ use crate::{Error, Result, monitor::Monitor};
 pub(super) struct Files {
     paths: Vec<PathBuf>,
     stamps: Vec<Option<Stamp>>,
+    /// How many files were empty at the start.
+    empty: usize,
 }
 
 /// The inode, the size, and the time of the last change of the content or the permissions.
@@ -17,7 +19,8 @@ impl Files {
     pub(super) fn new<'a>(paths: impl Iterator<Item = &'a PathBuf>) -> Self {
         let paths = Some(Vec::from_iter(paths.cloned()));
         let paths = paths.filter(|all| all.iter().all(|it| it.is_file())).unwrap_or_default();
-        Self { stamps: stamps(&paths), paths }
+        let stamps = stamps(&paths);
+        Self { empty: count_empty(&stamps), stamps, paths }
     }
 
     pub(super) fn have_changed(&self) -> bool {
@@ -33,10 +36,9 @@ impl Files {
         if !self.have_changed() {
             return None;
         }
-        let earlier = std::mem::replace(&mut self.stamps, stamps(&self.paths));
-        let is_empty = |stamp: &Option<Stamp>| stamp.is_some_and(|(_, size, ..)| size == 0);
+        self.stamps = stamps(&self.paths);
         // A shell empties a file before the command that fills it runs.
-        let renewed = match earlier.iter().zip(&self.stamps).any(|(a, b)| a != b && is_empty(b)) {
+        let renewed = match count_empty(&self.stamps) > self.empty {
             true => Err(Error::Options("one of the files is empty".to_owned())),
             false => read(),
         };
@@ -52,4 +54,8 @@ impl Files {
 fn stamps(paths: &[PathBuf]) -> Vec<Option<Stamp>> {
     let stamp = |it: fs::Metadata| (it.ino(), it.size(), it.ctime(), it.ctime_nsec());
     paths.iter().map(|path| fs::metadata(path).ok().map(stamp)).collect()
+}
+
+fn count_empty(stamps: &[Option<Stamp>]) -> usize {
+    stamps.iter().flatten().filter(|(_, size, ..)| *size == 0).count()
 }
