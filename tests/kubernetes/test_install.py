@@ -44,6 +44,8 @@ def test_two_regions_replicate_and_refuse_harmful_changes(new_reader):
         ("region=eu", "has the region us (number 1) of cluster shop"),
         ("shards=6", "with 3 shards, but"),
         ("nodes={1,2}", "the node in tombolo-2 still serves"),
+        ("nodes={3,1,2}", "tombolo-0 runs node 1 without encryption, but the values describe node 3"),
+        ("encryption.secret=any", "but the values describe node 1 with encryption"),
         ("nodes={1,2,3,4}", "lacks node-4.us.crt"),
     ]:
         assert reason in reader.refusal(f"{UPGRADE} --set '{change}'")

@@ -36,7 +36,7 @@ storage:
   size: 20Gi
   className: ""
 resources:
-  requests: {cpu: 500m, memory: 1Gi}
+  requests: {cpu: 500m}
   limits: {memory: 1Gi}
 # With the default settings, a server stops within 45 seconds.
 terminationGracePeriodSeconds: 60

@@ -13,6 +13,8 @@ spec:
               $patch: delete
             - name: TOMBOLO__ADVERTISE
               $patch: delete
+            - name: TOMBOLO__API__HTTP_HOSTS
+              $patch: delete
             - name: TOMBOLO__CLUSTER_ID
               value: shop
             - name: TOMBOLO__REGION

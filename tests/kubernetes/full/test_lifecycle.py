@@ -106,7 +106,6 @@ def test_nodes_are_added_removed_and_replaced(new_reader):
     reader.run(f"kubectl --context us delete pvc/data-tombolo-0 pod/tombolo-0 {NO_WAIT}")
     wait_until("the number is refused", lambda: "was used before" in reader.log("us", "tombolo-0"))
     assert "tombolo-0 is not ready" in reader.refusal(f"{UPGRADE} --set settings.log.filter=info")
-    reader.replacements["delete pod tombolo-0"] = f"delete pod tombolo-0 {NO_WAIT}"
     reader.follow("kubernetes-nodes", "Replace a lost volume")
     assert len(reader.pod_ids("us") & first) == 2
     assert_replicates(reader, "us", "eu")

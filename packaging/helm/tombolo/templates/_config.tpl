@@ -35,6 +35,22 @@ link = {{ toJson $region.linkAddresses }}
 {{- end }}
 {{- end }}
 
+{{/* Takes $v and the number of a node. Empty for no. */}}
+{{- define "tombolo.isEncrypted" -}}
+{{- $encryption := (first .).encryption }}
+{{- if and $encryption.secret (not (has (last .) $encryption.exceptNodes)) }}yes{{ end }}
+{{- end }}
+
+{{/* What the volume of each pod must contain, as JSON. */}}
+{{- define "tombolo.volumes" -}}
+{{- $all := dict }}
+{{- range $index, $number := .nodes }}
+  {{- $kind := ternary "without" "with" (empty (include "tombolo.isEncrypted" (list $ $number))) }}
+  {{- $_ := set $all (index $.pods $index) (printf "node %d %s encryption" (int $number) $kind) }}
+{{- end }}
+{{- toJson $all }}
+{{- end }}
+
 {{/* Takes $v, the index of a pod, and whether its node may create the region. */}}
 {{- define "tombolo.file" -}}
 {{- $v := index . 0 }}
@@ -46,7 +62,7 @@ link = {{ toJson $region.linkAddresses }}
 {{- include "tombolo.settings" $v | trim }}
 tls.cert = "/etc/tombolo/{{ $files }}.crt"
 tls.key = "/etc/tombolo/{{ $files }}.key"
-{{- if and $v.encryption.secret (not (has $number $v.encryption.exceptNodes)) }}
+{{- if include "tombolo.isEncrypted" (list $v $number) }}
 storage.key_file = "/run/tombolo-keys/master.key"
 {{- end }}
 {{- if $v.settings.detach_as }}

@@ -38,25 +38,30 @@ only if Helm has no connection, as in `helm template`, or has yet to create the 
   {{- fail (printf "the namespace %s has no volumes of a region; if the region %s is new, add --set create=true" $v.namespace $v.region) }}
 {{- end }}
 
-{{- with $running := lookup "apps/v1" "StatefulSet" $v.namespace $v.name }}
-  {{- $ready := list }}
-  {{- $down := list }}
-  {{- range $index := until (int $running.spec.replicas) }}
-    {{- $pod := printf "%s-%d" $v.name $index }}
-    {{- range dig "status" "conditions" list (lookup "v1" "Pod" $v.namespace $pod) }}
-      {{- if and (eq .type "Ready") (eq .status "True") }}{{ $ready = append $ready $pod }}{{ end }}
-    {{- end }}
-    {{- if and (has $pod $ready) (not (has $pod $v.pods)) }}
-      {{- fail (printf "nodes: the node in %s still serves; remove it first with `tombolo ctl node remove NUMBER --wait`, and wait until the pod is no longer ready" $pod) }}
-    {{- else if and (not (has $pod $ready)) (has $pod $v.pods) }}
-      {{- $down = append $down $pod }}
-    {{- end }}
+{{- /* The pods may run without a StatefulSet, as while they move to the chart. */}}
+{{- $running := lookup "apps/v1" "StatefulSet" $v.namespace $v.name }}
+{{- $present := dig "metadata" "annotations" "tombolo/volumes" "{}" $running | fromJson }}
+{{- $wanted := include "tombolo.volumes" $v | fromJson }}
+{{- $ready := list }}
+{{- $down := list }}
+{{- range $index := until (max (dig "spec" "replicas" 0 $running) (len $v.pods) | int) }}
+  {{- $pod := printf "%s-%d" $v.name $index }}
+  {{- $found := lookup "v1" "Pod" $v.namespace $pod }}
+  {{- range dig "status" "conditions" list $found }}
+    {{- if and (eq .type "Ready") (eq .status "True") (not $found.metadata.deletionTimestamp) }}{{ $ready = append $ready $pod }}{{ end }}
   {{- end }}
-  {{- /* Kubernetes restarts the last pod first, even if another pod is down. */}}
-  {{- $restarts := ne (dig "metadata" "annotations" "tombolo/template" "" $running) (include "tombolo.server" $v | fromYaml | toJson | sha256sum) }}
-  {{- if and $restarts $down (has (last $v.pods) $ready) (not $v.restartWhileDegraded) }}
-    {{- fail (printf "this change restarts the pods, but %s is not ready, so shards could lose their majority; repair that first, or add --set restartWhileDegraded=true" (join " and " $down)) }}
+  {{- if not (has $pod $ready) }}
+    {{- if has $pod $v.pods }}{{ $down = append $down $pod }}{{ end }}
+  {{- else if not (has $pod $v.pods) }}
+    {{- fail (printf "nodes: the node in %s still serves; remove it first with `tombolo ctl node remove NUMBER --wait`, and wait until the pod is no longer ready" $pod) }}
+  {{- else if and (hasKey $present $pod) (ne (get $present $pod) (get $wanted $pod)) }}
+    {{- fail (printf "%s runs %s, but the values describe %s; check nodes and encryption.exceptNodes, or replace its volume first" $pod (get $present $pod) (get $wanted $pod)) }}
   {{- end }}
+{{- end }}
+{{- /* Kubernetes restarts the last pod first, even if another pod is down. */}}
+{{- $restarts := ne (dig "metadata" "annotations" "tombolo/template" "" $running) (include "tombolo.server" $v | fromYaml | toJson | sha256sum) }}
+{{- if and $restarts $down (has (last $v.pods) $ready) (not $v.restartWhileDegraded) }}
+  {{- fail (printf "this change restarts the pods, but %s is not ready, so shards could lose their majority; repair that first, or add --set restartWhileDegraded=true" (join " and " $down)) }}
 {{- end }}
 
 {{- end }}

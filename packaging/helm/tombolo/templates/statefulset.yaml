@@ -109,6 +109,7 @@ metadata:
   annotations:
     # For check-cluster.yaml.
     tombolo/template: {{ include "tombolo.server" $v | fromYaml | toJson | sha256sum | quote }}
+    tombolo/volumes: {{ include "tombolo.volumes" $v | quote }}
 spec:
   replicas: {{ len $v.nodes }}
   serviceName: {{ $v.name }}-nodes
