@@ -99,6 +99,15 @@ def test_a_node_that_cannot_be_verified(secure, tls, connect, mode):
             connect(mode, address, timeout=0.3, **options).put("k", "v")
 
 
+def test_a_refused_token_is_read_again_before_the_first_call(secure, tls, connect, mode, tmp_path, monkeypatch):
+    monkeypatch.setattr(_config, "REREAD_INTERVAL", 3600)
+    token = tmp_path / "token"
+    token.write_text("tbl1_wrong")
+    app = connect(mode, secure.nodes["us-1"], tls=tls, token_file=token)
+    shutil.copy(secure.directory / "app.token", token)
+    assert app.get("absent") is None
+
+
 def test_replaced_files_are_read_again(secure, tls, connect, mode, tmp_path, monkeypatch):
     monkeypatch.setattr(_config, "REREAD_INTERVAL", 0)
     token = tmp_path / "token"

@@ -14,7 +14,7 @@ from typing import Generic, TypeAlias, TypeVar
 
 from ._tls import Encryption
 from ._version import __version__
-from .errors import InvalidArgumentError
+from .errors import InvalidArgumentError, TomboloError
 
 try:
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
@@ -57,8 +57,8 @@ class _Reloaded(Generic[T]):
         self._value = load(None)
         self._loaded_at = time.monotonic()
 
-    def get(self) -> T:
-        if time.monotonic() - self._loaded_at >= REREAD_INTERVAL:
+    def get(self, *, at_once: bool = False) -> T:
+        if at_once or time.monotonic() - self._loaded_at >= REREAD_INTERVAL:
             self._loaded_at = time.monotonic()
             try:
                 self._value = self._load(self._value)
@@ -200,6 +200,11 @@ class Config:
             return None
         name = self._tls.server_name or address
         return Encryption(certificates.context, name.replace("{region}", region) if region else name)
+
+    def has_new_token(self, error: TomboloError, sent: dict[str, str]) -> bool:
+        """Whether a node has refused the token in the metadata `sent`, and the file now has another."""
+        token = self._token.get(at_once=True) if error.code == "UNAUTHENTICATED" else None
+        return token is not None and sent.get("authorization") != f"Bearer {token}"
 
     def metadata(self) -> dict[str, str]:
         """The metadata of every request."""

@@ -145,6 +145,8 @@ async def _retry(
             continue
         log.debug("%s failed at %s: %s", method.path, route.address, last.reason or last.code)
         trip.may_have_applied |= method.safety is not Safety.IDEMPOTENT and not status.had_no_effect(last)
+        if router.config.has_new_token(last, route.metadata):
+            continue
         verdict = status.verdict(last, method.safety)
         if verdict is Verdict.OTHER_NODE:
             router.topology.call_failed(route.address)
@@ -264,6 +266,8 @@ class Resumable(Generic[Reply]):
         if router is None or route is None:
             raise error
         log.debug("%s failed at %s: %s", self._method.path, route.address, error.reason or error.code)
+        if router.config.has_new_token(error, route.metadata) and monotonic() < until:
+            return
         node_failed = verdict is Verdict.OTHER_NODE or error.reason in ("DRAINING", "NO_LEADER", "REPLICA_FAILED")
         if node_failed:
             router.topology.call_failed(route.address)

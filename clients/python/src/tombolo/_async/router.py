@@ -182,9 +182,16 @@ class Router:
 
     async def _cluster_at(self, address: str) -> GetClusterResponse:
         timeout = 2 * self.config.connect_timeout
-        route = self._route_to(address, self.config.metadata())
         patience, until = Patience.within(timeout, timeout), monotonic() + timeout + _TRANSFER_MAX
-        return await route.channel.unary(methods.GET_CLUSTER, GetClusterRequest(), route.metadata, patience, until)
+        while True:
+            route = self._route_to(address, self.config.metadata())
+            try:
+                return await route.channel.unary(
+                    methods.GET_CLUSTER, GetClusterRequest(), route.metadata, patience, until
+                )
+            except TomboloError as error:
+                if not self.config.has_new_token(error, route.metadata):
+                    raise
 
 
 def _explained(error: TomboloError, has_tls: bool) -> TomboloError:
