@@ -181,7 +181,9 @@ def test_a_mirror_and_a_call_continue_with_a_rotated_token(
     demo, file, name = secure[0], tmp_path / "token", f"app/{key}"
     tls = demo.tls("us")
     file.write_text(demo.token(key, "read:default:app/", "write:default:app/").strip())
-    (old,) = (it for it in json.loads(demo.ctl("access", "token", "list", "-o", "json"))["tokens"] if it["owner"] == key)
+    (old,) = (
+        it for it in json.loads(demo.ctl("access", "token", "list", "-o", "json"))["tokens"] if it["owner"] == key
+    )
     security = {"ca": str(tls.ca), "server_name": tls.server_name, "token_file": str(file)}
     mirrors = [driver.connect(demo.regions["us"], **security).open("mirror", prefix=name) for driver in drivers]
     clients = [driver.connect(demo.regions["us"], **security) for driver in drivers]
