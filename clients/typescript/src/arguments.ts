@@ -51,7 +51,7 @@ export function toData(value: Data, name: string): Buffer {
   throw invalid(`\`${name}\` must be a string, a Uint8Array, an object or an array, not ${kindOf(value)}`);
 }
 
-/** A merge patch that is no object would replace the whole document. */
+/** A merge patch that is not an object would replace the whole document. */
 export function toPatch(patch: object): string {
   const text = kindOf(patch) === 'object' ? toJson(patch, 'patch') : '';
   if (!text.startsWith('{')) throw invalid(`a patch must be an object, not ${kindOf(patch)}`);

@@ -1,7 +1,7 @@
 //! Reads the JSON exports of other databases, and turns their items into records.
 //!
 //! Modules: `tree` holds an item; `dynamodb` and `mongodb` remove their types' wrappers; `item` chooses the key and
-//! the expiry; `cqlsh` reads the only export that is no JSON.
+//! the expiry; `cqlsh` reads the only export that is not JSON.
 
 pub(super) mod cqlsh;
 mod dynamodb;

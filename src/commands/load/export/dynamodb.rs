@@ -36,7 +36,7 @@ fn plain(typed: Json) -> Result<Json, String> {
 fn of_kind(kind: &str, value: Json) -> Result<Json, String> {
     match (kind, value) {
         ("S", text @ Json::Text(_)) => Ok(text),
-        ("N", Json::Text(text)) => Json::number(&text).ok_or(format!("`{text}` is no number")),
+        ("N", Json::Text(text)) => Json::number(&text).ok_or(format!("`{text}` is not a number")),
         ("B", Json::Text(text)) => Ok(Json::Binary(text)),
         ("BOOL", flag) if flag.is("true") || flag.is("false") => Ok(flag),
         ("NULL", Json::Literal(_)) => Ok(Json::Literal("null".to_owned())),
@@ -48,6 +48,6 @@ fn of_kind(kind: &str, value: Json) -> Result<Json, String> {
             let items = items.into_iter().map(|item| of_kind(&kind[..1], item));
             items.collect::<Result<_, _>>().map(Json::Array)
         }
-        _ => Err(format!("this is no value of DynamoDB's type `{kind}`")),
+        _ => Err(format!("this is not a value of DynamoDB's type `{kind}`")),
     }
 }

@@ -122,7 +122,7 @@ impl<'a> Items<'a> {
         if ttl_field.is_some() {
             let ttl = seconds()
                 .filter(|it| *it >= 0.0)
-                .ok_or(format!("`{name}` is no number of seconds"))?;
+                .ok_or(format!("`{name}` is not a number of seconds"))?;
             return Ok((Some(duration(ttl)).filter(|it| !it.is_zero()).map(Expiry::After), None));
         }
         let in_seconds = || seconds().map(|it| SystemTime::UNIX_EPOCH + duration(it));

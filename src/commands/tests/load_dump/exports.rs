@@ -84,7 +84,7 @@ async fn wrong_keys_and_values_are_named() {
         ("a --format dynamodb", ORDER, "its fields are `user`, `id`"),
         (DYNAMODB, r#"{"user":{"S":"a/b"},"id":{"N":"1"}}"#, "another --key-separator"),
         (DYNAMODB, r#"{"user":"ada"}"#, "`user`: expected a value with its type"),
-        (DYNAMODB, r#"{"id":{"N":"1,2"}}"#, "`1,2` is no number"),
+        (DYNAMODB, r#"{"id":{"N":"1,2"}}"#, "`1,2` is not a number"),
         (DYNAMODB, r#"{"Metadata":{"WriteTimestampMicros":{"N":"1"}},"Keys":{}}"#, "incremental"),
         ("a", "$ion_1_0 {Item:{a:1,b:2}}", "Amazon Ion"),
         ("a --format mongodb", r#"{"_id":{"a":1}}"#, "--key-field _id.NAME"),
