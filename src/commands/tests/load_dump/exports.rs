@@ -92,7 +92,7 @@ async fn wrong_keys_and_values_are_named() {
         ("a --format couchdb", r#"{"rows":[{"id":"a"}]}"#, "include_docs=true"),
         ("a --format consul --key-field a", CONSUL, "no fields"),
         ("a.csv --key-field a", "a,b\n1,2\n", "--key-column"),
-        ("a --key-field k --ttl-field t", r#"{"k":1,"t":"soon"}"#, "no number of seconds"),
+        ("a --key-field k --ttl-field t", r#"{"k":1,"t":"soon"}"#, "not a number of seconds"),
         ("a.json", r#"{"key":"a","value":{"x": NaN}}"#, "key \"a\": `NaN` is not JSON"),
         ("a --format mongodb", r#"{"_id":1,"x":-Infinity}"#, "`Infinity` is not JSON"),
     ] {
