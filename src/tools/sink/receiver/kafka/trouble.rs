@@ -87,7 +87,7 @@ impl ClientContext for Context {
     fn log(&self, level: Level, facility: &str, line: &str) {
         let text = || line.split_once("]: ").map_or(line, |(_thread, text)| text);
         match (facility, level) {
-            // A broker that closes a connection is no error for the library.
+            // The library only logs that a broker has closed a connection.
             ("FAIL", Level::Warning | Level::Info) => {
                 self.report(Failure::transient(self.explain_closing(text())));
             }
