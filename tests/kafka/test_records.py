@@ -62,6 +62,13 @@ def test_no_change_overtakes_a_refused_one(feed, front, idempotence):
     assert [it["after"]["value"]["version"] for it in events(feed.name)] == list(range(12))
 
 
+def test_gzip_lets_a_value_above_the_topics_limit_through(feed):
+    options = feed.create(settings={"max.message.bytes": "20000"})
+    load({"large": "x" * 30_000})
+    with sink(*options, "--gzip"):
+        assert [it["after"] for it in events(feed.name)] == [{"key": "large", "value_text": "x" * 30_000}]
+
+
 @slow
 def test_the_largest_values(feed):
     options, noise = feed.create(), random.Random(1).randbytes
