@@ -166,6 +166,7 @@ impl Undo {
             since,
             until,
             ahead: Default::default(),
+            misdated: Vec::new(),
             prefix,
             users: self.user.clone(),
             clients: self.client.clone(),
@@ -261,6 +262,12 @@ impl Undo {
         io.out.flush()?;
         if let Some(warning) = warning {
             writeln!(io.err, "warning: the preview may lack writes: {}", printable(&warning))?;
+        }
+        if !plan.filter.misdated.is_empty() {
+            writeln!(
+                io.err,
+                "warning: a clock was set back, so some writes have times before the backup; they count from about when that happened"
+            )?;
         }
         let (name, since) = (printable(&plan.namespace), show(plan.filter.since));
         let (writes, repaired) = (counted(writes, "write"), counted(findings.keys, "key"));

@@ -10,6 +10,7 @@
 //! * The writes of undos, and expiries, count neither as kept nor as removed.
 //!
 //! * `plan`: which writes an undo selects.
+//! * `misdated`: the writes that it selects although their stamps are too early.
 //! * `history`: the backup and the changes of the namespace, up to the present.
 //! * `selection`: the affected keys, each with its writes.
 //! * `commits`: which commits can be reversed.
@@ -21,6 +22,7 @@ mod analysis;
 mod commits;
 mod history;
 mod lock;
+mod misdated;
 mod plan;
 mod replay;
 mod selection;
@@ -35,7 +37,7 @@ use tombolo_backup::{Identities, PlanState, Plans, Step};
 use tombolo_client::Client;
 use tombolo_core::{NamespaceId, Rule};
 
-use self::{analysis::Analysis, history::History, plan::KnownPlans};
+use self::{analysis::Analysis, history::History, misdated::Misdated, plan::KnownPlans};
 pub use self::{
     analysis::{Findings, Left},
     plan::{Filter, Plan},
@@ -109,8 +111,13 @@ impl<'a> Undo<'a> {
         };
         let (unnamed, mut plans) = (0, self.plans_like(&plan).await?);
         plans.add(unnamed, plan.filter.clone(), true);
-        let (history, mut analysis, warning) =
+        let (mut history, mut analysis, warning) =
             self.open(&plan, &plans, unnamed, Duration::ZERO).await?;
+        plan.filter.misdated = Misdated::find(&mut history.data, &plan.filter)?;
+        if !plan.filter.misdated.is_empty() {
+            plans.add(unnamed, plan.filter.clone(), true);
+            analysis = self.analyse(&mut history, &plans, unnamed).await?;
+        }
         plan.filter.end_at(now, &analysis.findings.latest);
         let id = Plans(self.archive.target).add(plan.scope(), &plan, &history.recipients).await?;
         let findings = std::mem::take(&mut analysis.findings);

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::time::{Instant, sleep};
-use tombolo_backup::{Cursor, Recipients, Summary};
+use tombolo_backup::{Cursor, Recipients, SegmentIndex, Summary};
 use tombolo_client::Client;
 use tombolo_core::{HybridTime, NamespaceId, Rule, ShardId, VersionVector};
 use tombolo_proto::v1::{
@@ -13,6 +13,7 @@ use tombolo_proto::v1::{
 use super::Undo;
 use crate::{
     Error, Period, Progress,
+    archive::lowest,
     base::Base,
     horizon::has_writes,
     log::Log,
@@ -37,6 +38,8 @@ pub(super) struct Data {
     /// Its encoded records, each with its shard.
     pub(super) records: Spool,
     pub(super) log: Log,
+    /// By the numbers of segments, the lowest horizon after each.
+    pub(super) horizons: BTreeMap<u64, u64>,
     /// The region's clock.
     pub(super) now: HybridTime,
 }
@@ -138,11 +141,13 @@ impl<'a> History<'a> {
             });
             position.cursors.insert(shard.0.into(), [(namespace.0, cursor)].into());
         }
+        let mut horizons = BTreeMap::new();
         if let Some(period) = period {
             let add = |segment, response| {
                 log.add(segment, response, |changes| changes.namespace_id == namespace.0)
             };
-            let advance = |index: &_| {
+            let advance = |index: &SegmentIndex| {
+                horizons.insert(index.number, lowest(&index.horizons, &[]).0);
                 position.add(index);
                 false
             };
@@ -157,6 +162,7 @@ impl<'a> History<'a> {
             from: millis(summary.completed()),
             records,
             log,
+            horizons,
             now: HybridTime::ZERO,
         };
         let (recipients, regions, progress) =

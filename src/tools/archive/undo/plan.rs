@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use tombolo_core::{Change, stamp::Purpose};
+use tombolo_core::{Change, split::ShardTree, stamp::Purpose};
+
+use super::misdated::Misdated;
+use crate::log::Entry;
 
 /// As a place stores it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -33,6 +36,8 @@ pub struct Filter {
     pub until: Option<u64>,
     /// Replaces `until` for the regions whose clocks were ahead at the preview, by their numbers.
     pub ahead: BTreeMap<u32, u64>,
+    /// The writes that count as being in the window, whatever their stamps are.
+    pub misdated: Vec<Misdated>,
     pub prefix: Vec<u8>,
     pub users: Vec<String>,
     pub clients: Vec<u64>,
@@ -64,10 +69,12 @@ impl Filter {
     }
 
     /// Whether a change meets all conditions except the prefix.
-    pub(super) fn matches(&self, change: &Change) -> bool {
+    pub(super) fn matches(&self, entry: &Entry, tree: ShardTree) -> bool {
+        let change = &entry.change;
         let user = change.stamp.as_ref().map(|stamp| &stamp.user[..]);
         let until = self.ahead.get(&change.actor.region.0.into()).copied().or(self.until);
-        (self.since..=until.unwrap_or(u64::MAX)).contains(&change.made().physical_ms())
+        ((self.since..=until.unwrap_or(u64::MAX)).contains(&change.made().physical_ms())
+            || self.misdated.iter().any(|range| range.has(entry, tree)))
             && matches!(purpose_of(change), Purpose::Request | Purpose::Batch)
             && (self.users.is_empty()
                 || self.users.iter().any(|name| Some(name.as_bytes()) == user))
@@ -146,10 +153,10 @@ impl KnownPlans {
         ids.iter().any(|&id| taken.contains(&(id, true)) && !taken.contains(&(id, false)))
     }
 
-    pub(super) fn matching(&self, change: &Change) -> Vec<(u64, &Filter)> {
+    pub(super) fn matching(&self, entry: &Entry, tree: ShardTree) -> Vec<(u64, &Filter)> {
         self.filters
             .iter()
-            .filter(|(_, filter)| filter.matches(change))
+            .filter(|(_, filter)| filter.matches(entry, tree))
             .map(|(&id, filter)| (id, filter))
             .collect()
     }

@@ -103,7 +103,7 @@ impl Selection {
         // The plans that select a key of an entry by itself, and its commit if that is selected.
         let judge = |commits: &[Commit], entry: &Entry, key: &[u8]| {
             let commit = ids.get(&entry.commit_id()).copied();
-            let mut single = plans.matching(&entry.change);
+            let mut single = plans.matching(entry, tree);
             single.retain(|(_, filter)| {
                 key.starts_with(&filter.prefix) && (commit.is_none() || filter.by_key)
             });
@@ -189,7 +189,7 @@ fn find_commits(
     let (tree, mut ids, mut commits) = (data.log.tree, BTreeMap::new(), Vec::<Commit>::new());
     for entry in data.log.entries()? {
         let entry = entry?;
-        let mut matching = plans.matching(&entry.change);
+        let mut matching = plans.matching(&entry, tree);
         matching
             .retain(|(_, filter)| !filter.by_key && purpose_of(&entry.change) == Purpose::Request);
         if !matching.is_empty()

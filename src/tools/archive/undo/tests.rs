@@ -34,10 +34,10 @@ fn plans(steps: &[(&str, bool)]) -> KnownPlans {
     plans
 }
 
-/// The reading half of a pass in region 0, for the plan with this id.
-fn analyse(world: &World, plans: &KnownPlans, own: u64, erased: Option<u64>) -> Analysis {
+/// What a pass in region 0 reads, after an empty backup.
+fn data(world: &World) -> Data {
     let (base, records) = (Base { map: map(), cuts: BTreeMap::new() }, Spool::new().unwrap());
-    let mut data = Data {
+    Data {
         namespace: NS,
         rule: world.rule,
         base,
@@ -45,9 +45,15 @@ fn analyse(world: &World, plans: &KnownPlans, own: u64, erased: Option<u64>) -> 
         from: 0,
         records,
         log: world.log(0),
+        horizons: BTreeMap::new(),
         now: world.time(),
-    };
-    Analysis::new(&mut data, (plans, own), &|_| erased, &Target::open("unused").unwrap()).unwrap()
+    }
+}
+
+/// The reading half of a pass in region 0, for the plan with this id.
+fn analyse(world: &World, plans: &KnownPlans, own: u64, erased: Option<u64>) -> Analysis {
+    Analysis::new(&mut data(world), (plans, own), &|_| erased, &Target::open("unused").unwrap())
+        .unwrap()
 }
 
 /// Makes a pass, and returns the number of keys that it has written. `meanwhile` runs before each group, and says whether
@@ -615,4 +621,38 @@ fn a_prefix_that_divides_a_commit_leaves_it_unless_its_keys_are_judged_separatel
         (keys, Vec::from_iter(left.into_iter().map(|left| left.keys.len())))
     };
     assert_eq!([false, true].map(outcome), [(0, vec![2]), (1, Vec::new())]);
+}
+
+#[test]
+fn a_write_that_is_stamped_before_its_backup_counts_from_the_horizon_before_it() {
+    let mut world = World::new(Rule::Counter);
+    let add = |world: &mut World, user, amount| {
+        world.write(1, &change(world, user, "a", (&[], Action::Add(amount)), None));
+        world.settle();
+    };
+    world.skew[1] = -3_600_000;
+    for (user, amount) in [("bad", 1), ("app", 2), ("bad", 4)] {
+        add(&mut world, user, amount);
+    }
+    let preview = |world: &World, (from, horizon), since| {
+        let mut data = Data { from, horizons: [(0, horizon)].into(), ..data(world) };
+        let mut filter = Filter { since, users: vec!["bad".to_owned()], ..Filter::default() };
+        filter.misdated = Misdated::find(&mut data, &filter).unwrap();
+        filter
+    };
+    // A later pass has no horizons.
+    let selected = |world: &World, filter: &Filter| {
+        let mut plans = KnownPlans::default();
+        plans.add(1, filter.clone(), true);
+        analyse(world, &plans, 1, None).findings.authors.into_values().sum::<u64>()
+    };
+    let filter = preview(&world, (START_MS, START_MS), START_MS);
+    assert_eq!(selected(&world, &filter), 2);
+    let late_arrivals = preview(&world, (START_MS, START_MS - 1), START_MS);
+    assert_eq!(selected(&world, &late_arrivals), 0);
+    let after_an_older_backup = preview(&world, (0, START_MS), START_MS);
+    assert_eq!(selected(&world, &after_an_older_backup), 0, "an earlier window selects them");
+
+    add(&mut world, "bad", 8);
+    assert_eq!(selected(&world, &filter), 2, "the selection ends with the preview");
 }
