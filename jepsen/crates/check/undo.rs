@@ -63,8 +63,8 @@ pub enum UndoEvent {
     Acknowledged(u64),
     Rejected(u64),
     Job(u64, Phase),
-    /// An undo or its cancellation has left a commit of this job with these keys.
-    Left(u64, Vec<String>),
+    /// An undo or its cancellation has left a commit with these keys.
+    Left(Vec<String>),
     /// Erasures do not overlap, and no key of one table has a prefix of the other.
     Erasing {
         prefix: String,
@@ -195,7 +195,7 @@ impl Checker {
                 }
             }
             // No write builds on a commit of additions.
-            UndoEvent::Left(_, keys) => {
+            UndoEvent::Left(keys) => {
                 report.add_finding(
                     FindingKind::NeedlessRefusal,
                     format!("an undo has left {keys:?}"),

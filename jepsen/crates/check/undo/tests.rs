@@ -194,7 +194,7 @@ fn only_a_region_that_has_not_heard_of_an_erasure_merges_additions_across_it() {
 #[test]
 fn an_undo_must_not_leave_a_commit_even_if_one_of_its_keys_is_erased() {
     let left = |story: Story| {
-        let left = UndoEvent::Left(JOB, story.keys());
+        let left = UndoEvent::Left(story.keys());
         story.then([left]).change_to(Phase::Removed).ends_with(&[1, 2])
     };
     let erasing = UndoEvent::Erasing { prefix: "a".into(), region: "us".into() };

@@ -356,7 +356,7 @@ impl<'a> Actor<'a> {
             for commit in result["left"].as_array().into_iter().flatten() {
                 let keys = commit["keys"].as_array().into_iter().flatten();
                 let keys = keys.filter_map(|key| Some(key["key"].as_str()?.to_owned()));
-                archive.record(&UndoEvent::Left(job, keys.collect()));
+                archive.record(&UndoEvent::Left(keys.collect()));
             }
             archive.record(&UndoEvent::Job(job, *phase));
             self.notes.push(format!("--{step} wrote {}", result["written"]));
