@@ -403,6 +403,7 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
                         new,
                         region: &cluster.region,
                         is_own: cluster.cluster_id == summary.cluster_id,
+                        at: at.as_ref().map(|at| at.time),
                         rehome: *rehome,
                         yes: *yes,
                     };

@@ -231,6 +231,58 @@ async fn the_job_of_a_partitioned_region_with_a_wrong_clock_is_found_after_heali
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn writes_that_are_stamped_before_the_first_backup_are_undone_also_after_a_split() {
+    let (cluster, us, eu) = Cluster::start_pair(2).await;
+    cluster.wait_for_newest_level().await;
+    let ([_, there], place) =
+        (create(&us, &eu, "stock", Rule::Lww).await, Place::of(&cluster, "us"));
+    let _follower = place.follow("").await;
+    let since = moment().await;
+    place.wait_for(&since).await;
+
+    cluster.nodes[1].running().shards().clock().set_offset_ms(-3_600_000);
+    for key in 0..8 {
+        there.put(format!("bad-{key}"), "bad").ack_regions(1).await.unwrap();
+    }
+    let preview = place.run("undo", &format!("-n stock --since {since} -o json")).await;
+    assert!(preview.reports().contains("a clock was set back"));
+    there.put("later", "good").ack_regions(1).await.unwrap();
+    cluster.command("us", "ctl shards split 4 --yes --wait").await.succeeds();
+
+    assert_eq!(place.step("--apply", &preview.json()).await.json()["written"], 8);
+    assert_eq!(Vec::from_iter(texts(&eu, "stock").await.into_keys()), ["later"]);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_leaves_out_an_erased_value_of_a_region_whose_clock_was_ahead() {
+    let (cluster, us, eu) = Cluster::start_pair(1).await;
+    cluster.wait_for_newest_level().await;
+    let ([_, there], place) =
+        (create(&us, &eu, "people", Rule::Lww).await, Place::of(&cluster, "us"));
+    let _follower = place.follow("").await;
+    cluster.nodes[1].running().shards().clock().set_offset_ms(3_600_000);
+    for key in ["ada", "bob"] {
+        there.put(key, "secret").ack_regions(1).await.unwrap();
+    }
+    place.wait_for(&moment().await).await;
+    // A backup's times have whole seconds. The backup, the restored time and the erasure share one.
+    let fraction = SystemTime::UNIX_EPOCH.elapsed().unwrap().subsec_millis();
+    sleep(Duration::from_millis((1000 - fraction).into())).await;
+    let (plain, before) = (Place::of(&cluster, "us"), moment().await);
+    plain.run("backup create", "").await.succeeds();
+    cluster.command("us", "erase ada -n people --no-wait").await.succeeds();
+    place.wait_for(&before).await;
+
+    place.run("backup restore", &format!("--at {before} -n people --as old")).await.succeeds();
+    plain.run("backup restore", "-n people --as copy").await.succeeds();
+    for name in ["old", "copy"] {
+        assert_eq!(Vec::from_iter(texts(&us, name).await.into_keys()), ["bob"], "{name}");
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_undo_succeeds_only_when_the_good_writes_behind_a_stopped_link_are_visible_everywhere() {
     let (cluster, us, eu) = Cluster::start_pair(2).await;
     cluster.wait_for_newest_level().await;

@@ -47,6 +47,8 @@ pub(super) struct RestoreAs<'a> {
     pub(super) region: &'a str,
     /// Whether the backup is of that region's cluster.
     pub(super) is_own: bool,
+    /// The time that `--at` has named.
+    pub(super) at: Option<SystemTime>,
     pub(super) rehome: bool,
     pub(super) yes: bool,
 }
@@ -81,6 +83,8 @@ pub(super) async fn restore_namespace(
     let target =
         Box::pin(TargetNamespace::prepare(client, options, source, definition, io)).await?;
     let erasures = erasures_of(client, options, source.id, io).await?;
+    let begun = tombolo_backup::begun_at(backup.name()).unwrap_or(summary.completed());
+    let made = options.at.map_or([begun, summary.completed()], |time| [time; 2]);
     let patient = client.reconnect(|config| {
         // The region decides which values are too large.
         (config.max_message_bytes, config.attempt_timeout) = (usize::MAX, ATTEMPT_TIMEOUT);
@@ -95,7 +99,7 @@ pub(super) async fn restore_namespace(
         )?;
         let (index, mut values) = (
             shard_of(backup, shard).await?,
-            Values::new(source.id).without(erasures.clone(), summary.completed()),
+            Values::new(source.id).without(erasures.clone(), made),
         );
         if matches!(writer.rule, Rule::Map | Rule::Bounded) {
             writer.write_shard(backup, &index, &mut values, Values::survey).await?;

@@ -66,8 +66,8 @@ pub struct Values {
     /// The rule of the namespace; `None` until its data begins.
     rule: Option<Rule>,
     erasures: Vec<ErasureSet>,
-    /// When the backup was complete, in milliseconds since the Unix epoch.
-    completed: u64,
+    /// When the backup began, and when it was complete, in milliseconds since the Unix epoch.
+    made: (u64, u64),
     /// The number of values that were left out, because they have been erased since.
     pub erased: u64,
 }
@@ -77,12 +77,10 @@ impl Values {
         Self { namespace, ..Self::default() }
     }
 
-    /// Leaves out the values that these erasures have removed, from a backup that was complete at a time.
+    /// Leaves out the values that these erasures have removed, from a backup that was made between two times.
     #[must_use]
-    pub fn without(self, erasures: Vec<ErasureSet>, completed: SystemTime) -> Self {
-        let completed =
-            completed.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
-        Self { erasures, completed: completed.try_into().unwrap_or(u64::MAX), ..self }
+    pub fn without(self, erasures: Vec<ErasureSet>, made: [SystemTime; 2]) -> Self {
+        Self { erasures, made: made.map(millis).into(), ..self }
     }
 
     /// Looks for fields with several types, and for duplicated restocks. Returns only differences.
@@ -154,10 +152,8 @@ impl Values {
                         self.erasures.iter().filter_map(|set| set.erased_until(&key)).max()
                     {
                         diff.siblings.retain(|sibling| match sibling {
-                            // The clock of a writer may have been ahead.
                             SiblingDiff::Whole(held)
-                                if held.time.physical_ms().min(self.completed)
-                                    <= until.physical_ms() =>
+                                if credible(held.time, self.made) <= until.physical_ms() =>
                             {
                                 self.erased += u64::from(held.content.is_present());
                                 false
@@ -226,10 +222,18 @@ impl Values {
     }
 }
 
+/// A time after the backup is of a clock that was ahead, so the value may be older than the backup.
+const fn credible(time: HybridTime, (begun, completed): (u64, u64)) -> u64 {
+    if completed < time.physical_ms() { begun } else { time.physical_ms() }
+}
+
+fn millis(time: SystemTime) -> u64 {
+    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    since_epoch.as_millis().try_into().unwrap_or(u64::MAX)
+}
+
 fn now() -> HybridTime {
-    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    let now_ms = since_epoch.map_or(0, |time| time.as_millis());
-    u64::try_from(now_ms).ok().and_then(|ms| HybridTime::new(ms, 0)).unwrap_or(HybridTime::MAX)
+    HybridTime::new(millis(SystemTime::now()), 0).unwrap_or(HybridTime::MAX)
 }
 
 fn document((key, nodes): (Bytes, Nodes)) -> Option<Restored> {
