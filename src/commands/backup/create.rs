@@ -21,7 +21,7 @@ pub(super) struct Create<'a> {
     pub(super) recipients: Recipients,
     pub(super) from_survivors: bool,
     pub(super) keep: Option<u32>,
-    /// An interrupted backup is continued only if it began later.
+    /// When the backup's chain began. An interrupted backup is continued only if it began later.
     pub(super) not_before: Option<SystemTime>,
 }
 
@@ -71,7 +71,12 @@ impl Create<'_> {
         target: &mut Target,
         io: &mut Io,
     ) -> Result<((String, Summary), bool), Failure> {
+        let of_follower = self.not_before.map(|_| target.now());
         let (begin, map) = describe_region(client, target, &self.recipients).await?;
+        // The region's clock may have been set back, but a chain cannot use a backup that seems older.
+        if let Some(now) = of_follower.filter(|&now| target.now() < now) {
+            target.set_time(now);
+        }
         let mut backup = match self.not_before {
             Some(time) => Backup::begin_after(target, begin, time).await?,
             None => Backup::begin(target, begin).await?,

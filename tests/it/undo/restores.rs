@@ -33,6 +33,26 @@ impl Place<'_> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_chain_that_begins_while_the_clock_is_set_back_can_be_restored() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    cluster.wait_for_newest_level().await;
+    let (client, place) = (cluster.client("us").await, Place::of(&cluster, "us"));
+    let follower = place.follow("").await;
+    let set_clock = |ms| cluster.nodes[0].running().shards().clock().set_offset_ms(ms);
+    set_clock(-3_600_000);
+    std::fs::remove_dir_all(place.chain()[0].parent().unwrap()).unwrap();
+    follower.wait_for_output("beginning again").await;
+    sleep(Duration::from_secs(5)).await;
+    set_clock(0);
+
+    client.namespace("default").put("key", "value").await.unwrap();
+    let time = moment().await;
+    place.wait_for(&time).await;
+    assert_eq!(place.restore(&client, &time, "copy").await["key"], "value");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn every_restored_time_keeps_the_sum_while_both_regions_transfer_across_shards() {
     let world = World::start_with(&US_AND_EU, |_| {}).await;
     world.create("accounts", Rule::Counter, held_by_all()).await;
