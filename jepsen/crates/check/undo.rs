@@ -279,9 +279,13 @@ impl Checker {
         key.starts_with(&erasure.prefix)
             && self.precedes(write, &erasure.region, erasure.sent_ms)
             && erasure.finished_ms.is_some_and(|ms| ms <= begun_ms)
-            && !self.shares_total(erasure, key, write, |other| {
-                !other.is_rejected && !self.precedes(other, &erasure.region, erasure.sent_ms)
-            })
+            && (write.region == erasure.region
+                || !self.shares_total(erasure, key, write, |other| self.may_follow(other, erasure)))
+    }
+
+    /// Whether a write may have taken effect after the erasure has deleted its key.
+    fn may_follow(&self, write: &Write, erasure: &Erasure) -> bool {
+        !write.is_rejected && !self.precedes(write, &erasure.region, erasure.sent_ms)
     }
 
     /// Until a region hears of an erasure, its additions to a counter form one total, which is erased or kept whole.
@@ -299,7 +303,6 @@ impl Checker {
                 && erasure.finished_ms.is_none_or(|ms| part.sent_ms <= ms)
         };
         write.table == Table::Counters
-            && write.region != erasure.region
             && is_in_total(write)
             && self.writes.values().any(|other| is_in_total(other) && is_other(other))
     }
@@ -309,8 +312,13 @@ impl Checker {
             let is_early = |write: &Write| {
                 erasure.begun_ms.is_none_or(|ms| write.sent_ms <= ms + self.blur_ms())
             };
+            // The contacted region begins a new total, whose first addition may be one from during the call.
+            let taints = |other: &Write| {
+                is_early(other)
+                    && (other.region != erasure.region || self.may_follow(other, erasure))
+            };
             key.starts_with(&erasure.prefix)
-                && (is_early(write) || self.shares_total(erasure, key, write, is_early))
+                && (is_early(write) || self.shares_total(erasure, key, write, taints))
         })
     }
 

@@ -192,6 +192,16 @@ fn only_a_region_that_has_not_heard_of_an_erasure_merges_additions_across_it() {
 }
 
 #[test]
+fn an_addition_during_the_call_of_an_erasure_may_take_its_total_with_it() {
+    let erasing = UndoEvent::Erasing { prefix: String::new(), region: "us".into() };
+    let begun = Story::new(Counters).then([erasing]).write(3, "us", None).then([ErasureBegun]);
+    let finished = begun.write(4, "us", None).then([ErasureFinished]);
+    assert_eq!((finished.ends_with(&[]), finished.ends_with(&[3, 4])), (vec![], vec![]));
+    assert_eq!(finished.ends_with(&[1, 3, 4]), [Resurrection]);
+    assert_eq!(finished.write(5, "us", None).ends_with(&[]), [LostAdd]);
+}
+
+#[test]
 fn an_undo_must_not_leave_a_commit_even_if_one_of_its_keys_is_erased() {
     let left = |story: Story| {
         let left = UndoEvent::Left(story.keys());
