@@ -266,7 +266,7 @@ impl Undo {
         if !plan.filter.misdated.is_empty() {
             writeln!(
                 io.err,
-                "warning: a clock was set back, so some writes have times before the backup; they count from about when that happened"
+                "warning: a clock was set back, so some writes have times before the backup; they count from when they were archived, so check the selection"
             )?;
         }
         let (name, since) = (printable(&plan.namespace), show(plan.filter.since));

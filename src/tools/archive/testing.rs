@@ -9,6 +9,7 @@ use tombolo_core::{
     ShardId, ShardState as _,
     catalog::Namespace,
     command::{EraseRecords, Ingest, Operation, Write, WriteOutcome},
+    element::user_key,
     execute,
     key_hash::hash_of_key,
     level,
@@ -39,6 +40,8 @@ pub(crate) struct World {
     pub(crate) states: [[MemoryState; 2]; 3],
     /// What each region has applied, in order: the shard, the time, and the change.
     pub(crate) logs: [Vec<(usize, u64, Change)>; 3],
+    /// The time of an erasure of all keys, once the catalog has it.
+    pub(crate) erased: Option<u64>,
     /// By the numbers of requests, the hashes of the keys of commits over both shards.
     spans: BTreeMap<u64, Vec<u64>>,
     requests: u64,
@@ -54,6 +57,7 @@ impl World {
             skew: [0; 3],
             states,
             logs: Default::default(),
+            erased: None,
             spans: BTreeMap::new(),
             requests: 0,
         }
@@ -112,10 +116,13 @@ impl World {
         (outcome, count)
     }
 
-    /// Deletes a plain value, as an erasure does.
+    /// Deletes what an erasure covers of a key: by default, everything.
     pub(crate) fn erase(&mut self, region: usize, key: &Bytes) {
         let (time, shard) = (self.time(), usize::from(map().shard_of(key).0));
-        let records = vec![(key.clone(), time)];
+        let until = self.erased.and_then(|ms| HybridTime::new(ms, 0)).unwrap_or(time);
+        let stored = self.state(region, key).records_in(NS).map(|(stored, _)| stored);
+        let stored = stored.filter(|stored| user_key(self.rule, stored) == key);
+        let records = stored.map(|stored| (stored.clone(), until)).collect();
         let erase =
             EraseRecords { namespace: NS, rule: self.rule, actor: actor(region), time, records };
         self.execute(region, shard, &Command::EraseRecords(erase));

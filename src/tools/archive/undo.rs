@@ -111,12 +111,13 @@ impl<'a> Undo<'a> {
         };
         let (unnamed, mut plans) = (0, self.plans_like(&plan).await?);
         plans.add(unnamed, plan.filter.clone(), true);
-        let (mut history, mut analysis, warning) =
+        let (mut history, mut analysis, mut warning) =
             self.open(&plan, &plans, unnamed, Duration::ZERO).await?;
         plan.filter.misdated = Misdated::find(&mut history.data, &plan.filter)?;
         if !plan.filter.misdated.is_empty() {
             plans.add(unnamed, plan.filter.clone(), true);
-            analysis = self.analyse(&mut history, &plans, unnamed).await?;
+            (history, analysis, warning) =
+                self.open(&plan, &plans, unnamed, Duration::ZERO).await?;
         }
         plan.filter.end_at(now, &analysis.findings.latest);
         let id = Plans(self.archive.target).add(plan.scope(), &plan, &history.recipients).await?;

@@ -16,7 +16,7 @@ use crate::{
     archive::lowest,
     base::Base,
     horizon::has_writes,
-    log::Log,
+    log::{Entry, Log},
     millis,
     position::{Position, shard_id},
     show,
@@ -42,6 +42,14 @@ pub(super) struct Data {
     pub(super) horizons: BTreeMap<u64, u64>,
     /// The region's clock.
     pub(super) now: HybridTime,
+}
+
+impl Data {
+    /// For a write that is stamped before the backup, although it provably followed it: the horizon before it was archived.
+    pub(super) fn horizon_of_misdated(&self, entry: &Entry) -> Option<u64> {
+        let (_, &horizon) = self.horizons.range(..entry.segment).next_back()?;
+        (entry.change.made().physical_ms() < self.from && self.from <= horizon).then_some(horizon)
+    }
 }
 
 pub(super) struct History<'a> {

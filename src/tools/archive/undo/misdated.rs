@@ -1,7 +1,8 @@
 //! Writes that were made after a backup, but are stamped before it, because a clock was set back.
 //!
-//! No `--since` could select them by their stamps. So they count from the horizon that the archive had before it got
-//! them. Other wrong stamps are not corrected: the clock may instead have been ahead before, and the horizon with it.
+//! No `--since` could select them by their stamps. So they count from when they were archived, or from the horizon before
+//! that if the archive's own clock is the wrong one. Other wrong stamps are not corrected: the clock may instead have
+//! been ahead before, and the horizon with it.
 //!
 //! A plan names these writes by their numbers, because a later pass may read other horizons, or none.
 
@@ -30,11 +31,10 @@ impl Misdated {
         let (window, mut found) =
             (filter.since..=filter.until.unwrap_or(u64::MAX), BTreeMap::new());
         for entry in data.log.entries()? {
-            let Entry { shard, segment, change, .. } = entry?;
-            let horizon = data.horizons.range(..segment).next_back();
-            if change.made().physical_ms() < data.from
-                && horizon.is_some_and(|(_, time)| window.contains(time))
-            {
+            let entry = entry?;
+            let Entry { shard, archived, ref change, .. } = entry;
+            let time = data.horizon_of_misdated(&entry).map(|it| it.max(archived.physical_ms()));
+            if time.is_some_and(|time| window.contains(&time)) {
                 let (region, incarnation, seq) =
                     (change.actor.region.0, change.actor.incarnation, change.first_seq);
                 let range = Self { shard: shard.0, region, incarnation, first: seq, last: seq };

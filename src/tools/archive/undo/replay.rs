@@ -42,6 +42,8 @@ pub(super) struct Replay {
     erased: Option<u64>,
     /// The first write of each actor that does not count as erased by its time.
     unerased: Vec<Dot>,
+    /// The writes that count as erased, each with its record, and whether it is kept.
+    erased_writes: Vec<(Bytes, Dot, bool)>,
     /// The records as they are.
     actual: BTreeMap<Bytes, Record>,
     /// The keys of those with a value.
@@ -80,6 +82,7 @@ impl Replay {
             key,
             erased,
             unerased: Vec::new(),
+            erased_writes: Vec::new(),
             actual,
             live,
             kept,
@@ -94,8 +97,21 @@ impl Replay {
         }
     }
 
-    fn is_erased(&self, time: HybridTime) -> bool {
-        self.erased.is_some_and(|erased| time.physical_ms() <= erased)
+    fn is_erased(&self, ms: u64) -> bool {
+        self.erased.is_some_and(|erased| ms <= erased)
+    }
+
+    /// The erased writes that are still in effect, because the erasure is running, or had ended before their clock got there.
+    fn lingering(&self) -> impl Iterator<Item = &(Bytes, Dot, bool)> {
+        self.erased_writes.iter().filter(|(key, dot, _)| {
+            let siblings = self.actual[key].siblings();
+            let has = |held: &Sibling| match held.content {
+                Content::Count { count, .. } => count.since <= dot.seq,
+                _ => held.dot == *dot && held.content.is_present(),
+            };
+            let deletes = |held: &Sibling| matches!(held.content, Content::CounterTombstone { upto, .. } if dot.seq <= upto);
+            siblings.iter().any(has) && !siblings.iter().any(deletes)
+        })
     }
 
     fn note_unerased(&mut self, dot: Dot) {
@@ -120,12 +136,16 @@ impl Replay {
 
     /// Adds a record of the backup.
     pub(super) fn begin_with(&mut self, key: Bytes, record: Record) {
-        let is_erased = self.is_erased(record.latest_time());
-        record
-            .siblings()
-            .iter()
-            .filter(|_| !is_erased)
-            .for_each(|held| self.note_unerased(held.dot));
+        let is_erased = self.is_erased(record.latest_time().physical_ms());
+        for held in record.siblings() {
+            match is_erased {
+                true if held.content.is_present() => {
+                    self.erased_writes.push((key.clone(), held.dot, true))
+                }
+                true => {}
+                false => self.note_unerased(held.dot),
+            }
+        }
         match self.element(&key) {
             _ if is_erased => {}
             Some(element @ Element { part: Part::Share(_), .. }) => {
@@ -142,7 +162,7 @@ impl Replay {
 
     /// Adds the next event in causal order. `is_selected`: by any plan, even a cancelled one.
     pub(super) fn add(&mut self, event: &Event, mut class: Class, is_selected: bool) {
-        let (root, is_erased) = (node_key(&self.key, &[]), self.is_erased(event.made));
+        let (root, is_erased) = (node_key(&self.key, &[]), self.is_erased(event.not_before));
         if is_erased {
             self.erase_causes(event)
         } else {
@@ -187,6 +207,13 @@ impl Replay {
                 self.live.insert(write.key.clone())
             };
             let content = &write.sibling.content;
+            if is_erased && content.is_present() {
+                self.erased_writes.push((
+                    write.key.clone(),
+                    write.sibling.dot,
+                    class == Class::Kept,
+                ));
+            }
             if is_erased || (content.is_restated() && !(was_absent && class == Class::Kept)) {
                 continue;
             }

@@ -31,6 +31,8 @@ pub(super) struct Event {
     /// What its origin had applied before.
     pub(super) seen: VersionVector,
     pub(super) made: HybridTime,
+    /// The same in milliseconds since the Unix epoch, or later if the stamp is provably too early.
+    pub(super) not_before: u64,
     pub(super) purpose: Purpose,
     /// The plans that select it by itself, including cancelled ones.
     pub(super) plans: Vec<u64>,
@@ -42,7 +44,7 @@ pub(super) struct Event {
     pub(super) writes: Vec<Single>,
 }
 
-fields!(Event { seen, made, purpose, plans, commit, is_in_backup, writes });
+fields!(Event { seen, made, not_before, purpose, plans, commit, is_in_backup, writes });
 
 impl Event {
     pub(super) fn dot(&self) -> Dot {
@@ -155,6 +157,7 @@ impl Selection {
                     &Item::Event(Event {
                         seen,
                         made,
+                        not_before: data.horizon_of_misdated(&entry).unwrap_or(made.physical_ms()),
                         purpose,
                         plans,
                         commit,

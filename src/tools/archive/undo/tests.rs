@@ -52,6 +52,7 @@ fn data(world: &World) -> Data {
 
 /// The reading half of a pass in region 0, for the plan with this id.
 fn analyse(world: &World, plans: &KnownPlans, own: u64, erased: Option<u64>) -> Analysis {
+    let erased = erased.or(world.erased);
     Analysis::new(&mut data(world), (plans, own), &|_| erased, &Target::open("unused").unwrap())
         .unwrap()
 }
@@ -624,11 +625,12 @@ fn a_prefix_that_divides_a_commit_leaves_it_unless_its_keys_are_judged_separatel
 }
 
 #[test]
-fn a_write_that_is_stamped_before_its_backup_counts_from_the_horizon_before_it() {
+fn a_write_that_is_stamped_before_its_backup_counts_from_when_it_was_archived() {
     let mut world = World::new(Rule::Counter);
     let add = |world: &mut World, user, amount| {
         world.write(1, &change(world, user, "a", (&[], Action::Add(amount)), None));
         world.settle();
+        world.now += 1000;
     };
     world.skew[1] = -3_600_000;
     for (user, amount) in [("bad", 1), ("app", 2), ("bad", 4)] {
@@ -648,6 +650,7 @@ fn a_write_that_is_stamped_before_its_backup_counts_from_the_horizon_before_it()
     };
     let filter = preview(&world, (START_MS, START_MS), START_MS);
     assert_eq!(selected(&world, &filter), 2);
+    assert_eq!(selected(&world, &preview(&world, (START_MS, START_MS), START_MS + 1)), 1);
     let late_arrivals = preview(&world, (START_MS, START_MS - 1), START_MS);
     assert_eq!(selected(&world, &late_arrivals), 0);
     let after_an_older_backup = preview(&world, (0, START_MS), START_MS);
@@ -655,4 +658,63 @@ fn a_write_that_is_stamped_before_its_backup_counts_from_the_horizon_before_it()
 
     add(&mut world, "bad", 8);
     assert_eq!(selected(&world, &filter), 2, "the selection ends with the preview");
+}
+
+#[test]
+fn a_write_that_counts_as_erased_but_is_still_there_is_undone() {
+    for (rule, bad) in [(Rule::Lww, Action::Assign("bad".into())), (Rule::Counter, Action::Add(5))]
+    {
+        let mut world = World::new(rule);
+        world.write(0, &change(&world, "bad", "a", (&[], bad), None));
+        (world.erased, world.now) = (Some(START_MS), START_MS + 1000);
+        assert!(finish(&mut world, &plans(&[("bad", true)]), 1).is_empty());
+        assert_eq!(read(&world, 0, "a"), read(&World::new(rule), 0, "a"), "{rule:?}");
+    }
+}
+
+#[test]
+fn a_counter_is_right_if_an_erasure_begins_between_the_reading_and_the_writing_of_a_pass() {
+    for (age_ms, has_deleted) in [(0, false), (0, true), (500, false), (500, true)] {
+        let (mut world, plans) = (World::new(Rule::Counter), plans(&[("bad", true)]));
+        let add = |world: &mut World, region, user, amount| {
+            world.write(region, &change(world, user, "a", (&[], Action::Add(amount)), None));
+            world.now += 1000;
+        };
+        add(&mut world, 1, "app", 1);
+        add(&mut world, 1, "bad", 1000);
+        world.settle();
+        pass(&mut world, &plans, 1, |world| {
+            world.erased = Some(world.now - age_ms);
+            if has_deleted {
+                world.erase(0, &"a".into());
+            }
+            true
+        });
+        world.now += 1000;
+        add(&mut world, 0, "app", 7);
+        assert!(finish(&mut world, &plans, 1).is_empty());
+        (0..3).for_each(|region| world.erase(region, &"a".into()));
+        world.settle();
+        assert_eq!(read(&world, 0, "a"), "[Counter(7)]", "{age_ms}, {has_deleted}");
+    }
+}
+
+#[test]
+fn a_write_that_is_stamped_before_its_backup_does_not_count_as_erased_by_that_stamp() {
+    let mut world = World::new(Rule::Lww);
+    let put = |world: &mut World, user: &'static str| {
+        world.write(0, &change(world, user, "a", (&[], Action::Assign(user.into())), None));
+    };
+    put(&mut world, "app");
+    world.skew[0] = -3_600_000;
+    put(&mut world, "bad");
+    let mut data = Data { from: START_MS, horizons: [(0, START_MS)].into(), ..data(&world) };
+    let mut filter = Filter { since: START_MS, users: vec!["bad".to_owned()], ..Filter::default() };
+    filter.misdated = Misdated::find(&mut data, &filter).unwrap();
+    let (mut plans, target) = (KnownPlans::default(), Target::open("unused").unwrap());
+    plans.add(1, filter, true);
+    let mut analysis =
+        Analysis::new(&mut data, (&plans, 1), &|_| Some(START_MS - 1), &target).unwrap();
+    let repairs = analysis.groups().unwrap().flat_map(Result::unwrap);
+    assert_eq!(Vec::from_iter(repairs.map(|repair| repair.future)), [Some("app".into())]);
 }

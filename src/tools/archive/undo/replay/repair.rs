@@ -72,11 +72,13 @@ fn encode_dot(held: &Sibling) -> v1::Dot {
 impl Replay {
     /// `None` if the key is as it should be, unless it `needs_write`. Fails if the key must be left.
     pub(in crate::undo) fn finish(
-        self,
+        mut self,
         now: HybridTime,
         needs_write: bool,
     ) -> Result<Option<Repair>, &'static str> {
         self.left.map_or(Ok(()), Err)?;
+        let unwanted = self.lingering().filter(|(.., is_kept)| !is_kept);
+        self.touched.extend(Vec::from_iter(unwanted.map(|(key, ..)| key.clone())));
         if self.touched.is_empty() {
             return Ok(None);
         }
@@ -326,7 +328,9 @@ impl Replay {
         let has_bad_deadline =
             counter.is_some_and(|counter| counter.has_bad_deadline()) && ms(present) != ms(wanted);
         let sums = [present, wanted].map(|sum| sum.map(|(sum, _)| sum));
-        if sums[0] == sums[1] && !has_bad_deadline && !is_forced {
+        // An erasure may still delete such a share, and would leave the difference that corrects it.
+        let has_erased = self.lingering().any(|(key, ..)| key.starts_with(&prefix));
+        if sums[0] == sums[1] && !has_bad_deadline && !has_erased && !is_forced {
             return Ok(());
         }
         changes.show(
@@ -337,7 +341,7 @@ impl Replay {
         // A difference must expire together with what it corrects.
         let deadlines =
             BTreeSet::from_iter(shares.into_iter().filter_map(|share| ms(sum_of([share], now))));
-        let starts_over = wanted.is_none() || has_bad_deadline || deadlines.len() > 1;
+        let starts_over = wanted.is_none() || has_bad_deadline || has_erased || deadlines.len() > 1;
         changes.deletions.extend(
             starts_over.then(|| operation_at(path, operation::Action::Delete(v1::Remove {}), None)),
         );
