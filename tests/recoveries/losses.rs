@@ -186,8 +186,8 @@ async fn a_dropped_part_that_no_region_has_is_listed() {
     cell.world.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_recovery_waits_for_the_restore_of_an_only_copy() {
+/// Loses `us`, and begins to restore the backup in the returned folder.
+async fn interrupt_the_restore_of_an_only_copy() -> (Cell, tempfile::TempDir) {
     let mut cell = Cell::start(Loss::Backup, Work::Commits).await;
     let (place, us) = (tempfile::tempdir().unwrap(), cell.world.client("us").admin());
     cell.operate("us", &format!("backup create {}", place.path().display())).await;
@@ -212,6 +212,25 @@ async fn a_recovery_waits_for_the_restore_of_an_only_copy() {
             .await
             .unwrap();
     }
+    (cell, place)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovery_does_not_wait_for_a_restore_that_a_split_has_ended() {
+    let (mut cell, place) = interrupt_the_restore_of_an_only_copy().await;
+    let shards = cell.us()[0].running().shards();
+    shards.catalog_shard().restore().overtake(Instant::now() + TIMEOUT).await.unwrap();
+    let restore = format!("backup restore {}", place.path().display());
+    let refusal = cell.world.cluster.command("us", &restore).await.error();
+    assert!(refusal.contains("before the end of its restore"), "{refusal}");
+    cell.operate("eu", "ctl region recover us --wait").await;
+    cell.world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovery_waits_for_the_restore_of_an_only_copy() {
+    let (cell, place) = interrupt_the_restore_of_an_only_copy().await;
+    let us = cell.world.cluster.client("us").await.admin();
     cell.operate("eu", "ctl region recover us").await;
     wait_until("us says what the recovery waits for", async || {
         let links = us.list_links(None).await.unwrap().links;

@@ -17,10 +17,12 @@ impl Puller {
         }
     }
 
-    /// Lets no recovery cut short a restore of data that no other region can complete.
+    /// Lets no recovery cut short a restore of data that no other region can complete, unless it cannot
+    /// continue anyway.
     pub(super) fn check_restore_can_end(&self, incarnation: u32) -> Result<(), PullError> {
         if self.shard.newest_member().incarnation < incarnation
             && self.shard.restore().imports_only_copy()
+            && !self.control.shards.catalog_shard().restore().is_overtaken()
         {
             return Err(broken(
                 "the recovery of this region begins when its restore has ended, because no other region \
