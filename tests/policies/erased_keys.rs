@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use tombolo_client::{Client, Operations};
+use tombolo_client::{Client, Operations, WatchEvent};
 use tombolo_proto::v1::{self as pb, ErasureState, Membership, Verb, erase_request::Selection};
 use tombolo_testing::{
-    Cluster, TestNode, assert_reason, create_user, grant, random_bytes, repeat_until, values,
-    wait_for_membership, wait_until, wait_until_equal, wait_within,
+    Cluster, TestNode, assert_reason, create_user, encrypted, grant, random_bytes, repeat_until,
+    values, wait_for_membership, wait_until, wait_until_equal, wait_within,
     world::{World, held_by, held_by_all, marker, with_home},
 };
 
@@ -162,6 +162,38 @@ async fn typed_values_leave_a_node_that_was_down_while_the_shards_split() {
         assert_eq!(us.namespace(name).scan().count().await.unwrap(), 1, "{name}");
     }
     assert!(!secrets.are_in(&world, "us"));
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn values_leave_encrypted_files_while_a_watcher_sees_their_deletion_and_continues() {
+    let world = World::start_with(&[("us", 1)], encrypted).await;
+    world.cluster.wait_for_newest_level().await;
+    let (us, mut secrets) = (world.client("us"), Secrets::default());
+    let keys = us.namespace("default");
+    keys.put("ada", secrets.next()).await.unwrap();
+    assert!(secrets.are_in(&world, "us"));
+    let mut watch = keys.watch().stream();
+    watch.next().await.unwrap().unwrap();
+
+    let id = erase(&us, "default", Selection::Key("ada".into())).await;
+    let watcher = async {
+        let mut seen = Vec::new();
+        while seen.len() < 2 {
+            match watch.next().await.unwrap().unwrap().event {
+                WatchEvent::Change(change) => seen.push((change.value().is_some(), change.key)),
+                event => assert!(matches!(event, WatchEvent::Checkpoint { .. }), "{event:?}"),
+            }
+        }
+        seen
+    };
+    let (seen, ()) = tokio::join!(tokio::time::timeout(ERASURE_TIME, watcher), async {
+        wait_for(&us, ("default", &id), &[ErasureState::Finished]).await;
+        keys.put("ada", "later").await.unwrap();
+    });
+    assert_eq!(seen.unwrap(), [(false, "ada".into()), (true, "ada".into())]);
+    assert!(!secrets.are_in(&world, "us"));
+    drop(watch);
     world.stop().await;
 }
 
