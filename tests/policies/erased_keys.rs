@@ -198,6 +198,26 @@ async fn values_leave_encrypted_files_while_a_watcher_sees_their_deletion_and_co
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_time_that_a_purge_has_waited_for_a_dead_backup_does_not_delay_the_next_erasure() {
+    let world = World::start_with(&[("us", 1)], |_| {}).await;
+    world.cluster.wait_for_newest_level().await;
+    let us = world.client("us");
+    for key in ["ada", "bob"] {
+        us.namespace("default").put(key, "value").await.unwrap();
+    }
+    us.admin().pin_region().await.unwrap();
+    let id = erase(&us, "default", Selection::Key("ada".into())).await;
+    wait_for(&us, ("default", &id), &[ErasureState::Finished]).await;
+
+    let id = erase(&us, "default", Selection::Key("bob".into())).await;
+    wait_within(ERASURE_TIME / 2, "the second erasure has finished", async || {
+        us.admin().erasure_status("default", &id).await.unwrap().erasure.unwrap().finished
+    })
+    .await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fenced_region_is_not_awaited_and_erases_its_values_for_review_when_it_returns() {
     use ErasureState::{Excluded, Finished};
     let world = World::start_with(&PAIR, |_| {}).await;

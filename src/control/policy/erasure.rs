@@ -72,6 +72,8 @@ struct Erasures {
     copies: Vec<String>,
     /// Why the running purge takes long.
     delay: Option<String>,
+    /// How long it has only waited, as for a backup.
+    waited: Duration,
     /// The last reports of the other nodes. Only the leader of the catalog's shard has them.
     others: BTreeMap<NamespaceId, BTreeMap<NodeId, ErasureReport>>,
     /// The last namespace about which each node was asked.
@@ -130,8 +132,10 @@ impl Purges {
         }
         let marks = self.finished_drops();
         let started_at = Instant::now();
+        self.erasures.lock().waited = Duration::ZERO;
         let freed = self.purge_files(&due, &keys_due, &marks).await?;
-        self.note_keys(keys, keys_due, started_at.elapsed()).await?;
+        let worked = started_at.elapsed().saturating_sub(self.erasures.lock().waited);
+        self.note_keys(keys, keys_due, worked).await?;
         // The purge has skipped some steps for a replica that was closed or sealed meanwhile.
         due.retain(|_, (replica, _)| replica.check_open().is_ok() && !replica.is_sealed());
         let (time, mut changed) = (self.shards.clock().now(), Notes::new());

@@ -194,6 +194,7 @@ impl Purges {
             tombolo_log::warn!(waits_for = what, "the purge of erased or dropped data is delayed");
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+        self.erasures.lock().waited += POLL_INTERVAL;
     }
 
     pub(super) fn report_failure(&self, error: &PurgeError) -> Failure {

@@ -116,7 +116,7 @@ impl Purges {
         Ok(due)
     }
 
-    /// Notes a purge that has taken `duration`.
+    /// Notes a purge that has worked for `duration`.
     pub(super) async fn note_keys(
         &self,
         state: &mut KeyPurges,
