@@ -11,7 +11,7 @@ use crate::recorder::Recorder;
 use crate::report::Violation;
 use crate::workload::decode;
 use anyhow::{Context, anyhow, bail, ensure};
-use futures::future::try_join_all;
+use futures::future::{try_join, try_join_all};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{Rng, SeedableRng};
@@ -54,6 +54,8 @@ pub(crate) struct Archive<'a> {
     /// The first time that can be restored.
     begun: Cell<SystemTime>,
     has_wrong_clock: Cell<bool>,
+    /// The good clients then end. A commit that is cut off could still take effect during the last reads.
+    is_over: Cell<bool>,
     last_number: Cell<u64>,
     /// The table and a key of the latest bad write.
     damaged: RefCell<Option<(Table, String)>>,
@@ -94,7 +96,7 @@ impl<'a> Archive<'a> {
         let (program, arguments) = cluster.command_line(&region, nodes.join(","), &follow)?;
         let (name, log) = (FOLLOWER.to_owned(), Self::log_path(cluster));
         let spec = ProcessSpec { name, program, arguments, log, worker_threads: Some(1) };
-        let (control, undoing, has_wrong_clock, last_number, damaged) = Default::default();
+        let (control, undoing, has_wrong_clock, is_over, last_number, damaged) = Default::default();
         Ok(Self {
             cluster,
             recorder,
@@ -105,6 +107,7 @@ impl<'a> Archive<'a> {
             undoing,
             begun: Cell::new(SystemTime::UNIX_EPOCH),
             has_wrong_clock,
+            is_over,
             last_number,
             damaged,
         })
@@ -152,11 +155,10 @@ impl<'a> Archive<'a> {
                 sleep(RETRY_INTERVAL).await;
             }
             self.begun.set(self.periods().await?[0].0);
-            work.await
+            work.await.map(|()| self.is_over.set(true))
         };
         tokio::select! {
-            result = work => result?,
-            Err(error) = try_join_all(regions.iter().map(|it| self.write_well(it))) => return Err(error),
+            result = try_join(work, try_join_all(regions.iter().map(|it| self.write_well(it)))) => drop(result?),
             Err(error) = self.restart_follower() => return Err(error),
         }
         self.follower.stop(Duration::ZERO).await;
@@ -245,12 +247,12 @@ impl<'a> Archive<'a> {
         Write { number, request }
     }
 
-    async fn write_well(&self, region: &str) -> anyhow::Result<Infallible> {
+    async fn write_well(&self, region: &str) -> anyhow::Result<()> {
         let name = region.bytes().map(u64::from).fold(0, |sum, byte| sum << 8 | byte);
         let rng = &mut StdRng::seed_from_u64(self.cluster.plan.seed ^ name);
         let nodes = self.cluster.layout.nodes_of(region);
         let clients = try_join_all(nodes.map(|node| self.cluster.client(&node.name))).await?;
-        loop {
+        while !self.is_over.get() {
             let table = if rng.random_ratio(2, 3) { Table::Registers } else { Table::Counters };
             let Write { number, request } = self.begin(table, region, None, rng);
             match clients.choose(rng).context("no node")?.commit(request).await {
@@ -260,6 +262,7 @@ impl<'a> Archive<'a> {
             }
             sleep(Duration::from_millis(rng.random_range(0..300))).await;
         }
+        Ok(())
     }
 
     /// Reads a table, or its copy in another namespace.
