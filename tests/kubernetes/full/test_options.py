@@ -65,6 +65,12 @@ def test_backups_have_their_own_identity(new_reader, tmp_path):
         reader.follow("kubernetes-backups", "Steps")
         assert "can be restored" in reader.run(f"{variables} tombolo backup verify s3://bucket/tombolo")
 
+        reader.follow("kubernetes-backups", "Back up continuously")
+        wait_until("the follower reports", lambda: "RESTORABLE UNTIL" in reader.run("tombolo backup status"))
+        restore = f"{variables} tombolo backup restore s3://bucket/tombolo --at 10s -n default --as earlier --yes"
+        wait_until("a time can be restored", lambda: reader.attempt(restore).returncode == 0)
+        assert reader.run("tombolo get -n earlier hello -o raw").strip() == "world"
+
     known = {file.read_bytes(): file.name for file in reader.home.glob("**/*.key")}
     given = {
         pod.meta["labels"]["app"]: {known.get(file.read_bytes()) for file in pod.folder.glob("*/*.key")}
@@ -74,19 +80,15 @@ def test_backups_have_their_own_identity(new_reader, tmp_path):
     assert given == {
         "tombolo": {"cluster.key", "node-1.us.key", "node-2.us.key", "node-3.us.key"},
         "tombolo-backup": {"backup.user.key"},
+        "tombolo-backup-follow": {"backup.user.key"},
     }
 
     claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
     claims = f"namespaces/{reader.namespaces['us']}/persistentvolumeclaims"
     volume = reader.api.call("POST", claims, {"metadata": {"name": "backups"}, "spec": claim})["metadata"]["uid"]
-    reader.set_values({"regions": {"us": {"backup": {"destination": "/backups", "volumeClaim": "backups"}}}})
+    daily = {"destination": "/backups", "volumeClaim": "backups", "follow": False, "schedule": "0 3 * * *"}
+    reader.set_values({"regions": {"us": {"backup": daily}}})
     reader.apply()
     reader.run("kubectl --context us create job --from=cronjob/tombolo-backup second")
     reader.run("kubectl --context us wait --for=condition=complete job/second --timeout=4m")
     assert json.loads(reader.run(f"tombolo backup list {reader.kubelet.folder / volume}"))["region"] == "us"
-
-    reader.follow("kubernetes-backups", "Back up continuously")
-    wait_until("the follower reports", lambda: "RESTORABLE UNTIL" in reader.run("tombolo backup status"))
-    restore = f"tombolo backup restore {reader.kubelet.folder / volume} --at 10s -n default --as earlier --yes"
-    wait_until("a time can be restored", lambda: reader.attempt(restore).returncode == 0)
-    assert reader.run("tombolo get -n earlier hello -o raw").strip() == "world"
