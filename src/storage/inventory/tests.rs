@@ -145,8 +145,6 @@ fn a_drop_removes_its_table_files_and_returns_their_space_one_by_one() {
 #[test]
 fn a_drop_removes_the_table_files_that_came_with_a_snapshot() {
     let ((_dir, store, shard), (_source_dir, source_store, source)) = (fresh(), fresh());
-    // A compaction would merge the files that have come with the snapshots.
-    store.engine.db.set_options(&[("disable_auto_compactions", "true")]).unwrap();
     let ids = [ShardId(SHARD.0 - 1), ShardId(SHARD.0 + 1)];
     let neighbors = ids.map(|id| store.shard(id).unwrap());
     for target in neighbors.iter().chain([&shard]) {
@@ -157,6 +155,8 @@ fn a_drop_removes_the_table_files_that_came_with_a_snapshot() {
         store.begin_install(target.id(), "copy").unwrap().write(0, &chunk.data, chunk.crc).unwrap();
         target.install(copy_of(&source, &store)).unwrap();
     }
+    // The files arrive in level 0, from which a drop removes nothing. RocksDB moves them down in the background.
+    store.engine.db.wait_for_compact(&Default::default()).unwrap();
     let kept = neighbors.each_ref().map(dump);
 
     store.drop_shard(SHARD).unwrap();
