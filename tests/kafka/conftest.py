@@ -27,8 +27,9 @@ def node():
     CERTIFICATE.write_bytes(CERTIFICATE.read_bytes() + AUTHORITY.read_bytes())
     use_namespace("default")
     options = ["--listen", f"127.0.0.1:{BASE_PORT}", "--data-dir", WORK / "data", "--shards", "2"]
+    options += ["--set", "storage.ballast_bytes=0", "--set", "watch.history_time=0s"]
     log = WORK / "node.log"
-    with process(log, TOMBOLO, "server", *options, "--set", "storage.ballast_bytes=0"):
+    with process(log, TOMBOLO, "server", *options):
         wait_until("the node", lambda: "node started" in log.read_text(), log)
         run(TOMBOLO, "ctl", "namespace", "create", "sinks", "--timeout", "60s")
         yield
