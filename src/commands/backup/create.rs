@@ -71,11 +71,10 @@ impl Create<'_> {
         target: &mut Target,
         io: &mut Io,
     ) -> Result<((String, Summary), bool), Failure> {
-        let of_follower = self.not_before.map(|_| target.now());
         let (begin, map) = describe_region(client, target, &self.recipients).await?;
         // The region's clock may have been set back, but a chain cannot use a backup that seems older.
-        if let Some(now) = of_follower.filter(|&now| target.now() < now) {
-            target.set_time(now);
+        if let Some(time) = self.not_before.filter(|&time| target.now() < time) {
+            target.set_time(time);
         }
         let mut backup = match self.not_before {
             Some(time) => Backup::begin_after(target, begin, time).await?,

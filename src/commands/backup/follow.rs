@@ -250,9 +250,7 @@ impl Follow<'_> {
             keep: None,
             not_before: Some(chain.begun()),
         };
-        let mut own = super::open_target(place, io)?;
-        own.set_time(target.now());
-        let (created, exit) = create.run(self.client, own, io).await?;
+        let (created, exit) = create.run(self.client, super::open_target(place, io)?, io).await?;
         let (name, summary) = &created;
         if exit != Exit::Ok {
             delete_backup(target, name).await?;
