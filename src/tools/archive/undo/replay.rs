@@ -44,6 +44,8 @@ pub(super) struct Replay {
     unerased: Vec<Dot>,
     /// The writes that count as erased, each with its record, and whether it is kept.
     erased_writes: Vec<(Bytes, Dot, bool)>,
+    /// Whether a write counts as erased only because such a write has seen it.
+    has_erased_causes: bool,
     /// The records as they are.
     actual: BTreeMap<Bytes, Record>,
     /// The keys of those with a value.
@@ -83,6 +85,7 @@ impl Replay {
             erased,
             unerased: Vec::new(),
             erased_writes: Vec::new(),
+            has_erased_causes: false,
             actual,
             live,
             kept,
@@ -127,6 +130,7 @@ impl Replay {
                 .values_mut()
                 .for_each(|kept| kept.retain(|held| !event.seen.covers(held.dot)));
             self.counters.clear();
+            self.has_erased_causes = true;
         }
     }
 
@@ -163,10 +167,15 @@ impl Replay {
     /// Adds the next event in causal order. `is_selected`: by any plan, even a cancelled one.
     pub(super) fn add(&mut self, event: &Event, mut class: Class, is_selected: bool) {
         let (root, is_erased) = (node_key(&self.key, &[]), self.is_erased(event.not_before));
-        if is_erased {
-            self.erase_causes(event)
-        } else {
-            self.note_unerased(event.dot())
+        let is_addition = event
+            .writes
+            .iter()
+            .all(|write| matches!(write.0.sibling.content, Content::Count { .. }));
+        match is_erased {
+            // It hides nothing, so the erasure itself finds the earlier writes.
+            true if is_addition => {}
+            true => self.erase_causes(event),
+            false => self.note_unerased(event.dot()),
         }
         let was_absent = self.rule == Rule::Json
             && self
@@ -239,10 +248,6 @@ impl Replay {
                 _ => {}
             }
         }
-        let is_addition = event
-            .writes
-            .iter()
-            .all(|write| matches!(write.0.sibling.content, Content::Count { .. }));
         match class {
             _ if is_erased => {}
             Class::Removed if self.removed.iter().all(|dot| dot.actor != event.dot().actor) => {

@@ -718,3 +718,22 @@ fn a_write_that_is_stamped_before_its_backup_does_not_count_as_erased_by_that_st
     let repairs = analysis.groups().unwrap().flat_map(Result::unwrap);
     assert_eq!(Vec::from_iter(repairs.map(|repair| repair.future)), [Some("app".into())]);
 }
+
+#[test]
+fn a_bad_write_with_a_time_before_an_erasure_takes_no_later_good_write_with_it() {
+    let outcome = |rule, good, bad| {
+        let mut world = World::new(rule);
+        world.erased = Some(START_MS - 1000);
+        world.write(1, &change(&world, "app", "a", (&[], good), None));
+        world.settle();
+        world.skew[2] = -2000;
+        world.write(2, &change(&world, "bad", "a", (&[], bad), None));
+        (finish(&mut world, &plans(&[("bad", true)]), 1).len(), read(&world, 0, "a"))
+    };
+    assert_eq!(
+        outcome(Rule::Counter, Action::Add(100), Action::Add(5)),
+        (0, "[Counter(100)]".into())
+    );
+    let [good, bad] = ["good", "bad"].map(|value| Action::Assign(value.into()));
+    assert_eq!(outcome(Rule::Lww, good, bad), (1, r#"{b"bad"}"#.into()));
+}

@@ -78,7 +78,11 @@ impl Replay {
     ) -> Result<Option<Repair>, &'static str> {
         self.left.map_or(Ok(()), Err)?;
         let unwanted = self.lingering().filter(|(.., is_kept)| !is_kept);
-        self.touched.extend(Vec::from_iter(unwanted.map(|(key, ..)| key.clone())));
+        let unwanted = Vec::from_iter(unwanted.map(|(key, ..)| key.clone()));
+        if self.has_erased_causes && !unwanted.is_empty() {
+            return Err("a clock was wrong, so it is unknown whether its earlier value is erased");
+        }
+        self.touched.extend(unwanted);
         if self.touched.is_empty() {
             return Ok(None);
         }
