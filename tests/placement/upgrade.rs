@@ -110,7 +110,7 @@ async fn five_nodes_of_release_0_3_are_upgraded_under_load_and_can_go_back_until
     region.restart(4, &old).await;
     assert!(!region.servers[4].1.end().await.is_success());
     let log = region.servers[4].1.output();
-    assert!(log.contains("data format 10 is newer than 9") && !log.contains("damage"), "{log}");
+    assert!(log.contains("data format 11 is newer than 9") && !log.contains("damage"), "{log}");
 
     region.restart(4, &new).await;
     wait_until("the store is intact", async || is_stable_with(5).await).await;
