@@ -70,6 +70,7 @@ pub(crate) enum Overload {
     Likely,
 }
 
+#[cfg(feature = "kafka")]
 impl Failure {
     fn transient(cause: impl Into<String>) -> Self {
         Self::Transient { cause: cause.into(), retry_after: None, overload: Overload::Unlikely }
