@@ -519,7 +519,7 @@ impl Codec for AddedFlag {
     }
 }
 
-/// An optional field that was added to a released format, like an [`AddedFlag`].
+/// An optional field that was added to a released format, like an `AddedFlag`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Added<T>(pub Option<T>);
 

@@ -14,7 +14,7 @@
 //! * `lock`: the commits of locks.
 //! * `ledger`: finds and marks conflicts.
 //!
-//! Not here: the gRPC handlers, and the effect of a write ([`tombolo_core::execute`]).
+//! Not here: the gRPC handlers, and the effect of a write ([`mod@tombolo_core::execute`]).
 
 mod attachments;
 pub mod commit;

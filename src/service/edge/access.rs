@@ -4,11 +4,11 @@
 //! column `needs` of the method table before its body is read. Handlers get namespaces only from
 //! `Gateway::namespace` and the functions next to it, as an [`Allowed`] that also checks keys.
 //!
-//! A client names the region to which it has connected ([`FOUNDING_ID`]). If another one has taken its
+//! A client names the region to which it has connected (`FOUNDING_ID`). If another one has taken its
 //! address, the request is refused, because its contexts and tokens would be wrong there.
 //!
 //! A caller is identified by the certificate of its connection, or by a token in the request. If
-//! another node of this region forwarded the request, it names the caller in [`identity::CALLER`].
+//! another node of this region forwarded the request, it names the caller in `identity::CALLER`.
 //! Others can send that metadata, too, but it has no effect.
 //!
 //! Invariants:
@@ -171,7 +171,7 @@ impl Access {
         checks.lock().iter().try_for_each(|check| check.repeat(&now))
     }
 
-    /// Waits until [`Self::check_again`] fails.
+    /// Waits until `Self::check_again` fails.
     pub async fn refusal(&self, caller: &Caller, needs: Needs) -> Status {
         let Some(control) = self.enforced() else { return pending().await };
         let mut policies = control.shards.catalog().watch_access_policy();

@@ -13,7 +13,7 @@
 //!   records it again only if no certificate proves that.
 //! * A call that is not recorded costs no allocation and no lock.
 //! * Access control comes before this layer, and reports its refusals to
-//!   [`Auditor::record_denial`]. Otherwise, callers without any rights could fill the log with the
+//!   `Auditor::record_denial`. Otherwise, callers without any rights could fill the log with the
 //!   commands that they start.
 
 use std::{

@@ -182,7 +182,7 @@ fn is_data(path: &str) -> bool {
 
 impl Routing {
     /// Runs `local` if this node leads the shard, and otherwise sends `message` to the leader. See
-    /// [`Self::on_leader`].
+    /// `Self::on_leader`.
     pub async fn forward<M, L>(
         &self,
         shard: &Shard,

@@ -2,7 +2,7 @@
 //!
 //! Most replies are small or have pages. The others can be larger, and programs that accept larger
 //! messages rely on getting them whole. So they are reduced only for requests with the metadata
-//! [`LIMIT_REPLIES`], on the node that the client has called.
+//! `LIMIT_REPLIES`, on the node that the client has called.
 //!
 //! Invariants:
 //! * A reduced reply says what it lacks.

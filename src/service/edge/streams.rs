@@ -4,15 +4,13 @@
 //! message in either direction, after every change of the policy, and when a token expires.
 //!
 //! Invariants:
-//! * A call is a stream unless the protocol files say that it is not ([`is_stream`]).
+//! * A call is a stream unless the protocol files say that it is not (`methods::is_stream`).
 //! * A response is checked after the handler has produced it, so it has nothing that was written
 //!   after this node had applied a revocation.
 //! * The handler's stream is dropped with the permission, even if the client does not read.
 //!
 //! Not here: streams between nodes and regions, whose connections end with their certificates
 //! (`tombolo-net`).
-//!
-//! [`is_stream`]: crate::methods::is_stream
 
 use std::{
     pin::Pin,

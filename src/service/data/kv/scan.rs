@@ -3,7 +3,7 @@
 //! A scan pins a snapshot of every shard when it opens, or only of that of its hash tag. Shards are pinned one after the other, so
 //! there is no common snapshot of all. A scan that continues from a page token pins new snapshots.
 //! Pins keep old versions of a whole store, so a scan ends if its client reads nothing for
-//! [`STALL_TIMEOUT`], or a pinned replica is dropped or splits. The client can then continue.
+//! `STALL_TIMEOUT`, or a pinned replica is dropped or splits. The client can then continue.
 
 mod delimiter;
 pub mod host;

@@ -7,7 +7,7 @@
 //!
 //! Invariants:
 //! * Claims only delay commits, and checks alone keep them correct. So claims are in memory, and errors are ignored.
-//! * A request waits for at most [`WAIT_MAX`], and holds no lock meanwhile. Then its client sends it again.
+//! * A request waits for at most `WAIT_MAX`, and holds no lock meanwhile. Then its client sends it again.
 
 mod claims;
 

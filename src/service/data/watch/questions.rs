@@ -109,7 +109,7 @@ impl Question for ReadFeed {
     }
 }
 
-/// Asks for the [`Documents`] of the first keys: at least one, and none after [`ANSWER_BYTES`].
+/// Asks for the `Documents` of the first keys: at least one, and none after `ANSWER_BYTES`.
 #[derive(Clone, prost::Message)]
 pub struct ReadDocuments {
     /// The log index that the host must have applied.

@@ -226,7 +226,7 @@ pub async fn serve(
     })
 }
 
-/// Asks for each of an encoded list of requests and their [`Source`]s: has the shard its part, and if so, is it
+/// Asks for each of an encoded list of requests and their `Source`s: has the shard its part, and if so, is it
 /// confirmed?
 #[derive(Clone, prost::Message)]
 pub struct FindParts {

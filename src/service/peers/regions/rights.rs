@@ -108,7 +108,7 @@ pub async fn serve(
 /// subtraction lacks, and waits a moment for the rights of a restock.
 ///
 /// # Errors
-/// [`ShardError::LacksRights`] after [`WAIT_MAX`], or at once if the holders that respond do not have
+/// [`ShardError::LacksRights`] after `WAIT_MAX`, or at once if the holders that respond do not have
 /// enough rights.
 pub async fn write_with_rights(
     regions: &RegionCalls,
