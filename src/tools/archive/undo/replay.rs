@@ -44,7 +44,7 @@ pub(super) struct Replay {
     unerased: Vec<Dot>,
     /// The writes that count as erased, each with its record, and whether it is kept.
     erased_writes: Vec<(Bytes, Dot, bool)>,
-    /// Whether a write counts as erased only because such a write has seen it.
+    /// Whether a write with a later time counts as erased, because an erased write has seen it.
     has_erased_causes: bool,
     /// The records as they are.
     actual: BTreeMap<Bytes, Record>,
