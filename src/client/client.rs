@@ -144,7 +144,7 @@ impl Client {
     /// let sent = us.namespace("orders").put("42", "paid").request_id(id).await;
     /// if sent.is_err_and(|error| error.outcome_unknown()) {
     ///     // The region is unreachable: repeat in another one. The order is still paid once.
-    ///     eu.namespace("orders").put("42", "paid").request_id(id).await?;
+    ///     eu.namespace("orders").put("42", "paid").request_id(id).in_doubt().await?;
     /// }
     /// # Ok(()) }
     /// ```

@@ -277,7 +277,14 @@ impl Keyspace {
 
     pub(crate) fn new_call(&self) -> CallOptions {
         let Self { client, name: namespace, session } = self.clone();
-        CallOptions { client, namespace, session, deadline: None, idempotency_key: None }
+        CallOptions {
+            client,
+            namespace,
+            session,
+            deadline: None,
+            idempotency_key: None,
+            is_in_doubt: false,
+        }
     }
 }
 
@@ -290,6 +297,8 @@ pub(crate) struct CallOptions {
     pub(crate) deadline: Option<Duration>,
     /// Of a write: the text from which its request id is made.
     pub(crate) idempotency_key: Option<Arc<str>>,
+    /// Of a write: an earlier call may have applied it.
+    pub(crate) is_in_doubt: bool,
 }
 
 impl CallOptions {
@@ -396,6 +405,9 @@ impl CallOptions {
             (Ok(reply), _) => self.observe(&token, reply.session_token()),
             (Err(Error::Deadline { token, .. }), Some(session)) => session.add(token),
             (Err(_), _) => {}
+        }
+        if self.is_in_doubt {
+            result = result.map_err(Error::with_unknown_outcome);
         }
         self.handle_lost_writes(&token, result).await
     }
@@ -508,7 +520,7 @@ macro_rules! write_options {
                 self
             }
 
-            /// Repeats an earlier write of unknown outcome. The server applies each id once.
+            /// Gives the write an id, so that it can be repeated. The server applies each id once.
             pub fn request_id(mut self, id: tombolo_proto::v1::RequestId) -> Self {
                 self.request.request_id = Some(id);
                 self.call.idempotency_key = None;
@@ -520,6 +532,13 @@ macro_rules! write_options {
             /// the first result, in any process. Another write fails with `REQUEST_ID_INVALID`.
             pub fn idempotency_key(mut self, text: impl AsRef<str>) -> Self {
                 self.call.idempotency_key = Some(text.as_ref().into());
+                self
+            }
+
+            /// Says that an earlier call with the same request id or idempotency key may have applied the
+            /// write. If this call is refused, [the outcome](crate::Error::outcome_unknown) stays unknown.
+            pub fn in_doubt(mut self) -> Self {
+                self.call.is_in_doubt = true;
                 self
             }
         }

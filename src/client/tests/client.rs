@@ -241,6 +241,25 @@ async fn repeating_a_write_by_its_request_id_returns_its_outcome() {
 }
 
 #[tokio::test]
+async fn a_refused_repeat_of_a_write_in_doubt_has_an_unknown_outcome() {
+    let region = Region::start(1).await;
+    let client = connect(&region).await;
+    let put = client.namespace("default").put("k", "v").request_id(client.next_request_id());
+    let denied = || Fault::Reject(rejection(Code::PermissionDenied, "PERMISSION_DENIED", &[]));
+    region.fail(None, "put", denied());
+    assert!(!put.clone().await.expect_err("refused").outcome_unknown());
+    region.fail(None, "put", Fault::ApplyThen(Status::internal("disk")));
+    assert!(put.clone().await.expect_err("no reply").outcome_unknown());
+
+    region.fail(None, "put", denied());
+    let error = put.clone().in_doubt().await.expect_err("refused");
+
+    assert_eq!((error.reason(), error.outcome_unknown()), (Some("PERMISSION_DENIED"), true));
+    assert_eq!(put.in_doubt().await.expect("known").dot.seq, 1);
+    assert_eq!(region.state.lock().applied, 1);
+}
+
+#[tokio::test]
 async fn a_refusal_settles_an_unknown_outcome_only_if_the_server_has_looked_up_the_request_id() {
     let region = Region::start(1).await;
     let keys = connect(&region).await.namespace("default");
