@@ -29,8 +29,9 @@ use std::time::{Duration, SystemTime};
 pub use archive::{Archive, Period};
 pub use follow::{Follower, Round, check_encryption};
 pub use rebuild::{Rebuilt, RestoreAt, rebuild};
+pub use tombolo_backup::millis;
 use tombolo_backup::{BackupError, Target};
-use tombolo_core::{DecodeError, HybridTime};
+use tombolo_core::DecodeError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -61,11 +62,6 @@ impl Error {
     pub fn is_gap(&self) -> bool {
         matches!(self, Self::Client(error) if error.reason() == Some("CHANGES_MISSING"))
     }
-}
-
-pub fn millis(time: SystemTime) -> u64 {
-    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX).min(HybridTime::MAX.physical_ms())
 }
 
 pub fn instant(ms: u64) -> SystemTime {

@@ -66,7 +66,7 @@ pub use plans::{PlanState, Plans, Step};
 pub use retention::{Listing, complete_backups, delete_backup, delete_old};
 pub use store::{Notes, StoreError};
 pub use target::Target;
-pub use values::{Restored, Values};
+pub use values::{Restored, Values, millis};
 pub use verify::{Verifier, restore, rule_of};
 
 /// The reason a backup cannot be written or read.

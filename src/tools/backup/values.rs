@@ -227,9 +227,10 @@ const fn credible(time: HybridTime, (begun, completed): (u64, u64)) -> u64 {
     if completed < time.physical_ms() { begun } else { time.physical_ms() }
 }
 
-fn millis(time: SystemTime) -> u64 {
+/// Milliseconds since the Unix epoch, limited to the range of a [`HybridTime`].
+pub fn millis(time: SystemTime) -> u64 {
     let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    since_epoch.as_millis().try_into().unwrap_or(u64::MAX)
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX).min(HybridTime::MAX.physical_ms())
 }
 
 fn now() -> HybridTime {
