@@ -42,7 +42,8 @@ async fn a_chain_that_begins_while_the_clock_is_set_back_can_be_restored() {
     set_clock(-3_600_000);
     std::fs::remove_dir_all(place.chain()[0].parent().unwrap()).unwrap();
     follower.wait_for_output("beginning again").await;
-    sleep(Duration::from_secs(5)).await;
+    let backups = || follower.output().matches("can be restored").count();
+    wait_until("the second backup is complete", async || backups() == 2).await;
     set_clock(0);
 
     client.namespace("default").put("key", "value").await.unwrap();
