@@ -21,17 +21,8 @@ QUERIES = 500
 
 
 def fill(cluster: Cluster, keys: int) -> None:
-    chance = random.Random(0)
-
-    def word(letters: int) -> str:
-        return "".join(chance.choices(string.ascii_lowercase, k=letters))
-
-    def order() -> str:
-        items = [{"sku": word(8), "title": word(24), "quantity": 2, "price": 19.95}]
-        fields = {"id": word(18), "state": "open", "customer": {"name": word(12), "city": word(8)}, "items": items}
-        return json.dumps(fields | {"note": word(51)}, separators=(",", ":"))
-
-    cluster.load("default", ((f"bench-{number:010}", order()) for number in range(keys)))
+    """The load generator stores all keys before its only get."""
+    cluster.run(f"bench --documents --keys {keys} --op get --rate 1 --warmup 0 --seconds 1")
 
 
 def create(cluster: Cluster, number: int) -> None:
