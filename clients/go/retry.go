@@ -44,6 +44,9 @@ func classify(err error, sent bool) failure {
 	if strings.HasPrefix(f.Message, "grpc: error while marshaling") {
 		f.Code = codes.InvalidArgument
 	}
+	if f.Code == codes.Unimplemented && f.Message == "" {
+		f.Message = "the server does not have this call; it may run an older version"
+	}
 
 	var inDoubt bool
 	switch rule := f.Metadata["retry"]; {

@@ -1,4 +1,4 @@
-"""A node that answers puts and gets from a script, over gRPC and over HTTP."""
+"""A node that answers puts and gets from a script, over gRPC and over HTTP. It refuses queries as release 0.5 does."""
 
 import base64
 import contextlib
@@ -107,6 +107,7 @@ def _grpc_keys(node: ScriptedNode) -> Any:
         "Get": method(kv_pb2.GetRequest, kv_pb2.GetResponse()),
         "Put": method(kv_pb2.PutRequest, ParseDict({"dot": _DOT}, kv_pb2.PutResponse())),
         "Commit": method(kv_pb2.CommitRequest, ParseDict(_COMMITTED, kv_pb2.CommitResponse())),
+        "Query": grpc.unary_stream_rpc_method_handler(lambda _, call: call.abort(grpc.StatusCode.UNIMPLEMENTED, "")),
     }
     return grpc.method_handlers_generic_handler("tombolo.v1.KvService", methods)
 
@@ -138,7 +139,10 @@ class _HttpHandler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        if "writes" in request:
+        failure: Failure | None
+        if self.path.partition("?")[0].endswith(":query"):
+            failure = Failure("NOT_FOUND", "ROUTE_NOT_FOUND", {"retry": "never"})
+        elif "writes" in request:
             key = base64.urlsafe_b64decode(request["writes"][0]["keyBase64"] + "==")
             failure = self.server.node.attempt(key, str(request["requestId"]))
             reply = _COMMITTED

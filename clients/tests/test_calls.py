@@ -175,6 +175,20 @@ def test_tls_and_tokens(driver: Driver, secure: tuple[Demo, str], key: str) -> N
         connect("tbl1_wrong")("get", key=name)
 
 
+def test_a_query_over_tls_needs_a_grant_for_all_keys_of_its_index(
+    driver: Driver, secure: tuple[Demo, str], key: str
+) -> None:
+    demo, token = secure
+    tls, name = demo.tls("us"), f"app/{key}/a"
+    db = driver.connect(demo.regions["us"], ca=str(tls.ca), server_name=tls.server_name, token=token)
+    db("put", key=name, value='{"n": 1}')
+    demo.ctl("index", "create", key, "/n", "--prefix", f"app/{key}/", "--wait")
+    assert db("query", index=key)["entries"] == [[name, '{"n": 1}']]
+    demo.ctl("index", "drop", key)
+    demo.ctl("index", "create", "all", "/n", "--wait")
+    assert failure(db.send("query", index="all")).reason == "PERMISSION_DENIED"
+
+
 def test_a_mirror_and_a_call_continue_with_a_rotated_token(
     drivers: list[Driver], secure: tuple[Demo, str], key: str, tmp_path: Path
 ) -> None:

@@ -155,6 +155,11 @@ def test_a_refusal_after_an_unanswered_attempt_is_unknown(drivers: list[Driver],
     assert {key: len(set(ids)) for key, ids in scripted.request_ids.items()} == dict.fromkeys(replies, 1)
 
 
+@pytest.mark.parametrize("call", ["query", "query_page"])
+def test_a_query_says_that_the_node_may_be_older(driver: Driver, scripted: ScriptedNode, call: str) -> None:
+    assert "may run an older version" in str(failure(driver.connect(scripted.endpoints).send(call, index="by")))
+
+
 def test_a_refused_burst_follows_when_the_node_has_room(driver: Driver, scripted: ScriptedNode) -> None:
     """It has twice as many calls as the retry budget has tokens."""
     db, keys = driver.connect(scripted.endpoints), [str(number) for number in range(200)]

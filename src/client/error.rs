@@ -65,6 +65,9 @@ impl Detail {
     pub(crate) fn from_status(status: &Status) -> Box<Self> {
         let info = status.get_details_error_info();
         let text = match status.message() {
+            "" if status.code() == Code::Unimplemented => {
+                "the server does not have this call; it may run an older version"
+            }
             "" => status.code().description(),
             text => text,
         };

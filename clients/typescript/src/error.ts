@@ -60,5 +60,5 @@ export function refused(reason: string, message: string): TomboloError {
 }
 
 export function tooOld(cause: string): TomboloError {
-  return refused('NODE_TOO_OLD', `this call needs release 0.5 on every node: ${cause}`);
+  return refused('NODE_TOO_OLD', `this call needs release 0.5 or later on every node: ${cause}`);
 }

@@ -55,6 +55,7 @@ export function ofError(fields: ErrorFields): Failure {
   const isUnknownToNode =
     reason === 'ROUTE_NOT_FOUND' || (reason === 'REQUEST_INVALID' && message.includes('no such field'));
   if (isUnknownToNode && details.retry === undefined) return new Failure(tooOld(message), false);
+  if (reason === 'ROUTE_NOT_FOUND') message += '; the node may run an older version';
   if (reason === 'HTTP_OFF' || reason === 'HTTP_READ_ONLY') message += '; this client needs `api.http = "full"`';
   const mayRecover =
     details.retry === undefined ? !reason || TRANSIENT.has(code) || TRANSIENT.has(reason) : details.retry !== 'never';
