@@ -41,6 +41,15 @@ def peak_memory(pid: int) -> int:
     return sum(int(line.split()[1]) for line in lines if line.startswith("VmHWM:"))
 
 
+def size(folder: Path) -> int:
+    """The bytes of its files. A running node may delete some of them meanwhile."""
+    total = 0
+    for path in folder.rglob("*"):
+        with contextlib.suppress(FileNotFoundError):
+            total += path.stat().st_size if path.is_file() else 0
+    return total
+
+
 class Cluster:
     def __init__(self, program: str, folder: Path, port: int) -> None:
         self.program, self.folder, self.endpoint = program, folder, f"127.0.0.1:{port}"

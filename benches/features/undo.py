@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from statistics import median
 
-from cluster import BASELINE, PROGRAM, ROUNDS, Cluster, put_ratio, region, report, running, wait_until
+from cluster import BASELINE, PROGRAM, ROUNDS, Cluster, put_ratio, region, report, running, size, wait_until
 
 
 def now() -> str:
@@ -25,10 +25,6 @@ def lag(cluster: Cluster, place: Path) -> float | None:
 
 def wait_for_follower(cluster: Cluster, place: Path) -> None:
     wait_until("the follower has begun", lambda: lag(cluster, place) is not None)
-
-
-def size(place: Path) -> int:
-    return sum(path.stat().st_size for path in place.rglob("*") if path.is_file())
 
 
 def measure_stamps(baseline: str, seconds: int) -> None:
