@@ -1,4 +1,4 @@
-"""Fills the disk with one node's data, and shows what the node needs. In a region of three, each node stores as much."""
+"""Fills the disk with one node's data, and shows what the node needs. Each of three nodes would store as much."""
 
 import argparse
 import os
@@ -13,6 +13,8 @@ VALUE_BYTES = 4096
 STEP_KEYS = 500_000
 # Room for one more step, and for compactions.
 FREE_BYTES_MIN = 3 * STEP_KEYS * VALUE_BYTES
+REST_SECONDS = 15
+RESTS_MAX = 40
 
 
 def rate(cluster: Cluster, options: str) -> str:
@@ -30,37 +32,50 @@ def serves(cluster: Cluster) -> bool:
     return True
 
 
+def size_at_rest(folder: Path) -> int:
+    """A busy node keeps the trimmed part of its change log in its files."""
+    before = size(folder)
+    for _ in range(RESTS_MAX):
+        time.sleep(REST_SECONDS)
+        after = size(folder)
+        if abs(before - after) < before / 100:
+            return after
+        before = after
+    raise TimeoutError("the size of the files still changes")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/bench fill", description=__doc__)
     parser.add_argument("--secs", type=int, default=10, help="of each run of gets and of puts")
     parser.add_argument("--gigabytes", type=float, default=1000, help="of values, unless the disk is full earlier")
     options = parser.parse_args()
-    print("| values, GB | files, GB | peak memory, MiB | gets a second | puts a second | restart after a crash, s |")
-    print("|---:|---:|---:|---:|---:|---:|", flush=True)
+    print("| values, GB | files after the load, GB | at rest, GB | peak memory, MiB | gets/s | puts/s | restart, s |")
+    print("|---:|---:|---:|---:|---:|---:|---:|", flush=True)
     with tempfile.TemporaryDirectory() as name:
         cluster = Cluster(PROGRAM, Path(name), int(os.environ["TOMBOLO_BASE_PORT"]))
         server = [PROGRAM, "server", *f"--listen {cluster.endpoint} --data-dir {name}/node {SETTINGS}".split()]
         keys, goal = 0, STEP_KEYS
 
-        def has_room() -> bool:
-            return shutil.disk_usage(name).free > FREE_BYTES_MIN and keys * VALUE_BYTES < options.gigabytes * 1e9
+        def has_room(free_bytes: int) -> bool:
+            return shutil.disk_usage(name).free > free_bytes and keys * VALUE_BYTES < options.gigabytes * 1e9
 
-        while has_room():
+        while has_room(2 * FREE_BYTES_MIN):
             with running(server) as node:
                 wait_until("the node serves", lambda: serves(cluster))
-                while keys < goal and has_room():
+                while keys < goal and has_room(FREE_BYTES_MIN):
                     # The load generator stores the missing keys before its only get.
                     rate(cluster, f"--op get --keys {keys + STEP_KEYS} --stored-keys {keys} --rate 1 --seconds 1")
                     keys += STEP_KEYS
+                loaded, rested = size(cluster.folder), size_at_rest(cluster.folder)
                 load = f"--keys {keys} --stored-keys {keys} --seconds {options.secs}"
                 gets, puts = rate(cluster, f"--op get {load}"), rate(cluster, f"--op put {load}")
-                memory, files = peak_memory(node.pid) >> 10, size(cluster.folder)
+                memory = peak_memory(node.pid) >> 10
                 node.kill()
             crashed = time.monotonic()
             with running(server):
                 wait_until("the node serves again", lambda: serves(cluster))
                 seconds = time.monotonic() - crashed
-            gigabytes = f"{keys * VALUE_BYTES / 1e9:.0f} | {files / 1e9:.0f}"
+            gigabytes = f"{keys * VALUE_BYTES / 1e9:.1f} | {loaded / 1e9:.1f} | {rested / 1e9:.1f}"
             print(f"| {gigabytes} | {memory} | {gets} | {puts} | {seconds:.1f} |", flush=True)
             goal *= 6
 
