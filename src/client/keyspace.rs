@@ -536,7 +536,8 @@ macro_rules! write_options {
             }
 
             /// Says that an earlier call with the same request id or idempotency key may have applied the
-            /// write. If this call is refused, [the outcome](crate::Error::outcome_unknown) stays unknown.
+            /// write. If this call is refused, [the outcome](crate::Error::outcome_unknown) stays unknown,
+            /// so limit the repeats. A commit whose checks fail is a result, not a refusal.
             pub fn in_doubt(mut self) -> Self {
                 self.call.is_in_doubt = true;
                 self
