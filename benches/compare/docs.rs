@@ -130,6 +130,22 @@ mod tests {
     }
 
     #[test]
+    fn all_stored_results_are_from_one_release_on_one_machine() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let load = |name| Results::load(&root.join(results_of(name))).unwrap();
+        let first = load(COMPARISON).header;
+
+        for name in Series::value_variants().iter().map(|series| series.name()).chain([COMPARISON])
+        {
+            let results = load(name);
+            for header in results.earlier.values().chain([&results.header]) {
+                assert_eq!(header.machine, first.machine, "{name}");
+                assert_eq!(header.versions, first.versions, "{name}");
+            }
+        }
+    }
+
+    #[test]
     fn only_the_text_between_the_markers_is_replaced() {
         let page = "Before\n<!-- a -->\nold\n<!-- end of a -->\nAfter\n";
 

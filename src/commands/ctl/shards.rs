@@ -21,7 +21,7 @@ use crate::{
     output::{Format, MessageJson, json},
 };
 
-/// So many idle replicas take a sixth of a core (`docs/reference/performance.md`).
+/// So many idle replicas take a fifth of a core (`docs/reference/performance.md`).
 const REPLICAS_PER_NODE_MAX: u32 = 256;
 
 #[derive(Clone, Debug, Subcommand)]
