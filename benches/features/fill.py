@@ -14,7 +14,8 @@ STEP_KEYS = 500_000
 # Room for one more step, and for compactions.
 FREE_BYTES_MIN = 3 * STEP_KEYS * VALUE_BYTES
 REST_SECONDS = 15
-RESTS_MAX = 40
+RESTS_MAX = 60
+IDLE_BYTES_MAX = 1 << 20
 
 
 def rate(cluster: Cluster, options: str) -> str:
@@ -32,16 +33,19 @@ def serves(cluster: Cluster) -> bool:
     return True
 
 
-def size_at_rest(folder: Path) -> int:
+def written_bytes(pid: int) -> int:
+    counters = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    return int(counters["wchar"])
+
+
+def wait_for_compactions(pid: int) -> None:
     """A busy node keeps the trimmed part of its change log in its files."""
-    before = size(folder)
     for _ in range(RESTS_MAX):
+        before = written_bytes(pid)
         time.sleep(REST_SECONDS)
-        after = size(folder)
-        if abs(before - after) < before / 100:
-            return after
-        before = after
-    raise TimeoutError("the size of the files still changes")
+        if written_bytes(pid) - before < IDLE_BYTES_MAX:
+            return
+    raise TimeoutError("the node still writes files")
 
 
 def main() -> None:
@@ -66,7 +70,9 @@ def main() -> None:
                     # The load generator stores the missing keys before its only get.
                     rate(cluster, f"--op get --keys {keys + STEP_KEYS} --stored-keys {keys} --rate 1 --seconds 1")
                     keys += STEP_KEYS
-                loaded, rested = size(cluster.folder), size_at_rest(cluster.folder)
+                loaded = size(cluster.folder)
+                wait_for_compactions(node.pid)
+                rested = size(cluster.folder)
                 load = f"--keys {keys} --stored-keys {keys} --seconds {options.secs}"
                 gets, puts = rate(cluster, f"--op get {load}"), rate(cluster, f"--op put {load}")
                 memory = peak_memory(node.pid) >> 10
