@@ -110,7 +110,8 @@ impl Pairs {
     }
 
     /// Returns a cursor over the current pairs in a range of keys. `cache`: whether the blocks that
-    /// it reads are worth keeping in memory.
+    /// it reads are worth keeping in memory. It keeps compacted files on the disk, so a long scan uses
+    /// [`pin`](Self::pin).
     pub(crate) fn iterate(&self, range: Range<Vec<u8>>, cache: bool) -> Cursor<'_> {
         let open = || self.db.raw_iterator_opt(iterator_options(&range, cache));
         let (layers, stored) = self.with_layers(open);
@@ -300,8 +301,7 @@ impl Pinned<'_> {
 
     /// Like [`Pairs::iterate`].
     pub(crate) fn iterate(&self, range: Range<Vec<u8>>, cache: bool) -> Cursor<'_> {
-        let stored = self.snapshot.raw_iterator_opt(iterator_options(&range, cache));
-        Cursor::new(self.pairs, self.layers.clone(), stored, range)
+        Cursor::of_snapshot(self.pairs, self.layers.clone(), &self.snapshot, range, cache)
     }
 }
 

@@ -250,11 +250,12 @@ impl ShardStore {
         let shard = &*self.inner;
         let range = Keys::new(shard.id).range(Kind::Record, namespace, b"", None);
         // The lock ensures that data and sums are from the same moment.
-        let (mut records, identity, start) = {
+        let (pinned, identity, start) = {
             let _applying = shard.applying.lock();
-            let (records, view) = (shard.pairs.iterate(range, false), shard.view.read());
-            (records, Arc::clone(&view.sizes.identity), view.sizes.entry(namespace).sums)
+            let (pinned, view) = (shard.pairs.pin(), shard.view.read());
+            (pinned, Arc::clone(&view.sizes.identity), view.sizes.entry(namespace).sums)
         };
+        let mut records = pinned.iterate(range, false);
         let (mut found, mut keys, mut last_key) = (Sums::default(), 0, None);
         records.seek_to_first();
         while let Some((key, value)) = records.item() {

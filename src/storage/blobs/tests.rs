@@ -2,13 +2,13 @@
 
 use std::{
     collections::BTreeMap,
-    ops::Range,
+    ops::{ControlFlow, Range},
     path::{Path, PathBuf},
 };
 
 use rocksdb::{WaitForCompactOptions, checkpoint::Checkpoint};
 use tempfile::TempDir;
-use tombolo_core::{Command, ShardId, command::Trim};
+use tombolo_core::{Command, Rule, ShardId, command::Trim};
 
 use super::{
     compaction::{last_of_round, last_worthwhile},
@@ -173,6 +173,46 @@ fn removed_blobs_are_counted_and_their_space_is_freed() {
     let before = paths(&store);
     compact(&other, Area::Shard);
     assert_eq!(paths(&store), before, "other compactions still move no blobs");
+}
+
+#[test]
+fn long_scans_do_not_keep_compacted_files_on_the_disk() {
+    const VALUES: u32 = 200;
+    let count_keys: fn(&ShardStore, &mut dyn FnMut()) = |shard, visit| {
+        let pace = || {
+            visit();
+            ControlFlow::Continue(())
+        };
+        shard.measure(LWW, Rule::Lww, pace).unwrap();
+    };
+    let read_for_backup: fn(&ShardStore, &mut dyn FnMut()) = |shard, visit| {
+        let each = |_, _| {
+            visit();
+            true
+        };
+        shard.namespace_snapshot(LWW).each_record(each).unwrap();
+    };
+    for scan in [count_keys, read_for_backup] {
+        let (_dir, store, shard) = fresh();
+        fill(&shard, 0..VALUES);
+        settle(&store);
+        let mut kept_bytes = Vec::new();
+        scan(&shard, &mut || {
+            if kept_bytes.is_empty() {
+                // The scan must not see these writes.
+                remove(&shard, 100..150);
+                fill(&shard, VALUES..VALUES + 10);
+                finish(store.blob_merge().unwrap());
+                settle(&store);
+            }
+            let all = store.engine.db.property_int_value("rocksdb.total-blob-file-size");
+            kept_bytes.push(all.unwrap().unwrap() - store.blob_usage().bytes);
+        });
+
+        assert_eq!(kept_bytes.len(), VALUES as usize);
+        assert!(u64::from(VALUES) * VALUE_BYTES < kept_bytes[0], "{kept_bytes:?}");
+        assert_eq!(kept_bytes[100], 0, "{kept_bytes:?}");
+    }
 }
 
 #[test]

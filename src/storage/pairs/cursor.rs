@@ -6,10 +6,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use rocksdb::DBRawIterator;
+use rocksdb::{DBRawIterator, Snapshot};
 
-use super::{Key, Pairs, layers::Layers};
+use super::{Key, Pairs, iterator_options, layers::Layers};
 use crate::StorageError;
+
+/// A cursor of a snapshot takes a new iterator after it has read this much. An iterator keeps all files of
+/// its time on the disk, so compactions during a long scan would take space instead of freeing it.
+const ITERATOR_BYTES: usize = 1 << 20;
 
 /// A position among the pairs of a range of keys, at one moment. It begins with a seek. After the
 /// last pair, [`check`](Self::check) tells whether an error has ended it.
@@ -24,6 +28,14 @@ pub(crate) struct Cursor<'a> {
     buffered: Option<(Key, Option<Bytes>)>,
     /// Which of the two is the current pair.
     source: Option<Source>,
+    origin: Option<Origin<'a>>,
+}
+
+/// How `stored` was opened.
+struct Origin<'a> {
+    snapshot: &'a Snapshot<'a>,
+    cache: bool,
+    read_bytes: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -39,7 +51,20 @@ impl<'a> Cursor<'a> {
         stored: DBRawIterator<'a>,
         range: Range<Vec<u8>>,
     ) -> Self {
-        Self { pairs, range, is_reverse: false, stored, layers, buffered: None, source: None }
+        let (buffered, source, origin) = (None, None, None);
+        Self { pairs, range, is_reverse: false, stored, layers, buffered, source, origin }
+    }
+
+    pub(super) fn of_snapshot(
+        pairs: &'a Pairs,
+        layers: Layers,
+        snapshot: &'a Snapshot<'a>,
+        range: Range<Vec<u8>>,
+        cache: bool,
+    ) -> Self {
+        let stored = snapshot.raw_iterator_opt(iterator_options(&range, cache));
+        let origin = Some(Origin { snapshot, cache, read_bytes: 0 });
+        Self { origin, ..Self::new(pairs, layers, stored, range) }
     }
 
     /// Moves to the first pair, and forward from there.
@@ -126,7 +151,21 @@ impl<'a> Cursor<'a> {
     }
 
     fn advance_stored(&mut self) {
-        if self.is_reverse { self.stored.prev() } else { self.stored.next() }
+        if self.is_reverse {
+            return self.stored.prev();
+        }
+        if let Some(origin) = &mut self.origin
+            && let Some((key, value)) = self.stored.item()
+        {
+            origin.read_bytes += key.len() + value.len();
+            if ITERATOR_BYTES <= origin.read_bytes {
+                let (next, options) =
+                    ([key, &[0]].concat(), iterator_options(&self.range, origin.cache));
+                (self.stored, origin.read_bytes) = (origin.snapshot.raw_iterator_opt(options), 0);
+                return self.stored.seek(next);
+            }
+        }
+        self.stored.next();
     }
 
     fn advance_buffered(&mut self) {
