@@ -86,6 +86,10 @@ struct Areas {
     recent_bytes: u64,
     /// It pauses while its area is not due.
     running: Option<Running>,
+    /// The last compaction that a reader has hindered, and what `compacted` becomes when that has ended.
+    hindered: Option<(Compaction, BTreeMap<Area, u64>)>,
+    /// The removed data that such readers have released. Later readers cannot keep it.
+    released: BTreeMap<Area, u64>,
 }
 
 /// The compaction of an area, and the state of its shard when it began.
@@ -169,7 +173,22 @@ impl Areas {
         self.compacted.extend(covered.map(|(&area, usage)| (area, usage.removed_bytes)));
     }
 
+    /// Makes the marks of a compaction that has just ended last only as long as its readers.
+    fn note_hindered(&mut self, area: Area, compaction: Compaction) {
+        let mut freed = self.hindered.take().map_or_else(|| self.compacted.clone(), |it| it.1);
+        for (&it, &bytes) in &self.released {
+            // The size of a trimmed area shows what is left.
+            if (area == Area::Shard || area == it) && !matches!(it, Area::Trimmed(..)) {
+                freed.entry(it).and_modify(|it| *it = bytes.max(*it)).or_insert(bytes);
+            }
+        }
+        self.hindered = Some((compaction, freed));
+    }
+
     async fn measure(&mut self, shard: &ShardStore) {
+        if let Some((_, freed)) = self.hindered.take_if(|it| !it.0.has_older_reader()) {
+            self.released = std::mem::replace(&mut self.compacted, freed);
+        }
         let (store, changed_bytes) = (shard.clone(), changed_bytes(shard));
         let usage = blocking(move || store.usage()).await;
         self.update(usage, changed_bytes);
@@ -202,6 +221,9 @@ impl Areas {
                 return Ok(false);
             }
             running = blocking(move || running.compaction.step().map(|()| running)).await?;
+        }
+        if running.compaction.was_hindered() {
+            self.note_hindered(area, running.compaction);
         }
         self.mark_compacted(area, &running.usage);
         self.measure(shard).await;
@@ -459,6 +481,7 @@ mod tests {
     use tombolo_storage::{Store, StoreConfig};
 
     use super::*;
+    use crate::read::tests::write;
 
     const MIB: u64 = 1 << 20;
     const AREA: Area = Area::Records(NamespaceId::DEFAULT);
@@ -531,6 +554,43 @@ mod tests {
         assert!(areas.running.is_none() && areas.compacted.contains_key(&AREA));
     }
 
+    #[tokio::test]
+    async fn a_compaction_that_a_reader_has_hindered_is_repeated_once_when_that_has_ended() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path(), StoreConfig::default()).unwrap();
+        let (shard, mut areas) = (store.shard(ShardId(0)).unwrap(), Areas::default());
+        let mut state = 1u64;
+        let mut put = |keys: std::ops::Range<u32>, bytes: u32| {
+            let mut noise = |_| {
+                state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                state.to_be_bytes()[0]
+            };
+            write(&shard, keys.map(|it| (it.to_string(), (0..bytes).map(&mut noise).collect())));
+            store.flush().unwrap();
+        };
+        put(0..64, 32 << 10);
+        let reader = shard.export().unwrap();
+        put(0..64, 1);
+        areas.measure(&shard).await;
+        assert_eq!(areas.due(true), [AREA]);
+
+        assert!(areas.compact(&shard, AREA, || false).await.unwrap());
+        assert!(MIB < areas.usage[&AREA].disk_bytes, "the reader needs the old values");
+        assert_eq!(areas.due(true), [], "it would free nothing yet");
+
+        let next_reader = shard.export().unwrap();
+        drop(reader);
+        put(100..132, 32 << 10);
+        areas.measure(&shard).await;
+        assert_eq!(areas.due(true), [AREA]);
+        assert!(areas.compact(&shard, AREA, || false).await.unwrap());
+        assert!(areas.usage[&AREA].disk_bytes < 2 * MIB);
+
+        drop(next_reader);
+        areas.measure(&shard).await;
+        assert_eq!(areas.due(true), [], "the next reader has kept nothing");
+    }
+
     #[test]
     fn a_node_that_is_never_quiet_does_not_wait_forever() {
         let mut load = Load::default();
@@ -551,7 +611,7 @@ mod tests {
         update(&mut areas, 1000, 901);
         assert_eq!(areas.due(false), [AREA]);
         areas.mark_compacted(AREA, &areas.usage.clone());
-        // Even if a backup has kept the data on disk.
+        // Even if the data is still on disk.
         update(&mut areas, 1000, 901);
         assert_eq!((areas.due(false), areas.due(true)), (vec![], vec![]));
     }

@@ -57,7 +57,9 @@ pub struct Compaction {
     steps: VecDeque<Range<Vec<u8>>>,
     /// The expected size of the output, in percent of the input.
     live_percent: u64,
-    is_flushed: bool,
+    /// RocksDB's sequence number after the first step's flush.
+    flushed_at: Option<u64>,
+    was_hindered: bool,
 }
 
 impl Compaction {
@@ -75,12 +77,24 @@ impl Compaction {
         let store = self.store.store();
         let output_bytes = self.store.bytes_in(&range).saturating_mul(self.live_percent) / 100;
         check_step_space(output_bytes, store.disk_free_bytes()?)?;
-        if !self.is_flushed {
+        if self.flushed_at.is_none() {
             // The latest removals may be only in memory.
             store.flush()?;
-            self.is_flushed = true;
+            self.flushed_at = Some(store.engine.db.latest_sequence_number());
         }
-        store.compact(Some(self.store.id()), &range.start, &range.end)
+        store.compact(Some(self.store.id()), &range.start, &range.end)?;
+        self.was_hindered |= self.has_older_reader();
+        Ok(())
+    }
+
+    /// Whether a step has run beside an [older reader](Self::has_older_reader), and kept its data.
+    pub fn was_hindered(&self) -> bool {
+        self.was_hindered
+    }
+
+    /// Whether a snapshot from before the first step exists, such as that of a backup.
+    pub fn has_older_reader(&self) -> bool {
+        self.flushed_at.is_some_and(|it| self.store.inner.engine.db.has_snapshot_before(it))
     }
 }
 
@@ -177,7 +191,13 @@ impl ShardStore {
         let files = files.map_err(|error| self.inner.engine.error(Some(self.id()), &error))?;
         let files = files.into_iter().filter_map(|it| Some((it.start_key?, it.size as u64)));
         let steps = split(range, files.collect());
-        Ok(Compaction { store: self.clone(), steps, live_percent, is_flushed: false })
+        Ok(Compaction {
+            store: self.clone(),
+            steps,
+            live_percent,
+            flushed_at: None,
+            was_hindered: false,
+        })
     }
 
     fn range_of(&self, area: Area) -> Range<Vec<u8>> {

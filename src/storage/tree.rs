@@ -218,14 +218,13 @@ impl ShardStore {
         let record_keys = keys.range(Kind::Record, namespace, b"", None);
         let index_keys = keys.range(Kind::Hash, namespace, b"", None);
         // The lock ensures that data and tree are from the same moment.
-        let (mut records, mut index, tree) = {
+        let (pinned, tree) = {
             let _applying = shard.applying.lock();
-            let mut records = shard.pairs.iterate(record_keys, false);
-            let mut index = shard.pairs.iterate(index_keys, false);
-            records.seek_to_first();
-            index.seek_to_first();
-            (records, index, shard.view.read().trees.get(&namespace).cloned().unwrap_or_default())
+            let tree = shard.view.read().trees.get(&namespace).cloned();
+            (shard.pairs.pin(), tree.unwrap_or_default())
         };
+        let mut records = pinned.iterate(record_keys, false);
+        records.seek_to_first();
         let mut report = ScrubReport::default();
         // `recorded` and `indexed` are trees over the keys alone.
         let (mut expected, mut recorded, mut indexed) = <(Tree, Tree, Tree)>::default();
@@ -241,6 +240,8 @@ impl ShardStore {
             records.advance();
         }
         records.check()?;
+        let mut index = pinned.iterate(index_keys, false);
+        index.seek_to_first();
         while let Some(entry) = index.key() {
             match layout::hashed_key(entry).filter(|key| entry == keys.hash(namespace, key)) {
                 Some(key) => indexed.toggle(merkle::leaf_of(key), merkle::position_of(key)),
