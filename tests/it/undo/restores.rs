@@ -42,8 +42,12 @@ async fn a_chain_that_begins_while_the_clock_is_set_back_can_be_restored() {
     set_clock(-3_600_000);
     std::fs::remove_dir_all(place.chain()[0].parent().unwrap()).unwrap();
     follower.wait_for_output("beginning again").await;
-    let backups = || follower.output().matches("can be restored").count();
-    wait_until("the second backup is complete", async || backups() == 2).await;
+    wait_until("the second backup can restore the present", async || {
+        let output = follower.output();
+        let first_time = output.split("times from ").nth(2).and_then(|it| it.split_once(' '));
+        first_time.is_some_and(|it| humantime::parse_rfc3339(it.0).unwrap() <= SystemTime::now())
+    })
+    .await;
     set_clock(0);
 
     client.namespace("default").put("key", "value").await.unwrap();
