@@ -86,10 +86,17 @@ struct Areas {
     recent_bytes: u64,
     /// It pauses while its area is not due.
     running: Option<Running>,
-    /// The last compaction that a reader has hindered, and what `compacted` becomes when that has ended.
-    hindered: Option<(Compaction, BTreeMap<Area, u64>)>,
+    /// The areas whose entry in `compacted` lasts only until their readers have ended.
+    hindered: BTreeMap<Area, Hindered>,
     /// The removed data that such readers have released. Later readers cannot keep it.
     released: BTreeMap<Area, u64>,
+}
+
+/// A compaction that has kept removed data for a reader. The bytes count as in [`Areas::compacted`].
+struct Hindered {
+    sequence: u64,
+    covered_bytes: u64,
+    freed_bytes: u64,
 }
 
 /// The compaction of an area, and the state of its shard when it began.
@@ -168,27 +175,39 @@ impl Areas {
     }
 
     /// `usage`: from the time when the compaction began.
-    fn mark_compacted(&mut self, area: Area, usage: &BTreeMap<Area, Usage>) {
-        let covered = usage.iter().filter(|(it, _)| area == Area::Shard || area == **it);
-        self.compacted.extend(covered.map(|(&area, usage)| (area, usage.removed_bytes)));
-    }
-
-    /// Makes the marks of a compaction that has just ended last only as long as its readers.
-    fn note_hindered(&mut self, area: Area, compaction: Compaction) {
-        let mut freed = self.hindered.take().map_or_else(|| self.compacted.clone(), |it| it.1);
-        for (&it, &bytes) in &self.released {
-            // The size of a trimmed area shows what is left.
-            if (area == Area::Shard || area == it) && !matches!(it, Area::Trimmed(..)) {
-                freed.entry(it).and_modify(|it| *it = bytes.max(*it)).or_insert(bytes);
+    fn mark_compacted(
+        &mut self,
+        area: Area,
+        usage: &BTreeMap<Area, Usage>,
+        hindered_at: Option<u64>,
+    ) {
+        for (&area, usage) in usage.iter().filter(|(it, _)| area == Area::Shard || area == **it) {
+            let covered_bytes = usage.removed_bytes;
+            let earlier = self.compacted.insert(area, covered_bytes);
+            if let Some(sequence) = hindered_at {
+                let freed_bytes = earlier.max(self.released.get(&area).copied()).unwrap_or(0);
+                // Overlapping readers must not postpone the repeat forever.
+                let first = Hindered { sequence, covered_bytes, freed_bytes };
+                self.hindered.entry(area).or_insert(first);
+            } else {
+                self.hindered.remove(&area);
             }
         }
-        self.hindered = Some((compaction, freed));
+    }
+
+    /// Counts removed data again when the readers have ended for which a compaction has kept it.
+    fn release(&mut self, has_reader_before: impl Fn(u64) -> bool) {
+        for (area, it) in self.hindered.extract_if(.., |_, it| !has_reader_before(it.sequence)) {
+            self.compacted.insert(area, it.freed_bytes);
+            // The size of a trimmed area is not cumulative, and shows what is left.
+            if !matches!(area, Area::Trimmed(..)) {
+                self.released.insert(area, it.covered_bytes);
+            }
+        }
     }
 
     async fn measure(&mut self, shard: &ShardStore) {
-        if let Some((_, freed)) = self.hindered.take_if(|it| !it.0.has_older_reader()) {
-            self.released = std::mem::replace(&mut self.compacted, freed);
-        }
+        self.release(|sequence| shard.has_reader_before(sequence));
         let (store, changed_bytes) = (shard.clone(), changed_bytes(shard));
         let usage = blocking(move || store.usage()).await;
         self.update(usage, changed_bytes);
@@ -222,10 +241,7 @@ impl Areas {
             }
             running = blocking(move || running.compaction.step().map(|()| running)).await?;
         }
-        if running.compaction.was_hindered() {
-            self.note_hindered(area, running.compaction);
-        }
-        self.mark_compacted(area, &running.usage);
+        self.mark_compacted(area, &running.usage, running.compaction.hindered_at());
         self.measure(shard).await;
         self.unmark_trimmed(&running.trimmed, &self.trim_positions(shard));
         Ok(true)
@@ -592,6 +608,28 @@ mod tests {
     }
 
     #[test]
+    fn overlapping_readers_neither_postpone_a_repeat_nor_cause_endless_ones() {
+        let both = BTreeMap::from([(AREA, usage(100, 90)), (Area::Other, usage(100, 90))]);
+        let mut areas = Areas::default();
+        areas.update(both.clone(), 0);
+        areas.mark_compacted(AREA, &both, Some(10));
+        areas.mark_compacted(Area::Other, &both, Some(20));
+        areas.mark_compacted(Area::Shard, &both, Some(30));
+        let mut due_with_oldest_reader = |oldest| {
+            areas.release(|sequence| oldest < sequence);
+            let due = areas.due(true);
+            for &area in &due {
+                areas.mark_compacted(area, &both, Some(oldest + 10));
+            }
+            due
+        };
+        assert_eq!(due_with_oldest_reader(5), []);
+        assert_eq!(due_with_oldest_reader(15), [AREA]);
+        assert_eq!(due_with_oldest_reader(25), [Area::Other]);
+        assert_eq!(due_with_oldest_reader(100), []);
+    }
+
+    #[test]
     fn a_node_that_is_never_quiet_does_not_wait_forever() {
         let mut load = Load::default();
         let allowed_at = (1..10_000).find(|_| {
@@ -610,7 +648,7 @@ mod tests {
         }
         update(&mut areas, 1000, 901);
         assert_eq!(areas.due(false), [AREA]);
-        areas.mark_compacted(AREA, &areas.usage.clone());
+        areas.mark_compacted(AREA, &areas.usage.clone(), None);
         // Even if the data is still on disk.
         update(&mut areas, 1000, 901);
         assert_eq!((areas.due(false), areas.due(true)), (vec![], vec![]));
@@ -624,7 +662,7 @@ mod tests {
         for (position, due) in [(100, vec![]), (150, vec![log])] {
             let mut areas = Areas::default();
             areas.update(trimmed(100), 0);
-            areas.mark_compacted(log, &trimmed(100));
+            areas.mark_compacted(log, &trimmed(100), None);
             areas.update(trimmed(50), 0);
             areas.unmark_trimmed(&[(log, 100)].into(), &[(log, position)].into());
             assert_eq!(areas.due(false), due);

@@ -82,19 +82,15 @@ impl Compaction {
             store.flush()?;
             self.flushed_at = Some(store.engine.db.latest_sequence_number());
         }
-        store.compact(Some(self.store.id()), &range.start, &range.end)?;
-        self.was_hindered |= self.has_older_reader();
-        Ok(())
+        // Beforehand, because a reader that ends during the step has still kept its data.
+        self.was_hindered |= self.flushed_at.is_some_and(|it| self.store.has_reader_before(it));
+        store.compact(Some(self.store.id()), &range.start, &range.end)
     }
 
-    /// Whether a step has run beside an [older reader](Self::has_older_reader), and kept its data.
-    pub fn was_hindered(&self) -> bool {
-        self.was_hindered
-    }
-
-    /// Whether a snapshot from before the first step exists, such as that of a backup.
-    pub fn has_older_reader(&self) -> bool {
-        self.flushed_at.is_some_and(|it| self.store.inner.engine.db.has_snapshot_before(it))
+    /// If a step has kept removed data for a reader, a sequence number that is
+    /// [later than that reader](ShardStore::has_reader_before).
+    pub fn hindered_at(&self) -> Option<u64> {
+        self.flushed_at.filter(|_| self.was_hindered)
     }
 }
 
@@ -111,6 +107,11 @@ impl ShardStore {
     /// Returns the store that this shard is a part of.
     pub fn store(&self) -> Store {
         Store { engine: Arc::clone(&self.inner.engine) }
+    }
+
+    /// Whether a snapshot of any shard, such as that of a backup, is older than a sequence number.
+    pub fn has_reader_before(&self, sequence: u64) -> bool {
+        self.inner.engine.db.has_snapshot_before(sequence)
     }
 
     /// Returns the areas from which data was removed.

@@ -43,10 +43,9 @@ impl Records for StoredRecords<'_> {
         to: Option<&[u8]>,
         visit: &mut dyn FnMut(Bytes, Record) -> bool,
     ) -> Result<(), StorageError> {
-        let shard = self.shard;
-        let mut pairs = shard
-            .pairs
-            .iterate(Keys::new(shard.id).range(Kind::Record, self.namespace, from, to), false);
+        let (shard, pinned) = (self.shard, self.shard.pairs.pin());
+        let range = Keys::new(shard.id).range(Kind::Record, self.namespace, from, to);
+        let mut pairs = pinned.iterate(range, false);
         pairs.seek_to_first();
         while let Some((key, value)) = pairs.item().filter(|_| !self.is_erased)
             && visit(Bytes::copy_from_slice(shard.user_key(key)?), shard.decode_record(value)?)

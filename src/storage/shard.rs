@@ -496,7 +496,12 @@ impl Shard {
         limit: usize,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let mut pairs = self.pairs.iterate(range, false);
+        // Without a limit, the scan may be long.
+        let pinned = (limit == usize::MAX).then(|| self.pairs.pin());
+        let mut pairs = match &pinned {
+            Some(pinned) => pinned.iterate(range, false),
+            None => self.pairs.iterate(range, false),
+        };
         pairs.seek_to_first();
         let mut visited = 0;
         while visited < limit

@@ -240,6 +240,8 @@ impl ShardStore {
             records.advance();
         }
         records.check()?;
+        // Even at its end, a cursor keeps files on the disk.
+        drop(records);
         let mut index = pinned.iterate(index_keys, false);
         index.seek_to_first();
         while let Some(entry) = index.key() {
@@ -250,6 +252,7 @@ impl ShardStore {
             index.advance();
         }
         index.check()?;
+        drop(index);
         shard.each_pair(
             keys.range(Kind::Tombstone, namespace, b"", None),
             usize::MAX,

@@ -14,7 +14,13 @@ use super::{
     compaction::{last_of_round, last_worthwhile},
     *,
 };
-use crate::{Area, ScanRange, ShardStore, compaction::STEP_OVERHEAD_BYTES, in_memory, testing::*};
+use crate::{
+    Area, ScanRange, ShardStore,
+    compaction::STEP_OVERHEAD_BYTES,
+    in_memory,
+    layout::{Keys, Kind},
+    testing::*,
+};
 
 const OTHER: ShardId = ShardId(9);
 const VALUE_BYTES: u64 = 16 << 10;
@@ -192,7 +198,15 @@ fn long_scans_do_not_keep_compacted_files_on_the_disk() {
         };
         shard.namespace_snapshot(LWW).each_record(each).unwrap();
     };
-    for scan in [count_keys, read_for_backup] {
+    let visit_pairs: fn(&ShardStore, &mut dyn FnMut()) = |shard, visit| {
+        let records = Keys::new(shard.id()).kind_range(Kind::Record);
+        let each = |_: &[u8], _: &[u8]| {
+            visit();
+            Ok(())
+        };
+        shard.inner.each_pair(records, usize::MAX, each).unwrap();
+    };
+    for scan in [count_keys, read_for_backup, visit_pairs] {
         let (_dir, store, shard) = fresh();
         fill(&shard, 0..VALUES);
         settle(&store);
