@@ -269,7 +269,9 @@ fn purge_limit(group: &Group, bounds: &Bounds, purged: u64, flushed: u64) -> u64
     let follower = slowest_responsive_follower(group);
     // After a snapshot, the follower continues from its last index.
     let sent = group.snapshots().last_index().filter(|_| follower < Some(purged));
-    match follower.map(|matched| sent.unwrap_or(matched)) {
+    // A transfer can begin before the first answer to a heartbeat, and can delay later ones.
+    let in_transfer = group.snapshots().last_index_in_transfer();
+    match follower.map(|matched| sent.unwrap_or(matched)).into_iter().chain(in_transfer).min() {
         Some(needed) if needed < usual => needed.max(keeps(bounds.catch_up)),
         Some(_) | None => usual,
     }

@@ -1,9 +1,9 @@
 //! Snapshots, as passed between the state machine and the network.
 //!
 //! To send a snapshot, a leader pins one in the store and keeps it, so that an interrupted transfer
-//! can resume: the same id means the same chunks. While a responsive follower needs the snapshot,
-//! the log after it is kept, too ([`crate::purge`]). A pin prevents RocksDB from removing old data,
-//! so an unused snapshot is released [`KEEP_UNUSED`] after its last chunk was sent.
+//! can resume: the same id means the same chunks. While a follower receives the snapshot, or a
+//! responsive one needs it, the log after it is kept, too ([`crate::purge`]). A pin prevents RocksDB
+//! from removing old data, so an unused snapshot is released [`KEEP_UNUSED`] after its last chunk was sent.
 //!
 //! Not here: the transfer of chunks ([`crate::network::snapshot`]), export and installation in the
 //! store (`tombolo-storage`).
@@ -40,6 +40,8 @@ pub(crate) struct Outgoing {
     pub(crate) meta: SnapshotMeta,
     /// The approximate size on disk.
     pub(crate) disk_bytes: u64,
+    /// Each transfer that a follower has accepted holds a clone.
+    pub(crate) transfers: Arc<()>,
     is_withheld: Arc<AtomicBool>,
     last_used: Mutex<Instant>,
     export: Mutex<SnapshotExport>,
@@ -111,6 +113,7 @@ impl SnapshotCache {
             id,
             meta,
             disk_bytes: export.disk_bytes(),
+            transfers: Arc::default(),
             is_withheld: self.is_withheld.clone(),
             last_used: Mutex::new(Instant::now()),
             export: Mutex::new(export),
@@ -128,6 +131,13 @@ impl SnapshotCache {
     /// Returns the last index in the snapshot. A follower that installs it continues from there.
     pub(crate) fn last_index(&self) -> Option<u64> {
         self.current.lock().as_ref()?.meta.last_log_id.map(|last| last.index)
+    }
+
+    /// Like [`last_index`](Self::last_index), but only while a follower receives the snapshot.
+    pub(crate) fn last_index_in_transfer(&self) -> Option<u64> {
+        let current = self.current.lock();
+        let kept = current.as_ref().filter(|kept| 1 < Arc::strong_count(&kept.transfers))?;
+        kept.meta.last_log_id.map(|last| last.index)
     }
 
     /// Releases the snapshot, and pins no other one.

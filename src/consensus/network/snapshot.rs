@@ -86,6 +86,11 @@ impl Connection {
             .map_err(|status| rpc_error(&status))?
             .into_inner()
             .next_chunk;
+        let _retains_log = outgoing.transfers.clone();
+        let purged = self.log.state().purged.map(|purged| purged.index);
+        if outgoing.meta.last_log_id.map(|last| last.index) < purged {
+            return Err(network("the log after the snapshot has been purged meanwhile"));
+        }
 
         let (chunks, stream) = mpsc::channel(CHUNKS_BUFFERED);
         let install = client.install_snapshot(ReceiverStream::new(stream));

@@ -231,6 +231,16 @@ async fn an_interrupted_snapshot_transfer_resumes() {
 /// Otherwise the follower would need one snapshot after another.
 #[tokio::test]
 async fn the_log_after_a_snapshot_is_retained_during_its_transfer() {
+    retains_the_log_during_a_transfer(false).await;
+}
+
+/// A node that has just returned, or whose link is full, has not answered a heartbeat for a while.
+#[tokio::test]
+async fn the_log_after_a_snapshot_is_retained_for_a_receiver_that_answers_no_heartbeats() {
+    retains_the_log_during_a_transfer(true).await;
+}
+
+async fn retains_the_log_during_a_transfer(is_silent: bool) {
     let mut cluster = Cluster::start(steady_with_short_log).await;
     let value = [7; 8 << 10];
     write_without_node_three(&mut cluster, &value, 60).await;
@@ -242,6 +252,12 @@ async fn the_log_after_a_snapshot_is_retained_during_its_transfer() {
     let sent = |node: &Node| node.group().metrics().sending_snapshot;
     let pinned = cluster.node(leader).until("no snapshot is sent", sent).await;
     cluster.node(leader).wait_for_response(3).await;
+    if is_silent {
+        cluster.node(3).consensus().partition_from(&[NodeId(1), NodeId(2)]);
+        let silent =
+            |node: &Node| node.group().metrics().acked_millis[&3].filter(|it| 10_000 < *it);
+        cluster.node(leader).until("node 3 still responds", silent).await;
+    }
     // Far more than the log usually retains for followers.
     let mut last = 0;
     for number in 0..200 {
@@ -260,6 +276,7 @@ async fn the_log_after_a_snapshot_is_retained_during_its_transfer() {
     let kept_from = cluster.node(leader).group().metrics().purged.unwrap();
     assert!(kept_from <= pinned, "purged up to {kept_from}, but the snapshot ends at {pinned}");
 
+    cluster.node(3).consensus().partition_from(&[]);
     for id in [1, 2] {
         cluster.node(id).consensus().suspend_snapshots(false);
     }
