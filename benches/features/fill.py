@@ -14,7 +14,7 @@ STEP_KEYS = 500_000
 # Room for one more step, and for compactions.
 FREE_BYTES_MIN = 3 * STEP_KEYS * VALUE_BYTES
 REST_SECONDS = 15
-RESTS_MAX = 60
+RESTS_MAX = 240
 IDLE_BYTES_MAX = 1 << 20
 
 
