@@ -9,11 +9,11 @@
 //! store (`tombolo-storage`).
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tombolo_core::ShardId;
 use tombolo_storage::{
     ReceivedSnapshot, ShardStore, SnapshotChunk, SnapshotExport, SnapshotTotals,
@@ -23,6 +23,8 @@ use crate::types::{SnapshotMeta, log_id_from_position, stored_membership};
 
 /// Time after which an unused snapshot is released.
 const KEEP_UNUSED: Duration = Duration::from_secs(120);
+/// How long the log is kept after a transfer has failed, so that the next attempt can resume it.
+const KEEP_FOR_RESUMING: Duration = Duration::from_secs(30);
 
 /// The data of a snapshot, depending on its origin.
 pub(crate) enum SnapshotData {
@@ -40,14 +42,21 @@ pub(crate) struct Outgoing {
     pub(crate) meta: SnapshotMeta,
     /// The approximate size on disk.
     pub(crate) disk_bytes: u64,
-    /// Each transfer that a follower has accepted holds a clone.
-    pub(crate) transfers: Arc<()>,
+    transfers: Transfers,
     is_withheld: Arc<AtomicBool>,
     last_used: Mutex<Instant>,
     export: Mutex<SnapshotExport>,
 }
 
 impl Outgoing {
+    /// Notes that a follower has accepted this snapshot.
+    pub(crate) fn begin_transfer(&self) -> Transfer {
+        let last_index = self.meta.last_log_id.map_or(0, |last| last.index);
+        let claim = Arc::new(LogClaim { last_index, until: OnceLock::new() });
+        self.transfers.claims().push(claim.clone());
+        Transfer(claim)
+    }
+
     /// Reads one chunk; `None` after the last. Blocks on disk I/O.
     pub(crate) fn chunk(&self, number: u64) -> Result<Option<SnapshotChunk>, io::Error> {
         *self.last_used.lock() = Instant::now();
@@ -63,6 +72,40 @@ impl Outgoing {
     }
 }
 
+/// A transfer needs the log after `last_index`. It has no end while it runs.
+struct LogClaim {
+    last_index: u64,
+    until: OnceLock<Instant>,
+}
+
+/// The transfers of a group, also of snapshots that it has released or replaced.
+#[derive(Clone, Default)]
+struct Transfers(Arc<Mutex<Vec<Arc<LogClaim>>>>);
+
+impl Transfers {
+    fn claims(&self) -> MutexGuard<'_, Vec<Arc<LogClaim>>> {
+        let mut claims = self.0.lock();
+        claims.retain(|claim| claim.until.get().is_none_or(|&until| Instant::now() < until));
+        claims
+    }
+}
+
+/// Keeps the log after a snapshot. Dropping it counts as a failure of the transfer.
+pub(crate) struct Transfer(Arc<LogClaim>);
+
+impl Transfer {
+    /// No further attempt will send this snapshot.
+    pub(crate) fn end(self) {
+        self.0.until.get_or_init(Instant::now);
+    }
+}
+
+impl Drop for Transfer {
+    fn drop(&mut self) {
+        self.0.until.get_or_init(|| Instant::now() + KEEP_FOR_RESUMING);
+    }
+}
+
 /// Holds the snapshot that a group is sending.
 pub(crate) struct SnapshotCache {
     shard: ShardId,
@@ -70,6 +113,7 @@ pub(crate) struct SnapshotCache {
     is_closed: AtomicBool,
     is_withheld: Arc<AtomicBool>,
     current: Mutex<Option<Arc<Outgoing>>>,
+    transfers: Transfers,
 }
 
 impl SnapshotCache {
@@ -80,6 +124,7 @@ impl SnapshotCache {
             is_closed: AtomicBool::new(false),
             is_withheld: Arc::default(),
             current: Mutex::new(None),
+            transfers: Transfers::default(),
         }
     }
 
@@ -113,7 +158,7 @@ impl SnapshotCache {
             id,
             meta,
             disk_bytes: export.disk_bytes(),
-            transfers: Arc::default(),
+            transfers: self.transfers.clone(),
             is_withheld: self.is_withheld.clone(),
             last_used: Mutex::new(Instant::now()),
             export: Mutex::new(export),
@@ -133,11 +178,9 @@ impl SnapshotCache {
         self.current.lock().as_ref()?.meta.last_log_id.map(|last| last.index)
     }
 
-    /// Like [`last_index`](Self::last_index), but only while a follower receives the snapshot.
+    /// The last index in the oldest snapshot that a follower receives.
     pub(crate) fn last_index_in_transfer(&self) -> Option<u64> {
-        let current = self.current.lock();
-        let kept = current.as_ref().filter(|kept| 1 < Arc::strong_count(&kept.transfers))?;
-        kept.meta.last_log_id.map(|last| last.index)
+        self.transfers.claims().iter().map(|claim| claim.last_index).min()
     }
 
     /// Releases the snapshot, and pins no other one.

@@ -86,9 +86,10 @@ impl Connection {
             .map_err(|status| rpc_error(&status))?
             .into_inner()
             .next_chunk;
-        let _retains_log = outgoing.transfers.clone();
+        let transfer = outgoing.begin_transfer();
         let purged = self.log.state().purged.map(|purged| purged.index);
         if outgoing.meta.last_log_id.map(|last| last.index) < purged {
+            transfer.end();
             return Err(network("the log after the snapshot has been purged meanwhile"));
         }
 
@@ -114,6 +115,7 @@ impl Connection {
             }
         };
         let answer = answer.map_err(|status| rpc_error(&status))?.into_inner();
+        transfer.end();
         self.transport.peer(self.target)?;
         Ok(SnapshotResponse::new(vote_from_wire(required(answer.vote, "vote")?)))
     }

@@ -231,16 +231,32 @@ async fn an_interrupted_snapshot_transfer_resumes() {
 /// Otherwise the follower would need one snapshot after another.
 #[tokio::test]
 async fn the_log_after_a_snapshot_is_retained_during_its_transfer() {
-    retains_the_log_during_a_transfer(false).await;
+    retains_the_log_during_a_transfer(None).await;
 }
 
 /// A node that has just returned, or whose link is full, has not answered a heartbeat for a while.
 #[tokio::test]
 async fn the_log_after_a_snapshot_is_retained_for_a_receiver_that_answers_no_heartbeats() {
-    retains_the_log_during_a_transfer(true).await;
+    retains_the_log_during_a_transfer(Some(|_| {})).await;
 }
 
-async fn retains_the_log_during_a_transfer(is_silent: bool) {
+/// An erasure asks for the release.
+#[tokio::test]
+async fn the_log_is_retained_for_the_transfer_of_a_released_snapshot() {
+    retains_the_log_during_a_transfer(Some(|leader| leader.group().release_unused_snapshot()))
+        .await;
+}
+
+/// The next attempt can resume only with the same snapshot.
+#[tokio::test]
+async fn the_log_is_retained_after_a_transfer_has_broken() {
+    // The next chunk meets the partition.
+    let breaks = |leader: &Node| leader.consensus().suspend_snapshots(false);
+    retains_the_log_during_a_transfer(Some(breaks)).await;
+}
+
+/// With `in_silence`, the receiver stops answering, and the function is then called with the leader.
+async fn retains_the_log_during_a_transfer(in_silence: Option<fn(&Node)>) {
     let mut cluster = Cluster::start(steady_with_short_log).await;
     let value = [7; 8 << 10];
     write_without_node_three(&mut cluster, &value, 60).await;
@@ -252,11 +268,12 @@ async fn retains_the_log_during_a_transfer(is_silent: bool) {
     let sent = |node: &Node| node.group().metrics().sending_snapshot;
     let pinned = cluster.node(leader).until("no snapshot is sent", sent).await;
     cluster.node(leader).wait_for_response(3).await;
-    if is_silent {
+    if let Some(disturb) = in_silence {
         cluster.node(3).consensus().partition_from(&[NodeId(1), NodeId(2)]);
         let silent =
             |node: &Node| node.group().metrics().acked_millis[&3].filter(|it| 10_000 < *it);
         cluster.node(leader).until("node 3 still responds", silent).await;
+        disturb(cluster.node(leader));
     }
     // Far more than the log usually retains for followers.
     let mut last = 0;
