@@ -27,6 +27,8 @@ pub(crate) struct StoredRecords<'a> {
     pub(crate) namespace: NamespaceId,
     /// Whether a run has deleted them all.
     pub(crate) is_erased: bool,
+    /// Whether a scan may be long. It then reads a pinned snapshot, which costs too much for each write.
+    pub(crate) is_long: bool,
 }
 
 impl Records for StoredRecords<'_> {
@@ -43,9 +45,12 @@ impl Records for StoredRecords<'_> {
         to: Option<&[u8]>,
         visit: &mut dyn FnMut(Bytes, Record) -> bool,
     ) -> Result<(), StorageError> {
-        let (shard, pinned) = (self.shard, self.shard.pairs.pin());
+        let (shard, pinned) = (self.shard, self.is_long.then(|| self.shard.pairs.pin()));
         let range = Keys::new(shard.id).range(Kind::Record, self.namespace, from, to);
-        let mut pairs = pinned.iterate(range, false);
+        let mut pairs = match &pinned {
+            Some(pinned) => pinned.iterate(range, false),
+            None => shard.pairs.iterate(range, false),
+        };
         pairs.seek_to_first();
         while let Some((key, value)) = pairs.item().filter(|_| !self.is_erased)
             && visit(Bytes::copy_from_slice(shard.user_key(key)?), shard.decode_record(value)?)
@@ -84,7 +89,8 @@ impl ShardStore {
             .filter_map(|(&id, build)| Some((id, &build.definition, build.next.clone()?)));
         let Some((id, definition, from)) = unfinished.next() else { return Ok(None) };
         let (mut keys, mut bytes, mut to) = (0, 0, None);
-        let records = StoredRecords { shard: &self.inner, namespace, is_erased: false };
+        let records =
+            StoredRecords { shard: &self.inner, namespace, is_erased: false, is_long: false };
         each_value(&records, indexes.rule, definition, (&from, None), |value| {
             if keys > 0 && (keys_max <= keys || bytes_max <= bytes) {
                 to = Some(value.key);
@@ -107,7 +113,7 @@ impl Shard {
         batch.delete_range(keys.kind_range(Kind::Index));
         let (mut bytes, mut written) = (0, Ok(()));
         for (&namespace, indexes) in &all {
-            let records = StoredRecords { shard: self, namespace, is_erased: false };
+            let records = StoredRecords { shard: self, namespace, is_erased: false, is_long: true };
             for (&id, Build { definition, next, .. }) in &indexes.builds {
                 each_value(&records, indexes.rule, definition, (b"", next.as_deref()), |value| {
                     for entry in value.entries(definition) {

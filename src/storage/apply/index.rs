@@ -36,7 +36,7 @@ impl Run<'_> {
                     }
                 });
             let (keys, batch, tally) = (&mut self.keys, &mut self.batch, &mut self.tally);
-            let stored = StoredRecords { shard, namespace, is_erased };
+            let stored = StoredRecords { shard, namespace, is_erased, is_long: false };
             update(&stored, changed, (before.as_deref(), after.as_deref()), |id, change| {
                 match change {
                     EntryChange::Add(entry) => {
