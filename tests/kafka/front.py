@@ -5,10 +5,11 @@ import socket
 import socketserver
 import struct
 import threading
+import time
 
 from brokers import BEHIND_FRONT, FRONT
 
-PRODUCE, API_VERSIONS, INIT_PRODUCER_ID, SASL_AUTHENTICATE, UNKNOWN = 0, 18, 22, 36, 999
+PRODUCE, METADATA, API_VERSIONS, INIT_PRODUCER_ID, SASL_AUTHENTICATE, UNKNOWN = 0, 3, 18, 22, 36, 999
 CLUSTER_AUTHORIZATION_FAILED = 31
 
 
@@ -38,6 +39,8 @@ class Connection(socketserver.BaseRequestHandler):
                 (api,) = struct.unpack_from(">h", request, 4)
                 self.break_if("lost_requests", api == PRODUCE)
                 self.break_if("broken_logins", api == SASL_AUTHENTICATE)
+                if api == METADATA:
+                    time.sleep(self.server.metadata_delay)
                 broker.sendall(request)
                 reply = read_frame(replies)
                 self.break_if("lost_replies", api == PRODUCE)
@@ -65,6 +68,7 @@ class Front(socketserver.ThreadingTCPServer):
     # For this many requests, the connection breaks.
     lost_requests = lost_replies = broken_logins = 0
     idempotence = "granted"
+    metadata_delay = 0
 
     def __init__(self):
         self.connections = set()

@@ -70,6 +70,15 @@ def test_a_wrong_way_to_connect_gets_advice(feed):
             wait_for_log(advice)
 
 
+def test_a_connection_that_closes_during_a_question_gets_advice(feed, front):
+    feed.create()
+    # The library's own question makes the broker close the connection. By then, that of the sink is sent, too.
+    front.metadata_delay = 0.02
+    with start(*feed.to("--kafka", FRONT)):
+        # One attempt could have it by luck.
+        wait_for_log("add --sasl; next attempt", count=6)
+
+
 def test_the_systems_authorities(feed, monkeypatch):
     feed.create()
     load({"key": "v"})

@@ -17,6 +17,7 @@ use rdkafka::{
 use tokio::{
     sync::oneshot,
     task::{JoinHandle, spawn_blocking},
+    time::sleep,
 };
 
 use super::{
@@ -27,6 +28,8 @@ use super::{
 use crate::receiver::Failure;
 
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// A question fails as soon as its connection closes. The reason arrives apart from it, through the library's log.
+const REPORT_TIME: Duration = Duration::from_millis(200);
 /// For this long after an acknowledgement, a partition is taken to know the producer. Brokers forget one after
 /// `producer.id.expiration.ms`, which is a day by default, or with its last record.
 const KNOWN_FOR: Duration = Duration::from_secs(5);
@@ -96,14 +99,19 @@ impl Client {
     ) -> Result<T, Failure> {
         let producer = self.producer().clone();
         let answer = spawn_blocking(move || call(producer.client())).await;
-        let answer = answer.map_err(|error| Failure::transient(error.to_string()))?;
-        answer.map_err(|error| {
-            // The library's own codes are negative.
-            Failure::transient(match error.rdkafka_error_code().filter(|&it| it as i32 > 0) {
-                Some(code) => explain(&format!("the topic {topic}: {code}")),
-                None => format!("Kafka does not answer: {error}"),
-            })
-        })
+        let error = match answer.map_err(|error| Failure::transient(error.to_string()))? {
+            Ok(answer) => return Ok(answer),
+            Err(error) => error,
+        };
+        // The library's own codes are negative.
+        if let Some(code) = error.rdkafka_error_code().filter(|&it| it as i32 > 0) {
+            return Err(Failure::transient(explain(&format!("the topic {topic}: {code}"))));
+        }
+        sleep(REPORT_TIME).await;
+        Err(Failure::transient(match &*self.producer().context().trouble.lock() {
+            Some(Failure::Transient { cause, .. }) => cause.clone(),
+            _ => format!("Kafka does not answer: {error}"),
+        }))
     }
 
     /// Queues a record, and returns the future of its acknowledgement.
