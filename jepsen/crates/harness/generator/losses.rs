@@ -21,7 +21,8 @@ use tombolo_proto::v1::Membership;
 /// The reasons with which a region refuses writes until it has returned.
 const NOT_BACK: [&str; 3] = ["COUNTERS_WENT_BACK", "REGION_FENCED", "REGION_SEEDING"];
 /// With these words, a forced recovery says that the survivors lack too much.
-const HOPELESS: [&str; 2] = ["copy the whole region", "restore the region from a backup"];
+const HOPELESS: [&str; 3] =
+    ["copy the whole region", "restore the region from a backup", "only a part of a backup"];
 /// Without faults, a follower has all writes that are older.
 const FOLLOWER_LAG_MS: u64 = 1000;
 
