@@ -82,9 +82,9 @@ pub enum Failure {
     Conflict { key: String, versions: usize },
     #[error("the cluster is not healthy")]
     Unhealthy,
-    /// Something would lose its majority or its redundancy.
+    /// The command would do harm that the user has not accepted.
     #[error("{0}")]
-    Unsafe(&'static str),
+    Unsafe(String),
     #[error("interrupted{0}")]
     Interrupted(String),
     /// An error of the client, with the input or output position where it occurred.

@@ -18,6 +18,7 @@ mod backup;
 mod cert;
 mod commit;
 mod connection;
+mod consent;
 mod count;
 mod ctl;
 mod data;

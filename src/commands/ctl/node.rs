@@ -214,7 +214,7 @@ async fn safe_to_stop(
             }
         }
         warn(&risks, io)?;
-        return Err(Failure::Unsafe("it is not safe to stop these nodes"));
+        return Err(Failure::Unsafe("it is not safe to stop these nodes".into()));
     }
 }
 

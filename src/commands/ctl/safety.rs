@@ -42,7 +42,7 @@ impl Guard {
         if risks.is_empty() || self.yes {
             return Ok(());
         } else if self.if_safe {
-            return Err(Failure::Unsafe("that is not safe, so nothing was changed"));
+            return Err(Failure::Unsafe("that is not safe, so nothing was changed".into()));
         } else if is_interactive(io) {
             confirm("Type yes to continue", "yes", "changed", io)?;
         }

@@ -1,0 +1,89 @@
+//! The gate for harm that a command's arguments do not name.
+//!
+//! A command works out its consequences before it changes anything, and passes them to [`Consent::check`]. A person at
+//! a terminal is asked. Anywhere else, the command refuses with exit code 4, unless `--accept` names each kind of harm.
+//! A consequence that cannot be worked out counts as harm.
+
+use std::io::Write;
+
+use clap::ValueEnum;
+use tombolo_text::printable;
+
+use crate::ctl::confirm::{confirm, is_interactive};
+use crate::exit::Failure;
+use crate::io::Io;
+
+/// The kinds of harm, as `--accept` names them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub enum Harm {
+    /// Data is lost, or can no longer be restored
+    Loss,
+    /// Stored values are replaced
+    Overwrite,
+    /// Data leaves its protection
+    Exposure,
+    /// Something becomes unavailable, or survives fewer failures
+    Outage,
+}
+
+impl Harm {
+    /// One consequence of this kind, as a clause such as "shard 1 would have no majority".
+    pub(crate) fn of(self, text: impl Into<String>) -> Consequence {
+        Consequence { harm: self, text: text.into() }
+    }
+}
+
+/// What a command would do beyond what its arguments name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Consequence {
+    pub(crate) harm: Harm,
+    pub(crate) text: String,
+}
+
+/// The flag of a command that can do harm.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct Consent {
+    /// Go ahead despite harm of these kinds; otherwise the command asks on a terminal, and elsewhere exits with 4
+    #[arg(long, value_name = "HARM", value_delimiter = ',')]
+    accept: Vec<Harm>,
+}
+
+impl Consent {
+    /// Also accepts `harm` if `is_accepted`. This is for a command whose `--yes` accepts that harm.
+    pub(crate) fn accepting(mut self, harm: Harm, is_accepted: bool) -> Self {
+        self.accept.extend(is_accepted.then_some(harm));
+        self
+    }
+
+    /// Fails unless the user accepts all consequences. The failure says that nothing was `done`.
+    pub(crate) fn check(
+        &self,
+        consequences: &[Consequence],
+        done: &str,
+        io: &mut Io,
+    ) -> Result<(), Failure> {
+        let open = Vec::from_iter(
+            consequences.iter().filter(|consequence| !self.accept.contains(&consequence.harm)),
+        );
+        if !open.is_empty() && !is_interactive(io) {
+            return Err(refusal(&open, done));
+        }
+        for consequence in consequences {
+            writeln!(io.err, "warning: {}", printable(&consequence.text))?;
+        }
+        if open.is_empty() { Ok(()) } else { confirm("Type yes to continue", "yes", done, io) }
+    }
+}
+
+fn refusal(open: &[&Consequence], done: &str) -> Failure {
+    let texts = Vec::from_iter(open.iter().map(|consequence| consequence.text.as_str()));
+    let harms =
+        std::collections::BTreeSet::from_iter(open.iter().map(|consequence| consequence.harm));
+    let values = harms.iter().filter_map(ValueEnum::to_possible_value);
+    let names = Vec::from_iter(values.map(|value| value.get_name().to_owned()));
+    Failure::Unsafe(format!(
+        "nothing was {done}: {}; to go ahead anyway, add --accept {}",
+        texts.join("; "),
+        names.join(",")
+    ))
+}
