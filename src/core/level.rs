@@ -19,6 +19,8 @@
 //! | 8 | level 4, and a rehearsal of level 5 |
 //! | 9 | level 5 ([`FIFTH`]) |
 //! | 10 | level 5, and a rehearsal of level 6 |
+//! | 11 | level 6 ([`SIXTH`]) |
+//! | 12 | level 6, and a rehearsal of level 7 |
 //!
 //! Invariants:
 //! * Every log entry states the level at which it was written ([`Batch::level`]), so that all
@@ -51,6 +53,9 @@ pub const FOURTH: u32 = code(4);
 
 /// The code of level 5. It needs all regions, too.
 pub const FIFTH: u32 = code(5);
+
+/// The code of level 6. It needs all regions, too.
+pub const SIXTH: u32 = code(6);
 
 // The features, each with the code that it needs. These need it in the region's own roster:
 
@@ -137,7 +142,7 @@ pub const INDEXES: u32 = FIFTH;
 pub const BOUNDED_DELETIONS: u32 = FIFTH;
 
 /// The code of the newest level that this version supports.
-pub const NEWEST: u32 = FIFTH;
+pub const NEWEST: u32 = SIXTH;
 
 /// The code of the newest level at which a region sends to others, and to backups, what it sends at
 /// the first. Up to here, regions are upgraded independently of each other.
