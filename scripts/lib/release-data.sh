@@ -50,8 +50,9 @@ retry() {
 holds() { "${@:2}" | jq -e "$1"; }
 # Whether the program has a command.
 knows() { "$PROGRAM" "$@" --help >/dev/null 2>&1; }
-# Runs a step if the release has level 4.
+# Run a step if the release has level 4, or level 5.
 if_level_4() { if knows ctl region incomplete-commits; then "$@"; fi; }
+if_level_5() { if knows ctl index; then "$@"; fi; }
 # Records what a command prints, or the part that the jq filter PART selects from each document. Positions in the Raft
 # log and in a watch, and estimated sizes, may differ later.
 answer() {

@@ -4,7 +4,7 @@ use tempfile::TempDir;
 
 use crate::released::listing::Listing;
 use crate::released::{CLIENT, CONFIGURATION, ERRORS, HTTP, INTERFACES, Interface, METRICS, PROTO};
-use crate::released::{INTERNAL, QUESTIONS, Version, client, flags};
+use crate::released::{INTERNAL, QUESTIONS, Version, client, flags, releases};
 
 /// Describes a version that consists of one file.
 fn list(interface: &Interface, path: &str, text: &str) -> Listing {
@@ -42,9 +42,8 @@ fn check_file(interface: &Interface, path: &str, text: &str, breaking: Edits, ha
 
 #[test]
 fn the_loss_of_a_released_fact_is_noticed_in_every_interface() {
-    for (interface, release) in
-        INTERFACES.iter().flat_map(|it| it.releases().into_iter().map(move |release| (it, release)))
-    {
+    for interface in &INTERFACES {
+        let release = releases().pop().expect("a release");
         let released = interface.released(&release);
         assert_eq!((interface.breaks)(&released, &released), [""; 0]);
         let mut current = released.clone();
@@ -53,6 +52,16 @@ fn the_loss_of_a_released_fact_is_noticed_in_every_interface() {
         let breaks = (interface.breaks)(&released, &current);
         assert!(matches!(&breaks[..], [only] if only.ends_with(&lost)), "{lost}: {breaks:?}");
     }
+}
+
+#[test]
+fn a_break_passes_only_if_the_changelog_lists_it_for_its_interface() {
+    let found = ["Client | fn get".to_owned()].into();
+    let listed = "- Call `read` instead of `get`.\n  <!-- breaks client: Client | fn get -->\n";
+    assert_eq!(CLIENT.unlisted(&found, listed), [""; 0]);
+    assert_eq!(CLIENT.unlisted(&found, ""), ["<!-- breaks client: Client | fn get -->"]);
+    assert_eq!(PROTO.unlisted(&found, listed).len(), 1);
+    assert_eq!(CLIENT.unlisted(&[].into(), listed), ["listed, but intact: Client | fn get"]);
 }
 
 const LIBRARY: &str = "

@@ -7,13 +7,11 @@
 //! * `node`: a server with the replies of a case.
 //! * `facts`: documents as facts, and their comparison.
 //! * `commands`: the program's commands, all of which need a case.
-//! * `types`: the releases that described their JSON by types.
 
 mod commands;
 mod facts;
 mod node;
 mod script;
-mod types;
 
 use std::path::PathBuf;
 

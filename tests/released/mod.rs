@@ -1,5 +1,5 @@
-//! Programs that were written for a release keep working, and so do its nodes beside newer ones: since
-//! each release, interfaces have only grown.
+//! Programs that were written for a release keep working, and so do its nodes beside newer ones: an interface loses
+//! only what the changelog lists, with an upgrade step.
 //!
 //! The folder of a release describes its interfaces, as `scripts/record-interfaces` wrote them. The
 //! same code describes those of today. `docs/reference/compatibility.md` has the promises,
@@ -17,6 +17,7 @@ mod proto;
 mod questions;
 mod source;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use listing::Listing;
@@ -75,23 +76,19 @@ fn folder() -> PathBuf {
     Version::current().root.join("tests/released")
 }
 
-/// The folders of all releases, oldest first.
+/// The folders of the releases whose interfaces are recorded, oldest first.
 fn releases() -> Vec<PathBuf> {
     let rows = include_str!("../releases.txt").lines().filter(|line| !line.starts_with('#'));
-    rows.filter_map(|row| row.split_whitespace().next()).map(|name| folder().join(name)).collect()
+    let folders =
+        rows.filter_map(|row| row.split_whitespace().next()).map(|name| folder().join(name));
+    let recorded = Vec::from_iter(folders.filter(|folder| folder.exists()));
+    assert!(!recorded.is_empty(), "no release has recorded its interfaces");
+    recorded
 }
 
 impl Interface {
     fn file(&self, release: &Path) -> PathBuf {
         release.join(self.name).with_extension("txt")
-    }
-
-    /// The folders of the releases from the first one with this interface on.
-    fn releases(&self) -> Vec<PathBuf> {
-        let found: Vec<_> =
-            releases().into_iter().skip_while(|it| !self.file(it).exists()).collect();
-        assert!(!found.is_empty(), "no release has recorded the interface `{}`", self.name);
-        found
     }
 
     fn released(&self, release: &Path) -> Listing {
@@ -100,76 +97,81 @@ impl Interface {
         listing
     }
 
-    fn assert_only_additions(&self) {
-        let current = (self.list)(&Version::current());
-        let mut found = Vec::new();
-        for release in self.releases() {
-            let name = release.file_name().expect("a name").display();
-            let breaks = (self.breaks)(&self.released(&release), &current);
-            found.extend(breaks.iter().map(|it| format!("{} {name}: {it}", self.name)));
-        }
-        let exceptions = source::read(&folder().join("exceptions.txt"));
-        let exceptions = exceptions.lines().filter(|line| line.starts_with(self.name));
-        for exception in exceptions {
-            let index = found.iter().position(|it| it == exception);
-            found.remove(index.unwrap_or_else(|| panic!("a needless exception: {exception}")));
-        }
+    /// The differences between the breaks that were `found`, and those that a changelog lists.
+    fn unlisted(&self, found: &BTreeSet<String>, changelog: &str) -> Vec<String> {
+        let opening = format!("<!-- breaks {}: ", self.name);
+        let listed = changelog.lines().filter_map(|line| {
+            Some(line.trim().strip_prefix(&opening)?.strip_suffix(" -->")?.to_owned())
+        });
+        let listed = BTreeSet::from_iter(listed);
+        let missing = found.difference(&listed).map(|line| format!("{opening}{line} -->"));
+        let needless = listed.difference(found).map(|line| format!("listed, but intact: {line}"));
+        missing.chain(needless).collect()
+    }
+
+    fn assert_only_listed_breaks(&self) {
+        let version = Version::current();
+        let current = (self.list)(&version);
+        let breaks = |release: PathBuf| (self.breaks)(&self.released(&release), &current);
+        let found = BTreeSet::from_iter(releases().into_iter().flat_map(breaks));
+        let unlisted = self.unlisted(&found, &source::read(&version.root.join("CHANGELOG.md")));
         assert!(
-            found.is_empty(),
-            "released, and now removed or changed (or newly needed); see docs/reference/compatibility.md:\n{}",
-            found.join("\n")
+            unlisted.is_empty(),
+            "released, and now removed, changed or newly needed; undo that, or put these lines below its upgrade \
+             step in CHANGELOG.md:\n{}",
+            unlisted.join("\n")
         );
     }
 }
 
 #[test]
-fn the_client_api_has_only_grown() {
-    CLIENT.assert_only_additions();
+fn the_client_api_has_only_listed_breaks() {
+    CLIENT.assert_only_listed_breaks();
 }
 
 #[test]
-fn the_protocol_has_only_grown() {
-    PROTO.assert_only_additions();
+fn the_protocol_has_only_listed_breaks() {
+    PROTO.assert_only_listed_breaks();
 }
 
 #[test]
-fn the_protocol_between_nodes_has_only_grown() {
-    INTERNAL.assert_only_additions();
+fn the_protocol_between_nodes_has_only_listed_breaks() {
+    INTERNAL.assert_only_listed_breaks();
 }
 
 #[test]
-fn questions_between_nodes_have_only_grown() {
-    QUESTIONS.assert_only_additions();
+fn questions_between_nodes_have_only_listed_breaks() {
+    QUESTIONS.assert_only_listed_breaks();
 }
 
 #[test]
-fn commands_and_flags_have_only_grown() {
-    FLAGS.assert_only_additions();
+fn commands_and_flags_have_only_listed_breaks() {
+    FLAGS.assert_only_listed_breaks();
 }
 
 #[test]
-fn json_output_has_only_grown() {
-    OUTPUT.assert_only_additions();
+fn json_output_has_only_listed_breaks() {
+    OUTPUT.assert_only_listed_breaks();
 }
 
 #[test]
-fn configuration_keys_have_only_grown() {
-    CONFIGURATION.assert_only_additions();
+fn configuration_keys_have_only_listed_breaks() {
+    CONFIGURATION.assert_only_listed_breaks();
 }
 
 #[test]
-fn metrics_have_only_grown() {
-    METRICS.assert_only_additions();
+fn metrics_have_only_listed_breaks() {
+    METRICS.assert_only_listed_breaks();
 }
 
 #[test]
-fn error_reasons_have_only_grown() {
-    ERRORS.assert_only_additions();
+fn error_reasons_have_only_listed_breaks() {
+    ERRORS.assert_only_listed_breaks();
 }
 
 #[test]
-fn http_routes_have_only_grown() {
-    HTTP.assert_only_additions();
+fn http_routes_have_only_listed_breaks() {
+    HTTP.assert_only_listed_breaks();
 }
 
 #[test]

@@ -1,34 +1,14 @@
-//! Code that was written for a release still compiles, and reads today's messages.
+//! The examples of a release's Rust client still compile.
 
 use std::fmt::Write as _;
 use std::path::Path;
 
-use futures::TryStreamExt as _;
-use prost::Message as _;
-use tombolo_client::{Keyspace, proto};
-
 use crate::released::source;
 
 #[rustfmt::skip]
-#[allow(deprecated, unused, clippy::all, clippy::print_stdout, reason = "code of a release")]
-#[path = "0.5/examples.rs"]
-mod examples_of_0_5;
-#[rustfmt::skip]
-#[allow(deprecated, unused, clippy::all, clippy::print_stdout, reason = "code of a release")]
-#[path = "0.4/examples.rs"]
-mod examples_of_0_4;
-#[rustfmt::skip]
-#[allow(deprecated, unused, clippy::all, clippy::print_stdout, reason = "code of a release")]
-#[path = "0.3/examples.rs"]
-mod examples_of_0_3;
-#[rustfmt::skip]
-#[allow(deprecated, unused, clippy::all, clippy::print_stdout, reason = "code of a release")]
-#[path = "0.2/examples.rs"]
-mod examples_of_0_2;
-#[rustfmt::skip]
-#[allow(deprecated, unused, clippy::all, clippy::print_stdout, reason = "code of a release")]
-#[path = "0.1/examples.rs"]
-mod examples_of_0_1;
+#[allow(unused, clippy::all, clippy::print_stdout, reason = "code of a release")]
+#[path = "0.6/examples.rs"]
+mod examples_of_0_6;
 
 /// The examples in the documentation of a version's client library, as one module.
 pub(crate) fn examples(root: &Path) -> String {
@@ -53,70 +33,4 @@ pub(crate) fn examples(root: &Path) -> String {
         }
     }
     code
-}
-
-/// Messages as they were generated from the protocol files of release 0.1.
-mod generated {
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub(super) struct ListLinksResponse {
-        #[prost(message, repeated, tag = "3")]
-        pub(super) clocks: Vec<RegionClock>,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub(super) struct RegionClock {
-        #[prost(string, tag = "1")]
-        pub(super) region: String,
-        #[prost(double, tag = "2")]
-        pub(super) clock_ahead_seconds: f64,
-        #[prost(uint64, tag = "3")]
-        pub(super) clock_rejected_changes: u64,
-    }
-}
-
-#[test]
-fn the_clocks_of_regions_are_read_by_their_former_number_and_name() {
-    let seen = |region: &str, clock_ahead_seconds, clock_rejected_changes| proto::SeenRegion {
-        region: region.to_owned(),
-        clock_ahead_seconds,
-        clock_rejected_changes,
-        client_addresses: vec!["a:1".to_owned()],
-        ..Default::default()
-    };
-    let regions = vec![seen("eu", 1.5, 7), seen("ap", 0.0, 0)];
-    let mut reply = proto::ListLinksResponse { regions, ..Default::default() };
-    reply.fill_deprecated();
-
-    let (region, clock_ahead_seconds, clock_rejected_changes) = ("eu".to_owned(), 1.5, 7);
-    let by_name =
-        proto::RegionClock { region: region.clone(), clock_ahead_seconds, clock_rejected_changes };
-    assert_eq!(reply.clocks, [by_name]);
-    let old = generated::ListLinksResponse::decode(&*reply.encode_to_vec()).expect("decoded");
-    let by_number = generated::RegionClock { region, clock_ahead_seconds, clock_rejected_changes };
-    assert_eq!(old.clocks[0], by_number);
-}
-
-/// Uses the names that were changed after release 0.1.
-#[expect(deprecated, dead_code, reason = "it only has to compile")]
-async fn former_names(keys: Keyspace) -> tombolo_client::Result<impl Sized> {
-    use tombolo_client::Previous::Value;
-    use tombolo_client::{Committed, Concurrent, Got, Lacking, Mutated, Replicated};
-    use tombolo_client::{WatchEvent, Watched, Written};
-
-    let Written { dot, .. } = keys.put("k", "v").await?;
-    let got: Got = keys.get("k").await?;
-    let committed: Committed = keys.commit().delete("k").await?;
-    let Mutated { sum, .. } = keys.add("k", 1).await?;
-    let Replicated { lacking, .. } = keys.await_replication(1).await?;
-    let behind: Vec<_> =
-        lacking.into_iter().map(|Lacking { region, events }| (region, events)).collect();
-    let mut changes = Vec::new();
-    if let Some(Watched { event: WatchEvent::Change(change), token }) =
-        keys.watch().stream().try_next().await?
-    {
-        let has_value = change.previous.iter().any(|(_, it)| matches!(it, Value(_)));
-        let Concurrent { beside, .. } = change.concurrent;
-        changes.push((token, has_value, beside));
-    }
-    Ok((dot, got, committed, sum, behind, changes))
 }

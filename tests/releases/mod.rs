@@ -4,6 +4,7 @@
 
 mod level_3;
 mod level_4;
+mod level_5;
 mod policies;
 mod release;
 mod replay;
@@ -21,6 +22,7 @@ use tombolo_testing::{
 };
 
 use self::{
+    level_5::its_continuous_backup_can_be_restored,
     policies::its_tokens_are_checked,
     release::{Answer, Listed, Release},
     split::{its_backup_of_split_shards_can_be_restored, its_cluster_answers_during_a_split},
@@ -68,8 +70,11 @@ tests_of_releases! {
     release_0_3 (slow): "0.3", its_backup_can_be_restored, its_tokens_are_checked;
     release_0_4 (slow): "0.4", its_backup_can_be_restored, its_tokens_are_checked,
         its_cluster_answers_during_a_split, its_backup_of_split_shards_can_be_restored;
-    release_0_5 (newest): "0.5", its_backup_can_be_restored, its_tokens_are_checked,
+    release_0_5 (slow): "0.5", its_backup_can_be_restored, its_tokens_are_checked,
         its_cluster_answers_during_a_split, its_backup_of_split_shards_can_be_restored;
+    release_0_6 (newest): "0.6", its_backup_can_be_restored, its_tokens_are_checked,
+        its_cluster_answers_during_a_split, its_backup_of_split_shards_can_be_restored,
+        its_continuous_backup_can_be_restored;
 }
 
 /// Restores the newest of `backups` on a new server, and returns its address.
@@ -234,6 +239,9 @@ async fn answers_as_before_and_works(name: &str) {
     }
     if release.listed.has_level_4() {
         level_4::commits_have_arrived_whole(&release).await;
+    }
+    if release.listed.has_level_5() {
+        level_5::indexes_follow_new_writes(&release).await;
     }
     finish_upgrade(&mut release).await;
     for region in REGIONS {

@@ -68,6 +68,10 @@ impl Listed {
     pub(super) fn has_level_4(self) -> bool {
         self.level >= 4
     }
+
+    pub(super) fn has_level_5(self) -> bool {
+        self.level >= 5
+    }
 }
 
 /// A command that changes nothing, and what the release printed.

@@ -4,7 +4,7 @@
 
 use tombolo_testing::{connect, is_full_size, wait_until};
 
-use super::{has_scanned_values, level_4, release::Release};
+use super::{has_scanned_values, level_4, level_5, release::Release};
 
 const NODES: [&str; 4] = ["us-1", "us-2", "us-3", "us-4"];
 const WITHOUT_DELAY: &str = "--set=placement.split_delay=0s";
@@ -26,6 +26,9 @@ pub(super) async fn its_cluster_answers_during_a_split(name: &str) {
     release.answers_as_before().await;
     if release.listed.has_level_4() {
         level_4::the_interrupted_commit_takes_effect_once(&release).await;
+    }
+    if release.listed.has_level_5() {
+        level_5::the_interrupted_erasure_finishes(&release).await;
     }
     if is_full_size() {
         finishes_the_split(&mut release).await;

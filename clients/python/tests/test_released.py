@@ -13,17 +13,17 @@ import tombolo
 from support import ROOT, Demo, start_demo
 from test_package import check_program
 
-NAMES = [row.split()[0] for row in (ROOT / "tests" / "releases.txt").read_text().splitlines() if row[0] != "#"]
-# Earlier releases had no Python client.
-RELEASES = NAMES[NAMES.index("0.3") :]
 RECORDED = ROOT / "tests" / "released"
+RELEASES = sorted(listing.parent.name for listing in RECORDED.glob("*/python.txt"))
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_names_and_signatures_have_only_grown(release: str) -> None:
+def test_names_and_signatures_have_only_listed_breaks(release: str) -> None:
     released = interface.parse((RECORDED / release / "python.txt").read_text())
     assert "Client" in released["tombolo"]
-    assert interface.breaks(released, interface.describe(ROOT)) == [], "see docs/reference/compatibility.md"
+    listed = re.findall(r"<!-- breaks python: (.*) -->", (ROOT / "CHANGELOG.md").read_text())
+    unlisted = [line for line in interface.breaks(released, interface.describe(ROOT)) if line not in listed]
+    assert unlisted == [], "see docs/reference/compatibility.md"
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -2,23 +2,24 @@
 
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
-import { readFileSync } from 'node:fs';
+import { readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { test } from 'node:test';
 
 import { expectShownOutput, ROOT, startNode } from './support.js';
 
 const read = (...path: string[]): string => readFileSync(join(ROOT, 'tests', ...path), 'utf8');
-const names: string[] = read('releases.txt').match(/^[\d.]+/gm) ?? [];
+const releases = readdirSync(join(ROOT, 'tests', 'released')).filter((name) => /^[\d.]+$/.test(name));
+const changelog = read('..', 'CHANGELOG.md');
 const today = new Set(execFileSync(process.execPath, ['build/test/interface.js'], { encoding: 'utf8' }).split('\n'));
 
-// Earlier releases had no TypeScript client.
-for (const release of names.slice(names.indexOf('0.5'))) {
-  test(`the interface has only grown since ${release}; see docs/reference/compatibility.md`, () => {
+for (const release of releases) {
+  test(`the interface has only listed breaks since ${release}; see docs/reference/compatibility.md`, () => {
     const released = read('released', release, 'typescript.txt').split('\n');
     assert.ok(released.includes('Client is exported'));
     const removedOrChanged = released.filter((fact) => !fact.startsWith('#') && !today.has(fact));
-    assert.deepEqual(removedOrChanged, []);
+    const unlisted = removedOrChanged.filter((fact) => !changelog.includes(`<!-- breaks typescript: ${fact} -->`));
+    assert.deepEqual(unlisted, []);
   });
 
   test(`the examples in the manual of ${release} print what it says`, async () => {
