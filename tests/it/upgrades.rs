@@ -1,4 +1,4 @@
-//! Upgrades of a running region: from release level 1 to 5, and to the next version, which is this one
+//! Upgrades of a running region: from release level 1 to 6, and to the next version, which is this one
 //! with `rehearse_upgrade`. Only in a cluster with the id for tests can the latter be finished.
 //!
 //! Not here: the data of earlier releases (`tests/releases`).
@@ -93,7 +93,7 @@ async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_from_level_
     let keys = us.namespace("default");
     write_until_packed(&eu, &cluster.nodes[3..]).await;
     wait_until("us has its list of nodes", async || level_of(&cluster.nodes[0]).await == 1).await;
-    wait_until("us knows both levels", async || levels(&cluster, "us").await == [1, 5]).await;
+    wait_until("us knows both levels", async || levels(&cluster, "us").await == [1, 6]).await;
 
     let mut watcher = keys.watch().prefix("watched-").snapshot().stream();
     in_time("the snapshot is complete", async {
@@ -113,7 +113,7 @@ async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_from_level_
     eu.admin().pause_link("us").await.unwrap();
     keys.put("watched-2", "v").await.unwrap();
     wait_until("the upgrade is finished", async || us.admin().finish_upgrade().await.is_ok()).await;
-    crate::api::activity::events::wait_for(&us, "region", "the region reached release level 5")
+    crate::api::activity::events::wait_for(&us, "region", "the region reached release level 6")
         .await;
     let last_log = cluster.nodes[2].running().consensus().groups()[0].metrics().last_log;
     cluster.nodes[2].stop().await;
@@ -125,7 +125,7 @@ async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_from_level_
     let mut service = NodeServiceClient::connect(raft).await.unwrap();
     let of_old_version = JoinRequest { level: FIRST, ..Default::default() };
     let refused = service.join(of_old_version).await.unwrap_err();
-    assert!(refused.message().contains("an upgrade to release level 5"), "{refused}");
+    assert!(refused.message().contains("an upgrade to release level 6"), "{refused}");
 
     wait_until("the others have purged what the stopped node lacks", async || {
         keys.put("large", vec![7; 20_000]).await.unwrap();
@@ -161,7 +161,7 @@ async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_from_level_
         let data = values(&us, "default").await;
         data.len() == 7
             && data == values(&eu, "default").await
-            && levels(&cluster, "eu").await == [5, 5]
+            && levels(&cluster, "eu").await == [6, 6]
     })
     .await;
     drop((watcher, resumed));
@@ -186,7 +186,7 @@ async fn nodes_are_upgraded_in_any_order_and_return_while_clients_write() {
         }
     }
     writing.finish().await;
-    assert_eq!(client.admin().cluster().await.unwrap().level, 5);
+    assert_eq!(client.admin().cluster().await.unwrap().level, 6);
     cluster.stop().await;
 }
 
@@ -214,7 +214,7 @@ async fn an_upgrade_is_finished_once_and_for_all() {
     assert_refusal(&client, "an older version still runs on node 3").await;
     cluster.nodes[2].stop().await;
     assert_refusal(&client, "node 3 did not respond").await;
-    assert_eq!(level().await, 5);
+    assert_eq!(level().await, 6);
 
     cluster.nodes[2].config.rehearse_upgrade = true;
     cluster.nodes[2].start().await;
@@ -222,16 +222,16 @@ async fn an_upgrade_is_finished_once_and_for_all() {
     client.namespace("default").put("before", "v").await.unwrap();
     admin.finish_upgrade().await.unwrap();
     for node in &cluster.nodes {
-        assert_eq!(level_of(node).await, 6);
+        assert_eq!(level_of(node).await, 7);
     }
-    assert_eq!(level().await, 6);
+    assert_eq!(level().await, 7);
     client.namespace("default").put("after", "v").await.unwrap();
 
     let config = Config { rehearse_upgrade: false, ..cluster.nodes[0].config.clone() };
     cluster.nodes[0].stop().await;
     let started = Node::start(&config, Box::new(|_| Ok(()))).await;
     let error = started.err().expect("the old version cannot start");
-    assert!(error.to_string().contains("release level 6"), "{error:#}");
+    assert!(error.to_string().contains("release level 7"), "{error:#}");
     restart(&mut cluster, 0, true).await;
     for key in ["before", "after"] {
         assert_eq!(client.namespace("default").get(key).await.unwrap().versions.len(), 1);
@@ -248,11 +248,11 @@ async fn a_rehearsal_never_raises_a_real_region() {
     let admin = client.admin();
     wait_until("the command succeeds", async || admin.finish_upgrade().await.is_ok()).await;
     client.namespace("default").put("k", "v").await.unwrap();
-    assert_eq!(admin.list_nodes().await.unwrap()[0].level, 6);
-    assert_eq!(admin.cluster().await.unwrap().level, 5);
+    assert_eq!(admin.list_nodes().await.unwrap()[0].level, 7);
+    assert_eq!(admin.cluster().await.unwrap().level, 6);
 
     restart(&mut cluster, 0, false).await;
-    assert_eq!(admin.cluster().await.unwrap().level, 5);
+    assert_eq!(admin.cluster().await.unwrap().level, 6);
     assert_eq!(values(&client, "default").await.len(), 1);
     cluster.stop().await;
 }
@@ -261,7 +261,7 @@ async fn a_rehearsal_never_raises_a_real_region() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_that_an_earlier_version_raised_by_a_rehearsal_has_level_1() {
     let stored = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/rehearsed/data");
-    for (rehearses, finished) in [(false, 5), (true, 1)] {
+    for (rehearses, finished) in [(false, 6), (true, 1)] {
         let copy = async |nodes: &mut [TestNode]| {
             nodes[0].config.raft_log.segment_bytes = 1 << 20;
             nodes[0].config.rehearse_upgrade = rehearses;
@@ -292,7 +292,7 @@ async fn a_region_remembers_the_level_of_one_that_is_down() {
     .await;
     cluster.node("eu").stop().await;
     restart(&mut cluster, 0, false).await;
-    wait_until("us knows both levels", async || levels(&cluster, "us").await == [5, 5]).await;
+    wait_until("us knows both levels", async || levels(&cluster, "us").await == [6, 6]).await;
     cluster.stop().await;
 }
 
@@ -320,7 +320,7 @@ async fn a_region_that_finished_an_upgrade_writes_what_the_others_understand() {
     };
     finish(&cluster, "us").await;
     wait_until("both know the level of us", async || {
-        levels(&cluster, "us").await == [6, 5] && levels(&cluster, "eu").await == [6, 5]
+        levels(&cluster, "us").await == [7, 6] && levels(&cluster, "eu").await == [7, 6]
     })
     .await;
     // A region refuses to connect to one that writes at a higher level than its own.
@@ -333,7 +333,7 @@ async fn a_region_that_finished_an_upgrade_writes_what_the_others_understand() {
     restart(&mut cluster, 1, true).await;
     finish(&cluster, "eu").await;
     wait_until("both know the level of eu", async || {
-        levels(&cluster, "us").await == [6, 6] && levels(&cluster, "eu").await == [6, 6]
+        levels(&cluster, "us").await == [7, 7] && levels(&cluster, "eu").await == [7, 7]
     })
     .await;
     replicate(&cluster, 6).await;
@@ -372,7 +372,7 @@ async fn old_regions_relay_and_repair_what_an_upgraded_one_writes() {
     wait_until("there is nothing to finish", async || admin.finish_upgrade().await.is_ok()).await;
     restart(&mut cluster, 0, true).await;
     admin.finish_upgrade().await.unwrap();
-    assert_eq!(admin.cluster().await.unwrap().level, 6);
+    assert_eq!(admin.cluster().await.unwrap().level, 7);
     write(&cluster, "us", 0..1).await;
     write(&cluster, "ap", 0..1).await;
     wait_for_all(&cluster, 2).await;

@@ -95,11 +95,11 @@ async fn a_backup_of_level_4_is_restored_only_at_that_level() {
     source.wait_for_newest_level().await;
     fill(&source.client("us").await, "default", "kept").await;
     let (place, _) = Place::create(&source, "us").await;
-    assert_eq!(place.read().await.0.level, Some(5));
+    assert_eq!(place.read().await.0.level, Some(6));
     source.stop().await;
 
     let target = Cluster::start_configured(&[("us", 1)], SHARDS, |it| at_level(it, 2)).await;
-    place.run("restore", &[], &target, "us").await.refuses("release level 5");
+    place.run("restore", &[], &target, "us").await.refuses("release level 6");
     let us = target.client("us").await;
     us.admin().finish_upgrade().await.unwrap();
     place.run("restore", &[], &target, "us").await.reports();
@@ -370,7 +370,7 @@ async fn a_region_that_joins_a_restored_cluster_holds_nothing_until_a_policy_nam
     let policy = Some(held_by(&["us", "eu"]));
     let namespace = Some(pb::Namespace { name: "orders".to_owned(), policy, ..Default::default() });
     let update = pb::UpdateNamespaceRequest { namespace, ..Default::default() };
-    let is_known = async || us.admin().get_region("eu").await.unwrap().level == 5;
+    let is_known = async || us.admin().get_region("eu").await.unwrap().level == 6;
     wait_until("us knows the release level of eu", is_known).await;
     let mut service = NamespaceServiceClient::new(channel(&new.nodes[0]).await);
     service.update_namespace(update).await.unwrap();

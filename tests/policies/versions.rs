@@ -35,7 +35,7 @@ async fn wait_for_levels(client: &Client, expected: &[u32]) {
 
 async fn start() -> World {
     let world = World::start().await;
-    wait_for_levels(&world.client("us"), &[5, 5, 5]).await;
+    wait_for_levels(&world.client("us"), &[6, 6, 6]).await;
     world
 }
 
@@ -164,7 +164,7 @@ async fn policies_are_refused_until_every_region_is_upgraded() {
     let prepare = async |nodes: &mut [TestNode]| at_level_1(&nodes[1].config);
     let cluster = Cluster::start_prepared(&[("us", 1), ("eu", 1)], 2, prepare).await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
-    wait_for_levels(&us, &[5, 1]).await;
+    wait_for_levels(&us, &[6, 1]).await;
     ctl(&cluster, "eu", "namespace create old", "").await.succeeds();
     let session = eu.session();
     eu.namespace("old").put("k", "before").session(&session).await.unwrap();
@@ -182,7 +182,7 @@ async fn policies_are_refused_until_every_region_is_upgraded() {
     // Together, because each waits some seconds for a newer report of eu.
     join_all(cases.into_iter().flat_map(|case| [refuses("us", case), refuses("eu", case)])).await;
     wait_until("the upgrade is finished", async || eu.admin().finish_upgrade().await.is_ok()).await;
-    wait_for_levels(&us, &[5, 5]).await;
+    wait_for_levels(&us, &[6, 6]).await;
     ctl(&cluster, "eu", "namespace apply -f - --wait", old).await.succeeds();
     let stock = ctl(&cluster, "us", "namespace create stock --rule bounded", "").await.json();
     assert_eq!(stock["policy"]["regions"]["all"], true);

@@ -242,7 +242,7 @@ async fn a_client_checks_the_release_level_of_the_region_that_gets_a_deadline() 
     hits.add("k", 1).await.unwrap();
 
     wait_until("the upgrade is finished", async || eu.admin().finish_upgrade().await.is_ok()).await;
-    wait_until("the level is raised", async || eu.cluster().await.unwrap().level == 5).await;
+    wait_until("the level is raised", async || eu.cluster().await.unwrap().level == 6).await;
     cluster.wait_for_newest_level().await;
     assert_eq!(hits.mutate("k", add()).await.unwrap().sum, Some(2));
     cluster.stop().await;

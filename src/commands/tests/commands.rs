@@ -1046,10 +1046,10 @@ async fn completions_and_version_need_no_cluster() {
     let bash: CommandOutput = line("completions bash").run().await;
     assert_eq!(bash.exit, Exit::Ok);
     assert!(bash.text().contains("--resume-file"));
-    assert_eq!(line("version").run().await.text(), "tombolo 0.6.0\n");
+    assert_eq!(line("version").run().await.text(), "tombolo 0.7.0\n");
     assert_eq!(
         line("version -o json").run().await.text(),
-        "{\n  \"name\": \"tombolo\",\n  \"version\": \"0.6.0\"\n}\n"
+        "{\n  \"name\": \"tombolo\",\n  \"version\": \"0.7.0\"\n}\n"
     );
 }
 

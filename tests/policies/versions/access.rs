@@ -28,7 +28,7 @@ async fn one_of_two_updates_succeeds_and_the_history_names_its_user() {
     };
     let us = certificates.client_of(&cluster, "us", "ada").await;
     let admin = us.admin();
-    wait_for_levels(&us, &[5, 5]).await;
+    wait_for_levels(&us, &[6, 6]).await;
     let request = |etag: &str, number: usize| {
         let labels = [("number".to_owned(), number.to_string())].into_iter().collect();
         let policy = Some(pb::NamespacePolicy { labels, ..held_by_all() });
