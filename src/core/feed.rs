@@ -40,6 +40,7 @@ use crate::{
     members::Members,
     record::{Content, Delta, Record, Sibling},
     vector::VersionVector,
+    witness::Witnesses,
 };
 
 /// The regions whose writes a watcher has requested.
@@ -115,18 +116,24 @@ pub struct Cursor {
     /// The events that were delivered, for the keys that `progress` includes. Before a child's
     /// snapshot, those of its parent.
     pub delivered: VersionVector,
+    /// Tell whether a replica has the same events under these numbers.
+    pub witnesses: Witnesses,
     pub progress: Progress,
 }
 
 impl Cursor {
     /// A cursor that continues after the events in `delivered`.
     pub const fn live(delivered: VersionVector) -> Self {
-        Self { delivered, progress: Progress::Live }
+        Self { delivered, witnesses: Witnesses::NONE, progress: Progress::Live }
     }
 
     /// A cursor that starts with a snapshot.
     pub const fn snapshot() -> Self {
-        Self { delivered: VersionVector::new(), progress: Progress::Start }
+        Self {
+            delivered: VersionVector::new(),
+            witnesses: Witnesses::NONE,
+            progress: Progress::Start,
+        }
     }
 
     /// Whether the snapshot is complete, so that only changes follow.
@@ -216,7 +223,8 @@ impl Cursor {
 pub enum ResetReason {
     /// The change log no longer has the next changes.
     Trimmed,
-    /// The watcher has writes of an ended incarnation that this region lacks and may never receive.
+    /// The watcher has writes of an ended incarnation that this region lacks and may never receive, or writes of
+    /// another history.
     StartedOver,
 }
 
@@ -249,6 +257,12 @@ pub trait Source {
     type Error;
 
     fn extent(&self) -> Extent;
+
+    /// The witnesses for a cursor that has delivered these events.
+    fn witnesses(&self, delivered: &VersionVector) -> Witnesses;
+
+    /// Whether these witnesses belong to another history. It sees at least what an earlier [`Self::extent`] has seen.
+    fn refutes(&self, witnesses: &Witnesses) -> bool;
 
     /// An actor's changes from this sequence number on, each with its size: at least one, if there
     /// is any, and none after `bytes_max` is reached. `None` if the first of them is trimmed.
@@ -330,6 +344,9 @@ impl Feed {
         if let Some(reason) = self.cursor.reset_reason(&extent, filter) {
             return Ok(self.reset(reason));
         }
+        if source.refutes(&self.cursor.witnesses) {
+            return Ok(self.reset(ResetReason::StartedOver));
+        }
         if !self.cursor.is_within(&extent.frontier, filter) {
             return Ok(Step { waits: true, ..Step::default() });
         }
@@ -351,6 +368,7 @@ impl Feed {
                 step.waits = !step.moved && (is_behind || !self.cursor.is_live());
             }
         }
+        self.cursor.witnesses = source.witnesses(&self.cursor.delivered);
         Ok(step)
     }
 

@@ -140,6 +140,8 @@ pub const KEY_ERASURES: u32 = FIFTH;
 pub const INDEXES: u32 = FIFTH;
 /// An empty bounded counter can be deleted.
 pub const BOUNDED_DELETIONS: u32 = FIFTH;
+/// Sessions, contexts and positions name the branch of their last writes ([`crate::witness`]).
+pub const WITNESSES: u32 = SIXTH;
 
 /// The code of the newest level that this version supports.
 pub const NEWEST: u32 = SIXTH;

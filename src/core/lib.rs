@@ -68,6 +68,7 @@ pub mod testing;
 pub mod token;
 pub mod typed;
 pub mod vector;
+pub mod witness;
 
 pub use address::is_address;
 pub use change::Change;

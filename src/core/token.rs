@@ -28,11 +28,12 @@ use smallvec::{SmallVec, smallvec};
 use crate::{
     codec::{Codec, DecodeError, Reader, Writer},
     hlc::HybridTime,
-    id::{NamespaceId, RegionId, ShardId},
+    id::{Actor, NamespaceId, RegionId, ShardId},
     members::Member,
     small_map::SmallMap,
     split::{ShardTree, SplitDecision},
     vector::VersionVector,
+    witness::{Witnesses, last_write_of},
 };
 
 pub use resume::{RESUME_TOKEN_BYTES_MAX, ResumeToken, encode_resume};
@@ -53,6 +54,8 @@ const CONTEXT: u8 = 0x12;
 const EXPIRED: u8 = 0xe1;
 const SESSION: u8 = 0x22;
 const SESSION_SET: u8 = 0x23;
+/// Added to the id of a shard in the entry for its witnesses. To a client, that is an entry like any other.
+const WITNESS_OFFSET: u16 = 1 << 13;
 const PAGE: u8 = 0x33;
 /// The same byte as that of resume tokens, which are longer than any decision. So neither is valid
 /// as the other.
@@ -135,17 +138,18 @@ pub fn encode_context(
     user_key: &[u8],
     context: &VersionVector,
 ) -> Bytes {
-    encode_read_context(key, namespace, user_key, context, HybridTime::ZERO)
+    encode_read_context(key, namespace, user_key, context, HybridTime::ZERO, &Witnesses::NONE)
 }
 
 /// Like [`encode_context`], with the [`last_expiry`](crate::Record::last_expiry) that the read has seen.
-/// Unless that is zero, the token needs release level 3.
+/// Unless that is zero, the token needs release level 3. Witnesses need level 6.
 pub fn encode_read_context(
     key: &TokenKey,
     namespace: NamespaceId,
     user_key: &[u8],
     context: &VersionVector,
     expired: HybridTime,
+    witnesses: &Witnesses,
 ) -> Bytes {
     let writer = with_room_for_mac(|writer| {
         writer.u8(CONTEXT);
@@ -154,6 +158,7 @@ pub fn encode_read_context(
             writer.u8(EXPIRED);
             expired.encode(writer);
         }
+        witnesses.encode(writer);
     });
     authenticate(key, writer, &[&namespace.0.to_le_bytes(), user_key])
 }
@@ -168,7 +173,7 @@ pub fn decode_context(
     user_key: &[u8],
     token: &Bytes,
 ) -> Result<VersionVector, DecodeError> {
-    decode_read_context(key, namespace, user_key, token).map(|(context, _)| context)
+    decode_read_context(key, namespace, user_key, token).map(|(context, ..)| context)
 }
 
 /// Decodes the output of [`encode_read_context`] for the same key.
@@ -180,13 +185,14 @@ pub fn decode_read_context(
     namespace: NamespaceId,
     user_key: &[u8],
     token: &Bytes,
-) -> Result<(VersionVector, HybridTime), DecodeError> {
+) -> Result<(VersionVector, HybridTime, Witnesses), DecodeError> {
     let scope: [&[u8]; 2] = [&namespace.0.to_le_bytes(), user_key];
     let mut reader = verify(key, "context", token, CONTEXT, CONTEXT_BYTES_MAX, &scope)?;
     let context = VersionVector::decode(&mut reader)?;
     let expired = reader.skip_if(EXPIRED).then(|| HybridTime::decode(&mut reader)).transpose()?;
+    let witnesses = Witnesses::decode(&mut reader)?;
     reader.finish()?;
-    Ok((context, expired.unwrap_or(HybridTime::ZERO)))
+    Ok((context, expired.unwrap_or(HybridTime::ZERO), witnesses))
 }
 
 /// Encodes a decision on a region's membership, so that other regions can verify it.
@@ -276,6 +282,7 @@ pub(crate) fn is_policy_signature(
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SessionToken {
     entries: SmallMap<(NamespaceId, ShardId), VersionVector>,
+    witnesses: SmallMap<(NamespaceId, ShardId), Witnesses>,
 }
 
 impl SessionToken {
@@ -292,6 +299,36 @@ impl SessionToken {
             all.to_mut().join(&seen);
             all
         })
+    }
+
+    /// The witnesses of what a shard [must have applied](Self::seen).
+    pub fn witnesses(&self, tree: ShardTree, namespace: NamespaceId, shard: ShardId) -> Witnesses {
+        let mut all = Witnesses::NONE;
+        for (&(of, id), witnesses) in self.witnesses.iter() {
+            if of == namespace && tree.overlap(id, shard) {
+                all.join(witnesses);
+            }
+        }
+        all
+    }
+
+    /// Asks `make` for a witness of each last write of a region that has none. It also gets the entry's earlier witnesses.
+    pub fn witness(
+        &mut self,
+        region: RegionId,
+        make: impl Fn(NamespaceId, ShardId, (Actor, u64), &Witnesses) -> Witnesses,
+    ) {
+        let none = Witnesses::NONE;
+        for (&id, seen) in self.entries.iter() {
+            let earlier = self.witnesses.get(&id).unwrap_or(&none);
+            let is_new =
+                |write: &(Actor, u64)| earlier.writes().all(|dot| (dot.actor, dot.seq) != *write);
+            let Some(write) = last_write_of(region, seen).filter(is_new) else { continue };
+            let made = make(id.0, id.1, write, earlier);
+            if !made.is_empty() {
+                self.witnesses.get_or_default(id).join(&made);
+            }
+        }
     }
 
     /// Lowers what a shard [requires](Self::seen) to `surviving`. Shards with other keys require as much as
@@ -334,13 +371,22 @@ impl SessionToken {
     }
 
     pub fn replace(&mut self, namespace: NamespaceId, shard: ShardId, seen: VersionVector) {
-        self.entries.retain(|id| *id != (namespace, shard));
+        let id = (namespace, shard);
+        let kept = self.witnesses.get(&id).map(|witnesses| witnesses.within(&seen));
+        self.entries.retain(|other| *other != id);
+        self.witnesses.retain(|other| *other != id);
+        if let Some(kept) = kept.filter(|kept| !kept.is_empty()) {
+            self.witnesses.insert(id, kept);
+        }
         self.observe(namespace, shard, &seen);
     }
 
     pub fn join(&mut self, other: &Self) {
         for (namespace, shard, seen) in other.iter() {
             self.observe(namespace, shard, seen);
+        }
+        for (&id, witnesses) in other.witnesses.iter() {
+            self.witnesses.get_or_default(id).join(witnesses);
         }
     }
 
@@ -352,6 +398,7 @@ impl SessionToken {
     /// Removes the entries of namespaces that no longer exist.
     pub fn remove_namespaces(&mut self, is_gone: impl Fn(NamespaceId) -> bool) {
         self.entries.retain(|&(namespace, _)| !is_gone(namespace));
+        self.witnesses.retain(|&(namespace, _)| !is_gone(namespace));
     }
 
     pub fn is_empty(&self) -> bool {
@@ -368,16 +415,20 @@ impl SessionToken {
     /// [`SESSION_TOKEN_BYTES_MAX`], and is then rejected when the client returns it: omitting
     /// entries would silently weaken the session's guarantees.
     pub fn encode(&self, key: &TokenKey) -> Bytes {
-        if self.entries.is_empty() {
+        if self.entries.is_empty() && self.witnesses.is_empty() {
             return Bytes::new();
         }
         let writer = with_room_for_mac(|writer| {
             writer.u8(SESSION);
             writer.fixed32(key.tag);
-            writer.count(self.entries.len());
+            writer.count(self.entries.len() + self.witnesses.len());
             for (id, seen) in self.entries.iter() {
                 id.encode(writer);
                 seen.encode(writer);
+            }
+            for (&(namespace, shard), witnesses) in self.witnesses.iter() {
+                (namespace, ShardId(shard.0 + WITNESS_OFFSET)).encode(writer);
+                witnesses.0.encode(writer);
             }
         });
         authenticate(key, writer, &[])
@@ -397,7 +448,15 @@ impl SessionToken {
             }
             let content = verify(key, TOKEN, &token, SESSION, SESSION_TOKEN_BYTES_MAX, &[])?;
             let (_, seen) = read_session(content)?;
-            joined.join(&seen);
+            for (namespace, shard, vector) in seen.iter().filter(|(.., vector)| !vector.is_empty())
+            {
+                match shard.0.checked_sub(WITNESS_OFFSET) {
+                    None => joined.observe(namespace, shard, vector),
+                    Some(id) => {
+                        joined.witnesses.get_or_default((namespace, ShardId(id))).0.join(vector)
+                    }
+                }
+            }
         }
         Ok(joined)
     }
@@ -442,7 +501,7 @@ fn read_unverified(token: &Bytes) -> Result<Reader, DecodeError> {
     Ok(Reader::new(TOKEN, body.slice(1..)))
 }
 
-/// The cluster's tag, and the content of a session token.
+/// The cluster's tag, and the content of a session token as a client sees it: with the witnesses among the entries.
 fn read_session(mut reader: Reader) -> Result<(u32, SessionToken), DecodeError> {
     let tag = reader.fixed32()?;
     let count = reader.count(3)?;
@@ -456,7 +515,7 @@ fn read_session(mut reader: Reader) -> Result<(u32, SessionToken), DecodeError> 
         }
     }
     reader.finish()?;
-    Ok((tag, SessionToken { entries }))
+    Ok((tag, SessionToken { entries, witnesses: SmallMap::default() }))
 }
 
 /// Combines the tokens of concurrent replies of one session, without a key. Returns the token that
@@ -611,10 +670,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{
-        id::{Actor, RegionId},
-        vector::tests::any_vector,
-    };
+    use crate::vector::tests::any_vector;
 
     const NS: NamespaceId = NamespaceId(9);
 
@@ -742,6 +798,32 @@ mod tests {
             prop_assert!(decode_page(&TokenKey::without_secret("prod"), &token).is_err());
             prop_assert_eq!(decode_page(&key(), &token), Ok((request, Bytes::from(next))));
         }
+    }
+
+    fn witnessed(seq: u64) -> SessionToken {
+        let mut token = session(0, &seen_by(1, seq));
+        let history = crate::witness::tests::history(9, &[(8, 1), (7, 5)]);
+        token.witness(RegionId(1), |_, _, write, _| history.borrowed().witnesses([write]));
+        token
+    }
+
+    #[test]
+    fn clients_merge_witnesses_as_entries_of_the_session() {
+        let [plain, earlier, later] = [session(0, &seen_by(1, 2)), witnessed(4), witnessed(6)];
+        let tokens = [plain.encode(&key()), earlier.encode(&key()), later.encode(&key())];
+        let merged = merge(&[&tokens[2], &tokens[0], &tokens[1]]).unwrap();
+        assert_eq!(merged, tokens[2]);
+        assert_eq!(SessionToken::decode(&key(), &merged), Ok(later));
+    }
+
+    #[test]
+    fn the_children_of_a_shard_check_its_witnesses_until_their_writes_are_given_up() {
+        let tree = ShardTree::new(1);
+        let child = tree.children(ShardId(0)).unwrap()[1];
+        let mut token = witnessed(6);
+        assert_eq!(token.witnesses(tree, NS, child).writes().map(|dot| dot.seq).sum::<u64>(), 6);
+        token.limit(tree, NS, ShardId(0), &seen_by(1, 4));
+        assert_eq!(token, session(0, &seen_by(1, 4)));
     }
 
     #[test]

@@ -72,6 +72,7 @@ questions! {
     tombolo_data::watch::questions::ReadDocuments => gateway,
     tombolo_data::watch::questions::ReadFeed => gateway,
     tombolo_data::watch::questions::StartFeed => gateway,
+    tombolo_edge::gateway::CheckWitnesses => gateway,
     tombolo_edge::gateway::ReadIndex => gateway,
     tombolo_edge::gateway::RequireHeld => gateway,
     tombolo_edge::gateway::SurvivingWrites => gateway,

@@ -21,10 +21,11 @@ use tombolo_core::{
     },
     record::{Content, Delta, Sibling},
     split::owns,
+    witness::Witnesses,
 };
 use tombolo_storage::{ShardStore, StorageError};
 
-use crate::{error::ShardError, shard::Shard};
+use crate::{error::ShardError, shard::Shard, witnesses::witness_own};
 
 /// Size of a batch's writes and of the values that they replaced; a single change may be larger.
 /// Small, because each slow watcher keeps a batch in memory.
@@ -110,6 +111,8 @@ pub struct FeedBatch {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FeedHead {
     pub frontier: VersionVector,
+    /// Those of a cursor at the frontier.
+    pub witnesses: Witnesses,
     /// Whether [`FeedReader::check`] passes.
     pub is_served: bool,
     /// A log index that includes both.
@@ -128,6 +131,14 @@ impl Source for FeedReader<'_> {
 
     fn extent(&self) -> Extent {
         self.store.extent(self.namespace)
+    }
+
+    fn witnesses(&self, delivered: &VersionVector) -> Witnesses {
+        witness_own(self.shard, self.namespace, delivered)
+    }
+
+    fn refutes(&self, witnesses: &Witnesses) -> bool {
+        self.store.with_history(self.namespace, |history| history.refutation(witnesses).is_some())
     }
 
     fn changes(
@@ -202,7 +213,8 @@ impl FeedReader<'_> {
 
     pub fn head(&self) -> FeedHead {
         let (frontier, is_served) = (self.store.frontier(self.namespace), self.check().is_ok());
-        FeedHead { frontier, is_served, index: self.shard.stream_index() }
+        let witnesses = self.witnesses(&frontier);
+        FeedHead { frontier, witnesses, is_served, index: self.shard.stream_index() }
     }
 
     fn read_batch(&self, feed: &mut Feed, request: &FeedRequest) -> Result<FeedBatch, ShardError> {

@@ -56,6 +56,7 @@ mod split;
 mod status;
 mod stuck;
 mod trust;
+pub mod witnesses;
 mod write;
 
 pub use clock::{Clock, ClockError, NodeClock, RegionClock, RegionClockChange};

@@ -27,6 +27,7 @@ use tombolo_core::{
     roster::Roster,
     split::{self, Sealed},
     staging::{Folding, Staging},
+    witness::{History, HistoryRef},
 };
 
 use crate::{
@@ -634,6 +635,20 @@ impl ShardStore {
     /// to.
     pub fn branches(&self, namespace: NamespaceId) -> Branches {
         self.inner.view.read().branches.get(&namespace).cloned().unwrap_or_default()
+    }
+
+    /// Reads the frontier and the branches of a namespace at one moment, without copying them.
+    pub fn with_history<T>(
+        &self,
+        namespace: NamespaceId,
+        read: impl FnOnce(HistoryRef<'_>) -> T,
+    ) -> T {
+        let view = self.inner.view.read();
+        let empty = History::default();
+        read(HistoryRef {
+            frontier: view.frontiers.get(&namespace).unwrap_or(&empty.frontier),
+            branches: view.branches.get(&namespace).unwrap_or(&empty.branches),
+        })
     }
 
     /// Returns the settings of the link to `peer`. Only the catalog's shard has them.

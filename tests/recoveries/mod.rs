@@ -1,6 +1,7 @@
 //! The table in `docs/internals/recoveries.md`: each way in which `us` loses its past, with each half-finished work.
 
 mod losses;
+mod old_tokens;
 mod work;
 
 use std::time::Duration;

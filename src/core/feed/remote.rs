@@ -13,7 +13,7 @@ use crate::{
 };
 
 fields!(Conflict { lost_to, beat, beside });
-fields!(Cursor { delivered, progress });
+fields!(Cursor { delivered, witnesses, progress });
 fields!(Feed { cursor, page });
 fields!(Filter { start, end, origins });
 fields!(Page { frontier, is_exact, records, next });

@@ -174,7 +174,7 @@ impl PendingSplits {
 
 /// The start of a snapshot that waits for what the watcher has, so that no key goes back.
 fn restarted(cursor: &Cursor) -> Cursor {
-    Cursor { delivered: cursor.delivered.clone(), progress: Progress::Start }
+    Cursor { progress: Progress::Start, ..cursor.clone() }
 }
 
 /// Replaces the cursor of a parent by one for each child, and returns that.

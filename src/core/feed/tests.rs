@@ -27,6 +27,11 @@ fn key(number: usize) -> Bytes {
     Bytes::from(format!("k{number}"))
 }
 
+fn history_of(state: &MemoryState) -> crate::witness::History {
+    let frontier = ShardState::frontier(state, NS);
+    crate::witness::History { frontier, branches: ShardState::branches(state, NS) }
+}
+
 impl Source for MemoryState {
     type Error = Infallible;
 
@@ -35,6 +40,14 @@ impl Source for MemoryState {
         let is_exact = self.is_folded(NS);
         let trimmed = self.trimmed.get(&NS).cloned().unwrap_or_default();
         Extent { frontier, trimmed, members: self.members.clone(), is_exact }
+    }
+
+    fn witnesses(&self, delivered: &VersionVector) -> Witnesses {
+        history_of(self).borrowed().witnesses(delivered.iter())
+    }
+
+    fn refutes(&self, witnesses: &Witnesses) -> bool {
+        history_of(self).borrowed().refutation(witnesses).is_some()
     }
 
     fn changes(

@@ -16,6 +16,7 @@ use crate::{
     key_hash::SHARDS_MAX,
     split::{ShardMap, ShardTree},
     vector::VersionVector,
+    witness::Witnesses,
 };
 
 /// Maximum length of a resume token.
@@ -107,6 +108,7 @@ pub fn encode_resume(
         if has_ids {
             id.encode(&mut writer);
         }
+        cursor.witnesses.encode(&mut writer);
         match &cursor.progress {
             Progress::Start => writer.u8(START),
             Progress::Before(next) => {
@@ -140,6 +142,7 @@ fn kind_of(cursors: &[impl ShardCursor], splits: &PendingSplits) -> u8 {
 }
 
 fn decode_cursor(reader: &mut Reader) -> Result<Cursor, DecodeError> {
+    let witnesses = Witnesses::decode(reader)?;
     let progress = match reader.u8()? {
         START => Progress::Start,
         BEFORE => {
@@ -153,7 +156,7 @@ fn decode_cursor(reader: &mut Reader) -> Result<Cursor, DecodeError> {
         LIVE => Progress::Live,
         tag => return Err(reader.invalid(u64::from(tag))),
     };
-    Ok(Cursor { delivered: VersionVector::decode(reader)?, progress })
+    Ok(Cursor { delivered: VersionVector::decode(reader)?, witnesses, progress })
 }
 
 #[cfg(test)]
@@ -179,7 +182,11 @@ mod tests {
             prop::collection::vec(any::<u8>(), 0..20)
                 .prop_map(|key| Progress::Before(Bytes::from(key))),
         ];
-        (any_vector(), progress).prop_map(|(delivered, progress)| Cursor { delivered, progress })
+        (any_vector(), any_vector(), progress).prop_map(|(delivered, packed, progress)| Cursor {
+            delivered,
+            witnesses: Witnesses(packed),
+            progress,
+        })
     }
 
     fn any_token() -> impl Strategy<Value = ResumeToken> {

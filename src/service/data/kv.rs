@@ -192,7 +192,15 @@ impl KvService for KvApi {
         self.gateway.require_held_here(namespace.id, call).await?;
         let any_shard = self.gateway.shards().catalog_shard();
         self.gateway.check_holders((any_shard, namespace.id), "regions", message.regions)?;
-        match self.gateway.await_all(&namespace, &session, message.regions as usize, call).await {
+        let tree = self.gateway.topology().tree();
+        let shards = self.gateway.routing.shards_of(namespace.id).into_iter();
+        let witnesses = shards.map(|id| (id, session.witnesses(tree, namespace.id, id)));
+        let witnesses = Vec::from_iter(witnesses.filter(|(_, of_shard)| !of_shard.is_empty()));
+        let awaited = async {
+            self.gateway.check_witnesses(namespace.id, &witnesses, call.deadline).await?;
+            self.gateway.await_all(&namespace, &session, message.regions as usize, call).await
+        };
+        match awaited.await {
             Ok(coverage) => Ok(Response::new(encode_coverage(self.gateway.topology(), &coverage))),
             Err(status) => {
                 Err(self.gateway.with_valid_token(status, &session, call.deadline).await)
@@ -209,9 +217,7 @@ impl KvService for KvApi {
         let pb::JoinSessionsRequest { session_tokens, mut forget_namespace_ids } =
             request.into_inner();
         for token in session_tokens {
-            for (namespace, shard, seen) in self.gateway.session(&token)?.iter() {
-                merged.observe(namespace, shard, seen);
-            }
+            merged.join(&self.gateway.session(&token)?);
         }
         forget_namespace_ids.sort_unstable();
         merged.remove_namespaces(|id| forget_namespace_ids.binary_search(&id.0).is_ok());

@@ -47,7 +47,7 @@ use tombolo_core::{
 use tombolo_edge::{
     access::Allowed,
     config::WatchConfig,
-    gateway::Gateway,
+    gateway::{Gateway, halfway_to},
     memory::{Placeholder, Reserved, reserved_stream},
     metrics::Metrics,
     reason::Reason,
@@ -74,6 +74,8 @@ const RESPONSES_MAX: usize = 1;
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// How long a watcher of a stopping node reads changes that its filter excludes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a start waits to learn whether a position is lost. Without an answer, the watcher finds that out later.
+const LOSS_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// For a client that has read nothing for longer, no events are queued.
 const SEATED_STALL_MAX: Duration = Duration::from_millis(250);
 /// Most concurrent questions of a node's watchers to hosts. One write may wake thousands of watchers.
@@ -163,10 +165,16 @@ impl WatchService for WatchApi {
             return Err(Reason::Overloaded.status(text, &[]));
         };
         let mut heads = source::read_heads(&shared.gateway, &shards, &start, call.deadline).await?;
-        let at_heads = || heads.iter().map(|(&id, it)| (id, Cursor::live(it.frontier.clone())));
-        let (cursors, splits) =
+        let at_head = |head: &FeedHead| Cursor {
+            witnesses: head.witnesses.clone(),
+            ..Cursor::live(head.frontier.clone())
+        };
+        let at_heads = || heads.iter().map(|(&id, head)| (id, at_head(head)));
+        let (mut cursors, splits): (Vec<_>, _) =
             request.start.unwrap_or_else(|| (at_heads().collect(), PendingSplits::default()));
         split::check_reachable(&shared.gateway, &cursors, call.deadline).await?;
+        let until = halfway_to(call.deadline).min(Instant::now() + LOSS_CHECK_TIMEOUT);
+        source::mark_lost(&shared.gateway, namespace.id, &mut cursors, &heads, until).boxed().await;
         let feeds = cursors.into_iter().map(|(id, it)| ShardFeed::new(id, heads.remove(&id), it));
         // Subscribes before the first read, so that no change is missed.
         let (changes, other_changes) =

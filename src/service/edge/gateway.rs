@@ -12,6 +12,7 @@ mod read_index;
 mod read_index_batch;
 mod residency;
 mod sessions;
+mod witnesses;
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,6 +32,7 @@ pub use self::{
     read_index::ReadIndex,
     residency::{RequireHeld, halfway_to},
     sessions::SurvivingWrites,
+    witnesses::{CheckWitnesses, Histories},
 };
 use crate::{
     access::{Access, Caller},

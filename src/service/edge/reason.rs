@@ -365,7 +365,8 @@ reasons! {
         "Before the deadline, this region did not receive all writes that the session has seen."
         "Retry later, use the region that the session used before, or drop the session token."
     SeenWritesLost "SEEN_WRITES_LOST" FailedPrecondition Never 0
-        "The session, or the context of a write, has seen writes that were lost with a region."
+        "The session, or the context of a write, has seen writes that were lost with a region, or when a region \
+         started from old copies of its disks."
         "Continue with the token in metadata `session_token` (base64), which omits them. If there \
          is none, pass the old token to `JoinSessions`. To get a new context, read again."
     ContextAhead "CONTEXT_AHEAD" Unavailable Anywhere 200
@@ -424,6 +425,10 @@ reasons! {
          `value` is its value."
         "Retry after the time in RetryInfo, with fewer or smaller requests. An operator can raise the \
          limit on every node."
+    TooManyIdempotencyKeys "TOO_MANY_IDEMPOTENCY_KEYS" ResourceExhausted Never 0
+        "The shard remembers `limits.idempotency_keys` keys of the last day, and would have to forget one. Nothing was written."
+        "Raise that limit on every node, or split the shards. A write whose retries end within ten minutes needs only a \
+         request id, which the client libraries give it unasked."
     AuditFailed "AUDIT_FAILED" ResourceExhausted Never 0
         "The node cannot write its audit log, and operator commands do not run without a record."
         "Free disk space on the node, or repair its disk. `audit.enabled = false` disables the log."

@@ -28,7 +28,7 @@ macro_rules! bound_fields {
 }
 
 fields!(FeedRequest { namespace, rule, filter, previous_bytes_max });
-fields!(FeedHead { frontier, is_served, index });
+fields!(FeedHead { frontier, witnesses, is_served, index });
 fields!(FeedBatch { reset, events, records, is_done, moved, waits, head });
 bound_fields!(
     Event {

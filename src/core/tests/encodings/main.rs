@@ -482,7 +482,7 @@ fn hashes_and_tokens_never_change() {
     other.observe(NAMESPACE, ShardId(3), &vector());
     let sessions = [session.encode(&key), other.encode(&key)];
     let set = merge(&[&sessions[0], &sessions[1]]).unwrap();
-    let cursor = |progress| Cursor { delivered: vector(), progress };
+    let cursor = |progress| Cursor { progress, ..Cursor::live(vector()) };
     let cursors =
         vec![cursor(Progress::Start), cursor(Progress::Before(data("k"))), cursor(Progress::Live)];
     let (cursors, splits) = ((0..).map(ShardId).zip(cursors).collect(), Default::default());

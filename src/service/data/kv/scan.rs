@@ -290,9 +290,20 @@ impl Scan {
         for ShardScan { id, frontier, .. } in &self.shards {
             self.session.observe(self.namespace.id, *id, frontier);
         }
+        self.gateway.witness_session(
+            &mut self.session,
+            Some((self.namespace.id, &self.snapshots.reported)),
+        );
         let session_token = self.gateway.session_token(self.session.clone());
         let incomplete = self.snapshots.gap().map(|_| true);
         Ok(pb::ScanResponse { results, page_token, session_token, incomplete })
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope {
+            reported: Some(&self.snapshots.reported),
+            ..Scope::new(&self.gateway, self.namespace.id)
+        }
     }
 
     /// The next key with its value.
@@ -307,7 +318,7 @@ impl Scan {
         if rule.is_typed() {
             let next = self.next_typed().await?;
             let Some(TypedKey { key, value, partial, frontier }) = next else { return Ok(None) };
-            let (scope, value) = (Scope::new(&self.gateway, self.namespace.id), value.assembly);
+            let (scope, value) = (self.scope(), value.assembly);
             let result =
                 scope.encode_typed_result(rule, key, value, &frontier, self.request.keys_only);
             return Ok(Some(pb::KeyResult { partial, ..result }));
@@ -315,7 +326,7 @@ impl Scan {
         self.fill().await?;
         let first = self.first_shard().and_then(|shard| shard.page.pop_front());
         let Some((key, record)) = first else { return Ok(None) };
-        let scope = Scope::new(&self.gateway, self.namespace.id);
+        let scope = self.scope();
         Ok(Some(scope.encode_key_result(
             &self.namespace,
             key,
@@ -337,7 +348,7 @@ impl Scan {
             nodes.add(&record_key, &record);
             self.fill().await?;
         }
-        let scope = Scope::new(&self.gateway, self.namespace.id);
+        let scope = self.scope();
         Ok(Some(scope.encode_document(
             key,
             &nodes.at_time(scope.now),

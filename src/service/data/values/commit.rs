@@ -95,6 +95,7 @@ impl Values {
                 }
             };
         };
+        prepared.reported.get_or_init(|| sender.take_histories());
         Ok(WriteReply { outcome, revision: sender.revision().unwrap_or(shard.applied_revision()) })
     }
 

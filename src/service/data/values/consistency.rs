@@ -5,7 +5,7 @@ use tombolo_core::{VersionVector, catalog::Namespace, token::SessionToken};
 use tombolo_edge::{convert::decode_duration, reason::Reason};
 use tombolo_peers::regions::home::ReadKeys;
 use tombolo_proto::v1::{self as pb, read_consistency::Level};
-use tombolo_shard::{Consistency, Revision, Shard};
+use tombolo_shard::{Consistency, Revision, Shard, witnesses::await_witnessed};
 use tonic::Status;
 
 use super::Values;
@@ -32,6 +32,15 @@ impl Values {
             let consistency = decode_consistency(consistency, seen)?;
             if let Some(seen) = seen.filter(|_| consistency != Consistency::Local) {
                 self.gateway.request_commit_index(shard, namespace.id, seen);
+            }
+            let witnesses = session.witnesses(shard.topology().tree(), namespace.id, shard.id());
+            if consistency != Consistency::Local
+                && !witnesses.is_empty()
+                && !shard.store().with_history(namespace.id, |history| history.confirms(&witnesses))
+            {
+                let checked =
+                    Box::pin(await_witnessed(shard, namespace.id, &witnesses, deadline)).await;
+                checked.map_err(|error| self.gateway.status(error))?;
             }
             if let (Some(seen), Consistency::Linearizable | Consistency::MaxStaleness(_)) =
                 (seen, &consistency)

@@ -5,13 +5,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use bytes::Bytes;
 use futures::FutureExt as _;
+use tokio::time::Instant;
 use tombolo_core::{
-    Content, NamespaceId, Rule, ShardId, VersionVector,
+    Content, NamespaceId, RequestId, Rule, ShardId, VersionVector,
     access::Verb,
     catalog::Namespace,
     command::{FailedCheck, Write, WriteResult},
@@ -19,14 +20,15 @@ use tombolo_core::{
     level,
     lock::LockWrite,
     stamp::Purpose,
-    token::{SessionToken, encode_context},
+    token::SessionToken,
+    witness::Witnesses,
 };
 use tombolo_edge::{
     access::{Allowed, KEYS},
     convert::{
         decode_expiration, decode_request_id, encode_dot, encode_revision, timestamp, write_dot,
     },
-    gateway::CallOptions,
+    gateway::{CallOptions, Histories},
     methods::{ForwardedRequest, Leader},
     reason::Reason,
     replicated::{AwaitedWrites, pending_status},
@@ -54,6 +56,10 @@ pub(super) struct PreparedWrite {
     pub(super) span: Span,
     pub(super) write: Write,
     pub(super) session: SessionToken,
+    /// Those of its contexts.
+    witnesses: Vec<(ShardId, Witnesses)>,
+    /// What the leaders of its parts have reported, once it is committed.
+    pub(super) reported: OnceLock<Histories>,
     pub(super) ack_regions: u32,
     kind: WriteKind,
 }
@@ -99,8 +105,9 @@ impl Values {
             write.extent = scope.decode_extent(write.rule, message.oversized);
             scope.add_put(&mut write, &message.key, value, expire, &message.context)?;
             let pb::PutRequest { request_id, session_token, ack_regions, .. } = message;
-            let prepared =
+            let mut prepared =
                 self.prepare((namespace, shard), write, *request_id, session_token, *ack_regions)?;
+            prepared.witnesses.extend(scope.witnesses_of(&message.key, &message.context));
             let local = || self.write_one(&prepared, call);
             self.regions.write_at_home(prepared.target(), call, message, local).await
         };
@@ -117,8 +124,9 @@ impl Values {
             let mut write = Write::new(&namespace);
             add_deletion(&mut write, &scope, &message.key, &message.context)?;
             let pb::DeleteRequest { request_id, session_token, ack_regions, .. } = message;
-            let prepared =
+            let mut prepared =
                 self.prepare((namespace, shard), write, *request_id, session_token, *ack_regions)?;
+            prepared.witnesses.extend(scope.witnesses_of(&message.key, &message.context));
             let local = || async { self.write_one(&prepared, call).await.map(delete_response) };
             self.regions.write_at_home(prepared.target(), call, message, local).await
         };
@@ -137,8 +145,9 @@ impl Values {
                 scope.decode_mutations(namespace.rule, key, operations, &message.context)?;
             let write = Write { mutations, ..Write::new(&namespace) };
             let pb::MutateRequest { request_id, session_token, ack_regions, .. } = message;
-            let prepared =
+            let mut prepared =
                 self.prepare((namespace, shard), write, *request_id, session_token, *ack_regions)?;
+            prepared.witnesses.extend(scope.witnesses_of(&message.key, &message.context));
             let local = || async {
                 let (results, revision) = self.write_unchecked(&prepared, call).await?;
                 if results.is_empty() {
@@ -187,6 +196,9 @@ impl Values {
         let pb::CommitRequest { request_id, session_token, ack_regions, .. } = message;
         let mut prepared =
             self.prepare((namespace, shard), write, *request_id, session_token, *ack_regions)?;
+        prepared.witnesses.extend(
+            contexts_of(message).filter_map(|(key, context)| scope.witnesses_of(key, context)),
+        );
         let is_in_place = is_in_place(message, prepared.write.rule)?;
         let (purpose, mut client) = (purpose_of(message, &prepared.namespace)?, 0);
         if is_in_place {
@@ -309,6 +321,8 @@ impl Values {
             span,
             write,
             session,
+            witnesses: Vec::new(),
+            reported: OnceLock::new(),
             ack_regions,
             kind: WriteKind::Plain,
         })
@@ -324,6 +338,21 @@ impl Values {
         let is_divided = *span == Span::Divided;
         if !is_divided && *span != Span::Within(shard.id()) {
             Box::pin(self.require_repeated(shard, write, call.deadline)).await?;
+        }
+        let keys_max = self.gateway.limits().idempotency_keys;
+        if write.request.is_some_and(RequestId::is_of_key)
+            && keys_max <= shard.kept_results().of_keys()
+            && shard.is_leader()
+            && Box::pin(self.may_refuse(shard, write, call.deadline)).await?
+        {
+            let text =
+                format!("shard {} remembers {keys_max} idempotency keys, the limit", shard.id());
+            return Err(
+                Reason::TooManyIdempotencyKeys.status(text, &[("max", keys_max.to_string())])
+            );
+        }
+        if !prepared.witnesses.is_empty() || !session.is_empty() {
+            Box::pin(self.check_history(prepared, call.deadline)).await?;
         }
         if let Some(seen) = &session.seen(shard.topology().tree(), write.namespace, shard.id()) {
             // Only the leader waits, because it may already have applied these writes. Other nodes
@@ -372,6 +401,28 @@ impl Values {
         Ok((outcome, reply.revision))
     }
 
+    /// Fails if the session or a context of a write belongs to a lost history.
+    async fn check_history(
+        &self,
+        prepared: &PreparedWrite,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let PreparedWrite { namespace, shard, write, session, witnesses, .. } = prepared;
+        self.gateway.routing.require_leader(shard)?;
+        let topology = self.gateway.topology();
+        let shards = BTreeSet::from_iter(write.keys().map(|key| topology.shard_of(key)));
+        let of_session =
+            shards.into_iter().map(|id| (id, session.witnesses(topology.tree(), namespace.id, id)));
+        let all = Vec::from_iter(
+            of_session.filter(|(_, of)| !of.is_empty()).chain(witnesses.iter().cloned()),
+        );
+        if let Err(status) = self.gateway.check_witnesses(namespace.id, &all, deadline).await {
+            return Err(self.gateway.with_valid_token(status, session, deadline).await);
+        }
+        // The wait may have been long.
+        check_grants(&self.gateway.renew(namespace)?, write)
+    }
+
     /// Executes a write that has no checks.
     async fn write_unchecked(
         &self,
@@ -395,9 +446,9 @@ impl Values {
             return Err(Reason::RequestIdInvalid
                 .status("the request id was used for a commit without writes", &[]));
         };
-        let (token_key, namespace) = (self.gateway.token_key(), prepared.namespace.id);
         Ok(pb::PutResponse {
-            context: encode_context(token_key, namespace, key, &written.context),
+            context: Scope::new(&self.gateway, prepared.namespace.id)
+                .encode_context(key, &written.context),
             session_token: self.token_after(prepared, &results),
             conflict: written.conflict,
             dot: Some(encode_dot(written.dot)),
@@ -414,7 +465,10 @@ impl Values {
         writes: &[pb::Write],
         results: &[WriteResult],
     ) -> pb::CommitResponse {
-        let scope = Scope::new(&self.gateway, prepared.namespace.id);
+        let scope = Scope {
+            reported: prepared.reported.get(),
+            ..Scope::new(&self.gateway, prepared.namespace.id)
+        };
         // All mutations of a key are one write. Its result is that of the last mutation.
         let mut by_key: BTreeMap<&Bytes, pb::WriteResult> = BTreeMap::new();
         for (written, key) in results.iter().zip(prepared.write.written_keys()) {
@@ -564,8 +618,20 @@ impl Values {
                 session.observe(namespace.id, self.gateway.topology().shard_of(key), &it.context);
             }),
         }
+        if let Some(reported) = prepared.reported.get() {
+            self.gateway.witness_session(&mut session, Some((namespace.id, reported)));
+        }
         self.gateway.session_token(session)
     }
+}
+
+/// The keys of a commit's checks and writes, with their contexts.
+fn contexts_of(commit: &pb::CommitRequest) -> impl Iterator<Item = (&Bytes, &Bytes)> {
+    let checked = commit.checks.iter().filter_map(|check| match &check.condition {
+        Some(pb::check::Condition::ContextCurrent(context)) => Some((&check.key, context)),
+        Some(_) | None => None,
+    });
+    checked.chain(commit.writes.iter().map(|write| (&write.key, &write.context)))
 }
 
 /// The key by which a commit is routed. Of several shards, only one with a written key is sure to

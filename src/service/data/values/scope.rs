@@ -6,18 +6,19 @@ use std::cmp::Reverse;
 
 use bytes::Bytes;
 use tombolo_core::{
-    Content, HybridTime, NamespaceId, Record, Rule, VersionVector,
+    Content, HybridTime, NamespaceId, Record, Rule, ShardId, VersionVector,
     catalog::Namespace,
     command::{Check, Condition, KeyLimit, Operation},
     key::{KEY_BYTES_MAX, check_key},
     key_hash::hash_tag,
     level,
     record::Sibling,
-    token::{TokenKey, decode_context, decode_read_context, encode_context, encode_read_context},
+    token::{TokenKey, decode_context, decode_read_context, encode_read_context},
+    witness::Witnesses,
 };
 use tombolo_edge::{
     convert::{decode_dot, encode_dot, encode_version, key_range, timestamp},
-    gateway::Gateway,
+    gateway::{Gateway, Histories},
     reason::Reason,
     status::{key_error_status, quoted, token_error_status},
 };
@@ -30,6 +31,9 @@ use super::typed::type_mismatch;
 /// The parameters for converting the messages of one request.
 #[derive(Clone, Copy)]
 pub(crate) struct Scope<'a> {
+    pub(crate) gateway: &'a Gateway,
+    /// For the witnesses of contexts in the shards that other nodes have served.
+    pub(crate) reported: Option<&'a Histories>,
     pub(crate) topology: &'a Topology,
     pub(crate) token_key: &'a TokenKey,
     pub(crate) namespace: NamespaceId,
@@ -40,6 +44,8 @@ pub(crate) struct Scope<'a> {
 impl<'a> Scope<'a> {
     pub(crate) fn new(gateway: &'a Gateway, namespace: NamespaceId) -> Self {
         Self {
+            gateway,
+            reported: None,
             topology: gateway.topology(),
             token_key: gateway.token_key(),
             namespace,
@@ -186,7 +192,7 @@ impl<'a> Scope<'a> {
 
     fn decode_unchanged(&self, key: &[u8], token: &Bytes) -> Result<Condition, Status> {
         match decode_read_context(self.token_key, self.namespace, key, token) {
-            Ok((context, expired)) if self.has_level(level::MARKED_EXPIRY) => {
+            Ok((context, expired, _)) if self.has_level(level::MARKED_EXPIRY) => {
                 Ok(Condition::Unchanged(context, expired))
             }
             Ok(_) | Err(_) => self.require_context(key, token).map(Condition::ContextCurrent),
@@ -199,7 +205,30 @@ impl<'a> Scope<'a> {
     }
 
     pub(crate) fn encode_context(&self, key: &[u8], context: &VersionVector) -> Bytes {
-        encode_context(self.token_key, self.namespace, key, context)
+        self.encode_read_context(key, context, HybridTime::ZERO)
+    }
+
+    fn encode_read_context(
+        &self,
+        key: &[u8],
+        context: &VersionVector,
+        expired: HybridTime,
+    ) -> Bytes {
+        let shard = self.topology.shard_of(key);
+        let witnesses = self.gateway.witnesses(self.namespace, shard, self.reported, |history| {
+            history.witnesses(context.iter())
+        });
+        encode_read_context(self.token_key, self.namespace, key, context, expired, &witnesses)
+    }
+
+    /// The witnesses of a context, with the shard that must confirm them. `None` if it has none, or is invalid.
+    pub(crate) fn witnesses_of(&self, key: &[u8], context: &Bytes) -> Option<(ShardId, Witnesses)> {
+        if context.is_empty() {
+            return None;
+        }
+        let (.., witnesses) =
+            decode_read_context(self.token_key, self.namespace, key, context).ok()?;
+        (!witnesses.is_empty()).then(|| (self.topology.shard_of(key), witnesses))
     }
 
     /// The versions that readers see, and the context. An absent key has a context, too: a write
@@ -232,7 +261,7 @@ impl<'a> Scope<'a> {
             }
             Some(_) | None => HybridTime::ZERO,
         };
-        (versions, encode_read_context(self.token_key, self.namespace, key, context, expired))
+        (versions, self.encode_read_context(key, context, expired))
     }
 
     /// Encodes a key of an untyped namespace. If an open conflict has a review deadline, the first

@@ -99,7 +99,11 @@ impl Values {
         let context = scope.require_context(&key, &message.context)?;
         let request = decode_request_id(message.request_id)?;
         let settlement = Settlement { namespace, shard, key, context, request };
+        let witnesses = Vec::from_iter(scope.witnesses_of(&settlement.key, &message.context));
         let local = || async {
+            self.gateway
+                .check_witnesses(settlement.namespace.id, &witnesses, call.deadline)
+                .await?;
             let content = self.unexpired(&entry.loser.content, &settlement).await?;
             let write = match settlement.namespace.rule.is_typed() {
                 true => field::assignment(&settlement, &entry.key, &content)?,
@@ -153,7 +157,11 @@ impl Values {
         };
         let settlement = Settlement { namespace, shard, key, context, request };
         let merged = self.merged_entry(&settlement, &message.conflict_id, call).await?;
+        let witnesses = Vec::from_iter(scope.witnesses_of(&settlement.key, &message.context));
         let local = || async {
+            self.gateway
+                .check_witnesses(settlement.namespace.id, &witnesses, call.deadline)
+                .await?;
             let content = self.chosen_content(&settlement, choice, call).await?;
             self.settle(&settlement, &settlement.replacement(content), call).await
         };

@@ -21,6 +21,7 @@ use tokio_util::sync::DropGuard;
 use tombolo_core::{
     NamespaceId, ShardId, VersionVector, element,
     feed::{Filter, Origins},
+    witness::Witnesses,
 };
 use tombolo_memory::Reservation;
 use tombolo_shard::{Event, FeedBatch, FeedRequest, Previous};
@@ -41,6 +42,7 @@ const LATE_AFTER: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Position {
     pub(super) delivered: VersionVector,
+    pub(super) witnesses: Witnesses,
     /// The highest log index of the replicas that were read.
     pub(super) index: u64,
 }

@@ -6,13 +6,16 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures::future::join_all;
 use tokio::time::Instant;
 use tombolo_core::{
-    NamespaceId, Record, ShardId, VersionVector,
+    Dot, NamespaceId, Record, ShardId, VersionVector,
     document::Nodes,
     feed::{Cursor, Feed, ShardCursor},
     split::RangeShards,
+    witness::Witnesses,
 };
+use tombolo_edge::reason::Reason;
 use tombolo_edge::{
     ask::{Question, ask_shard, ask_shards},
     gateway::Gateway,
@@ -78,7 +81,7 @@ impl ShardCursor for ShardFeed {
 impl ShardFeed {
     /// Only the shards that the region had at the start of the watch have a head.
     pub(super) fn new(id: ShardId, head: Option<FeedHead>, cursor: Cursor) -> Self {
-        let was_at_head = head.as_ref().is_some_and(|it| cursor.delivered == it.frontier);
+        let was_at_head = head.as_ref().is_some_and(|head| is_at(&cursor, head));
         Self {
             id,
             feed: Feed::new(cursor),
@@ -90,19 +93,21 @@ impl ShardFeed {
 
     pub(super) fn observe(&mut self, head: &FeedHead) {
         self.index = self.index.max(head.index);
-        self.was_at_head = self.cursor().delivered == head.frontier;
+        self.was_at_head = is_at(self.cursor(), head);
     }
 
     fn position(&self) -> Position {
-        Position { delivered: self.cursor().delivered.clone(), index: self.index }
+        let Cursor { delivered, witnesses, .. } = self.cursor().clone();
+        Position { delivered, witnesses, index: self.index }
     }
 
     /// Moves a live feed over the changes for which the dispatcher has had no event, or whose events are taken.
     fn advance(&mut self, position: &Position) {
         if !self.cursor().delivered.covers_all(&position.delivered) {
-            let mut delivered = self.cursor().delivered.clone();
-            delivered.join(&position.delivered);
-            self.feed = Feed::new(Cursor::live(delivered));
+            let mut cursor = self.cursor().clone();
+            cursor.delivered.join(&position.delivered);
+            cursor.witnesses.join(&position.witnesses);
+            self.feed = Feed::new(cursor);
         }
         self.index = self.index.max(position.index);
     }
@@ -137,6 +142,34 @@ impl ShardFeed {
     }
 }
 
+/// A cursor with other witnesses may have other events under the same numbers. Only a read tells.
+fn is_at(cursor: &Cursor, head: &FeedHead) -> bool {
+    cursor.delivered == head.frontier
+        && (cursor.witnesses.is_empty() || cursor.witnesses == head.witnesses)
+}
+
+/// Marks the cursors with a write of this region that its shard has lost, so that their first read resets them. They would
+/// otherwise wait, while new writes take the numbers that they have passed.
+pub(super) async fn mark_lost(
+    gateway: &Gateway,
+    namespace: NamespaceId,
+    cursors: &mut [(ShardId, Cursor)],
+    heads: &BTreeMap<ShardId, FeedHead>,
+    deadline: Instant,
+) {
+    let region = gateway.topology().region;
+    let mark = async |(id, cursor): &mut (ShardId, Cursor)| {
+        let head = heads.get(id).filter(|head| head.is_served)?;
+        let is_ahead = |dot: &Dot| dot.actor.region == region && !head.frontier.covers(*dot);
+        let ahead = cursor.witnesses.writes().find(is_ahead)?;
+        let witnesses = [(*id, cursor.witnesses.clone())];
+        let refusal = gateway.check_witnesses(namespace, &witnesses, deadline).await.err()?;
+        let is_lost = Reason::of(&refusal) == Some(Reason::SeenWritesLost);
+        is_lost.then(|| cursor.witnesses = Witnesses::of_lost(ahead.actor))
+    };
+    join_all(Vec::from_iter(cursors.iter_mut().map(mark))).await;
+}
+
 /// Whether a shard has no changes beyond `delivered`. If its head is not known yet, that will wake its readers.
 pub(super) fn is_at_head(
     shared: &Shared,
@@ -160,8 +193,8 @@ pub(super) async fn read_after(
     request: Arc<FeedRequest>,
     from: Position,
 ) -> Option<(FeedBatch, Position)> {
-    let mut own =
-        ShardFeed { index: from.index, ..ShardFeed::at(id, Cursor::live(from.delivered)) };
+    let cursor = Cursor { witnesses: from.witnesses, ..Cursor::live(from.delivered) };
+    let mut own = ShardFeed { index: from.index, ..ShardFeed::at(id, cursor) };
     let batch = match own.read_local(shared, &request).await.ok()? {
         Some(batch) => batch,
         None => {

@@ -9,12 +9,16 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{
     DecodeError, NamespaceId, ShardId, VersionVector, catalog::Namespace, token::SessionToken,
+    witness::Witnesses,
 };
-use tombolo_shard::Shard;
+use tombolo_shard::{
+    Shard,
+    witnesses::{lost_write, without},
+};
 use tonic::Status;
 
 use crate::{
-    ask::{Question, ask_leaves, unreadable},
+    ask::{Question, ask_leaves, decode, encode, unreadable},
     gateway::{Gateway, halfway_to},
     reason::Reason,
     status::{token_error_status, with_token},
@@ -51,6 +55,7 @@ impl Gateway {
             session
                 .remove_namespaces(|id| is_unknown(id) && newest.is_some_and(|newest| id < newest));
         }
+        self.witness_session(&mut session, None);
         session.encode(self.token_key())
     }
 
@@ -88,7 +93,11 @@ impl Gateway {
         session: &SessionToken,
         deadline: Instant,
     ) -> SessionToken {
-        let parts = session.iter().map(|(namespace, id, seen)| Seen::new(namespace, id, seen));
+        let part = |(namespace, id, seen)| Seen {
+            witnesses: encode(&session.witnesses(self.topology().tree(), namespace, id)),
+            ..Seen::new(namespace, id, seen)
+        };
+        let parts = session.iter().map(part);
         let question = SurvivingWrites { parts: parts.collect() };
         let map = self.topology().splits.map();
         let shards: BTreeSet<_> = session.iter().flat_map(|(_, id, _)| map.leaves_of(id)).collect();
@@ -121,11 +130,18 @@ struct Seen {
     /// A version vector.
     #[prost(bytes = "bytes", tag = "3")]
     writes: Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    witnesses: Bytes,
 }
 
 impl Seen {
     fn new(namespace: NamespaceId, shard: ShardId, writes: &VersionVector) -> Self {
-        Self { namespace: namespace.0, shard: shard.0.into(), writes: writes.to_bytes() }
+        Self {
+            namespace: namespace.0,
+            shard: shard.0.into(),
+            writes: writes.to_bytes(),
+            witnesses: Bytes::new(),
+        }
     }
 }
 
@@ -134,25 +150,31 @@ impl Question for SurvivingWrites {
     type Answer = Self;
     type Context = Gateway;
 
-    async fn answer(&self, _: &Gateway, shard: &Shard, _: Instant) -> Result<Self, Status> {
-        let mut required = BTreeMap::<NamespaceId, VersionVector>::new();
+    async fn answer(&self, _: &Gateway, shard: &Shard, deadline: Instant) -> Result<Self, Status> {
+        let mut required = BTreeMap::<NamespaceId, (VersionVector, Witnesses)>::new();
         for part in &self.parts {
             let id = ShardId(part.shard.try_into().map_err(|_| unreadable())?);
             if shard.topology().tree().overlap(id, shard.id()) {
                 let seen =
                     VersionVector::from_bytes(part.writes.clone()).map_err(|_| unreadable())?;
-                required.entry(NamespaceId(part.namespace)).or_default().join(&seen);
+                let (writes, witnesses) = required.entry(NamespaceId(part.namespace)).or_default();
+                writes.join(&seen);
+                witnesses.join(&decode(&part.witnesses)?);
             }
         }
         // The system namespaces stay in the catalog's shard.
         required.retain(|id, _| !id.is_system() || shard.id() == shard.topology().catalog_shard());
         let mut parts = Vec::new();
-        for (namespace, seen) in required {
+        for (namespace, (seen, witnesses)) in required {
+            if !shard.holds(namespace) {
+                continue;
+            }
+            let mut surviving = shard.restore().surviving_part(namespace, &seen);
+            if let Some(lost) = lost_write(shard, namespace, &witnesses, deadline).await {
+                surviving = Some(without(surviving.as_ref().unwrap_or(&seen), lost));
+            }
             // The namespace may be erased meanwhile.
-            if shard.holds(namespace)
-                && let Some(surviving) = shard.restore().surviving_part(namespace, &seen)
-                && shard.holds(namespace)
-            {
+            if let Some(surviving) = surviving.filter(|_| shard.holds(namespace)) {
                 parts.push(Seen::new(namespace, shard.id(), &surviving));
             }
         }

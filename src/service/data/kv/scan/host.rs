@@ -162,6 +162,10 @@ impl PinService for PinApi {
         let mut pinned = pb::PinShardsResponse {
             pins: id,
             frontiers,
+            histories: pins
+                .histories()
+                .map(|(id, history)| (id.0.into(), pack(&history)))
+                .collect(),
             gap: pins.gap().map(pack).unwrap_or_default(),
             ..Default::default()
         };

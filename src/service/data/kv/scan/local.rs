@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 use tombolo_core::{
     NamespaceId, ShardId, VersionVector,
     index::{Gap, Part},
+    witness::History,
 };
 use tombolo_edge::gateway::Gateway;
 use tombolo_shard::{Shard, ShardError};
@@ -74,6 +75,14 @@ impl LocalPins {
             Ok(pins)
         });
         Ok(Self { namespace, pins: Arc::new(pins.await?) })
+    }
+
+    /// They include the snapshots' writes.
+    pub(super) fn histories(&self) -> impl Iterator<Item = (ShardId, History)> {
+        let of = |shard: &Shard| {
+            shard.store().with_history(self.namespace, |history| history.latest(usize::MAX))
+        };
+        self.pins.iter().map(move |(&id, pin)| (id, of(&pin.shard)))
     }
 
     pub(super) fn frontiers(&self) -> BTreeMap<ShardId, VersionVector> {

@@ -252,7 +252,7 @@ impl Scan {
         let count =
             shard.page.iter().take_while(|(position, _)| position.starts_with(&entry)).count();
         let records = Vec::from_iter(shard.page.drain(..count));
-        let scope = Scope::new(&self.gateway, self.namespace.id);
+        let scope = self.scope();
         let mut result = if self.namespace.rule == Rule::Json {
             let mut nodes = Nodes::default();
             records.iter().for_each(|(position, record)| nodes.add(&position[key_start..], record));

@@ -10,7 +10,11 @@ use futures::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tombolo_core::{ShardId, VersionVector, index::Gap};
-use tombolo_edge::{gateway::Gateway, hosts::is_for_another_host, reason::Reason};
+use tombolo_edge::{
+    gateway::{Gateway, Histories},
+    hosts::is_for_another_host,
+    reason::Reason,
+};
 use tombolo_net::{Ping, ping};
 use tombolo_proto::internal::v1::{self as pb, pin_service_client::PinServiceClient};
 use tombolo_shard::catalog::Node;
@@ -39,6 +43,7 @@ pub(super) struct RemotePins {
     identity: Option<pb::Identity>,
     id: u64,
     pub(super) frontiers: BTreeMap<ShardId, VersionVector>,
+    pub(super) histories: Histories,
     pub(super) gap: Option<Gap>,
     pub(super) first_pages: Mutex<BTreeMap<ShardId, ScanPage>>,
     /// Owns the stream that keeps the pins, and has its last status.
@@ -74,7 +79,11 @@ impl RemotePins {
         let mut stream = client(&channel).pin_shards(request).await?.into_inner();
         let pinned = stream.message().await?.ok_or_else(closed)?;
         let (mut frontiers, mut first_pages) = (BTreeMap::new(), BTreeMap::new());
+        let mut histories = Histories::new();
         for (id, _) in indexes {
+            if let Some(history) = pinned.histories.get(&id.0.into()) {
+                histories.insert(id, unpack(history)?);
+            }
             if let Some(frontier) = pinned.frontiers.get(&id.0.into()) {
                 frontiers.insert(id, unpack(frontier)?);
             }
@@ -85,7 +94,7 @@ impl RemotePins {
         let end = async move { stream.message().await.err().unwrap_or_else(closed) };
         let (first_pages, end) = (Mutex::new(first_pages), end.boxed().shared());
         let gap = (!pinned.gap.is_empty()).then(|| unpack(&pinned.gap)).transpose()?;
-        Ok(Self { channel, identity, id: pinned.pins, frontiers, gap, first_pages, end })
+        Ok(Self { channel, identity, id: pinned.pins, frontiers, histories, gap, first_pages, end })
     }
 
     /// The first page of each range.

@@ -5,7 +5,10 @@ use std::{collections::BTreeMap, sync::Arc};
 use futures::{FutureExt as _, future};
 use tokio::time::Instant;
 use tombolo_core::{ShardId, VersionVector, index::Gap, split::RangeShards};
-use tombolo_edge::{gateway::Gateway, hosts::Route};
+use tombolo_edge::{
+    gateway::{Gateway, Histories},
+    hosts::Route,
+};
 use tombolo_shard::catalog::Node;
 use tombolo_storage::{ScanPage, ScanRange};
 use tonic::Status;
@@ -20,6 +23,8 @@ pub(super) struct ScanSnapshots {
     gateway: Arc<Gateway>,
     local: LocalPins,
     remote: Vec<Arc<RemotePins>>,
+    /// The histories of the shards that other nodes have pinned.
+    pub(super) reported: Histories,
     wanted: Wanted,
 }
 
@@ -83,7 +88,8 @@ impl ScanSnapshots {
         let mut remote: Vec<_> = hosts.all()?.into_values().collect();
         remote.sort_by_key(Arc::as_ptr);
         remote.dedup_by(|left, right| Arc::ptr_eq(left, right));
-        Ok(Self { gateway: Arc::clone(gateway), local, remote, wanted: wanted.clone() })
+        let reported = remote.iter().flat_map(|pins| pins.histories.clone()).collect();
+        Ok(Self { gateway: Arc::clone(gateway), local, remote, reported, wanted: wanted.clone() })
     }
 
     /// The pages that hosts have sent with their pins.

@@ -46,6 +46,9 @@ pub struct TakeStep {
     pub(super) other_keys: i64,
     #[prost(bool, tag = "9")]
     pub(super) has_effect: bool,
+    /// The namespace whose history the coordinator needs for the witnesses of its reply.
+    #[prost(uint32, optional, tag = "10")]
+    pub(super) history_of: Option<u32>,
 }
 
 #[derive(Clone, prost::Message)]
@@ -66,6 +69,9 @@ pub struct StepTaken {
     pub(super) added_bytes: i64,
     #[prost(sint64, tag = "7")]
     pub(super) added_keys: i64,
+    /// The latest history of the namespace that the question has named.
+    #[prost(bytes = "bytes", optional, tag = "8")]
+    pub(super) history: Option<Bytes>,
 }
 
 impl Question for TakeStep {
@@ -137,6 +143,13 @@ impl Question for TakeStep {
             index: revision.index,
             added_bytes: growth.bytes,
             added_keys: growth.keys,
+            history: self.history_of.map(|namespace| {
+                encode(
+                    &shard
+                        .store()
+                        .with_history(NamespaceId(namespace), |history| history.latest(1)),
+                )
+            }),
         })
     }
 }

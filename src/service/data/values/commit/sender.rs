@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 use tombolo_backoff::Backoff;
 use tombolo_core::{
-    HybridTime, ShardId, VersionVector,
+    HybridTime, NamespaceId, ShardId, VersionVector,
     command::Write,
     commit::{Attempt, Call, Shards, Step, StepOutcome, Verdict, Vote},
     level,
@@ -23,6 +23,7 @@ use tombolo_core::{
 };
 use tombolo_edge::{
     ask::{ask_leaves, ask_shard, decode, encode, unreadable},
+    gateway::Histories,
     hosts::is_for_another_host,
     reason::Reason,
     splits::shard_in,
@@ -70,6 +71,9 @@ struct Notes {
     is_slow: bool,
     /// The entry with the last `Decide`.
     revision: Option<Revision>,
+    /// The namespace of a client's commit, and its histories in the shards that have written their parts.
+    namespace: Option<NamespaceId>,
+    histories: Histories,
 }
 
 impl<'a> Sender<'a> {
@@ -116,6 +120,7 @@ impl<'a> Sender<'a> {
         let now = self
             .checked(shard.next_timestamp(self.deadline).await.map_err(|it| gateway.status(it)))?;
         let mut notes = self.notes.lock();
+        notes.namespace = Some(write.namespace);
         (notes.begun_at, notes.growth) = (Some(now), Growth::default());
         let number = rand::random::<u64>();
         let number = if notes.is_slow { number | SLOW_ATTEMPT } else { number % SLOW_ATTEMPT };
@@ -126,6 +131,10 @@ impl<'a> Sender<'a> {
     /// Remembers an error for [`Self::failure`].
     pub(super) fn checked<T>(&self, result: Result<T, Status>) -> Option<T> {
         result.map_err(|status| self.notes.lock().failure = Some(status)).ok()
+    }
+
+    pub(super) fn take_histories(&self) -> Histories {
+        std::mem::take(&mut self.notes.lock().histories)
     }
 
     pub(super) fn revision(&self) -> Option<Revision> {
@@ -181,10 +190,11 @@ impl<'a> Sender<'a> {
             Some(session.seen(topology.tree(), part.write.namespace, id)?.to_bytes())
         });
         let needs_caller = *waits && matches!(step, Step::Prepare { .. });
-        let Notes { begun_at, growth, has_effect, .. } = *self.notes.lock();
+        let Notes { begun_at, growth, has_effect, namespace, .. } = *self.notes.lock();
         // The decider judges the whole commit. In release 0.5 it does not, so then each part is judged, too.
         let is_judged = matches!(step, Step::Decide { verdict: Verdict::Committed(_), .. })
             || topology.levels.of(topology.region) < level::WHOLE_QUOTAS;
+        let may_write = matches!(step, Step::Decide { .. } | Step::Finish { .. });
         let question = TakeStep {
             step: encode(step),
             waits: *waits,
@@ -196,12 +206,16 @@ impl<'a> Sender<'a> {
             other_bytes: growth.bytes,
             other_keys: growth.keys,
             has_effect,
+            history_of: namespace.filter(|_| may_write).map(|namespace| namespace.0),
         };
         let taken = ask_shard(self.values, id, &question, self.deadline).await?;
         let outcome: StepOutcome = decode(&taken.outcome)?;
         let mut notes = self.notes.lock();
         notes.growth =
             notes.growth.plus(Growth { bytes: taken.added_bytes, keys: taken.added_keys });
+        if let Some(history) = &taken.history {
+            notes.histories.insert(id, decode(history)?);
+        }
         if let Some(needed) = taken.needed {
             notes.behind.insert(id, decode(&needed)?);
         }
