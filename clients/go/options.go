@@ -63,7 +63,7 @@ func (o options) onlyAckRegions() bool {
 	return o.write == nil && o.checks == nil && o.id == nil && o.idempotencyKey == nil
 }
 
-// IdempotencyKey makes the request id from any text, the namespace and the first key. For ten minutes, the same write
+// IdempotencyKey makes the request id from any text, the namespace and the first key. For a day, the same write
 // with the same text takes effect once, even if another process sends it. The text must not be empty.
 func IdempotencyKey(text string) Option {
 	return option(func(o *options) { o.id, o.idempotencyKey = nil, &text })

@@ -76,6 +76,16 @@ pub struct RequestId {
     pub number: u64,
 }
 
+impl RequestId {
+    /// No counter gets this far. A number that is the hash of a text is lower once in eight million times.
+    pub const FIRST_OF_KEYS: u64 = 1 << 40;
+
+    /// Whether it stands for an idempotency key, whose result is kept for longer.
+    pub const fn is_of_key(self) -> bool {
+        Self::FIRST_OF_KEYS <= self.number
+    }
+}
+
 fields!(RegionId { 0 });
 fields!(NodeId { 0 });
 fields!(ShardId { 0 });

@@ -15,6 +15,7 @@ mod kept;
 mod late;
 mod pace;
 mod repeats;
+pub(crate) mod requests;
 mod state;
 mod sweep;
 
@@ -141,11 +142,8 @@ impl Garbage {
 const ERASURE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between passes over the results of requests, of which a pass reads all.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(30);
-/// How long the result of a request is kept.
+/// How long the result of a request is kept, unless it has an idempotency key.
 const REQUEST_RETENTION: Duration = Duration::from_secs(600);
-/// The number of results that are kept for one client in one shard: those with the highest request
-/// numbers. A client may have that many requests in flight.
-const REQUESTS_PER_CLIENT: usize = 16_384;
 const REQUESTS_PER_COMMAND: usize = 4096;
 /// With the longest keys, a quarter of the smallest limit on log entries.
 const TOMBSTONES_PER_COMMAND: usize = 256;
@@ -283,7 +281,13 @@ impl Cleaner {
                 pass.check_in(self.shard.id(), self.kind.step(), collected);
             }
             self.progress.count_start_or_end();
-            pass.pause_for(interval.saturating_sub(started_at.elapsed()));
+            let longer = match self.kind {
+                Garbage::RequestResults | Garbage::CommitResults => {
+                    self.shard.kept_results().pause()
+                }
+                _ => Duration::ZERO,
+            };
+            pass.pause_for((interval + longer).saturating_sub(started_at.elapsed()));
         }
     }
 
@@ -586,24 +590,6 @@ impl Cleaner {
             note.into_iter().chain(removals).collect()
         };
         self.sweep(shard.store().ledger_sizes().into_keys().collect(), search, remove).await
-    }
-
-    async fn prune_request_results(&self, before: HybridTime) -> Result<(), ShardError> {
-        let search = |(): &()| {
-            let commits = self.shards.cleanup.progress_of(Garbage::CommitResults, self.shard.id());
-            let is_awaited = self.awaits_holder(drop);
-            self.shard.store().search_requests(before, REQUESTS_PER_CLIENT, move |result| {
-                if result.spread().is_some() {
-                    commits.is_wanted.store(true, Ordering::Relaxed);
-                    return true;
-                }
-                is_awaited(result)
-            })
-        };
-        let remove = |(): &(), found: Vec<RequestId>, _| {
-            commands(&found, REQUESTS_PER_COMMAND, Command::RemoveRequestResults)
-        };
-        self.sweep(vec![()], search, remove).await
     }
 }
 

@@ -12,6 +12,7 @@ use std::{
 use crate::{
     catalog::Topology,
     clock::Clock,
+    collect::requests::KeptResults,
     commit::Queue,
     damage::Readings,
     error::ShardError,
@@ -76,6 +77,7 @@ pub(crate) struct Inner {
     last_write_ms: AtomicU64,
     /// See [`Shard::expect_duplicates`].
     pub(crate) expects_duplicates: AtomicBool,
+    kept_results: KeptResults,
     pub(crate) imports: ImportLock,
     /// Locked during a scrub.
     pub(crate) scrubbing: tokio::sync::Mutex<()>,
@@ -121,6 +123,7 @@ impl Shard {
             fresh_as_of: Mutex::new(None),
             last_write_ms: AtomicU64::new(0),
             expects_duplicates: AtomicBool::new(false),
+            kept_results: KeptResults::default(),
             imports: ImportLock::default(),
             scrubbing: tokio::sync::Mutex::new(()),
             readings: Readings::default(),
@@ -334,6 +337,10 @@ impl Shard {
             found.iter().any(|(_, record)| !reported.covers_all(record.context()))
         };
         Ok(required.into_iter().filter(blocks).map(|region| region.region).collect())
+    }
+
+    pub fn kept_results(&self) -> &KeptResults {
+        &self.inner.kept_results
     }
 
     /// Fails if a part of `needed` was lost, so that it will never be applied.

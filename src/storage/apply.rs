@@ -118,7 +118,7 @@ impl ShardStore {
         let shard = &*self.inner;
         shard.pairs.check_not_dropped()?;
         if applying.marks.clients_max < applying.marks.len() {
-            applying.marks = shard.load_marks()?;
+            applying.marks = shard.renew_marks(&applying.marks)?;
         }
         // Before the work that would be wasted if this thread must not wait.
         shard.pairs.make_room()?;

@@ -5,14 +5,15 @@
 //!
 //! Invariants:
 //! * A result is stored in one place: alone, or in its block.
-//! * The [`Marks`] cover every stored result, so that a new request needs no lookup.
+//! * The [`Marks`] cover every stored result, so that a new request needs no lookup. Idempotency keys have none: each is
+//!   a client of its own, and a shard keeps millions.
 
 mod block;
 
-use std::collections::{BTreeMap, HashMap, VecDeque, btree_map::Entry};
+use std::collections::{BTreeMap, BTreeSet, HashMap, btree_map::Entry};
 
 use bytes::Bytes;
-use tombolo_core::{HybridTime, RequestId, command::RequestResult};
+use tombolo_core::{RequestId, command::RequestResult};
 use tombolo_sabotage::Bug;
 
 use self::block::{Block, BlockId, RESULT_BYTES_MAX};
@@ -47,6 +48,9 @@ impl Marks {
     }
 
     fn of(&self, request: RequestId) -> Mark {
+        if request.is_of_key() {
+            return Mark { alone: Some(u64::MAX), in_block: Some(u64::MAX) };
+        }
         self.clients.get(&request.client).copied().unwrap_or_default()
     }
 }
@@ -95,14 +99,17 @@ impl RequestChanges {
         result: Bytes,
         is_packed: bool,
     ) -> Result<(), StorageError> {
-        let (mark, number) = (marks.clients.entry(request.client).or_default(), request.number);
-        self.discard(stored, *mark, request)?;
+        let mut mark = marks.of(request);
+        self.discard(stored, mark, request)?;
         if is_packed && result.len() <= RESULT_BYTES_MAX {
-            self.block(stored, *mark, request)?.add(request, &result);
-            mark.in_block = mark.in_block.max(Some(number));
+            self.block(stored, mark, request)?.add(request, &result);
+            mark.in_block = mark.in_block.max(Some(request.number));
         } else {
             self.alone.insert(request, Some(result));
-            mark.alone = mark.alone.max(Some(number));
+            mark.alone = mark.alone.max(Some(request.number));
+        }
+        if !request.is_of_key() {
+            marks.clients.insert(request.client, mark);
         }
         Ok(())
     }
@@ -128,10 +135,16 @@ impl RequestChanges {
         if number <= mark.in_block && self.block(stored, mark, request)?.remove(request) {
             return Ok(true);
         }
-        if number <= mark.alone {
+        let may_be_alone = match stored {
+            Some(shard) if request.is_of_key() && !self.alone.contains_key(&request) => {
+                shard.result_alone(request)?.is_some()
+            }
+            Some(_) | None => number <= mark.alone,
+        };
+        if may_be_alone {
             self.alone.insert(request, None);
         }
-        Ok(number <= mark.alone)
+        Ok(may_be_alone)
     }
 
     /// Returns the block of a request, to change it.
@@ -197,26 +210,53 @@ impl Shard {
         result.map_err(|error| StorageError::value(self.id, "dedup", &error))
     }
 
-    /// Loads the marks, with two seeks for each client and kind.
+    /// Loads the marks. It passes over the result of each idempotency key.
     pub(crate) fn load_marks(&self) -> Result<Marks, StorageError> {
-        let (mut keys, mut clients) = (Keys::new(self.id), HashMap::<u64, Mark>::new());
+        let mut keys = Keys::new(self.id);
+        let mut clients = BTreeSet::new();
         for kind in [Kind::Dedup, Kind::DedupBlock] {
             let mut pairs = self.pairs.iterate(keys.kind_range(kind), true);
             pairs.seek_to_first();
             while let Some(key) = pairs.key().filter(|_| !Bug::LostRequestWatermarks.is_on()) {
-                let client = self.request(key)?.client;
-                pairs.seek_for_prev(keys.dedup(kind, RequestId { client, number: u64::MAX }));
-                let Some(key) = pairs.key() else { break };
-                let (last, mark) = (self.request(key)?, clients.entry(client).or_default());
+                let request = self.request(key)?;
+                if request.is_of_key() {
+                    pairs.advance();
+                    continue;
+                }
+                clients.insert(request.client);
+                let Some(client) = request.client.checked_add(1) else { break };
+                pairs.seek(keys.dedup(kind, RequestId { client, number: 0 }));
+            }
+            pairs.check()?;
+        }
+        self.marks_of(&clients)
+    }
+
+    /// The marks without the clients that have no stored result any more.
+    pub(crate) fn renew_marks(&self, marks: &Marks) -> Result<Marks, StorageError> {
+        self.marks_of(&marks.clients.keys().copied().collect())
+    }
+
+    /// Takes one seek for each client and kind.
+    fn marks_of(&self, wanted: &BTreeSet<u64>) -> Result<Marks, StorageError> {
+        let mut keys = Keys::new(self.id);
+        let mut clients = HashMap::<u64, Mark>::new();
+        for kind in [Kind::Dedup, Kind::DedupBlock] {
+            let mut pairs = self.pairs.iterate(keys.kind_range(kind), true);
+            for &client in wanted {
+                pairs.seek_for_prev(
+                    keys.dedup(kind, RequestId { client, number: RequestId::FIRST_OF_KEYS - 1 }),
+                );
+                pairs.check()?;
+                let last = pairs.key().map(|key| self.request(key)).transpose()?;
+                let Some(last) = last.filter(|last| last.client == client) else { continue };
+                let mark = clients.entry(client).or_default();
                 if kind == Kind::Dedup {
                     mark.alone = Some(last.number);
                 } else {
                     mark.in_block = Some(BlockId::of(last).last().number);
                 }
-                let Some(client) = client.checked_add(1) else { break };
-                pairs.seek(keys.dedup(kind, RequestId { client, number: 0 }));
             }
-            pairs.check()?;
         }
         Ok(Marks { clients_max: (clients.len() * 2).max(MARKS_MIN), clients })
     }
@@ -268,37 +308,19 @@ impl ShardStore {
         Ok(())
     }
 
-    /// Finds the requests that were executed before `before`, and all but the latest `keep` of each
-    /// client. Results in blocks and the others are counted separately.
-    /// It passes over a result that `is_needed`.
+    /// Finds the requests whose results `is_due` selects.
     pub fn search_requests(
         &self,
-        before: HybridTime,
-        keep: usize,
-        is_needed: impl Fn(&RequestResult) -> bool + Send + 'static,
+        is_due: impl Fn(RequestId, &RequestResult) -> bool + Send + 'static,
     ) -> Search<RequestId> {
         let mut keys = Keys::new(self.inner.id);
-        // The latest requests of the current kind and client so far.
-        let (mut owner, mut kept) = (None, VecDeque::new());
         let search = Search::new(self, keys.kind_range(Kind::Dedup), move |shard, key, value| {
-            let current = Some((layout::is_kind(key, Kind::Dedup), shard.request(key)?.client));
-            if std::mem::replace(&mut owner, current) != current {
-                kept.clear();
-            }
             let results = shard.results_in(key, value)?;
-            let (count, mut removed) = (results.len(), Vec::new());
+            let count = results.len();
+            let mut removed = Vec::new();
             for (request, result) in results {
-                let result = shard.decode_request_result(result)?;
-                if is_needed(&result) {
-                    continue;
-                }
-                if result.executed_at < before {
+                if is_due(request, &shard.decode_request_result(result)?) {
                     removed.push(request);
-                    continue;
-                }
-                kept.push_back(request);
-                if keep < kept.len() {
-                    removed.extend(kept.pop_front());
                 }
             }
             Ok(Verdict::Several { kept: count - removed.len(), removed })
@@ -314,8 +336,35 @@ mod tests {
 
     #[test]
     fn a_result_that_changes_its_size_moves_between_its_block_and_its_own_key() {
+        for number in [RequestId::FIRST_OF_KEYS - 1, u64::MAX] {
+            change_sizes(RequestId { client: u64::MAX, number });
+        }
+    }
+
+    #[test]
+    fn idempotency_keys_are_recognized_without_marks() {
+        let (_dir, _store, shard) = fresh();
+        let key = RequestId::FIRST_OF_KEYS;
+        let requests = [(1, key), (2, 5), (2, key), (3, key)]
+            .map(|(client, number)| RequestId { client, number });
+        for request in requests {
+            let write = write(1, vec![put("a", "1")]);
+            run_write(&shard, tombolo_core::command::Write { request: Some(request), ..write });
+        }
+        let marks = shard.inner.load_marks().unwrap();
+        assert_eq!([marks.len(), shard.inner.renew_marks(&marks).unwrap().len()], [1, 1]);
+        for request in requests {
+            assert!(
+                RequestChanges::default()
+                    .get(Some(&shard.inner), &marks, request)
+                    .unwrap()
+                    .is_some()
+            );
+        }
+    }
+
+    fn change_sizes(request: RequestId) {
         let dir = tempfile::tempdir().unwrap();
-        let request = RequestId { client: u64::MAX, number: u64::MAX };
         let (small, large) = (RESULT_BYTES_MAX, RESULT_BYTES_MAX + 1);
         let mut expected = None;
         for size in [Some(small), Some(large), Some(small), None, Some(large), None, None] {

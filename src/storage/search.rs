@@ -257,11 +257,14 @@ mod tests {
         for number in 1..=10 {
             run_write(&shard, request(number % 3, number));
         }
-        let found = shard.search_requests(time(7), 99, |_| false).steps(2, usize::MAX).concat();
+        let found = shard
+            .search_requests(|_, result| result.executed_at < time(7))
+            .steps(2, usize::MAX)
+            .concat();
         let mut numbers: Vec<u64> = found.iter().map(|request| request.number).collect();
         numbers.sort_unstable();
         assert_eq!(numbers, [1, 2, 3, 4, 5, 6]);
-        let search = shard.search_requests(time(7), 0, |it| it.executed_at != time(3));
+        let search = shard.search_requests(|_, result| result.executed_at == time(3));
         assert_eq!(search.steps(2, usize::MAX).concat(), [RequestId { client: 0, number: 3 }]);
     }
 
@@ -273,26 +276,14 @@ mod tests {
             run_write_at(&shard, level, request(7, number));
         }
         assert_eq!([Kind::Dedup, Kind::DedupBlock].map(|it| count_pairs(&shard, it)), [50, 4]);
-        let found = shard.search_requests(time(130), 999, |_| false).steps(10, usize::MAX).concat();
+        let found = shard
+            .search_requests(|_, result| result.executed_at < time(130))
+            .steps(10, usize::MAX)
+            .concat();
         assert!(found.iter().map(|request| request.number).eq(1..130));
         run(&shard, &[Command::RemoveRequestResults(found)]);
         assert!(dump(&shard).requests.keys().map(|request| request.number).eq(130..=200));
         assert_eq!([Kind::Dedup, Kind::DedupBlock].map(|it| count_pairs(&shard, it)), [0, 2]);
-    }
-
-    #[test]
-    fn all_but_the_latest_requests_of_each_client_are_found() {
-        let (_dir, _store, shard) = fresh();
-        for (client, numbers) in [(1, 1..=9), (2, 4..=5), (3, 7..=12)] {
-            numbers.for_each(|number| drop(run_write(&shard, request(client, number))));
-        }
-        let mut search = shard.search_requests(time(0), 3, |_| false);
-        while !search.is_done() {
-            let found = search.step(Quota { items: 4, bytes: usize::MAX }).unwrap().items;
-            run(&shard, &[Command::RemoveRequestResults(found)]);
-        }
-        let kept: Vec<u64> = dump(&shard).requests.keys().map(|request| request.number).collect();
-        assert_eq!(kept, [7, 8, 9, 4, 5, 10, 11, 12]);
     }
 
     #[test]

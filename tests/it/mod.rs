@@ -37,6 +37,7 @@ mod probes;
 mod regions;
 mod repair_cost;
 mod reply_sizes;
+mod requests;
 mod restore_as;
 mod scan_pages;
 mod sessions;

@@ -43,6 +43,8 @@ settings! {
         /// More than 16711680, which is what a log entry holds, counts as that.
         pub max_message_bytes: usize =
             integer(MESSAGE_BYTES_DEFAULT as i64, 64 * KIB..=256 * MIB),
+        /// Largest number of idempotency keys that a shard remembers, each for a day; writes with further keys are refused.
+        pub idempotency_keys: u64 = integer(10_000_000, 1..=1 << 32),
         /// Deadline of requests that have none.
         pub default_deadline: Duration = duration("5s", "10ms"..="1h"),
         /// Largest number of concurrent client requests; more are refused with OVERLOADED.

@@ -28,7 +28,7 @@ use tombolo_storage::{Quota, StorageError};
 use tombolo_tasks::blocking;
 
 use super::{
-    Cleaner, PROPOSAL_TIMEOUT, REQUESTS_PER_CLIENT, REQUESTS_PER_COMMAND, commands, sweep::Skipped,
+    Cleaner, PROPOSAL_TIMEOUT, REQUESTS_PER_COMMAND, commands, requests::is_old, sweep::Skipped,
 };
 use crate::{error::ShardError, shard::Shard, shards::Shards};
 
@@ -184,8 +184,9 @@ impl Cleaner {
         let is_awaited = self.awaits_holder(move |namespace| {
             found.lock().insert(namespace);
         });
-        let is_needed = move |it: &RequestResult| it.spread().is_none() || is_awaited(it);
-        let mut search = self.shard.store().search_requests(before, REQUESTS_PER_CLIENT, is_needed);
+        let mut search = self.shard.store().search_requests(move |request, result| {
+            result.spread().is_some() && !is_awaited(result) && is_old(request, result, before)
+        });
         let (mut skipped, mut silent, mut kept_bytes) = (Skipped::default(), BTreeSet::new(), 0);
         while !search.is_done() {
             let mut due;

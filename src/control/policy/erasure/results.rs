@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use tokio::time::Instant;
-use tombolo_core::{Command, HybridTime, NamespaceId, policy::Stage};
+use tombolo_core::{Command, NamespaceId, policy::Stage};
 use tombolo_shard::Shard;
 use tombolo_storage::{Quota, StorageError};
 use tombolo_tasks::blocking;
@@ -23,8 +23,8 @@ pub(super) async fn remove(
     // The region may become a holder again meanwhile.
     let replica = shard.clone();
     let is_erased = move |id| erased.contains(&id) && replica.stage_of(id) == Stage::Absent;
-    let mut search = shard.store().search_requests(HybridTime::MAX, 0, move |result| {
-        !result.trail.as_ref().is_some_and(|it| is_erased(it.namespace))
+    let mut search = shard.store().search_requests(move |_, result| {
+        result.trail.as_ref().is_some_and(|it| is_erased(it.namespace))
     });
     while !search.is_done() {
         let found;

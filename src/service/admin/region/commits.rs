@@ -202,8 +202,7 @@ impl ListIncomplete {
             self.namespace.is_none_or(|it| it == id.0) && shard.stage_of(id) != Stage::Absent
         });
         let is_candidate = self.candidates(namespaces.clone());
-        let mut search =
-            shard.store().search_requests(HybridTime::MAX, 0, move |it| !is_candidate(it));
+        let mut search = shard.store().search_requests(move |_, result| is_candidate(result));
         let (mut answer, mut silent) = (Incomplete::default(), BTreeSet::new());
         while !search.is_done() {
             if deadline <= Instant::now() {
