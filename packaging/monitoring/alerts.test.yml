@@ -193,12 +193,15 @@ tests:
       - { series: 'tombolo_region_membership{region="eu", node="eu-1", member="eu", state="fenced"}', values: 0x10 }
       - { series: 'tombolo_region_membership{region="ap", node="ap-1", member="ap", state="regressed"}', values: 0x3 1x6 }
       - { series: 'tombolo_region_membership{region="us", node="us-1", member="sa", state="removed"}', values: 1x10 }
+      - { series: 'tombolo_single_copy_namespaces{region="us", node="us-1"}', values: 2x10 }
+      - { series: 'tombolo_single_copy_namespaces{region="eu", node="eu-1"}', values: 0x10 }
     promql_expr_test:
       - { expr: *firing, eval_time: 4m, exp_samples: [] }
       - expr: *firing
         eval_time: 6m
         exp_samples:
           - { labels: '{alertname="TomboloRegionFenced", member="eu"}', value: 1 }
+          - { labels: '{alertname="TomboloSingleCopy", region="us"}', value: 1 }
           - { labels: '{alertname="TomboloRegionRegressed", member="ap"}', value: 1 }
 
   - name: a change log fills, and those of other shards are half full

@@ -203,7 +203,7 @@ groups:
           summary: Since an election, {{ $labels.region }} cannot tell whether other regions have its writes.
           runbook: docs/operate/runbooks/replication-lag.md
 
-      # The other regions have no links and no lag for a fenced region, so no other alert covers it.
+      # The other regions have no links and no lag for a fenced region, so no alert about replication covers it.
       - alert: TomboloRegionFenced
         expr: |
           max by (cluster, member) (tombolo_region_membership{state="fenced"}) == 1
@@ -211,6 +211,15 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Region {{ $labels.member }} is fenced, and has no copy of new writes.
+          runbook: docs/operate/runbooks/membership.md
+
+      - alert: TomboloSingleCopy
+        expr: |
+          max by (cluster, region) (tombolo_single_copy_namespaces) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: Since a fence, {{ $labels.region }} has the only copy of new writes to {{ $value }} namespaces.
           runbook: docs/operate/runbooks/membership.md
 
       - alert: TomboloRegionRegressed

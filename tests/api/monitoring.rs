@@ -160,6 +160,16 @@ async fn a_fenced_region_counts_the_writes_that_only_it_has() {
     }
     us.admin().fence_region("eu").await.unwrap();
     wait_for(&world.cluster, "us", FENCED, is(1)).await;
+    // With the catalog, and the users.
+    wait_for(&world.cluster, "us", "tombolo_single_copy_namespaces", is(4)).await;
+    assert!(
+        world
+            .cluster
+            .command("us", "ctl status")
+            .await
+            .text()
+            .contains("the only copy of new writes")
+    );
     world.heal();
     wait_for(&world.cluster, "eu", FENCED, is(1)).await;
     for name in ["default", "held"] {

@@ -63,7 +63,25 @@ impl Shards {
                  shards that this node leads",
                 |count| *count,
             )?;
+        let single = namespaces().filter(|namespace| self.has_only_copy(namespace.id));
+        out.gauge(
+            "tombolo_single_copy_namespaces",
+            "Namespaces whose new writes only this region gets, because their other holders are fenced; \
+             includes those of the system",
+            single.count() as u64,
+        )?;
         self.write_memberships(out)
+    }
+
+    fn has_only_copy(&self, namespace: NamespaceId) -> bool {
+        let (shard, topology) = (self.catalog_shard(), self.topology());
+        let members = shard.store().members();
+        let states =
+            || shard.holders(namespace).into_iter().map(|region| members.get(region).state);
+        shard.check_active().is_ok()
+            && shard.is_holder(namespace, topology.region)
+            && states().all(MemberState::is_excluded)
+            && states().any(|state| state == MemberState::Fenced)
     }
 
     fn write_memberships(&self, out: &mut Exposition<'_>) -> fmt::Result {

@@ -57,6 +57,7 @@ codes! {
     RegionRecovering "REGION_RECOVERING" Error "recover-region",
     RegionRegressed "REGION_REGRESSED" Critical "runbooks/membership",
     RegionFenced "REGION_FENCED" Error "runbooks/region-loss",
+    SingleCopy "SINGLE_COPY" Critical "runbooks/membership",
     RegionClockAhead "REGION_CLOCK_AHEAD" Error "runbooks/clock",
     ClusterKeyDiffers "CLUSTER_KEY_DIFFERS" Error "cluster-key",
     LimitsDiffer "LIMITS_DIFFER" Warning "add-region",

@@ -91,6 +91,7 @@ impl<'a> NamespaceFacts<'a> {
         } else {
             problems.extend(self.seeding(own));
             problems.extend(self.among(&self.homes).filter_map(|it| self.lost_home(it)));
+            problems.extend(self.only_holder(own));
             problems.extend(self.moving(own));
             problems.extend(self.isolated(own));
             problems.extend(self.full_quota(own));
@@ -138,6 +139,17 @@ impl<'a> NamespaceFacts<'a> {
             self.name
         );
         self.problem(Code::HolderNotEncrypted, own, text)
+    }
+
+    /// If no other region is left at all, the region has this problem instead.
+    fn only_holder(&self, own: &str) -> Option<Problem> {
+        let text = single_copy(
+            self.among(&self.holders),
+            &format!("new writes to namespace {}", self.name),
+        )?;
+        single_copy(self.regions.iter(), "")
+            .is_none()
+            .then(|| self.problem(Code::SingleCopy, own, text))
     }
 
     fn no_holder(&self) -> Problem {
@@ -304,6 +316,22 @@ impl<'a> NamespaceFacts<'a> {
 }
 
 const RESTORE: &str = "restore it from a backup under another name, or delete it";
+
+/// The text of the problem if a fence has left the contacted region as the only one of `regions` that gets `writes`.
+pub(crate) fn single_copy<'a>(
+    regions: impl Iterator<Item = &'a v1::Region>,
+    writes: &str,
+) -> Option<String> {
+    let (excluded, present): (Vec<_>, Vec<_>) = regions.partition(|region| is_excluded(region));
+    let fenced = excluded.iter().find(|region| region.membership() == Membership::Fenced)?;
+    let [own] = present[..] else { return None };
+    (own.local && own.membership() == Membership::Active).then(|| {
+        format!(
+            "region {} has the only copy of {writes}, because {} is fenced; back it up often, and add a region",
+            own.name, fenced.name
+        )
+    })
+}
 
 fn is_excluded(region: &v1::Region) -> bool {
     matches!(region.membership(), Membership::Fenced | Membership::Removed)

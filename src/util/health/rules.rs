@@ -8,7 +8,7 @@ use tombolo_text::printable;
 use crate::{
     code::Code,
     encryption,
-    namespace::remedy,
+    namespace::{remedy, single_copy},
     show::{days_until, label, list, show_age, show_offset, show_seconds, show_state},
 };
 
@@ -81,6 +81,8 @@ impl Facts<'_> {
         problems.extend(self.expiring_certificates(&EXPIRY_PROBLEM_DAYS));
         problems.extend(self.shards.iter().flat_map(|shard| self.faults_of_shard(shard)));
         problems.extend(self.regions.iter().filter_map(state_of_region));
+        let only_copy = single_copy(self.regions.iter(), "new writes");
+        problems.extend(only_copy.map(|text| Code::SingleCopy.problem(region(self.region), text)));
         problems.extend(self.regions.iter().flat_map(faults_of_catalog));
         problems.extend(self.stalled_links());
         problems.extend(self.regions.iter().filter_map(clock_of_region));

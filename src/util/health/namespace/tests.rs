@@ -96,3 +96,23 @@ fn a_namespace_is_concerned_by_what_stops_its_holders() {
     assert!(!is_shown(Code::DiskLow, "us", "") && !is_shown(Code::QuotaFull, "eu", "carts"));
     assert!(!is_shown(Code::BackupFailed, "eu", ""));
 }
+
+#[test]
+fn a_fence_that_leaves_one_copy_is_a_problem_of_the_region_or_else_of_the_namespace() {
+    let of_region = |regions: &[v1::Region]| {
+        let problems = crate::Facts { regions, ..Default::default() }.problems();
+        problems.iter().any(|problem| Code::SingleCopy.is_of(problem))
+    };
+    let two = regions(RegionState::Unreachable, Membership::Fenced);
+    assert!(of_region(&two) && facts(&two).problems().is_empty());
+    assert!(!of_region(&regions(RegionState::Unreachable, Membership::Removed)));
+
+    let third = v1::Region { name: "ap".to_owned(), local: false, ..two[0].clone() };
+    let three = [&two[..], &[third]].concat();
+    assert!(!of_region(&three));
+    only(&facts(&three), Code::SingleCopy, "back it up");
+    assert_eq!(
+        NamespaceFacts { holders: set(&["us", "eu", "ap"]), ..facts(&three) }.problems(),
+        []
+    );
+}
