@@ -5,6 +5,7 @@
     "/tombolo.internal.v1.HolderService/Describe",
     "/tombolo.internal.v1.HolderService/ForwardWrite",
     "/tombolo.internal.v1.HolderService/GetSealingKey",
+    "/tombolo.internal.v1.HolderService/HandOver",
     "/tombolo.internal.v1.HolderService/ListMarks",
     "/tombolo.internal.v1.HolderService/RaiseFencingCounter",
     "/tombolo.internal.v1.HolderService/ReadCut",

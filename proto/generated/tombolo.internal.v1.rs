@@ -5833,6 +5833,24 @@ pub struct RequestRightsResponse {
     pub given: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HandOverRequest {
+    /// How long clients' writes wait from now on; 0 ends the pause.
+    #[prost(uint64, tag = "1")]
+    pub pause_ms: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HandOverResponse {
+    /// The writes that no other region has acknowledged, and the prepared parts of commits.
+    #[prost(uint64, tag = "1")]
+    pub writes: u64,
+    /// The same for the catalog, which the region itself writes at any time.
+    #[prost(uint64, tag = "2")]
+    pub catalog_writes: u64,
+    /// The shards that have not recorded that the region is excluded or regressed.
+    #[prost(uint32, tag = "3")]
+    pub writing_shards: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RaiseFencingCounterRequest {
     #[prost(uint32, tag = "1")]
     pub shard: u32,
@@ -6362,6 +6380,34 @@ pub mod holder_service_client {
                 );
             crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
+        /// Pauses the writes of a region that is to be excluded, and counts those that it has not handed over. A region
+        /// answers in any state, but pauses only for a caller that it serves.
+        pub async fn hand_over(
+            &mut self,
+            request: impl tonic::IntoRequest<super::HandOverRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::HandOverResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::unary::UntypedCodec;
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.internal.v1.HolderService/HandOver",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("tombolo.internal.v1.HolderService", "HandOver"),
+                );
+            crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
+        }
     }
 }
 /// Generated server implementations.
@@ -6465,6 +6511,15 @@ pub mod holder_service_server {
             request: tonic::Request<super::TryAttachmentRequest>,
         ) -> std::result::Result<
             tonic::Response<super::TryAttachmentResponse>,
+            tonic::Status,
+        >;
+        /// Pauses the writes of a region that is to be excluded, and counts those that it has not handed over. A region
+        /// answers in any state, but pauses only for a caller that it serves.
+        async fn hand_over(
+            &self,
+            request: tonic::Request<super::HandOverRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::HandOverResponse>,
             tonic::Status,
         >;
     }
@@ -7072,6 +7127,51 @@ pub mod holder_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TryAttachmentSvc(inner);
+                        let codec = crate::unary::UntypedCodec;
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(crate::unary::Handler::new(method), req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.internal.v1.HolderService/HandOver" => {
+                    #[allow(non_camel_case_types)]
+                    struct HandOverSvc<T: HolderService>(pub Arc<T>);
+                    impl<
+                        T: HolderService,
+                    > tonic::server::UnaryService<super::HandOverRequest>
+                    for HandOverSvc<T> {
+                        type Response = super::HandOverResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::HandOverRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as HolderService>::hand_over(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = HandOverSvc(inner);
                         let codec = crate::unary::UntypedCodec;
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -6848,6 +6848,9 @@ pub struct AddRegionResponse {
 pub struct FenceRegionRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
+    /// Fails with HARM_NOT_ACCEPTED if the region answers, but cannot hand its writes over.
+    #[prost(bool, tag = "2")]
+    pub require_handover: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FenceRegionResponse {
@@ -6859,6 +6862,9 @@ pub struct FenceRegionResponse {
     /// The namespaces that have keys whose home it is. Nobody writes these keys until the home changes.
     #[prost(string, repeated, tag = "3")]
     pub home_of: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The number of writes that only the fenced region has. Absent if it has not answered.
+    #[prost(uint64, optional, tag = "4")]
+    pub unreplicated_writes: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveRegionRequest {
@@ -6867,6 +6873,9 @@ pub struct RemoveRegionRequest {
     /// Confirms the loss of the namespaces of which no other active region has all data.
     #[prost(bool, tag = "2")]
     pub abandon: bool,
+    /// Confirms the loss of the writes that the region cannot hand over.
+    #[prost(bool, tag = "3")]
+    pub accept_loss: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RemoveRegionResponse {
@@ -6925,6 +6934,9 @@ pub struct RecoverRegionRequest {
     /// Begins another recovery even if one is running. Overrides `unless_recovered`.
     #[prost(bool, tag = "3")]
     pub force: bool,
+    /// Fails with HARM_NOT_ACCEPTED instead of stopping a region which answers that all its shards are active.
+    #[prost(bool, tag = "4")]
+    pub spare_active: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecoverRegionResponse {
@@ -7618,8 +7630,8 @@ pub mod region_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "AddRegion"));
             crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
-        /// Excludes a region until it is added again. The others lose writes that only this region has; it sets them
-        /// aside for review when it returns.
+        /// Excludes a region until it is added again. If the region answers, it first stops its writes and hands them over.
+        /// The others lose writes that only this region has; it sets them aside for review when it returns.
         pub async fn fence_region(
             &mut self,
             request: impl tonic::IntoRequest<super::FenceRegionRequest>,
@@ -7644,7 +7656,8 @@ pub mod region_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "FenceRegion"));
             crate::unary::decode_response(self.inner.unary(req.map(crate::unary::Outgoing::new), path, codec).await?)
         }
-        /// Excludes a region permanently. Its name and number are never used again.
+        /// Stops a region's writes, hands them over to the other regions, and excludes it permanently. Its name and number
+        /// are never used again. Fails with HARM_NOT_ACCEPTED unless the region confirms that others have all its writes.
         pub async fn remove_region(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveRegionRequest>,
@@ -7993,8 +8006,8 @@ pub mod region_service_server {
             tonic::Response<super::AddRegionResponse>,
             tonic::Status,
         >;
-        /// Excludes a region until it is added again. The others lose writes that only this region has; it sets them
-        /// aside for review when it returns.
+        /// Excludes a region until it is added again. If the region answers, it first stops its writes and hands them over.
+        /// The others lose writes that only this region has; it sets them aside for review when it returns.
         async fn fence_region(
             &self,
             request: tonic::Request<super::FenceRegionRequest>,
@@ -8002,7 +8015,8 @@ pub mod region_service_server {
             tonic::Response<super::FenceRegionResponse>,
             tonic::Status,
         >;
-        /// Excludes a region permanently. Its name and number are never used again.
+        /// Stops a region's writes, hands them over to the other regions, and excludes it permanently. Its name and number
+        /// are never used again. Fails with HARM_NOT_ACCEPTED unless the region confirms that others have all its writes.
         async fn remove_region(
             &self,
             request: tonic::Request<super::RemoveRegionRequest>,
@@ -9255,7 +9269,7 @@ pub struct Problem {
     /// * Of a shard: SHARD_NO_LEADER, SHARD_FAILED, REPLICAS_DIFFER, RECORDS_LOST, COMMITS_STUCK.
     /// * Of a region: REGION_UNREACHABLE, REGION_DEGRADED, REGION_JOINING, REGION_RECOVERING, REGION_REGRESSED,
     ///   REGION_FENCED, REGION_CLOCK_AHEAD, CLUSTER_KEY_DIFFERS, ACCESS_CONTROL_MISSING, BACKUP_FAILED, TWO_VOTERS,
-    ///   CATALOG_BLOCKED, CATALOG_COLLISION, SPLIT_STALLED, LIMITS_DIFFER.
+    ///   CATALOG_BLOCKED, CATALOG_COLLISION, SPLIT_STALLED, LIMITS_DIFFER, SINGLE_COPY (also of a namespace).
     /// * Of a region's placement: REPLICAS_MISSING, MOVES_BLOCKED, MOVES_PAUSED, ZONE_MISSING, ZONE_MAJORITY,
     ///   ZONES_UNEQUAL, FEW_SHARDS.
     /// * Of a link: LINK_PAUSED, LINK_STALLED, and LINK_DOWN between two other regions than the contacted one.
@@ -9421,6 +9435,9 @@ pub struct NodeOverview {
     /// The start of its process. Absent in the same cases.
     #[prost(message, optional, tag = "4")]
     pub start_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// What would lose its majority if the node stopped now, as `tombolo ctl node safe-to-stop` says it.
+    #[prost(string, repeated, tag = "5")]
+    pub stop_risks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// What a region has sent of one namespace to another region, before compression. The totals are the sums of the
 /// responding nodes, each since its start.

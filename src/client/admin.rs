@@ -291,15 +291,24 @@ impl Admin {
         Ok(self.fence(name).await?.region)
     }
 
-    /// Removes a region permanently.
+    /// Removes a region permanently, after it has handed its writes over.
     ///
     /// # Errors
-    /// As any write. Idempotent.
+    /// [`Error::Precondition`] if it cannot do so; otherwise as any write. Idempotent.
     pub async fn remove_region(&self, name: impl Into<String>) -> Result<Option<v1::Region>> {
-        let request = v1::RemoveRegionRequest { name: name.into(), abandon: false };
-        let reply =
-            call_any!(self, Safety::Idempotent, RegionServiceClient, remove_region, request)?;
-        Ok(reply.region)
+        let request = v1::RemoveRegionRequest { name: name.into(), ..Default::default() };
+        self.remove_region_with(request).await
+    }
+
+    /// Like [`remove_region`](Self::remove_region), with the options of the request.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn remove_region_with(
+        &self,
+        request: v1::RemoveRegionRequest,
+    ) -> Result<Option<v1::Region>> {
+        Ok(call_any!(self, Safety::Idempotent, RegionServiceClient, remove_region, request)?.region)
     }
 
     /// Gives a region a new incarnation after its data regressed, for example by restoring a

@@ -8,7 +8,7 @@ use tombolo_core::{Actor, NodeId};
 use tombolo_data::values::Values;
 use tombolo_edge::{reason::Reason, wrong_port::WrongPort};
 use tombolo_peers::regions::{
-    commits, cut, describe, fencing, home, horizon, lease, marks, rights, sealing,
+    commits, cut, describe, fencing, handover, home, horizon, lease, marks, rights, sealing,
 };
 use tombolo_proto::internal::v1::{
     self as internal,
@@ -166,6 +166,18 @@ impl HolderService for HolderApi {
     ) -> Result<Response<internal::ReadMarkResponse>, Status> {
         let (caller, request) = self.admit(request)?;
         self.respond(horizon::serve(self.values.regions(), caller, request).await)
+    }
+
+    async fn hand_over(
+        &self,
+        request: Request<internal::HandOverRequest>,
+    ) -> Result<Response<internal::HandOverResponse>, Status> {
+        let gateway = self.values.gateway();
+        let (metadata, extensions, message) = request.into_parts();
+        let head = Request::from_parts(metadata, extensions, ());
+        caller_of(gateway.shards(), &head)?;
+        let may_pause = admit_call(gateway.shards(), &head).is_ok();
+        self.respond(handover::serve(gateway, may_pause, head.map(|()| message)).await)
     }
 
     async fn describe(

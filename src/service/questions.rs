@@ -79,6 +79,7 @@ questions! {
     tombolo_peers::regions::commits::ConfirmParts => gateway,
     tombolo_peers::regions::commits::FindParts => regions,
     tombolo_peers::regions::describe::DescribeShard => gateway,
+    tombolo_peers::regions::handover::HandOverShard => gateway,
     tombolo_peers::nodes::facts::AnsweringHolders => gateway,
     tombolo_peers::nodes::facts::Facts => gateway,
     tombolo_peers::nodes::facts::ReportProgress => gateway,

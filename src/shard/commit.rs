@@ -230,7 +230,8 @@ impl Shard {
         };
         let (queue, parts) = (&self.inner.queue, self.store().parts());
         let is_held = matches!(step, Step::Prepare { .. })
-            && queue.holds.holds_back(&part.write, &parts, self.clock().now());
+            && (queue.holds.holds_back(&part.write, &parts, self.clock().now())
+                || self.is_paused(part.write.namespace));
         parts.get(*attempt).is_none()
             && (is_held || queue.stop_of(&parts, part.write.namespace).is_some())
     }

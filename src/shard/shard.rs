@@ -26,7 +26,7 @@ use crate::{
     restore::ImportLock,
     risk::LagChecks,
     trust::Trust,
-    write::{LargeWriteLimiter, WriteTraces},
+    write::{LargeWriteLimiter, WritePause, WriteTraces},
 };
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
@@ -87,6 +87,8 @@ pub(crate) struct Inner {
     pub(crate) leases: LeaseState,
     pub(crate) lock_terms: LockTerms,
     pub(crate) queue: Queue,
+    /// See [`Shard::pause_writes`].
+    pub(crate) write_pause: WritePause,
     pub(crate) lost_writes: Mutex<LostWrites>,
     /// See [`Shard::send_at_once`].
     pub(crate) urgent: watch::Sender<Urgent>,
@@ -132,6 +134,7 @@ impl Shard {
             leases: LeaseState::default(),
             lock_terms: LockTerms::default(),
             queue: Queue::default(),
+            write_pause: WritePause::default(),
             lost_writes: Mutex::default(),
             urgent: watch::Sender::default(),
             waits: Waits::default(),

@@ -1,6 +1,7 @@
 //! Writes to a shard: assigns a timestamp, proposes the command to Raft, and waits for its outcome.
 
 mod limiter;
+mod pause;
 mod traces;
 
 use std::time::Duration;
@@ -25,6 +26,7 @@ use tombolo_sabotage::Bug;
 
 pub(crate) use self::limiter::LargeWriteLimiter;
 use self::limiter::Permit;
+pub(crate) use self::pause::WritePause;
 pub use self::traces::WriteTraces;
 use crate::{
     clock::RegionClockChange,
@@ -76,6 +78,15 @@ impl Shard {
         let (mut actor, mut time) = (self.actor(), self.next_timestamp(deadline).await?);
         let (mut _place, mut awaited_permit) = (None, None);
         loop {
+            if self.is_paused(write.namespace) {
+                // Prepared parts must not wait behind this write.
+                _place = None;
+                awaited_permit = None;
+                Box::pin(self.wait_while_paused(write.namespace, deadline)).await?;
+                // The wait may have been long.
+                Box::pin(self.admit(write, deadline)).await?;
+                time = self.next_timestamp(deadline).await?;
+            }
             if self.store().has_parts() && self.is_leader() && self.is_obstructed(write) {
                 // Writes of other keys must not wait behind this one.
                 awaited_permit = None;

@@ -1,5 +1,6 @@
 //! Replication over links that are thin, long, busy or absent. The rules are tested in `tombolo-replication`.
 
+mod handover;
 mod lag;
 mod thin;
 mod traffic;

@@ -282,7 +282,17 @@ impl Admin {
     /// # Errors
     /// As any write. Idempotent.
     pub async fn fence(&self, name: impl Into<String>) -> Result<v1::FenceRegionResponse> {
-        let request = v1::FenceRegionRequest { name: name.into() };
+        self.fence_with(v1::FenceRegionRequest { name: name.into(), ..Default::default() }).await
+    }
+
+    /// Like [`fence`](Self::fence), with the options of the request.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn fence_with(
+        &self,
+        request: v1::FenceRegionRequest,
+    ) -> Result<v1::FenceRegionResponse> {
         call_any!(self, Safety::Idempotent, RegionServiceClient, fence_region, request)
     }
 
@@ -291,7 +301,8 @@ impl Admin {
     /// # Errors
     /// As any write. Idempotent.
     pub async fn abandon_region(&self, name: impl Into<String>) -> Result<Option<v1::Region>> {
-        let request = v1::RemoveRegionRequest { name: name.into(), abandon: true };
-        Ok(call_any!(self, Safety::Idempotent, RegionServiceClient, remove_region, request)?.region)
+        let request =
+            v1::RemoveRegionRequest { name: name.into(), abandon: true, accept_loss: false };
+        self.remove_region_with(request).await
     }
 }

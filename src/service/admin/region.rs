@@ -9,6 +9,7 @@
 
 mod catalog;
 pub mod commits;
+mod exclusion;
 pub mod leaders;
 pub(crate) mod link;
 mod membership;
@@ -357,8 +358,8 @@ impl RegionService for RegionApi {
         &self,
         request: Request<pb::FenceRegionRequest>,
     ) -> Result<Response<pb::FenceRegionResponse>, Status> {
-        let (call, name) = (&self.gateway.call_options(&request), &request.get_ref().name);
-        let local = || self.fence_here(name, call);
+        let call = &self.gateway.call_options(&request);
+        let local = || self.fence_here(request.get_ref(), call);
         self.gateway
             .routing
             .on_catalog_leader(call, request.get_ref(), local)
@@ -384,21 +385,7 @@ impl RegionService for RegionApi {
         request: Request<pb::RemoveRegionRequest>,
     ) -> Result<Response<pb::RemoveRegionResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        let pb::RemoveRegionRequest { name, abandon } = request.get_ref();
-        let local = || async {
-            let (lost, _) = self.dependents_of(name, call).await?;
-            if !lost.is_empty() && !*abandon {
-                let text = format!(
-                    "add a holder first, or confirm with --abandon: no other active region than \
-                     `{name}` has all data of `{}`",
-                    lost.join("`, `")
-                );
-                let error = DecisionError::Invalid(text).into();
-                return Err(catalog_error_status(self.gateway.topology(), error));
-            }
-            let region = self.decide_here(name, &Decision::Remove, call).await?;
-            Ok(pb::RemoveRegionResponse { region })
-        };
+        let local = || self.remove_here(request.get_ref(), call);
         self.gateway
             .routing
             .on_catalog_leader(call, request.get_ref(), local)

@@ -440,6 +440,7 @@ methods! {
         ListMarks Internal Never peer,
         Describe Internal Never peer,
         TryAttachment Internal Never peer,
+        HandOver Internal Never peer,
     }
 }
 

@@ -283,6 +283,10 @@ reasons! {
         "Another region, named in metadata `region`, is copying data; only one region can do so \
          at a time. A split of the shards needs all regions to be active."
         "Wait until `tombolo ctl region list` shows it as active, or fence it."
+    HarmNotAccepted "HARM_NOT_ACCEPTED" FailedPrecondition Never 0
+        "The request would lose writes of a region, or stop a region that works. Metadata `consequence` \
+         describes that."
+        "Remove the cause and repeat the request, or accept the consequence with the field that the message names."
     RegionFenced "REGION_FENCED" FailedPrecondition Never 0
         "The other regions have fenced this one, so they would not receive its writes."
         "Use another region; `tombolo ctl region add`, run there, admits this one again."

@@ -4,6 +4,7 @@
 //! * `commits`: whether this region has all parts of commits over several shards.
 //! * `cut`: the writes of another region that a backup needs for whole commits.
 //! * `fencing`: the counters that number the holders of locks.
+//! * `handover`: the last writes of a region that is fenced or removed.
 //! * `home`: forwarded writes, and the frontiers for global reads.
 //! * `horizon`: how far each region has written, for a continuous backup.
 //! * `lease`: the confirmations under `read_only`, and automatic failover.
@@ -20,6 +21,7 @@ pub mod commits;
 pub mod cut;
 pub mod describe;
 pub mod fencing;
+pub mod handover;
 pub mod home;
 pub mod horizon;
 pub mod lease;

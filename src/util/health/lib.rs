@@ -15,6 +15,7 @@ mod placement;
 mod rules;
 pub mod show;
 mod split;
+mod stop;
 #[cfg(test)]
 mod tests;
 
@@ -25,3 +26,4 @@ pub use namespace::{NamespaceFacts, concerns, escalate};
 pub use placement::PlacementFacts;
 pub use rules::{Facts, differing_limits, forget_lost_leaders, is_warning, lacks_leader};
 pub use split::stalled_split;
+pub use stop::risks_of_stop;

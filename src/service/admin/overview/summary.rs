@@ -260,6 +260,11 @@ fn node_overview(gathered: &Gathered, node: &pb::Node) -> pb::NodeOverview {
         shards_led: to_u32(led.count()),
         disk_free_bytes: figures.map(|it| it.disk_free_bytes),
         start_time: figures.map(|it| timestamp(it.started_ms)),
+        stop_risks: tombolo_health::risks_of_stop(
+            &gathered.nodes,
+            &gathered.replicas,
+            &[node.node_id].into(),
+        ),
     }
 }
 

@@ -7,9 +7,7 @@ use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep};
 use tombolo_control::CatalogError;
 use tombolo_core::{
-    MemberState, NamespaceId, RegionId,
-    level::CATALOG_MOVES,
-    members::{Decision, DecisionError},
+    MemberState, NamespaceId, RegionId, level::CATALOG_MOVES, members::DecisionError,
 };
 use tombolo_edge::{
     gateway::CallOptions,
@@ -56,23 +54,16 @@ impl RegionApi {
             self.gateway.require_level(CATALOG_MOVES, what, call.deadline).await?;
         }
         let fenced = match lost {
-            Some(lost) => Some(self.fence_here(&topology.region_name(lost), call).await?),
+            Some(lost) => {
+                let name = topology.region_name(lost);
+                let request = pb::FenceRegionRequest { name, require_handover: false };
+                Some(self.fence_here(&request, call).await?)
+            }
             None => None,
         };
         catalog.take_catalog(call.deadline).await.map_err(status)?;
         let region = Some(self.encode_region(&region, &self.local_links()));
         Ok(pb::MoveCatalogResponse { region, fenced })
-    }
-
-    /// Fences a region, on the leader of the catalog's shard.
-    pub(super) async fn fence_here(
-        &self,
-        name: &str,
-        call: &CallOptions,
-    ) -> Result<pb::FenceRegionResponse, Status> {
-        let (sole_holder_of, home_of) = self.dependents_of(name, call).await?;
-        let region = self.decide_here(name, &Decision::Fence, call).await?;
-        Ok(pb::FenceRegionResponse { region, sole_holder_of, home_of })
     }
 
     /// Waits a moment until the catalog streams from each of these regions.

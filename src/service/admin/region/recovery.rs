@@ -17,7 +17,7 @@ use tombolo_proto::v1 as pb;
 use tombolo_shard::catalog::Region;
 use tonic::Status;
 
-use super::RegionApi;
+use super::{RegionApi, exclusion::unaccepted};
 
 /// What a region's answer means for a decision on it.
 #[derive(Default)]
@@ -26,6 +26,8 @@ struct Finding {
     corrected: Option<Member>,
     /// Whether it is as its last recovery has left it.
     is_recovered: bool,
+    /// Whether all its shards have a leader, and are active.
+    is_active: bool,
     leaderless: Option<u32>,
 }
 
@@ -74,13 +76,24 @@ impl RegionApi {
                     region: Some(self.encode_decided(&region)),
                 });
             }
+            if request.spare_active && finding.is_active {
+                let text = format!(
+                    "{name} is active, so it may need no recovery; a recovery stops its clients until it has \
+                     heard from all other regions"
+                );
+                return Err(unaccepted(text, "clear `spare_active`"));
+            }
             self.correct(&region, finding.corrected, call).await?;
         }
         let region = self.decide_here(name, &Decision::Recover, call).await?;
         Ok(pb::RecoverRegionResponse { region, already_recovered: false })
     }
 
-    async fn latest_entry(&self, name: &str, call: &CallOptions) -> Result<Option<Region>, Status> {
+    pub(super) async fn latest_entry(
+        &self,
+        name: &str,
+        call: &CallOptions,
+    ) -> Result<Option<Region>, Status> {
         let read = self.gateway.catalog().read_latest_catalog(call.deadline).await;
         read.map_err(|error| self.gateway.status(error))?;
         Ok(self.gateway.topology().region_named(name))
@@ -101,6 +114,9 @@ impl RegionApi {
             corrected: listed.corrected(&reported, &written),
             is_recovered: listed.state == MemberState::Active
                 && answer.has_run_since_recovery
+                && reported.values().all(|member| *member == listed),
+            is_active: listed.state == MemberState::Active
+                && answer.leaderless.is_empty()
                 && reported.values().all(|member| *member == listed),
             leaderless: answer.leaderless.first().copied(),
         })
